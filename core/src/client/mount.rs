@@ -19,23 +19,23 @@
 //!
 //! # Structure
 //!
-//! [`Mount`] holds the shared engine (file system, item cache, lock client, reader, transactions,
-//! journal and loans) and one state struct per group of modules:
+//! [`Mount`] connects the `engine`, on which operations run, the `link` to the leader, and one
+//! *part* for each subject, such as `commit`, `space`, `quotas` or `freeze`. A part has private
+//! fields, and does not know `Mount`. Its step and its handlers get the mount's `Conditions`, and
+//! borrow the engine, the link or another part if they need it. A new subject is a new part.
 //!
-//! | group | job |
+//! The methods of `Mount` itself only route:
+//!
+//! | file | routes |
 //! |---|---|
-//! | `link` | the connection to the leader, the lease and the device check |
-//! | `ops` | operations in progress, and the reads that they wait for |
-//! | `locks` | revocation, the kernel's caches and file locks |
-//! | `commit` | when to commit a transaction and when to write the journal |
-//! | `space` | loans, statfs and remote compaction |
-//!
-//! A method that needs only one group's state belongs to that group's struct. A method that
-//! connects a group to the engine or to another group belongs to `Mount`, in that group's files.
-//!
-//! The *parts* `quotas`, `orphans`, `trimmer` and `declarations` go further, and a new subject
-//! should follow them. A part has private fields, and does not know `Mount`. Its `step`, its
-//! `poll_timeout` and its handlers get the mount's `Conditions`, and borrow only what they need.
+//! | this one | a step, to each part in turn |
+//! | `platform` | the platform's requests, and their answers |
+//! | `attempts` | a ready operation, to the engine or to the part that serves it |
+//! | `fills` | the reader's results |
+//! | `messages` | the leader's messages |
+//! | `device` | block requests and their completions |
+//! | `failure`, `handover` | the end of the mount, and the state that outlives it |
+//! | `status`, `trace` | what an observer sees |
 //!
 //! # Invariants
 //!
@@ -54,10 +54,8 @@
 //!   transactions are empty ones, which advance its sequence number.
 
 use crate::arena::Arena;
-use crate::format::settings::Settings;
 use crate::format::wire::Kind;
 use crate::mutant::{Mutant, is_active};
-use crate::net::Ticket;
 use crate::node::{Action, Event, More, Node};
 use bad_blocks::BadBlocks;
 use commit::Commit;
@@ -71,14 +69,17 @@ use freeze::Freeze;
 use handover::Handover;
 use heapless::Deque;
 use link::Link;
-use locks::Locking;
+use locks::file_locks;
+use locks::revoke::Revokes;
+use locks::stale_retries::StaleRetries;
+use membership::{Membership, Remaining};
 use ops::{aborts, prefetch};
 use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
 use quotas::Quotas;
 use reservation::Reservation;
 use scans::Scans;
-use shutdown::Shutdown;
+use settings::Notices;
 use snapshot::LocalServer;
 use space::Space;
 use space::statfs::StatfsCache;
@@ -96,12 +97,14 @@ mod counters;
 mod declarations;
 mod device;
 mod engine;
+mod failure;
 mod fills;
 mod freeze;
 mod handover;
 mod limits;
 mod link;
 mod locks;
+mod membership;
 mod messages;
 mod ops;
 mod orphans;
@@ -110,12 +113,10 @@ mod quotas;
 mod reservation;
 mod scans;
 mod settings;
-mod shutdown;
 mod slots;
 mod snapshot;
 mod space;
 mod status;
-mod succession;
 mod trace;
 mod trimmer;
 mod waiters;
@@ -125,7 +126,7 @@ pub use config::{MountConfig, MountTiming, StartError};
 pub use counters::Counters;
 pub use handover::Obstacle;
 pub use limits::{LimitsError, MountLimits};
-pub use shutdown::Refusal;
+pub use membership::Refusal;
 pub use snapshot::SnapshotVolume;
 pub use status::MountState;
 pub use trimmer::discard_unit::DiscardUnit;
@@ -139,43 +140,39 @@ struct Violation;
 
 /// A client's state machine. See the module documentation.
 pub struct Mount<'m> {
-    lifecycle: Lifecycle,
     engine: Engine<'m>,
-
-    // The state of each group of modules.
     link: Link<'m>,
-    scans: Scans,
-    waiters: Waiters<'m>,
-    /// Attempts on the fast path since the last step.
-    fast_streak: u32,
-    locking: Locking,
-    commit: Commit,
-    space: Space,
-    statfs: StatfsCache,
-    shutdown: Shutdown,
-    freeze: Freeze,
-    handover: Handover,
-    /// An unanswered notice of the settings, with its proposal.
-    notice: Option<(Ticket, Option<Settings>)>,
-    /// The substitute for a server, in a snapshot mount.
-    snapshot: Option<LocalServer>,
 
     // The parts.
+    membership: Membership,
+    commit: Commit,
+    syncs: Syncs,
+    revokes: Revokes,
+    retries: StaleRetries,
+    space: Space,
+    statfs: StatfsCache,
+    scans: Scans,
     quotas: Quotas,
+    declarations: Declarations,
+    compaction: Compaction,
+    freeze: Freeze,
+    notices: Notices,
+    reservation: Reservation,
+    bad_blocks: BadBlocks,
     orphans: Orphans,
     trimmer: Trimmer,
-    declarations: Declarations,
-    bad_blocks: BadBlocks,
-    reservation: Reservation,
-    compaction: Compaction,
-    syncs: Syncs,
+    waiters: Waiters<'m>,
+    /// The substitute for a server, in a snapshot mount.
+    snapshot: Option<LocalServer>,
 
     // The interface to the platform.
     actions: Deque<Action<'m>, ACTIONS>,
     flushes: Flushes,
     allocating: AllocatingWrites,
-
+    handover: Handover,
     trace: trace::MountTrace,
+    /// Attempts on the fast path since the last step.
+    fast_streak: u32,
 }
 
 impl<'m> Mount<'m> {
@@ -194,53 +191,53 @@ impl<'m> Mount<'m> {
         if !volume.is_writable() && !config.read_only {
             return Err(StartError::ReadOnly);
         }
-        let link = Link::carve(arena, &limits.session, config, TAG_WATCHER, TAG_DEVICE_CHECK)?;
         Ok(Mount {
-            lifecycle: Lifecycle::Joining,
             engine: Engine::carve(arena, limits, config)?,
-            link,
-            scans: Scans::default(),
-            waiters: Waiters::carve(arena, limits.requests)?,
-            fast_streak: 0,
-            locking: Locking::default(),
+            link: Link::carve(arena, &limits.session, config, TAG_WATCHER, TAG_DEVICE_CHECK)?,
+            membership: Membership::default(),
             commit: Commit::default(),
+            syncs: Syncs::default(),
+            revokes: Revokes::default(),
+            retries: StaleRetries::default(),
             space: Space::default(),
             statfs: StatfsCache::default(),
-            shutdown: Shutdown::default(),
-            freeze: Freeze::default(),
-            handover: Handover::default(),
-            notice: None,
-            snapshot: None,
+            scans: Scans::default(),
             quotas: Quotas::default(),
+            declarations: Declarations::default(),
+            compaction: Compaction::default(),
+            freeze: Freeze::default(),
+            notices: Notices::default(),
+            reservation: Reservation::default(),
+            bad_blocks: BadBlocks::default(),
             orphans: Orphans::new(&config.timing),
             trimmer: Trimmer::new(config),
-            declarations: Declarations::default(),
-            bad_blocks: BadBlocks::default(),
-            reservation: Reservation::default(),
-            compaction: Compaction::default(),
-            syncs: Syncs::default(),
+            waiters: Waiters::carve(arena, limits.requests)?,
+            snapshot: None,
             actions: Deque::new(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
-
+            handover: Handover::default(),
             trace: trace::MountTrace::default(),
+            fast_streak: 0,
         })
     }
 
-    /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and
-    /// sends the farewell, which returns all loans. Waits for a server unless it has never reached
-    /// one. Handles need not be closed.
-    pub fn leave(&mut self, now: Instant) {
-        let _ = now;
-        match self.lifecycle {
-            Lifecycle::Joining | Lifecycle::Mounted => self.lifecycle = Lifecycle::Leaving,
-            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {}
+    /// Makes this a snapshot mount. Must be the first call on a read-only mount.
+    ///
+    /// Returns false if the volume's state is invalid.
+    pub fn mount_snapshot(&mut self, now: Instant, volume: &SnapshotVolume<'m>) -> bool {
+        assert!(self.engine.config.read_only, "a snapshot mount is read-only");
+        if self.note_root(&volume.root().root).is_ok() {
+            self.scans.note_stable(volume.root().seq_stable);
+            self.snapshot =
+                LocalServer::start(now, volume, &mut self.statfs, &mut self.engine, &mut self.link);
         }
+        self.snapshot.is_some()
     }
 
     /// Whether the mount executes operations, ignoring the lease.
     fn is_operating(&self) -> bool {
-        match self.lifecycle {
+        match self.membership.lifecycle() {
             Lifecycle::Mounted => true,
             // The unmount may have started before the mount had joined.
             Lifecycle::Leaving => self.engine.transactions.seq().is_some(),
@@ -249,7 +246,7 @@ impl<'m> Mount<'m> {
     }
 
     fn has_ended(&self) -> bool {
-        self.lifecycle.has_ended()
+        self.membership.lifecycle().has_ended()
     }
 
     /// Whether I/O to the volume may be submitted.
@@ -257,14 +254,25 @@ impl<'m> Mount<'m> {
         self.is_operating() && !self.link.lease.is_expired()
     }
 
+    /// Whether the mount has no operation in progress and no I/O in flight.
+    fn is_drained(&self) -> bool {
+        self.engine.slots.used() == 0
+            && (!self.engine.has_write_behind || is_active(Mutant::ReturnedUnwritten))
+            && self.engine.transactions.in_flight() == 0
+            && self.engine.journal.in_flight() == 0
+            && self.engine.zeroing.in_flight() == 0
+            && !self.is_discarding()
+            && self.engine.compactor.is_idle()
+    }
+
     fn conditions(&self) -> Conditions {
         Conditions {
-            lifecycle: self.lifecycle,
+            lifecycle: self.membership.lifecycle(),
             is_operating: self.is_operating(),
             may_submit: self.may_submit(),
             is_read_only: self.engine.config.read_only,
             is_snapshot: self.snapshot.is_some(),
-            is_quiescing: self.shutdown.quiescing,
+            is_quiescing: self.membership.is_quiescing(),
             is_preparing_reload: self.handover.is_preparing,
             is_freezing: self.is_freezing(),
             is_draining: self.freeze.is_draining(),
@@ -302,6 +310,27 @@ impl<'m> Mount<'m> {
         More::No
     }
 
+    fn step_membership(&mut self, now: Instant) {
+        let mount = self.conditions();
+        if matches!(mount.lifecycle, Lifecycle::Joining | Lifecycle::Mounted) {
+            return;
+        }
+        let has_freed =
+            self.orphans.is_empty() && !space::has_last_trims(mount, &self.engine, &self.link);
+        let work = Remaining { is_drained: self.is_drained(), has_freed };
+        self.membership.step(now, mount, work, &mut self.engine, &mut self.link);
+    }
+
+    fn step_snapshot(&mut self, now: Instant) -> More {
+        let Some(server) = &mut self.snapshot else { return More::No };
+        server.step(now, &mut self.membership, &mut self.engine, &mut self.link).unwrap_or_else(
+            |refusal| {
+                self.refuse(now, refusal);
+                More::Yes
+            },
+        )
+    }
+
     fn step_trimmer(&mut self, now: Instant) {
         let is_freeing =
             self.trimmer.awaits_frees() && self.orphans.is_freeing(self.conditions(), &self.engine);
@@ -335,12 +364,12 @@ impl<'m> Node<'m> for Mount<'m> {
             self.engine.locks.expire_pending_replies();
         }
         if self.link.lease.is_expired()
-            && self.lifecycle == Lifecycle::Mounted
+            && self.membership.lifecycle() == Lifecycle::Mounted
             && is_active(Mutant::EvictionByLease)
         {
             self.on_evicted(now);
         }
-        self.step_file_locks(now);
+        file_locks::step(now, self.conditions(), &mut self.engine, &self.link);
         if !self.has_ended() {
             aborts::end_interrupted(now, self.conditions(), &mut self.engine);
             if self.handover.is_preparing {
@@ -358,10 +387,10 @@ impl<'m> Node<'m> for Mount<'m> {
         }
         let mut more = More::No;
         if self.may_submit() {
-            self.step_stale_retries(now);
+            self.retries.step(now, &mut self.engine);
             for more_of in [
                 self.step_fills(now),
-                self.step_revokes(now),
+                self.revokes.step(now, &mut self.commit, &mut self.engine),
                 self.step_operations(now),
                 self.step_declarations(now),
                 self.commit.step(now, self.conditions(), &self.syncs, &mut self.engine, &self.link),
@@ -396,13 +425,13 @@ impl<'m> Node<'m> for Mount<'m> {
         if self.step_snapshot(now) == More::Yes {
             more = More::Yes;
         }
-        if self.step_freeze(now) == More::Yes {
+        if self.freeze.step(now, self.conditions(), &mut self.engine, &mut self.link) == More::Yes {
             more = More::Yes;
         }
         self.step_trimmer(now);
         self.bad_blocks.collect(self.conditions(), &mut self.engine);
         self.step_requests(now);
-        self.step_shutdown(now);
+        self.step_membership(now);
         // Serialize this step's requests and answers into the send buffers.
         self.link.leader.session.step(now);
         self.trace_changes(now);
@@ -418,7 +447,8 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let up = self.link.is_up() && !self.shutdown.quiescing && self.link.can_send(Kind::Root);
+        let up =
+            self.link.is_up() && !self.membership.is_quiescing() && self.link.can_send(Kind::Root);
         let root = up.then(|| self.link.lease.renewal_due()).flatten();
         let statfs = self
             .statfs
@@ -444,7 +474,7 @@ impl<'m> Node<'m> for Mount<'m> {
             self.trimmer.poll_timeout(mount, &self.link),
             self.waiters.report_time(mount, &self.engine, &self.link),
             self.bad_blocks.report_timeout(mount, &self.link),
-            self.shutdown_timeout(),
+            self.membership.poll_timeout(),
             self.freeze.deadline(),
             self.link.device_check_timeout(mount),
             (works || self.has_inherited_lease())
@@ -463,11 +493,13 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn wants_device_size(&self) -> bool {
-        self.notice.is_some()
+        self.notices.wants_device_size()
     }
 
     fn set_device_size(&mut self, now: Instant, blocks: u64) {
-        self.answer_notice(now, blocks);
+        if let Err(refusal) = self.notices.answer(blocks, &self.engine, &mut self.link) {
+            self.refuse(now, refusal);
+        }
     }
 }
 

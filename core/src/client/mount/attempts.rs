@@ -14,6 +14,7 @@
 
 use super::Mount;
 use super::conditions::Lifecycle;
+use super::locks::kernel_cache;
 use super::scans::{AWAITS_READER, Scans, next_tag_range};
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::fs::{Step, Wait};
@@ -56,7 +57,11 @@ impl Mount<'_> {
         let is_leased =
             !self.engine.locks.is_suspended(now) || is_active(Mutant::FastPathIgnoresLease);
         let is_due = self.fast_streak >= STREAK_MAX && !is_active(Mutant::FastPathUnbounded);
-        if self.lifecycle != Lifecycle::Mounted || !self.may_submit() || !is_leased || is_due {
+        if self.membership.lifecycle() != Lifecycle::Mounted
+            || !self.may_submit()
+            || !is_leased
+            || is_due
+        {
             return false;
         }
         self.trace_changes(now);
@@ -76,7 +81,7 @@ impl Mount<'_> {
     /// Runs one attempt of an operation.
     fn run(&mut self, now: Instant, at: usize) {
         self.engine.counters.runs += 1;
-        if self.hold_back(now, at) {
+        if self.freeze.hold_back(now, at, &mut self.engine) {
             return;
         }
         match &self.engine.slots.body(at).request.op {
@@ -87,7 +92,7 @@ impl Mount<'_> {
                 return self.waiters.accept_query(now, at, self.conditions(), &mut self.engine);
             }
             op if self.engine.config.read_only && op.writes() => {
-                return self.finish(at, Err(OpError::ReadOnly));
+                return self.finish(now, at, Err(OpError::ReadOnly));
             }
             _ => {}
         }
@@ -99,17 +104,16 @@ impl Mount<'_> {
             }
             // No agent can stage into a snapshot.
             Step::Done(Err(OpError::Offline(_))) if self.snapshot.is_some() => {
-                self.finish(at, Err(OpError::NoData));
+                self.finish(now, at, Err(OpError::NoData));
             }
             Step::Done(Ok(_)) if next_tag_range(at, &mut self.engine).is_some() => {
                 self.engine.slots.set_stage(at, AWAITS_READER);
             }
             Step::Done(result) => {
                 self.waiters.watch.note_result(&self.engine.slots.body(at).request.op, &result);
-                self.engine.slots.body(at).ttl = self.reply_ttl(now, at, &result);
-                let retrier = self.retrying_thread(at, &result);
-                self.finish(at, result);
-                retrier.into_iter().for_each(|pid| self.locking.expect_retry(now, pid));
+                self.engine.slots.body(at).ttl =
+                    kernel_cache::reply_ttl(now, at, &result, &mut self.engine);
+                self.finish(now, at, result);
             }
             Step::Wait(Wait::Space(blocks)) => {
                 self.with_space(|space, cx| space.begin_check(now, at, blocks, cx));
@@ -127,8 +131,8 @@ impl Mount<'_> {
     }
 
     /// Completes an operation, which no longer holds anything.
-    pub(super) fn finish(&mut self, at: usize, result: Result<op::Reply, OpError>) {
-        self.locking.end_retry(&self.engine.slots.body(at).request);
+    fn finish(&mut self, now: Instant, at: usize, result: Result<op::Reply, OpError>) {
+        self.retries.on_finished(now, &self.engine.slots.body(at).request, &result);
         self.engine.slots.wake_busy(at, None);
         match self.engine.slots.body(at).deletes {
             None => self.engine.slots.set_answer(at, PendingAnswer::Done(result)),
@@ -172,6 +176,6 @@ impl Mount<'_> {
             return self.engine.slots.set_stage(at, Stage::Parked(Park::Until(later)));
         }
         self.engine.end_task(now, at);
-        self.finish(at, Err(error));
+        self.finish(now, at, Err(error));
     }
 }

@@ -1,8 +1,9 @@
 //! What the parts of a mount may know of its state as a whole.
 
 /// The mount's lifecycle state, ignoring the lease.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Lifecycle {
+    #[default]
     Joining,
     Mounted,
     Leaving,

@@ -8,7 +8,7 @@
 
 use super::Mount;
 use super::link::device_check::DeviceCheck;
-use super::shutdown::Refusal;
+use super::membership::Refusal;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;

@@ -20,11 +20,13 @@
 //! * The mount confirms a freeze only if it is still quiet when the leader ends it.
 //! * The freeze ends at its timeout, with or without a leader.
 
-use super::Mount;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, Reply};
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{ClientAnswer, Outcome};
+use crate::format::wire::message::ClientAnswer;
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
 use crate::node::More;
@@ -44,7 +46,7 @@ enum Phase {
     Quiet,
 }
 
-/// The state of a freeze.
+/// The part of a mount that freezes.
 #[derive(Debug, Default)]
 pub(super) struct Freeze {
     phase: Phase,
@@ -83,81 +85,93 @@ impl Freeze {
     pub(super) fn deadline(&self) -> Option<Instant> {
         (self.phase != Phase::Running).then_some(self.until)
     }
-}
 
-impl Mount<'_> {
     /// Whether the volume is frozen, or a freeze is being reached.
-    #[must_use]
-    pub fn is_freezing(&self) -> bool {
-        self.freeze.phase != Phase::Running
+    pub(super) fn is_active(&self) -> bool {
+        self.phase != Phase::Running
     }
 
     /// Handles the leader's request to stop writing for at most `ms` milliseconds.
-    pub(super) fn on_quiesce(&mut self, now: Instant, ticket: Ticket, ms: u64) {
-        self.end_freeze();
-        if self.shutdown.quiescing {
-            let leaves = Outcome::Failed(ErrorCode::Stopping, None);
-            let _ = self.link.leader.session.answer(ticket, &leaves);
+    pub(super) fn on_quiesce(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        ms: u64,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        self.end(engine, link);
+        if mount.is_quiescing {
+            link.answer(ticket, Err(ErrorCode::Stopping));
             return;
         }
-        self.link.leader.session.recorded(ticket);
-        (self.freeze.phase, self.freeze.asked) = (Phase::Pages, Some(ticket));
-        self.freeze.until = now.plus(Duration::from_millis(ms.min(u32::MAX.into())));
-        self.engine.slots.pause_deletions(true);
+        (self.phase, self.asked) = (Phase::Pages, Some(ticket));
+        self.until = now.plus(Duration::from_millis(ms.min(u32::MAX.into())));
+        engine.slots.pause_deletions(true);
     }
 
     /// Handles the end of the freeze, and answers whether it held until now.
-    pub(super) fn on_unfreeze(&mut self, ticket: Ticket) {
-        let outcome = match self.freeze.phase == Phase::Quiet {
-            true => Outcome::Done(ClientAnswer::Unfreeze),
-            false => Outcome::Failed(ErrorCode::Stale, None),
+    pub(super) fn on_unfreeze(
+        &mut self,
+        ticket: Ticket,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        let outcome = match self.phase == Phase::Quiet {
+            true => Ok(ClientAnswer::Unfreeze),
+            false => Err(ErrorCode::Stale),
         };
-        self.end_freeze();
-        let _ = self.link.leader.session.answer(ticket, &outcome);
+        self.end(engine, link);
+        link.answer(ticket, outcome);
     }
 
     /// Ends the freeze of an earlier leader, whose request needs no answer.
-    pub(super) fn forget_freeze(&mut self) {
-        self.freeze.asked = None;
-        self.end_freeze();
+    pub(super) fn forget(&mut self, engine: &mut Engine<'_>, link: &mut Link<'_>) {
+        self.asked = None;
+        self.end(engine, link);
     }
 
-    fn end_freeze(&mut self) {
-        if let Some(ticket) = self.freeze.asked.take() {
-            let busy = Outcome::Failed(ErrorCode::Busy, None);
-            let _ = self.link.leader.session.answer(ticket, &busy);
+    fn end(&mut self, engine: &mut Engine<'_>, link: &mut Link<'_>) {
+        if let Some(ticket) = self.asked.take() {
+            link.answer(ticket, Err(ErrorCode::Busy));
         }
-        self.freeze.phase = Phase::Running;
-        self.engine.slots.pause_deletions(false);
-        self.engine.slots.wake(|park| *park == Park::Frozen);
+        self.phase = Phase::Running;
+        engine.slots.pause_deletions(false);
+        engine.slots.wake(|park| *park == Park::Frozen);
     }
 
     /// Advances the freeze.
-    pub(super) fn step_freeze(&mut self, now: Instant) -> More {
-        match self.freeze.phase {
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) -> More {
+        match self.phase {
             Phase::Running => return More::No,
-            _ if self.has_ended() => self.forget_freeze(),
-            _ if self.freeze.until <= now => self.end_freeze(),
+            _ if mount.has_ended() => self.forget(engine, link),
+            _ if self.until <= now => self.end(engine, link),
             Phase::Pages => {
-                let is_idle = self.hold_back_all(now);
-                let has_pages = !is_active(Mutant::FreezeIgnoresPages)
-                    && self.engine.locks.write_back_pages(now);
+                let is_idle = self.hold_back_all(now, engine);
+                let has_pages =
+                    !is_active(Mutant::FreezeIgnoresPages) && engine.locks.write_back_pages(now);
                 if has_pages || !is_idle {
                     return More::No;
                 }
-                self.freeze.phase = Phase::Draining;
+                self.phase = Phase::Draining;
             }
             Phase::Draining => {
-                if !self.hold_back_all(now) || !self.is_committed() {
+                if !self.hold_back_all(now, engine) || !is_committed(engine) {
                     return More::No;
                 }
-                self.freeze.phase = Phase::Stopping;
+                self.phase = Phase::Stopping;
             }
-            Phase::Stopping if self.freeze.writes == 0 => {
-                self.freeze.phase = Phase::Quiet;
-                if let Some(ticket) = self.freeze.asked.take() {
-                    let quiet = Outcome::Done(ClientAnswer::Quiesce);
-                    let _ = self.link.leader.session.answer(ticket, &quiet);
+            Phase::Stopping if self.writes == 0 => {
+                self.phase = Phase::Quiet;
+                if let Some(ticket) = self.asked.take() {
+                    link.answer(ticket, Ok(ClientAnswer::Quiesce));
                 }
             }
             Phase::Stopping | Phase::Quiet => return More::No,
@@ -165,68 +179,68 @@ impl Mount<'_> {
         More::Yes
     }
 
-    fn is_committed(&self) -> bool {
-        (!self.engine.is_dirty() || is_active(Mutant::FreezeBeforeCommit))
-            && self.engine.transactions.is_idle()
-            && !self.engine.journal.is_writing()
-            && !self.engine.has_write_behind
-    }
-
     /// Holds back every operation that must wait for the thaw and can. Returns whether no other is
     /// left.
-    fn hold_back_all(&mut self, now: Instant) -> bool {
+    fn hold_back_all(&self, now: Instant, engine: &mut Engine<'_>) -> bool {
         let mut is_idle = true;
-        for at in 0..self.engine.slots.high_water() {
-            is_idle &= match self.engine.slots.stage(at) {
+        for at in 0..engine.slots.high_water() {
+            is_idle &= match engine.slots.stage(at) {
                 Stage::Free | Stage::Parked(Park::Frozen) => true,
-                _ if !self.conflicts_with_freeze(at) => true,
+                _ if !self.conflicts(at, engine) => true,
                 Stage::Answering => {
-                    matches!(self.engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
+                    matches!(engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
                 }
                 Stage::Transferring | Stage::CheckingAccess | Stage::Parked(Park::Zeroing) => false,
-                Stage::Ready | Stage::Parked(_) => self.hold_back(now, at),
+                Stage::Ready | Stage::Parked(_) => self.hold_back(now, at, engine),
             };
         }
         is_idle
     }
 
     /// Whether the operation must not be in progress at the end of the current phase.
-    fn conflicts_with_freeze(&mut self, at: usize) -> bool {
-        let body = self.engine.slots.body(at);
-        match self.freeze.phase {
+    fn conflicts(&self, at: usize, engine: &mut Engine<'_>) -> bool {
+        let body = engine.slots.body(at);
+        match self.phase {
             Phase::Running => false,
             // It refuses them.
-            _ if self.engine.config.read_only => false,
+            _ if engine.config.read_only => false,
             _ if matches!(body.request.op, Op::ReadPages { stores: true, .. }) => true,
             Phase::Pages => false,
             Phase::Quiet if is_active(Mutant::FrozenMountWrites) => false,
             Phase::Draining | Phase::Stopping | Phase::Quiet => {
-                body.deletes.is_some() || self.engine.fs.may_change(&body.request.op)
+                body.deletes.is_some() || engine.fs.may_change(&body.request.op)
             }
         }
     }
 
     /// Makes an operation wait for the thaw, if it must and has changed nothing. Returns whether it
     /// did. An update of the access time is dropped instead, because a reader waits for it.
-    pub(super) fn hold_back(&mut self, now: Instant, at: usize) -> bool {
-        if !self.conflicts_with_freeze(at) {
+    pub(super) fn hold_back(&self, now: Instant, at: usize, engine: &mut Engine<'_>) -> bool {
+        if !self.conflicts(at, engine) {
             return false;
         }
-        let body = self.engine.slots.body(at);
+        let body = engine.slots.body(at);
         if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
             return false;
         }
-        self.engine.end_task(now, at);
-        if matches!(self.engine.slots.body(at).request.op, Op::UpdateAtime { .. }) {
-            self.engine.slots.finish(at, Ok(Reply::Empty));
+        engine.end_task(now, at);
+        if matches!(engine.slots.body(at).request.op, Op::UpdateAtime { .. }) {
+            engine.slots.finish(at, Ok(Reply::Empty));
             return true;
         }
-        self.engine.slots.wake_busy(at, None);
-        let body = self.engine.slots.body(at);
+        engine.slots.wake_busy(at, None);
+        let body = engine.slots.body(at);
         body.task.restart();
         // Like a wait for a lock, this one may outlast an invalidation of the kernel's caches.
         body.has_awaited_lock = true;
-        self.engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
+        engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
         true
     }
+}
+
+fn is_committed(engine: &Engine<'_>) -> bool {
+    (!engine.is_dirty() || is_active(Mutant::FreezeBeforeCommit))
+        && engine.transactions.is_idle()
+        && !engine.journal.is_writing()
+        && !engine.has_write_behind
 }

@@ -72,11 +72,11 @@ impl Mount<'_> {
             && !self.engine.loans.is_requesting()
             && !self.is_trimming()
             && self.engine.fs.declared.request().is_none()
-            && self.notice.is_none()
+            && !self.notices.wants_device_size()
             && !self.is_freezing()
             && self.engine.file_locks.is_at_rest()
             && self.link.leader.session.is_at_rest();
-        match self.lifecycle {
+        match self.membership.lifecycle() {
             _ if self.snapshot.is_some() => Some(Obstacle::Snapshot),
             Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
                 Some(Obstacle::Ended)
@@ -115,7 +115,7 @@ impl Mount<'_> {
         self.engine.fs.export(sink);
         self.declarations.export(&self.engine, sink);
         self.engine.file_locks.export(sink);
-        self.locking.export_retries(sink);
+        self.retries.export(sink);
         Ok(())
     }
 
@@ -146,7 +146,7 @@ impl Mount<'_> {
             | Tag::Retention
             | Tag::Retained
             | Tag::RetainedExempt => self.declarations.import(tag, fields, &mut self.engine),
-            Tag::StaleRetry => self.locking.import_retry(fields),
+            Tag::StaleRetry => self.retries.import(fields),
             // These are the platform's.
             _ => Err(ImportError::Unknown),
         }
@@ -179,7 +179,7 @@ impl Mount<'_> {
     /// Whether the mount waits for a leader under its predecessor's lease.
     pub(super) fn has_inherited_lease(&self) -> bool {
         self.handover.is_successor
-            && self.lifecycle == Lifecycle::Joining
+            && self.membership.lifecycle() == Lifecycle::Joining
             && !self.link.lease.is_expired()
     }
 

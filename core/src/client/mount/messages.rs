@@ -6,18 +6,23 @@
 //!   capacity may be queued after it.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
+use super::declarations::Declarations;
+use super::engine::Engine;
+use super::link::Link;
 use super::locks::file_locks;
+use super::membership::Refusal;
+use super::orphans::Orphans;
 use super::scans::Scans;
 use super::space::Space;
-use super::{Lifecycle, Mount, Violation};
+use super::{Lifecycle, Mount, Violation, orphans};
 use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
 use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord, InoSet,
-    LockNotify, ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest,
-    SettingsNotice, ShardGrant, Statfs, Verdict,
+    ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord, LockNotify,
+    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice,
+    ShardGrant,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{Seq, Term};
@@ -25,6 +30,7 @@ use crate::lock::client::Reply;
 use crate::lock::{Held, LockName, Mode, ToClient};
 use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
 use crate::trace::TraceEvent;
+use heapless::Vec;
 use outrider_hal::Instant;
 
 /// Messages handled per step.
@@ -36,42 +42,26 @@ enum Received {
     Handled,
     /// An answer to a loan request.
     Lent,
-    /// An answer to a transaction; `None` for a duplicate.
-    Durable(Option<Durable>),
+    Durable(Durable),
     Root(RootNow),
-    Statfs(Statfs),
     Shard(ShardGrant),
-    /// The number of clients that have not acknowledged new quota limits.
-    Announced(u64),
-    /// A client's announcement, with a root that may have new quota limits.
-    LimitsChanged(ManifestRoot),
-    Verdict(Verdict),
     Failed(ErrorCode),
     /// An acknowledgement of a compaction message.
     Compaction,
-    /// A request, and its answer.
-    Answer(Answer),
+    /// A request that is executed, with its answer.
+    Executed(Result<ClientAnswer<'static>, ErrorCode>),
     /// A lock grant, revoke or refusal, and the exclusions of a partial grant.
     Lock(LockNotify, Option<Exclusions>),
+    /// A request for the held locks, from this key on.
+    Recover(Key),
+    Recall,
+    /// A client's announcement, with a root that may have new quota limits.
+    LimitsChanged(ManifestRoot),
     /// The start of a freeze that lasts at most this many milliseconds.
     Quiesce(u64),
     Unfreeze,
     Settings(SettingsNotice),
     Preempt(Preempt),
-}
-
-/// The answer to a request from the server.
-enum Answer {
-    /// The number of blocks that will be returned.
-    Recall(u64),
-    InUse(InoSet),
-    Compact(Result<(), ErrorCode>),
-    /// An acknowledgement.
-    FileLockNotify,
-    /// An acknowledgement.
-    RetainedFiles,
-    /// The held locks, from this key on.
-    Recover(Key),
 }
 
 impl<'m> Mount<'m> {
@@ -82,17 +72,21 @@ impl<'m> Mount<'m> {
         while let Some(end) = self.link.leader.poll_lost(now) {
             self.on_lost(now, end);
         }
-        self.check_foreign_leader(now);
+        if self.membership.lifecycle() == Lifecycle::Joining
+            && let Some(at) = self.link.leader.foreign_leader()
+        {
+            self.refuse(now, Refusal::OtherDevice(at));
+        }
         self.link.check_leader_writes(now, self.engine.config.timing.lease, self.is_operating());
         while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed {
                         self.engine.compactor.handle_new_leader();
-                        self.forget_freeze();
+                        self.freeze.forget(&mut self.engine, &mut self.link);
                         self.trimmer.handle_new_leader();
                         self.bad_blocks.on_new_leader();
-                        self.begin_file_locks();
+                        file_locks::on_new_leader(&mut self.engine, &self.link);
                     }
                     self.on_up(now, term);
                 }
@@ -112,7 +106,7 @@ impl<'m> Mount<'m> {
     fn on_up(&mut self, now: Instant, term: Term) {
         self.engine.counters.greetings += 1;
         self.engine.emit(now, TraceEvent::SessionUp { client: self.client(), term });
-        if self.lifecycle == Lifecycle::Evicted {
+        if self.membership.lifecycle() == Lifecycle::Evicted {
             // An evicted client has no locks, and only sends its farewell.
             return self.link.leader.on_admitted();
         }
@@ -134,7 +128,7 @@ impl<'m> Mount<'m> {
         self.engine.emit(now, TraceEvent::SessionLost { reason: end });
         match end {
             End::Refused { error: ErrorCode::Evicted, proven: true } => self.on_evicted(now),
-            End::Farewell => self.on_farewell_done(),
+            End::Farewell => self.membership.on_farewell_done(&mut self.link),
             End::Closed
             | End::Record(_)
             | End::Malformed(_)
@@ -152,162 +146,87 @@ impl<'m> Mount<'m> {
 
     /// Handles the next message. Returns false if there is none.
     fn take_message(&mut self, now: Instant) -> Result<bool, Violation> {
-        while self
-            .link
-            .leader
-            .session
-            .take_blocks(now, |blocks| self.engine.reader.adopt_packed(blocks))
-        {}
-        let taken = match self.link.leader.session.head() {
-            None => return Ok(false),
-            Some(Incoming::Answer(_, Outcome::Done(answer))) => {
-                match answer {
-                    ServerAnswer::Orphans(unused) => {
-                        self.orphans.on_answered(|at| unused.contains(at));
-                        Received::Handled
-                    }
-                    ServerAnswer::Transaction(done) => {
-                        Received::Durable(self.engine.transactions.handle_done(
-                            &mut self.engine.items,
-                            &mut self.engine.loans,
-                            &done,
-                        ))
-                    }
-                    ServerAnswer::Loan(loan) => {
-                        self.engine.loans.handle_loan(&loan);
-                        Received::Lent
-                    }
-                    ServerAnswer::FileLocks(list) => {
-                        file_locks::on_messages(&mut self.engine.file_locks, &list)
-                            .map_err(|_| Violation)?;
-                        Received::Handled
-                    }
-                    ServerAnswer::Declare => {
-                        self.declarations.on_recorded(&mut self.engine);
-                        Received::Handled
-                    }
-                    ServerAnswer::Registered => {
-                        self.reservation.on_registered(now, true, &self.engine);
-                        Received::Handled
-                    }
-                    ServerAnswer::Trim(loan) => {
-                        self.trimmer.handle_loan(now, &loan)?;
-                        Received::Handled
-                    }
-                    ServerAnswer::ReportWaiters(refused) => {
-                        self.waiters.on_refused(&refused);
-                        Received::Handled
-                    }
-                    ServerAnswer::ListWaiters(list) => {
-                        self.waiters.on_answer(
-                            Ok(op::Reply::Bytes),
-                            list.bytes(),
-                            &mut self.engine.slots,
-                        );
-                        Received::Handled
-                    }
-                    ServerAnswer::RefuseWaiters(count) => {
-                        self.waiters.on_answer(
-                            Ok(op::Reply::Offset(count)),
-                            &[],
-                            &mut self.engine.slots,
-                        );
-                        Received::Handled
-                    }
-                    ServerAnswer::WatchWaiters(staged) => {
-                        self.waiters.watch.on_answer(now, &staged);
-                        Received::Handled
-                    }
-                    ServerAnswer::Shard(grant) => Received::Shard(grant),
-                    ServerAnswer::AnnounceLimits(waiting) => Received::Announced(waiting),
-                    ServerAnswer::Root(now) => Received::Root(now),
-                    ServerAnswer::Statfs(numbers) => Received::Statfs(numbers),
-                    ServerAnswer::ReportBadBlock(verdict) => Received::Verdict(verdict),
-                    ServerAnswer::CompactReady | ServerAnswer::Compacted => Received::Compaction,
-                    // A plain acknowledgement, or an answer to a request that clients never send.
-                    _ => Received::Handled,
-                }
-            }
-            Some(Incoming::Answer(_, Outcome::Failed(error, _))) => Received::Failed(error),
-            Some(Incoming::Request(request)) => match request {
-                ServerRequest::LockNotify(notify) => Received::Lock(notify, None),
-                ServerRequest::PartialGrant(grant) => {
-                    Received::Lock(grant.notice(), Some(grant.excluded))
-                }
-                ServerRequest::FileLockNotify(list) => {
-                    file_locks::on_messages(&mut self.engine.file_locks, &list)
-                        .map_err(|_| Violation)?;
-                    Received::Answer(Answer::FileLockNotify)
-                }
-                ServerRequest::RetainedFiles(files) => {
-                    if self.declarations.on_retained_files(&FileSet::of(files), &mut self.engine) {
-                        self.orphans.restart_scan(now);
-                    }
-                    Received::Answer(Answer::RetainedFiles)
-                }
-                ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
-                ServerRequest::Recover(from) => Received::Answer(Answer::Recover(from.into())),
-                ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
-                ServerRequest::LimitsChanged(root) => Received::LimitsChanged(root),
-                ServerRequest::Recall => {
-                    self.trimmer.handle_recall();
-                    let blocks = self.with_space(|space, cx| space.on_recall(now, cx));
-                    Received::Answer(Answer::Recall(blocks))
-                }
-                ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
-                ServerRequest::Unfreeze => Received::Unfreeze,
-                ServerRequest::InUse(inos) => {
-                    let mut used = InoSet::default();
-                    for (at, ino) in inos.iter().enumerate() {
-                        if self.engine.fs.uses(ino) {
-                            used.insert(at);
-                            if !self.engine.config.read_only {
-                                self.engine.fs.note_orphan_in_use(ino);
-                            }
-                        }
-                    }
-                    Received::Answer(Answer::InUse(used))
-                }
-                ServerRequest::Compact(asked) => {
-                    let begun = self.engine.compactor.handle_compact(&asked);
-                    Received::Answer(Answer::Compact(begun))
-                }
-            },
-        };
+        let session = &mut self.link.leader.session;
+        while session.take_blocks(now, |blocks| self.engine.reader.adopt_packed(blocks)) {}
+        let Some(received) = self.read_message(now)? else { return Ok(false) };
         let Some(ticket) = self.link.leader.session.take(now) else { return Ok(false) };
-        match taken {
-            Received::Answer(answer) => return self.answer(now, ticket, &answer).map(|()| true),
-            Received::Lock(notify, excluded) => {
-                self.on_lock_message(now, &notify, excluded.as_ref())?;
+        self.on_received(now, ticket, &received).map(|()| true)
+    }
+
+    /// Passes the message in the session's buffer to its part, unless that needs the session.
+    fn read_message(&mut self, now: Instant) -> Result<Option<Received>, Violation> {
+        let engine = &mut self.engine;
+        let answer = match self.link.leader.session.head() {
+            None => return Ok(None),
+            Some(Incoming::Request(request)) => {
+                return read_request(
+                    now,
+                    &request,
+                    &mut self.declarations,
+                    &mut self.orphans,
+                    engine,
+                )
+                .map(Some);
+            }
+            Some(Incoming::Answer(_, Outcome::Failed(error, _))) => {
+                return Ok(Some(Received::Failed(error)));
+            }
+            Some(Incoming::Answer(_, Outcome::Done(answer))) => answer,
+        };
+        let mut rest = Received::Handled;
+        match answer {
+            ServerAnswer::Orphans(unused) => self.orphans.on_answered(|at| unused.contains(at)),
+            ServerAnswer::Transaction(done) => {
+                // A duplicate makes nothing durable.
                 let done =
-                    excluded.map_or(ClientAnswer::LockNotify, |_| ClientAnswer::PartialGrant);
-                let done = Outcome::Done(done);
-                let _ = self.link.leader.session.answer(ticket, &done);
-                return Ok(true);
+                    engine.transactions.handle_done(&mut engine.items, &mut engine.loans, &done);
+                rest = done.map_or(Received::Handled, Received::Durable);
             }
-            Received::Settings(notice) => {
-                self.on_notice(now, ticket, &notice);
-                return Ok(true);
+            ServerAnswer::Loan(loan) => {
+                engine.loans.handle_loan(&loan);
+                rest = Received::Lent;
             }
-            Received::Preempt(preempt) => {
-                self.reservation.on_preempt_request(ticket, preempt, &mut self.link);
-                return Ok(true);
+            ServerAnswer::FileLocks(list) => file_locks::on_messages(&list, engine)?,
+            ServerAnswer::Declare => self.declarations.on_recorded(engine),
+            ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
+            ServerAnswer::Trim(loan) => self.trimmer.handle_loan(now, &loan)?,
+            ServerAnswer::ReportWaiters(refused) => self.waiters.on_refused(&refused),
+            ServerAnswer::ListWaiters(list) => {
+                self.waiters.on_answer(Ok(op::Reply::Bytes), list.bytes(), &mut engine.slots);
             }
-            Received::Quiesce(ms) => {
-                self.on_quiesce(now, ticket, ms);
-                return Ok(true);
+            ServerAnswer::RefuseWaiters(count) => {
+                self.waiters.on_answer(Ok(op::Reply::Offset(count)), &[], &mut engine.slots);
             }
-            Received::Unfreeze => {
-                self.on_unfreeze(ticket);
-                return Ok(true);
-            }
+            ServerAnswer::WatchWaiters(staged) => self.waiters.watch.on_answer(now, &staged),
+            ServerAnswer::AnnounceLimits(waiting) => self.quotas.on_announced(now, waiting),
+            ServerAnswer::Statfs(numbers) => self.statfs.update(now, &numbers, &mut engine.space),
+            ServerAnswer::ReportBadBlock(it) => self.bad_blocks.on_verdict(now, Ok(it), engine),
+            ServerAnswer::Shard(grant) => rest = Received::Shard(grant),
+            ServerAnswer::Root(root) => rest = Received::Root(root),
+            ServerAnswer::CompactReady | ServerAnswer::Compacted => rest = Received::Compaction,
+            // A plain acknowledgement, or an answer to a request that clients never send.
+            _ => {}
+        }
+        Ok(Some(rest))
+    }
+
+    /// Does the work that remains for a message.
+    fn on_received(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        received: &Received,
+    ) -> Result<(), Violation> {
+        let mount = self.conditions();
+        let Mount { engine, link, .. } = self;
+        match received {
             Received::Handled => {}
             Received::Lent => {
                 self.with_space(Space::on_lent);
-                self.note_loan_done();
+                self.membership.note_loan_done();
             }
-            Received::Durable(None) => {}
-            Received::Durable(Some(done)) => self.on_transaction_done(now, &done)?,
+            Received::Durable(done) => self.on_transaction_done(now, done)?,
+            Received::Root(root) => self.on_root(now, root)?,
             Received::Shard(grant) => {
                 let had_quotas = self.quotas.on_shard_granted();
                 self.note_root(&grant.root)?;
@@ -316,58 +235,42 @@ impl<'m> Mount<'m> {
                     .accounts
                     .set_shard(grant.shard, had_quotas.then_some(grant.ino_next));
             }
-            Received::Announced(waiting) => self.quotas.on_announced(now, waiting),
+            Received::Failed(error) => self.on_failed(now, ticket.kind(), *error)?,
+            Received::Compaction => {
+                self.compaction.on_answered(now, ticket.kind(), None, engine)?;
+            }
+            Received::Executed(result) => link.answer(ticket, *result),
+            Received::Lock(notify, excluded) => {
+                self.on_lock_message(now, notify, excluded.as_ref())?;
+                let done =
+                    excluded.map_or(ClientAnswer::LockNotify, |_| ClientAnswer::PartialGrant);
+                self.link.answer(ticket, Ok(done));
+            }
+            Received::Recover(from) => answer_recover(now, ticket, *from, engine, link)?,
+            Received::Recall => {
+                self.trimmer.handle_recall();
+                let blocks = self.with_space(|space, cx| space.on_recall(now, cx));
+                self.link.answer(ticket, Ok(ClientAnswer::Recall(blocks)));
+            }
             Received::LimitsChanged(root) => {
                 self.quotas.on_notice(now, ticket);
-                self.note_root(&root)?;
+                self.note_root(root)?;
                 self.engine.fs.accounts.note_new_limits();
             }
-            Received::Root(root) => self.on_root(now, &root)?,
-            Received::Statfs(numbers) => {
-                self.statfs.update(now, &numbers, &mut self.engine.space);
-            }
-            Received::Verdict(verdict) => {
-                self.bad_blocks.on_verdict(now, Ok(verdict), &mut self.engine)
-            }
-            Received::Failed(error) => self.on_failed(now, ticket.kind(), error)?,
-            Received::Compaction => {
-                self.compaction.on_answered(now, ticket.kind(), None, &mut self.engine)?
+            Received::Quiesce(ms) => self.freeze.on_quiesce(now, ticket, *ms, mount, engine, link),
+            Received::Unfreeze => self.freeze.on_unfreeze(ticket, engine, link),
+            Received::Preempt(it) => self.reservation.on_preempt_request(ticket, *it, link),
+            Received::Settings(notice) => {
+                if let Err(refusal) =
+                    self.notices.on_notice(ticket, notice, &mut self.statfs, engine)
+                {
+                    self.refuse(now, refusal);
+                }
+                // Only its answer acknowledges it.
+                return Ok(());
             }
         }
         self.link.leader.session.recorded(ticket);
-        Ok(true)
-    }
-
-    /// Sends the answer to a request from the server.
-    fn answer(&mut self, now: Instant, ticket: Ticket, answer: &Answer) -> Result<(), Violation> {
-        let mut records = heapless::Vec::<HeldRecord, HELD_LOCKS_MAX>::new();
-        let answer = match answer {
-            Answer::Recall(blocks) => ClientAnswer::Recall(*blocks),
-            Answer::InUse(used) => ClientAnswer::InUse(*used),
-            Answer::Compact(Ok(())) => ClientAnswer::Compact,
-            Answer::FileLockNotify => ClientAnswer::FileLockNotify,
-            Answer::RetainedFiles => ClientAnswer::RetainedFiles,
-            Answer::Compact(Err(error)) => {
-                let _ = self.link.leader.session.answer(ticket, &Outcome::Failed(*error, None));
-                return Ok(());
-            }
-            Answer::Recover(from) => {
-                let from = ToClient::Recover { from: *from };
-                match self.engine.locks.handle_message(now, self.link.leader.session.term(), &from)
-                {
-                    Ok(Reply::Batch(_)) => {}
-                    Ok(Reply::Nothing) | Err(_) => return Err(Violation),
-                }
-                let ToClient::Recover { from } = from else { return Err(Violation) };
-                let none = Held { name: LockName::RENAME, mode: Mode::Null };
-                let mut batch = [none; HELD_LOCKS_MAX];
-                let len = self.engine.locks.recover(from, &mut batch);
-                records.extend(batch[..len].iter().map(Held::emit));
-                ClientAnswer::Recover(HeldLocks::new(&records).map_err(|_| Violation)?)
-            }
-        };
-        // This fails only for a stale ticket, whose sender no longer waits.
-        let _ = self.link.leader.session.answer(ticket, &Outcome::Done(answer));
         Ok(())
     }
 
@@ -380,7 +283,7 @@ impl<'m> Mount<'m> {
     ) -> Result<(), Violation> {
         let message = ToClient::parse(&notify.lock).map_err(|_| Violation)?;
         self.trace_lock_received(now, &message);
-        if self.shutdown.quiescing {
+        if self.membership.is_quiescing() {
             // The farewell releases all locks.
             return Ok(());
         }
@@ -409,9 +312,7 @@ impl<'m> Mount<'m> {
                 return Err(Violation);
             }
             self.engine.transactions.open(answer.seq_open);
-            if self.lifecycle == Lifecycle::Joining {
-                self.lifecycle = Lifecycle::Mounted;
-            }
+            self.membership.on_joined();
         }
         Ok(())
     }
@@ -420,7 +321,7 @@ impl<'m> Mount<'m> {
     fn on_transaction_done(&mut self, now: Instant, done: &Durable) -> Result<(), Violation> {
         self.commit.on_recorded(now, done, &mut self.engine);
         Scans::on_committed(&mut self.engine, &self.link);
-        self.note_transaction_done();
+        self.membership.note_transaction_done();
         self.note_root(&done.root)?;
         self.scans.note_stable(done.stable);
         self.commit.on_durable(now, done, &mut self.engine);
@@ -449,11 +350,15 @@ impl<'m> Mount<'m> {
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
                 self.with_space(|space, cx| space.on_refused(now, error, cx));
-                self.note_loan_refused(now, error);
+                if let Err(refusal) = self.membership.note_loan_refused(error) {
+                    self.refuse(now, refusal);
+                }
             }
             Kind::Transaction => {
                 self.commit.on_refused(now, error, &mut self.engine);
-                self.note_transaction_refused(now, error);
+                if let Err(refusal) = self.membership.note_transaction_refused(error) {
+                    self.refuse(now, refusal);
+                }
             }
             Kind::Declare => self.declarations.on_refused(later),
             Kind::Trim => self.trimmer.on_refused(now, error),
@@ -463,7 +368,7 @@ impl<'m> Mount<'m> {
                 self.waiters.on_answer(Err(OpError::Io), &[], &mut self.engine.slots);
             }
             Kind::ReportBadBlock => self.bad_blocks.on_verdict(now, Err(error), &mut self.engine),
-            Kind::Farewell => self.on_farewell_failed(later),
+            Kind::Farewell => self.membership.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {
                 self.compaction.on_answered(now, kind, Some(error), &mut self.engine)?;
             }
@@ -478,12 +383,12 @@ impl<'m> Mount<'m> {
         if !self.link.is_up() {
             return;
         }
-        if self.shutdown.quiescing {
+        if self.membership.is_quiescing() {
             return self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
         }
         self.send_lock_messages(now);
-        self.send_file_locks();
-        if self.lifecycle == Lifecycle::Mounted {
+        file_locks::send_batch(&mut self.engine, &mut self.link);
+        if self.membership.lifecycle() == Lifecycle::Mounted {
             self.link.send_client_info(now);
         }
         self.reservation.send_registration(now, &mut self.link);
@@ -506,4 +411,63 @@ impl<'m> Mount<'m> {
             self.trace_lock_sent(now, &message);
         }
     }
+}
+
+/// Executes a request of the leader, unless that needs the session.
+fn read_request(
+    now: Instant,
+    request: &ServerRequest<'_>,
+    declarations: &mut Declarations,
+    orphans: &mut Orphans,
+    engine: &mut Engine<'_>,
+) -> Result<Received, Violation> {
+    Ok(match *request {
+        ServerRequest::LockNotify(notify) => Received::Lock(notify, None),
+        ServerRequest::PartialGrant(grant) => Received::Lock(grant.notice(), Some(grant.excluded)),
+        ServerRequest::Recover(from) => Received::Recover(from.into()),
+        ServerRequest::Recall => Received::Recall,
+        ServerRequest::LimitsChanged(root) => Received::LimitsChanged(root),
+        ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
+        ServerRequest::Unfreeze => Received::Unfreeze,
+        ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
+        ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
+        ServerRequest::FileLockNotify(list) => {
+            file_locks::on_messages(&list, engine)?;
+            Received::Executed(Ok(ClientAnswer::FileLockNotify))
+        }
+        ServerRequest::RetainedFiles(files) => {
+            if declarations.on_retained_files(&FileSet::of(files), engine) {
+                orphans.restart_scan(now);
+            }
+            Received::Executed(Ok(ClientAnswer::RetainedFiles))
+        }
+        ServerRequest::InUse(inos) => {
+            Received::Executed(Ok(ClientAnswer::InUse(orphans::in_use(&inos, engine))))
+        }
+        ServerRequest::Compact(asked) => {
+            let begun = engine.compactor.handle_compact(&asked);
+            Received::Executed(begun.map(|()| ClientAnswer::Compact))
+        }
+    })
+}
+
+/// Reports the held locks from this key on to a new leader.
+fn answer_recover(
+    now: Instant,
+    ticket: Ticket,
+    from: Key,
+    engine: &mut Engine<'_>,
+    link: &mut Link<'_>,
+) -> Result<(), Violation> {
+    let term = link.leader.session.term();
+    match engine.locks.handle_message(now, term, &ToClient::Recover { from }) {
+        Ok(Reply::Batch(_)) => {}
+        Ok(Reply::Nothing) | Err(_) => return Err(Violation),
+    }
+    let mut batch = [Held { name: LockName::RENAME, mode: Mode::Null }; HELD_LOCKS_MAX];
+    let len = engine.locks.recover(from, &mut batch);
+    let records: Vec<HeldRecord, HELD_LOCKS_MAX> = batch[..len].iter().map(Held::emit).collect();
+    let held = HeldLocks::new(&records).map_err(|_| Violation)?;
+    link.answer(ticket, Ok(ClientAnswer::Recover(held)));
+    Ok(())
 }

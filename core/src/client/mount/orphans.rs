@@ -19,7 +19,7 @@ use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
 use crate::format::wire::Kind;
-use crate::format::wire::message::{ClientRequest, Inos};
+use crate::format::wire::message::{ClientRequest, InoSet, Inos};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -209,4 +209,18 @@ impl Orphans {
     pub(super) fn on_confirmed(&mut self, ino: Ino, is_unlinked: bool) {
         self.queue.on_confirmed(ino, is_unlinked);
     }
+}
+
+/// Which of the orphans that another client wants to delete are in use here.
+pub(super) fn in_use(inos: &Inos<'_>, engine: &mut Engine<'_>) -> InoSet {
+    let mut used = InoSet::default();
+    for (at, ino) in inos.iter().enumerate() {
+        if engine.fs.uses(ino) {
+            used.insert(at);
+            if !engine.config.read_only {
+                engine.fs.note_orphan_in_use(ino);
+            }
+        }
+    }
+    used
 }

@@ -3,13 +3,17 @@
 
 use super::Mount;
 use super::conditions::Lifecycle;
+use super::locks::{file_locks, kernel_cache};
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::archive::Awaited;
-use crate::client::op::{self, Answer, Op, OpError, Request, RequestId, Resume};
+use crate::client::op::{self, Answer, Handle, Op, OpError, Request, RequestId, Resume};
 use crate::fair_share::LimitReached;
+use crate::file_locks::FileLock;
+use crate::file_locks::client::{CallId, LockCommand, RequestsFull};
 use crate::format::bad_block::BadBlock;
 use crate::format::wire::message::{ClientInfo, Preempt, TrimRequest};
 use crate::format::{BlockNo, Ino};
+use crate::lock::client::kernel_cache::Invalidation;
 use crate::mutant::{Mutant, is_active};
 use crate::reservation::{Mode, Passage, Registration};
 use core::time::Duration;
@@ -34,7 +38,7 @@ impl<'m> Mount<'m> {
             self.engine.forget(now, &mut request);
             return Ok(());
         }
-        match self.lifecycle {
+        match self.membership.lifecycle() {
             Lifecycle::Joining | Lifecycle::Mounted => {}
             Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
                 return Err(request);
@@ -49,15 +53,15 @@ impl<'m> Mount<'m> {
             Op::Flush { ino, .. } => self.engine.file_locks.close_barrier(ino).map(Park::Closing),
             _ => None,
         };
-        let at =
-            self.engine.slots.begin(id, self.blocks_page_invalidation(&request.op), request)?;
+        let is_urgent = kernel_cache::blocks_page_invalidation(&request.op, &self.engine);
+        let at = self.engine.slots.begin(id, is_urgent, request)?;
         if let Some((ino, handle)) = closed {
             self.engine.file_locks.release(ino, handle.0);
         }
         if let Some(park) = park {
             self.engine.slots.set_stage(at, Stage::Parked(park));
         }
-        self.delay_retry(at);
+        self.retries.delay_retry(at, &mut self.engine);
         self.trace_request(now, at);
         Ok(())
     }
@@ -65,7 +69,8 @@ impl<'m> Mount<'m> {
     /// The next answer for the platform. Drain these promptly after each
     /// [`step`](crate::node::Node::step), because an answer is valid only under the lease.
     pub fn poll_answer(&mut self) -> Option<(RequestId, Answer<&'m mut [u8]>)> {
-        if let Some((id, result)) = self.poll_file_lock().or_else(|| self.trimmer.poll_answer()) {
+        let lock = file_locks::poll_answer(self.may_submit(), &mut self.engine, &self.link);
+        if let Some((id, result)) = lock.or_else(|| self.trimmer.poll_answer()) {
             return Some((id, Answer::Done { result, buffer: None, ttl: op::ReplyTtl::default() }));
         }
         let at = if self.link.lease.is_expired() && !self.has_ended() {
@@ -111,7 +116,7 @@ impl<'m> Mount<'m> {
     pub fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
         let Some(at) = self.engine.slots.find(id) else {
             if resume == Resume::Interrupted {
-                self.cancel_file_lock(id);
+                self.engine.file_locks.cancel(CallId(id.0), self.link.reaches_leader());
                 self.trimmer.interrupt(id);
             }
             return;
@@ -144,6 +149,30 @@ impl<'m> Mount<'m> {
         }
     }
 
+    /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
+    /// time limit; a test gets [`op::Reply::FileLock`]. It counts against the shares of the user
+    /// that opened the file.
+    pub fn submit_file_lock(
+        &mut self,
+        id: RequestId,
+        want: LockCommand,
+        lock: &FileLock,
+    ) -> Result<(), RequestsFull> {
+        let user = self.engine.fs.opener(Handle(lock.handle)).unwrap_or(u32::MAX);
+        self.engine.file_locks.begin(CallId(id.0), user, want, lock)?;
+        if self.has_ended() {
+            self.engine.file_locks.handle_eviction();
+        }
+        Ok(())
+    }
+
+    /// Releases a process's fcntl(2) locks on a file, because it has closed a descriptor. The
+    /// following [`Flush`](Op::Flush) waits for the leader's acknowledgement.
+    /// Locks owned by an open file end with its [`Release`](Op::Release).
+    pub fn close_file_locks(&mut self, ino: Ino, owner: u64) {
+        self.engine.file_locks.close(ino, owner);
+    }
+
     /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
     /// frees have been committed. The answer comes like a request's: [`op::Reply::Offset`] with the
     /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
@@ -161,6 +190,34 @@ impl<'m> Mount<'m> {
             return Err(OpError::Invalid);
         }
         self.trimmer.submit(now, self.conditions(), id, range)
+    }
+
+    /// The next invalidation of the kernel's caches under a lock. Poll it after each
+    /// [`poll_answer`](Self::poll_answer).
+    pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
+        if self.is_handing_over() {
+            return None;
+        }
+        self.engine
+            .locks
+            .poll_invalidation()
+            .inspect(|invalidation| self.trace_invalidation_started(invalidation))
+    }
+
+    /// Reports that all threads have applied the replies that this invalidation covers.
+    pub fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
+        self.engine.locks.replies_applied(now, invalidation);
+    }
+
+    /// Completes an invalidation.
+    pub fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
+        self.trace_invalidation_finished(now, invalidation);
+        self.engine.locks.invalidated(now, invalidation);
+    }
+
+    /// Reports that the kernel caches nothing, because the file system is unmounted.
+    pub fn all_invalidated(&mut self, now: Instant) {
+        self.engine.locks.all_invalidated(now);
     }
 
     /// Whether the kernel must drop its clean pages, because an evicted client may have changed
@@ -253,7 +310,7 @@ impl<'m> Mount<'m> {
     /// [`Counters::flushes_failed`](crate::client::mount::Counters::flushes_failed).
     #[must_use]
     pub fn poll_sync(&self, ticket: u64) -> Option<Result<(), OpError>> {
-        if matches!(self.lifecycle, Lifecycle::Evicted | Lifecycle::Refused) {
+        if matches!(self.membership.lifecycle(), Lifecycle::Evicted | Lifecycle::Refused) {
             return Some(Err(OpError::Io));
         }
         let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.engine.journal.is_writing();
@@ -264,5 +321,12 @@ impl<'m> Mount<'m> {
     /// window in which a crash loses changes; it does not close it.
     pub fn sync_when_idle(&mut self) {
         self.syncs.enable_when_idle();
+    }
+
+    /// Starts to unmount: rejects new requests, finishes those in progress, commits everything and
+    /// sends the farewell, which returns all loans. Waits for a server unless it has never reached
+    /// one. Handles need not be closed.
+    pub fn leave(&mut self, _now: Instant) {
+        self.membership.leave();
     }
 }

@@ -91,7 +91,6 @@ impl Reservation {
         preempt: Preempt,
         link: &mut Link<'_>,
     ) {
-        link.leader.session.recorded(ticket);
         self.asked = Some((ticket, preempt));
         self.answer_proven_preempt(link);
         if self.current.is_none() {

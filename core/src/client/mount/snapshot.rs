@@ -19,8 +19,11 @@
 //! Durable changes are in that root or in the clients' journals, whose runs are read as if they had
 //! been replayed. Open transactions and loans do not matter to a reader.
 
-use super::shutdown::Refusal;
-use super::{Lifecycle, Mount};
+use super::Lifecycle;
+use super::engine::Engine;
+use super::link::Link;
+use super::membership::{Membership, Refusal};
+use super::space::statfs::StatfsCache;
 use crate::format::quorum::Slot;
 use crate::format::records::ManifestEntry;
 use crate::format::root::Root;
@@ -87,6 +90,11 @@ impl<'m> SnapshotVolume<'m> {
             },
         }
     }
+
+    /// What a server would answer to a root request.
+    pub(super) fn root(&self) -> &RootNow {
+        &self.root
+    }
 }
 
 /// The local substitute for a server.
@@ -97,68 +105,75 @@ pub(super) struct LocalServer {
     grants: u64,
 }
 
-impl<'m> Mount<'m> {
-    /// Makes this a snapshot mount. Must be the first call on a read-only mount.
-    ///
-    /// Returns false if the volume's state is invalid.
-    pub fn mount_snapshot(&mut self, now: Instant, volume: &SnapshotVolume<'m>) -> bool {
-        assert!(self.engine.config.read_only, "a snapshot mount is read-only");
-        let RootNow { root, seq_stable, seq_open } = volume.root;
-        if self.note_root(&root).is_err() || self.engine.locks.handle_greeting(TERM, false).is_err()
-        {
-            return false;
+impl LocalServer {
+    /// Admits the mount, which has recorded the root. Returns `None` if the volume's state is
+    /// invalid.
+    pub(super) fn start<'m>(
+        now: Instant,
+        volume: &SnapshotVolume<'m>,
+        statfs: &mut StatfsCache,
+        engine: &mut Engine<'m>,
+        link: &mut Link<'_>,
+    ) -> Option<LocalServer> {
+        let RootNow { root, seq_open, .. } = volume.root;
+        if engine.locks.handle_greeting(TERM, false).is_err() {
+            return None;
         }
-        if volume.logged.iter().any(|run| run.check(self.engine.config.volume.blocks()).is_err()) {
-            return false;
+        if volume.logged.iter().any(|run| run.check(engine.config.volume.blocks()).is_err()) {
+            return None;
         }
         if !is_active(Mutant::SnapshotWithoutJournals) {
-            self.engine.reader.overlay(volume.logged);
+            engine.reader.overlay(volume.logged);
         }
-        self.scans.note_stable(seq_stable);
-        self.engine.transactions.open(seq_open);
-        self.statfs.update(now, &volume.statfs, &mut self.engine.space);
-        self.link.watch_only(now, self.engine.config.volume.blocks());
-        self.snapshot = Some(LocalServer { root, grants: 0 });
-        true
+        engine.transactions.open(seq_open);
+        statfs.update(now, &volume.statfs, &mut engine.space);
+        link.watch_only(now, engine.config.volume.blocks());
+        Some(LocalServer { root, grants: 0 })
     }
 
-    /// Does the server's work locally.
-    pub(super) fn step_snapshot(&mut self, now: Instant) -> More {
-        let Some(mut server) = self.snapshot.filter(|_| !self.has_ended()) else { return More::No };
-        let is_written = |slot: &Slot| self.link.leader.watcher.is_written(*slot);
+    /// Does the server's work locally. Fails if a server uses the volume.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        membership: &mut Membership,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) -> Result<More, Refusal> {
+        if membership.lifecycle().has_ended() {
+            return Ok(More::No);
+        }
+        let is_written = |slot: &Slot| link.leader.watcher.is_written(*slot);
         if let Some(slot) = Slot::ALL.into_iter().find(is_written)
             && !is_active(Mutant::SnapshotWithoutDeviceCheck)
         {
-            self.refuse(now, Refusal::InUse(slot));
-            return More::Yes;
+            return Err(Refusal::InUse(slot));
         }
-        if self.lifecycle == Lifecycle::Joining
-            && self.link.leader.watcher.sees_no_running_voter(OBSERVE_MAX)
+        if membership.lifecycle() == Lifecycle::Joining
+            && link.leader.watcher.sees_no_running_voter(OBSERVE_MAX)
         {
-            self.lifecycle = Lifecycle::Mounted;
-            self.link.lease.grant_locally(LEASE_END);
-            self.engine.locks.handle_lease(now, LEASE_END);
-            return More::Yes;
+            membership.on_joined();
+            link.lease.grant_locally(LEASE_END);
+            engine.locks.handle_lease(now, LEASE_END);
+            return Ok(More::Yes);
         }
         let mut more = More::No;
-        while let Some(message) = self.engine.locks.poll_message(now) {
+        while let Some(message) = engine.locks.poll_message(now) {
             // Releases need no handling.
             let ToServer::Request { name, mode } = message else { continue };
-            server.grants += 1;
-            let grant = ToClient::Grant { name, generation: server.grants, mode };
-            let taken = self.engine.locks.handle_message(now, TERM, &grant);
+            self.grants += 1;
+            let grant = ToClient::Grant { name, generation: self.grants, mode };
+            let taken = engine.locks.handle_message(now, TERM, &grant);
             assert!(taken.is_ok(), "the grant matches the request");
             more = More::Yes;
         }
-        self.snapshot = Some(server);
-        if self.link.lease.take_root_wanted() {
-            let known = self.engine.reader.answer_root(&server.root);
+        if link.lease.take_root_wanted() {
+            let known = engine.reader.answer_root(&self.root);
             assert!(known.is_ok(), "the root was accepted at the start");
             more = More::Yes;
         }
-        if self.link.lease.answer_locally(&self.engine.slots) {
+        if link.lease.answer_locally(&engine.slots) {
             more = More::Yes;
         }
-        more
+        Ok(more)
     }
 }

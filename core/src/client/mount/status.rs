@@ -1,14 +1,15 @@
 //! A mount's status: its state, its counters and its resource usage.
 
 use super::counters::Counters;
-use super::shutdown::Refusal;
+use super::membership::Refusal;
 use super::slots::{Park, Stage};
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
-use crate::client::items;
-use crate::client::loans;
+use crate::client::{items, loans};
 use crate::file_locks::FileLock;
+use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
+use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
 use crate::format::{ClientId, CommitNo, Ino, Seq};
 use crate::lock::Mode;
 use crate::lock::client::View;
@@ -40,7 +41,7 @@ impl Mount<'_> {
     /// The state as of the last step.
     #[must_use]
     pub fn state(&self) -> MountState {
-        match self.lifecycle {
+        match self.membership.lifecycle() {
             Lifecycle::Joining => MountState::Joining,
             Lifecycle::Mounted if self.link.lease.is_expired() => MountState::Suspended,
             Lifecycle::Mounted => MountState::Mounted,
@@ -55,7 +56,7 @@ impl Mount<'_> {
     /// The reason for [`MountState::Refused`], or for a withdrawal.
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
-        self.shutdown.refusal
+        self.membership.refusal()
     }
 
     /// The error from the last server that refused the client, if none has admitted it since.
@@ -68,7 +69,7 @@ impl Mount<'_> {
     /// in flight.
     #[must_use]
     pub fn is_farewell_done(&self) -> bool {
-        self.shutdown.is_complete
+        self.membership.is_farewell_done()
     }
 
     /// The expiry time of the lease; `None` unless the mount may submit I/O and return read
@@ -199,5 +200,34 @@ impl Mount<'_> {
     #[must_use]
     pub fn loan_counters(&self) -> loans::Counters {
         self.engine.loans.counters()
+    }
+
+    /// Whether the volume is frozen, or a freeze is being reached.
+    #[must_use]
+    pub fn is_freezing(&self) -> bool {
+        self.freeze.is_active()
+    }
+
+    /// The confirmed settings of the volume, as far as the mount knows them.
+    #[must_use]
+    pub fn settings(&self) -> &Settings {
+        self.engine.config.volume.settings()
+    }
+
+    /// Whether the client is unmounting, has no connection to a server, and has nothing to commit
+    /// or to write. Only the farewell is missing, so its owner may stop waiting without losing
+    /// anything. The servers then treat the client as crashed.
+    #[must_use]
+    pub fn lacks_only_farewell(&self) -> bool {
+        self.membership.lifecycle() == Lifecycle::Leaving
+            && !self.link.is_up()
+            && !self.engine.is_dirty()
+            && self.is_quiet()
+    }
+
+    /// Whether the last leader supports file locks. Otherwise programs get no new ones.
+    #[must_use]
+    pub fn has_file_locks(&self) -> bool {
+        self.link.has_features(FEATURE_FILE_LOCKS)
     }
 }

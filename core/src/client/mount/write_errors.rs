@@ -12,10 +12,7 @@
 //!   the block's allocating write, and no failure was reported in between.
 //! * No read returns data after the loss of an allocating write was reported.
 
-use super::Mount;
-use super::shutdown::Refusal;
 use crate::mutant::{Mutant, is_active};
-use outrider_hal::Instant;
 
 /// The allocating writes that no successful flush has covered.
 #[derive(Debug, Default)]
@@ -50,42 +47,8 @@ impl AllocatingWrites {
     }
 
     /// Whether a flush that fails now may have lost one of them.
-    fn is_at_risk(&self) -> bool {
+    pub(super) fn is_at_risk(&self) -> bool {
         let is_in_flight = self.in_flight > 0 && !is_active(Mutant::AllocationInFlightIgnored);
         is_in_flight || self.has_unflushed || self.has_flushing
-    }
-}
-
-impl Mount<'_> {
-    /// Reports that the platform has given up a [write-behind](Self::set_write_behind) write.
-    /// `is_allocating` is true if any part of it [was](crate::client::op::Transfer::is_allocating).
-    ///
-    /// Call it before anything that is ordered after the write proceeds: a flush, or a transfer of
-    /// the same blocks.
-    pub fn handle_lost_write(&mut self, now: Instant, is_allocating: bool) {
-        // A mount that has ended drops its pending writes together with its other changes.
-        if !self.has_ended() {
-            self.on_data_lost(now, is_allocating && !is_active(Mutant::LostAllocationCommitted));
-        }
-    }
-
-    /// Handles the file data that a failed flush may have lost.
-    pub(super) fn on_flush_failed(&mut self, now: Instant) {
-        let is_at_risk = self.allocating.is_at_risk();
-        self.on_data_lost(now, is_at_risk && !is_active(Mutant::UnflushedAllocationCommitted));
-    }
-
-    fn on_data_lost(&mut self, now: Instant, is_allocating: bool) {
-        if !is_active(Mutant::CacheOutlivesFailedFlush) {
-            self.engine.locks.invalidate_copies();
-        }
-        if is_allocating && !self.has_ended() {
-            self.refuse(now, Refusal::LostWrite);
-        }
-        self.engine.counters.flushes_failed += 1;
-        if self.has_ended() {
-            // The successor's platform reports this loss for each unsynced inode, and no others.
-            self.engine.fs.dismiss_write_error();
-        }
     }
 }

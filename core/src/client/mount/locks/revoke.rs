@@ -5,39 +5,50 @@
 
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
-use crate::client::mount::Mount;
+use crate::client::mount::commit::Commit;
+use crate::client::mount::engine::Engine;
 use crate::format::key::KeyRange;
-use crate::lock::Mode;
 use crate::lock::client::Action;
+use crate::lock::{LockName, Mode};
 use crate::node::More;
 use outrider_hal::Instant;
 
 /// Items dropped per step, in each span of a lock.
 const DROPS_PER_STEP: u32 = 256;
 
-impl Mount<'_> {
+/// The part of a mount that gives up locks.
+#[derive(Debug, Default)]
+pub(crate) struct Revokes {
+    /// The lock whose cached items are being dropped, and the mode that it keeps.
+    dropping: Option<(LockName, Mode)>,
+}
+
+impl Revokes {
     /// Carries out the lock client's actions, dropping one lock's items at a time.
-    pub(crate) fn step_revokes(&mut self, now: Instant) -> More {
-        self.engine.locks.handle_timeout(now);
+    pub(crate) fn step(
+        &mut self,
+        now: Instant,
+        commit: &mut Commit,
+        engine: &mut Engine<'_>,
+    ) -> More {
+        engine.locks.handle_timeout(now);
         loop {
-            if let Some((name, to)) = self.locking.dropping {
-                let mut spans = self.engine.locks.spans(&name).map(|span| cache_range(&span));
+            if let Some((name, to)) = self.dropping {
+                let mut spans = engine.locks.spans(&name).map(|span| cache_range(&span));
                 if to == Mode::Null
-                    && spans.any(|span| {
-                        self.engine.items.invalidate(&span, DROPS_PER_STEP) == More::Yes
-                    })
+                    && spans.any(|span| engine.items.invalidate(&span, DROPS_PER_STEP) == More::Yes)
                 {
                     return More::Yes;
                 }
-                self.locking.dropping = None;
-                self.engine.counters.revokes += 1;
-                self.engine.locks.items_dropped(now, &name);
+                self.dropping = None;
+                engine.counters.revokes += 1;
+                engine.locks.items_dropped(now, &name);
             }
-            match self.engine.locks.poll_action() {
+            match engine.locks.poll_action() {
                 None => return More::No,
-                Some(Action::MakeDurable { name: _ }) => self.commit.request_for_revoke(),
+                Some(Action::MakeDurable { name: _ }) => commit.request_for_revoke(),
                 Some(Action::DropItems { name, to, pass: _ }) => {
-                    self.locking.dropping = Some((name, to));
+                    self.dropping = Some((name, to));
                 }
             }
         }

@@ -1,4 +1,5 @@
-//! Succession: what an evicted mount has lost, and what the mount that replaces it takes over.
+//! The failure of a mount: what it ends, what it has lost, and what the mount that replaces it
+//! takes over.
 //!
 //! An evicted [`Mount`] never works again. Its platform may carve another, which joins as a new
 //! client, under the same kernel.
@@ -10,17 +11,79 @@
 //!   of a block, and no reply, of the predecessor counts as current.
 
 use super::Mount;
+use super::conditions::Lifecycle;
+use super::membership::Refusal;
+use super::ops::aborts;
 use super::slots::PendingAnswer;
 use crate::client::items::key::key_bytes;
 use crate::client::op::{Handle, OpError, Request, RequestId};
 use crate::format::Ino;
 use crate::format::key::{Key, KeyBytes, Zone};
 use crate::mutant::{Mutant, is_active};
+use outrider_hal::Instant;
 use zerocopy::transmute;
 
 impl<'m> Mount<'m> {
+    /// Fails the mount for this reason, unless it has ended.
+    pub(super) fn refuse(&mut self, now: Instant, refusal: Refusal) {
+        if !self.has_ended() {
+            self.abort(now, Some(refusal));
+        }
+    }
+
+    /// Handles an eviction: the client's locks have been reassigned.
+    pub(super) fn on_evicted(&mut self, now: Instant) {
+        if self.membership.lifecycle() != Lifecycle::Evicted {
+            self.abort(now, None);
+            self.link.leader.end();
+        }
+    }
+
+    fn abort(&mut self, now: Instant, refusal: Option<Refusal>) {
+        if !self.has_ended() {
+            self.note_losses();
+        }
+        self.membership.on_failed(refusal);
+        self.engine.loans.close();
+        self.orphans.abandon();
+        self.engine.file_locks.handle_eviction();
+        aborts::fail_all(now, &mut self.engine);
+    }
+
+    /// Reports that the platform has given up a [write-behind](Self::set_write_behind) write.
+    /// `is_allocating` is true if any part of it [was](crate::client::op::Transfer::is_allocating).
+    ///
+    /// Call it before anything that is ordered after the write proceeds: a flush, or a transfer of
+    /// the same blocks.
+    pub fn handle_lost_write(&mut self, now: Instant, is_allocating: bool) {
+        // A mount that has ended drops its pending writes together with its other changes.
+        if !self.has_ended() {
+            self.on_data_lost(now, is_allocating && !is_active(Mutant::LostAllocationCommitted));
+        }
+    }
+
+    /// Handles the file data that a failed flush may have lost.
+    pub(super) fn on_flush_failed(&mut self, now: Instant) {
+        let is_at_risk = self.allocating.is_at_risk();
+        self.on_data_lost(now, is_at_risk && !is_active(Mutant::UnflushedAllocationCommitted));
+    }
+
+    fn on_data_lost(&mut self, now: Instant, is_allocating: bool) {
+        if !is_active(Mutant::CacheOutlivesFailedFlush) {
+            self.engine.locks.invalidate_copies();
+        }
+        if is_allocating {
+            self.refuse(now, Refusal::LostWrite);
+        }
+        self.engine.counters.flushes_failed += 1;
+        if self.has_ended() {
+            // The successor's platform reports this loss for each unsynced inode, and no others.
+            self.engine.fs.dismiss_write_error();
+        }
+    }
+
     /// Records what is lost, as the mount fails.
-    pub(super) fn note_losses(&mut self) {
+    fn note_losses(&mut self) {
         if self.engine.has_unsynced_changes() {
             self.engine.counters.items_lost += u64::from(self.engine.items.usage().dirty_items);
         }

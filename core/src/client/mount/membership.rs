@@ -1,0 +1,292 @@
+//! The client's membership: its lifecycle state, which ends with a clean unmount, an eviction or a
+//! permanent refusal, each followed by a farewell.
+//!
+//! ```text
+//! Joining, Mounted --leave--> Leaving -- all durable ----------------> farewell --> Left
+//!      |                         |
+//!      +-------------------------+-- evicted -----> Evicted -- drained --> farewell
+//!      |                         |
+//!      +-------------------------+-- refused -----> Refused -- drained --> farewell
+//! ```
+//!
+//! # A leader on another device
+//!
+//! If the volume has a leader on another device and none on the client's, one device is a copy of
+//! the other. The mount fails before any server has recorded it.
+//!
+//! # Permanent refusals
+//!
+//! [`Invalid`](ErrorCode::Invalid) and [`Stale`](ErrorCode::Stale), and for a transaction
+//! [`TooMany`](ErrorCode::TooMany), mean that server and client disagree about the loans or the
+//! open transaction. No retry corrects that. A client that continued would accept changes that
+//! never become durable, and keep locks that it cannot release, blocking other clients for ever. So
+//! after a few tries it fails as if it were evicted: changes that are not durable are lost, every
+//! request fails, and it reports the reason. A new mount starts from state that the servers know.
+//!
+//! # Invariants
+//!
+//! * The farewell is sent only when the mount is *drained*: it has no I/O in flight on the device
+//!   or in the platform, and will start none. So the farewell proves that its loans are free, even
+//!   after an eviction.
+//! * The farewell is complete when it is answered, or when a quorum block proves that the client's
+//!   record is gone: after the last client's farewell the servers may have shut down, and the
+//!   answer may be lost. Otherwise the client waits for a later server to answer.
+//! * A failed mount sends its farewell by itself. Its requests keep failing; after an eviction
+//!   the platform may replace it ([`failure`](super::failure)).
+
+use super::Lifecycle;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
+use crate::format::Term;
+use crate::format::quorum::Slot;
+use crate::format::wire::message::ClientRequest;
+use crate::format::wire::{ErrorCode, Kind};
+use crate::mutant::{Mutant, is_active};
+use outrider_hal::{Endpoint, Instant};
+
+/// The reason why a mount has failed without being evicted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Refusal {
+    /// The server has repeatedly refused its requests with this error.
+    Disagreement(ErrorCode),
+    /// The server at this address leads the volume on another device.
+    OtherDevice(Endpoint),
+    /// The device no longer holds the volume.
+    VolumeGone,
+    /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
+    InUse(Slot),
+    /// The volume has grown beyond the size that this host sees.
+    SmallDevice {
+        /// Blocks of the volume.
+        volume: u64,
+        /// Blocks of the device.
+        device: u64,
+    },
+    /// The volume's settings have these features, which this program does not support.
+    UnknownFeatures(u64),
+    /// The device may have lost an [allocating write](crate::client::op::Transfer::is_allocating),
+    /// so the client has withdrawn. Its state is `Evicted`, because a new client can replace it.
+    LostWrite,
+}
+
+/// Consecutive refusals of one kind of request after which the mount fails.
+const REFUSALS_MAX: u8 = 4;
+
+/// The work of the other parts that the farewell waits for.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Remaining {
+    /// No operation is in progress, and no I/O is in flight.
+    pub(super) is_drained: bool,
+    /// No orphan or preallocation is left to free.
+    pub(super) has_freed: bool,
+}
+
+/// The part of a mount that joins and leaves the volume.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    lifecycle: Lifecycle,
+    /// Consecutive refusals of transactions, and of loans.
+    transactions: u8,
+    loans: u8,
+    refusal: Option<Refusal>,
+    quiescing: bool,
+    /// The session's messages from before the eviction have been discarded.
+    is_session_reset: bool,
+    farewell_sent: bool,
+    /// The farewell is not sent before this time.
+    farewell_at: Instant,
+    is_complete: bool,
+}
+
+impl Membership {
+    pub(super) fn lifecycle(&self) -> Lifecycle {
+        self.lifecycle
+    }
+
+    /// The reason for a failure other than eviction.
+    pub(super) fn refusal(&self) -> Option<Refusal> {
+        self.refusal
+    }
+
+    /// Whether no more requests are sent, so that the farewell can be.
+    pub(super) fn is_quiescing(&self) -> bool {
+        self.quiescing
+    }
+
+    /// Whether the farewell was answered, or needs no answer.
+    pub(super) fn is_farewell_done(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Completes joining, unless the unmount has begun.
+    pub(super) fn on_joined(&mut self) {
+        if self.lifecycle == Lifecycle::Joining {
+            self.lifecycle = Lifecycle::Mounted;
+        }
+    }
+
+    /// Begins the unmount, unless the mount has ended.
+    pub(super) fn leave(&mut self) {
+        if !self.lifecycle.has_ended() {
+            self.lifecycle = Lifecycle::Leaving;
+        }
+    }
+
+    /// Records that the mount has failed for this reason, or else by an eviction.
+    pub(super) fn on_failed(&mut self, refusal: Option<Refusal>) {
+        self.lifecycle = refusal.map_or(Lifecycle::Evicted, |_| Lifecycle::Refused);
+        self.refusal = refusal.or(self.refusal);
+        self.quiescing = true;
+    }
+
+    /// Counts a refused transaction. Fails if the mount must.
+    pub(super) fn note_transaction_refused(&mut self, error: ErrorCode) -> Result<(), Refusal> {
+        count(&mut self.transactions, error, disagrees(error) || error == ErrorCode::TooMany)
+    }
+
+    /// Counts a refused loan. `TooMany` is transient here: it ends when some extents are used.
+    pub(super) fn note_loan_refused(&mut self, error: ErrorCode) -> Result<(), Refusal> {
+        count(&mut self.loans, error, disagrees(error))
+    }
+
+    /// A transaction was carried out.
+    pub(super) fn note_transaction_done(&mut self) {
+        self.transactions = 0;
+    }
+
+    /// A loan was made.
+    pub(super) fn note_loan_done(&mut self) {
+        self.loans = 0;
+    }
+
+    /// Completes the shutdown: the farewell was answered, or needs no answer.
+    pub(super) fn on_farewell_done(&mut self, link: &mut Link<'_>) {
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Leaving => {
+                self.lifecycle = Lifecycle::Left;
+            }
+            Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {}
+        }
+        self.is_complete = true;
+        link.leader.end();
+    }
+
+    /// The farewell was refused.
+    pub(super) fn on_farewell_failed(&mut self, later: Instant) {
+        self.farewell_sent = false;
+        self.farewell_at = later;
+    }
+
+    /// Advances the shutdown.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        work: Remaining,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        self.advance(now, mount, work, engine, link);
+        // A farewell that is due and unsent waits for an event, such as the answer to a request.
+        if self.farewell_at <= now && !is_active(Mutant::FarewellStaysDue) {
+            self.farewell_at = Instant(0);
+        }
+    }
+
+    fn advance(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        work: Remaining,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        match self.lifecycle {
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Left => {}
+            Lifecycle::Leaving => self.step_leaving(now, mount, work, engine, link),
+            Lifecycle::Evicted | Lifecycle::Refused if self.is_complete || !work.is_drained => {}
+            Lifecycle::Evicted | Lifecycle::Refused if is_unrecorded(link) => {
+                self.on_farewell_done(link);
+            }
+            Lifecycle::Refused => self.send_farewell(now, engine, link),
+            Lifecycle::Evicted => {
+                if self.is_session_reset || !link.leader.session.is_idle() {
+                    return self.send_farewell(now, engine, link);
+                }
+                self.is_session_reset = true;
+                self.farewell_sent = false;
+                link.leader.session.discard_messages();
+                self.send_farewell(now, engine, link);
+                link.leader.restart();
+            }
+        }
+    }
+
+    /// Once everything is durable and drained, sends the farewell after all earlier requests have
+    /// been answered.
+    fn step_leaving(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        work: Remaining,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) {
+        if link.leader.session.client().is_none() && !link.is_up() {
+            // No server has admitted the client. One that has recorded it will time it out.
+            self.lifecycle = Lifecycle::Left;
+            return link.leader.end();
+        }
+        let is_idle = engine.transactions.is_idle() && !engine.journal.is_writing();
+        let durable = is_idle && !engine.is_dirty();
+        // The leader needs the client's answer to the end of a freeze.
+        if work.is_drained && work.has_freed && durable && !mount.is_freezing {
+            engine.loans.close();
+            self.quiescing = true;
+            if is_unrecorded(link) {
+                return self.on_farewell_done(link);
+            }
+            self.send_farewell(now, engine, link);
+        }
+    }
+
+    fn send_farewell(&mut self, now: Instant, engine: &Engine<'_>, link: &mut Link<'_>) {
+        // The farewell releases all locks, so the kernel's TTLs under them must have expired.
+        if !is_active(Mutant::ExitReportedBeforeTtl) {
+            self.farewell_at = self.farewell_at.max(engine.locks.cached_until());
+        }
+        let due = !self.farewell_sent && self.farewell_at <= now;
+        if due && link.can_send(Kind::Farewell) {
+            self.farewell_sent = link.send(&ClientRequest::Farewell);
+        }
+    }
+
+    /// The time at which the farewell is due.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let Membership { quiescing, farewell_sent, is_complete, farewell_at, .. } = *self;
+        (quiescing && !farewell_sent && !is_complete && farewell_at > Instant(0))
+            .then_some(farewell_at)
+    }
+}
+
+/// Whether a refusal means that server and client disagree.
+fn disagrees(error: ErrorCode) -> bool {
+    matches!(error, ErrorCode::Invalid | ErrorCode::Stale)
+}
+
+/// Whether the farewell needs no answer. Either no server has admitted the client, and one that
+/// has recorded it will time it out. Or the leader that admitted it, or a later one, has shut
+/// down cleanly with no client recorded. Then the farewell was executed or the client was
+/// fenced, and no server may be left to answer. An earlier leader's block proves nothing, since
+/// the client was recorded after it.
+fn is_unrecorded(link: &Link<'_>) -> bool {
+    let admitted = link.leader.session.term();
+    let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { admitted };
+    link.leader.session.client().is_none() || link.leader.watcher.is_vacated(since)
+}
+
+fn count(refusals: &mut u8, error: ErrorCode, is_permanent: bool) -> Result<(), Refusal> {
+    *refusals = refusals.saturating_add(is_permanent.into());
+    if *refusals < REFUSALS_MAX { Ok(()) } else { Err(Refusal::Disagreement(error)) }
+}
