@@ -232,6 +232,9 @@ def limits():
 
         for number in range(4):
             (job / str(number)).write_bytes(b"x" * 8 * MIB)
+        (job / "tree").mkdir()
+        for name in ("tree/first", "second"):
+            (job / name).write_bytes(b"x" * 4 * MIB)
         run("chown", "-R", USER, job)
         site.sync(mount)
         site.dir.chmod(0o755)
@@ -246,6 +249,12 @@ def limits():
         assert user("release", ".")[0] == 0
         code, said = user("recall", ".")
         assert code == 3 and "the agent will release all except" in said, said
+        # Either fits in the limit, however often it is pinned, but not both.
+        for earlier, later in [("tree", "second"), ("second", "tree")]:
+            assert user("pin", earlier) == user("pin", earlier) == (0, "")
+            code, said = user("pin", later)
+            assert code == 3 and "8.00 MiB, but its pins keep only" in said, (code, said)
+            assert user("unpin", ".")[0] == 0
         code, said = user("pin", "0")
         assert code == 3 and "pins keep only" in said, said
         site.archive("pin", mount.at)

@@ -12,7 +12,7 @@ mod pins;
 mod requests;
 
 pub(crate) use pins::{PIN_DEPTH_MAX, PIN_NAMES_MAX, Review};
-pub(crate) use requests::Requests;
+pub(crate) use requests::{PINNED_BYTES, Requests};
 
 use crate::context::Context;
 use crate::doubt;

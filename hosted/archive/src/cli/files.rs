@@ -127,7 +127,7 @@ fn files(mut nodes: Vec<Node>) -> Vec<Node> {
 pub(super) fn recall(Options { selection, timeout }: &Options) -> Result<u8> {
     let mut outcome = Outcome::default();
     let files = files(outcome.find(selection));
-    outcome.failed.extend(room::check(&files, false));
+    outcome.failed.extend(room::check_recall(&files));
     waits::recall(files, *timeout, &progress(BYTES_BAR), &mut outcome);
     outcome.show(selection.json, Some("recalled"))
 }
@@ -151,7 +151,7 @@ pub(super) fn pin(Options { selection, timeout }: &Options) -> Result<u8> {
         attempt().map_err(|error| outcome.failed.push(Failure::of(&node.shown, error))).is_ok()
     });
     let files = files(nodes);
-    outcome.failed.extend(room::check(&files, true));
+    outcome.failed.extend(room::check_pins(&files, *timeout));
     waits::recall(files, *timeout, &progress(BYTES_BAR), &mut outcome);
     outcome.show(selection.json, Some("recalled"))
 }

@@ -17,7 +17,7 @@ use crate::record::{Attributes, RELEASABLE, move_mark};
 use crate::volume::{BLOCK, Ino, Volume, ancestors};
 use outrider_api::owner::PIN;
 use rustix::io::Errno;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 
 /// The levels that a directory's pin reaches down, and the names of a file by which it does.
@@ -27,6 +27,8 @@ pub(crate) const PIN_NAMES_MAX: usize = 8;
 pub(super) const PARKED: u64 = 1 << 62;
 /// The pause between two pages of a review while there is enough space.
 const REVIEW_PAUSE_MS: u64 = 10_000;
+/// The inodes that one [`count`] examines at most.
+const COUNTED_MAX: usize = 100_000;
 
 fn has_pin(volume: &dyn Volume, ino: Ino) -> Result<bool> {
     Ok(volume.xattr(ino, PIN.as_bytes())?.is_some() && !Mutant::PinIgnored.is_active())
@@ -48,6 +50,60 @@ fn is_covered(volume: &dyn Volume, ino: Ino, uid: u32) -> Result<bool> {
         }
     }
     Ok(false)
+}
+
+/// The bytes, online or not, that count against a user's limit. The result is too low if finding
+/// them takes more than [`COUNTED_MAX`] inodes.
+pub(super) fn count(volume: &dyn Volume, uid: u32) -> Result<u64> {
+    let (mut count, mut after) = (Count { uid, ..Count::default() }, 0);
+    while count.examined < COUNTED_MAX {
+        let pins = volume.search(PIN, after)?;
+        let Some(last) = pins.last() else { break };
+        after = *last;
+        for ino in pins {
+            unless_stale(count.visit(volume, ino, 0))?;
+        }
+    }
+    Ok(count.blocks.saturating_mul(BLOCK))
+}
+
+/// A walk through what one user's pins cover.
+#[derive(Default)]
+struct Count {
+    uid: u32,
+    examined: usize,
+    files: BTreeSet<Ino>,
+    blocks: u64,
+}
+
+impl Count {
+    /// Adds a file or a tree that is `depth` levels below a pin.
+    fn visit(&mut self, volume: &dyn Volume, ino: Ino, depth: usize) -> Result<()> {
+        if self.examined >= COUNTED_MAX {
+            return Ok(());
+        }
+        self.examined += 1;
+        let stat = volume.stat(ino)?;
+        let is_dir = stat.kind().is_dir();
+        if stat.nlink == 0 || stat.uid != self.uid && (depth == 0 || !is_dir) {
+            return Ok(());
+        }
+        // The walk has not passed all directories above these, so it may have missed root's pin.
+        if depth == 0 || !is_dir && stat.nlink > 1 {
+            self.examined += PIN_DEPTH_MAX;
+            if is_covered(volume, ino, 0)? {
+                return Ok(());
+            }
+        }
+        if stat.kind().is_file() && self.files.insert(ino) {
+            self.blocks = self.blocks.saturating_add(stat.online_blocks + stat.offline_blocks);
+        } else if is_dir && depth < PIN_DEPTH_MAX && !(stat.uid == 0 && has_pin(volume, ino)?) {
+            for child in volume.children(ino)? {
+                unless_stale(self.visit(volume, child.ino, depth + 1))?;
+            }
+        }
+        Ok(())
+    }
 }
 
 /// An endless pass over the parked marks. It counts their files for the report, gives those that

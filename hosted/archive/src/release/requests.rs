@@ -1,28 +1,36 @@
-//! Users' requests to release their files.
+//! Users' requests to release their files, or to count their pins.
 //!
 //! The mount lets only a file's owner set [`RELEASE_REQUEST`]. The agent removes it when it has
 //! released the file, or has put its reason into [`RELEASE_ANSWER`].
 //!
+//! Users cannot search for their pins. So a request on a pinned file whose answer is present but
+//! empty asks for their size. An earlier agent refuses that like any release of a pinned file.
+//!
 //! # Invariants
 //!
 //! * A request lifts no rule of a release but the watermarks and the time since the last stage.
-//! * An answer is a fixed text, so it tells a user nothing about the target or other files.
+//! * An answer is a fixed text or that size, so it reveals nothing of the target or other users.
+//! * A pass counts each user's pins at most once.
 //! * Requests are served a page at a time, on threads that stage nothing.
 //! * A pass takes one page beyond `highest`, so no stream of new files keeps it from ending.
 
-use super::{blame, may_release, releasable, release_unless_pinned};
+use super::{blame, may_release, pins, releasable, release_unless_pinned};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
-use crate::parallel;
+use crate::parallel::{self, lock};
 use crate::record::Attributes;
 use crate::volume::Ino;
 use outrider_api::owner::{RELEASE_ANSWER, RELEASE_REQUEST};
 use rustix::io::Errno;
+use std::collections::BTreeSet;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
 /// How long requests wait for a catalog that has their files.
 const CATALOG_TIMEOUT_MS: u64 = 60_000;
 
+/// The answer with the size of a user's pins, before the number.
+pub(crate) const PINNED_BYTES: &str = "it is pinned; bytes that its owner has pinned: ";
 const UNCOPIED: &str = "it is not copied yet; try again later, or after outrider archive sync";
 const UNCATALOGUED: &str = "no catalog has its copy yet; try again later";
 const OPEN: &str = "it is in use on the agent's host; try again when it is closed";
@@ -33,6 +41,8 @@ enum Outcome {
     Released,
     Kept(&'static str),
     AwaitsCatalog,
+    Counted(u64),
+    AwaitsNextPass,
 }
 
 /// An endless pass over the requests.
@@ -44,6 +54,8 @@ pub(crate) struct Requests {
     waiting: Option<(Ino, u64)>,
     /// The same for this pass.
     first_waiting: Option<Ino>,
+    /// The users whose pins this pass has counted.
+    counted: Mutex<BTreeSet<u32>>,
 }
 
 impl Requests {
@@ -63,9 +75,13 @@ impl Requests {
         let may_wait =
             self.waiting.is_none_or(|(_, since_ms)| now_ms.abs_diff(since_ms) < CATALOG_TIMEOUT_MS);
         let serve = |ino: &Ino| {
-            let outcome = if is_allowed { attempt(cx, *ino) } else { Ok(Outcome::Kept(HELD_UP)) };
+            let outcome = self.count_pins(cx, *ino).transpose().unwrap_or_else(|| {
+                if is_allowed { attempt(cx, *ino) } else { Ok(Outcome::Kept(HELD_UP)) }
+            });
             let reason = match outcome {
                 Ok(Outcome::Released) => None,
+                Ok(Outcome::Counted(bytes)) => Some(&*format!("{PINNED_BYTES}{bytes}")),
+                Ok(Outcome::AwaitsNextPass) => return Ok(None),
                 Ok(Outcome::AwaitsCatalog) if may_wait => return Ok(Some(*ino)),
                 Ok(Outcome::AwaitsCatalog) => Some(UNCATALOGUED),
                 Ok(Outcome::Kept(reason)) => Some(reason),
@@ -88,7 +104,20 @@ impl Requests {
         cx.volume.sync().map(|()| true)
     }
 
+    /// Serves a request for the size of a user's pins. `None` for any other.
+    fn count_pins(&self, cx: &Context<'_>, ino: Ino) -> Result<Option<Outcome>> {
+        if cx.volume.xattr(ino, RELEASE_ANSWER.as_bytes())?.is_none_or(|it| !it.is_empty()) {
+            return Ok(None);
+        }
+        let uid = cx.volume.stat(ino)?.uid;
+        if !lock(&self.counted).insert(uid) {
+            return Ok(Some(Outcome::AwaitsNextPass));
+        }
+        Ok(Some(Outcome::Counted(pins::count(cx.volume, uid)?)))
+    }
+
     fn end_pass(&mut self, now_ms: u64) {
+        lock(&self.counted).clear();
         let since = |ino| self.waiting.filter(|old| old.0 == ino).unwrap_or((ino, now_ms));
         (self.after, self.waiting) = (0, self.first_waiting.take().map(since));
     }

@@ -2,30 +2,97 @@
 
 use super::tree::{Node, Pins};
 use super::{Failure, Listed};
+use crate::release::PINNED_BYTES;
 use crate::report::{THRESHOLDS, Thresholds, log};
 use crate::volume::{BLOCK, LOCK_FILE, Space};
 use indicatif::HumanBytes;
-use outrider_api::{self as api, Errno, owner};
+use outrider_api::owner::{self, RELEASE_ANSWER, RELEASE_REQUEST};
+use outrider_api::{self as api, Errno};
 use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
 
 /// Files that the agent keeps for this long after their stage are worth their recall.
 const RESIDENT_MS_MIN: u64 = 60_000;
+/// How long the agent gets to count pins.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Each look at a request takes its file's cluster lock from the agent.
+const COUNT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The reasons why these files cannot stay, each at the first of its files. With `are_pinned` the
-/// pin limit decides, and otherwise the watermarks.
-pub(super) fn check(files: &[Node], are_pinned: bool) -> Vec<Failure> {
-    let mut groups = BTreeMap::<(u64, u32), Vec<&Node>>::new();
-    for node in files.iter().filter(|node| !are_pinned || node.uid != 0) {
-        groups.entry((node.id.0, if are_pinned { node.uid } else { 0 })).or_default().push(node);
-    }
-    let judge = |files: &Vec<&Node>| {
-        let judge = if are_pinned { judge_pins } else { judge_recall };
-        match room(files[0]).map(|room| judge(files, room?)) {
-            Ok(reason) => reason.map(|reason| Failure::new(&files[0].shown, &reason)),
-            Err(error) => Some(Failure::of(&files[0].shown, error)),
-        }
+/// The reasons why the watermarks do not let these files stay, each at the first of its files.
+pub(super) fn check_recall(files: &[Node]) -> Vec<Failure> {
+    let judge = |files: Vec<&Node>| {
+        failure(files[0], room(files[0]).map(|room| judge_recall(&files, room?)))
     };
-    groups.values().filter_map(judge).collect()
+    groups(files.iter(), |node| node.id.0).filter_map(judge).collect()
+}
+
+/// The same for the limit on each user's pins, with these files and all that were pinned earlier.
+pub(super) fn check_pins(files: &[Node], timeout: Duration) -> Vec<Failure> {
+    let (mut pins, mut failed, mut asked) = (Pins::default(), Vec::new(), Vec::new());
+    // A pin of root has no limit, and is the only one that covers a file of root.
+    let is_limited = |node: &&Node| {
+        node.uid != 0 && pins.covering(&Node { uid: 0, ..Node::clone(node) }) == Ok(None)
+    };
+    for files in groups(files.iter().filter(is_limited), |node| (node.id.0, node.uid)) {
+        let first = files[0];
+        let judge = |(agent, space): (Thresholds, Space)| {
+            let limit = space.percent(agent.pin_limit);
+            let found = excess(&files, limit, |_, _| Ok(true));
+            if found.is_none() {
+                asked.push((first, limit, ask_for_count(first)));
+            }
+            judge_pins(first, found?.0, limit)
+        };
+        failed.extend(failure(first, room(first).map(|room| room.and_then(judge))));
+    }
+    let deadline = Instant::now() + timeout.min(COUNT_TIMEOUT);
+    for (node, limit, request) in asked {
+        let why = match request.and_then(|()| await_count(node, deadline)) {
+            Ok(Some(bytes)) => {
+                failed.extend(failure(node, Ok(judge_pins(node, bytes, limit))));
+                continue;
+            }
+            Ok(None) => "no agent has done that in time".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        log(&format!("the earlier pins of user {} are not counted: {why}", node.uid));
+    }
+    failed
+}
+
+fn groups<'n, K: Ord>(
+    files: impl Iterator<Item = &'n Node>,
+    key: impl Fn(&Node) -> K,
+) -> impl Iterator<Item = Vec<&'n Node>> {
+    let mut groups = BTreeMap::<K, Vec<&Node>>::new();
+    files.for_each(|node| groups.entry(key(node)).or_default().push(node));
+    groups.into_values()
+}
+
+fn failure(node: &Node, reason: api::Result<Option<String>>) -> Option<Failure> {
+    match reason {
+        Ok(reason) => reason.map(|reason| Failure::new(&node.shown, &reason)),
+        Err(error) => Some(Failure::of(&node.shown, error)),
+    }
+}
+
+/// Asks the agent for the size of all pins of a pinned file's owner.
+fn ask_for_count(node: &Node) -> api::Result<()> {
+    let file = node.open()?;
+    owner::set(&file, RELEASE_ANSWER)?;
+    owner::set(&file, RELEASE_REQUEST)
+}
+
+/// Its answer in bytes, if that comes in time. Leaves neither the request nor the answer behind.
+fn await_count(node: &Node, deadline: Instant) -> api::Result<Option<u64>> {
+    let file = node.open()?;
+    while owner::get(&file, RELEASE_REQUEST)?.is_some() && Instant::now() < deadline {
+        std::thread::sleep(COUNT_PAUSE);
+    }
+    owner::remove(&file, RELEASE_REQUEST)?;
+    let answer = owner::get(&file, RELEASE_ANSWER)?.unwrap_or_default();
+    owner::remove(&file, RELEASE_ANSWER)?;
+    Ok(String::from_utf8_lossy(&answer).strip_prefix(PINNED_BYTES).and_then(|it| it.parse().ok()))
 }
 
 /// `None` if no agent has published any, or the mount does not show the lock file to this user.
@@ -83,18 +150,14 @@ fn judge_recall(files: &[&Node], (agent, space): (Thresholds, Space)) -> Option<
     Some(reason)
 }
 
-fn judge_pins(files: &[&Node], (agent, space): (Thresholds, Space)) -> Option<String> {
-    let limit = space.percent(agent.pin_limit);
-    // A pin of root has no limit, and is the only one that covers a file of root.
-    let is_limited = |node: &Node, pins: &mut Pins| {
-        Ok(pins.covering(&Node { uid: 0, ..node.clone() })?.is_none())
-    };
-    let (bytes, _) = excess(files, limit, is_limited)?;
-    Some(format!(
-        "these files of user {} have {}, but its pins keep only {} when space is short; pin less, \
-         or ask root to pin a directory of root above them",
-        files[0].uid,
-        HumanBytes(bytes),
-        HumanBytes(limit)
-    ))
+fn judge_pins(node: &Node, bytes: u64, limit: u64) -> Option<String> {
+    (bytes > limit).then(|| {
+        format!(
+            "user {} has pinned at least {}, but its pins keep only {} when space is short; pin \
+             less, or ask root to pin a directory of root above the files",
+            node.uid,
+            HumanBytes(bytes),
+            HumanBytes(limit)
+        )
+    })
 }
