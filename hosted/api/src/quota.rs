@@ -11,6 +11,7 @@
 //! Two changes use getxattr(2) because they wait for the cluster locks of other inodes. During a
 //! setxattr(2) the kernel would hold an inode lock that a revoke may need.
 
+pub mod nesting;
 pub mod place;
 
 use crate::error::{Error, Result};

@@ -26,13 +26,13 @@ use crate::parallel;
 use crate::report::log;
 use crate::state::{self, REBUILD, State};
 use crate::store::Store;
-use crate::volume::{LOCK_FILE, Limit, Volume};
+use crate::volume::{LOCK_FILE, Limit, Volume, parse_limit};
 pub(crate) use attributes::{flags_of, set_flags};
 use choice::Choice;
 use create::Tree;
 use indicatif::ProgressBar;
 use outrider_api as api;
-use outrider_api::quota::{Account, Limits, place};
+use outrider_api::quota::place;
 use plan::{DISPLACED, Plan, displaced_name, is_uncopied};
 use serde::{Deserialize, Serialize};
 
@@ -160,12 +160,7 @@ pub(crate) fn rebuild(
 }
 
 fn set_limits(volume: &Mounted, tree: &Tree<'_>, limits: &[Limit]) -> Result<()> {
-    // The catalog's parser has checked the accounts.
-    let parse = |(number, [blocks, inodes, top]): &Limit| {
-        let limits = Limits { blocks: *blocks, inodes: *inodes, top: api::Ino(*top) };
-        Some((Account::parse(*number).ok()?, limits))
-    };
-    let old: Vec<_> = limits.iter().filter_map(parse).collect();
+    let old: Vec<_> = limits.iter().filter_map(parse_limit).collect();
     let new = place::renumber(&old, |top| api::Ino(tree.number(top.0)));
     volume.api.set_limits(&new).call("set the quota limits")
 }

@@ -1,6 +1,7 @@
 //! What the policy needs of a volume. `mounted` implements it, and so does the tests' model.
 
 use crate::error::{Error, Result};
+use outrider_api::quota::{Account, Limits};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
 use std::time::Duration;
@@ -101,6 +102,11 @@ impl Space {
 /// The number of a quota account, and its stored values: the limits on blocks and inodes, and the
 /// top directory or the place of a project.
 pub(crate) type Limit = (u64, [u64; 3]);
+
+/// `None` for an invalid account, which the parser of catalogs refuses.
+pub(crate) fn parse_limit(&(number, [blocks, inodes, top]): &Limit) -> Option<(Account, Limits)> {
+    Some((Account::parse(number).ok()?, Limits { blocks, inodes, top: outrider_api::Ino(top) }))
+}
 
 /// An open file. Fills the buffer from an offset; a file that is too short is stale.
 pub(crate) type Reader<'v> = Box<dyn Fn(u64, &mut [u8]) -> Result<()> + Sync + 'v>;

@@ -13,11 +13,12 @@ use crate::error::{Result, unless_stale};
 use crate::mounted::{Call, Mounted};
 use crate::rebuild::create::Tree;
 use crate::rebuild::plan::is_uncopied;
-use crate::volume::{BLOCK, Ino, Limit, Volume};
+use crate::volume::{BLOCK, Ino, Limit, Volume, parse_limit};
 use indicatif::HumanBytes;
 use outrider_api::owner::path_of;
-use outrider_api::quota::place::{IS_PLACE, NOTHING_LEFT, OVERLAPS, SEPARATE};
-use outrider_api::quota::{Account, AccountKind, AccountState};
+use outrider_api::quota::nesting::{self, Nested};
+use outrider_api::quota::place::SEPARATE;
+use outrider_api::quota::{Account, AccountState};
 use rustix::fs::OFlags;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -27,14 +28,6 @@ use std::process::{Command, Stdio};
 const PROGRAM: &str = "outrider";
 /// With the old project's ID, the attribute of a directory that has got its limit back.
 const HEIR: &str = "scoutfs.hide.srch.restored.project.";
-
-/// A project's limits on blocks and inodes, with those of the projects nested in it.
-#[derive(Debug, Clone, Copy, Default)]
-struct Project {
-    top: u64,
-    whole: [u64; 2],
-    place: u64,
-}
 
 /// Gives the directories their limits back. Returns remarks on those that were refused, and on the
 /// limits that the files in `to` now exceed.
@@ -53,16 +46,16 @@ pub(super) fn restore(
     let mut charged = BTreeSet::from([project_of(to)?]);
     let sizes = sizes(selection);
     for dir in &selection.directories {
-        let project = projects.get(&dir.project).filter(|it| it.top == dir.ino);
+        let project = projects.get(&dir.project).filter(|it| it.top.0 == dir.ino);
         let Some(project) = project.filter(|it| it.whole != [0; 2]) else { continue };
-        let (opened, options) = (tree.open_directory(dir.ino, OFlags::PATH)?, project.options());
+        let (opened, options) = (tree.open_directory(dir.ino, OFlags::PATH)?, options(project));
         let accounts = volume.api.accounts().call("read the quotas")?;
         let find = |account| accounts.iter().find(|it| it.account == account);
         let top = find(Account::project(dir.project)).map(|it| it.limits.top.0);
         let result = if is_in_use(volume, selection, dir, top)? {
             Err("another directory still has it".into())
         } else {
-            let must_force = project.may_force(sizes[&dir.ino], find(project_of(&opened)?));
+            let must_force = may_force(project, sizes[&dir.ino], find(project_of(&opened)?));
             set(&opened, &options, must_force)
         };
         if let Err(cause) = result {
@@ -115,68 +108,32 @@ fn sizes(selection: &Selection) -> BTreeMap<Ino, [u64; 2]> {
     sizes
 }
 
-impl Project {
-    fn options(&self) -> Vec<String> {
-        let [blocks, inodes] = self.whole;
-        let options = [
-            (blocks > 0).then(|| format!("--bytes={}", blocks.saturating_mul(BLOCK))),
-            (inodes > 0).then(|| format!("--inodes={inodes}")),
-            (self.place & SEPARATE != 0).then(|| "--separate".into()),
-        ];
-        options.into_iter().flatten().collect()
-    }
-
-    /// Whether a tree of this size exceeds the limits, and the enclosing project can spare those.
-    fn may_force(&self, size: [u64; 2], parent: Option<&AccountState>) -> bool {
-        let has_room = |AccountState { limits, usage, .. }: &AccountState, at: usize| {
-            let limit = [limits.blocks, limits.inodes][at];
-            let rest =
-                [usage.blocks, usage.inodes][at].max(0).cast_unsigned().saturating_sub(size[at]);
-            limit == 0 || self.place & SEPARATE != 0 || rest.saturating_add(self.whole[at]) <= limit
-        };
-        (0..2).any(|at| (1..size[at]).contains(&self.whole[at]))
-            && parent.is_none_or(|parent| (0..2).all(|at| has_room(parent, at)))
-    }
+fn options(project: &Nested) -> Vec<String> {
+    let [blocks, inodes] = project.whole;
+    let options = [
+        (blocks > 0).then(|| format!("--bytes={}", blocks.saturating_mul(BLOCK))),
+        (inodes > 0).then(|| format!("--inodes={inodes}")),
+        (project.place & SEPARATE != 0).then(|| "--separate".into()),
+    ];
+    options.into_iter().flatten().collect()
 }
 
-/// The projects by their IDs. Stored is only what the nested projects leave of each limit.
-fn projects(limits: &[Limit]) -> BTreeMap<u32, Project> {
-    let stored: BTreeMap<u64, [u64; 3]> = limits.iter().copied().collect();
-    let mut own = BTreeMap::new();
-    for (number, [blocks, inodes, top]) in limits {
-        let account = Account::parse(*number).ok().filter(|it| it.kind == AccountKind::Project);
-        let Some(Account { id, .. }) = account else { continue };
-        let place = stored.get(&Account::group(id).number()).map_or(0, |values| values[2]);
-        let place = if place & IS_PLACE == 0 { 0 } else { place };
-        let whole = [(*blocks, NOTHING_LEFT[0]), (*inodes, NOTHING_LEFT[1])]
-            .map(|(limit, flag)| if limit == 1 && place & flag != 0 { 0 } else { limit });
-        own.insert(id, Project { top: *top, whole, place });
-    }
-    let places = own.clone();
-    // The bound ends a cycle.
-    let above = |project: &Project| {
-        let parent = |child: &Project| places.get_key_value(&(child.place as u32));
-        std::iter::successors(parent(project), move |it| parent(it.1)).take(places.len())
+/// Whether a tree of this size exceeds the limits, and the enclosing project can spare those.
+fn may_force(project: &Nested, size: [u64; 2], parent: Option<&AccountState>) -> bool {
+    let has_room = |AccountState { limits, usage, .. }: &AccountState, at: usize| {
+        let limit = [limits.blocks, limits.inodes][at];
+        let rest = [usage.blocks, usage.inodes][at].max(0).cast_unsigned().saturating_sub(size[at]);
+        limit == 0
+            || project.place & SEPARATE != 0
+            || rest.saturating_add(project.whole[at]) <= limit
     };
-    // The stored limit of a parent still includes the own limits of these.
-    let mut overlapping: Vec<_> = places.iter().filter(|it| it.1.place & OVERLAPS != 0).collect();
-    overlapping.sort_by_key(|(_, project)| std::cmp::Reverse(above(project).count()));
-    for (id, project) in overlapping {
-        let part = own[id].whole;
-        own.entry(project.place as u32)
-            .and_modify(|it| it.whole = [0, 1].map(|at| it.whole[at].saturating_sub(part[at])));
-    }
-    let mut projects = own.clone();
-    for project in own.values() {
-        for (id, _) in above(project) {
-            let limits = stored[&Account::project(*id).number()];
-            let whole = &mut projects.entry(*id).or_default().whole;
-            for at in (0..2).filter(|at| limits[*at] > 0) {
-                whole[at] = whole[at].saturating_add(project.whole[at]);
-            }
-        }
-    }
-    projects
+    (0..2).any(|at| (1..size[at]).contains(&project.whole[at]))
+        && parent.is_none_or(|parent| (0..2).all(|at| has_room(parent, at)))
+}
+
+/// The projects by their IDs.
+fn projects(limits: &[Limit]) -> BTreeMap<u32, Nested> {
+    nesting::projects(&limits.iter().filter_map(parse_limit).collect())
 }
 
 fn set(dir: &File, options: &[String], must_force: bool) -> std::result::Result<(), String> {
@@ -210,6 +167,7 @@ fn excess(AccountState { account, limits, usage }: &AccountState) -> Option<Stri
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrider_api::quota::place::{IS_PLACE, OVERLAPS};
 
     #[test]
     fn overlapping_project_counts_once() {

@@ -19,13 +19,13 @@
 use super::names::{amount, bytes};
 use crate::size;
 use outrider_api::quota::AccountState;
+use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::{
     self, IS_PLACE, KEPT, NOTHING_LEFT, OVERLAPS, SEPARATE, UNFINISHED, usual_id,
 };
 use outrider_core::format::Ino;
-use outrider_core::format::account::{Account, AccountKind};
+use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks and inodes. As a limit, 0 means none.
@@ -81,15 +81,12 @@ impl Project {
         (whole > 0).then(|| i128::from(whole) - i128::from(self.taken[resource]))
     }
 
-    fn parse(id: u32, limits: &Limits, usage: Usage, place: u64) -> Project {
-        let place = if place & IS_PLACE == 0 { place::usual(id, limits.top) } else { place };
+    fn new(Nested { whole, taken, parent, top, place }: Nested, usage: Usage) -> Project {
         Project {
-            whole: [limits.blocks, limits.inodes],
-            taken: RESOURCES.map(|at| {
-                u64::from([limits.blocks, limits.inodes][at] == 1 && place & NOTHING_LEFT[at] != 0)
-            }),
-            parent: place as u32,
-            top: limits.top,
+            whole,
+            taken,
+            parent,
+            top,
             usage,
             is_separate: place & SEPARATE != 0,
             is_kept: place & KEPT != 0,
@@ -168,57 +165,13 @@ impl Projects {
     pub(super) fn new(accounts: &[AccountState]) -> Projects {
         let stored: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.limits)).collect();
         let usage: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.usage)).collect();
-        let (all, before, changed, overlapping, steps) = Default::default();
-        let mut projects = Projects { all, before, stored, changed, overlapping, steps };
-        let is_project = |it: &&AccountState| match it.account.kind {
-            AccountKind::Project => true,
-            AccountKind::Group => it.account.id != 0 && it.limits.top != Ino(0),
-            AccountKind::User => false,
-        };
-        let parse = |id| {
-            let (account, place) = (Account::project(id), projects.limits(Account::group(id)).top);
-            let usage = usage.get(&account).copied().unwrap_or_default();
-            (id, Project::parse(id, &projects.limits(account), usage, place.0))
-        };
-        let parsed: BTreeMap<_, _> =
-            accounts.iter().filter(is_project).map(|it| parse(it.account.id)).collect();
-        for (id, project) in &parsed {
-            let parent = if projects.is_within(project.parent, *id) { 0 } else { project.parent };
-            projects.all.insert(*id, Project { parent, taken: [0; 2], ..*project });
-        }
-        let mut own: BTreeMap<u32, Amounts> =
-            parsed.iter().map(|(id, project)| (*id, project.own_limits())).collect();
-        let mut overlapping = projects.select(|project| project.overlaps);
-        overlapping.sort_by_key(|id| Reverse(projects.lineage(*id).count()));
-        for id in &overlapping {
-            let part = own[id];
-            if let Some(parent) = own.get_mut(&projects.get(*id).parent) {
-                *parent = RESOURCES.map(|at| parent[at].saturating_sub(part[at]));
-            }
-        }
-        projects.overlapping.extend(overlapping);
-        // Each own limit is a part of the whole limits above it.
-        for (id, own) in &own {
-            let above: Vec<u32> = projects.lineage(*id).skip(1).collect();
-            for at in RESOURCES {
-                let own = own[at];
-                for above in &above {
-                    let above = projects.all.entry(*above).or_insert(Project::UNUSED);
-                    above.taken[at] = above.taken[at].saturating_add(own);
-                    if above.whole[at] == 0 {
-                        break;
-                    }
-                }
-            }
-        }
-        for (id, project) in &parsed {
-            let entry = projects.all.entry(*id).or_insert(Project::UNUSED);
-            for at in RESOURCES.into_iter().filter(|at| project.whole[*at] > 0) {
-                entry.whole[at] = own[id][at].saturating_add(entry.taken[at]).max(1);
-            }
-        }
-        projects.before = projects.all.clone();
-        projects
+        let usage = |id| usage.get(&Account::project(id)).copied().unwrap_or_default();
+        let nested = nesting::projects(&stored).into_iter();
+        let all: BTreeMap<_, _> =
+            nested.map(|(id, it)| (id, Project::new(it, usage(id)))).collect();
+        let overlapping = all.iter().filter(|(_, it)| it.overlaps).map(|(id, _)| *id).collect();
+        let (changed, steps) = Default::default();
+        Projects { before: all.clone(), all, stored, changed, overlapping, steps }
     }
 
     pub(super) fn get(&self, id: u32) -> Project {
@@ -240,20 +193,20 @@ impl Projects {
     }
 
     /// A project and those that it is nested in, from the inside.
-    fn lineage(&self, id: u32) -> impl Iterator<Item = u32> {
+    fn chain(&self, id: u32) -> impl Iterator<Item = u32> {
         std::iter::successors(Some(id), |id| Some(self.get(*id).parent)).take_while(|id| *id != 0)
     }
 
     /// Whether a project is `outer`, or nested in it at any depth.
     pub(super) fn is_within(&self, id: u32, outer: u32) -> bool {
-        self.lineage(id).any(|id| id == outer)
+        self.chain(id).any(|id| id == outer)
     }
 
     /// The usage of each project, including that of the projects nested in it.
     pub(super) fn whole_usage(&self) -> BTreeMap<u32, Usage> {
         let mut sums = BTreeMap::<u32, Usage>::new();
         for (id, project) in &self.all {
-            for id in self.lineage(*id) {
+            for id in self.chain(*id) {
                 let sum = sums.entry(id).or_default();
                 *sum = sum.plus(project.usage);
             }
