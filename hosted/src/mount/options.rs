@@ -25,111 +25,86 @@ pub enum NoServer {
     Fail(Duration),
 }
 
-/// Parsed mount options.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct MountOptions {
-    /// Change the flags of an existing mount.
-    pub remount: bool,
-    /// The mount is read-only.
-    pub read_only: bool,
-    /// The volume is an unused copy, and is read without a server.
-    pub snapshot: bool,
-    /// The directory of the volume to mount, instead of its root.
-    pub subdir: Option<PathBuf>,
-    /// Users other than the mounting user have access.
-    pub allow_other: bool,
-    /// Device files cannot be opened.
-    pub nodev: bool,
-    /// Set-user-ID has no effect.
-    pub nosuid: bool,
-    /// Nothing can be executed.
-    pub noexec: bool,
-    /// Reads update access times, by Linux's `relatime` rule.
-    pub relatime: bool,
-    /// Directories are exempt from that.
-    pub nodiratime: bool,
-    /// Whether to mount as `fuseblk`. By default a writable mount does where it can.
-    pub fuseblk: Option<bool>,
-    /// How long sync(2), syncfs(2) and umount(2) wait for the mount.
-    pub sync_timeout: Duration,
-    /// SELinux options, each as `name="label"`.
-    pub contexts: Vec<String>,
-    /// The option `acl` was given. Whether ACLs work depends on the volume alone.
-    pub acl: bool,
-    /// flock(2) and fcntl(2) locks are cluster-wide rather than local to this host.
-    pub cluster_locks: bool,
-    /// Syncs go to a journal if the volume has that feature; otherwise each commits a transaction.
-    pub journal: bool,
-    /// Freed space is discarded in the background.
-    pub discard: bool,
-    /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
-    /// a timeout.
-    pub no_server: Option<NoServer>,
-    /// Requests that meet offline data fail instead of waiting.
-    pub fails_offline: bool,
-    /// The behaviour after an eviction.
-    pub rejoin: RejoinPolicy,
-    /// The quorum slot of the embedded server.
-    pub quorum_slot: Option<Slot>,
-    /// The fencing program of the embedded server. Requires `quorum_slot`.
-    pub fence: Option<PathBuf>,
-    /// The embedded server's limit for a courtesy client. Requires `quorum_slot`.
-    pub courtesy_ms: Option<u32>,
-    /// Run a watchdog process.
-    pub watchdog: bool,
-    /// The kernel caches dentries and attributes.
-    pub cache: bool,
-    /// With `cache`, whether the page cache serves all read-only opens or none. By default it
-    /// serves snapshots, immutable files and programs.
-    pub page_cache: Option<bool>,
-    /// The size of the mount's own cache of file data, in MiB.
-    pub data_cache_mib: u16,
-    /// Allow idmapped mounts, as containers use.
-    pub idmap: bool,
-    /// The address of the metrics exporter.
-    pub metrics: Option<SocketAddr>,
-    /// The log level set by `verbose` or `quiet`.
-    pub log_level: Option<Level>,
-    /// The log filter, applied after `verbose` or `quiet`.
-    pub log: Option<Directives>,
+/// Declares each field of [`MountOptions`] together with its default.
+macro_rules! fields {
+    ($( $(#[$doc:meta])* $name:ident: $type:ty = $default:expr, )*) => {
+        /// Parsed mount options.
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        pub struct MountOptions { $( $(#[$doc])* pub $name: $type, )* }
+
+        impl Default for MountOptions {
+            fn default() -> MountOptions {
+                MountOptions { $( $name: $default, )* }
+            }
+        }
+    };
 }
 
-impl Default for MountOptions {
-    fn default() -> MountOptions {
-        MountOptions {
-            remount: false,
-            read_only: false,
-            snapshot: false,
-            subdir: None,
-            allow_other: true,
-            nodev: true,
-            nosuid: false,
-            noexec: false,
-            relatime: false,
-            nodiratime: false,
-            fuseblk: None,
-            sync_timeout: Duration::from_secs(30),
-            contexts: Vec::new(),
-            acl: false,
-            cluster_locks: true,
-            journal: true,
-            discard: false,
-            no_server: None,
-            fails_offline: false,
-            rejoin: RejoinPolicy::Auto,
-            quorum_slot: None,
-            fence: None,
-            courtesy_ms: None,
-            watchdog: true,
-            cache: true,
-            page_cache: None,
-            data_cache_mib: 64,
-            idmap: false,
-            metrics: None,
-            log_level: None,
-            log: None,
-        }
-    }
+fields! {
+    /// Change the flags of an existing mount.
+    remount: bool = false,
+    /// The mount is read-only.
+    read_only: bool = false,
+    /// The volume is an unused copy, and is read without a server.
+    snapshot: bool = false,
+    /// The directory of the volume to mount, instead of its root.
+    subdir: Option<PathBuf> = None,
+    /// Users other than the mounting user have access.
+    allow_other: bool = true,
+    /// Device files cannot be opened.
+    nodev: bool = true,
+    /// Set-user-ID has no effect.
+    nosuid: bool = false,
+    /// Nothing can be executed.
+    noexec: bool = false,
+    /// Reads update access times, by Linux's `relatime` rule.
+    relatime: bool = false,
+    /// Directories are exempt from that.
+    nodiratime: bool = false,
+    /// Whether to mount as `fuseblk`. By default a writable mount does where it can.
+    fuseblk: Option<bool> = None,
+    /// How long sync(2), syncfs(2) and umount(2) wait for the mount.
+    sync_timeout: Duration = Duration::from_secs(30),
+    /// SELinux options, each as `name="label"`.
+    contexts: Vec<String> = Vec::new(),
+    /// The option `acl` was given. Whether ACLs work depends on the volume alone.
+    acl: bool = false,
+    /// flock(2) and fcntl(2) locks are cluster-wide rather than local to this host.
+    cluster_locks: bool = true,
+    /// Syncs go to a journal if the volume has that feature; otherwise each commits a transaction.
+    journal: bool = true,
+    /// Freed space is discarded in the background.
+    discard: bool = false,
+    /// The behaviour without a server. With [`None`], requests wait, but the initial connection has
+    /// a timeout.
+    no_server: Option<NoServer> = None,
+    /// Requests that meet offline data fail instead of waiting.
+    fails_offline: bool = false,
+    /// The behaviour after an eviction.
+    rejoin: RejoinPolicy = RejoinPolicy::Auto,
+    /// The quorum slot of the embedded server.
+    quorum_slot: Option<Slot> = None,
+    /// The fencing program of the embedded server. Requires `quorum_slot`.
+    fence: Option<PathBuf> = None,
+    /// The embedded server's limit for a courtesy client. Requires `quorum_slot`.
+    courtesy_ms: Option<u32> = None,
+    /// Run a watchdog process.
+    watchdog: bool = true,
+    /// The kernel caches dentries and attributes.
+    cache: bool = true,
+    /// With `cache`, whether the page cache serves all read-only opens or none. By default it
+    /// serves snapshots, immutable files and programs.
+    page_cache: Option<bool> = None,
+    /// The size of the mount's own cache of file data, in MiB.
+    data_cache_mib: u16 = 64,
+    /// Allow idmapped mounts, as containers use.
+    idmap: bool = false,
+    /// The address of the metrics exporter.
+    metrics: Option<SocketAddr> = None,
+    /// The log level set by `verbose` or `quiet`.
+    log_level: Option<Level> = None,
+    /// The log filter, applied after `verbose` or `quiet`.
+    log: Option<Directives> = None,
 }
 
 /// An invalid mount option.
