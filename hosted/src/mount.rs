@@ -76,6 +76,7 @@ mod mirror;
 mod options;
 pub mod rejoin;
 mod state;
+mod timed_queue;
 mod waiters;
 
 pub use self::core::{Core, CoreHandle};

@@ -5,12 +5,11 @@
 //! * Adding an update never waits. At most [`RUNNING_MAX`] occupy the core's request slots.
 //! * An update's request id is odd. The kernel's are even.
 
-use crate::sync::{locked, unpoisoned};
+use super::timed_queue::{Due, TimedQueue};
 use outrider_core::client::op::{Caller, Op, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard};
 
 const RUNNING_MAX: usize = 4;
 /// Further updates are dropped.
@@ -25,7 +24,6 @@ struct State {
     /// The latest access of each inode.
     queued: BTreeMap<Ino, Time>,
     started: u64,
-    is_closed: bool,
 }
 
 impl State {
@@ -50,19 +48,12 @@ impl State {
 
 /// Updates that are running or queued.
 #[derive(Debug, Default)]
-pub(super) struct AtimeQueue {
-    state: Mutex<State>,
-    changed: Condvar,
-}
+pub(super) struct AtimeQueue(TimedQueue<State>);
 
 impl AtimeQueue {
-    fn state(&self) -> MutexGuard<'_, State> {
-        locked(&self.state)
-    }
-
     /// Records an access. Returns the update if the caller is to submit it now.
     pub(super) fn add<B>(&self, ino: Ino, now: Time) -> Option<Update<B>> {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.can_start(ino) {
             return Some(state.start(ino, now));
         }
@@ -77,27 +68,25 @@ impl AtimeQueue {
         if id.0 & 1 == 0 {
             return false;
         }
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let was_update = state.running.remove(&id).is_some();
         if !state.queued.is_empty() {
-            self.changed.notify_one();
+            self.0.wake();
         }
         was_update
     }
 
     /// Waits until a queued update can start. `None` once the queue is closed.
     pub(super) fn next<B>(&self) -> Option<Update<B>> {
-        let is_idle = |state: &mut State| !state.is_closed && state.next_queued().is_none();
-        let woken = self.changed.wait_while(self.state(), is_idle);
-        let mut state = unpoisoned(woken);
-        let (ino, now) = state.next_queued().filter(|_| !state.is_closed)?;
-        Some(state.start(ino, now))
+        self.0.next(|state| match state.next_queued() {
+            Some((ino, now)) => Due::Now(state.start(ino, now)),
+            None => Due::Idle,
+        })
     }
 
     /// Ends [`next`](Self::next). Queued updates are dropped.
     pub(super) fn close(&self) {
-        self.state().is_closed = true;
-        self.changed.notify_all();
+        self.0.close();
     }
 }
 
@@ -112,7 +101,7 @@ mod tests {
         let (first, _) = add(0, 1).unwrap();
         assert!(add(0, 2).is_none() && add(0, 3).is_none());
         let started = (1..2 * QUEUED_MAX as u64).filter_map(|ino| add(ino, 1)).count();
-        assert_eq!((started + 1, queue.state().queued.len()), (RUNNING_MAX, QUEUED_MAX));
+        assert_eq!((started + 1, queue.0.lock().queued.len()), (RUNNING_MAX, QUEUED_MAX));
         assert!(!queue.finish(RequestId(2)) && queue.finish(first));
         let (_, next) = queue.next::<()>().unwrap();
         assert_eq!((next.op, next.now.sec), (Op::UpdateAtime { ino: Ino(0) }, 3));

@@ -11,11 +11,10 @@
 //! * For any other thread the two cases look the same. Its request is cancelled if it still waits
 //!   [`HIDDEN_THREAD_TIMEOUT`] after the signal.
 
+use super::timed_queue::{Due, TimedQueue};
 use crate::fuse::has_fatal_signal;
-use crate::sync::{locked, unpoisoned};
 use outrider_core::client::op::RequestId;
 use std::collections::BTreeMap;
-use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Poll interval for the signals of waiting threads.
@@ -30,53 +29,47 @@ struct Signalled {
     requests: BTreeMap<RequestId, (u32, Instant)>,
     /// A signal has arrived since the last check.
     is_new: bool,
-    closing: bool,
 }
 
 /// The interrupted requests, for the thread that cancels them.
 #[derive(Debug, Default)]
-pub(super) struct Interrupts {
-    signalled: Mutex<Signalled>,
-    changed: Condvar,
-}
+pub(super) struct Interrupts(TimedQueue<Signalled>);
 
 impl Interrupts {
-    fn signalled(&self) -> MutexGuard<'_, Signalled> {
-        locked(&self.signalled)
-    }
-
     /// Records a signal for the thread that waits for this request.
     pub(super) fn add(&self, id: RequestId, pid: u32) {
-        let mut signalled = self.signalled();
+        let mut signalled = self.0.lock();
         signalled.requests.entry(id).or_insert((pid, Instant::now()));
         signalled.is_new = true;
-        self.changed.notify_one();
+        self.0.wake();
     }
 
     /// Removes a request that has completed.
     pub(super) fn remove(&self, id: RequestId) {
-        self.signalled().requests.remove(&id);
+        self.0.lock().requests.remove(&id);
     }
 
     /// Waits for a signal, or for [`POLL_INTERVAL`]. Removes and returns the requests to cancel.
     /// `None` once closed.
     pub(super) fn next(&self) -> Option<Vec<RequestId>> {
-        let is_quiet = |at: &mut Signalled| !at.closing && !std::mem::take(&mut at.is_new);
-        let woken = self.changed.wait_timeout_while(self.signalled(), POLL_INTERVAL, is_quiet);
-        let signalled = unpoisoned(woken).0;
-        let waiting = (!signalled.closing).then(|| signalled.requests.clone())?;
-        drop(signalled);
+        let began = Instant::now();
+        let waiting = self.0.next(|signalled| {
+            let is_new = std::mem::take(&mut signalled.is_new);
+            match POLL_INTERVAL.checked_sub(began.elapsed()) {
+                Some(left) if !is_new => Due::After(left),
+                Some(_) | None => Due::Now(signalled.requests.clone()),
+            }
+        })?;
         let cancellable =
             waiting.iter().filter(|(_, (pid, since))| should_cancel(*pid, since.elapsed()));
         let cancelled: Vec<_> = cancellable.map(|(id, _)| *id).collect();
-        self.signalled().requests.retain(|id, _| !cancelled.contains(id));
+        self.0.lock().requests.retain(|id, _| !cancelled.contains(id));
         Some(cancelled)
     }
 
     /// Makes [`next`](Self::next) return `None`.
     pub(super) fn close(&self) {
-        self.signalled().closing = true;
-        self.changed.notify_all();
+        self.0.close();
     }
 }
 

@@ -7,13 +7,12 @@
 //! * Attempts fall on multiples of their pause, which is a power of two. Any number of old waiters
 //!   therefore take a cluster lock from another host once a second, together.
 
-use crate::sync::{locked, unpoisoned};
+use super::timed_queue::{Due, TimedQueue};
 use outrider_core::client::op::RequestId;
 use outrider_core::format::Ino;
 use outrider_core::format::key::FileBlock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 /// Bounds of the pause between two attempts, in milliseconds.
@@ -31,7 +30,6 @@ struct Parked {
     by_time: BTreeSet<(u64, RequestId)>,
     /// The pages that were refused, each with its error and the time of that.
     refused: BTreeMap<(Ino, FileBlock), (u16, Instant)>,
-    closing: bool,
 }
 
 impl Parked {
@@ -46,8 +44,7 @@ impl Parked {
 /// The requests that are between two attempts.
 #[derive(Debug)]
 pub(super) struct Waiters {
-    parked: Mutex<Parked>,
-    changed: Condvar,
+    parked: TimedQueue<Parked>,
     len: AtomicUsize,
     /// Times are milliseconds since then.
     epoch: Instant,
@@ -62,8 +59,8 @@ fn next_attempt(now: u64, waited: Duration) -> u64 {
 
 impl Waiters {
     pub(super) fn new() -> Waiters {
-        let (parked, changed, len) = Default::default();
-        Waiters { parked, changed, len, epoch: Instant::now() }
+        let (parked, len) = Default::default();
+        Waiters { parked, len, epoch: Instant::now() }
     }
 
     fn now(&self) -> u64 {
@@ -77,9 +74,9 @@ impl Waiters {
 
     /// Schedules the next attempt of a request that has waited this long for a file.
     pub(super) fn park(&self, id: RequestId, ino: Ino, waited: Duration) {
-        let (mut parked, due) = (locked(&self.parked), next_attempt(self.now(), waited));
+        let (mut parked, due) = (self.parked.lock(), next_attempt(self.now(), waited));
         if parked.by_time.first().is_none_or(|(first, _)| due < *first) {
-            self.changed.notify_one();
+            self.parked.wake();
         }
         parked.schedule(id, ino, due);
         self.len.store(parked.requests.len(), Ordering::Relaxed);
@@ -87,16 +84,16 @@ impl Waiters {
 
     /// Makes a request due, if it is here.
     pub(super) fn wake(&self, id: RequestId) {
-        let mut parked = locked(&self.parked);
+        let mut parked = self.parked.lock();
         if let Some(&(ino, _)) = parked.requests.get(&id) {
             parked.schedule(id, ino, 0);
-            self.changed.notify_one();
+            self.parked.wake();
         }
     }
 
     /// Makes the requests for a file due.
     pub(super) fn wake_file(&self, ino: Ino) {
-        let parked = locked(&self.parked);
+        let parked = self.parked.lock();
         let of_file = parked.requests.iter().filter(|(_, (file, _))| *file == ino);
         let ids: Vec<RequestId> = of_file.map(|(id, _)| *id).collect();
         drop(parked);
@@ -105,35 +102,27 @@ impl Waiters {
 
     /// Waits until a request is due, and removes it. `None` once closed.
     pub(super) fn next(&self) -> Option<RequestId> {
-        let mut parked = locked(&self.parked);
-        while !parked.closing {
-            let now = self.now();
-            parked = match parked.by_time.first().copied() {
-                None => unpoisoned(self.changed.wait(parked)),
-                Some((due, _)) if due > now => {
-                    unpoisoned(self.changed.wait_timeout(parked, Duration::from_millis(due - now)))
-                        .0
-                }
-                Some((due, id)) => {
-                    parked.by_time.remove(&(due, id));
-                    parked.requests.remove(&id);
-                    self.len.store(parked.requests.len(), Ordering::Relaxed);
-                    return Some(id);
-                }
-            };
-        }
-        None
+        self.parked.next(|parked| {
+            let Some((due, id)) = parked.by_time.first().copied() else { return Due::Idle };
+            if let left @ 1.. = due.saturating_sub(self.now()) {
+                return Due::After(Duration::from_millis(left));
+            }
+            parked.by_time.remove(&(due, id));
+            parked.requests.remove(&id);
+            self.len.store(parked.requests.len(), Ordering::Relaxed);
+            Due::Now(id)
+        })
     }
 
     /// Calls `then` with the requests, none of which is tried meanwhile.
     pub(super) fn hold<R>(&self, then: impl FnOnce(&[RequestId]) -> R) -> R {
-        let parked = locked(&self.parked);
+        let parked = self.parked.lock();
         then(&parked.requests.keys().copied().collect::<Vec<_>>())
     }
 
     /// The error for a read of a page: its own refusal, which is recorded, or a recent one.
     pub(super) fn page_refusal(&self, page: (Ino, FileBlock), own: Option<u16>) -> Option<u16> {
-        let refused = &mut locked(&self.parked).refused;
+        let refused = &mut self.parked.lock().refused;
         refused.retain(|_, (_, at)| at.elapsed() < PAGE_REFUSAL);
         refused.extend(own.map(|errno| (page, (errno, Instant::now()))));
         refused.get(&page).map(|(errno, _)| *errno)
@@ -141,8 +130,7 @@ impl Waiters {
 
     /// Makes [`next`](Self::next) return `None`.
     pub(super) fn close(&self) {
-        locked(&self.parked).closing = true;
-        self.changed.notify_all();
+        self.parked.close();
     }
 }
 
