@@ -8,6 +8,7 @@ pub mod net;
 pub mod node;
 pub mod overlay;
 pub mod pause;
+pub(crate) mod read_ring;
 pub mod reservation;
 pub mod wait;
 pub mod write_behind;

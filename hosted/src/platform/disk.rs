@@ -24,12 +24,12 @@
 //!   io_uring.
 
 use crate::platform::overlay::Overlay;
+use crate::platform::read_ring::ReadRing;
 use crate::platform::wait::Waker;
 use crate::platform::write_behind::WriteBehind;
 use crate::platform::write_gate::WriteGate;
 use neighbours::{Requests, take_adjacent};
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
-use ring::Ring;
 use rustix::fs::OFlags;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -43,11 +43,9 @@ use threads::Threads;
 mod discard;
 mod geometry;
 mod neighbours;
-mod ring;
 mod threads;
 
 pub use geometry::{count_blocks, discard_unit};
-pub(crate) use ring::open_ring;
 
 /// Most requests queued or in flight.
 const QUEUE_DEPTH: usize = 256;
@@ -71,7 +69,7 @@ pub struct FileDevice {
     write_behind: Arc<WriteBehind>,
     /// Requests that are submitted but not started.
     queued: Requests,
-    ring: Option<Ring>,
+    ring: Option<ReadRing<Requests>>,
     threads: Threads,
     ready: VecDeque<Completion<'static>>,
     /// Requests that are accepted and not yet returned by `poll`.
@@ -105,7 +103,7 @@ impl FileDevice {
     ) -> io::Result<FileDevice> {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
-        let ring = Ring::new(Arc::clone(&file), blocks);
+        let ring = ReadRing::open(&file, blocks, QUEUE_DEPTH);
         let threads = Threads::new(Arc::clone(&file), waker.clone(), Arc::clone(&write_behind))?;
         let (queued, ready) = (Requests::new(), VecDeque::new());
         let (outstanding, overlay) = (0, None);
@@ -146,7 +144,7 @@ impl FileDevice {
     /// A descriptor to poll in addition to the waker, if reads use io_uring.
     #[must_use]
     pub fn readiness(&self) -> Option<Arc<OwnedFd>> {
-        self.ring.as_ref().map(Ring::readiness)
+        self.ring.as_ref().map(ReadRing::readiness)
     }
 
     /// Whether it has returned every request, and no file data is waiting to be written.
@@ -172,7 +170,7 @@ impl FileDevice {
             let mut reads;
             (reads, self.queued) = self.queued.drain(..).partition(is_free);
             while let Some(neighbours) = take_adjacent(&mut reads, self.threads.can_merge()) {
-                ring.read(neighbours);
+                ring.read(&self.file, neighbours);
             }
             if !ring.submit() {
                 self.waker.wake();
@@ -221,12 +219,12 @@ impl BlockDevice<'static> for FileDevice {
     fn poll(&mut self) -> Option<Completion<'static>> {
         if self.ready.is_empty() {
             self.threads.take_completed(&mut self.ready);
-            while let Some(read) = self.ring.as_mut().and_then(Ring::poll) {
+            while let Some(read) = self.ring.as_mut().and_then(ReadRing::poll) {
                 let done = |BlockRequest { tag, op }| Completion { tag, op, result: Ok(()) };
                 match read {
-                    Ok(requests) => self.ready.extend(requests.into_iter().map(done)),
+                    (requests, true) => self.ready.extend(requests.into_iter().map(done)),
                     // The disk threads retry the read, and attribute any error to its block.
-                    Err(mut requests) => self.threads.start(&mut requests),
+                    (mut requests, false) => self.threads.start(&mut requests),
                 }
             }
         }

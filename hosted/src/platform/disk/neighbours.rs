@@ -1,12 +1,23 @@
 //! Merging of requests for adjacent blocks into one transfer.
 
-use outrider_hal::{BlockOp, BlockRequest};
+use crate::platform::read_ring::RingRead;
+use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest};
 use std::collections::VecDeque;
 
 /// Most blocks in one transfer.
 pub(super) const MERGED_MAX: usize = 64;
 
 pub(super) type Requests = VecDeque<BlockRequest<'static>>;
+
+impl RingRead for Requests {
+    fn offset(&self) -> u64 {
+        target(&self[0].op).expect("the request is a read").1 * BLOCK_BYTES as u64
+    }
+
+    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
+        blocks(self)
+    }
+}
 
 /// Removes the oldest request and, with `merge`, those for adjacent blocks. Returns them in block
 /// order.

@@ -3,21 +3,16 @@
 //!
 //! # Invariants
 //!
-//! * A read's buffer stays untouched in `in_flight` until its completion.
 //! * Every accepted read completes, even after the ring is closed.
-//! * Writes never use io_uring: one could outlive a killed process.
-#![expect(unsafe_code, reason = "the kernel keeps using buffers after the call")]
 
 use super::{Data, Job};
 use crate::mount::io::transfer::DataDevice;
 use crate::platform::clock::BootClock;
-use crate::platform::disk::open_ring;
+use crate::platform::read_ring::{ReadRing, RingRead};
 use crate::platform::wait::{Waker, wait};
 use crate::sync::locked;
-use io_uring::{opcode, types};
 use outrider_hal::Clock;
-use std::collections::BTreeMap;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::AsFd;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -32,6 +27,17 @@ struct Read {
     job: Job,
     at: u64,
     len: usize,
+}
+
+impl RingRead for Read {
+    fn offset(&self) -> u64 {
+        self.at
+    }
+
+    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
+        let Data::Read(buf) = &mut self.job.data else { unreachable!("the job is a read") };
+        std::iter::once(&mut buf[..self.len])
+    }
 }
 
 #[derive(Debug, Default)]
@@ -76,31 +82,21 @@ impl Ring {
     /// The thread's main loop. Calls `on_done` with the reads that complete together, and whether
     /// each was read in full.
     pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Vec<(Job, bool)>)) {
-        let opened = open_ring(&device.file, device.blocks(), DEPTH as u32).zip(Waker::new().ok());
-        let Some(((mut ring, readiness), waker)) = opened else { return };
+        let opened = ReadRing::open(&device.file, device.blocks(), DEPTH).zip(Waker::new().ok());
+        let Some((mut ring, waker)) = opened else { return };
         self.queue().waker = Some(waker.clone());
-        let mut in_flight = BTreeMap::new();
+        let readiness = ring.readiness();
         loop {
             let mut queue = self.queue();
-            let count = queue.waiting.len().min(DEPTH - in_flight.len());
-            for mut read in queue.waiting.drain(..count) {
-                let Data::Read(buf) = &mut read.job.data else { unreachable!("the job is a read") };
-                let (file, buf) = (types::Fd(device.file.as_raw_fd()), &mut buf[..read.len]);
-                let entry = opcode::Read::new(file, buf.as_mut_ptr(), buf.len() as u32);
-                let entry = entry.offset(read.at).build().user_data(read.job.id.0);
-                // SAFETY: the buffer is `'static`, and nothing else accesses it until the
-                // completion.
-                unsafe { ring.submission().push(&entry) }.expect("the submission queue has room");
-                in_flight.insert(read.job.id.0, read);
-            }
-            if queue.is_closed && in_flight.is_empty() {
+            let count = queue.waiting.len().min(ring.room());
+            queue.waiting.drain(..count).for_each(|read| ring.read(&device.file, read));
+            if queue.is_closed && ring.room() == DEPTH {
                 return;
             }
-            let sleeps = count == 0 && ring.completion().is_empty();
+            let sleeps = count == 0 && !ring.is_ready();
             queue.is_asleep = sleeps;
             drop(queue);
-            let offered = ring.submission().len();
-            let is_taken = offered == 0 || ring.submit().is_ok_and(|taken| taken == offered);
+            let is_taken = ring.submit();
             if sleeps {
                 let now = BootClock.now();
                 // Check again, whatever ended the wait.
@@ -108,12 +104,8 @@ impl Ring {
                     wait(&waker, &[readiness.as_fd()], now, (!is_taken).then(|| now.plus(RETRY)));
                 self.queue().is_asleep = false;
             }
-            let mut completed = Vec::new();
-            for done in ring.completion() {
-                let Read { job, len, .. } =
-                    in_flight.remove(&done.user_data()).expect("a completion has a read in flight");
-                completed.push((job, usize::try_from(done.result()) == Ok(len)));
-            }
+            let poll = || ring.poll().map(|(read, is_full)| (read.job, is_full));
+            let completed: Vec<_> = std::iter::from_fn(poll).collect();
             if !completed.is_empty() {
                 on_done(completed);
             }
