@@ -17,9 +17,9 @@ use outrider_core::format::wire::greeting::FEATURE_BAD_BLOCKS;
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer, Verdict,
 };
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Maximum number of listed blocks to fetch.
 const LISTED_MAX: usize = 256;
@@ -138,7 +138,8 @@ fn report_block(
     connection: &mut AdminConnection<'_>,
     bad: BadBlock,
 ) -> Result<Option<Verdict>, String> {
-    let (request, began) = (ClientRequest::ReportBadBlock(bad), Instant::now());
+    let request = ClientRequest::ReportBadBlock(bad);
+    let polling = Polling::start(REPORT_TIMEOUT, BUSY_DELAY);
     let take = |answer: &ServerAnswer<'_>| match answer {
         ServerAnswer::ReportBadBlock(verdict) => Some(*verdict),
         _ => None,
@@ -149,7 +150,7 @@ fn report_block(
             // A corrupt reference may point outside the volume, where no block can be listed.
             Err(ErrorCode::Invalid) => return Ok(Some(Verdict::Lost)),
             Err(ErrorCode::TooMany) => return Ok(None),
-            Err(ErrorCode::Busy) if began.elapsed() < REPORT_TIMEOUT => sleep(BUSY_DELAY),
+            Err(ErrorCode::Busy) if polling.pause() => {}
             Err(error) => return Err(format!("the report of block {}: {error}", bad.blkno)),
         }
     }

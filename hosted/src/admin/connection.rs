@@ -24,6 +24,7 @@ use outrider_core::net::{
 use outrider_core::quorum::{self, Leader, Slots, Watcher, WatcherBlocks};
 use outrider_hal::{BlockOp, Clock, Completion, Endpoint, Entropy, Instant, IoError, StreamId};
 use outrider_hosted::mount::SNAPSHOT_XATTR;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve, status_xattr_name};
@@ -139,8 +140,8 @@ pub(crate) fn verify_leader(
     let Some(slot) = Slot::new(leader.term.slot()).filter(|_| renewal < timeout / 2) else {
         return Ok(VerifiedLeader(*leader));
     };
-    let until = BootClock.now().plus(timeout);
-    while BootClock.now() < until {
+    let polling = Polling::start(timeout, POLL_INTERVAL);
+    loop {
         let block = reader.read(slot.blkno(QUORUM_BLKNO)).map_err(|failure| failure.what)?;
         let record = parse(&block, &volume.volume(), QUORUM_BLKNO, slot).ok().flatten();
         if record.is_some_and(|record| {
@@ -148,7 +149,9 @@ pub(crate) fn verify_leader(
         }) {
             return Ok(VerifiedLeader(*leader));
         }
-        thread::sleep(POLL_INTERVAL);
+        if !polling.pause() {
+            break;
+        }
     }
     Err(format!(
         "it has not written to {} for {} ms: either it is down (start a server with outrider \

@@ -18,9 +18,9 @@ use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, HoldersRecord, ServerAnswer,
 };
 use outrider_core::quorum::Leader;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Timeout for the leader's reply, and for a client to report its locks to the leader.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -50,15 +50,12 @@ pub(crate) fn query(
     if !admin.has(FEATURE_HOLDERS) {
         return Err("its version is too old; run outrider locks --files on each host".to_owned());
     }
-    let until = Instant::now() + TIMEOUT;
+    let polling = Polling::start(TIMEOUT, RETRY_INTERVAL);
     loop {
         let holders = list(&mut admin, ino)?;
-        if holders.iter().all(|holder| holder.what != ClientOp::Delegated)
-            || Instant::now() >= until
-        {
+        if holders.iter().all(|holder| holder.what != ClientOp::Delegated) || !polling.pause() {
             return Ok((holders, client_infos(&mut admin)?));
         }
-        thread::sleep(RETRY_INTERVAL);
     }
 }
 

@@ -2,8 +2,8 @@
 
 use crate::failure::Failure;
 use outrider_core::format::super_block::Super;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use outrider_hosted::platform::clock::Polling;
+use std::time::Duration;
 
 /// The least time for which a request is repeated if it may have reached a leader.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -27,25 +27,21 @@ impl From<Failure> for Setback {
 
 /// The repetitions of one request.
 pub(crate) struct Retries {
-    began: Instant,
-    failover: Duration,
+    failover: Polling,
+    patient: Polling,
 }
 
 impl Retries {
     /// Starts the clock.
     pub(crate) fn begin(volume: &Super) -> Retries {
         let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
-        Retries { began: Instant::now(), failover: lease * LEADER_LEASES }
+        let polling = |extra| Polling::start(lease * LEADER_LEASES + extra, PAUSE);
+        Retries { failover: polling(Duration::ZERO), patient: polling(RETRY_TIMEOUT) }
     }
 
     /// Pauses before the next attempt, or returns false if the time is up. Unless `is_patient`, it
     /// is up after the time of a failover.
     pub(crate) fn pause(&self, is_patient: bool) -> bool {
-        let timeout = self.failover + if is_patient { RETRY_TIMEOUT } else { Duration::ZERO };
-        let has_time = self.began.elapsed() < timeout;
-        if has_time {
-            sleep(PAUSE);
-        }
-        has_time
+        if is_patient { self.patient.pause() } else { self.failover.pause() }
     }
 }

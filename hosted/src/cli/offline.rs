@@ -11,11 +11,12 @@ use crate::size;
 use crate::volume::device::system_error;
 use clap::Args;
 use outrider_api::{BLOCK_BYTES, ByteRange, Error, FileKind, Ino, OFlags, Restored, Time, Volume};
+use outrider_hosted::platform::clock::Polling;
 use serde_json::json;
 use std::fs::File;
 use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// The bytes that `stage` brings back at a time.
 const WINDOW_BYTES: u64 = 16 << 20;
@@ -246,12 +247,11 @@ pub(crate) fn seal(options: &SealOptions) -> Result<(), Failure> {
 pub(crate) fn release(options: &ReleaseOptions) -> Result<(), Failure> {
     let Region { json, version, offset, length } = options.region;
     let file = Target::find("release", &options.file)?;
-    let (range, began) = (file.range(offset, length.unwrap_or(u64::MAX))?, Instant::now());
+    let range = file.range(offset, length.unwrap_or(u64::MAX))?;
+    let polling = Polling::start(CLOSE_TIMEOUT, CLOSE_TIMEOUT / 100);
     loop {
         match file.volume.release(file.ino, range, version) {
-            Err(Error::Busy) if began.elapsed() < CLOSE_TIMEOUT => {
-                std::thread::sleep(CLOSE_TIMEOUT / 100);
-            }
+            Err(Error::Busy) if polling.pause() => {}
             result => return file.report(json, result.map_err(|error| file.refuse(error))?),
         }
     }

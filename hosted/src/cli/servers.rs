@@ -22,10 +22,11 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::FEATURE_SETTINGS;
 use outrider_core::quorum::{ManualFence, Refusal, Slots};
 use outrider_core::server::ServerEvent;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::host::show_id;
 use serde_json::{Value, json};
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Leases for which a new server is awaited: enough to enter its slot.
 const START_LEASES: u32 = 5;
@@ -196,7 +197,7 @@ impl Servers {
         self.volume.has_settings().then_some(()).ok_or_else(|| {
             Failure::new(format!(
                 "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
-                 settings {name}, then repeat the command"
+                 0.2 {name}, then repeat the command"
             ))
         })
     }
@@ -209,7 +210,8 @@ impl Servers {
     fn await_server(&self, slot: Slot) -> Result<(), Failure> {
         let Servers { reader, volume, .. } = self;
         let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
-        let (name, began) = (reader.name(), Instant::now());
+        let name = reader.name();
+        let polling = Polling::start(lease * START_LEASES, POLL_INTERVAL);
         loop {
             let is_running = self.state(slot)? == SlotState::Running;
             let why = match QuorumBlocks::read(reader)?.address(volume, slot).filter(|_| is_running)
@@ -226,10 +228,9 @@ impl Servers {
                      --slot {slot} --address ADDR:PORT, then repeat the command"
                 ),
             };
-            if began.elapsed() >= lease * START_LEASES {
+            if !polling.pause() {
                 return Err(Failure::new(why));
             }
-            std::thread::sleep(POLL_INTERVAL);
         }
     }
 

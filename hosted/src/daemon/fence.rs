@@ -22,6 +22,7 @@ use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
 use outrider_core::server::Fence;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::host::show_id;
 use outrider_hosted::sys::log::{notice, warn};
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -34,7 +35,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// How long the program may run.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -138,26 +139,22 @@ impl Program {
         // The program's output is for the operator, like the server's log.
         let started = self.command(fence).stdout(io::stderr()).spawn();
         let mut child = started.map_err(|error| format!("cannot be started: {error}"))?;
-        let until = Instant::now() + self.timeout;
-        loop {
+        let polling = Polling::start(self.timeout, POLL_INTERVAL);
+        let why = loop {
             match child.try_wait() {
                 Ok(Some(status)) => return check_status(status),
-                Ok(None) if Instant::now() >= until => {
-                    kill(&mut child);
-                    let seconds = self.timeout.as_secs();
-                    return Err(format!("timed out after {seconds} s and was killed"));
-                }
                 Ok(None) if stop.load(Ordering::SeqCst) => {
-                    kill(&mut child);
-                    return Err("was killed: the server is shutting down".to_owned());
+                    break "was killed: the server is shutting down".to_owned();
                 }
-                Ok(None) => std::thread::sleep(POLL_INTERVAL),
-                Err(error) => {
-                    kill(&mut child);
-                    return Err(format!("cannot be waited for: {error}"));
+                Ok(None) if polling.pause() => {}
+                Ok(None) => {
+                    break format!("timed out after {} s and was killed", self.timeout.as_secs());
                 }
+                Err(error) => break format!("cannot be waited for: {error}"),
             }
-        }
+        };
+        kill(&mut child);
+        Err(why)
     }
 
     fn command(&self, fence: &Fence) -> Command {

@@ -10,14 +10,14 @@
 
 use crate::volume::exclusive::holders;
 use crate::volume::exclusive::holders::device_number;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::mountinfo::mounts;
 use std::fs;
 use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Whether a server that was signalled must first wait for this host's [mounts](has_mount) of its
 /// device.
@@ -59,15 +59,14 @@ fn output_of(program: &str, args: &[&str]) -> Option<String> {
     let mut command = Command::new(program);
     command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().ok()?;
-    let until = Instant::now() + TIMEOUT;
+    let polling = Polling::start(TIMEOUT, Duration::from_millis(10));
     // The output is one word, so the pipe cannot fill up.
     while child.try_wait().ok()?.is_none() {
-        if Instant::now() > until {
+        if !polling.pause() {
             let _ = child.kill();
             let _ = child.wait();
             return None;
         }
-        thread::sleep(Duration::from_millis(10));
     }
     let mut output = String::new();
     child.stdout.take()?.read_to_string(&mut output).ok()?;

@@ -34,6 +34,31 @@ impl Clock for BootClock {
     }
 }
 
+/// The pace and the time limit of a loop that waits for something that cannot wake it.
+#[derive(Debug, Clone, Copy)]
+pub struct Polling {
+    deadline: Instant,
+    interval: Duration,
+}
+
+impl Polling {
+    /// Starts the clock.
+    #[must_use]
+    pub fn start(timeout: Duration, interval: Duration) -> Polling {
+        Polling { deadline: BootClock.now().plus(timeout), interval }
+    }
+
+    /// Sleeps until the next attempt. Returns false at once if the time is up.
+    #[must_use]
+    pub fn pause(&self) -> bool {
+        let has_time = BootClock.now() < self.deadline;
+        if has_time {
+            std::thread::sleep(self.interval);
+        }
+        has_time
+    }
+}
+
 /// `/dev/urandom`, which never blocks once the system has booted.
 #[derive(Debug)]
 pub struct SystemEntropy(File);

@@ -22,8 +22,7 @@ use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Host, Lock, Mode};
-use outrider_hal::Clock;
-use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::reservation::{Error, LinuxHost, Reservation};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log::warn;
@@ -147,15 +146,14 @@ fn undo(target: &Target, host: &mut LinuxHost, refusal: Failure) -> Failure {
 /// Waits for the nodes to register. Returns those that have not.
 fn unregistered(host: &LinuxHost, volume: &Super, nodes: &[Node]) -> Result<Vec<String>, Error> {
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
-    let until = BootClock.now().plus(REGISTER_TIMEOUT + lease * 2);
+    let polling = Polling::start(REGISTER_TIMEOUT + lease * 2, POLL_INTERVAL);
     loop {
         let keys = host.device().state()?.keys();
         let missing = nodes.iter().filter(|node| !node.is_evicted && !node.is_listed_in(&keys));
         let missing: Vec<String> = missing.map(Node::describe).collect();
-        if missing.is_empty() || BootClock.now() >= until {
+        if missing.is_empty() || !polling.pause() {
             return Ok(missing);
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

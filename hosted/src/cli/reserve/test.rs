@@ -18,7 +18,7 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_core::reservation::{Host, Lock};
 use outrider_hal::{BlockNo, Clock};
-use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::clock::{BootClock, Polling};
 use outrider_hosted::platform::reservation::{Error, LinuxHost, WriteTest};
 use outrider_hosted::sys::log::warn;
 use serde_json::json;
@@ -159,17 +159,16 @@ fn preempt_this_host(
         Err(why) => Some(format!("cannot reach the leader of {name}: {why}; retry")),
     };
     what.map_or(Ok(()), |what| Err(Failure::new(what)))?;
-    let until = BootClock.now().plus(TIMEOUT);
+    let polling = Polling::start(TIMEOUT, POLL_INTERVAL);
     let state = || host.device().state().map_err(|error| device_error(path, "test", &error));
     while state()?.lists(host.key()) {
-        if BootClock.now() >= until {
+        if !polling.pause() {
             return Err(Failure::new(format!(
                 "no other host has preempted this one on {name} within {} s; see the logs of \
                  their mounts",
                 TIMEOUT.as_secs()
             )));
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
     Ok(BootClock.now().since(began))
 }

@@ -14,7 +14,8 @@ use outrider_core::net;
 use outrider_core::pump::PumpLimits;
 use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming, StartError};
-use outrider_hal::{Clock, Endpoint, Entropy};
+use outrider_hal::{Endpoint, Entropy};
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
@@ -72,12 +73,12 @@ pub(crate) fn lock_slot(
             "slot {slot} of {name} is in use on this host; stop that server first"
         ))
     };
-    let deadline = BootClock.now().plus(SLOT_TIMEOUT);
+    let polling = Polling::start(SLOT_TIMEOUT, SLOT_POLL_INTERVAL);
     let host = loop {
         match SlotLock::take(device, volume, slot).map_err(failed)? {
             Some(lock) => break lock,
-            None if !waits || BootClock.now() >= deadline => return Err(in_use()),
-            None => std::thread::sleep(SLOT_POLL_INTERVAL),
+            None if waits && polling.pause() => {}
+            None => return Err(in_use()),
         }
     };
     match lock_in_file(device, slot).map_err(failed)? {

@@ -20,6 +20,7 @@
 #![expect(unsafe_code, reason = "the loop ioctls and unshare(2) have no safe wrappers")]
 
 use crate::fuse::Connection;
+use crate::platform::clock::Polling;
 use crate::sys::host::runtime_dir;
 use crate::sys::mountinfo::marker;
 use nix::libc::{Ioctl, c_ulong, ioctl};
@@ -242,13 +243,12 @@ pub fn remove_loop_device(connection: Connection) {
     let (major, minor) = (connection.number / MINORS, connection.number % MINORS);
     let link = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
     let Some(index) = link.read_link().ok().and_then(|device| own_index(&device)) else { return };
-    let (Ok(control), began) = (File::open(LOOP_CONTROL), Instant::now()) else { return };
+    let Ok(control) = File::open(LOOP_CONTROL) else { return };
+    let polling = Polling::start(RELEASE_TIMEOUT, POLL_INTERVAL);
     let remove = |index| remove_if_recorded(&control, index);
     // It stays busy under a dead mount, and when the next mount has taken it. Another process's
     // attempt to remove it hides it for a moment.
-    while remove(index).is_err() && link.exists() && began.elapsed() < RELEASE_TIMEOUT {
-        sleep(POLL_INTERVAL);
-    }
+    while remove(index).is_err() && link.exists() && polling.pause() {}
     for device in fs::read_dir("/sys/block").into_iter().flatten().flatten() {
         let _ = own_index(&device.path()).map(remove);
     }

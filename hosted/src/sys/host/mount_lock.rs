@@ -6,16 +6,14 @@
 //!   other users, mounts are not ordered.
 
 use super::{mount_id, runtime_dir, write_lock};
-use crate::platform::clock::BootClock;
+use crate::platform::clock::Polling;
 use crate::sys::procfs::Process;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use outrider_core::format::super_block::Super;
-use outrider_hal::Clock;
 use std::fs::File;
 use std::io;
 use std::path::Path;
-use std::thread::sleep;
 use std::time::Duration;
 
 /// How long another mount is awaited. With `noserver=wait` it may never end.
@@ -40,11 +38,11 @@ impl MountLock {
         // Without `/proc`, all namespaces share one lock. Their numbers differ in the low bits.
         let namespace = Process::current().namespace("mnt").unwrap_or(0) % (1 << 30);
         let byte = write_lock(namespace.cast_signed() << 32 | i64::from(mount_id(volume, at)));
-        let deadline = BootClock.now().plus(TIMEOUT);
+        let polling = Polling::start(TIMEOUT, POLL_INTERVAL);
         loop {
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte)) {
                 Ok(_) => return Ok(MountLock { _locked: Some(file) }),
-                Err(Errno::EAGAIN) if BootClock.now() < deadline => sleep(POLL_INTERVAL),
+                Err(Errno::EAGAIN) if polling.pause() => {}
                 Err(Errno::EAGAIN) => {
                     let why = "another process is mounting this volume there, and may be waiting \
                                for a server; stop it, or start one with outrider server";
