@@ -4,7 +4,6 @@ pub(crate) mod embedded_server;
 pub(crate) mod exit_report;
 pub(crate) mod fence;
 pub(crate) mod metrics_exporter;
-pub(crate) mod metrics_http;
 pub(crate) mod mount;
 pub(crate) mod server;
 pub(crate) mod shutdown;

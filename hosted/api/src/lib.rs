@@ -29,6 +29,8 @@ mod error;
 pub mod escape;
 mod feed;
 mod inode;
+#[doc(hidden)]
+pub mod metrics_http;
 mod names;
 mod offline;
 pub mod owner;

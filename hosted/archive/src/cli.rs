@@ -1,7 +1,6 @@
 //! The command line: options, and the output of each command.
 
 mod files;
-mod metrics;
 mod prune;
 mod recover;
 mod requests;
@@ -17,6 +16,7 @@ use crate::{rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use outrider_api::escape::plain;
+use outrider_api::metrics_http;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -196,7 +196,12 @@ impl Program {
             Command::Metrics { path, listen } => {
                 let collect = || Status::read(&Mounted::open(&path, false)?)?.metrics();
                 let text = collect()?;
-                listen.map_or_else(|| put(&text), |at| metrics::serve(at, &collect)).map(|()| 0)
+                let Some(at) = listen else { return put(&text).map(|()| 0) };
+                let listener =
+                    metrics_http::listen(at, crate::report::log).map_err(Error::Refused)?;
+                let page = || collect().map(Vec::from).map_err(|error| error.to_string());
+                metrics_http::run(&listener, page);
+                Ok(0)
             }
             Command::Sync { options, sweep } => requests::sync(&options, sweep).map(|()| 0),
             Command::Wait(options) => requests::wait(&options).map(|()| 0),
@@ -211,7 +216,8 @@ impl Program {
             Command::Restore(options) => recover::restore(&options),
             Command::Versions { archived, json } => recover::versions(&archived, json),
             Command::Adopt { place, new } => recover::adopt(&place, new).map(|()| 0),
-            Command::Man { dir } => clap_mangen::generate_to(Program::command(), &dir)
+            Command::Man { dir } => std::fs::create_dir_all(&dir)
+                .and_then(|()| clap_mangen::generate_to(Program::command(), &dir))
                 .map(|()| 0)
                 .map_err(|error| Error::Refused(format!("{}: {error}", dir.display()))),
         }

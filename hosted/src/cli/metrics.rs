@@ -2,10 +2,11 @@
 
 use super::output;
 use crate::admin::metrics::collect;
-use crate::daemon::metrics_http;
 use crate::failure::Failure;
 use clap::Args;
+use outrider_api::metrics_http;
 use outrider_hosted::mount::metrics_address;
+use outrider_hosted::sys::log::notice;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
@@ -36,6 +37,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Some(at) = options.listen else { return output::put(&collect(&options.path)?) };
     // Fail at startup if the metrics cannot be collected.
     collect(&options.path)?;
-    metrics_http::run(&metrics_http::listen(at)?, || collect(&options.path));
+    let listener = metrics_http::listen(at, notice).map_err(Failure::new)?;
+    metrics_http::run(&listener, || collect(&options.path).map_err(|failure| failure.what));
     Ok(())
 }

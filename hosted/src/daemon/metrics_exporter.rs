@@ -1,8 +1,9 @@
 //! The metrics exporter that runs inside a mount or server process.
 
-use super::metrics_http;
 use crate::admin::metrics::{MountMetrics, render};
 use crate::failure::Failure;
+use outrider_api::metrics_http;
+use outrider_hosted::sys::log::notice;
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -14,7 +15,7 @@ pub(crate) struct MetricsExporter(TcpListener);
 
 impl MetricsExporter {
     pub(crate) fn listen(at: SocketAddr) -> Result<MetricsExporter, Failure> {
-        metrics_http::listen(at).map(MetricsExporter)
+        metrics_http::listen(at, notice).map(MetricsExporter).map_err(Failure::new)
     }
 
     /// Starts a thread that serves the volume's and the mount's metrics until the process exits.
@@ -23,7 +24,8 @@ impl MetricsExporter {
         device: PathBuf,
         mount: impl Fn() -> Option<MountMetrics> + Send + 'static,
     ) -> io::Result<()> {
-        let serve = move || metrics_http::run(&self.0, || render(&device, mount().as_ref()));
+        let page = move || render(&device, mount().as_ref()).map_err(|failure| failure.what);
+        let serve = move || metrics_http::run(&self.0, page);
         thread::Builder::new().name("metrics".to_owned()).spawn(serve).map(drop)
     }
 }

@@ -7,8 +7,6 @@
 //! * At most [`PEERS_MAX`] connections are open. A further one replaces the oldest.
 //! * A response is built after its request arrived. Requests that arrive together share one.
 
-use crate::failure::Failure;
-use outrider_hosted::sys::log::notice;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
@@ -24,8 +22,8 @@ const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Delay after a failed `accept` or `poll`: descriptors or memory may be short for a while.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Binds the address, and logs it.
-pub(crate) fn listen(at: SocketAddr) -> Result<TcpListener, Failure> {
+/// Binds the address, and logs it. An error has the cause and the remedy.
+pub fn listen(at: SocketAddr, log: impl FnOnce(&str)) -> Result<TcpListener, String> {
     let listener = TcpListener::bind(at).and_then(|listener| {
         listener.set_nonblocking(true)?;
         Ok(listener)
@@ -36,14 +34,14 @@ pub(crate) fn listen(at: SocketAddr) -> Result<TcpListener, Failure> {
             ErrorKind::AddrNotAvailable => "; this host does not have that address",
             _ => "",
         };
-        Failure::new(format!("cannot listen on {at} for metrics: {error}{hint}"))
+        format!("cannot listen on {at} for metrics: {error}{hint}")
     })?;
-    notice(&format!("serving metrics at http://{}/metrics", listener.local_addr().unwrap_or(at)));
+    log(&format!("serving metrics at http://{}/metrics", listener.local_addr().unwrap_or(at)));
     Ok(listener)
 }
 
 /// Serves the output of `page` until the process ends.
-pub(crate) fn run(listener: &TcpListener, page: impl Fn() -> Result<Vec<u8>, Failure>) {
+pub fn run(listener: &TcpListener, page: impl Fn() -> Result<Vec<u8>, String>) {
     let mut peers = VecDeque::new();
     loop {
         if wait(listener, &peers).and_then(|()| accept(listener, &mut peers)).is_err() {
@@ -57,10 +55,7 @@ pub(crate) fn run(listener: &TcpListener, page: impl Fn() -> Result<Vec<u8>, Fai
             let bytes = match route {
                 Route::Metrics => Rc::clone(metrics.get_or_insert_with(|| match page() {
                     Ok(text) => response("200 OK", &text),
-                    Err(failure) => {
-                        let text = format!("{}\n", failure.what);
-                        response("503 Service Unavailable", text.as_bytes())
-                    }
+                    Err(why) => response("503 Service Unavailable", format!("{why}\n").as_bytes()),
                 })),
                 Route::NotFound => response("404 Not Found", b"see /metrics\n"),
                 Route::BadRequest => response("400 Bad Request", b"only GET is supported\n"),
