@@ -183,6 +183,8 @@ def repair():
         assert pruned["deleted_objects"] == 0, pruned
         restored = site.archive("restore", "--json", "--lost", mount.at, "--to", mount.at)
         assert restored["files"] == pruned["lost_files"], (restored, pruned)
+        if restored["files"]:
+            assert abs((mount.at / "lost").stat().st_mtime - time.time()) < 3600
         for bad in site.archive("verify", "--json", mount.at, site.target, codes=(0, 3))["bad"]:
             (mount.at / bad["path"]).unlink()
         site.sync(mount)

@@ -137,7 +137,7 @@ fn find_address(
     let last = slot_address(volume, slot, record.as_ref());
     let Some(given) = platform.options.address.map(Endpoint::from) else { return last };
     if !volume.has_settings() && last.is_none_or(|last| last.endpoint != given) {
-        refuse!("address= needs the feature settings; run outrider enable settings");
+        refuse!("address= needs the feature settings; run outrider enable 0.2");
     }
     Some(given.into())
 }

@@ -150,7 +150,7 @@ impl Change<'_> {
         if wanted.features & INCOMPAT_SETTINGS == 0 {
             return Err(Failure::new(format!(
                 "{name} lacks the feature settings; upgrade all hosts, run outrider enable \
-                 settings {}, then repeat the command",
+                 0.2 {}, then repeat the command",
                 self.path
             )));
         }

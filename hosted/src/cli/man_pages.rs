@@ -19,7 +19,7 @@ pub(crate) struct CompletionsOptions {
 /// Write the manual pages into a directory.
 #[derive(Debug, Args)]
 pub(crate) struct ManOptions {
-    /// The directory, which must exist.
+    /// The directory, which is created if necessary.
     dir: PathBuf,
 }
 
@@ -30,6 +30,7 @@ pub(crate) fn completions(options: &CompletionsOptions) -> Result<(), Failure> {
 }
 
 pub(crate) fn man(options: &ManOptions) -> Result<(), Failure> {
-    let written = clap_mangen::generate_to(Program::command(), &options.dir);
+    let written = std::fs::create_dir_all(&options.dir)
+        .and_then(|()| clap_mangen::generate_to(Program::command(), &options.dir));
     written.map_err(|error| system_error(&options.dir, "write manual pages into", &error))
 }

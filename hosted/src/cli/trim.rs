@@ -72,7 +72,7 @@ fn explain(errno: Errno, at: &Path, device: &Path) -> Failure {
         Errno::INVAL => format!("the range covers no block of {name}; see --offset and --length"),
         Errno::NOTTY => format!("the process of {dir} is too old to trim; mount the volume again"),
         Errno::OPNOTSUPP if lacks_feature() => {
-            format!("{name} lacks the feature settings; run outrider enable settings {dir}")
+            format!("{name} lacks the feature settings; run outrider enable 0.2 {dir}")
         }
         Errno::OPNOTSUPP => format!("{name} does not support discards; see lsblk --discard"),
         Errno::IO => {

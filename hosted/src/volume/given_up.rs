@@ -4,11 +4,12 @@
 //! reader repeats the read of a bad block. The others try it once.
 
 use outrider_hal::BlockNo;
+use outrider_hosted::sync::locked;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 static BLOCKS: Mutex<BTreeSet<(GivenUp, BlockNo)>> = Mutex::new(BTreeSet::new());
 
@@ -25,17 +26,13 @@ impl GivenUp {
     }
 
     pub(super) fn contains(self, blkno: BlockNo) -> bool {
-        blocks().contains(&(self, blkno))
+        locked(&BLOCKS).contains(&(self, blkno))
     }
 
     pub(super) fn mark(self, blkno: BlockNo, is_given_up: bool) {
         match is_given_up {
-            true => blocks().insert((self, blkno)),
-            false => blocks().remove(&(self, blkno)),
+            true => locked(&BLOCKS).insert((self, blkno)),
+            false => locked(&BLOCKS).remove(&(self, blkno)),
         };
     }
-}
-
-fn blocks() -> MutexGuard<'static, BTreeSet<(GivenUp, BlockNo)>> {
-    BLOCKS.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -213,7 +213,7 @@ fn old_volumes_grow_in_use() {
         let bytes = fs::metadata(volume.device()).unwrap().len();
         online::grow_device(&volume, 2 * bytes);
         let refusal = online::outrider(&at, &["resize", "PATH"], 1);
-        assert!(refusal.contains("outrider enable settings"), "{refusal}");
+        assert!(refusal.contains("outrider enable 0.2"), "{refusal}");
         assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains(": enabled"));
         assert!(online::outrider(&at, &["enable", "settings", "PATH"], 0).contains("already"));
         online::outrider(&at, &["enable", "journals", "PATH"], 0);

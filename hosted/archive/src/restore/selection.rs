@@ -120,7 +120,7 @@ impl Selection {
             Ok(())
         })?;
         let mut tree = Merged::default();
-        tree.add(&Entry { mode: 0o040_700, ..Entry::default() }, &[(TOP, Text(LOST.into()))]);
+        tree.add(&private_directory(), &[(TOP, Text(LOST.into()))]);
         // The newest file keeps a name.
         let mut ancestry = Ancestry::default();
         for (name, inos) in lines.iter().rev() {
@@ -145,6 +145,12 @@ impl Selection {
     }
 }
 
+/// A new directory of root, which no catalog has.
+fn private_directory() -> Entry {
+    let now = (chrono::Utc::now().timestamp(), 0);
+    Entry { mode: 0o040_700, atime: now, mtime: now, crtime: now, ..Entry::default() }
+}
+
 /// The directories of the catalogs that have been read. A catalog may leave some to its parents.
 #[derive(Default)]
 pub(super) struct Ancestry(HashMap<Serial, Option<(Header, Directories)>>);
@@ -163,7 +169,7 @@ impl Ancestry {
         while ino != ROOT {
             let found = if seen.insert(ino) { self.find(store, at, ino)? } else { None };
             let links = vec![(ROOT, Text(format!("inode-{ino}").into()))];
-            let dir = found.unwrap_or(Entry { mode: 0o040_700, links, ..Entry::default() });
+            let dir = found.unwrap_or(Entry { links, ..private_directory() });
             ino = dir.links[0].0;
             path.push(dir);
         }

@@ -169,7 +169,7 @@ pub(super) fn mount_fuse(
     (state, mirror): (&State, &Mirror),
 ) -> Result<Mount, Failure> {
     if config.options.discard && !config.volume.has_settings() {
-        warn("-o discard has no effect until you run outrider enable settings");
+        warn("-o discard has no effect until you run outrider enable 0.2");
     }
     if config.options.acl && !config.volume.has_acls() {
         warn("-o acl has no effect: this volume was made without access control lists");

@@ -62,7 +62,7 @@ pub(super) fn choose(config: &Config<'_>, volume: &Super) -> Result<Address, Fai
     if !volume.has_settings() {
         return Err(Failure::new(format!(
             "{name} lacks the feature settings, so slot {slot} cannot get the address {address}; \
-             upgrade all hosts and run outrider enable settings {name}, or use outrider tune -Q"
+             upgrade all hosts and run outrider enable 0.2 {name}, or use outrider tune -Q"
         )));
     }
     let blocks = QuorumBlocks::read_or_zero(&DeviceReader::open(device)?);

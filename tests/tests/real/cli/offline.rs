@@ -395,7 +395,9 @@ fn program_aliases_help_and_version_work() {
     for page in ["outrider.1", "outrider-mkfs.1", "outrider-print.1", "outrider-check.1"] {
         assert!(dir.join(page).exists(), "{page}");
     }
-    refused(dir, &["man", "absent"], 1, "cannot write manual pages");
+    succeed(dir, &["man", "new/man1"]);
+    assert!(dir.join("new/man1/outrider.1").exists());
+    refused(dir, &["man", "outrider.1"], 1, "cannot write manual pages");
     assert!(succeed(dir, &["--help"]).contains("Usage"));
     assert!(succeed(dir, &["mkfs", "--help"]).contains("NR,ADDR,PORT"));
     let version = env!("CARGO_PKG_VERSION");

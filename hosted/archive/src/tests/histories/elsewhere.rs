@@ -22,6 +22,7 @@ impl History<'_> {
         let tagged =
             rustix::fs::setxattr(dir.path(), ATTRIBUTE, &[], rustix::fs::XattrFlags::empty());
         if dir.path().metadata().unwrap().uid() != 0 || tagged.is_err() {
+            println!("skipped: needs root, and extended attributes in the temporary directory");
             return Ok(());
         }
         let top = (&[][..], Text("top".into()));
