@@ -1,6 +1,7 @@
 //! Linux interfaces: logging, signals, `/proc`, the mount table and the identity of this host.
 
 pub mod calls;
+pub mod control;
 pub mod fitrim;
 pub mod host;
 pub mod link;
@@ -10,7 +11,6 @@ mod netlink;
 pub mod parcel;
 pub mod priority;
 pub mod procfs;
-pub mod reload_channel;
 pub mod sd_notify;
 pub mod signals;
 pub mod unix_diag;

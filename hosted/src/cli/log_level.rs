@@ -7,8 +7,8 @@
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_hosted::sys::control::log_filter::{Daemon, Role, device_id};
 use outrider_hosted::sys::log::Directives;
-use outrider_hosted::sys::log::control::{Daemon, Role, device_id};
 use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve};
 use std::io;
 use std::path::{Path, PathBuf};

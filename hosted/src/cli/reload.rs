@@ -8,12 +8,12 @@ use super::output;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_hosted::sys::control::log_filter::{Daemon, Role};
+use outrider_hosted::sys::control::reload::{Reloaded, Requester};
 use outrider_hosted::sys::escape::plain;
-use outrider_hosted::sys::log::control::{Daemon, Role};
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts, resolve};
 use outrider_hosted::sys::procfs::shows_whole_host;
-use outrider_hosted::sys::reload_channel::{Reloaded, Requester};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 

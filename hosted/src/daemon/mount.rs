@@ -61,10 +61,11 @@ use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
+use outrider_hosted::sys::control::reload::Listener;
+use outrider_hosted::sys::control::{self, log_filter::Role};
 use outrider_hosted::sys::host::MountLock;
-use outrider_hosted::sys::log::{self, control, warn};
+use outrider_hosted::sys::log::{self, warn};
 use outrider_hosted::sys::priority;
-use outrider_hosted::sys::reload_channel::Listener;
 use outrider_hosted::sys::signals::Signals;
 use reload::Reloader;
 use status::Shared;
@@ -150,11 +151,11 @@ pub(crate) fn run_checked(
     let inherited = lineage.inherited.string("mount_point");
     let at = inherited.map(Into::into).or_else(|_| config.dir.canonicalize()).map_err(failed)?;
     let node_waker = Waker::new().map_err(failed)?;
-    let role = control::Role::Mount(at.display().to_string());
-    control::serve(device, &role, node_waker.clone()).map_err(failed)?;
+    let role = Role::Mount(at.display().to_string());
+    let control = control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let inherited = lineage.take("exit_report").map(ExitReport::from);
     let mut exit_report = inherited.map_or_else(ExitReport::new, Ok).map_err(failed)?;
-    let mut listener = Listener::new(lineage.take("reload_channel")).map_err(failed)?;
+    let mut listener = Listener::new(control, lineage.take("reload_channel")).map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let build = || setup::build_node(config, &node_waker, lineage.nonce());

@@ -40,8 +40,9 @@ use outrider_hosted::platform::memory::keep_resident;
 use outrider_hosted::platform::node::Runner;
 use outrider_hosted::platform::pause::{start_detection, warn_if_undetectable};
 use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sys::control::{self, log_filter::Role};
 use outrider_hosted::sys::host::machine;
-use outrider_hosted::sys::log::{self, control};
+use outrider_hosted::sys::log::{self};
 use outrider_hosted::sys::priority;
 use outrider_hosted::sys::signals::Signals;
 use std::net::SocketAddr;
@@ -111,7 +112,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let node_config = setup::node_config(config, &volume, address, identity, &lifetime)?;
     lifetime.log(device, slot);
     let (node_waker, main_waker) = (Waker::new().map_err(failed)?, Waker::new().map_err(failed)?);
-    let role = control::Role::Server(slot.number().into());
+    let role = Role::Server(slot.number().into());
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
 

@@ -22,9 +22,8 @@
 //!   misspelled topic. The core, which is `no_std`, needs [`Filter`] anyway to skip disabled events
 //!   at the source, so `Targets` and `reload` would only hold a second copy of it.
 
-pub mod control;
 mod events;
-mod filter;
+pub(super) mod filter;
 mod output;
 mod queue;
 mod subscriber;

@@ -20,6 +20,9 @@ use std::sync::OnceLock;
 const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
 const INITIAL_USER_NAMESPACE: u64 = 0xefff_fffd;
 
+/// Descriptors searched for a memfd. A daemon has a few dozen; other programs have millions.
+pub(super) const DESCRIPTORS_MAX: usize = 1024;
+
 /// Signals that do not end a process by default: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG (17 to
 /// 23) and WINCH (28). Signal `n` is bit `n - 1`.
 const NOT_FATAL: u64 = 0x7f << 16 | 1 << 27;
@@ -181,6 +184,13 @@ impl Process {
     pub fn descriptors(&self) -> impl Iterator<Item = (PathBuf, PathBuf)> + use<> {
         let links = fs::read_dir(self.0.join("fd")).into_iter().flatten().flatten();
         links.filter_map(|link| Some((link.path(), fs::read_link(link.path()).ok()?)))
+    }
+
+    /// The link of its memfd with this name, if that is among its first descriptors.
+    #[must_use]
+    pub fn memfd(&self, name: &str) -> Option<PathBuf> {
+        let (wanted, mut first) = (memfd_target(name), self.descriptors().take(DESCRIPTORS_MAX));
+        first.find(|(_, target)| *target == wanted).map(|(link, _)| link)
     }
 
     /// Its descriptors that are open for reading or writing, as paths of their links. `O_PATH`

@@ -8,7 +8,7 @@
 //! then does not hold that process's umount(2) call, in which no signal would reach it.
 
 use super::{MountEntry, mounts_of};
-use crate::sys::procfs::{Process, is_own_namespace, memfd_target};
+use crate::sys::procfs::{DESCRIPTORS_MAX, Process, is_own_namespace, memfd_target};
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::Pid;
 use std::fs::{self, File};
@@ -18,9 +18,6 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 const PREFIX: &str = "outrider-mount-";
-
-/// Descriptors examined in each process. A daemon has a few dozen; other programs have millions.
-const DESCRIPTORS_MAX: usize = 1024;
 
 /// The daemon's side.
 #[derive(Debug)]
@@ -49,7 +46,7 @@ pub struct FoundMarker {
     /// The daemon, in this process's pid namespace.
     pub pid: Pid,
     link: PathBuf,
-    name: PathBuf,
+    name: String,
     _locked: File,
 }
 
@@ -61,9 +58,9 @@ impl FoundMarker {
         if !is_own_namespace() {
             return None;
         }
-        let name = memfd_target(&format!("{PREFIX}{}", mount.device));
-        let candidates = Process::all(Path::new("/proc")).filter_map(|(pid, _)| {
-            let (link, _) = descriptors(pid).find(|(_, target)| *target == name)?;
+        let name = format!("{PREFIX}{}", mount.device);
+        let candidates = Process::all(Path::new("/proc")).filter_map(|(pid, process)| {
+            let link = process.memfd(&name)?;
             let file = fs::metadata(&link).ok()?;
             // Any user can create a file of that name.
             let is_trusted = file.uid() == 0 || Some(file.uid()) == mount.owner;
@@ -79,16 +76,16 @@ impl FoundMarker {
     /// Whether the daemon still has the marker: it has not seen its last unmount.
     #[must_use]
     pub fn is_present(&self) -> bool {
-        fs::read_link(&self.link).is_ok_and(|target| target == self.name)
+        fs::read_link(&self.link).is_ok_and(|target| target == memfd_target(&self.name))
     }
 }
 
 /// Whether the file system with this `major:minor` is mounted in its daemon's mount namespace.
 #[must_use]
 pub fn is_mounted_for_daemon(device: &str) -> bool {
-    let name = memfd_target(&format!("{PREFIX}{device}"));
+    let name = format!("{PREFIX}{device}");
     let mut daemons = Process::all(Path::new("/proc"))
-        .filter(|(pid, _)| descriptors(*pid).any(|(_, target)| target == name))
+        .filter(|(_, process)| process.memfd(&name).is_some())
         .filter_map(|(pid, _)| Pid::from_raw(pid.try_into().ok()?));
     daemons.any(|pid| mounts_of(pid).is_ok_and(|all| all.iter().any(|it| it.device == device)))
 }
@@ -97,11 +94,8 @@ pub fn is_mounted_for_daemon(device: &str) -> bool {
 #[must_use]
 pub fn has_marker(pid: Pid) -> bool {
     let prefix = format!("/memfd:{PREFIX}");
-    descriptors(pid.as_raw_pid().cast_unsigned())
+    Process::listed(pid.as_raw_pid().cast_unsigned())
+        .descriptors()
+        .take(DESCRIPTORS_MAX)
         .any(|(_, target)| target.to_string_lossy().starts_with(&prefix))
-}
-
-/// The first descriptors of a process: each link in `/proc`, and its target.
-fn descriptors(pid: u32) -> impl Iterator<Item = (PathBuf, PathBuf)> {
-    Process::listed(pid).descriptors().take(DESCRIPTORS_MAX)
 }

@@ -1,8 +1,7 @@
-//! The channel by which `outrider reload` reaches a mount's process.
+//! Asking a mount's process to reload.
 //!
-//! The process holds a pipe and a memfd, which the command opens through `/proc/PID/fd`. A request
-//! is a line in the pipe: a number that the command has chosen. The memfd passes to each new
-//! program, and gains lines of JSON:
+//! A request is a number that the command has chosen. The memfd passes to each new program, and
+//! gains lines of JSON:
 //!
 //! | line | written |
 //! |---|---|
@@ -11,29 +10,23 @@
 //!
 //! # Invariants
 //!
-//! * As for the [log filter](super::log::control), the kernel admits only root and the process's
-//!   owner, and a process that imitates a mount cannot make the command write to a file.
 //! * A request has no parameters, so it cannot choose the program.
-//! * Other releases use this format. Fields may be added.
 
-use super::log::control::{is_pipe, open_checked};
-use super::procfs::{Process, memfd_target};
+use super::{Channel, Remote};
 use crate::platform::wait::Waker;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{MemfdFlags, OFlags, memfd_create};
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek, Write};
+use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
-use std::path::Path;
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 const MEMFD_NAME: &str = "outrider-reload";
-/// Descriptors examined in a process. A mount has a few dozen.
-const DESCRIPTORS_MAX: usize = 1024;
 /// The command reads this much: the lines of about 100,000 reloads.
 const BYTES_MAX: u64 = 16 << 20;
 /// Longer than a mount tries.
@@ -52,37 +45,28 @@ pub struct Reloaded {
 /// The mount's end.
 #[derive(Debug)]
 pub struct Listener {
+    channel: Arc<Channel>,
     lines: File,
     requests: Option<Receiver<u64>>,
 }
 
 impl Listener {
     /// Continues with a predecessor's memfd, or creates one.
-    pub fn new(inherited: Option<OwnedFd>) -> io::Result<Listener> {
+    pub fn new(channel: Arc<Channel>, inherited: Option<OwnedFd>) -> io::Result<Listener> {
         let lines = inherited.map_or_else(|| memfd_create(MEMFD_NAME, MemfdFlags::CLOEXEC), Ok)?;
-        Ok(Listener { lines: lines.into(), requests: None })
+        Ok(Listener { channel, lines: lines.into(), requests: None })
     }
 
     /// Accepts requests, and rings `waker` for each. `restarted_with` identifies the arguments of a
     /// process that a watchdog has started. A second call changes nothing.
     pub fn listen(&mut self, waker: Waker, restarted_with: Option<&str>) -> io::Result<()> {
-        if self.requests.is_some() {
+        let (sender, requests) = channel();
+        if self.channel.reloads.set((sender, waker)).is_err() {
             return Ok(());
         }
-        let ((reader, writer), (sender, requests)) = (io::pipe()?, channel());
-        let line = json!({ "pipe": writer.as_raw_fd(), "restarted_with": restarted_with });
-        std::thread::Builder::new().name("reload".to_owned()).spawn(move || {
-            // Keeps the pipe from reaching its end.
-            let _writer = writer;
-            for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
-                let request = String::from_utf8_lossy(&line).parse();
-                if request.is_ok_and(|request| sender.send(request).is_ok()) {
-                    waker.wake();
-                }
-            }
-        })?;
         self.requests = Some(requests);
-        self.write(&line)
+        let pipe = self.channel.pipe.as_raw_fd();
+        self.write(&json!({ "pipe": pipe, "restarted_with": restarted_with }))
     }
 
     /// The next request, if one has arrived.
@@ -115,22 +99,16 @@ impl AsFd for Listener {
 /// The command's end.
 #[derive(Debug)]
 pub struct Requester {
-    process: Process,
+    remote: Remote,
     pidfd: OwnedFd,
-    lines: File,
 }
 
 impl Requester {
     /// Opens the channel of a process. `None` if it has none, or this user may not open it.
     #[must_use]
     pub fn open(pid: u32) -> Option<Requester> {
-        let is_memfd = |link: &Path| link == memfd_target(MEMFD_NAME);
         let pidfd = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        let process = Process::listed(pid);
-        let mut descriptors = process.descriptors().take(DESCRIPTORS_MAX);
-        let (path, _) = descriptors.find(|(_, target)| is_memfd(target))?;
-        let lines = open_checked(&path, OFlags::RDONLY, is_memfd).ok()?;
-        Some(Requester { process, pidfd, lines })
+        Some(Requester { remote: Remote::open(pid, MEMFD_NAME)?, pidfd })
     }
 
     /// A pidfd of the process.
@@ -163,7 +141,8 @@ impl Requester {
             // A reload for another command discards the pipe, with this request in it.
             let newest = lines.iter().rposition(|line| line["pipe"].is_u64());
             if let Some(at) = newest.filter(|_| newest != sent_to)
-                && self.send(&lines[at]["pipe"], request).is_ok()
+                && let Some(pipe) = lines[at]["pipe"].as_u64()
+                && self.remote.send(pipe, request).is_ok()
             {
                 sent_to = newest;
             }
@@ -176,15 +155,8 @@ impl Requester {
         Err("its process does not answer; if it is paused, it reloads when it resumes".to_owned())
     }
 
-    fn send(&self, pipe: &Value, request: u64) -> io::Result<()> {
-        let pipe = self.process.path(&format!("fd/{pipe}"));
-        open_checked(&pipe, OFlags::WRONLY, is_pipe)?.write_all(format!("{request}\n").as_bytes())
-    }
-
     fn read(&self) -> io::Result<Vec<Value>> {
-        let (mut file, mut bytes) = (&self.lines, Vec::new());
-        file.rewind()?;
-        file.take(BYTES_MAX).read_to_end(&mut bytes)?;
+        let bytes = self.remote.read(BYTES_MAX)?;
         let lines = bytes.split(|byte| *byte == b'\n');
         Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
     }
