@@ -11,8 +11,8 @@
 //! ```
 //!
 //! `dispatch` lists the stages of a request in order. [`coherence`] keeps the kernel's caches
-//! coherent with the cluster locks. [`rejoin`] translates file handles, and carries them over to a
-//! new core after an eviction.
+//! coherent with the cluster locks. [`continuity`] has what outlives a client: it translates file
+//! handles, and carries them over an eviction, a reload or a crash.
 //!
 //! # Invariants
 //!
@@ -65,6 +65,7 @@ mod blocking_pool;
 mod buffers;
 mod client;
 pub mod coherence;
+pub mod continuity;
 mod control;
 mod core;
 mod dispatch;
@@ -72,16 +73,14 @@ mod interrupts;
 mod io;
 mod limit_log;
 mod lock_holders;
-mod mirror;
 mod options;
-pub mod rejoin;
-mod state;
 mod timed_queue;
 mod waiters;
 
 pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
 pub use client::{Client, NewCore};
+pub use continuity::{CrashState, State, rejoin};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,
@@ -91,8 +90,6 @@ pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
-pub use mirror::Mirror;
 pub use options::{
     MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError, metrics_address,
 };
-pub use state::State;

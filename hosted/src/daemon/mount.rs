@@ -205,7 +205,7 @@ pub(crate) fn run_checked(
         }
         let state = std::mem::take(&mut lineage.state);
         let inherited = lineage.is_successor().then_some(&mut lineage.inherited);
-        let imported = (&state, &lineage.mirror);
+        let imported = (&state, &lineage.crash_state);
         let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, imported)?;
         drop((state, lock));
         connect();

@@ -12,7 +12,7 @@
 use super::buffer::Buffer;
 use super::credentials::verdict;
 use super::wire::{IoctlIn, IoctlOut};
-use crate::mount::rejoin::handles::Usage;
+use crate::mount::continuity::Usage;
 use crate::sys::mountinfo::mounts_of;
 use crate::sys::procfs::Process;
 use outrider_api::call::{Call, IOCTL, PAGE_BYTES, ReplyRecord, Token};

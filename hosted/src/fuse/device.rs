@@ -39,8 +39,8 @@ use superblock::Superblock;
 use zerocopy::IntoBytes;
 
 mod clone;
+mod export;
 mod gate;
-mod handover;
 mod negotiate;
 mod reader;
 mod superblock;

@@ -20,8 +20,8 @@
 //!   that reads requests never calls them, and every task gets a thread of its own.
 //! * No mutex is held across a call into [`Kernel`] that can block.
 
-use super::mirror::Mirror;
 use crate::fuse::{Buffer, Caching, Notified};
+use crate::mount::continuity::{CrashState, Record};
 use crate::sync::locked;
 use late_drops::LateDrops;
 use listings::{Listing, Listings};
@@ -29,7 +29,6 @@ use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
@@ -199,7 +198,7 @@ pub struct Coherence {
     pages: Mutex<Pages>,
     listings: Mutex<Listings>,
     late_drops: Mutex<LateDrops>,
-    mirror: OnceLock<Mirror>,
+    crash_state: OnceLock<CrashState>,
 }
 
 impl Coherence {
@@ -376,9 +375,9 @@ impl Coherence {
         if let Subject::WriterClosed(ino) = tracked.subject {
             actions.extend(locked(&self.pages).drop_unwritten(ino));
         }
-        if let Some(mirror) = self.mirror.get().filter(|_| outcome.result.is_ok()) {
+        if let Some(crash_state) = self.crash_state.get().filter(|_| outcome.result.is_ok()) {
             let changed = tracked.changed_dirs.into_iter().chain([tracked.changed_file]);
-            changed.flatten().for_each(|ino| mirror.note_change(ino));
+            changed.flatten().for_each(|ino| crash_state.note_change(ino));
         }
         if *outcome.result == Err(OpError::Stale) {
             // The retried call then sends a GETATTR before it locks the directory again, and the
@@ -391,10 +390,10 @@ impl Coherence {
         let Tracked { thread, subject, .. } = tracked;
         self.metadata.reply(kernel, *thread, subject, outcome, |ttl| write(ttl, caching));
         tracked.resize.into_iter().for_each(|step| self.metadata.end_step(kernel.now(), step));
-        if let (Some(mirror), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
-            (self.mirror.get(), outcome.result)
+        if let (Some(crash_state), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
+            (self.crash_state.get(), outcome.result)
         {
-            mirror.end_open(*handle);
+            crash_state.end_open(*handle);
         }
         actions
     }
@@ -477,30 +476,26 @@ impl Coherence {
     }
 
     /// Exports the records. No request or task is in progress, and `now` is the kernel's time.
-    pub fn export(&self, now: Instant, sink: &mut Sink<'_>) {
-        self.metadata.export(now, sink);
-        locked(&self.pages).export(sink);
-        locked(&self.listings).export(sink);
+    pub fn export(&self, now: Instant, records: &mut Vec<Record>) {
+        // A late drop has a task.
+        let Coherence { metadata, pages, listings, late_drops: _, crash_state: _ } = self;
+        metadata.export(now, records);
+        locked(pages).export(records);
+        locked(listings).export(records);
     }
 
-    /// Imports one of those records. Returns whether the tag is one of them.
-    pub fn import(&self, tag: Tag, fields: &[u64]) -> Result<bool, ImportError> {
-        match tag {
-            Tag::LongestTtl | Tag::Entry | Tag::Attributes | Tag::Acls | Tag::Unapplied => {
-                self.metadata.import(tag, fields)?;
-            }
-            Tag::Pages | Tag::PageUser => locked(&self.pages).import(tag, fields)?,
-            Tag::Listing => locked(&self.listings).import(fields)?,
-            _ => return Ok(false),
-        }
-        Ok(true)
+    /// Imports a record, if it is one of those.
+    pub fn import(&self, record: &Record) {
+        self.metadata.import(record);
+        locked(&self.pages).import(record);
+        locked(&self.listings).import(record);
     }
 
-    /// Keeps the inodes with pages or changes in this mirror. Call it once, before any record.
-    pub fn set_mirror(&self, mirror: &Mirror) {
-        locked(&self.pages).set_mirror(mirror.clone());
-        locked(&self.listings).mirror = mirror.clone();
-        let _ = self.mirror.set(mirror.clone());
+    /// Keeps the inodes with pages or changes in this crash state. Call it once, before any record.
+    pub fn set_crash_state(&self, crash_state: &CrashState) {
+        locked(&self.pages).set_crash_state(crash_state.clone());
+        locked(&self.listings).crash_state = crash_state.clone();
+        let _ = self.crash_state.set(crash_state.clone());
     }
 
     /// Runs a task to its end, and passes what follows from it to `perform`.

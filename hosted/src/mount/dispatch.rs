@@ -66,7 +66,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
-mod handover;
+mod export;
 mod invalidation;
 mod offline;
 mod pending;
@@ -75,7 +75,7 @@ mod transfers;
 mod trim;
 mod virtual_xattrs;
 
-pub use handover::Busy;
+pub use export::Busy;
 
 /// A transfer that waits for a buffer.
 struct Starved {

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `trial` | the mount, as a child | a copy of the state, which it only checks |
 //! | `reload` | the mount, by execve(2) | the connection and the client |
-//! | `restart` | the watchdog, after a crash | the connection and the [`Mirror`] |
+//! | `restart` | the watchdog, after a crash | the connection and the [`CrashState`] |
 //!
 //! # Invariants
 //!
@@ -21,7 +21,7 @@ use super::program::{self, FAILURE_VARIABLE, Program};
 use super::{Config, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::mount::{Client, Mirror, State};
+use outrider_hosted::mount::{Client, CrashState, State};
 use outrider_hosted::platform::clock::{BootClock, add_paused_time};
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log;
@@ -74,9 +74,9 @@ pub(crate) struct Lineage {
     pub(super) inherited: Parcel,
     /// The inherited records, until they are imported.
     pub(super) state: State,
-    pub(super) mirror: Mirror,
+    pub(super) crash_state: CrashState,
     /// Present if the mount is to be restarted after a crash.
-    mirror_file: Option<File>,
+    crash_state_file: Option<File>,
     /// The number of crashes in quick succession, and the time of the last restart.
     crashes: Option<(u64, u64)>,
 }
@@ -94,10 +94,19 @@ impl Lineage {
     }
 
     fn new(purpose: Purpose, program: Program, inherited: Parcel) -> Lineage {
-        let (state, mirror, mirror_file) = Default::default();
+        let (state, crash_state, crash_state_file) = Default::default();
         let arguments = inherited.strings("arguments").unwrap_or_default();
         let crashes = inherited.number("crashes").ok().zip(inherited.number("restarted_at").ok());
-        Lineage { purpose, program, arguments, inherited, state, mirror, mirror_file, crashes }
+        Lineage {
+            purpose,
+            program,
+            arguments,
+            inherited,
+            state,
+            crash_state,
+            crash_state_file,
+            crashes,
+        }
     }
 
     /// Sets the command line of successors, in the first process.
@@ -147,7 +156,7 @@ impl Lineage {
         self.crashes.map(|_| identify(&self.arguments))
     }
 
-    /// Passes the inherited state to a new node, and starts the mirror.
+    /// Passes the inherited state to a new node, and starts the crash state.
     pub(super) fn import(&mut self, config: &Config<'_>, node: &mut Client) -> Result<(), Failure> {
         if self.is_successor() && self.inherited.values["volume"] != config.volume.fsid() {
             return Err(invalid(format!("{} holds another volume now", config.device.display())));
@@ -157,16 +166,19 @@ impl Lineage {
             Purpose::Mount => (0, State::default()),
             Purpose::Trial | Purpose::Reload => {
                 let bytes = self.inherited.bytes("state").map_err(invalid)?;
-                (self.inherited.number("epoch").map_err(invalid)?, State::of_bytes(&bytes))
+                let state = State::parse(&bytes).map_err(invalid)?;
+                (self.inherited.number("epoch").map_err(invalid)?, state)
             }
-            Purpose::Restart => Mirror::read(&self.inherited.bytes("mirror").map_err(invalid)?)
-                .ok_or_else(|| invalid("the record of its open files is incomplete"))?,
+            Purpose::Restart => {
+                CrashState::read(&self.inherited.bytes("crash_state").map_err(invalid)?)
+                    .ok_or_else(|| invalid("the record of its open files is incomplete"))?
+            }
         };
         if setup::is_restartable(config) {
-            let (mirror, file) = Mirror::new(epoch).map_err(invalid)?;
-            (self.mirror, self.mirror_file) = (mirror, Some(file));
+            let (crash_state, file) = CrashState::new(epoch).map_err(invalid)?;
+            (self.crash_state, self.crash_state_file) = (crash_state, Some(file));
         }
-        node.import(BootClock.now(), &self.state, &self.mirror).map_err(invalid)
+        node.import(BootClock.now(), &self.state, &self.crash_state).map_err(invalid)
     }
 
     /// Takes over for good: there is no way back to the previous program, or to another restart by
@@ -209,9 +221,9 @@ impl Lineage {
     /// The parcel that the watchdog needs for a restart, but for the connection. `None` if there is
     /// to be none.
     pub(super) fn restart_parcel(&self, config: &Config<'_>) -> io::Result<Option<Parcel>> {
-        let Some(mirror) = &self.mirror_file else { return Ok(None) };
+        let Some(crash_state) = &self.crash_state_file else { return Ok(None) };
         let mut parcel = self.parcel(config, Purpose::Restart)?;
-        parcel.add("mirror", mirror).map(|()| Some(parcel))
+        parcel.add("crash_state", crash_state).map(|()| Some(parcel))
     }
 
     /// The request that this process has yet to answer: the time for which it was paused, or the

@@ -29,8 +29,8 @@ use std::time::Duration;
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the client's info is sent again: it includes the clock, which may be set.
 const CLIENT_INFO_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval at which the mirror forgets the changes that have become durable.
-const MIRROR_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the crash state forgets the changes that have become durable.
+const CRASH_STATE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a client with nothing to lose waits for the answer to its farewell.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -115,15 +115,15 @@ pub(super) fn serve(
     let mut request = reported.is_err().then_some(Request::First);
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
     let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
-    let (mut mirror_due, mut logged_rejection) = (info_due.plus(MIRROR_INTERVAL), None);
+    let (mut crash_state_due, mut logged_rejection) = (info_due.plus(CRASH_STATE_INTERVAL), None);
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
             node.with(|node, now| node.set_client_info(now, &client_info(at)));
             info_due = BootClock.now().plus(CLIENT_INFO_INTERVAL);
         }
-        if mirror_due <= BootClock.now() {
-            lineage.mirror.retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
-            mirror_due = BootClock.now().plus(MIRROR_INTERVAL);
+        if crash_state_due <= BootClock.now() {
+            lineage.crash_state.retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
+            crash_state_due = BootClock.now().plus(CRASH_STATE_INTERVAL);
         }
         request = request.or_else(|| parts.step(&mount, exit_report, signals));
         if request.is_some() {
@@ -161,7 +161,7 @@ pub(super) fn serve(
                 info_due
             }
         };
-        request = signals.wait(&shared.main_waker, Some(until.min(mirror_due)))?;
+        request = signals.wait(&shared.main_waker, Some(until.min(crash_state_due)))?;
     }
     if !mount.is_destroyed() {
         // The connection has ended, so this does not block.

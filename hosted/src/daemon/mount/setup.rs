@@ -14,7 +14,7 @@ use outrider_hal::{Clock, Entropy};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::mount::rejoin::handles::Handles;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
-use outrider_hosted::mount::{Client, DataDevice, Mirror, NewCore, State};
+use outrider_hosted::mount::{Client, CrashState, DataDevice, NewCore, State};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice, discard_unit};
 use outrider_hosted::platform::memory::measured_region;
@@ -166,7 +166,7 @@ pub(super) fn mount_fuse(
     requests: &Arc<Requests>,
     handler: &Arc<Handler>,
     inherited: Option<&mut Parcel>,
-    (state, mirror): (&State, &Mirror),
+    (state, crash_state): (&State, &CrashState),
 ) -> Result<Mount, Failure> {
     if config.options.discard && !config.volume.has_settings() {
         warn("-o discard has no effect until you run outrider enable 0.2");
@@ -181,7 +181,7 @@ pub(super) fn mount_fuse(
     let filesystem = |replies: fuse::Replies| {
         replies.handle_superblock_with(Arc::<Handler>::clone(handler));
         requests.attach(replies);
-        requests.import(state, mirror);
+        requests.import(state, crash_state);
         Arc::clone(requests)
     };
     let publish = |device_number: &str| -> io::Result<()> {

@@ -19,10 +19,10 @@
 //!   4. The reply's TTL and [`REPLY_DELAY_MAX`] have passed.
 
 use super::records::EntryKey;
+use crate::mount::continuity::Record;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Op, WriteAt, XattrNameBuf};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::client::epochs::Epoch;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::lock::{LockName, Scope};
@@ -197,26 +197,24 @@ impl Barrier {
     }
 
     /// Exports the records. All their replies have been written.
-    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
-        for (thread, last) in self.threads.iter().filter(|(_, last)| now < last.deadline) {
-            let ino = last.sent.inode.map_or(0, |inode| inode.ino.0);
-            for (is_entry, locks) in (0..).zip([&last.sent.locks, &last.entry_locks]) {
+    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+        let Barrier { threads, current: _, serials: _ } = self;
+        for (&thread, last) in threads.iter().filter(|(_, last)| now < last.deadline) {
+            let (ino, deadline) =
+                (last.sent.inode.map_or(Ino(0), |inode| inode.ino), last.deadline);
+            for (is_entry, locks) in [(false, &last.sent.locks), (true, &last.entry_locks)] {
                 for lock in locks {
                     let Scope::Group(first) = lock.scope() else { continue };
-                    sink(
-                        Tag::Unapplied,
-                        &[(*thread).into(), last.deadline.0, ino, first.0, is_entry],
-                    );
+                    records.push(Record::Unapplied { thread, deadline, ino, first, is_entry });
                 }
             }
         }
     }
 
     /// Imports one of them. Its reply is never taken to be discardable.
-    pub(super) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [thread, deadline, ino, first, is_entry] = known(fields)?;
-        let (ino, grant, deadline) = (Ino(ino), Epoch(0), Instant(deadline));
-        let inode = SentInode { ino, grant, is_prompt: false, is_discardable: false };
+    pub(super) fn import(&mut self, record: &Record) {
+        let Record::Unapplied { thread, deadline, ino, first, is_entry } = *record else { return };
+        let inode = SentInode { ino, grant: Epoch(0), is_prompt: false, is_discardable: false };
         let sent = Sent { inode: (ino != Ino(0)).then_some(inode), ..Sent::default() };
         let new = Unapplied {
             sent,
@@ -226,10 +224,9 @@ impl Barrier {
             unanswered: 0,
             nested: 0,
         };
-        let last = self.threads.entry(narrow(thread)?).or_insert(new);
-        let locks = if is_entry == 0 { &mut last.sent.locks } else { &mut last.entry_locks };
-        locks.push(LockName::inode(Ino(first)));
-        Ok(())
+        let last = self.threads.entry(thread).or_insert(new);
+        let locks = if is_entry { &mut last.entry_locks } else { &mut last.sent.locks };
+        locks.push(LockName::inode(first));
     }
 
     /// Whether the kernel is known to have attributes that were read under this grant.

@@ -11,9 +11,9 @@
 //!   undo.
 
 use crate::fuse::is_truncating;
+use crate::mount::continuity::Record;
 use crate::sync::locked;
 use outrider_core::client::op::{Handle, Op, SetAttr, WriteAt};
-use outrider_core::format::handover::{Sink, Tag};
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard};
 
@@ -32,10 +32,9 @@ impl FailedWrites {
         self.threads().insert((handle, pid));
     }
 
-    pub(in crate::mount) fn export(&self, sink: &mut Sink<'_>) {
-        self.threads()
-            .iter()
-            .for_each(|(handle, pid)| sink(Tag::FailedWrite, &[handle.0, (*pid).into()]));
+    pub(in crate::mount) fn export(&self, records: &mut Vec<Record>) {
+        let record = |&(handle, thread): &_| Record::FailedWrite { handle, thread };
+        records.extend(self.threads().iter().map(record));
     }
 
     /// Whether an incoming request is the kernel's truncation after a failed write. Must see every

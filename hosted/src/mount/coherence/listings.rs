@@ -27,7 +27,7 @@
 //!   before its lock is released. A reply that is appended later completes nothing.
 //! * Nor is it known when a handle has begun to list pages that another has completed. So its next
 //!   request counts as a rewind, and the core omits no entry that is older than that.
-//! * The mirror has every caching handle before the kernel does.
+//! * The crash state has every caching handle before the kernel does.
 //!
 //! # Attributes
 //!
@@ -35,10 +35,9 @@
 //! is slow but correct, and the rules against it are heuristics: see [`Kept::is_useful`].
 
 use crate::fuse::Caching;
-use crate::mount::mirror::Mirror;
+use crate::mount::continuity::{CrashState, Record};
 use outrider_core::client::op::{EntryReader, Handle, Op, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag, known};
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
@@ -178,13 +177,13 @@ pub(super) struct Listings {
     /// Threads, and the directory of which each has opened kept pages that lack attributes.
     bare_readers: BTreeMap<u32, Ino>,
     next_sweep: Instant,
-    pub(super) mirror: Mirror,
+    pub(super) crash_state: CrashState,
 }
 
 impl Default for Listings {
     fn default() -> Listings {
-        let (dirs, bare_readers, next_sweep, mirror) = Default::default();
-        Listings { dirs, opens: vec![0; SLOTS as usize], bare_readers, next_sweep, mirror }
+        let (dirs, bare_readers, next_sweep, crash_state) = Default::default();
+        Listings { dirs, opens: vec![0; SLOTS as usize], bare_readers, next_sweep, crash_state }
     }
 }
 
@@ -213,7 +212,7 @@ impl Listings {
             Op::Releasedir { ino, handle } => {
                 let closed = self.dirs.get_mut(&ino).and_then(|dir| dir.handles.remove(&handle));
                 if closed.is_some() {
-                    self.mirror.set_listing(handle, None);
+                    self.crash_state.set_listing(handle, None);
                 }
             }
             Op::Readdir { ino, handle, from, .. } => {
@@ -290,7 +289,7 @@ impl Listings {
             dir.filler = Some(Filler { handle, has_begun: false });
         }
         dir.handles.insert(handle, Open::default());
-        self.mirror.set_listing(handle, Some(ino));
+        self.crash_state.set_listing(handle, Some(ino));
         caching
     }
 
@@ -374,19 +373,20 @@ impl Listings {
         self.dirs.range_mut(range).filter_map(|(ino, dir)| dir.outdate().then_some(*ino)).collect()
     }
 
-    pub(super) fn export(&self, sink: &mut Sink<'_>) {
-        for (ino, dir) in &self.dirs {
-            dir.handles.keys().for_each(|handle| sink(Tag::Listing, &[ino.0, handle.0]));
+    pub(super) fn export(&self, records: &mut Vec<Record>) {
+        // The rest concerns kept listings, and an import keeps none.
+        let Listings { dirs, opens: _, bare_readers: _, next_sweep: _, crash_state: _ } = self;
+        for (&dir, state) in dirs {
+            records.extend(state.handles.keys().map(|&handle| Record::Listing { dir, handle }));
         }
     }
 
     /// Imports a caching handle, of which the worst is assumed.
-    pub(super) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [ino, handle] = known(fields)?;
-        let dir = self.dirs.entry(Ino(ino)).or_default();
-        dir.handles.insert(Handle(handle), Open { is_busy: true, is_behind: true });
+    pub(super) fn import(&mut self, record: &Record) {
+        let Record::Listing { dir: ino, handle } = *record else { return };
+        let dir = self.dirs.entry(ino).or_default();
+        dir.handles.insert(handle, Open { is_busy: true, is_behind: true });
         dir.was_complete = true;
-        self.mirror.set_listing(Handle(handle), Some(Ino(ino)));
-        Ok(())
+        self.crash_state.set_listing(handle, Some(ino));
     }
 }

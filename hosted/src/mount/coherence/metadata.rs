@@ -21,11 +21,11 @@ use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{EntryKey, Records, Taken};
 use super::resizes::{Call, Resizes, Step};
 use super::{Action, Kernel, Observed, Outcome, Work};
+use crate::mount::continuity::Record;
 use crate::sync::locked;
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, ReplyTtl};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag};
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
@@ -289,17 +289,24 @@ impl Metadata {
         kernel.sleep(expiry.since(kernel.now())).await;
     }
 
-    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
-        let state = locked(&self.0);
-        state.records.export(now, sink);
-        state.barrier.export(now, sink);
+    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+        let State {
+            records: cached,
+            barrier,
+            // These concern calls and invalidations in progress, or start again.
+            resizes: _,
+            last_invalidation: _,
+            expiring: _,
+            next_sweep: _,
+        } = &*locked(&self.0);
+        cached.export(now, records);
+        barrier.export(now, records);
     }
 
-    pub(super) fn import(&self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
-        match tag {
-            Tag::Unapplied => locked(&self.0).barrier.import(fields),
-            _ => locked(&self.0).records.import(tag, fields),
-        }
+    pub(super) fn import(&self, record: &Record) {
+        let mut state = locked(&self.0);
+        state.records.import(record);
+        state.barrier.import(record);
     }
 
     /// Whether observing a reply's thread proves that it has applied the reply.

@@ -23,11 +23,10 @@
 use super::{Action, Work};
 use crate::fuse::{Buffer, Caching};
 use crate::mount::coherence::records::{WORD, inodes};
-use crate::mount::mirror::Mirror;
+use crate::mount::continuity::{CrashState, Record};
 use cached_inodes::CachedInodes;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag, known, narrow};
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant::{Mutant, is_active};
@@ -40,16 +39,6 @@ mod tests;
 
 /// All bytes that a file can have.
 const ALL: Range<u64> = 0..u64::MAX;
-
-/// The kinds of access, at the positions that are their numbers in a handover.
-const ACCESSES: [OpenAccess; 6] = [
-    OpenAccess::Read,
-    OpenAccess::Execute,
-    OpenAccess::Write,
-    OpenAccess::Append,
-    OpenAccess::ReadWrite,
-    OpenAccess::ReadAppend,
-];
 
 /// A request's effect on the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -203,32 +192,41 @@ impl Pages {
         Some(access)
     }
 
-    pub(super) fn set_mirror(&mut self, mirror: Mirror) {
-        self.cached.mirror = mirror;
+    pub(super) fn set_crash_state(&mut self, crash_state: CrashState) {
+        self.cached.crash_state = crash_state;
     }
 
     /// Exports the files with pages, and then the open ones: their pages may be padded anywhere.
-    pub(super) fn export(&self, sink: &mut Sink<'_>) {
-        self.cached.export(sink);
-        for (ino, file) in &self.files {
-            for (handle, access) in &file.handles {
-                let access = ACCESSES.iter().take_while(|other| *other != access).count();
-                sink(Tag::PageUser, &[ino.0, handle.0, access as u64]);
-            }
+    pub(super) fn export(&self, records: &mut Vec<Record>) {
+        let Pages {
+            cached,
+            files,
+            // None is in progress.
+            invalidations: _,
+            invalidations_begun: _,
+            write_backs: _,
+            // An import assumes the worst.
+            unwritten: _,
+        } = self;
+        cached.export(records);
+        for (&ino, file) in files {
+            let user = |(&handle, &access)| Record::PageUser { ino, handle, access };
+            records.extend(file.handles.iter().map(user));
         }
     }
 
-    pub(super) fn import(&mut self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
-        let [ino, second, third] = known(fields)?;
-        if tag == Tag::Pages {
-            self.cached.import(Ino(ino), second, third);
-            // The earlier process may have failed to write back any page that could be dirty.
-            self.unwritten.extend(inodes(ino / WORD, second & third));
-        } else {
-            let access = ACCESSES.get(narrow::<usize>(third)?).ok_or(ImportError::Unknown)?;
-            self.open((Ino(ino), Handle(second)), *access, Caching::Bypass);
+    pub(super) fn import(&mut self, record: &Record) {
+        match *record {
+            Record::Pages { first, cached, writable } => {
+                self.cached.import(first, cached, writable);
+                // The earlier process may have failed to write back any page that could be dirty.
+                self.unwritten.extend(inodes(first.0 / WORD, cached & writable));
+            }
+            Record::PageUser { ino, handle, access } => {
+                self.open((ino, handle), access, Caching::Bypass);
+            }
+            _ => {}
         }
-        Ok(())
     }
 
     /// Appends a page read or a write to its file's queue.

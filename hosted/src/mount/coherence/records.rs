@@ -7,8 +7,8 @@
 //! * Attributes and ACLs take one bit for each inode. Entries are bounded: above half of the limit
 //!   they get a short TTL, and at the limit none.
 
+use crate::mount::continuity::Record;
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, Sink, Tag, byte_fields, field_bytes, known};
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::mutant::{Mutant, is_active};
@@ -236,46 +236,42 @@ impl Records {
         taken
     }
 
-    pub(super) fn export(&self, now: Instant, sink: &mut Sink<'_>) {
-        sink(Tag::LongestTtl, &[self.longest_ttl.as_nanos() as u64, self.expires_by.0]);
-        for cached in self.locks.values() {
-            for ((dir, name), expiry) in &cached.entries {
-                let at = if let Expiry::At(at) = expiry { *at } else { self.last_expiry(now) };
-                let fields: Vec<_> = [dir.0, at.0].into_iter().chain(byte_fields(name)).collect();
-                sink(Tag::Entry, &fields);
+    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+        let Records { locks, acls, longest_ttl, expires_by, entry_count: _, renaming: _ } = self;
+        let ttl_ns = longest_ttl.as_nanos() as u64;
+        records.push(Record::LongestTtl { ttl_ns, expires_by: *expires_by });
+        for Cached { entries, attributes } in locks.values() {
+            for ((dir, name), expiry) in entries {
+                let expiry = if let Expiry::At(at) = expiry { *at } else { self.last_expiry(now) };
+                records.push(Record::Entry { dir: *dir, expiry, name: name.clone() });
             }
-            for (word, (bits, expiry)) in &cached.attributes {
-                sink(Tag::Attributes, &[word * WORD, *bits, expiry.0]);
+            for (word, &(bits, expiry)) in attributes {
+                records.push(Record::Attributes { first: Ino(word * WORD), bits, expiry });
             }
         }
-        for (word, bits) in self.acls.values().flat_map(|acls| &acls.words) {
-            sink(Tag::Acls, &[word * WORD, *bits]);
+        for (word, &bits) in acls.values().flat_map(|Acls { words, sole_requester: _ }| words) {
+            records.push(Record::Acls { first: Ino(word * WORD), bits });
         }
     }
 
-    pub(super) fn import(&mut self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
-        match (tag, fields) {
-            (Tag::LongestTtl, _) => {
-                let [ttl, last] = known(fields)?;
-                (self.longest_ttl, self.expires_by) = (Duration::from_nanos(ttl), Instant(last));
+    pub(super) fn import(&mut self, record: &Record) {
+        match *record {
+            Record::LongestTtl { ttl_ns, expires_by } => {
+                (self.longest_ttl, self.expires_by) = (Duration::from_nanos(ttl_ns), expires_by);
             }
-            (Tag::Entry, [dir, expiry, name @ ..]) => {
-                let name = field_bytes(name).take_while(|byte| *byte != 0).collect();
-                self.insert_entry((Ino(*dir), name), Expiry::At(Instant(*expiry)));
+            Record::Entry { dir, expiry, ref name } => {
+                self.insert_entry((dir, name.clone()), Expiry::At(expiry));
             }
-            (Tag::Attributes, _) => {
-                let [first, bits, expiry] = known(fields)?;
-                let cached = self.locks.entry(LockName::inode(Ino(first))).or_default();
-                cached.attributes.insert(first / WORD, (bits, Instant(expiry)));
+            Record::Attributes { first, bits, expiry } => {
+                let cached = self.locks.entry(LockName::inode(first)).or_default();
+                cached.attributes.insert(first.0 / WORD, (bits, expiry));
             }
-            (Tag::Acls, _) => {
-                let [first, bits] = known(fields)?;
-                let acls = self.acls.entry(LockName::inode(Ino(first))).or_default();
-                acls.words.insert(first / WORD, bits);
+            Record::Acls { first, bits } => {
+                let acls = self.acls.entry(LockName::inode(first)).or_default();
+                acls.words.insert(first.0 / WORD, bits);
             }
-            _ => return Err(ImportError::Invalid),
+            _ => {}
         }
-        Ok(())
     }
 
     fn insert_entry(&mut self, place: EntryKey, expiry: Expiry) {

@@ -11,13 +11,10 @@ use super::pending::{Pending, Repeat, RequestKind, Signal};
 use super::{Answers, Core, CoreHandle, Dispatcher};
 use crate::fuse::{Filesystem, is_dying, wall_clock};
 use crate::mount::coherence::Action;
+use crate::mount::continuity::{Record, WaitingOp};
 use crate::sync::locked;
 use outrider_core::client::op::archive::Awaited;
-use outrider_core::client::op::{
-    Caller, Handle, Op, OpError, OpenAccess, OpenHow, Request, RequestId,
-};
-use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, known, narrow};
+use outrider_core::client::op::{Op, OpError, Request, RequestId};
 use rustix::io::Errno;
 use rustix::param::page_size;
 use rustix::process::{Pid, test_kill_process};
@@ -27,63 +24,6 @@ use std::time::{Duration, Instant};
 /// The interval at which a reader without O_DIRECT is checked for a fatal signal. The kernel
 /// reports that by itself, except for asynchronous reads.
 const SIGNAL_CHECK: Duration = Duration::from_secs(8);
-
-/// The kinds of access of an open that waits, in the order of their numbers in a handover.
-const ACCESSES: [OpenAccess; 4] =
-    [OpenAccess::Write, OpenAccess::Append, OpenAccess::ReadWrite, OpenAccess::ReadAppend];
-
-/// A waiting read or open, as it is passed on in a reload.
-pub(super) struct Inherited {
-    id: RequestId,
-    caller: Caller,
-    op: Op,
-    waited: Duration,
-    has_signal: bool,
-    is_direct: bool,
-}
-
-impl Inherited {
-    /// The fields of its record. `None` for a request that cannot be passed on.
-    pub(super) fn fields(id: RequestId, pending: &Pending, is_direct: bool) -> Option<[u64; 13]> {
-        let Repeat { caller, op, waiting } = pending.repeat.as_deref()?;
-        let [kind, ino, handle, at, len] = match *op {
-            Op::Read { ino, handle, at, len } => [0, ino.0, handle.0, at, len.into()],
-            Op::ReadPages { ino, handle, at, len, .. } => [1, ino.0, handle.0, at, len.into()],
-            Op::Open { ino, how } if !how.truncate => {
-                [2 + ACCESSES.iter().position(|it| *it == how.access)? as u64, ino.0, 0, 0, 0]
-            }
-            _ => return None,
-        };
-        let [uid, gid, pid] = [caller.uid, caller.gid, caller.pid].map(u64::from);
-        let waited = waiting.map_or(0, |(since, _)| since.elapsed().as_millis() as u64);
-        let [mapped, signal, direct] =
-            [caller.mapped, pending.signal != Signal::None, is_direct].map(u64::from);
-        Some([id.0, kind, ino, handle, at, len, uid, gid, pid, mapped, waited, signal, direct])
-    }
-
-    pub(super) fn parse(fields: &[u64]) -> Result<Inherited, ImportError> {
-        let [id, kind, ino, handle, at, len, uid, gid, pid, mapped, waited, signal, direct] =
-            known(fields)?;
-        let (ino, handle, len) = (Ino(ino), Handle(handle), narrow(len)?);
-        let op = match narrow::<usize>(kind)? {
-            0 => Op::Read { ino, handle, at, len },
-            1 => Op::ReadPages { ino, handle, at, len, stores: false },
-            kind => {
-                let access = ACCESSES.get(kind - 2).ok_or(ImportError::Unknown)?;
-                Op::Open { ino, how: OpenHow::new(*access) }
-            }
-        };
-        let caller = Caller::checked(narrow(uid)?, narrow(gid)?, narrow(pid)?);
-        Ok(Inherited {
-            id: RequestId(id),
-            caller: Caller { mapped: mapped != 0, ..caller },
-            op,
-            waited: Duration::from_millis(waited),
-            has_signal: signal != 0,
-            is_direct: direct != 0,
-        })
-    }
-}
 
 /// Whether a thread has exited. Readahead outlives its thread.
 fn has_exited(thread: u32) -> bool {
@@ -169,9 +109,29 @@ impl<H: CoreHandle> Dispatcher<H> {
         self.perform(Action::Submit(id, Request { caller, now: wall_clock(), op, buffer: None }));
     }
 
+    /// The record of a waiting request. `None` if it cannot be passed on.
+    pub(super) fn export_waiter(&self, id: RequestId) -> Option<Record> {
+        let is_direct = self.replies.get()?.is_direct(id);
+        let all = locked(&self.pending);
+        let pending = all.get(&id)?;
+        let Repeat { caller, op, waiting } = pending.repeat.as_deref()?;
+        Some(Record::Waiter {
+            id,
+            op: WaitingOp::new(op)?,
+            caller: Box::new(caller.clone()),
+            waited_ms: waiting.map_or(0, |(since, _)| since.elapsed().as_millis() as u64),
+            has_signal: pending.signal != Signal::None,
+            is_direct,
+        })
+    }
+
     /// Takes over a request that has waited in the previous program.
-    pub(super) fn inherit(&self, request: Inherited) {
-        let Inherited { id, caller, op, waited, has_signal, is_direct } = request;
+    pub(super) fn import_waiter(&self, record: &Record) {
+        let Record::Waiter { id, op, caller, waited_ms, has_signal, is_direct } = record.clone()
+        else {
+            return;
+        };
+        let (op, caller, waited) = (op.op(), *caller, Duration::from_millis(waited_ms));
         self.replies
             .get()
             .into_iter()

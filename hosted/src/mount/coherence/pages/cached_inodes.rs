@@ -1,9 +1,8 @@
 //! The set of files of which the kernel may have pages, by covering lock.
 
 use crate::mount::coherence::records::{WORD, bit, inodes};
-use crate::mount::mirror::Mirror;
+use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{Sink, Tag};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{GROUP_KEYS, Mode, Scope};
 use outrider_core::mutant::{Mutant, is_active};
@@ -20,7 +19,7 @@ struct Bits {
 #[derive(Debug, Default)]
 pub(super) struct CachedInodes {
     words: BTreeMap<u64, Bits>,
-    pub(super) mirror: Mirror,
+    pub(super) crash_state: CrashState,
 }
 
 impl CachedInodes {
@@ -33,23 +32,24 @@ impl CachedInodes {
         if is_writable && !is_active(Mutant::DirtyPagesKept) {
             bits.writable |= bit(ino);
         }
-        self.mirror.set_pages(ino.0 / WORD, bits.cached, bits.writable);
+        self.crash_state.set_pages(ino.0 / WORD, bits.cached, bits.writable);
     }
 
     pub(super) fn remove(&mut self, ino: Ino) {
         let Some(bits) = self.words.get_mut(&(ino.0 / WORD)) else { return };
         bits.cached &= !bit(ino);
         bits.writable &= !bit(ino);
-        self.mirror.set_pages(ino.0 / WORD, bits.cached, bits.writable);
+        self.crash_state.set_pages(ino.0 / WORD, bits.cached, bits.writable);
         if bits.cached == 0 {
             self.words.remove(&(ino.0 / WORD));
         }
     }
 
-    pub(super) fn export(&self, sink: &mut Sink<'_>) {
-        self.words
-            .iter()
-            .for_each(|(word, it)| sink(Tag::Pages, &[word * WORD, it.cached, it.writable]));
+    pub(super) fn export(&self, records: &mut Vec<Record>) {
+        let CachedInodes { words, crash_state: _ } = self;
+        for (word, &Bits { cached, writable }) in words {
+            records.push(Record::Pages { first: Ino(word * WORD), cached, writable });
+        }
     }
 
     pub(super) fn import(&mut self, first: Ino, cached: u64, writable: u64) {

@@ -121,7 +121,9 @@ fn pages_whose_write_back_failed_are_dropped_after_a_reload() {
         complete(&mut old, 1);
         old.write_backs.extend(is_dropped.then_some((RequestId(2), FILE)));
         old.end_write_back(RequestId(2), false);
-        old.export(&mut |tag, fields| new.import(tag, fields).unwrap());
+        let mut records = Vec::new();
+        old.export(&mut records);
+        records.iter().for_each(|record| new.import(record));
         assert!(new.has(FILE));
         assert_eq!(new.drop_unwritten(FILE).is_some(), is_dropped);
     }

@@ -1,8 +1,7 @@
 //! A lock is released while the kernel still has the listing of an open directory.
 
-use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
+use outrider_core::client::op::{Caller, Handle, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::Tag;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::Exclusions;
 use outrider_core::lock::LockName;
@@ -12,6 +11,7 @@ use outrider_hosted::fuse::{Caching, Notified};
 use outrider_hosted::mount::coherence::{
     Action, Coherence, Kernel, Observed, Outcome, PagePolicy, Tracked,
 };
+use outrider_hosted::mount::continuity::Record;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::ops::Range;
@@ -69,7 +69,7 @@ impl Host {
     /// A host with a complete listing of [`DIR`] open.
     fn new() -> Host {
         let host = Host::default();
-        assert_eq!(host.coherence.import(Tag::Listing, &[DIR.0, 1]), Ok(true));
+        host.coherence.import(&Record::Listing { dir: DIR, handle: Handle(1) });
         host
     }
 

@@ -14,97 +14,16 @@
 //!   number, so a process can classify a handle of its predecessor without having its table.
 //! * A lost file stays lost until the kernel releases it.
 
-use crate::mount::mirror::{Mirror, MirroredFile};
-use outrider_core::client::op::{Handle, OpenAccess};
+use crate::mount::continuity::open_file::{FileState, OpenFile, SERIAL_BITS, Usage};
+use crate::mount::continuity::{CrashState, Record};
+use outrider_core::client::op::Handle;
 use outrider_core::format::Ino;
 use outrider_core::mutant::{Mutant, is_active};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-const SERIAL_BITS: u32 = 46;
 const EPOCH_SHIFT: u32 = 48;
 const SERIAL_MASK: u64 = (1 << SERIAL_BITS) - 1;
-
-/// What a handle was opened for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Usage {
-    /// Listing a directory.
-    List = 0,
-    /// Reading.
-    Read = 1,
-    /// Writing only.
-    Write = 2,
-    /// Reading and writing, so it can be mapped writable.
-    ReadWrite = 3,
-}
-
-impl Usage {
-    /// The usage of a kernel handle.
-    #[must_use]
-    pub fn of(handle: Handle) -> Usage {
-        match handle.0 >> SERIAL_BITS & 3 {
-            0 => Usage::List,
-            1 => Usage::Read,
-            2 => Usage::Write,
-            _ => Usage::ReadWrite,
-        }
-    }
-
-    /// Whether the file can be changed through the handle.
-    #[must_use]
-    pub fn writes(self) -> bool {
-        matches!(self, Usage::Write | Usage::ReadWrite)
-    }
-}
-
-impl From<OpenAccess> for Usage {
-    fn from(access: OpenAccess) -> Usage {
-        match access {
-            OpenAccess::Read | OpenAccess::Execute => Usage::Read,
-            OpenAccess::Write | OpenAccess::Append => Usage::Write,
-            OpenAccess::ReadWrite | OpenAccess::ReadAppend => Usage::ReadWrite,
-        }
-    }
-}
-
-/// The relation of an open file to the current core.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum FileState {
-    /// The core has it open, under this handle.
-    Open(Handle),
-    /// An earlier core had it open, and it can be opened again.
-    Detached,
-    /// The core is opening it again.
-    Reopening,
-    /// It fails every request until it is closed.
-    Lost {
-        /// A file lock was held through it.
-        held_lock: bool,
-    },
-}
-
-/// A file or directory that the kernel has open.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct OpenFile {
-    /// The inode.
-    pub ino: Ino,
-    /// The user that opened it.
-    pub user: u32,
-    /// A file lock has been requested through it.
-    pub has_locked: bool,
-    /// Changes of the inode were lost while it was open, and no fsync through it has reported that.
-    pub has_error: bool,
-    /// Its state.
-    pub state: FileState,
-}
-
-impl OpenFile {
-    /// A file without locks or errors.
-    #[must_use]
-    pub fn new(ino: Ino, user: u32, state: FileState) -> OpenFile {
-        OpenFile { ino, user, has_locked: false, has_error: false, state }
-    }
-}
 
 /// The open files of a kernel.
 #[derive(Debug, Default)]
@@ -118,7 +37,7 @@ pub struct Handles {
     mappable: Counts,
     locked: Counts,
     /// Has the files that a successor could not classify by their handles alone.
-    mirror: Mirror,
+    crash_state: CrashState,
 }
 
 #[derive(Debug, Default)]
@@ -142,27 +61,28 @@ impl Handles {
         Handles { epoch, ..Handles::default() }
     }
 
-    /// An empty table whose handles follow a predecessor's last [`serial`](Self::serial).
+    /// An empty table whose handles follow a predecessor's last serial number.
     pub(super) fn continuing(epoch: u16, serial: u64) -> Handles {
         Handles { serial, ..Handles::new(epoch) }
     }
 
-    pub(super) fn serial(&self) -> u64 {
-        self.serial
+    pub(super) fn export(&self, records: &mut Vec<Record>) {
+        // An import counts the files again.
+        let Handles { epoch, serial, ref files, lost: _, mappable: _, locked: _, crash_state: _ } =
+            *self;
+        records.push(Record::KernelHandles { epoch, serial });
+        records.extend(files.iter().map(|(&handle, &file)| Record::OpenFile { handle, file }));
     }
 
-    pub(super) fn set_mirror(&mut self, mirror: Mirror) {
-        self.mirror = mirror;
+    pub(super) fn set_crash_state(&mut self, crash_state: CrashState) {
+        self.crash_state = crash_state;
         self.files.iter().for_each(|(handle, file)| self.reflect(*handle, file, true));
     }
 
-    /// Updates the mirror, if the file belongs there.
+    /// Updates the crash state, if the file belongs there.
     fn reflect(&self, handle: Handle, file: &OpenFile, is_open: bool) {
-        let OpenFile { ino, user, has_locked, .. } = *file;
-        let is_mappable = Usage::of(handle) == Usage::ReadWrite;
-        if has_locked || is_mappable {
-            let file = MirroredFile { ino, user, has_locked, is_mappable };
-            self.mirror.set_file(handle, is_open.then_some(file));
+        if file.has_locked || Usage::of(handle) == Usage::ReadWrite {
+            self.crash_state.set_file(handle, is_open.then_some(file));
         }
     }
 
@@ -194,7 +114,7 @@ impl Handles {
         let kind = u64::from(self.epoch) << EPOCH_SHIFT | (usage as u64) << SERIAL_BITS;
         let handle = Handle(kind | (self.serial + 1) & SERIAL_MASK);
         if usage == Usage::ReadWrite {
-            self.mirror.begin_open(handle);
+            self.crash_state.begin_open(handle);
         }
         self.insert(handle, file);
         handle

@@ -9,8 +9,8 @@
 //!   read, which the invalidation skips.
 //! * A release is never interrupted, because the kernel does not repeat it.
 
-use super::handles::{FileState, OpenFile, Usage};
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
+use crate::mount::continuity::{FileState, OpenFile, Usage};
 use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::{

@@ -26,7 +26,8 @@
 //!   interrupted.
 //! * A mount that was refused, or is unmounting, does not rejoin.
 
-use handles::{FileState, Handles, Usage, after_eviction};
+use super::{FileState, Usage};
+use handles::{Handles, after_eviction};
 use outrider_core::client::mount::{Mount, MountState, Refusal};
 use outrider_core::client::op::{Answer, Handle, RequestId};
 use outrider_core::file_locks::FileLock;
@@ -39,8 +40,8 @@ use routing::{Clearance, Held, Opening};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+mod export;
 pub mod handles;
-mod handover;
 mod routing;
 
 /// The least time between two rejoins. It doubles with each, up to [`PAUSE_MAX`].

@@ -1,0 +1,27 @@
+//! What outlives a client: the kernel's open files, its caches and its unanswered requests.
+//!
+//! | after | the next client | learns of them from |
+//! |---|---|---|
+//! | an eviction | is new, in the same process | [`rejoin`], which holds the open files |
+//! | a reload | is the same, in a new program | a [`State`] that was exported |
+//! | a crash | is new, in a new process | a [`State`] that is read from the [`CrashState`] |
+//!
+//! Both states consist of [`Record`]s, and are imported by the same code. To keep something more,
+//! declare a record, and add it to the `export` and `import` of the part that holds it.
+//!
+//! # Invariants
+//!
+//! * Each `export` names all fields of its part, so a new field does not compile until it is
+//!   exported or explicitly left out.
+//! * A record is checked when it is parsed. Its import cannot fail.
+
+mod crash_state;
+mod open_file;
+mod record;
+pub mod rejoin;
+mod state;
+
+pub use crash_state::CrashState;
+pub use open_file::{FileState, OpenFile, Usage};
+pub use record::{Record, WaitingOp};
+pub use state::State;

@@ -1,0 +1,93 @@
+//! The records that a mount's process leaves to the next.
+//!
+//! As bytes, each is its number, the count of its fields, and the fields: 64-bit, little-endian.
+
+use super::record::Record;
+use outrider_core::format::handover::{ImportError, Tag, byte_fields, field_bytes};
+
+/// The client's records, and those of what the kernel holds.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub struct State {
+    /// Still encoded, since the client parses them.
+    client: Vec<u64>,
+    pub(in crate::mount) records: Vec<Record>,
+}
+
+impl State {
+    /// The state with these bytes. An error names the record that was refused.
+    pub fn parse(bytes: &[u8]) -> Result<State, String> {
+        let mut state = State::default();
+        for_each(&byte_fields(bytes).collect::<Vec<_>>(), |number, fields| {
+            match Record::parse(number, fields)? {
+                Some(record) => state.records.push(record),
+                None => state.push_client(Tag::parse(number).ok_or(ImportError::Unknown)?, fields),
+            }
+            Ok(())
+        })?;
+        Ok(state)
+    }
+
+    /// Its bytes.
+    #[must_use]
+    pub fn to_bytes(&self) -> Vec<u8> {
+        let mut words = Vec::new();
+        for (number, fields) in self.records.iter().map(Record::emit) {
+            push(&mut words, number, &fields);
+        }
+        field_bytes(&self.client).chain(field_bytes(&words)).collect()
+    }
+
+    /// Appends a record of the client.
+    pub(in crate::mount) fn push_client(&mut self, tag: Tag, fields: &[u64]) {
+        push(&mut self.client, tag as u64, fields);
+    }
+
+    /// Passes each of those to `import`. An error names the record that was refused.
+    pub(in crate::mount) fn import_client(
+        &self,
+        mut import: impl FnMut(Tag, &[u64]) -> Result<(), ImportError>,
+    ) -> Result<(), String> {
+        for_each(&self.client, |number, fields| {
+            import(Tag::parse(number).ok_or(ImportError::Unknown)?, fields)
+        })
+    }
+}
+
+fn push(words: &mut Vec<u64>, number: u64, fields: &[u64]) {
+    words.extend([number, fields.len() as u64]);
+    words.extend(fields);
+}
+
+fn for_each(
+    mut words: &[u64],
+    mut visit: impl FnMut(u64, &[u64]) -> Result<(), ImportError>,
+) -> Result<(), String> {
+    while let [number, after @ ..] = words {
+        let refused = |error| format!("a record of type {number} in the state {error}");
+        let parts = after
+            .split_first()
+            .and_then(|(len, fields)| fields.split_at_checked(usize::try_from(*len).ok()?));
+        let (fields, next) = parts.ok_or_else(|| refused(ImportError::Invalid))?;
+        visit(*number, fields).map_err(refused)?;
+        words = next;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Record, State, Tag, field_bytes};
+    use outrider_core::format::Ino;
+
+    #[test]
+    fn unknown_and_truncated_records_are_refused() {
+        let (mut state, bytes) = (State::default(), |words| Vec::from_iter(field_bytes(words)));
+        state.push_client(Tag::Loans, &[7]);
+        state.records.push(Record::Acls { first: Ino(64), bits: 5 });
+        assert_eq!(state.to_bytes(), bytes(&[5, 1, 7, 69, 2, 64, 5]));
+        assert_eq!(State::parse(&state.to_bytes()), Ok(state));
+        for invalid in [&[69, 2, 64][..], &[69], &[1 << 40, 0]] {
+            assert!(State::parse(&bytes(invalid)).is_err());
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Export and import of a mount's state: the core's, the open files, the records of the
+//! kernel's caches, and the requests that wait for file locks or offline data.
+//!
+//! # Invariants
+//!
+//! * At an export no thread is reading, handling or answering a request, and none is invalidating.
+//!   Nor can one begin to, so none is in a call that waits for this mount, and execve(2) can end
+//!   them all.
+//! * The only requests without a reply are those that wait in the core for a file lock, and
+//!   reads and opens that wait for offline data. The successor answers them.
+
+use super::Dispatcher;
+use super::pending::{Pending, RequestKind, Signal};
+use crate::mount::client::Client;
+use crate::mount::coherence::Kernel;
+use crate::mount::continuity::{CrashState, Record, State};
+use crate::platform::node::Handle;
+use crate::sync::locked;
+use outrider_core::client::mount::Obstacle;
+use outrider_core::client::op::RequestId;
+use outrider_hal::Instant;
+use std::sync::atomic::Ordering;
+
+/// The reason why the state cannot be exported now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Busy {
+    /// The core is not ready, or requests are on their way to it or from it.
+    Core(Obstacle),
+    /// An invalidation is running. It may wait for a request that has not been read.
+    Invalidating,
+    /// A request that changes a file waits for offline data.
+    Offline,
+}
+
+impl Client {
+    /// Imports a node's part of a state; [`Dispatcher::import`] takes the rest.
+    /// The node has never been stepped. After an error it must be discarded.
+    pub fn import(
+        &mut self,
+        now: Instant,
+        state: &State,
+        crash_state: &CrashState,
+    ) -> Result<(), String> {
+        state.import_client(|tag, fields| self.mount.import(now, tag, fields))?;
+        state.records.iter().for_each(|record| self.rejoin.import(record));
+        self.rejoin.set_crash_state(crash_state);
+        Ok(())
+    }
+}
+
+impl Dispatcher<Handle<Client>> {
+    /// Exports the state, if nothing is in progress, and calls `then` while nothing can change it.
+    /// The readers must be [paused](crate::fuse::Replies::pause_reading).
+    pub fn export<R>(&self, then: impl FnOnce(&State) -> R) -> Result<R, Busy> {
+        let Dispatcher {
+            core,
+            replies,
+            kernel,
+            pool,
+            pending,
+            waiters,
+            coherence,
+            failed_writes,
+            // Without work when nothing is in progress.
+            buffers: _,
+            workers: _,
+            queue: _,
+            has_queued: _,
+            starved: _,
+            own_listing: _,
+            is_step_owed: _,
+            // An import derives these.
+            interrupts: _,
+            has_locked: _,
+            // These start again in the next program.
+            this: _,
+            fails_offline: _,
+            atimes: _,
+            lock_holders: _,
+            threads: _,
+            failing: _,
+            stats: _,
+        } = self;
+        let (Some(replies), Some(kernel)) = (replies.get(), kernel.get()) else {
+            return Err(Busy::Core(Obstacle::Ended));
+        };
+        core.with(|client, _| {
+            waiters.hold(|waiters| {
+                let _held = pool.hold().ok_or(Busy::Invalidating)?;
+                client.handover_obstacle().map_or(Ok(()), |obstacle| Err(Busy::Core(obstacle)))?;
+                let (mut state, calls) = (State::default(), client.file_lock_calls());
+                let waiting = waiters.iter().map(|id| self.export_waiter(*id).ok_or(Busy::Offline));
+                let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
+                if replies.unanswered() != Some(calls + waiters.len())
+                    || !client.rejoin.is_at_rest()
+                {
+                    return Err(Busy::Core(Obstacle::Requests));
+                }
+                let sink = &mut |tag, fields: &[u64]| state.push_client(tag, fields);
+                client.mount.export(sink).map_err(Busy::Core)?;
+                let records = &mut state.records;
+                client.rejoin.export(records);
+                coherence.export(kernel.now(), records);
+                failed_writes.export(records);
+                for (&id, pending) in locked(pending).iter() {
+                    if matches!(pending.kind, RequestKind::Lock) {
+                        let has_signal = pending.signal != Signal::None;
+                        records.push(Record::LockCall { id, thread: pending.pid, has_signal });
+                    }
+                }
+                // Last, because the successor submits them as it imports them.
+                records.extend(waiting);
+                Ok(then(&state))
+            })
+        })
+    }
+
+    /// Imports the rest of a state that [`Client::import`] has accepted. Call it after
+    /// [`attach`](Self::attach), and before any request or answer is handled.
+    pub fn import(&self, state: &State, crash_state: &CrashState) {
+        self.coherence.set_crash_state(crash_state);
+        let has_locks = self.core.with(|client, _| client.file_locks().next().is_some());
+        self.has_locked.fetch_or(has_locks, Ordering::SeqCst);
+        for record in &state.records {
+            match *record {
+                Record::LockCall { id, thread, has_signal } => {
+                    self.expect_lock(id, thread, has_signal);
+                }
+                Record::FailedWrite { handle, thread } => self.failed_writes.add(handle, thread),
+                Record::Waiter { .. } => self.import_waiter(record),
+                _ => self.coherence.import(record),
+            }
+        }
+    }
+
+    fn expect_lock(&self, id: RequestId, thread: u32, has_signal: bool) {
+        let signal = if has_signal { Signal::Received } else { Signal::None };
+        self.has_locked.store(true, Ordering::SeqCst);
+        let pending = Pending { signal, ..Pending::new(thread, RequestKind::Lock, None) };
+        locked(&self.pending).insert(id, pending);
+        self.replies.get().into_iter().for_each(|replies| replies.expect_reply(id));
+        if has_signal {
+            self.interrupts.add(id, thread);
+        }
+    }
+
+    /// Drops the pages that the kernel has cached under a process that has crashed. Does not block.
+    pub fn drop_inherited_pages(&self) {
+        self.coherence.lose_lease(true).into_iter().for_each(|action| self.defer(action));
+    }
+}
