@@ -1,8 +1,8 @@
-//! The mount: connects the kernel's FUSE requests to a core, and moves file data between request
+//! The mount: connects the kernel's FUSE requests to a client, and moves file data between request
 //! buffers and the device.
 //!
 //! ```text
-//!   kernel -> readers -> Dispatcher -> [ file queue ] -> [ slot queue ] - submit -> core (locked)
+//!   kernel -> readers -> Dispatcher -> [ file queue ] -> [ slot queue ] - submit -> client
 //!                                                                                     |
 //!   kernel <-- reply <-- Dispatcher <--------------- Done ----------------------------+
 //!                           |   <--------------- Ask --------> /proc -----------------+
@@ -17,34 +17,34 @@
 //! # Invariants
 //!
 //! * Some thread always reads requests. A request that conflicts with cached pages, or finds no
-//!   free slot in the core for its user, waits in a queue and occupies no thread.
+//!   free slot in the client for its user, waits in a queue and occupies no thread.
 //! * A reader blocks on the device only after it has handed off the reader token, and only for its
 //!   own request's read. That saves two context switches.
 //! * The kernel bounds the queues: each request has a waiting process, or is one of the negotiated
 //!   number of background requests.
-//! * Allocating a buffer for the core never blocks. The core never sees write data, which stays in
-//!   the request's buffer.
-//! * Data is transferred outside the core's lock. The core is resumed after the last byte or, for
-//!   most writes, when [write-behind](crate::platform::write_behind) accepts them.
-//! * Every request that takes a reply gets exactly one. The core and the I/O workers have returned
-//!   its buffers by then.
+//! * Allocating a buffer for the client never blocks. The client never sees write data, which stays
+//!   in the request's buffer.
+//! * Data is transferred outside the client's lock. The client is resumed after the last byte or,
+//!   for most writes, when [write-behind](crate::platform::write_behind) accepts them.
+//! * Every request that takes a reply gets exactly one. The client and the I/O workers have
+//!   returned its buffers by then.
 //!
 //! # Lock order
 //!
-//! * `queue`, then the core's lock.
+//! * `queue`, then the client's lock.
 //! * `starved`, then `pending`, then the buffer pool's lock.
 //! * `pending`, then the page records and late drops in [`coherence`].
 //! * The I/O workers' job queue, then the write-behind state.
-//! * The core's lock, then the schedule of waiters for offline data, then `pending`.
+//! * The client's lock, then the schedule of waiters for offline data, then `pending`.
 //!
 //! While `queue` is held, a submission also briefly takes `pending` and the locks of the buffer
-//! pool, [`coherence`] and the invalidation pool. Nothing acquires `queue` or the core's lock under
-//! any of these.
+//! pool, [`coherence`] and the invalidation pool. Nothing acquires `queue` or the client's lock
+//! under any of these.
 //!
 //! # Status attributes
 //!
-//! Every inode has unlisted extended attributes that do not go through the core's request slots, so
-//! they can be read even while the core is blocked:
+//! Every inode has unlisted extended attributes that do not go through the client's request slots,
+//! so they can be read even while the client is blocked:
 //!
 //! | attribute | contents | readable by |
 //! |---|---|---|
@@ -57,7 +57,7 @@
 //! | `outrider.latencies` | a latency histogram for each operation | root |
 //! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP, as many as fit | privileged callers |
 //!
-//! Queries by inode number also use extended attributes, but the core answers them.
+//! Queries by inode number also use extended attributes, but the client answers them.
 //! `control::queries` describes them, and defines which callers are privileged.
 
 mod atime;
@@ -67,19 +67,18 @@ mod client;
 pub mod coherence;
 pub mod continuity;
 mod control;
-mod core;
 mod dispatch;
 mod interrupts;
 mod io;
 mod limit_log;
 mod lock_holders;
+mod node;
 mod options;
 mod timed_queue;
 mod waiters;
 
-pub use self::core::{Core, CoreHandle};
 pub use buffers::PoolBuf;
-pub use client::{Client, NewCore};
+pub use client::{Client, ClientHandle};
 pub use continuity::{CrashState, State, rejoin};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::status::{
@@ -90,6 +89,7 @@ pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
+pub use node::{MountNode, NewClient};
 pub use options::{
     MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError, metrics_address,
 };

@@ -11,5 +11,5 @@ pub mod pause;
 pub(crate) mod read_ring;
 pub mod reservation;
 pub mod wait;
+pub mod write_barrier;
 pub mod write_behind;
-pub mod write_gate;

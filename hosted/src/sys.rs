@@ -1,5 +1,6 @@
 //! Linux interfaces: logging, signals, `/proc`, the mount table and the identity of this host.
 
+pub mod bundle;
 pub mod calls;
 pub mod control;
 pub mod fitrim;
@@ -8,7 +9,6 @@ pub mod link;
 pub mod log;
 pub mod mountinfo;
 mod netlink;
-pub mod parcel;
 pub mod priority;
 pub mod procfs;
 pub mod sd_notify;

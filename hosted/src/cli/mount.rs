@@ -4,7 +4,7 @@ use super::log_options::LogOptions;
 use crate::admin::remount::remount;
 use crate::daemon::mount::existing::Existing;
 use crate::daemon::mount::follow::follow;
-use crate::daemon::mount::lineage::{self, Lineage};
+use crate::daemon::mount::inheritance::{self, Inheritance};
 use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
 use crate::failure::Failure;
@@ -84,7 +84,7 @@ pub(crate) struct Options {
 /// Mounts the volume, and returns the exit code.
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.resume {
-        return resume(options).map(|()| 0).map_err(lineage::fall_back);
+        return resume(options).map(|()| 0).map_err(inheritance::fall_back);
     }
     let Options { device, dir, .. } = options;
     let list = options.options.join(",");
@@ -98,7 +98,8 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         log::apply(directives);
     }
     let is_daemon = options.foreground || options.background;
-    let lineage = is_daemon.then(|| Lineage::first(options.namespace.is_some())).transpose()?;
+    let inheritance =
+        is_daemon.then(|| Inheritance::first(options.namespace.is_some())).transpose()?;
     if let Some(namespace) = &options.namespace {
         // The daemon starts here, where this program's file can be found, and enters by itself.
         if !(is_daemon || options.fake || parsed.remount) {
@@ -150,14 +151,14 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.fake {
         return Ok(0);
     }
-    let Some(mut lineage) = lineage else {
+    let Some(mut inheritance) = inheritance else {
         return background::spawn(&daemon_arguments(options));
     };
-    lineage.set_arguments(arguments);
+    inheritance.set_arguments(arguments);
     let background = options.background;
     let (volume, overlay) = (&volume, None);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
-    mount::run(&config, lineage, lock).map(|()| 0)
+    mount::run(&config, inheritance, lock).map(|()| 0)
 }
 
 /// The result of a mount that is already there.
@@ -189,8 +190,8 @@ fn resume(options: &Options) -> Result<(), Failure> {
     let Options { device, dir, background, .. } = options;
     // A previous program of version 0.2 has not done this.
     signals::defer().map_err(|error| system_error(dir, "mount at", &error))?;
-    let lineage = Lineage::inherit()?;
-    if *background && !lineage.is_trial() {
+    let inheritance = Inheritance::inherit()?;
+    if *background && !inheritance.is_trial() {
         log::to_system_log();
     }
     let parsed = MountOptions::parse(&options.options.join(","), options.sloppy);
@@ -198,10 +199,10 @@ fn resume(options: &Options) -> Result<(), Failure> {
     let volume = DeviceReader::open(device)?.volume_to_use()?;
     let (volume, overlay, background) = (&volume, None, *background);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
-    if lineage.is_trial() {
-        lineage::run_trial(&config, lineage)
+    if inheritance.is_trial() {
+        inheritance::run_trial(&config, inheritance)
     } else {
-        mount::run(&config, lineage, MountLock::default())
+        mount::run(&config, inheritance, MountLock::default())
     }
 }
 

@@ -85,8 +85,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let overlay = Arc::new(plan(options, &mut target)?);
     let (volume, overlay, background) = (&target.volume, Some(&overlay), options.background);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
-    let (lineage, lock) = (mount::lineage::Lineage::first(false)?, MountLock::default());
-    mount::run_checked(&config, lineage, lock, || target.device.check_unused(device)).map(|()| 0)
+    let (inheritance, lock) =
+        (mount::inheritance::Inheritance::first(false)?, MountLock::default());
+    mount::run_checked(&config, inheritance, lock, || target.device.check_unused(device))
+        .map(|()| 0)
 }
 
 /// Plans the repair, prints its report, and returns the blocks that it would write, with those

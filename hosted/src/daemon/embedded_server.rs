@@ -25,8 +25,8 @@
 use outrider_core::format::quorum::Slot;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::{locked, unpoisoned};
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::{pass_filter_to, warn};
-use outrider_hosted::sys::parcel::Parcel;
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
@@ -153,29 +153,29 @@ impl EmbeddedServer {
         EmbeddedServer::supervise(device, settings, waker, started, ServerState::Starting)
     }
 
-    /// Takes over the server in a predecessor's parcel, or starts one. It counts as ready, so it is
+    /// Takes over the server in a predecessor's bundle, or starts one. It counts as ready, so it is
     /// restarted after any failure.
     pub(crate) fn inherit(
         device: &Path,
         settings: Settings,
         waker: Waker,
-        parcel: &mut Parcel,
+        bundle: &mut Bundle,
     ) -> io::Result<EmbeddedServer> {
-        let pid = parcel.number("server").ok().and_then(Pid::from_raw);
-        let running = match pid.zip(parcel.take("server_output")).zip(parcel.take("server_input")) {
+        let pid = bundle.number("server").ok().and_then(Pid::from_raw);
+        let running = match pid.zip(bundle.take("server_output")).zip(bundle.take("server_input")) {
             Some(((pid, stdout), stdin)) => (Child { pid, stdout: stdout.into() }, stdin.into()),
             None => spawn(device, &settings)?,
         };
         EmbeddedServer::supervise(device.to_owned(), settings, waker, running, ServerState::Ready)
     }
 
-    /// Adds the server to the parcel of a reload. It is not restarted until the guard is dropped.
-    pub(crate) fn pack<'s>(&'s self, parcel: &mut Parcel) -> io::Result<impl Sized + use<'s>> {
+    /// Adds the server to the bundle of a reload. It is not restarted until the guard is dropped.
+    pub(crate) fn pack<'s>(&'s self, bundle: &mut Bundle) -> io::Result<impl Sized + use<'s>> {
         let state = locked(&self.shared.state);
         if let Some(stdin) = &state.stdin {
-            parcel.values["server"] = state.child.pid.as_raw_pid().into();
-            parcel.add("server_input", stdin)?;
-            parcel.add("server_output", &state.child.stdout)?;
+            bundle.values["server"] = state.child.pid.as_raw_pid().into();
+            bundle.add("server_input", stdin)?;
+            bundle.add("server_output", &state.child.stdout)?;
         }
         Ok(state)
     }

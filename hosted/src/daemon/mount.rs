@@ -6,7 +6,7 @@
 //!     +-- no server in time: an error          +-- SIGTERM: unmount, lazily if it is busy
 //! ```
 //!
-//! The main thread goes through these phases ([`phases`]). The node's thread runs the core and
+//! The main thread goes through these phases ([`phases`]). The node's thread runs the client and
 //! passes its output on ([`driver`]). The two share a [`status::Shared`].
 //!
 //! # Invariants
@@ -18,8 +18,8 @@
 //! * After an unmount, the process exits only when the client has left the volume, or on a second
 //!   signal. A client with nothing to lose waits only a bounded time for the answer to its
 //!   farewell: it was evicted or refused, or it has no server and nothing to commit.
-//! * After an eviction the main thread replaces the core ([`rejoin`]), while it serves.
-//! * After a [`reload`] or a crash, the process takes over a mounted file system ([`lineage`]).
+//! * After an eviction the main thread replaces the client ([`rejoin`]), while it serves.
+//! * After a [`reload`] or a crash, the process takes over a mounted file system ([`inheritance`]).
 //!   It serves at once, and its requests wait for a server like any others.
 //! * A snapshot mount uses no server, no watchdog and no network.
 //! * If changes were lost, the exit report records that, and `outrider umount` shows it.
@@ -28,7 +28,7 @@ pub(crate) mod background;
 mod driver;
 pub(crate) mod existing;
 pub(crate) mod follow;
-pub(crate) mod lineage;
+pub(crate) mod inheritance;
 mod messages;
 mod phases;
 mod program;
@@ -49,12 +49,12 @@ use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::{Held, hold};
 use crate::volume::reservation::start_keeper;
 use driver::MountDriver;
-use lineage::{Lineage, Purpose};
+use inheritance::{Inheritance, Purpose};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::Duty;
 use outrider_hosted::fuse::Mount;
-use outrider_hosted::mount::{Client, Dispatcher, MountOptions, NoServer};
+use outrider_hosted::mount::{Dispatcher, MountNode, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::overlay::Overlay;
@@ -78,7 +78,7 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 use watchdog_feed::WatchdogFeed;
 
-type NodeHandle = Handle<Client>;
+type NodeHandle = Handle<MountNode>;
 /// The handler of this mount's FUSE requests.
 type Requests = Dispatcher<NodeHandle>;
 
@@ -112,14 +112,18 @@ pub(crate) fn source(device: &Path) -> String {
 
 /// Mounts the volume, and serves it until it is unmounted and the client has left. Releases
 /// `lock` once the file system is mounted.
-pub(crate) fn run(config: &Config<'_>, lineage: Lineage, lock: MountLock) -> Result<(), Failure> {
-    run_checked(config, lineage, lock, || Ok(()))
+pub(crate) fn run(
+    config: &Config<'_>,
+    inheritance: Inheritance,
+    lock: MountLock,
+) -> Result<(), Failure> {
+    run_checked(config, inheritance, lock, || Ok(()))
 }
 
 /// Like [`run`], but mounts only if `check` succeeds once the client has joined.
 pub(crate) fn run_checked(
     config: &Config<'_>,
-    mut lineage: Lineage,
+    mut inheritance: Inheritance,
     lock: MountLock,
     check: impl FnOnce() -> Result<(), Failure>,
 ) -> Result<(), Failure> {
@@ -136,46 +140,49 @@ pub(crate) fn run_checked(
     log::start_thread();
     let metrics = match options.metrics.map(MetricsExporter::listen).transpose() {
         // The port was free for a moment. Its loss must not end a file system that is in use.
-        Err(failure) if lineage.is_successor() => {
+        Err(failure) if inheritance.is_successor() => {
             warn(&format!("{}; the mount serves no metrics until it is reloaded", failure.what));
             None
         }
         listening => listening?,
     };
-    let inherited = Held::unpack(&mut lineage.inherited).map_err(failed)?;
+    let inherited = Held::unpack(&mut inheritance.inherited).map_err(failed)?;
     let held = inherited.map_or_else(|| hold(device, config.volume), Ok)?;
-    if config.background && !lineage.is_successor() {
+    if config.background && !inheritance.is_successor() {
         signals.watch_reader(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
     }
     // Resolved now: once the volume is mounted there, a lookup could block on this process.
-    let inherited = lineage.inherited.string("mount_point");
+    let inherited = inheritance.inherited.string("mount_point");
     let at = inherited.map(Into::into).or_else(|_| config.dir.canonicalize()).map_err(failed)?;
     let node_waker = Waker::new().map_err(failed)?;
     let role = Role::Mount(at.display().to_string());
     let control = control::serve(device, &role, node_waker.clone()).map_err(failed)?;
-    let inherited = lineage.take("exit_report").map(ExitReport::from);
+    let inherited = inheritance.take("exit_report").map(ExitReport::from);
     let mut exit_report = inherited.map_or_else(ExitReport::new, Ok).map_err(failed)?;
-    let mut listener = Listener::new(control, lineage.take("reload_channel")).map_err(failed)?;
+    let mut listener =
+        Listener::new(control, inheritance.take("reload_channel")).map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
-    let build = || setup::build_node(config, &node_waker, lineage.nonce());
+    let build = || setup::build_node(config, &node_waker, inheritance.nonce());
     let (mut pump, data) = priority::with_raised(build)?;
-    lineage.import(config, pump.node_mut())?;
+    inheritance.import(config, pump.node_mut())?;
     let watchdog = WatchdogFeed::start(config, &shared, node_waker.clone())?;
-    lineage.commit().map_err(failed)?;
-    let start = |slot| start_server(config, slot, &shared.main_waker, &mut signals, &mut lineage);
+    inheritance.commit().map_err(failed)?;
+    let start =
+        |slot| start_server(config, slot, &shared.main_waker, &mut signals, &mut inheritance);
     let server = options.quorum_slot.map(start).transpose()?;
     let (sync_sender, syncs) = channel();
     let (main_waker, timeout) = (shared.main_waker.clone(), options.sync_timeout);
     let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
     let mut syncs = SyncQueue::new(syncs, timeout);
-    let has_loss = lineage.purpose == Purpose::Restart || lineage.inherited.flag("sync_fails");
+    let has_loss =
+        inheritance.purpose == Purpose::Restart || inheritance.inherited.flag("sync_fails");
     syncs.inherit(pump.node_mut(), has_loss);
     let mut driver =
         MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
     if !options.snapshot {
-        let gate = pump.device_mut().gate();
-        let start = || start_keeper(device, config.volume, Duty::Mount, gate, &node_waker);
+        let barrier = pump.device_mut().barrier();
+        let start = || start_keeper(device, config.volume, Duty::Mount, barrier, &node_waker);
         driver.keeper = priority::with_raised(start)?;
     }
     let requests_slot = driver.requests();
@@ -186,7 +193,7 @@ pub(crate) fn run_checked(
     requests.fail_offline(config.options.fails_offline);
     // A successor's node has output at once, for which the connection must be there.
     let connect = || drop(requests_slot.set(Arc::clone(&requests)));
-    if !lineage.is_successor() {
+    if !inheritance.is_successor() {
         keep_resident();
         connect();
     }
@@ -195,25 +202,26 @@ pub(crate) fn run_checked(
     }
 
     let serve = || {
-        if !lineage.is_successor() {
+        if !inheritance.is_successor() {
             phases::join(config, &shared, &mut signals).and_then(|()| check())?;
         }
-        if lineage.purpose == Purpose::Restart {
+        if inheritance.purpose == Purpose::Restart {
             // `mount -f` looks for this as soon as a request of its own is answered.
-            let arguments = lineage.restarted_with();
+            let arguments = inheritance.restarted_with();
             listener.listen(shared.main_waker.clone(), arguments.as_deref()).map_err(failed)?;
         }
-        let state = std::mem::take(&mut lineage.state);
-        let inherited = lineage.is_successor().then_some(&mut lineage.inherited);
-        let imported = (&state, &lineage.crash_state);
+        let state = std::mem::take(&mut inheritance.state);
+        let inherited = inheritance.is_successor().then_some(&mut inheritance.inherited);
+        let imported = (&state, &inheritance.crash_state);
         let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, imported)?;
         drop((state, lock));
         connect();
-        take_charge(config, &mut lineage, &mount, &requests, &shared).map_err(failed)?;
-        let (lineage, server, held, listener) = (&lineage, server.as_ref(), &held, &mut listener);
+        take_charge(config, &mut inheritance, &mount, &requests, &shared).map_err(failed)?;
+        let (inheritance, server, held, listener) =
+            (&inheritance, server.as_ref(), &held, &mut listener);
         let mut parts = Reloader {
             config,
-            lineage,
+            inheritance,
             requests: &requests,
             shared: &shared,
             held,
@@ -251,32 +259,32 @@ pub(crate) fn run_checked(
 /// Does what remains once requests are read: prepares the watchdog, and adapts to the kernel.
 fn take_charge(
     config: &Config<'_>,
-    lineage: &mut Lineage,
+    inheritance: &mut Inheritance,
     mount: &Mount,
     requests: &Requests,
     shared: &Shared,
 ) -> io::Result<()> {
-    let (options, node) = (config.options, requests.core());
-    let receives_syncfs = lineage.inherited.flag("receives_syncfs");
+    let (options, node) = (config.options, requests.client());
+    let receives_syncfs = inheritance.inherited.flag("receives_syncfs");
     let _ = shared.connection.set(mount.connection());
     node.wake();
-    if lineage.purpose == Purpose::Restart {
+    if inheritance.purpose == Purpose::Restart {
         requests.drop_inherited_pages();
     }
-    let probes = || !lineage.is_successor() && mount.receives_syncfs();
+    let probes = || !inheritance.is_successor() && mount.receives_syncfs();
     if !options.read_only && !receives_syncfs && !probes() {
         node.with(|node, _| node.sync_when_idle());
-        if !lineage.is_successor() {
+        if !inheritance.is_successor() {
             warn(&messages::without_syncfs(mount.path(), mount));
         }
     }
-    let mut restart = lineage.restart_parcel(config)?.filter(|_| mount.is_restartable());
-    restart.iter_mut().try_for_each(|parcel| mount.pack(parcel))?;
-    lineage.end_previous_children();
+    let mut restart = inheritance.restart_bundle(config)?.filter(|_| mount.is_restartable());
+    restart.iter_mut().try_for_each(|bundle| mount.pack(bundle))?;
+    inheritance.end_previous_children();
     *locked(&shared.restart) = restart;
     node.wake();
-    lineage.inherited.close_files();
-    if lineage.is_successor() {
+    inheritance.inherited.close_files();
+    if inheritance.is_successor() {
         keep_resident();
     }
     if options.snapshot { Ok(()) } else { start_detection() }
@@ -306,7 +314,7 @@ fn start_server(
     slot: Slot,
     waker: &Waker,
     signals: &mut Signals,
-    lineage: &mut Lineage,
+    inheritance: &mut Inheritance,
 ) -> Result<EmbeddedServer, Failure> {
     let Config { device, options, .. } = *config;
     let settings = Settings {
@@ -316,8 +324,10 @@ fn start_server(
         fence: options.fence.clone(),
         courtesy_ms: options.courtesy_ms,
     };
-    let server = match lineage.is_successor() {
-        true => EmbeddedServer::inherit(device, settings, waker.clone(), &mut lineage.inherited),
+    let server = match inheritance.is_successor() {
+        true => {
+            EmbeddedServer::inherit(device, settings, waker.clone(), &mut inheritance.inherited)
+        }
         false => EmbeddedServer::start(device, settings, waker.clone()),
     };
     let server = server.map_err(|error| system_error(device, "start a server of", &error))?;

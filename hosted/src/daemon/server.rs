@@ -127,7 +127,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     let (fence_queue, fencer) = config.fence.map(|path| fencer(path, device, &volume, own)).unzip();
     let log = EventLog::new(slot, config.listen.map_or(configured, Endpoint::from));
     let keeper =
-        start_keeper(device, &volume, Duty::Server, pump.device_mut().gate(), &node_waker)?;
+        start_keeper(device, &volume, Duty::Server, pump.device_mut().barrier(), &node_waker)?;
     let (mut driver, outcome) = ServerDriver::new(config, log, watchdog, fence_queue, &main_waker);
     driver.keeper = keeper;
     let runner = Runner::start(pump, node_waker, driver).map_err(failed)?;

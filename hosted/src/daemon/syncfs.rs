@@ -1,4 +1,4 @@
-//! The queue of SYNCFS requests that wait for the core.
+//! The queue of SYNCFS requests that wait for the client.
 //!
 //! sync(2) visits every mount of the host in turn, so one mount without a server must not block it
 //! for ever.

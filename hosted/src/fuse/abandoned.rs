@@ -13,7 +13,7 @@
 use super::buffer::BUFFER_BYTES;
 use super::mounting::{NamespacePin, open_abort_file};
 use super::wire::{InHeader, OutHeader, notify, opcode};
-use crate::sys::parcel::Parcel;
+use crate::sys::bundle::Bundle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{OwnedFd, RawFd};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -56,9 +56,9 @@ impl SpareConnection {
         SpareConnection { device, abort, _pin }
     }
 
-    /// Takes the handles from a parcel that [`Mount::pack`](super::Mount::pack) has filled.
-    pub fn unpack(parcel: &Parcel) -> std::io::Result<SpareConnection> {
-        let (device, abort) = (parcel.file("fuse")?, parcel.file("abort").ok().map(File::from));
+    /// Takes the handles from a bundle that [`Mount::pack`](super::Mount::pack) has filled.
+    pub fn unpack(bundle: &Bundle) -> std::io::Result<SpareConnection> {
+        let (device, abort) = (bundle.file("fuse")?, bundle.file("abort").ok().map(File::from));
         Ok(SpareConnection { device: Some(device), abort, _pin: NamespacePin::new().ok() })
     }
 

@@ -64,10 +64,10 @@ pub(super) enum BufferSpec {
     Received(usize),
 }
 
-/// The wire format of a reply, where the core's reply does not determine it.
+/// The wire format of a reply, where the client's reply does not determine it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ReplyFormat {
-    /// The core's reply determines the format.
+    /// The client's reply determines the format.
     Plain,
     /// A read or write with O_DIRECT, which bypasses the mount's cache.
     Direct,

@@ -22,11 +22,11 @@ use super::reader_token::ReaderToken;
 use super::wire::{OutHeader, init};
 use super::{Connection, Filesystem};
 use crate::sync::locked;
-use gate::Gate;
 use negotiate::{LOCKS, WANTED, negotiate_init};
 use outrider_core::client::op::{OpError, Reply, ReplyTtl, RequestId};
 use outrider_core::lock::client::kernel_cache::BRIEF;
 use reader::Reader;
+use reader_pause::ReaderPause;
 use rustix::fd::{AsRawFd, OwnedFd};
 use rustix::io::{Errno, ioctl_fionbio, writev};
 use std::collections::BTreeMap;
@@ -40,9 +40,9 @@ use zerocopy::IntoBytes;
 
 mod clone;
 mod export;
-mod gate;
 mod negotiate;
 mod reader;
+mod reader_pause;
 mod superblock;
 
 pub use reader::wall_clock;
@@ -71,7 +71,7 @@ pub(super) struct Device {
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
     writes_back_copies: AtomicBool,
     token: ReaderToken,
-    gate: Gate,
+    reader_pause: ReaderPause,
     /// A program has requested an fcntl(2) lock, which any close by its process releases. Until
     /// then, closing a read-only descriptor needs no FLUSH.
     has_locked: AtomicBool,
@@ -159,7 +159,7 @@ impl Replies {
         op_buffer: &[u8],
         ttl: &ReplyTtl,
     ) -> Delivery {
-        let _busy = self.0.gate.busy();
+        let _busy = self.0.reader_pause.busy();
         let Some(format) = self.0.in_flight().remove(&id.0) else { return Delivery::Gone };
         if let ReplyFormat::File { takes_copies: true, .. } = format
             && let Ok(Reply::Opened(handle) | Reply::Created(_, handle)) = result
@@ -229,7 +229,7 @@ impl Replies {
 
     /// Replies to a read. Fewer bytes than requested mean EOF.
     pub fn reply_data(&self, id: RequestId, data: &[IoSlice<'_>]) -> Delivery {
-        let _busy = self.0.gate.busy();
+        let _busy = self.0.reader_pause.busy();
         if self.0.in_flight().remove(&id.0).is_none() {
             return Delivery::Gone;
         }
@@ -340,7 +340,7 @@ impl Mount {
             aborted: AtomicBool::new(false),
             writes_back_copies: AtomicBool::new(false),
             token,
-            gate: Gate::default(),
+            reader_pause: ReaderPause::default(),
             has_locked: AtomicBool::new(false),
             relatime: relatime.map(|relatime| relatime.with_device(point.device())),
             superblock: Superblock::default(),

@@ -1,4 +1,4 @@
-//! Encoding of the core's replies as FUSE messages.
+//! Encoding of the client's replies as FUSE messages.
 //!
 //! # Invariants
 //!

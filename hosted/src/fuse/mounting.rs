@@ -9,8 +9,8 @@
 //! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`remove_dead_mount`] remove it.
 
 use super::Caching;
+use crate::sys::bundle::Bundle;
 use crate::sys::mountinfo::mounts;
-use crate::sys::parcel::Parcel;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
@@ -311,19 +311,19 @@ impl MountPoint {
         MountPoint { path, device, by_helper, is_fuseblk, fallback_reason, abort: None, _pin: None }
     }
 
-    pub(super) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
-        parcel.set_strings("mount_point", &[&self.path]);
-        parcel.set_strings("device_number", &[&self.device]);
-        parcel.values["by_helper"] = self.by_helper.into();
-        parcel.values["is_fuseblk"] = self.is_fuseblk.into();
-        self.abort.iter().try_for_each(|abort| parcel.add("abort", abort))
+    pub(super) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
+        bundle.set_strings("mount_point", &[&self.path]);
+        bundle.set_strings("device_number", &[&self.device]);
+        bundle.values["by_helper"] = self.by_helper.into();
+        bundle.values["is_fuseblk"] = self.is_fuseblk.into();
+        self.abort.iter().try_for_each(|abort| bundle.add("abort", abort))
     }
 
-    pub(super) fn unpack(parcel: &mut Parcel) -> io::Result<MountPoint> {
-        let (path, device) = (parcel.string("mount_point")?, parcel.string("device_number")?);
+    pub(super) fn unpack(bundle: &mut Bundle) -> io::Result<MountPoint> {
+        let (path, device) = (bundle.string("mount_point")?, bundle.string("device_number")?);
         let device = device.to_string_lossy().into_owned();
-        let point = MountPoint::new(path.into(), device, parcel.flag("by_helper"));
-        let (is_fuseblk, abort) = (parcel.flag("is_fuseblk"), parcel.take("abort").map(File::from));
+        let point = MountPoint::new(path.into(), device, bundle.flag("by_helper"));
+        let (is_fuseblk, abort) = (bundle.flag("is_fuseblk"), bundle.take("abort").map(File::from));
         let _pin = is_fuseblk.then(NamespacePin::new).transpose()?;
         Ok(MountPoint { is_fuseblk, abort, _pin, ..point })
     }

@@ -6,10 +6,10 @@
 //!      +---- token is taken ---- replies, or blocks <--+---- token is free --+
 //! ```
 //!
-//! The core handles one request at a time. But writing a reply wakes its caller, which can take as
-//! long as the request, so the holder releases the token first. While requests of several threads
-//! [queue up](backlog), a second reader stays awake and takes it. Otherwise the same reader takes
-//! it back, and no other is woken.
+//! The client handles one request at a time. But writing a reply wakes its caller, which can take
+//! as long as the request, so the holder releases the token first. While requests of several
+//! threads [queue up](backlog), a second reader stays awake and takes it. Otherwise the same reader
+//! takes it back, and no other is woken.
 //!
 //! # Invariants
 //!

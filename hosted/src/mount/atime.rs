@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Adding an update never waits. At most [`RUNNING_MAX`] occupy the core's request slots.
+//! * Adding an update never waits. At most [`RUNNING_MAX`] occupy the client's request slots.
 //! * An update's request id is odd. The kernel's are even.
 
 use super::timed_queue::{Due, TimedQueue};
@@ -15,7 +15,7 @@ const RUNNING_MAX: usize = 4;
 /// Further updates are dropped.
 const QUEUED_MAX: usize = 1 << 16;
 
-/// An update that is to be submitted to the core.
+/// An update that is to be submitted to the client.
 pub(super) type Update<B> = (RequestId, Request<B>);
 
 #[derive(Debug, Default)]

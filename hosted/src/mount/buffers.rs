@@ -4,9 +4,9 @@
 //!
 //! * Reads take their buffers from the pool, and wait if it is empty. They hold a buffer only while
 //!   they wait for the device.
-//! * The core may hold a buffer for as long as another host keeps a lock. Such buffers take at most
-//!   half of each size class, and then come from the heap. So allocating one never waits, and never
-//!   starves reads.
+//! * The client may hold a buffer for as long as another host keeps a lock. Such buffers take at
+//!   most half of each size class, and then come from the heap. So allocating one never waits, and
+//!   never starves reads.
 //! * A buffer's length never changes, and identifies its size class when it is freed.
 
 use crate::platform::memory::{HeapBuffers, zeroed};
@@ -33,7 +33,7 @@ const CLASSES: [(usize, usize); 4] = [
     (IO_BYTES_MAX as usize + ALIGN, 16),
 ];
 
-/// Allocates buffers that are never freed, because the core needs `'static` buffers.
+/// Allocates buffers that are never freed, because the client needs `'static` buffers.
 pub(super) fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<PoolBuf>> {
     Ok(zeroed(bytes * count)?.chunks_mut(bytes).rev().collect())
 }
@@ -70,8 +70,8 @@ impl BufferPool {
         locked(&self.on_heap)
     }
 
-    /// A buffer of at least `bytes` for the core.
-    pub(super) fn alloc_for_core(&self, bytes: usize) -> PoolBuf {
+    /// A buffer of at least `bytes` for the client.
+    pub(super) fn alloc_for_client(&self, bytes: usize) -> PoolBuf {
         let class = CLASSES.iter().position(|(len, _)| *len >= bytes);
         let pooled = class.and_then(|class| {
             let bufs = &mut self.free()[class];
@@ -81,10 +81,11 @@ impl BufferPool {
         pooled.unwrap_or_else(|| self.on_heap().lend(len))
     }
 
-    /// A buffer for the core from the largest class of at most `bytes`, or else the smallest class.
-    pub(super) fn alloc_for_core_within(&self, bytes: usize) -> PoolBuf {
+    /// A buffer for the client from the largest class of at most `bytes`, or else the smallest
+    /// class.
+    pub(super) fn alloc_for_client_within(&self, bytes: usize) -> PoolBuf {
         let lens = CLASSES.iter().map(|(len, _)| *len);
-        self.alloc_for_core(lens.filter(|len| *len <= bytes).max().unwrap_or(BUFFER_BYTES_MIN))
+        self.alloc_for_client(lens.filter(|len| *len <= bytes).max().unwrap_or(BUFFER_BYTES_MIN))
     }
 
     /// Frees a buffer.
@@ -116,16 +117,16 @@ mod tests {
         }
         assert!(pool.take(BUFFER_BYTES_MAX + 1).is_none());
         for (limit, given) in [(4096, 4096), (40_000, 32768), (1 << 20, 65536)] {
-            let buf = pool.alloc_for_core_within(limit);
+            let buf = pool.alloc_for_client_within(limit);
             assert_eq!(buf.len(), given);
             pool.release(buf);
         }
     }
 
     #[test]
-    fn core_buffers_never_run_out_and_leave_half_the_pool_for_reads() {
+    fn client_buffers_never_run_out_and_leave_half_the_pool_for_reads() {
         let pool = BufferPool::new().unwrap();
-        let lent: Vec<_> = (0..1000).map(|at| pool.alloc_for_core(CLASSES[at % 3].0)).collect();
+        let lent: Vec<_> = (0..1000).map(|at| pool.alloc_for_client(CLASSES[at % 3].0)).collect();
         let free = |pool: &BufferPool| pool.free().each_ref().map(Vec::len);
         assert_eq!(free(&pool), [64, 16, 16, 16]);
         lent.into_iter().for_each(|buf| pool.release(buf));

@@ -1,177 +1,320 @@
-//! The node of a mount: the current core, and the [`Rejoin`] state that outlives it.
-//!
-//! # Invariants
-//!
-//! * A core is replaced only while the device holds none of its buffers. Its connections are closed
-//!   at the same time, so the next core receives no event of its predecessor's.
-//! * Each core has a memory region of its own, which is unmapped with it.
+//! The dispatcher's interface to the client, which tests implement with a fake.
 
 use super::buffers::PoolBuf;
-use super::rejoin::{Rejoin, Task};
-use crate::platform::memory::{Mapping, measured_region};
+use super::control::status::VolumeStatus;
+use super::node::MountNode;
+use super::rejoin::{Inquiry, RejoinCounters, Task};
 use crate::platform::node::Handle;
-use outrider_core::arena::Arena;
-use outrider_core::client::mount::{Mount, MountConfig, MountLimits, StartError};
-use outrider_core::client::op::{Answer, RequestId};
-use outrider_core::format::ClientId;
+use outrider_core::client::mount::{Counters, Mount, MountState};
+use outrider_core::client::op::archive::Awaited;
+use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
+use outrider_core::file_locks::FileLock;
+use outrider_core::file_locks::client::LockCommand;
+use outrider_core::format::Ino;
+use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::message::TrimRequest;
+use outrider_core::lock::client::View;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::trace::{Filter, Traced, Tracer};
-use outrider_hal::{Clock, Instant, StreamId};
-use std::ops::{Deref, DerefMut};
+use outrider_hal::Instant;
+use std::cell::Cell;
+use std::time::Duration;
 
-/// A core that has not run yet, with its memory.
-pub struct NewCore {
-    mount: Mount<'static>,
-    memory: Mapping,
-    limits: MountLimits,
-}
+/// The operations that the dispatcher needs. [`Mount`] documents each.
+pub trait Client {
+    /// Submits a request, or returns it if the client cannot accept it.
+    #[allow(clippy::result_large_err, reason = "a rejected request is returned whole")]
+    fn submit(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        request: Request<PoolBuf>,
+    ) -> Result<(), Request<PoolBuf>>;
 
-impl NewCore {
-    /// Allocates all memory of a core, and builds the core in it.
+    /// The next answer for a request in flight.
+    fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)>;
+
+    /// Resumes a request in flight.
+    fn resume(&mut self, now: Instant, id: RequestId, resume: Resume);
+
+    /// Reports whether write-behind has pending writes.
+    fn note_write_behind(&mut self, has_pending: bool);
+
+    /// Reports that write-behind has given up a write. See [`Mount::handle_lost_write`].
+    fn note_lost_write(&mut self, now: Instant, is_allocating: bool);
+
+    /// Submits a file lock request. Returns false if there is no slot for it.
+    fn request_file_lock(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        want: LockCommand,
+        lock: &FileLock,
+    ) -> bool;
+
+    /// Submits a trim request.
     ///
     /// # Errors
     ///
-    /// Those of [`Mount::carve`].
-    pub fn carve(limits: &MountLimits, config: &MountConfig) -> Result<NewCore, StartError> {
-        let mut measure = Arena::measuring();
-        Mount::carve(&mut measure, limits, config)?;
-        let region = measured_region(&measure).map_err(|_| StartError::Memory)?;
-        let memory = Mapping::of(region);
-        let mount = Mount::carve(&mut Arena::new(region)?, limits, config)?;
-        Ok(NewCore { mount, memory, limits: *limits })
+    /// If it cannot begin. It then gets no answer.
+    fn submit_trim(&mut self, _: Instant, _: RequestId, _: TrimRequest) -> Result<(), OpError> {
+        Err(OpError::NotSupported)
+    }
+
+    /// Records that a request waits for offline data. Returns the error of its refusal.
+    fn note_waiter(&mut self, _: Instant, _: RequestId, _: Awaited, _: Duration) -> Option<u16> {
+        None
+    }
+
+    /// Records that it no longer waits.
+    fn end_waiter(&mut self, _: Instant, _: RequestId) {}
+
+    /// The volume's super block, if the client has one.
+    fn volume(&self) -> Option<&Super> {
+        None
+    }
+
+    /// Releases an owner's fcntl(2) locks on a file.
+    fn close_file_locks(&mut self, ino: Ino, owner: u64);
+
+    /// The next request to invalidate the kernel's caches.
+    fn poll_invalidation(&mut self) -> Option<Invalidation>;
+
+    /// Reports that all threads have applied the replies that this invalidation covers.
+    fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation);
+
+    /// Reports that this invalidation is complete.
+    fn invalidated(&mut self, now: Instant, invalidation: &Invalidation);
+
+    /// The next task of a rejoin. A client that never rejoins has none.
+    fn poll_task(&mut self) -> Option<Task> {
+        None
+    }
+
+    /// Completes [`Task::InvalidateAll`].
+    fn caches_invalidated(&mut self) {}
+
+    /// Completes [`Task::Inquire`].
+    fn resolve(&mut self, _inquiry: &Inquiry, _is_holder: bool) {}
+
+    /// Statistics of evictions and rejoins.
+    fn rejoin_counters(&self) -> RejoinCounters {
+        RejoinCounters::default()
+    }
+
+    /// The lifecycle state. A mount that is about to rejoin counts as joining.
+    fn state(&self) -> MountState;
+
+    /// The client's counters.
+    fn counters(&self) -> Counters;
+
+    /// The client's view of its volume.
+    fn volume_status(&self) -> VolumeStatus;
+
+    /// The cluster locks.
+    fn locks(&self) -> Vec<View>;
+
+    /// The file locks that programs hold.
+    fn file_locks(&self) -> Vec<FileLock>;
+}
+
+/// Serialized access to a client from any thread. The client's driver continues any work left over.
+pub trait ClientHandle: Send + Sync + 'static {
+    /// The client.
+    type Client: Client;
+
+    /// Calls `act` with the client and the current time. Keep it short: the client is locked.
+    fn with<R>(&self, act: impl FnOnce(&mut Self::Client, Instant) -> R) -> R;
+
+    /// Like [`with`](Self::with), and steps the client before returning. `collect` is called
+    /// whenever the client may have output.
+    fn work<R>(
+        &self,
+        act: impl FnOnce(&mut Self::Client, Instant) -> R,
+        collect: impl FnMut(&mut Self::Client),
+    ) -> R;
+
+    /// Like [`work`](Self::work), but tries the [fast path](Mount::try_fast_path) in place of the
+    /// steps. Also returns whether that has succeeded: a call of `work` is then owed.
+    fn work_fast<R>(
+        &self,
+        act: impl FnOnce(&mut Self::Client, Instant) -> R,
+        collect: impl FnMut(&mut Self::Client),
+    ) -> (R, bool) {
+        (self.work(act, collect), false)
     }
 }
 
-/// A mount's node. It dereferences to the current core, which must not be given requests or asked
-/// for answers directly: its handles are not the kernel's.
-pub struct Client {
-    pub(super) mount: Mount<'static>,
-    pub(super) rejoin: Rejoin<'static>,
-    /// The id of the last client that was replaced.
-    pub(super) former_id: Option<ClientId>,
-    memory: Mapping,
-    limits: MountLimits,
-}
-
-impl Client {
-    /// A node with its first core.
-    #[must_use]
-    pub fn new(NewCore { mount, memory, limits }: NewCore, rejoin: Rejoin<'static>) -> Client {
-        Client { mount, rejoin, former_id: None, memory, limits }
+impl Client for MountNode {
+    fn submit(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        request: Request<PoolBuf>,
+    ) -> Result<(), Request<PoolBuf>> {
+        self.rejoin.submit(&mut self.mount, now, id, request)
     }
 
-    /// The state that outlives a core.
-    #[must_use]
-    pub fn rejoin(&self) -> &Rejoin<'static> {
-        &self.rejoin
+    fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)> {
+        MountNode::poll_answer(self)
     }
 
-    /// The limits of its cores.
-    #[must_use]
-    pub fn limits(&self) -> &MountLimits {
-        &self.limits
+    fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
+        self.rejoin.resume(&mut self.mount, now, id, resume);
     }
 
-    /// [`Rejoin::poll_answer`].
-    pub fn poll_answer(&mut self) -> Option<(RequestId, Answer<PoolBuf>)> {
-        self.rejoin.poll_answer(&mut self.mount)
+    fn note_write_behind(&mut self, has_pending: bool) {
+        Mount::set_write_behind(self, has_pending);
     }
 
-    /// [`Rejoin::poll_invalidation`].
-    pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
-        self.rejoin.poll_invalidation(&mut self.mount)
+    fn note_lost_write(&mut self, now: Instant, is_allocating: bool) {
+        Mount::handle_lost_write(self, now, is_allocating);
     }
 
-    /// [`Rejoin::poll_task`], and the core's own tasks.
-    pub fn poll_task(&mut self) -> Option<Task> {
-        self.rejoin.poll_task(&self.mount).or_else(|| self.mount.poll_staged().map(Task::Retry))
+    fn request_file_lock(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        want: LockCommand,
+        lock: &FileLock,
+    ) -> bool {
+        self.rejoin.submit_file_lock(&mut self.mount, now, id, (want, *lock));
+        true
     }
 
-    /// [`Mount::leave`], after which there is no rejoin.
-    pub fn leave(&mut self, now: Instant) {
-        self.rejoin.stop();
-        self.mount.leave(now);
+    fn submit_trim(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        range: TrimRequest,
+    ) -> Result<(), OpError> {
+        Mount::submit_trim(self, now, id, range)
     }
 
-    /// Replaces the evicted core of a node with `new`, which it takes, if that is possible now.
-    #[expect(unsafe_code, reason = "a core's region is `'static`, and has no safe way back")]
-    pub fn try_rejoin(node: &Handle<Client>, new: &mut Option<NewCore>) {
-        let replaced = node.with_pump(|pump| {
-            let client = pump.node();
-            let is_ready = client.rejoin.is_ready(&client.mount) && pump.device_mut().is_idle();
-            let NewCore { mount, memory, .. } = new.take_if(|_| is_ready)?;
-            pump.close_connections();
-            let now = pump.clock_mut().now();
-            let client = pump.node_mut();
-            client.former_id = client.mount.client().or(client.former_id);
-            let mut evicted = client.rejoin.replace(&mut client.mount, mount, now);
-            std::mem::swap(evicted.tracer(), client.mount.tracer());
-            Some(std::mem::replace(&mut client.memory, memory))
-        });
-        if let Some(memory) = replaced {
-            // SAFETY: the core that was carved from it is gone. A core lends its memory only in
-            // block requests, of which the device had none. The tracer's records are on the heap.
-            unsafe { memory.unmap() };
+    fn note_waiter(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        awaited: Awaited,
+        waited: Duration,
+    ) -> Option<u16> {
+        Mount::note_waiter(self, now, id, awaited, waited)
+    }
+
+    fn end_waiter(&mut self, now: Instant, id: RequestId) {
+        Mount::end_waiter(self, now, id);
+    }
+
+    fn volume(&self) -> Option<&Super> {
+        Some(&self.config().volume)
+    }
+
+    fn close_file_locks(&mut self, ino: Ino, owner: u64) {
+        Mount::close_file_locks(self, ino, owner);
+    }
+
+    fn poll_invalidation(&mut self) -> Option<Invalidation> {
+        MountNode::poll_invalidation(self)
+    }
+
+    fn replies_applied(&mut self, now: Instant, invalidation: &Invalidation) {
+        if self.rejoin.is_current(invalidation) {
+            Mount::replies_applied(self, now, invalidation);
         }
     }
-}
 
-impl Deref for Client {
-    type Target = Mount<'static>;
+    fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
+        if self.rejoin.is_current(invalidation) {
+            Mount::invalidated(self, now, invalidation);
+        }
+    }
 
-    fn deref(&self) -> &Mount<'static> {
-        &self.mount
+    fn poll_task(&mut self) -> Option<Task> {
+        MountNode::poll_task(self)
+    }
+
+    fn caches_invalidated(&mut self) {
+        self.rejoin.all_invalidated();
+    }
+
+    fn resolve(&mut self, inquiry: &Inquiry, is_holder: bool) {
+        self.rejoin.resolve(inquiry, is_holder);
+    }
+
+    fn rejoin_counters(&self) -> RejoinCounters {
+        self.rejoin.counters()
+    }
+
+    fn state(&self) -> MountState {
+        if self.rejoin.is_pending(self) { MountState::Joining } else { Mount::state(self) }
+    }
+
+    fn counters(&self) -> Counters {
+        Mount::counters(self)
+    }
+
+    fn volume_status(&self) -> VolumeStatus {
+        VolumeStatus {
+            fsid: self.config().volume.fsid(),
+            client: self.client().or(self.former_id),
+            stable: self.stable(),
+            root: self.root(),
+            read_only: self.config().read_only,
+            space: (self.space().blocks, self.space().blocks_free),
+        }
+    }
+
+    fn locks(&self) -> Vec<View> {
+        Mount::locks(self).collect()
+    }
+
+    fn file_locks(&self) -> Vec<FileLock> {
+        Mount::file_locks(self).copied().collect()
     }
 }
 
-impl DerefMut for Client {
-    fn deref_mut(&mut self) -> &mut Mount<'static> {
-        &mut self.mount
+impl ClientHandle for Handle<MountNode> {
+    type Client = MountNode;
+
+    fn with<R>(&self, act: impl FnOnce(&mut MountNode, Instant) -> R) -> R {
+        Handle::with(self, act)
+    }
+
+    fn work<R>(
+        &self,
+        act: impl FnOnce(&mut MountNode, Instant) -> R,
+        collect: impl FnMut(&mut MountNode),
+    ) -> R {
+        work(self, act, false, collect).0
+    }
+
+    fn work_fast<R>(
+        &self,
+        act: impl FnOnce(&mut MountNode, Instant) -> R,
+        collect: impl FnMut(&mut MountNode),
+    ) -> (R, bool) {
+        work(self, act, true, collect)
     }
 }
 
-impl Node<'static> for Client {
-    fn handle(&mut self, now: Instant, event: Event<'static>) {
-        self.mount.handle(now, event);
+fn work<R>(
+    node: &Handle<MountNode>,
+    act: impl FnOnce(&mut MountNode, Instant) -> R,
+    may_be_fast: bool,
+    mut collect: impl FnMut(&mut MountNode),
+) -> (R, bool) {
+    let (before, changes) = (Cell::new(None), Cell::new(false));
+    let act = |mount: &mut MountNode, now| {
+        before.set(Some(Mount::state(mount)));
+        act(mount, now)
+    };
+    let is_fast = |mount: &mut MountNode, now| may_be_fast && mount.try_fast_path(now);
+    let result = node.work_unless(act, is_fast, |mount| {
+        changes.set(changes.get() || before.get() != Some(Mount::state(mount)));
+        collect(mount);
+    });
+    // The owner sees a state change only after a turn of the pump.
+    if changes.get() {
+        node.wake();
     }
-
-    fn step(&mut self, now: Instant) -> More {
-        self.rejoin.step(&mut self.mount, now);
-        self.mount.step(now)
-    }
-
-    fn poll_action(&mut self) -> Option<Action<'static>> {
-        self.mount.poll_action()
-    }
-
-    fn poll_timeout(&self) -> Option<Instant> {
-        [self.rejoin.poll_timeout(), self.mount.poll_timeout()].into_iter().flatten().min()
-    }
-
-    fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {
-        self.mount.recv_space(stream)
-    }
-
-    fn send_bytes(&self, stream: StreamId) -> &[u8] {
-        self.mount.send_bytes(stream)
-    }
-
-    fn wants_device_size(&self) -> bool {
-        self.mount.wants_device_size()
-    }
-
-    fn set_device_size(&mut self, now: Instant, blocks: u64) {
-        self.mount.set_device_size(now, blocks);
-    }
-}
-
-impl Traced<'static> for Client {
-    fn tracer(&mut self) -> &mut Tracer<'static> {
-        self.mount.tracer()
-    }
-
-    fn set_trace_filter(&mut self, now: Instant, filter: Filter) {
-        self.mount.set_trace_filter(now, filter);
-    }
+    result
 }

@@ -2,13 +2,13 @@
 //!
 //! The kernel caches directory entries, attributes, ACLs, listings and pages. This module records
 //! what each reply lets it cache, and invalidates that before the covering lock is released. The
-//! core requests that with an [`Invalidation`].
+//! client requests that with an [`Invalidation`].
 //!
 //! ```text
-//!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> core
-//!   kernel <-- reply ---- reply: record, limit the TTLs <-------------------------- core
-//!   kernel <-- notify --- run(Task): barrier, invalidate <-- Invalidation <-------- core
-//!                            '-----------------------------> Action::Invalidated -> core
+//!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> client
+//!   kernel <-- reply ---- reply: record, limit the TTLs <-------------------------- client
+//!   kernel <-- notify --- run(Task): barrier, invalidate <-- Invalidation <-------- client
+//!                            '-----------------------------> Action::Invalidated -> client
 //! ```
 //!
 //! The module starts no thread and makes no system call of its own: it reaches the kernel through
@@ -117,13 +117,13 @@ pub enum Observed {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "most are requests, and are passed on at once")]
 pub enum Action {
-    /// Submit this request to the core.
+    /// Submit this request to the client.
     Submit(RequestId, Request<Buffer>),
     /// [Run](Coherence::run) this task on a thread that may block.
     Run(Task),
-    /// Report to the core that the reply barrier of this invalidation has passed.
+    /// Report to the client that the reply barrier of this invalidation has passed.
     RepliesApplied(Invalidation),
-    /// Report to the core that this invalidation is complete.
+    /// Report to the client that this invalidation is complete.
     Invalidated(Invalidation),
     /// Report that [`Coherence::invalidate_all`] is complete.
     AllInvalidated,
@@ -171,7 +171,7 @@ pub struct Tracked {
 #[derive(Debug)]
 pub struct Delay(Vec<resizes::Call>);
 
-/// The result of a request, as the core gave it.
+/// The result of a request, as the client gave it.
 #[derive(Debug, Clone, Copy)]
 pub struct Outcome<'a> {
     /// The reply or error.
@@ -271,7 +271,7 @@ impl Coherence {
         }
     }
 
-    /// Records that the core has started to transfer data for a request, under its lock.
+    /// Records that the client has started to transfer data for a request, under its lock.
     pub fn begin_transfer(&self, id: RequestId, tracked: &Tracked) {
         if let Role::Queued(ino) = tracked.role {
             locked(&self.pages).begin_transfer(ino, id);
@@ -381,7 +381,7 @@ impl Coherence {
         }
         if *outcome.result == Err(OpError::Stale) {
             // The retried call then sends a GETATTR before it locks the directory again, and the
-            // core can hold that request until the invalidation is over. An error means that the
+            // client can hold that request until the invalidation is over. An error means that the
             // connection has ended.
             for dir in tracked.changed_dirs.iter().flatten() {
                 let _ = kernel.invalidate_attributes(*dir);
@@ -434,7 +434,7 @@ impl Coherence {
         }
     }
 
-    /// Takes the core's request to invalidate what is cached under a lock.
+    /// Takes the client's request to invalidate what is cached under a lock.
     pub fn start_invalidation(&self, invalidation: Invalidation) -> Option<Action> {
         match invalidation.pages {
             Some(kept) => Some(locked(&self.pages).start_invalidation(invalidation, kept)),
@@ -464,14 +464,14 @@ impl Coherence {
         locked(&self.pages).drop_clean()
     }
 
-    /// Invalidates everything, because another core will replace the one that it was cached under.
-    /// Ends with [`Action::AllInvalidated`]. The `held` requests get no reply until then, and all
-    /// of that core's replies have an invalidation count below `number`.
+    /// Invalidates everything, because another client will replace the one that it was cached
+    /// under. Ends with [`Action::AllInvalidated`]. The `held` requests get no reply until then,
+    /// and all of that client's replies have an invalidation count below `number`.
     ///
     /// Entries are left to expire: a held request can have their directory locked.
     pub fn invalidate_all(&self, held: &[RequestId], number: u64) -> Action {
         self.metadata.outdate_replies(number);
-        locked(&self.pages).forget_core(held);
+        locked(&self.pages).forget_client(held);
         Work::InvalidateAll.into()
     }
 

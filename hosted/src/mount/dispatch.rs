@@ -1,4 +1,4 @@
-//! Request dispatch: carries each FUSE request through the core and back to the kernel.
+//! Request dispatch: carries each FUSE request through the client and back to the kernel.
 //!
 //! # Stages of a request
 //!
@@ -6,18 +6,18 @@
 //! |---|---|---|---|
 //! | 1 | `handle_request` | here | receives it; replies at once to status attributes and rejected requests |
 //! | 2 | `register` | here | records it as [`Pending`]; a page read or a write then waits in its file's queue in [`Coherence`] |
-//! | 3 | `admit` | [`admission`] | queues it while the core has no slot for its user |
-//! | 4 | `submit` | [`admission`] | passes it to the core, under the core's lock |
-//! | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of the core: a transfer to 6, a result to 8; a credentials check is answered in place |
+//! | 3 | `admit` | [`admission`] | queues it while the client has no slot for its user |
+//! | 4 | `submit` | [`admission`] | passes it to the client, under the client's lock |
+//! | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of the client: a transfer to 6, a result to 8; a credentials check is answered in place |
 //! | 6 | `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write before it reaches the device |
-//! | 7 | `end_transfer` | [`transfers`] | resumes the core, which leads back to 5 |
+//! | 7 | `end_transfer` | [`transfers`] | resumes the client, which leads back to 5 |
 //! | 8 | `complete` | [`reply`] | removes the [`Pending`] record |
 //! | 9 | `send_reply` | [`reply`] | chooses the error ([`errno`]), and has [`Coherence`] record the reply and limit its TTLs |
 //! | 10 | `write_reply` | [`reply`] | writes the reply to the kernel |
 //!
 //! A request has no thread of its own: the thread that unblocks it runs its next stages. Stage 5
 //! can therefore nest, because a completed request frees a slot or a buffer that another waits for.
-//! [`cancel`] ends requests early, and [`invalidation`] serves the core's lock revokes.
+//! [`cancel`] ends requests early, and [`invalidation`] serves the client's lock revokes.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
 //!
@@ -26,12 +26,12 @@
 use super::atime::AtimeQueue;
 use super::blocking_pool::BlockingPool;
 use super::buffers::{BufferPool, PoolBuf};
+use super::client::{Client, ClientHandle};
 use super::coherence::failed_writes::{FailedWrites, write_handle};
 use super::coherence::{Action, Coherence, Linux};
 use super::control::queries;
 use super::control::quotas;
 use super::control::status::{RequestStats, RequestTimer};
-use super::core::{Core, CoreHandle};
 use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
@@ -83,13 +83,13 @@ struct Starved {
     transfer: Transfer,
 }
 
-/// A batch of answers from the core.
+/// A batch of answers from the client.
 type Answers = VecDeque<(RequestId, Answer<PoolBuf>)>;
 
 /// The request dispatcher of a mount.
-pub struct Dispatcher<H: CoreHandle> {
+pub struct Dispatcher<H: ClientHandle> {
     this: Weak<Self>,
-    core: H,
+    client: H,
     replies: OnceLock<Replies>,
     buffers: BufferPool,
     workers: Arc<IoPool>,
@@ -115,23 +115,23 @@ pub struct Dispatcher<H: CoreHandle> {
     failing: AtomicBool,
     /// A program has requested a file lock.
     has_locked: AtomicBool,
-    /// The last request of a reader took the fast path, and the core has yet to be stepped.
+    /// The last request of a reader took the fast path, and the client has yet to be stepped.
     is_step_owed: AtomicBool,
     stats: RequestStats,
 }
 
-impl<H: CoreHandle> Dispatcher<H> {
-    /// A dispatcher for a core and the device with its file data. It handles requests once it is
+impl<H: ClientHandle> Dispatcher<H> {
+    /// A dispatcher for a client and the device with its file data. It handles requests once it is
     /// [attached](Self::attach).
     ///
     /// # Errors
     ///
     /// If its threads or buffers cannot be created.
-    pub fn new(core: H, device: DataDevice) -> io::Result<Arc<Dispatcher<H>>> {
+    pub fn new(client: H, device: DataDevice) -> io::Result<Arc<Dispatcher<H>>> {
         let (pool, buffers) = (Arc::new(BlockingPool::new("inval")?), BufferPool::new()?);
         let dispatcher = Arc::new_cyclic(|this| Dispatcher {
             this: Weak::clone(this),
-            core,
+            client,
             replies: OnceLock::new(),
             buffers,
             workers: IoPool::new(device),
@@ -162,11 +162,11 @@ impl<H: CoreHandle> Dispatcher<H> {
                         this.handle_answers(&mut this.end_transfer(id, Some(data), result));
                     },
                     |is_allocating| {
-                        this.drive_core(|core, now| core.note_lost_write(now, is_allocating));
+                        this.drive_client(|client, now| client.note_lost_write(now, is_allocating));
                     },
                     || {
-                        this.drive_core(|core, _| {
-                            core.note_write_behind(this.workers.has_pending_writes());
+                        this.drive_client(|client, _| {
+                            client.note_write_behind(this.workers.has_pending_writes());
                         });
                     },
                 );
@@ -230,13 +230,13 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// The handle on the core.
-    pub fn core(&self) -> &H {
-        &self.core
+    /// The handle on the client.
+    pub fn client(&self) -> &H {
+        &self.client
     }
 
-    /// Handles answers from the core, and all further answers that they cause. The core's driver
-    /// also calls this with those that it collects.
+    /// Handles answers from the client, and all further answers that they cause. The client's
+    /// driver also calls this with those that it collects.
     pub fn handle_answers(&self, answers: &mut Answers) {
         let mut freed = false;
         loop {
@@ -257,7 +257,9 @@ impl<H: CoreHandle> Dispatcher<H> {
                     }
                     Answer::Ask(caller, question) => {
                         let resume = Resume::Verdict(question, verdict(&caller, question));
-                        answers.extend(self.call_core(|core, now| core.resume(now, id, resume)).1);
+                        answers.extend(
+                            self.call_client(|client, now| client.resume(now, id, resume)).1,
+                        );
                     }
                 }
             }
@@ -269,32 +271,32 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Calls into the core, steps it, and starts the invalidations that it requests. Returns its
+    /// Calls into the client, steps it, and starts the invalidations that it requests. Returns its
     /// answers unhandled.
-    fn call_core<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
-        self.call_core_as(false, act)
+    fn call_client<R>(&self, act: impl FnOnce(&mut H::Client, Instant) -> R) -> (R, Answers) {
+        self.call_client_as(false, act)
     }
 
-    /// Like [`call_core`](Self::call_core), for a request that `act` submits or resumes. A reader
-    /// may put the step off until it is [idle](Filesystem::handle_idle).
-    fn run_request<R>(&self, act: impl FnOnce(&mut H::Core, Instant) -> R) -> (R, Answers) {
-        self.call_core_as(holds_reader_token(), act)
+    /// Like [`call_client`](Self::call_client), for a request that `act` submits or resumes. A
+    /// reader may put the step off until it is [idle](Filesystem::handle_idle).
+    fn run_request<R>(&self, act: impl FnOnce(&mut H::Client, Instant) -> R) -> (R, Answers) {
+        self.call_client_as(holds_reader_token(), act)
     }
 
-    fn call_core_as<R>(
+    fn call_client_as<R>(
         &self,
         may_be_fast: bool,
-        act: impl FnOnce(&mut H::Core, Instant) -> R,
+        act: impl FnOnce(&mut H::Client, Instant) -> R,
     ) -> (R, Answers) {
         let (mut answers, mut invalidations, mut tasks) = (Answers::new(), Vec::new(), Vec::new());
-        let collect = |core: &mut H::Core| {
-            answers.extend(std::iter::from_fn(|| core.poll_answer()));
-            invalidations.extend(std::iter::from_fn(|| core.poll_invalidation()));
-            tasks.extend(std::iter::from_fn(|| core.poll_task()));
+        let collect = |client: &mut H::Client| {
+            answers.extend(std::iter::from_fn(|| client.poll_answer()));
+            invalidations.extend(std::iter::from_fn(|| client.poll_invalidation()));
+            tasks.extend(std::iter::from_fn(|| client.poll_task()));
         };
         let (result, is_fast) = match may_be_fast {
-            true => self.core.work_fast(act, collect),
-            false => (self.core.work(act, collect), false),
+            true => self.client.work_fast(act, collect),
+            false => (self.client.work(act, collect), false),
         };
         if may_be_fast {
             // Only the token's holder gets here, so these stores are in the order of the calls.
@@ -305,9 +307,9 @@ impl<H: CoreHandle> Dispatcher<H> {
         (result, answers)
     }
 
-    /// Like [`call_core`](Self::call_core), and handles the answers.
-    fn drive_core(&self, act: impl FnOnce(&mut H::Core, Instant)) {
-        let ((), mut answers) = self.call_core(act);
+    /// Like [`call_client`](Self::call_client), and handles the answers.
+    fn drive_client(&self, act: impl FnOnce(&mut H::Client, Instant)) {
+        let ((), mut answers) = self.call_client(act);
         self.handle_answers(&mut answers);
     }
 
@@ -348,11 +350,11 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Repeats an interrupt that may have arrived before the core had the request.
+    /// Repeats an interrupt that may have arrived before the client had the request.
     fn repeat_interrupt(&self, id: RequestId) {
         let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
         if signal.is_some_and(|signal| signal != Signal::None) {
-            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
+            self.drive_client(|client, now| client.resume(now, id, Resume::Interrupted));
         }
     }
 
@@ -361,7 +363,7 @@ impl<H: CoreHandle> Dispatcher<H> {
     }
 }
 
-impl<H: CoreHandle> Filesystem for Dispatcher<H> {
+impl<H: ClientHandle> Filesystem for Dispatcher<H> {
     fn handle_request(&self, id: RequestId, mut request: Request<Buffer>) {
         if let Err(error) = queries::authorize(&mut request) {
             return self.reply_xattr(id, Err(error), None);
@@ -386,8 +388,8 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
         if let Op::Forget { .. } = request.op {
             let Request { caller, now: time, op, buffer: _ } = request;
             let request = Request { caller, now: time, op, buffer: None };
-            // The core rejects a FORGET only after it has shut down.
-            return self.drive_core(|core, now| drop(core.submit(now, id, request)));
+            // The client rejects a FORGET only after it has shut down.
+            return self.drive_client(|client, now| drop(client.submit(now, id, request)));
         }
         let pid = request.caller.pid;
         let rejection = match self.failed_writes.is_rollback(pid, &request.op) {
@@ -413,7 +415,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
     fn handle_idle(&self) {
         // An answer of the step can lead to the fast path again.
         while self.is_step_owed.swap(false, Ordering::SeqCst) {
-            self.drive_core(|_, _| ());
+            self.drive_client(|_, _| ());
         }
     }
 
@@ -425,7 +427,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
             return self.fail(id, OpError::Io, None);
         }
         let (taken, mut answers) =
-            self.call_core(|core, now| core.request_file_lock(now, id, want, lock));
+            self.call_client(|client, now| client.request_file_lock(now, id, want, lock));
         self.handle_answers(&mut answers);
         if !taken {
             return self.fail(id, OpError::NoLocks, None);
@@ -452,7 +454,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
 
     fn handle_close(&self, ino: Ino, owner: u64) {
         if self.has_locked.load(Ordering::SeqCst) {
-            self.drive_core(|core, _| core.close_file_locks(ino, owner));
+            self.drive_client(|client, _| client.close_file_locks(ino, owner));
         }
     }
 
@@ -465,7 +467,7 @@ impl<H: CoreHandle> Filesystem for Dispatcher<H> {
             None => return false,
         };
         if is_interruptible {
-            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
+            self.drive_client(|client, now| client.resume(now, id, Resume::Interrupted));
         }
         self.interrupts.add(id, pid);
         if !locked(&self.pending).contains_key(&id) {

@@ -26,8 +26,8 @@
 use crate::platform::overlay::Overlay;
 use crate::platform::read_ring::ReadRing;
 use crate::platform::wait::Waker;
+use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
-use crate::platform::write_gate::WriteGate;
 use neighbours::{Requests, take_adjacent};
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use rustix::fs::OFlags;
@@ -135,10 +135,10 @@ impl FileDevice {
         self.threads.set_completion_hook(Box::new(hook));
     }
 
-    /// The gate that its writes, discards and flushes pass.
+    /// The barrier that its writes, discards and flushes pass.
     #[must_use]
-    pub fn gate(&self) -> Arc<WriteGate> {
-        self.threads.gate()
+    pub fn barrier(&self) -> Arc<WriteBarrier> {
+        self.threads.barrier()
     }
 
     /// A descriptor to poll in addition to the waker, if reads use io_uring.

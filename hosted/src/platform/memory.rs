@@ -108,7 +108,7 @@ pub fn keep_resident() {
     let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
 }
 
-/// Heap buffers with the `'static` lifetime that a core needs. They are freed when returned.
+/// Heap buffers with the `'static` lifetime that a client needs. They are freed when returned.
 #[derive(Debug, Default)]
 pub(crate) struct HeapBuffers {
     /// Address and length of each.

@@ -1,6 +1,6 @@
 //! Write-behind: tracking of file data that was acknowledged before it reached the device.
 //!
-//! To the core this looks like a device with a volatile cache: an acknowledged write can be lost
+//! To the client this looks like a device with a volatile cache: an acknowledged write can be lost
 //! until a flush has succeeded.
 //!
 //! # Invariants
@@ -10,7 +10,7 @@
 //! * A flush starts when every write accepted before it has finished.
 //! * A failed write stays pending and is retried, until [`RETRY_LIMIT`] has passed since its first
 //!   failure or another pending write is lost. It is then retried `LAST_RETRIES` more times, since
-//!   it may have spent that time waiting. It finishes only after the core has learnt of its loss.
+//!   it may have spent that time waiting. It finishes only after the client has learnt of its loss.
 //! * At most `WRITES_MAX` writes and `BYTES_MAX` bytes are pending. After `BUSY_MAX` without a gap,
 //!   no write is accepted until all have finished, because some operations wait until none is
 //!   pending.

@@ -14,7 +14,7 @@ use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Duty, Mode};
 use outrider_hosted::platform::reservation::{Device, Error, Keeper, LinuxHost, Reservation};
 use outrider_hosted::platform::wait::Waker;
-use outrider_hosted::platform::write_gate::WriteGate;
+use outrider_hosted::platform::write_barrier::WriteBarrier;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::machine;
 use outrider_hosted::sys::log::warn;
@@ -53,14 +53,14 @@ pub(crate) fn start_keeper(
     path: &Path,
     volume: &Super,
     duty: Duty,
-    gate: Arc<WriteGate>,
+    barrier: Arc<WriteBarrier>,
     node: &Waker,
 ) -> Result<Option<Keeper>, Failure> {
     let failed = |error| system_error(path, "use", &error);
     match open_host(path, volume) {
         Ok(host) => {
             let name = plain(path.display());
-            Keeper::start(host, duty, gate, node.clone(), name).map(Some).map_err(failed)
+            Keeper::start(host, duty, barrier, node.clone(), name).map(Some).map_err(failed)
         }
         // The second case is a read-only mount by a user that cannot write to the device.
         Err(Error::Unsupported(_)) => Ok(None),

@@ -150,7 +150,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
     "hosted/src/platform/memory.rs",
-    "hosted/src/mount/client.rs",
+    "hosted/src/mount/node.rs",
     "hosted/src/platform/reservation/ioctl.rs",
     "unikernel/src/",
     "tests/src/sim/region.rs",

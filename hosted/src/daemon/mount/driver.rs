@@ -1,7 +1,7 @@
-//! The driver of a mount's node: passes the core's output to the FUSE side and the watchdog.
+//! The driver of a mount's node: passes the client's output to the FUSE side and the watchdog.
 //!
 //! On each turn, `collect` takes the output under the node's lock, and `deliver` passes it on
-//! without the lock. A lock revocation reaches the kernel's caches this way: the core emits an
+//! without the lock. A lock revocation reaches the kernel's caches this way: the client emits an
 //! invalidation, and `deliver` hands it to `outrider_hosted::mount::coherence`.
 //!
 //! # Invariants
@@ -19,7 +19,7 @@ use outrider_core::format::bad_block::BadBlock;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::rejoin::Task;
-use outrider_hosted::mount::{Client, IoDeadline, LimitLog, PoolBuf};
+use outrider_hosted::mount::{IoDeadline, LimitLog, MountNode, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::platform::reservation::Keeper;
@@ -88,8 +88,8 @@ impl MountDriver {
     }
 }
 
-impl Owner<Client> for MountDriver {
-    fn collect(&mut self, now: Instant, node: &mut Client) -> Next {
+impl Owner<MountNode> for MountDriver {
+    fn collect(&mut self, now: Instant, node: &mut MountNode) -> Next {
         if let Some(keeper) = &mut self.keeper {
             keeper.collect_mount(node);
         }

@@ -9,7 +9,7 @@
 //! * A mount with other arguments is unmounted instead, as a dead one would be.
 //! * A mount whose process has never crashed is left alone.
 
-use super::lineage::identify;
+use super::inheritance::identify;
 use super::source;
 use crate::daemon::exit_report::{ExitReport, LEFT, LEFT_AFTER_LOSS};
 use crate::failure::Failure;

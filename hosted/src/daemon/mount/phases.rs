@@ -13,7 +13,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::wire::message::ClientInfo;
 use outrider_hal::Clock;
 use outrider_hosted::fuse::Mount;
-use outrider_hosted::mount::{Client, NoServer};
+use outrider_hosted::mount::{MountNode, NoServer};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
@@ -83,8 +83,9 @@ pub(super) fn serve(
     signals: &mut Signals,
     exit_report: &mut ExitReport,
 ) -> io::Result<()> {
-    let (config, lineage, node) = (parts.config, parts.lineage, parts.requests.core());
-    if let Some(limitation) = messages::mmap_limitation(&mount).filter(|_| !lineage.is_successor())
+    let (config, inheritance, node) = (parts.config, parts.inheritance, parts.requests.client());
+    if let Some(limitation) =
+        messages::mmap_limitation(&mount).filter(|_| !inheritance.is_successor())
     {
         log::notice(limitation);
     }
@@ -99,7 +100,7 @@ pub(super) fn serve(
             shared.main_waker.wake();
         })?
     };
-    let reported = if lineage.is_successor() {
+    let reported = if inheritance.is_successor() {
         Ok(())
     } else if config.background {
         background::detach()
@@ -122,7 +123,9 @@ pub(super) fn serve(
             info_due = BootClock.now().plus(CLIENT_INFO_INTERVAL);
         }
         if crash_state_due <= BootClock.now() {
-            lineage.crash_state.retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
+            inheritance
+                .crash_state
+                .retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
             crash_state_due = BootClock.now().plus(CRASH_STATE_INTERVAL);
         }
         request = request.or_else(|| parts.step(&mount, exit_report, signals));
@@ -142,7 +145,7 @@ pub(super) fn serve(
             log::notice(messages::file_lock_scope(has_file_locks));
         }
         // A successor starts without a server.
-        let is_starting = status.state == MountState::Joining && lineage.is_successor();
+        let is_starting = status.state == MountState::Joining && inheritance.is_successor();
         if status.state != logged_state && !status.will_rejoin && !is_starting {
             logged_state = status.state;
             log_state(config.dir, status, exit_report);
@@ -175,7 +178,7 @@ pub(super) fn serve(
 }
 
 /// The inodes whose first fsync must fail after a crash.
-fn inodes_at_risk(client: &mut Client) -> Vec<Ino> {
+fn inodes_at_risk(client: &mut MountNode) -> Vec<Ino> {
     let unreported: Vec<Ino> = client.rejoin().unreported().collect();
     client.unsynced_inodes().chain(unreported).collect()
 }

@@ -8,8 +8,8 @@
 //!   put it into its directory.
 //! * The file that was checked and tried is the one that is run, even if it is replaced meanwhile.
 
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::pass_filter_to;
-use outrider_hosted::sys::parcel::Parcel;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::undeferred;
 use rustix::fs::{CWD, Mode, OFlags, openat};
@@ -47,14 +47,14 @@ impl Program {
         Ok(Program { path: path.to_owned(), directory })
     }
 
-    pub(super) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
-        parcel.set_strings("program", &[&self.path]);
-        self.directory.iter().try_for_each(|it| parcel.add("program_directory", it))
+    pub(super) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
+        bundle.set_strings("program", &[&self.path]);
+        self.directory.iter().try_for_each(|it| bundle.add("program_directory", it))
     }
 
-    pub(super) fn unpack(parcel: &mut Parcel) -> io::Result<Program> {
-        let path = parcel.string("program")?.into();
-        Ok(Program { path, directory: parcel.take("program_directory") })
+    pub(super) fn unpack(bundle: &mut Bundle) -> io::Result<Program> {
+        let path = bundle.string("program")?.into();
+        Ok(Program { path, directory: bundle.take("program_directory") })
     }
 
     /// Opens the file at the path. An error is the reason, with its remedy.

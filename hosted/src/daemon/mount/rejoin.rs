@@ -1,6 +1,6 @@
-//! The main thread's part in a rejoin: it builds the next core, and logs what was lost.
+//! The main thread's part in a rejoin: it builds the next client, and logs what was lost.
 //!
-//! [`outrider_hosted::mount::rejoin`] decides when the evicted core can be replaced.
+//! [`outrider_hosted::mount::rejoin`] decides when the evicted client can be replaced.
 
 use super::status::Status;
 use super::{NodeHandle, setup};
@@ -8,22 +8,22 @@ use crate::failure::Failure;
 use outrider_core::client::mount::{MountConfig, MountState, Refusal};
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::rejoin::RejoinCounters;
-use outrider_hosted::mount::{Client, NewCore};
+use outrider_hosted::mount::{MountNode, NewClient};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::memory::keep_resident;
 use outrider_hosted::sys::log;
 use std::path::Path;
 use std::time::Duration;
 
-/// Poll interval while the evicted core still has a read in flight.
+/// Poll interval while the evicted client still has a read in flight.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The pause after a core could not be built.
+/// The pause after a client could not be built.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The state of the main thread's part.
 #[derive(Default)]
 pub(super) struct Rejoiner {
-    next: Option<NewCore>,
+    next: Option<NewClient>,
     retry_at: Instant,
     /// No server has admitted the new client yet.
     is_joining: bool,
@@ -60,10 +60,10 @@ impl Rejoiner {
         if !is_pending {
             return Progress::Waiting(None);
         }
-        // It is built while the evicted core says farewell.
+        // It is built while the evicted client says farewell.
         if self.next.is_none() && self.retry_at <= now {
-            match next_core(dir, node) {
-                Ok(core) => self.next = Some(core),
+            match next_client(dir, node) {
+                Ok(client) => self.next = Some(client),
                 Err(failure) => {
                     log::error(&format!("cannot rejoin yet: {}", failure.what));
                     self.retry_at = now.plus(RETRY_DELAY);
@@ -73,7 +73,7 @@ impl Rejoiner {
         if self.next.is_none() {
             return Progress::Waiting(Some(self.retry_at));
         }
-        Client::try_rejoin(node, &mut self.next);
+        MountNode::try_rejoin(node, &mut self.next);
         if self.next.is_some() {
             return Progress::Waiting(status.can_rejoin.then(|| now.plus(POLL_INTERVAL)));
         }
@@ -102,10 +102,10 @@ impl Rejoiner {
     }
 }
 
-/// A core like the node's, with another identity.
-fn next_core(dir: &Path, node: &NodeHandle) -> Result<NewCore, Failure> {
+/// A client like the node's, with another identity.
+fn next_client(dir: &Path, node: &NodeHandle) -> Result<NewClient, Failure> {
     let (limits, config) = node.with(|client, _| (*client.limits(), *client.config()));
     let (nonce, secret) = setup::draw_identity()?;
-    let core = NewCore::carve(&limits, &MountConfig { nonce, secret, ..config });
-    core.map_err(|error| setup::start_failure(dir, error))
+    let client = NewClient::carve(&limits, &MountConfig { nonce, secret, ..config });
+    client.map_err(|error| setup::start_failure(dir, error))
 }

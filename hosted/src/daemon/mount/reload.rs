@@ -6,7 +6,7 @@
 //!                    +------- failure ------+-----+---------------+-------------------+--> go on
 //! ```
 //!
-//! [`lineage`](super::lineage) has the successor's side.
+//! [`inheritance`](super::inheritance) has the successor's side.
 //!
 //! # Invariants
 //!
@@ -14,11 +14,11 @@
 //! * The process keeps its pid, parent and control group, so its supervisor notices nothing.
 //! * A signal either ends the attempt, or stays pending for the new program.
 //! * The watchdog runs throughout. If the new program crashes, that is a crash like any other.
-//! * The core is locked from the export on, so the trial's check has less time than the lease.
+//! * The client is locked from the export on, so the trial's check has less time than the lease.
 //! * Reading is paused for a bounded time. It resumes briefly when an invalidation may be waiting
 //!   for an unread request.
 
-use super::lineage::{DEFERS_AND_READY, Lineage, Purpose, READY, release_standard_input};
+use super::inheritance::{DEFERS_AND_READY, Inheritance, Purpose, READY, release_standard_input};
 use super::status::Shared;
 use super::{Config, Requests, program, setup};
 use crate::daemon::embedded_server::EmbeddedServer;
@@ -31,9 +31,9 @@ use outrider_hosted::mount::{Busy, State};
 use outrider_hosted::platform::clock::{BootClock, paused_time};
 use outrider_hosted::platform::reservation;
 use outrider_hosted::sync::locked;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::control::reload::Listener;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::parcel::Parcel;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::{Request, Signals};
 use std::fs::File;
@@ -65,7 +65,7 @@ const OUTPUT_MAX: usize = 4096;
 /// The parts of a running mount that a successor takes over.
 pub(super) struct Reloader<'a> {
     pub(super) config: &'a Config<'a>,
-    pub(super) lineage: &'a Lineage,
+    pub(super) inheritance: &'a Inheritance,
     pub(super) requests: &'a Requests,
     pub(super) shared: &'a Shared,
     pub(super) held: &'a Held,
@@ -87,10 +87,10 @@ struct Attempt<'a> {
 impl Reloader<'_> {
     /// Answers the request that has led to this program, and accepts further ones.
     pub(super) fn start(&mut self) -> io::Result<()> {
-        if let Some((request, result)) = self.lineage.pending_answer() {
+        if let Some((request, result)) = self.inheritance.pending_answer() {
             self.answer(request, result.as_ref().copied().map_err(String::as_str));
         }
-        let restarted_with = self.lineage.restarted_with();
+        let restarted_with = self.inheritance.restarted_with();
         self.listener.listen(self.shared.main_waker.clone(), restarted_with.as_deref())
     }
 
@@ -130,13 +130,13 @@ impl Reloader<'_> {
 impl Attempt<'_> {
     /// Returns only after a failure, with its reason.
     fn run(&mut self) -> Result<String, String> {
-        let Reloader { config, lineage, requests, shared, held, .. } = *self.parts;
-        let node = requests.core();
+        let Reloader { config, inheritance, requests, shared, held, .. } = *self.parts;
+        let node = requests.client();
         if config.options.snapshot {
-            return Err(explain(Busy::Core(Obstacle::Snapshot)));
+            return Err(explain(Busy::Client(Obstacle::Snapshot)));
         }
         if shared.is_stopping.load(Ordering::SeqCst) {
-            return Err(explain(Busy::Core(Obstacle::Ended)));
+            return Err(explain(Busy::Client(Obstacle::Ended)));
         }
         if node.with(|client, _| client.rejoin().tracks_holders()) {
             return Err("files that have lost their locks are still open; stop the programs that \
@@ -144,7 +144,7 @@ impl Attempt<'_> {
                 .to_owned());
         }
         // The new program opens the path. On a copy of the volume, the mount would fail for good.
-        let device = lineage.device();
+        let device = inheritance.device();
         if !held.is_at(device) {
             return Err(format!(
                 "{} no longer leads to the device that it uses; restore that path, or unmount and \
@@ -152,29 +152,29 @@ impl Attempt<'_> {
                 device.display()
             ));
         }
-        let program = lineage.program.open()?;
-        let name = lineage.program.path.display();
+        let program = inheritance.program.open()?;
+        let name = inheritance.program.path.display();
         let refused = |why| format!("{name} cannot take over: {why}");
-        let parcel = self.parcel(Purpose::Trial).map_err(system_error)?;
-        let mut trial = Trial::start(&program, lineage, &parcel).map_err(refused)?;
-        let mut busy = Busy::Core(Obstacle::NoLeader);
+        let bundle = self.bundle(Purpose::Trial).map_err(system_error)?;
+        let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
+        let mut busy = Busy::Client(Obstacle::NoLeader);
         for attempt in 1..=ATTEMPTS {
             // The queue does not outlast execve(2).
             log::flush();
             self.sync()?;
             let reservation_commands = self.pause_reservation_commands()?;
-            let (mut parcel, paused_at) = (self.parcel(Purpose::Reload), BootClock.now());
-            let mut hand_over = |this: &Attempt<'_>, state: &State| {
-                let parcel = parcel.as_mut().map_err(|error| error.to_string())?;
-                parcel.values["paused_at"] = paused_at.0.into();
-                parcel.add_bytes("state", &state.to_bytes()).map_err(system_error)?;
+            let (mut bundle, paused_at) = (self.bundle(Purpose::Reload), BootClock.now());
+            let mut take_over = |this: &Attempt<'_>, state: &State| {
+                let bundle = bundle.as_mut().map_err(|error| error.to_string())?;
+                bundle.values["paused_at"] = paused_at.0.into();
+                bundle.add_bytes("state", &state.to_bytes()).map_err(system_error)?;
                 let timeout = CHECK_TIMEOUT.min(setup::timing(config).lease / 2);
-                trial.check(parcel, timeout).map_err(refused)?;
-                parcel.values["trial"] = trial.child.as_ref().map(Child::id).into();
-                let executed = this.execute(&program, parcel, trial.defers_signals);
+                trial.check(bundle, timeout).map_err(refused)?;
+                bundle.values["trial"] = trial.child.as_ref().map(Child::id).into();
+                let executed = this.execute(&program, bundle, trial.defers_signals);
                 executed.map_err(|error| refused(error.to_string()))
             };
-            busy = self.pause(paused_at, attempt, &mut hand_over)?;
+            busy = self.pause(paused_at, attempt, &mut take_over)?;
             drop(reservation_commands);
             self.resume();
             self.sleep(if attempt < ATTEMPTS { PAUSE } else { Duration::ZERO })?;
@@ -184,7 +184,7 @@ impl Attempt<'_> {
 
     /// Waits for a leader, and makes most changes durable while requests are still served.
     fn sync(&mut self) -> Result<(), String> {
-        let node = self.parts.requests.core();
+        let node = self.parts.requests.client();
         let ticket = node.with(|client, _| client.begin_sync());
         let deadline = BootClock.now().plus(SYNC_TIMEOUT);
         loop {
@@ -198,7 +198,7 @@ impl Attempt<'_> {
             match waits_for {
                 None => return Ok(()),
                 Some(obstacle) if obstacle == Obstacle::Ended || deadline <= BootClock.now() => {
-                    return Err(explain(Busy::Core(obstacle)));
+                    return Err(explain(Busy::Client(obstacle)));
                 }
                 Some(_) => self.sleep(10 * POLL_INTERVAL)?,
             }
@@ -219,25 +219,25 @@ impl Attempt<'_> {
         }
     }
 
-    /// Stops reading requests, and hands over when nothing is in progress. Returns what is still in
-    /// progress when the time is up.
+    /// Stops reading requests, and calls `take_over` when nothing is in progress. Returns what is
+    /// still in progress when the time is up.
     fn pause(
         &mut self,
         began: Instant,
         attempt: u32,
-        hand_over: &mut impl FnMut(&Attempt<'_>, &State) -> Result<(), String>,
+        take_over: &mut impl FnMut(&Attempt<'_>, &State) -> Result<(), String>,
     ) -> Result<Busy, String> {
         let (requests, replies) = (self.parts.requests, self.mount.replies());
         let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
-        requests.core().with(|client, _| client.prepare_handover());
+        requests.client().with(|client, _| client.prepare_handover());
         loop {
             replies.pause_reading(true);
-            let busy = match requests.export(|state| hand_over(self, state)) {
+            let busy = match requests.export(|state| take_over(self, state)) {
                 Ok(result) => return result.map(|()| Busy::Invalidating),
                 Err(busy) => busy,
             };
             let now = BootClock.now();
-            let is_own_work = matches!(busy, Busy::Core(Obstacle::Commit | Obstacle::Background));
+            let is_own_work = matches!(busy, Busy::Client(Obstacle::Commit | Obstacle::Background));
             if now.since(began) >= PAUSE * if is_own_work { attempt } else { 1 } {
                 return Ok(busy);
             }
@@ -252,7 +252,7 @@ impl Attempt<'_> {
     }
 
     fn resume(&self) {
-        self.parts.requests.core().with(|client, _| client.cancel_handover());
+        self.parts.requests.client().with(|client, _| client.cancel_handover());
         self.mount.replies().pause_reading(false);
     }
 
@@ -263,7 +263,7 @@ impl Attempt<'_> {
             let waited = self.signals.wait(&self.parts.shared.main_waker, Some(until));
             self.shutdown = waited.map_err(system_error)?;
             if self.shutdown.is_some() || self.mount.is_destroyed() {
-                return Err(explain(Busy::Core(Obstacle::Ended)));
+                return Err(explain(Busy::Client(Obstacle::Ended)));
             }
             if until <= BootClock.now() {
                 return Ok(());
@@ -271,38 +271,38 @@ impl Attempt<'_> {
         }
     }
 
-    /// A parcel with the client's identity, and no file but those of the program.
-    fn parcel(&self, purpose: Purpose) -> io::Result<Parcel> {
-        let Reloader { config, lineage, requests, .. } = *self.parts;
-        let mut parcel = lineage.parcel(config, purpose)?;
-        requests.core().with(|client, _| {
-            parcel.values["nonce"] = client.config().nonce.to_vec().into();
-            parcel.values["epoch"] = client.rejoin().handles().epoch().into();
+    /// A bundle with the client's identity, and no file but those of the program.
+    fn bundle(&self, purpose: Purpose) -> io::Result<Bundle> {
+        let Reloader { config, inheritance, requests, .. } = *self.parts;
+        let mut bundle = inheritance.bundle(config, purpose)?;
+        requests.client().with(|client, _| {
+            bundle.values["nonce"] = client.config().nonce.to_vec().into();
+            bundle.values["epoch"] = client.rejoin().handles().epoch().into();
         });
-        Ok(parcel)
+        Ok(bundle)
     }
 
-    /// Replaces this process's program. The core is locked.
-    fn execute(&self, program: &File, parcel: &mut Parcel, defers_signals: bool) -> io::Result<()> {
-        let Reloader { lineage, shared, held, server, .. } = *self.parts;
+    /// Replaces this process's program. The client is locked.
+    fn execute(&self, program: &File, bundle: &mut Bundle, defers_signals: bool) -> io::Result<()> {
+        let Reloader { inheritance, shared, held, server, .. } = *self.parts;
         // Neither child may be replaced from here on: the successor would not know of it.
         let watchdog = locked(&shared.watchdog);
-        let _server = server.map(|server| server.pack(parcel)).transpose()?;
-        parcel.values["watchdog"] = (*watchdog).into();
-        parcel.values["request"] = self.request.into();
-        parcel.values["paused_ns"] = u64::try_from(paused_time().as_nanos()).ok().into();
-        parcel.values["sync_fails"] = shared.next_sync_fails.load(Ordering::SeqCst).into();
-        self.mount.pack_with_requests(parcel)?;
-        held.pack(parcel)?;
-        parcel.add("exit_report", self.exit_report)?;
-        parcel.add("reload_channel", &*self.parts.listener)?;
+        let _server = server.map(|server| server.pack(bundle)).transpose()?;
+        bundle.values["watchdog"] = (*watchdog).into();
+        bundle.values["request"] = self.request.into();
+        bundle.values["paused_ns"] = u64::try_from(paused_time().as_nanos()).ok().into();
+        bundle.values["sync_fails"] = shared.next_sync_fails.load(Ordering::SeqCst).into();
+        self.mount.pack_with_requests(bundle)?;
+        held.pack(bundle)?;
+        bundle.add("exit_report", self.exit_report)?;
+        bundle.add("reload_channel", &*self.parts.listener)?;
         let path = Process::current().path("exe");
         let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
-        parcel.add("previous", rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)?;
-        parcel.values["previous_defers_signals"] = true.into();
+        bundle.add("previous", rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)?;
+        bundle.values["previous_defers_signals"] = true.into();
         let (ours, theirs) = UnixStream::pair()?;
-        parcel.send(&ours)?;
-        let mut command = program::command(program, &lineage.arguments);
+        bundle.send(&ours)?;
+        let mut command = program::command(program, &inheritance.arguments);
         let error = program::execute(command.stdin(OwnedFd::from(theirs)), defers_signals);
         // The failed call has replaced standard input, and has made SIGPIPE fatal.
         signal_hook::flag::register(signal_hook::consts::SIGPIPE, Arc::default())?;
@@ -318,15 +318,15 @@ fn system_error(error: io::Error) -> String {
 /// The reason for a refusal, with its remedy.
 fn explain(busy: Busy) -> String {
     let what = match busy {
-        Busy::Core(Obstacle::Snapshot) => "it is a snapshot mount; unmount it and mount it again",
-        Busy::Core(Obstacle::Ended) => "it is unmounting, or its client has failed; see its log",
-        Busy::Core(Obstacle::NoLeader) => "it reaches no server; see outrider status",
-        Busy::Core(Obstacle::Requests) | Busy::Invalidating => {
+        Busy::Client(Obstacle::Snapshot) => "it is a snapshot mount; unmount it and mount it again",
+        Busy::Client(Obstacle::Ended) => "it is unmounting, or its client has failed; see its log",
+        Busy::Client(Obstacle::NoLeader) => "it reaches no server; see outrider status",
+        Busy::Client(Obstacle::Requests) | Busy::Invalidating => {
             "its requests keep waiting, for another host or for the device; see outrider locks, \
              and try again"
         }
         Busy::Offline => "a write or truncation waits for offline data; see outrider data-waiting",
-        Busy::Core(Obstacle::Commit | Obstacle::Background) => {
+        Busy::Client(Obstacle::Commit | Obstacle::Background) => {
             "its changes are not committed in time; see outrider status, and try again"
         }
     };
@@ -344,12 +344,12 @@ struct Trial {
 
 impl Trial {
     /// Starts it, and waits until it has built its node.
-    fn start(program: &File, lineage: &Lineage, parcel: &Parcel) -> Result<Trial, String> {
+    fn start(program: &File, inheritance: &Inheritance, bundle: &Bundle) -> Result<Trial, String> {
         let spawn = || {
             let (socket, theirs) = UnixStream::pair()?;
-            parcel.send(&socket)?;
+            bundle.send(&socket)?;
             let end = || theirs.try_clone().map(OwnedFd::from).map(Stdio::from);
-            let mut command = program::command(program, &lineage.arguments);
+            let mut command = program::command(program, &inheritance.arguments);
             let child = command.stdin(end()?).stdout(end()?).stderr(end()?).spawn()?;
             Ok(Trial { child: Some(child), socket, defers_signals: false })
         };
@@ -358,9 +358,9 @@ impl Trial {
     }
 
     /// Has it import a state.
-    fn check(&mut self, parcel: &Parcel, timeout: Duration) -> Result<(), String> {
+    fn check(&mut self, bundle: &Bundle, timeout: Duration) -> Result<(), String> {
         // If it has exited, its output explains more than this error.
-        let _ = parcel.send(&self.socket);
+        let _ = bundle.send(&self.socket);
         self.await_ready(timeout)
     }
 

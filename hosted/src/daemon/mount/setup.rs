@@ -14,7 +14,7 @@ use outrider_hal::{Clock, Entropy};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::mount::rejoin::handles::Handles;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
-use outrider_hosted::mount::{Client, CrashState, DataDevice, NewCore, State};
+use outrider_hosted::mount::{CrashState, DataDevice, MountNode, NewClient, State};
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice, discard_unit};
 use outrider_hosted::platform::memory::measured_region;
@@ -22,10 +22,10 @@ use outrider_hosted::platform::net::TcpNetwork;
 use outrider_hosted::platform::node::HostedPump;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::platform::write_behind::WriteBehind;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::host::{machine, mount_id};
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::marker::Marker;
-use outrider_hosted::sys::parcel::Parcel;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -35,9 +35,9 @@ use std::time::Duration;
 /// invalidated, other clients wait slightly longer than the TTL for the locks.
 const TTLS_PER_LEASE: u32 = 3;
 
-type Pump = HostedPump<Client>;
+type Pump = HostedPump<MountNode>;
 
-/// The mount's timeouts. The core, the cache TTL and the watchdog all take them from here.
+/// The mount's timeouts. The client, the cache TTL and the watchdog all take them from here.
 pub(super) fn timing(config: &Config<'_>) -> MountTiming {
     let discard = config.options.discard.then_some(MountTiming::DISCARD);
     MountTiming { discard, ..MountTiming::of_recovery(config.volume.fields().limits.recovery()) }
@@ -73,7 +73,7 @@ pub(super) fn build_node(
     let data = DataDevice::open(path, access, cache_bytes)
         .map_err(failed)?
         .with_write_behind(write_behind);
-    let data = data.with_overlay(config.overlay.cloned()).with_gate(device.gate());
+    let data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
     if config.options.snapshot {
         let snapshot = snapshot::read(path, config.volume, config.overlay)?;
@@ -117,7 +117,7 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
     })
 }
 
-/// The error for a core that cannot be built.
+/// The error for a client that cannot be built.
 pub(super) fn start_failure(path: &Path, error: StartError) -> Failure {
     let name = path.display();
     Failure::new(match error {
@@ -145,9 +145,9 @@ fn allocate_node(
     if !config.options.journal {
         limits.journal_blocks = 0;
     }
-    let core = NewCore::carve(&limits, node_config).map_err(refused)?;
-    let node = Client::new(core, Rejoin::new(config.options.rejoin, Handles::default()));
-    // The pump outlives the core, so it has a region of its own.
+    let client = NewClient::carve(&limits, node_config).map_err(refused)?;
+    let node = MountNode::new(client, Rejoin::new(config.options.rejoin, Handles::default()));
+    // The pump outlives the client, so it has a region of its own.
     let mut measure = Arena::measuring();
     Pump::measure(&pump, &mut measure).map_err(full)?;
     let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
@@ -158,14 +158,14 @@ fn allocate_node(
     pump.map_err(|_| full(ArenaFull))
 }
 
-/// Mounts the file system in the kernel, or takes over the one in a predecessor's parcel. Publishes
+/// Mounts the file system in the kernel, or takes over the one in a predecessor's bundle. Publishes
 /// the marker for `outrider umount`. `at` is the canonical mount point.
 pub(super) fn mount_fuse(
     config: &Config<'_>,
     at: &Path,
     requests: &Arc<Requests>,
     handler: &Arc<Handler>,
-    inherited: Option<&mut Parcel>,
+    inherited: Option<&mut Bundle>,
     (state, crash_state): (&State, &CrashState),
 ) -> Result<Mount, Failure> {
     if config.options.discard && !config.volume.has_settings() {
@@ -191,10 +191,10 @@ pub(super) fn mount_fuse(
     };
     let mount = match inherited {
         // Requests are waiting, and the first may depend on what is published.
-        Some(parcel) => parcel
+        Some(bundle) => bundle
             .string("device_number")
             .and_then(|number| publish(&number.to_string_lossy()))
-            .and_then(|()| Mount::adopt(parcel, &options, filesystem)),
+            .and_then(|()| Mount::adopt(bundle, &options, filesystem)),
         None => Mount::new(config.dir, &options, filesystem)
             .and_then(|mount| publish(mount.device_number()).map(|()| mount)),
     };

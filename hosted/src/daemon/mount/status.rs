@@ -3,10 +3,10 @@
 use outrider_core::client::mount::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Connection;
-use outrider_hosted::mount::Client;
+use outrider_hosted::mount::MountNode;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
-use outrider_hosted::sys::parcel::Parcel;
+use outrider_hosted::sys::bundle::Bundle;
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, OnceLock};
@@ -43,7 +43,7 @@ impl Status {
         can_rejoin: false,
     };
 
-    pub(super) fn of(node: &Client) -> Status {
+    pub(super) fn of(node: &MountNode) -> Status {
         Status {
             state: node.state(),
             refusal: node.refusal(),
@@ -65,7 +65,7 @@ pub(super) struct Shared {
     /// The FUSE connection, once the file system is mounted.
     pub(super) connection: OnceLock<Connection>,
     /// What the watchdog needs to restart the mount, while that is wanted.
-    pub(super) restart: Mutex<Option<Parcel>>,
+    pub(super) restart: Mutex<Option<Bundle>>,
     /// The mount is ending, so it is neither reloaded nor restarted.
     pub(super) is_stopping: AtomicBool,
     /// The watchdog's pid. Locked while that process is replaced.

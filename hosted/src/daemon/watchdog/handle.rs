@@ -3,8 +3,8 @@
 use super::protocol::{ClientName, Message, Report};
 use outrider_hosted::fuse::Connection;
 use outrider_hosted::platform::clock::paused_time;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::pass_filter_to;
-use outrider_hosted::sys::parcel::Parcel;
 use rustix::fs::OFlags;
 use std::io;
 use std::os::fd::OwnedFd;
@@ -31,7 +31,7 @@ pub(crate) struct WatchedMount {
 #[derive(Debug)]
 pub(crate) struct Watchdog {
     pipe: ChildStdin,
-    /// The socket for a mount's parcel.
+    /// The socket for a mount's bundle.
     socket: UnixStream,
     child: Child,
     last_report: Report,
@@ -88,12 +88,12 @@ impl Watchdog {
         self.child.id()
     }
 
-    /// Enables a restart of the mount with this parcel, or disables it, if that is a change.
-    pub(crate) fn send_restart(&mut self, parcel: Option<&Parcel>) -> io::Result<()> {
-        if self.sent_restart != parcel.is_some() {
-            parcel.map_or(Ok(()), |parcel| parcel.send(&self.socket))?;
-            self.send(Message::Restart(parcel.is_some()))?;
-            self.sent_restart = parcel.is_some();
+    /// Enables a restart of the mount with this bundle, or disables it, if that is a change.
+    pub(crate) fn send_restart(&mut self, bundle: Option<&Bundle>) -> io::Result<()> {
+        if self.sent_restart != bundle.is_some() {
+            bundle.map_or(Ok(()), |bundle| bundle.send(&self.socket))?;
+            self.send(Message::Restart(bundle.is_some()))?;
+            self.sent_restart = bundle.is_some();
         }
         Ok(())
     }

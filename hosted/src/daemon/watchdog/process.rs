@@ -5,8 +5,8 @@ use super::restart::Restart;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::{Connection, SpareConnection, remove_loop_device};
 use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::warn;
-use outrider_hosted::sys::parcel::Parcel;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::Signals;
 use rustix::event::{PollFd, PollFlags, poll};
@@ -206,7 +206,7 @@ impl WatchdogState {
             Message::Left => self.name = None,
             Message::Restart(false) => self.restart = None,
             Message::Restart(true) => {
-                let restart = Parcel::receive(io::stdout()).and_then(Restart::new);
+                let restart = Bundle::receive(io::stdout()).and_then(Restart::new);
                 let log = |error: &_| warn(&format!("a crash will end this mount: {error}"));
                 self.restart = restart.inspect_err(log).ok();
             }

@@ -64,7 +64,7 @@ pub(super) enum Message {
     Left,
     /// The file system is mounted.
     Mounted(Connection),
-    /// Whether the mount is to be restarted. If so, the parcel for that is in the socket that is
+    /// Whether the mount is to be restarted. If so, the bundle for that is in the socket that is
     /// the watchdog's standard output.
     Restart(bool),
 }

@@ -14,7 +14,7 @@ use crate::fuse::atime::Relatime;
 use crate::fuse::decode::{Caching, ReplyFormat};
 use crate::fuse::mounting::{MountPoint, Options};
 use crate::fuse::wire::init;
-use crate::sys::parcel::Parcel;
+use crate::sys::bundle::Bundle;
 use outrider_core::client::op::{Op, RequestId};
 use std::io;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use std::sync::atomic::Ordering::SeqCst;
 impl Replies {
     /// Stops or resumes the reading of requests. They wait in the kernel meanwhile.
     pub fn pause_reading(&self, is_paused: bool) {
-        self.0.gate.set_closed(is_paused);
+        self.0.reader_pause.set(is_paused);
     }
 
     /// The number of requests without a reply. `None` unless reading is paused, and no thread is
@@ -31,7 +31,7 @@ impl Replies {
     #[must_use]
     pub fn unanswered(&self) -> Option<usize> {
         let in_flight = self.0.in_flight();
-        self.0.gate.is_quiet().then(|| in_flight.len())
+        self.0.reader_pause.is_quiet().then(|| in_flight.len())
     }
 
     /// Allows the reply to a file lock request that a predecessor has read.
@@ -63,42 +63,42 @@ impl Mount {
     }
 
     /// Adds what a process needs to [adopt](Self::adopt) the mount after this one has exited.
-    pub fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
+    pub fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
         let device = &self.device;
-        parcel.values["fuse_flags"] = self.flags.into();
-        parcel.values["writes_back_copies"] = device.writes_back_copies.load(SeqCst).into();
-        parcel.values["receives_syncfs"] = device.superblock.has_synced.load(SeqCst).into();
-        parcel.add("fuse", self.anchor.as_ref().unwrap_or(&device.fd))?;
-        self.point.pack(parcel)
+        bundle.values["fuse_flags"] = self.flags.into();
+        bundle.values["writes_back_copies"] = device.writes_back_copies.load(SeqCst).into();
+        bundle.values["receives_syncfs"] = device.superblock.has_synced.load(SeqCst).into();
+        bundle.add("fuse", self.anchor.as_ref().unwrap_or(&device.fd))?;
+        self.point.pack(bundle)
     }
 
     /// The same for a reload, in which requests stay in flight.
-    pub fn pack_with_requests(&self, parcel: &mut Parcel) -> io::Result<()> {
-        parcel.values["flushes_on_close"] = self.device.has_locked.load(SeqCst).into();
+    pub fn pack_with_requests(&self, bundle: &mut Bundle) -> io::Result<()> {
+        bundle.values["flushes_on_close"] = self.device.has_locked.load(SeqCst).into();
         if self.anchor.is_some() {
-            parcel.add("fuse_channel", &self.device.fd)?;
+            bundle.add("fuse_channel", &self.device.fd)?;
         }
-        self.pack(parcel)
+        self.pack(bundle)
     }
 
     /// Like [`new`](Self::new), for a file system that a predecessor has mounted.
     pub fn adopt<F: Filesystem>(
-        parcel: &mut Parcel,
+        bundle: &mut Bundle,
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
-        let (connection, flags) = (parcel.file("fuse")?, parcel.number("fuse_flags")?);
-        let (fd, anchor) = match parcel.take("fuse_channel") {
+        let (connection, flags) = (bundle.file("fuse")?, bundle.number("fuse_flags")?);
+        let (fd, anchor) = match bundle.take("fuse_channel") {
             Some(channel) => (channel, Some(connection)),
             None => (connection, None),
         };
         let relatime = Relatime::new(options)?;
-        let mut mount = Mount::assemble(fd, MountPoint::unpack(parcel)?, options, relatime)?;
+        let mut mount = Mount::assemble(fd, MountPoint::unpack(bundle)?, options, relatime)?;
         mount.anchor = anchor;
         let device = &mount.device;
-        device.writes_back_copies.store(parcel.flag("writes_back_copies"), SeqCst);
-        device.superblock.has_synced.store(parcel.flag("receives_syncfs"), SeqCst);
-        device.has_locked.store(parcel.flag("flushes_on_close"), SeqCst);
+        device.writes_back_copies.store(bundle.flag("writes_back_copies"), SeqCst);
+        device.superblock.has_synced.store(bundle.flag("receives_syncfs"), SeqCst);
+        device.has_locked.store(bundle.flag("flushes_on_close"), SeqCst);
         mount.start(flags, options, filesystem)?;
         Ok(mount)
     }

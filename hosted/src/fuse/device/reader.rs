@@ -55,7 +55,7 @@ impl<F: Filesystem> Reader<F> {
         let end = loop {
             device.token.acquire(&device.fd);
             let mut parts = [IoSliceMut::new(&mut head), IoSliceMut::new(&mut self.receive_buffer)];
-            let busy = device.gate.pass();
+            let busy = device.reader_pause.pass();
             device.token.begin();
             let read = readv(&device.fd, &mut parts);
             if let Ok(len) = read {

@@ -28,13 +28,13 @@ pub struct PendingReply {
 
 impl Drop for PendingReply {
     fn drop(&mut self) {
-        self.device.gate.end();
+        self.device.reader_pause.end();
     }
 }
 
 impl PendingReply {
     fn new(device: &Arc<Device>, unique: u64) -> PendingReply {
-        device.gate.begin();
+        device.reader_pause.begin();
         PendingReply { device: Arc::clone(device), unique }
     }
 

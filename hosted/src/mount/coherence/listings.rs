@@ -26,7 +26,7 @@
 //! * An open handle can rewind without a request. So the pages of an open directory are dropped
 //!   before its lock is released. A reply that is appended later completes nothing.
 //! * Nor is it known when a handle has begun to list pages that another has completed. So its next
-//!   request counts as a rewind, and the core omits no entry that is older than that.
+//!   request counts as a rewind, and the client omits no entry that is older than that.
 //! * The crash state has every caching handle before the kernel does.
 //!
 //! # Attributes

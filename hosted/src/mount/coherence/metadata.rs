@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * A reply with a TTL is recorded before an invalidation takes the records of its lock. A reply
-//!   that the core made before an invalidation, and that is written after it, gets no TTL.
+//!   that the client made before an invalidation, and that is written after it, gets no TTL.
 //! * A thread that the mount cannot identify gets no TTL.
 //! * Invalidation follows the [reply barrier](super::barrier).
 //! * Attributes that the kernel needs wait for the [resizes](super::resizes) that would make it
@@ -229,7 +229,7 @@ impl Metadata {
         }
         let is_free = !expiring.contains_key(&invalidation.name);
         let next = expiring.entry(invalidation.name).or_default();
-        // The core waits only for the newest.
+        // The client waits only for the newest.
         if !is_free && next.is_none_or(|next| next.number < invalidation.number) {
             *next = Some(invalidation);
         }

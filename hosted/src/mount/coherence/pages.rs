@@ -2,9 +2,9 @@
 //! them.
 //!
 //! ```text
-//!   page read ----> [ queue of ] ---------------------------------------> core: transfer, recorded
-//!   write --------> [ its file ] --> invalidation, if there are pages --> core
-//!   core: Invalidation ------------> invalidation ----------------------> core: invalidated
+//!   page read --> [ queue of ] ---------------------------------------> client: transfer, recorded
+//!   write ------> [ its file ] --> invalidation, if there are pages --> client
+//!   client: Invalidation --------> invalidation ----------------------> client: invalidated
 //! ```
 //!
 //! # Invariants
@@ -13,7 +13,7 @@
 //!   them were dropped while none could be read.
 //! * While a file is open for reading and writing, its pages are read under the write lock. The
 //!   kernel drops older pages itself, before that open returns.
-//! * A write and a read of the same pages reach the core in their order of arrival, the second
+//! * A write and a read of the same pages reach the client in their order of arrival, the second
 //!   after the reply to the first. So no page is cached while a write bypasses it.
 //! * So do two appends, which may be parts of one asynchronous append.
 //! * The kernel locks a page while it reads it, and invalidation waits for that lock. So an
@@ -286,7 +286,7 @@ impl Pages {
         without(&ALL, waiting.map(|entry| entry.range.clone()).collect())
     }
 
-    /// The core has started the request's transfer.
+    /// The client has started the request's transfer.
     pub(super) fn begin_transfer(&mut self, ino: Ino, id: RequestId) {
         if let Some(entry) = self.file(ino).queue.iter_mut().find(|entry| entry.id == id)
             && let Act::AwaitsLock { stores } = entry.act
@@ -338,9 +338,9 @@ impl Pages {
         Some(action)
     }
 
-    /// The core is gone: the `held` page reads, in ascending order, wait for their locks again, and
-    /// its invalidations no longer keep pages from being read.
-    pub(super) fn forget_core(&mut self, held: &[RequestId]) {
+    /// The client is gone: the `held` page reads, in ascending order, wait for their locks again,
+    /// and its invalidations no longer keep pages from being read.
+    pub(super) fn forget_client(&mut self, held: &[RequestId]) {
         for file in self.files.values_mut() {
             let is_held = |entry: &&mut Entry| held.binary_search(&entry.id).is_ok();
             for entry in file.queue.iter_mut().filter(is_held).filter(|at| at.act == Act::Reads) {
@@ -352,7 +352,7 @@ impl Pages {
         }
     }
 
-    /// Starts to invalidate all pages, while no core lets any be read.
+    /// Starts to invalidate all pages, while no client lets any be read.
     pub(super) fn invalidate_all(&mut self) -> Action {
         let files = self.cached.all(true);
         if files.is_empty() {
@@ -433,8 +433,9 @@ impl Pages {
         self.write_backs.iter().filter(|(_, file)| **file == ino).map(|(id, _)| *id).collect()
     }
 
-    /// Lets an invalidation that the core requested skip this file, at which it is blocked, if the
-    /// file has no dirty pages. Its pages stay recorded, and are invalidated as soon as possible.
+    /// Lets an invalidation that the client requested skip this file, at which it is blocked, if
+    /// the file has no dirty pages. Its pages stay recorded, and are invalidated as soon as
+    /// possible.
     pub(super) fn skip_file(&mut self, ino: Ino) -> Vec<Action> {
         let invalidations = self.invalidations.iter_mut();
         let mut invalidations =

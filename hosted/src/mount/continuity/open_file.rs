@@ -48,14 +48,14 @@ impl From<OpenAccess> for Usage {
     }
 }
 
-/// The relation of an open file to the current core.
+/// The relation of an open file to the current client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FileState {
-    /// The core has it open, under this handle.
+    /// The client has it open, under this handle.
     Open(Handle),
-    /// An earlier core had it open, and it can be opened again.
+    /// An earlier client had it open, and it can be opened again.
     Detached,
-    /// The core is opening it again.
+    /// The client is opening it again.
     Reopening,
     /// It fails every request until it is closed.
     Lost {

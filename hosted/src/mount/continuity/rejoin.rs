@@ -1,4 +1,4 @@
-//! Rejoining: carries a kernel's requests and open files over from an evicted core to a new one.
+//! Rejoining: carries a kernel's requests and open files over from an evicted client to a new one.
 //!
 //! ```text
 //!             evicted             no request is left         Task::InvalidateAll is done
@@ -7,9 +7,9 @@
 //!      +------------- replace: the farewell is answered, and the pause is over ------------+
 //! ```
 //!
-//! [`Rejoin`] stands between the platform and the core, under the core's lock. It starts no thread
-//! and makes no system call, so the simulator runs it unchanged. [`handles`] has the open files,
-//! and `routing` the decision for each request.
+//! [`Rejoin`] stands between the platform and the client, under the client's lock. It starts no
+//! thread and makes no system call, so the simulator runs it unchanged. [`handles`] has the open
+//! files, and `routing` the decision for each request.
 //!
 //! # Invariants
 //!
@@ -21,7 +21,7 @@
 //! * While a file that held a lock is open, its holders change nothing: see [`RejoinPolicy`].
 //! * The first fsync of an inode whose changes may be lost fails, and so does the first through
 //!   each handle that was open at the time.
-//! * No core serves a request before the kernel has dropped all that it cached under the last.
+//! * No client serves a request before the kernel has dropped all that it cached under the last.
 //! * A request that the eviction has aborted without effect is repeated. Held requests can be
 //!   interrupted.
 //! * A mount that was refused, or is unmounting, does not rejoin.
@@ -72,7 +72,7 @@ pub enum Task {
     InvalidateAll {
         /// The requests that get no reply until then.
         held: Vec<RequestId>,
-        /// An invalidation number above those of the evicted core's replies.
+        /// An invalidation number above those of the evicted client's replies.
         number: u64,
     },
     /// Find out whether a thread holds a lost lock, then call [`Rejoin::resolve`].
@@ -122,26 +122,26 @@ enum Phase {
     Draining,
     Invalidating,
     Invalidated,
-    /// There will be no other core.
+    /// There will be no other client.
     Final,
 }
 
-/// The state that outlives a core. See the module documentation.
+/// The state that outlives a client. See the module documentation.
 pub struct Rejoin<'m> {
     policy: RejoinPolicy,
     phase: Phase,
     handles: Handles,
-    /// The kernel's handle for each of the evicted core's.
+    /// The kernel's handle for each of the evicted client's.
     former: BTreeMap<Handle, Handle>,
     /// Inodes with lost changes that no fsync has reported.
     unreported: BTreeSet<Ino>,
-    /// Requests that no core has.
+    /// Requests that no client has.
     held: BTreeMap<RequestId, Held<'m>>,
     /// Something that they wait for may have happened.
     is_due: bool,
     answers: VecDeque<(RequestId, Answer<&'m mut [u8]>)>,
     tasks: VecDeque<Task>,
-    /// The kernel's opens and lock requests that the core has.
+    /// The kernel's opens and lock requests that the client has.
     opening: BTreeMap<RequestId, Opening>,
     locking: BTreeMap<RequestId, (LockCommand, FileLock)>,
     /// This module's own opens, and how many there have been.
@@ -149,7 +149,7 @@ pub struct Rejoin<'m> {
     reopens: u64,
     /// Detached files after this handle are still to be opened in the background.
     reopened_to: Option<Handle>,
-    /// Invalidations with a lower number are an earlier core's.
+    /// Invalidations with a lower number are an earlier client's.
     first_invalidation: u64,
     rejoined_at: Instant,
     pause: Duration,
@@ -159,7 +159,7 @@ pub struct Rejoin<'m> {
 }
 
 impl<'m> Rejoin<'m> {
-    /// The state for a new core, under a kernel that has these files open.
+    /// The state for a new client, under a kernel that has these files open.
     #[must_use]
     pub fn new(policy: RejoinPolicy, handles: Handles) -> Rejoin<'m> {
         Rejoin {
@@ -197,7 +197,7 @@ impl<'m> Rejoin<'m> {
         RejoinCounters { lost_files_open: self.handles.lost(), ..self.counters }
     }
 
-    /// Whether the core was evicted or has withdrawn, and another will replace it.
+    /// Whether the client was evicted or has withdrawn, and another will replace it.
     #[must_use]
     pub fn is_pending(&self, mount: &Mount<'_>) -> bool {
         self.phase != Phase::Final
@@ -205,7 +205,7 @@ impl<'m> Rejoin<'m> {
             && matches!(mount.refusal(), None | Some(Refusal::LostWrite))
     }
 
-    /// Whether the core can be [replaced](Self::replace) once it has no block request in flight.
+    /// Whether the client can be [replaced](Self::replace) once it has no block request in flight.
     #[must_use]
     pub fn is_ready(&self, mount: &Mount<'_>) -> bool {
         self.phase == Phase::Invalidated
@@ -214,13 +214,13 @@ impl<'m> Rejoin<'m> {
             && mount.is_farewell_done()
     }
 
-    /// Whether an invalidation was requested by the current core.
+    /// Whether an invalidation was requested by the current client.
     #[must_use]
     pub fn is_current(&self, invalidation: &Invalidation) -> bool {
         invalidation.number >= self.first_invalidation
     }
 
-    /// Does what is due. Call it before each step of the core.
+    /// Does what is due. Call it before each step of the client.
     pub fn step(&mut self, mount: &mut Mount<'m>, now: Instant) {
         self.observe(mount);
         self.paused_until.take_if(|until| *until <= now);
@@ -236,7 +236,7 @@ impl<'m> Rejoin<'m> {
         if self.is_due { Some(Instant(0)) } else { self.paused_until }
     }
 
-    /// As [`Mount::poll_invalidation`]. [`Task::InvalidateAll`] is an evicted core's last.
+    /// As [`Mount::poll_invalidation`]. [`Task::InvalidateAll`] is an evicted client's last.
     pub fn poll_invalidation(&self, mount: &mut Mount<'m>) -> Option<Invalidation> {
         match self.phase {
             Phase::Serving | Phase::Draining | Phase::Final => mount.poll_invalidation(),
@@ -274,7 +274,7 @@ impl<'m> Rejoin<'m> {
         }
     }
 
-    /// Puts a new core in the place of the evicted one, and returns that.
+    /// Puts a new client in the place of the evicted one, and returns that.
     ///
     /// # Panics
     ///
@@ -285,7 +285,7 @@ impl<'m> Rejoin<'m> {
         mut new: Mount<'m>,
         now: Instant,
     ) -> Mount<'m> {
-        assert!(self.is_ready(mount), "the evicted core is still in use");
+        assert!(self.is_ready(mount), "the evicted client is still in use");
         new.inherit(mount);
         self.first_invalidation = new.invalidations();
         if now.since(self.rejoined_at) >= STABLE {
@@ -298,12 +298,13 @@ impl<'m> Rejoin<'m> {
         std::mem::replace(mount, new)
     }
 
-    /// Rules out a rejoin, because the mount is ending. If the core has ended, held requests fail.
+    /// Rules out a rejoin, because the mount is ending. If the client has ended, held requests
+    /// fail.
     pub fn stop(&mut self) {
         (self.phase, self.is_due, self.paused_until) = (Phase::Final, true, None);
     }
 
-    /// Follows the core's state.
+    /// Follows the client's state.
     fn observe(&mut self, mount: &mut Mount<'m>) {
         match (self.phase, mount.state()) {
             (Phase::Final, _)
@@ -332,7 +333,7 @@ impl<'m> Rejoin<'m> {
         (self.phase, self.is_due, self.reopened_to) = (Phase::Draining, true, None);
     }
 
-    /// The state of a file that the evicted core has open. Counts it if it is lost.
+    /// The state of a file that the evicted client has open. Counts it if it is lost.
     fn detach(&mut self, usage: Usage, held_lock: bool) -> FileState {
         let state = after_eviction(usage, held_lock);
         if let FileState::Lost { held_lock } = state {
@@ -342,8 +343,8 @@ impl<'m> Rejoin<'m> {
         state
     }
 
-    /// Whether requests wait for the next core.
-    fn is_between_cores(&self) -> bool {
+    /// Whether requests wait for the next client.
+    fn is_between_clients(&self) -> bool {
         !matches!(self.phase, Phase::Serving | Phase::Final)
     }
 }

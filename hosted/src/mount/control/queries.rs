@@ -1,4 +1,4 @@
-//! Inode queries as extended attributes. The name encodes the query, and the core supplies the
+//! Inode queries as extended attributes. The name encodes the query, and the client supplies the
 //! value. [`outrider_api::xattr`] lists the names.
 //!
 //! # Invariants

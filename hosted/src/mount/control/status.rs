@@ -265,7 +265,7 @@ impl RequestStats {
         self.transfers.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Counts a request that had to wait for a slot in the core.
+    /// Counts a request that had to wait for a slot in the client.
     pub(in crate::mount) fn note_queued(&self) {
         self.queued.fetch_add(1, Ordering::Relaxed);
     }
@@ -288,7 +288,7 @@ impl RequestStats {
     pub(in crate::mount) fn report(
         &self,
         state: MountState,
-        core: &Counters,
+        client: &Counters,
         rejoin: &RejoinCounters,
         locks: FileLockCounts,
     ) -> String {
@@ -331,7 +331,7 @@ impl RequestStats {
             discards_failed,
             compaction,
             journal,
-        } = *core;
+        } = *client;
         line("retained", "waiting", awaiting_fence);
         for (name, value) in [
             ("greetings", greetings),

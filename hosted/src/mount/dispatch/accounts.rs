@@ -1,6 +1,6 @@
 //! Listings of quota accounts for the mount's own metrics exporter, which bypass the kernel.
 
-use super::{CoreHandle, Dispatcher};
+use super::{ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::sync::locked;
@@ -25,7 +25,7 @@ pub(super) struct OwnListing(Mutex<Option<Sender<Page>>>);
 /// The reply to one request of a listing.
 type Page = Result<Vec<u8>, OpError>;
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// All quota accounts. `None` if the volume has no quotas, or the mount cannot read them now.
     pub fn accounts(&self) -> Option<Listing> {
         Listing::read((0, u64::MAX), |from| self.accounts_page(from), || OpError::Io).ok()

@@ -1,16 +1,16 @@
-//! Admission of requests to the core, and the queue for those that find no slot there.
+//! Admission of requests to the client, and the queue for those that find no slot there.
 //!
-//! The core gives each user a share of its slots, so each user has a separate queue here. A user at
-//! the limit delays no other user's requests.
+//! The client gives each user a share of its slots, so each user has a separate queue here. A user
+//! at the limit delays no other user's requests.
 //!
 //! # Invariants
 //!
-//! * `Dispatcher::has_queued` is set under the core's lock when the core rejects a request, and
+//! * `Dispatcher::has_queued` is set under the client's lock when the client rejects a request, and
 //!   cleared under the queue's lock when that is empty. So a thread that has freed a slot and finds
 //!   it clear has nothing to admit, and need not wait for the queue's lock.
 
 use super::pending::{Repeat, Signal};
-use super::{Answers, Core, CoreHandle, Dispatcher};
+use super::{Answers, Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::sync::locked;
@@ -25,10 +25,10 @@ pub(super) struct Waiting {
     pub(super) request: Request<Buffer>,
 }
 
-/// The priority of a request. The core keeps a slot for those that page invalidation waits for.
+/// The priority of a request. The client keeps a slot for those that page invalidation waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
-    /// Only the core knows which truncations may have that slot, so each is offered.
+    /// Only the client knows which truncations may have that slot, so each is offered.
     Resizes,
     WritesPages,
     Other,
@@ -102,8 +102,8 @@ enum Submitted {
     Full(Waiting, Option<OpBuffer<PoolBuf>>),
 }
 
-impl<H: CoreHandle> Dispatcher<H> {
-    /// Submits queued requests while the core accepts them, and then `new`.
+impl<H: ClientHandle> Dispatcher<H> {
+    /// Submits queued requests while the client accepts them, and then `new`.
     pub(super) fn admit(&self, new: Option<Waiting>) -> Answers {
         let mut answers = Answers::new();
         if new.is_none() && !self.has_queued.load(SeqCst) {
@@ -149,12 +149,12 @@ impl<H: CoreHandle> Dispatcher<H> {
         let buffer = self.alloc_op_buffer(&request);
         let Request { caller, now: time, op, buffer: payload } = request;
         let request = Request { caller, now: time, op, buffer };
-        let ((refused, state), produced) = self.run_request(|core, now| {
-            let refused = core.submit(now, id, request).err();
+        let ((refused, state), produced) = self.run_request(|client, now| {
+            let refused = client.submit(now, id, request).err();
             if refused.is_some() {
                 self.has_queued.store(true, SeqCst);
             }
-            (refused, core.state())
+            (refused, client.state())
         });
         if answers.is_empty() {
             *answers = produced;
@@ -173,15 +173,15 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Allocates the buffer that the core gets with a request, and copies the payload into it.
+    /// Allocates the buffer that the client gets with a request, and copies the payload into it.
     fn alloc_op_buffer(&self, request: &Request<Buffer>) -> Option<OpBuffer<PoolBuf>> {
         let OpBuffer { buf, len } = request.buffer.as_ref()?;
         let pooled = match request.op {
-            // The core never sees file data.
+            // The client never sees file data.
             Op::Write { .. } => return None,
             // Each listed entry counts as a lookup, so the listing must fit the kernel's buffer.
-            Op::Readdir { .. } => self.buffers.alloc_for_core_within(buf.len()),
-            _ => self.buffers.alloc_for_core(buf.len()),
+            Op::Readdir { .. } => self.buffers.alloc_for_client_within(buf.len()),
+            _ => self.buffers.alloc_for_client(buf.len()),
         };
         pooled[..*len].copy_from_slice(&buf[..*len]);
         Some(OpBuffer { buf: pooled, len: *len })

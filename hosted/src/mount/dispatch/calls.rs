@@ -9,7 +9,7 @@
 //! * A call never waits for a page whose read waits for offline data: its caller may be the agent.
 
 use super::pending::Changed;
-use super::{CoreHandle, Dispatcher};
+use super::{ClientHandle, Dispatcher};
 use crate::mount::coherence::{Kernel, block_on};
 use outrider_core::format::Ino;
 use std::sync::{Arc, mpsc};
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// How long the first attempt to drop pages gets. Each further one gets twice as long.
 const FIRST_ATTEMPT: Duration = Duration::from_millis(20);
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// Invalidates what the kernel caches of these files, and then calls `then`. Does not block.
     pub(super) fn after_invalidating(
         &self,

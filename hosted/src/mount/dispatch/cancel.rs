@@ -1,14 +1,14 @@
 //! Cancellation of requests whose callers were killed, or that may no longer wait for a server.
 
 use super::pending::Signal;
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::is_dying;
 use crate::sync::locked;
 use outrider_core::client::op::{OpError, RequestId, Resume};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// Sets whether requests fail instead of waiting for a server. That applies to new requests,
     /// and to those in flight that have not changed anything yet.
     pub fn fail_requests(&self, failing: bool) {
@@ -22,7 +22,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
         let pending: Vec<RequestId> = locked(&self.pending).keys().copied().collect();
         for id in pending {
-            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
+            self.drive_client(|client, now| client.resume(now, id, Resume::Interrupted));
         }
     }
 
@@ -38,7 +38,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         readers.into_iter().filter(|(pid, _)| is_dying(*pid)).flat_map(|(_, ids)| ids).collect()
     }
 
-    /// Cancels a request, unless the core can no longer abort it.
+    /// Cancels a request, unless the client can no longer abort it.
     pub(super) fn cancel(&self, id: RequestId) {
         // A concurrent `submit` holds `queue`. It either sees this mark, or finishes before the
         // removal below.
@@ -54,7 +54,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         let was_queued = was_held || locked(&self.queue).remove(id);
         match was_queued {
             true => self.fail(id, OpError::Interrupted, None),
-            false => self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted)),
+            false => self.drive_client(|client, now| client.resume(now, id, Resume::Interrupted)),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::copying::{Copying, Next};
 use super::pending::{RequestKind, Signal};
-use super::{CoreHandle, Dispatcher};
+use super::{ClientHandle, Dispatcher};
 use crate::fuse::{CopyRange, Filesystem, verdict, wall_clock};
 use crate::mount::io::transfer::block_start;
 use outrider_core::client::op::{
@@ -14,7 +14,7 @@ use std::sync::atomic::Ordering::SeqCst;
 /// them. Other steps go to a pool thread: they would nest, and could keep a reader for long.
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a copy.
     pub(super) fn begin_copy(&self, id: RequestId, caller: Caller, range: CopyRange) {
         // Only writes tell the mount whether their caller may keep the set-ID bits.

@@ -1,14 +1,14 @@
-//! Error policy: which requests are rejected before they reach the core, and which error the
+//! Error policy: which requests are rejected before they reach the client, and which error the
 //! kernel receives for one that has failed.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::BUFFER_BYTES_MIN;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, OpError, Request};
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// The error to send to the kernel. Two cases have side effects there:
     ///
     /// * If revalidating a cached name fails with anything but EINTR or ENOMEM, the kernel unmounts
@@ -40,9 +40,9 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Whether the core has stopped accepting requests.
+    /// Whether the client has stopped accepting requests.
     fn has_shut_down(&self) -> bool {
-        match self.core.with(|core, _| core.state()) {
+        match self.client.with(|client, _| client.state()) {
             MountState::Joining | MountState::Mounted | MountState::Suspended => false,
             MountState::Leaving | MountState::Left | MountState::Evicted | MountState::Refused => {
                 true
@@ -50,7 +50,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// The error for a request that must not reach the core, if any.
+    /// The error for a request that must not reach the client, if any.
     pub(super) fn rejection(&self, request: &Request<Buffer>) -> Option<OpError> {
         let capacity = request.buffer.as_ref().map_or(usize::MAX, |op_buffer| op_buffer.buf.len());
         match request.op {

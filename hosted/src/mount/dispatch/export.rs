@@ -1,4 +1,4 @@
-//! Export and import of a mount's state: the core's, the open files, the records of the
+//! Export and import of a mount's state: the client's, the open files, the records of the
 //! kernel's caches, and the requests that wait for file locks or offline data.
 //!
 //! # Invariants
@@ -6,14 +6,14 @@
 //! * At an export no thread is reading, handling or answering a request, and none is invalidating.
 //!   Nor can one begin to, so none is in a call that waits for this mount, and execve(2) can end
 //!   them all.
-//! * The only requests without a reply are those that wait in the core for a file lock, and
+//! * The only requests without a reply are those that wait in the client for a file lock, and
 //!   reads and opens that wait for offline data. The successor answers them.
 
 use super::Dispatcher;
 use super::pending::{Pending, RequestKind, Signal};
-use crate::mount::client::Client;
 use crate::mount::coherence::Kernel;
 use crate::mount::continuity::{CrashState, Record, State};
+use crate::mount::node::MountNode;
 use crate::platform::node::Handle;
 use crate::sync::locked;
 use outrider_core::client::mount::Obstacle;
@@ -24,15 +24,15 @@ use std::sync::atomic::Ordering;
 /// The reason why the state cannot be exported now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Busy {
-    /// The core is not ready, or requests are on their way to it or from it.
-    Core(Obstacle),
+    /// The client is not ready, or requests are on their way to it or from it.
+    Client(Obstacle),
     /// An invalidation is running. It may wait for a request that has not been read.
     Invalidating,
     /// A request that changes a file waits for offline data.
     Offline,
 }
 
-impl Client {
+impl MountNode {
     /// Imports a node's part of a state; [`Dispatcher::import`] takes the rest.
     /// The node has never been stepped. After an error it must be discarded.
     pub fn import(
@@ -48,12 +48,12 @@ impl Client {
     }
 }
 
-impl Dispatcher<Handle<Client>> {
+impl Dispatcher<Handle<MountNode>> {
     /// Exports the state, if nothing is in progress, and calls `then` while nothing can change it.
     /// The readers must be [paused](crate::fuse::Replies::pause_reading).
     pub fn export<R>(&self, then: impl FnOnce(&State) -> R) -> Result<R, Busy> {
         let Dispatcher {
-            core,
+            client,
             replies,
             kernel,
             pool,
@@ -82,22 +82,24 @@ impl Dispatcher<Handle<Client>> {
             stats: _,
         } = self;
         let (Some(replies), Some(kernel)) = (replies.get(), kernel.get()) else {
-            return Err(Busy::Core(Obstacle::Ended));
+            return Err(Busy::Client(Obstacle::Ended));
         };
-        core.with(|client, _| {
+        client.with(|client, _| {
             waiters.hold(|waiters| {
                 let _held = pool.hold().ok_or(Busy::Invalidating)?;
-                client.handover_obstacle().map_or(Ok(()), |obstacle| Err(Busy::Core(obstacle)))?;
+                if let Some(obstacle) = client.handover_obstacle() {
+                    return Err(Busy::Client(obstacle));
+                }
                 let (mut state, calls) = (State::default(), client.file_lock_calls());
                 let waiting = waiters.iter().map(|id| self.export_waiter(*id).ok_or(Busy::Offline));
                 let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
                 if replies.unanswered() != Some(calls + waiters.len())
                     || !client.rejoin.is_at_rest()
                 {
-                    return Err(Busy::Core(Obstacle::Requests));
+                    return Err(Busy::Client(Obstacle::Requests));
                 }
                 let sink = &mut |tag, fields: &[u64]| state.push_client(tag, fields);
-                client.mount.export(sink).map_err(Busy::Core)?;
+                client.mount.export(sink).map_err(Busy::Client)?;
                 let records = &mut state.records;
                 client.rejoin.export(records);
                 coherence.export(kernel.now(), records);
@@ -115,11 +117,11 @@ impl Dispatcher<Handle<Client>> {
         })
     }
 
-    /// Imports the rest of a state that [`Client::import`] has accepted. Call it after
+    /// Imports the rest of a state that [`MountNode::import`] has accepted. Call it after
     /// [`attach`](Self::attach), and before any request or answer is handled.
     pub fn import(&self, state: &State, crash_state: &CrashState) {
         self.coherence.set_crash_state(crash_state);
-        let has_locks = self.core.with(|client, _| client.file_locks().next().is_some());
+        let has_locks = self.client.with(|client, _| client.file_locks().next().is_some());
         self.has_locked.fetch_or(has_locks, Ordering::SeqCst);
         for record in &state.records {
             match *record {

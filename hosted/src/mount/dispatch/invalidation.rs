@@ -2,14 +2,14 @@
 //! [rejoin](crate::mount::rejoin), on real threads.
 
 use super::admission::Waiting;
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::mount::coherence::{Action, block_on};
 use crate::mount::io::workers::IoDeadline;
 use crate::mount::rejoin::Task;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 
-impl<H: CoreHandle> Dispatcher<H> {
-    /// Starts the invalidations that the core requests. Does not block.
+impl<H: ClientHandle> Dispatcher<H> {
+    /// Starts the invalidations that the client requests. Does not block.
     pub fn start_invalidations(&self, invalidations: impl IntoIterator<Item = Invalidation>) {
         for invalidation in invalidations {
             self.coherence
@@ -36,14 +36,14 @@ impl<H: CoreHandle> Dispatcher<H> {
                     let Some(this) = self.this.upgrade() else { return };
                     self.pool.run(move || {
                         let is_holder = this.lock_holders.is_holder(&inquiry);
-                        this.drive_core(|core, _| core.resolve(&inquiry, is_holder));
+                        this.drive_client(|client, _| client.resolve(&inquiry, is_holder));
                     });
                 }
             }
         }
     }
 
-    /// Sets the I/O deadline to the end of the core's lease. If that has passed, also invalidates
+    /// Sets the I/O deadline to the end of the client's lease. If that has passed, also invalidates
     /// the kernel's caches.
     pub fn set_io_deadline(&self, deadline: IoDeadline) {
         if self.workers.set_deadline(deadline) && !deadline.allows_io() {
@@ -52,7 +52,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Performs an action. May enter the core, but does not block.
+    /// Performs an action. May enter the client, but does not block.
     pub(super) fn perform(&self, action: Action) {
         match action {
             Action::Submit(id, request) => match self.rejection(&request) {
@@ -61,13 +61,13 @@ impl<H: CoreHandle> Dispatcher<H> {
             },
             Action::Run(_) => self.defer(action),
             Action::RepliesApplied(invalidation) => {
-                self.drive_core(|core, now| core.replies_applied(now, &invalidation));
+                self.drive_client(|client, now| client.replies_applied(now, &invalidation));
             }
             Action::Invalidated(invalidation) => {
-                self.drive_core(|core, now| core.invalidated(now, &invalidation));
+                self.drive_client(|client, now| client.invalidated(now, &invalidation));
             }
-            // This wakes the core's driver, which starts the rejoin.
-            Action::AllInvalidated => self.core.with(|core, _| core.caches_invalidated()),
+            // This wakes the client's driver, which starts the rejoin.
+            Action::AllInvalidated => self.client.with(|client, _| client.caches_invalidated()),
         }
     }
 

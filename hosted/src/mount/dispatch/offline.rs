@@ -8,7 +8,7 @@
 //!   next attempt fail.
 
 use super::pending::{Pending, Repeat, RequestKind, Signal};
-use super::{Answers, Core, CoreHandle, Dispatcher};
+use super::{Answers, Client, ClientHandle, Dispatcher};
 use crate::fuse::{Filesystem, is_dying, wall_clock};
 use crate::mount::coherence::Action;
 use crate::mount::continuity::{Record, WaitingOp};
@@ -30,13 +30,14 @@ fn has_exited(thread: u32) -> bool {
     Pid::from_raw(thread.cast_signed()).is_some_and(|id| test_kill_process(id) == Err(Errno::SRCH))
 }
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// Sets whether requests that meet offline data fail with ENODATA instead of waiting.
     pub fn fail_offline(&self, fails: bool) {
         self.fails_offline.store(fails, Ordering::Relaxed);
     }
 
-    /// Keeps a request whose attempt has met offline data, or fails it. Returns the core's answers.
+    /// Keeps a request whose attempt has met offline data, or fails it. Returns the client's
+    /// answers.
     #[must_use]
     pub(super) fn await_data(&self, id: RequestId, awaited: Awaited) -> Answers {
         let waits = !self.fails_offline.load(Ordering::Relaxed);
@@ -45,7 +46,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             return Answers::new();
         };
         let (mut refusal, answers) =
-            self.call_core(|core, now| core.note_waiter(now, id, awaited, waited));
+            self.call_client(|client, now| client.note_waiter(now, id, awaited, waited));
         if is_page {
             refusal = self.waiters.page_refusal((awaited.ino, awaited.block), refusal);
         }

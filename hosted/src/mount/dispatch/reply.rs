@@ -1,7 +1,7 @@
 //! Completion of a request, and its reply to the kernel.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Replies;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::{Outcome, block_on};
@@ -10,13 +10,13 @@ use crate::sync::locked;
 use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
 use std::io::IoSlice;
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// Completes a request with an error, which the kernel does not cache.
     pub(super) fn fail(&self, id: RequestId, error: OpError, op_buffer: Option<OpBuffer<PoolBuf>>) {
         self.complete(id, Err(error), op_buffer, ReplyTtl::default());
     }
 
-    /// Completes a request with the core's result.
+    /// Completes a request with the client's result.
     pub(super) fn complete(
         &self,
         id: RequestId,
@@ -38,8 +38,8 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
         if pending.as_ref().and_then(|it| it.repeat.as_ref()).is_some_and(|it| it.waiting.is_some())
         {
-            // This wakes the core's driver, which tells the leader.
-            self.core.with(|core, now| core.end_waiter(now, id));
+            // This wakes the client's driver, which tells the leader.
+            self.client.with(|client, now| client.end_waiter(now, id));
         }
         match pending {
             Some(pending) if !pending.changed.is_empty() => {

@@ -1,8 +1,8 @@
-//! Execution of the transfers that the core requests: their buffers, the hand-off to the I/O
-//! workers, and resumption of the core.
+//! Execution of the transfers that the client requests: their buffers, the hand-off to the I/O
+//! workers, and resumption of the client.
 
 use super::pending::{RequestKind, Signal};
-use super::{Answers, Core, CoreHandle, Dispatcher, Starved};
+use super::{Answers, Client, ClientHandle, Dispatcher, Starved};
 use crate::fuse::Replies;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::io::transfer::block_start;
@@ -14,8 +14,8 @@ use outrider_hal::{BLOCK_BYTES, IoError};
 /// From this many requests in flight, a thread for each small read costs more than io_uring.
 const BUSY_REQUESTS: usize = 2;
 
-impl<H: CoreHandle> Dispatcher<H> {
-    /// Starts a transfer. Returns the core's next answers if it finished or failed at once.
+impl<H: ClientHandle> Dispatcher<H> {
+    /// Starts a transfer. Returns the client's next answers if it finished or failed at once.
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
         transfer.epochs.take_if(|_| self.replies.get().is_some_and(|at| at.is_direct(id)));
@@ -54,7 +54,7 @@ impl<H: CoreHandle> Dispatcher<H> {
             }
             Err(Missing::Memory | Missing::Data) => {
                 let resume = Resume::Transferred(Err(IoError::Unsupported));
-                self.call_core(|core, now| core.resume(now, id, resume)).1
+                self.call_client(|client, now| client.resume(now, id, resume)).1
             }
         }
     }
@@ -71,7 +71,7 @@ impl<H: CoreHandle> Dispatcher<H> {
     }
 
     /// Fails the queued transfers of cancelled requests if the lease has expired. Without a lease
-    /// no transfer starts, and the core completes no request that waits for one.
+    /// no transfer starts, and the client completes no request that waits for one.
     pub(super) fn withdraw_transfers(&self) {
         if self.workers.deadline().allows_io() {
             return;
@@ -109,7 +109,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         match all.get_mut(&id).map(|pending| &mut pending.kind) {
             Some(RequestKind::Read { at, len, buf }) => {
                 let bytes = read_buffer_bytes(*at, *len, transfer);
-                // The file may have grown before a new core repeats the read.
+                // The file may have grown before a new client repeats the read.
                 if let Some(short) = buf.take_if(|buf| buf.len() < bytes) {
                     self.buffers.release(short);
                 }
@@ -132,8 +132,8 @@ impl<H: CoreHandle> Dispatcher<H> {
         }
     }
 
-    /// Returns the buffer to its request, which may need further transfers, and resumes the core.
-    /// Returns the core's answers.
+    /// Returns the buffer to its request, which may need further transfers, and resumes the client.
+    /// Returns the client's answers.
     #[must_use]
     pub(super) fn end_transfer(
         &self,
@@ -145,7 +145,7 @@ impl<H: CoreHandle> Dispatcher<H> {
         self.resume_transfers([(id, result)])
     }
 
-    /// Like [`end_transfer`](Self::end_transfer) for several reads, with one call into the core.
+    /// Like [`end_transfer`](Self::end_transfer) for several reads, with one call into the client.
     #[must_use]
     pub(super) fn end_reads(&self, reads: Vec<Finished>) -> Answers {
         let mut results = Vec::with_capacity(reads.len());
@@ -175,10 +175,10 @@ impl<H: CoreHandle> Dispatcher<H> {
         &self,
         results: impl IntoIterator<Item = (RequestId, Result<(), IoError>)>,
     ) -> Answers {
-        let resumed = self.run_request(|core, now| {
-            core.note_write_behind(self.workers.has_pending_writes());
+        let resumed = self.run_request(|client, now| {
+            client.note_write_behind(self.workers.has_pending_writes());
             for (id, result) in results {
-                core.resume(now, id, Resume::Transferred(result));
+                client.resume(now, id, Resume::Transferred(result));
             }
         });
         resumed.1

@@ -1,4 +1,4 @@
-//! Trim requests, which take no slot in the core.
+//! Trim requests, which take no slot in the client.
 //!
 //! # Invariants
 //!
@@ -6,7 +6,7 @@
 //!   mount cannot see must be root.
 
 use super::pending::{Pending, RequestKind, Signal};
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::verdict;
 use crate::sync::locked;
 use outrider_core::client::op::{
@@ -14,8 +14,8 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::wire::message::TrimRequest;
 
-impl<H: CoreHandle> Dispatcher<H> {
-    /// Passes a trim request to the core, or fails it.
+impl<H: ClientHandle> Dispatcher<H> {
+    /// Passes a trim request to the client, or fails it.
     pub(super) fn begin_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest) {
         locked(&self.pending).insert(id, Pending::new(caller.pid, RequestKind::Plain, None));
         let is_allowed = match verdict(caller, Question::Capable(Capability::SysAdmin)) {
@@ -27,15 +27,16 @@ impl<H: CoreHandle> Dispatcher<H> {
             let error = if is_allowed { OpError::Io } else { OpError::NotPermitted };
             return self.fail(id, error, None);
         }
-        let (taken, mut answers) = self.call_core(|core, now| core.submit_trim(now, id, range));
+        let (taken, mut answers) =
+            self.call_client(|client, now| client.submit_trim(now, id, range));
         self.handle_answers(&mut answers);
         if let Err(error) = taken {
             return self.fail(id, error, None);
         }
-        // A cancellation that arrived before the core had the request had no effect.
+        // A cancellation that arrived before the client had the request had no effect.
         let signal = locked(&self.pending).get(&id).map(|pending| pending.signal);
         if signal == Some(Signal::Fatal) || self.is_failing() {
-            self.drive_core(|core, now| core.resume(now, id, Resume::Interrupted));
+            self.drive_client(|client, now| client.resume(now, id, Resume::Interrupted));
         }
     }
 }

@@ -1,7 +1,7 @@
-//! Replies to the status attributes, which need no request slot in the core.
+//! Replies to the status attributes, which need no request slot in the client.
 
 use super::pending::RequestKind;
-use super::{Core, CoreHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{Buffer, token};
 use crate::mount::control::status::{
     COUNTERS_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
@@ -31,7 +31,7 @@ fn identity(volume: &Super) -> Vec<u8> {
     record.as_bytes().to_vec()
 }
 
-impl<H: CoreHandle> Dispatcher<H> {
+impl<H: ClientHandle> Dispatcher<H> {
     /// The value of a status attribute. `None` for any other request. Every inode has them, because
     /// any may be the root of a mount.
     pub(super) fn status_xattr(
@@ -49,20 +49,20 @@ impl<H: CoreHandle> Dispatcher<H> {
             return Some(Ok(std::process::id().to_string().into_bytes()));
         }
         if name == IDENTITY_XATTR {
-            let value = self.core.with(|core, _| core.volume().map(identity));
+            let value = self.client.with(|client, _| client.volume().map(identity));
             return Some(value.filter(|_| request.caller.uid == 0).ok_or(OpError::NoData));
         }
         if name == SNAPSHOT_XATTR {
             // A mount with a server has its client id before it serves any request.
-            let is_snapshot = self.core.with(|core, _| core.volume_status().client.is_none());
+            let is_snapshot = self.client.with(|client, _| client.volume_status().client.is_none());
             return Some(Ok(vec![if is_snapshot { b'1' } else { b'0' }]));
         }
         if name == READ_ONLY_XATTR {
-            let read_only = self.core.with(|core, _| core.volume_status().read_only);
+            let read_only = self.client.with(|client, _| client.volume_status().read_only);
             return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
         }
         if name == SPACE_XATTR {
-            let (blocks, free) = self.core.with(|core, _| core.volume_status().space);
+            let (blocks, free) = self.client.with(|client, _| client.volume_status().space);
             return Some(Ok(format!("{blocks} {free}").into_bytes()));
         }
         let skip = |list| name.strip_prefix(list)?.parse().ok();
@@ -75,13 +75,13 @@ impl<H: CoreHandle> Dispatcher<H> {
             return Some(Err(OpError::NoData));
         }
         let text = if let Some(skip) = locks {
-            report_locks(&self.core.with(|core, _| core.locks()), skip)
+            report_locks(&self.client.with(|client, _| client.locks()), skip)
         } else if let Some(skip) = file_locks {
-            report_file_locks(&self.core.with(|core, _| core.file_locks()), skip)
+            report_file_locks(&self.client.with(|client, _| client.file_locks()), skip)
         } else if name == LATENCIES_XATTR {
             self.latencies()
         } else if name == STATFS_XATTR {
-            self.core.with(|core, _| core.volume_status()).report()
+            self.client.with(|client, _| client.volume_status()).report()
         } else {
             self.counters()
         };
@@ -90,13 +90,13 @@ impl<H: CoreHandle> Dispatcher<H> {
 
     /// The text of [`COUNTERS_XATTR`].
     pub fn counters(&self) -> String {
-        let (state, counters) = self.core.with(|core, _| (core.state(), core.counters()));
-        let held = self.core.with(|core, _| core.file_locks().len());
+        let (state, counters) = self.client.with(|client, _| (client.state(), client.counters()));
+        let held = self.client.with(|client, _| client.file_locks().len());
         let awaited = locked(&self.pending)
             .values()
             .filter(|it| matches!(it.kind, RequestKind::Lock))
             .count();
-        let rejoins = self.core.with(|core, _| core.rejoin_counters());
+        let rejoins = self.client.with(|client, _| client.rejoin_counters());
         let text = self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited });
         format!("{text}offline.waiting {}\n", self.waiters.count())
     }

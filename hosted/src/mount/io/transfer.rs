@@ -11,8 +11,8 @@ use super::cache::{Area, CHUNK_BLOCKS, DataCache};
 use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::overlay::Overlay;
+use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
-use crate::platform::write_gate::WriteGate;
 use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
@@ -43,7 +43,7 @@ pub struct DataDevice {
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
     overlay: Option<Arc<Overlay>>,
-    gate: Arc<WriteGate>,
+    barrier: Arc<WriteBarrier>,
 }
 
 /// One thread's aligned buffer, for data that cannot be transferred in place.
@@ -85,7 +85,7 @@ impl DataDevice {
             cache,
             write_behind: None,
             overlay: None,
-            gate: Arc::default(),
+            barrier: Arc::default(),
         })
     }
 
@@ -95,10 +95,10 @@ impl DataDevice {
         DataDevice { overlay, ..self }
     }
 
-    /// Sends its writes through the gate of the mount's other handle on the device.
+    /// Sends its writes through the barrier of the mount's other handle on the device.
     #[must_use]
-    pub fn with_gate(self, gate: Arc<WriteGate>) -> DataDevice {
-        DataDevice { gate, ..self }
+    pub fn with_barrier(self, barrier: Arc<WriteBarrier>) -> DataDevice {
+        DataDevice { barrier, ..self }
     }
 
     /// Whether any of these blocks must not be read from the device.
@@ -147,7 +147,7 @@ impl DataDevice {
     pub(in crate::mount) fn write_parts(&self, block: BlockNo, parts: &[IoSlice<'_>]) -> bool {
         let bytes = parts.iter().map(|part| part.len()).sum();
         let Ok(at) = self.offset(block, bytes) else { return false };
-        let written = self.gate.pass(|| Ok(pwritev(&self.file, parts, at)?));
+        let written = self.barrier.pass(|| Ok(pwritev(&self.file, parts, at)?));
         self.cache.invalidate(block, bytes);
         written.is_ok_and(|written| written == bytes)
     }
@@ -160,7 +160,7 @@ impl DataDevice {
         epochs: Option<Epochs>,
     ) -> Result<(), IoError> {
         let at = self.offset(block, bytes.len())?;
-        let written = self.gate.pass(|| self.file.write_all_at(bytes, at));
+        let written = self.barrier.pass(|| self.file.write_all_at(bytes, at));
         self.cache.invalidate(block, bytes.len());
         written.map_err(|error| transfer_error(&error))?;
         self.keep(block, bytes, epochs);

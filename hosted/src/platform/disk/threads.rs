@@ -7,14 +7,15 @@
 //! * If a merged transfer fails, each block is retried alone, so that the error is attributed to
 //!   its block. Merging then stays off, so that a block that is slow to fail does not repeatedly
 //!   delay its neighbours.
-//! * A request that the gate holds takes no thread, because the reads that open the gate need one.
+//! * A request that the barrier holds takes no thread, because the reads that open the barrier need
+//!   one.
 
 use super::discard::discard;
 use super::neighbours::{Requests, blocks, take_adjacent, target};
 use super::transfer_error;
 use crate::platform::wait::Waker;
+use crate::platform::write_barrier::{Held, WriteBarrier};
 use crate::platform::write_behind::WriteBehind;
-use crate::platform::write_gate::{Held, WriteGate};
 use crate::sync::{locked, unpoisoned};
 use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, BlockResult, Completion, IoError};
 use rustix::io::{Errno, preadv, pwritev};
@@ -47,13 +48,13 @@ struct Shared {
     /// A merged transfer has failed.
     merge_failed: AtomicBool,
     write_behind: Arc<WriteBehind>,
-    gate: Arc<WriteGate>,
+    barrier: Arc<WriteBarrier>,
 }
 
 #[derive(Default)]
 struct Queues {
     submitted: Requests,
-    /// Requests that wait for the gate.
+    /// Requests that wait for the barrier.
     held: Requests,
     completed: VecDeque<Completion<'static>>,
     /// A thread is about to check `submitted`.
@@ -67,11 +68,19 @@ impl Threads {
         waker: Waker,
         write_behind: Arc<WriteBehind>,
     ) -> io::Result<Threads> {
-        let (queues, work, hook, merge_failed, gate) = Default::default();
-        let shared =
-            Arc::new(Shared { file, queues, work, waker, hook, merge_failed, write_behind, gate });
+        let (queues, work, hook, merge_failed, barrier) = Default::default();
+        let shared = Arc::new(Shared {
+            file,
+            queues,
+            work,
+            waker,
+            hook,
+            merge_failed,
+            write_behind,
+            barrier,
+        });
         let weak = Arc::downgrade(&shared);
-        shared.gate.set_release_hook(move || weak.upgrade().iter().for_each(|it| it.release()));
+        shared.barrier.set_release_hook(move || weak.upgrade().iter().for_each(|it| it.release()));
         let mut all = Threads { shared, threads: Vec::with_capacity(THREADS) };
         for index in 0..THREADS {
             let shared = Arc::clone(&all.shared);
@@ -85,8 +94,8 @@ impl Threads {
         assert!(self.shared.hook.set(hook).is_ok(), "the completion hook is already set");
     }
 
-    pub(super) fn gate(&self) -> Arc<WriteGate> {
-        Arc::clone(&self.shared.gate)
+    pub(super) fn barrier(&self) -> Arc<WriteBarrier> {
+        Arc::clone(&self.shared.barrier)
     }
 
     /// Whether adjacent requests are merged.
@@ -154,10 +163,10 @@ impl Shared {
         Some(requests)
     }
 
-    /// Sets a request aside until the gate releases it, which it may have done already.
+    /// Sets a request aside until the barrier releases it, which it may have done already.
     fn hold(&self, request: BlockRequest<'static>) {
         self.lock().held.push_back(request);
-        if !self.gate.is_holding() {
+        if !self.barrier.is_holding() {
             self.release();
         }
     }
@@ -213,7 +222,7 @@ fn transfer_merged(shared: &Shared, requests: &mut Requests) -> bool {
     let blocks = blocks(requests);
     let transferred = if writes {
         let parts: Vec<IoSlice<'_>> = blocks.map(|block| IoSlice::new(block)).collect();
-        match shared.gate.try_pass(|| Ok(pwritev(&shared.file, &parts, at)?)) {
+        match shared.barrier.try_pass(|| Ok(pwritev(&shared.file, &parts, at)?)) {
             Ok(written) => {
                 written.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))
             }
@@ -230,20 +239,24 @@ fn transfer_merged(shared: &Shared, requests: &mut Requests) -> bool {
 }
 
 fn transfer(shared: &Shared, op: &mut BlockOp<'static>) -> Result<BlockResult, Held> {
-    let (file, gate) = (&shared.file, &shared.gate);
+    let (file, barrier) = (&shared.file, &shared.barrier);
     let at = |blkno: &BlockNo| blkno.0 * BLOCK_BYTES as u64;
     let done = match op {
         BlockOp::Read(blkno, block) => file.read_exact_at(&mut block.0, at(blkno)),
-        BlockOp::Write(blkno, block) => gate.try_pass(|| file.write_all_at(&block.0, at(blkno)))?,
-        BlockOp::Discard(blkno, count) => match gate.try_pass(|| discard(file, *blkno, *count))? {
-            Err(error) if error.kind() == io::ErrorKind::Unsupported => {
-                return Ok(Err(IoError::Unsupported));
+        BlockOp::Write(blkno, block) => {
+            barrier.try_pass(|| file.write_all_at(&block.0, at(blkno)))?
+        }
+        BlockOp::Discard(blkno, count) => {
+            match barrier.try_pass(|| discard(file, *blkno, *count))? {
+                Err(error) if error.kind() == io::ErrorKind::Unsupported => {
+                    return Ok(Err(IoError::Unsupported));
+                }
+                done => done,
             }
-            done => done,
-        },
-        BlockOp::Flush if gate.is_holding() => return Err(Held),
+        }
+        BlockOp::Flush if barrier.is_holding() => return Err(Held),
         BlockOp::Flush => match shared.write_behind.drain() {
-            Ok(()) => gate.try_pass(|| file.sync_data())?,
+            Ok(()) => barrier.try_pass(|| file.sync_data())?,
             Err(error) => return Ok(Err(error)),
         },
     };

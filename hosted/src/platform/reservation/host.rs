@@ -1,10 +1,10 @@
-//! This host as the core's [`Registrar`] sees it: the device, the locks and the process's gate.
+//! This host as the core's [`Registrar`] sees it: the device, the locks and the process's barrier.
 
 use super::command::Error;
 use super::device::Device;
 use super::locks::Locks;
 use crate::platform::clock::BootClock;
-use crate::platform::write_gate::WriteGate;
+use crate::platform::write_barrier::WriteBarrier;
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_core::reservation::{Duty, Gate, Host, Lock, Mode, Passage, Registrar};
 use outrider_hal::Clock;
@@ -23,14 +23,14 @@ pub struct LinuxHost {
     pub(super) device: Device,
     pub(super) key: ReservationKey,
     pub(super) locks: Locks,
-    pub(super) gate: Arc<WriteGate>,
+    pub(super) barrier: Arc<WriteBarrier>,
 }
 
 impl LinuxHost {
     /// Opens the device of the volume `fsid`, for the host with this key. Sends no command.
     pub fn open(path: &Path, fsid: u64, key: ReservationKey) -> Result<LinuxHost, Error> {
         let (device, locks) = (Device::find(path)?, Locks::open(path, fsid)?);
-        Ok(LinuxHost { device, key, locks, gate: Arc::default() })
+        Ok(LinuxHost { device, key, locks, barrier: Arc::default() })
     }
 
     /// The device.
@@ -47,7 +47,7 @@ impl LinuxHost {
 
     /// Sets the mode, in a process that has no node.
     pub fn set_mode(&mut self, mode: Mode) {
-        self.gate(|gate| gate.update(mode, Passage::Hold));
+        self.gate(|barrier| barrier.update(mode, Passage::Hold));
     }
 
     /// Registers the host for a command, unless it is registered. The host's daemons end their
@@ -77,7 +77,7 @@ impl Host for LinuxHost {
     type Error = Error;
 
     fn gate<R>(&mut self, act: impl FnOnce(&mut Gate) -> R) -> R {
-        self.gate.with(act)
+        self.barrier.with(act)
     }
 
     fn lock(&mut self, lock: Lock) -> bool {

@@ -10,7 +10,7 @@ use super::command::Error;
 use super::host::LinuxHost;
 use crate::platform::clock::BootClock;
 use crate::platform::wait::Waker;
-use crate::platform::write_gate::WriteGate;
+use crate::platform::write_barrier::WriteBarrier;
 use crate::sys::log::{notice, warn};
 use outrider_core::client::mount::Mount;
 use outrider_core::format::wire::message::Preempt;
@@ -27,7 +27,7 @@ const EXCLUDING_WARNING: Duration = Duration::from_secs(5);
 const DRAIN_POLL: Duration = Duration::from_millis(10);
 
 enum Request {
-    /// The gate has changed.
+    /// The barrier has changed.
     Step,
     /// The device has refused a write.
     Conflict,
@@ -37,7 +37,7 @@ enum Request {
 
 /// The node's end of the link to the thread.
 pub struct Keeper {
-    gate: Arc<WriteGate>,
+    barrier: Arc<WriteBarrier>,
     requests: Sender<Request>,
     preempted: Receiver<(Preempt, bool)>,
     node: Waker,
@@ -46,21 +46,21 @@ pub struct Keeper {
 }
 
 impl Keeper {
-    /// Starts the thread, and closes `gate`, which must have had no write yet. `node` wakes the
+    /// Starts the thread, and closes `barrier`, which must have had no write yet. `node` wakes the
     /// node's thread, and `name` is the device's in the log.
     pub fn start(
         host: LinuxHost,
         duty: Duty,
-        gate: Arc<WriteGate>,
+        barrier: Arc<WriteBarrier>,
         node: Waker,
         name: String,
     ) -> io::Result<Keeper> {
         let ((requests, requested), (results, preempted)) = (channel(), channel());
         let conflicts = requests.clone();
         // After the thread has stopped, writes fail anyway.
-        gate.manage(move || drop(conflicts.send(Request::Conflict)));
+        barrier.manage(move || drop(conflicts.send(Request::Conflict)));
         let thread = Thread {
-            host: LinuxHost { gate: Arc::clone(&gate), ..host },
+            host: LinuxHost { barrier: Arc::clone(&barrier), ..host },
             registrar: Registrar::new(duty),
             results,
             node: node.clone(),
@@ -70,7 +70,7 @@ impl Keeper {
         };
         let builder = std::thread::Builder::new().name("reservation".to_owned());
         builder.spawn(move || thread.run(&requested))?;
-        Ok(Keeper { gate, requests, preempted, node, seen: None })
+        Ok(Keeper { barrier, requests, preempted, node, seen: None })
     }
 
     /// Exchanges state with a mount. Called after each turn, under the node's lock.
@@ -95,10 +95,10 @@ impl Keeper {
         mode: Mode,
         judge: impl FnOnce(Option<Registration>) -> Passage,
     ) {
-        let (before, after) = self.gate.with(|gate| {
-            let before = *gate;
-            gate.update(mode, judge(gate.registration()));
-            (before, *gate)
+        let (before, after) = self.barrier.with(|barrier| {
+            let before = *barrier;
+            barrier.update(mode, judge(barrier.registration()));
+            (before, *barrier)
         });
         let is_new = std::mem::replace(&mut self.seen, after.registration()) != self.seen;
         if is_new || before != after {
@@ -116,7 +116,7 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        self.gate.with(|gate| gate.update(Mode::Off, Passage::Fail));
+        self.barrier.with(|barrier| barrier.update(Mode::Off, Passage::Fail));
         self.send(Request::Stop);
     }
 }
@@ -147,14 +147,14 @@ impl Thread {
                 Ok(Request::Stop) => break,
             }
         }
-        while !self.host.gate(|gate| gate.is_drained()) {
+        while !self.host.gate(|barrier| barrier.is_drained()) {
             std::thread::sleep(DRAIN_POLL);
         }
     }
 
     fn step(&mut self) {
         let (now, was_registered) = (BootClock.now(), self.registrar.is_registered());
-        let before = self.host.gate(|gate| gate.registration());
+        let before = self.host.gate(|barrier| barrier.registration());
         if let Err(error) = self.registrar.step(now, &mut self.host) {
             self.warn(match error {
                 Error::Unsupported(why) => {
@@ -165,7 +165,7 @@ impl Thread {
                 }
             });
         }
-        if self.host.gate(|gate| gate.registration()) != before {
+        if self.host.gate(|barrier| barrier.registration()) != before {
             self.node.wake();
         }
         if self.registrar.is_registered() && !was_registered {

@@ -10,7 +10,7 @@ use super::locks::Locks;
 use super::paths::{self, Protocol};
 use super::{nvme, scsi};
 use crate::platform::wait::Waker;
-use crate::platform::write_gate::WriteGate;
+use crate::platform::write_barrier::WriteBarrier;
 use crate::sync::locked;
 use outrider_core::format::ClientId;
 use outrider_core::format::wire::message::{Preempt, ReservationKey};
@@ -274,13 +274,13 @@ impl Rig {
         };
         let device = Device::at(self.tree.at(&format!("dm-{host}")), Arc::new(open)).unwrap();
         let locks = Locks(vec![open_lock_file(&self.tree.at(&format!("lock-{host}")))]);
-        LinuxHost { device, key: key(host), locks, gate: Arc::default() }
+        LinuxHost { device, key: key(host), locks, barrier: Arc::default() }
     }
 
-    fn daemon(&self, host: u64) -> (Keeper, Arc<WriteGate>) {
-        let (gate, waker) = (Arc::<WriteGate>::default(), Waker::new().unwrap());
+    fn daemon(&self, host: u64) -> (Keeper, Arc<WriteBarrier>) {
+        let (barrier, waker) = (Arc::<WriteBarrier>::default(), Waker::new().unwrap());
         let (host, name) = (self.process(host), "disk".to_owned());
-        (Keeper::start(host, Duty::Mount, Arc::clone(&gate), waker, name).unwrap(), gate)
+        (Keeper::start(host, Duty::Mount, Arc::clone(&barrier), waker, name).unwrap(), barrier)
     }
 
     fn registered(&self) -> Vec<String> {
@@ -369,10 +369,11 @@ fn host_with_a_gateway_of_its_own_is_not_preemptible() {
     let rig = Rig::new();
     rig.tree.add_path("dm-1", "sdd");
     rig.process(2).register_once().unwrap();
-    let (mut keeper, gate) = rig.daemon(1);
+    let (mut keeper, barrier) = rig.daemon(1);
     eventually("it registers", || {
         judge(&mut keeper, Passage::Hold);
-        locked(&rig.second).keys.len() == 1 && gate.with(|gate| gate.registration()).is_some()
+        locked(&rig.second).keys.len() == 1
+            && barrier.with(|barrier| barrier.registration()).is_some()
     });
     assert_eq!(judge(&mut keeper, Passage::Hold), None);
 }
@@ -433,9 +434,9 @@ fn host_registers_while_one_of_its_paths_hangs() {
 fn refused_write_waits_for_the_verdict_of_its_node() {
     for verdict in [Passage::Open, Passage::Fail] {
         let rig = Rig::new();
-        let ((mut keeper, gate), mut other) = (rig.daemon(1), rig.process(2));
+        let ((mut keeper, barrier), mut other) = (rig.daemon(1), rig.process(2));
         let mut first = None;
-        eventually("the gate opens", || {
+        eventually("the barrier opens", || {
             first = judge(&mut keeper, Passage::Open);
             first.is_some()
         });
@@ -444,12 +445,12 @@ fn refused_write_waits_for_the_verdict_of_its_node() {
         let mut attempts = 0;
         let result = thread::scope(|scope| {
             let writer = scope.spawn(|| {
-                gate.pass(|| {
+                barrier.pass(|| {
                     attempts += 1;
                     rig.write("sda")
                 })
             });
-            let serial = || gate.with(|gate| gate.registration()).map(|it| it.serial);
+            let serial = || barrier.with(|barrier| barrier.registration()).map(|it| it.serial);
             eventually("it registers again", || serial() > first);
             assert!(!writer.is_finished());
             judge(&mut keeper, verdict);
@@ -463,22 +464,24 @@ fn refused_write_waits_for_the_verdict_of_its_node() {
 #[test]
 fn host_registers_only_after_the_writes_of_its_other_processes() {
     let rig = Rig::new();
-    let ((mut keeper, gate), mut other) = (rig.daemon(1), rig.process(2));
-    eventually("the gate opens", || judge(&mut keeper, Passage::Open).is_some());
+    let ((mut keeper, barrier), mut other) = (rig.daemon(1), rig.process(2));
+    eventually("the barrier opens", || judge(&mut keeper, Passage::Open).is_some());
     other.register_once().unwrap();
     let ((began, has_begun), (end, may_end)) = (channel(), channel());
-    let (rig, gate, mut observer) = (&rig, &gate, rig.process(1));
+    let (rig, barrier, mut observer) = (&rig, &barrier, rig.process(1));
     thread::scope(|scope| {
         let stalled_write = move || {
             began.send(()).unwrap();
             may_end.recv().unwrap();
             rig.write("sda")
         };
-        let writer = scope.spawn(move || gate.try_pass(stalled_write));
+        let writer = scope.spawn(move || barrier.try_pass(stalled_write));
         has_begun.recv().unwrap();
         assert_eq!(preempt(&mut other, dead(1)), Ok(true));
         let restarted = scope.spawn(|| rig.process(1).register_once());
-        eventually("the gate closes", || observer.is_locked(Lock::Yield) && gate.is_holding());
+        eventually("the barrier closes", || {
+            observer.is_locked(Lock::Yield) && barrier.is_holding()
+        });
         assert_eq!(rig.registered(), ["sdc"]);
         end.send(()).unwrap();
         assert!(writer.join().unwrap().is_err(), "the write is refused, and held");

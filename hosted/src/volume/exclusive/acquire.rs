@@ -14,9 +14,9 @@ use crate::volume::exclusive::open::{Claim, ClaimResult};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Clock;
 use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::host::exclusive_open_name;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::parcel::Parcel;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -51,16 +51,16 @@ impl Held {
         identify(path.metadata()).is_some_and(|it| Some(it) == identify(self.lock.metadata()))
     }
 
-    /// Adds its descriptors to the parcel of a reload.
-    pub(crate) fn pack(&self, parcel: &mut Parcel) -> io::Result<()> {
-        parcel.add("device", &self.lock)?;
-        self.claim.iter().try_for_each(|claim| parcel.add("claim", claim.listener()))
+    /// Adds its descriptors to the bundle of a reload.
+    pub(crate) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
+        bundle.add("device", &self.lock)?;
+        self.claim.iter().try_for_each(|claim| bundle.add("claim", claim.listener()))
     }
 
-    /// Takes over the share in a parcel, if that has one.
-    pub(crate) fn unpack(parcel: &mut Parcel) -> io::Result<Option<Held>> {
-        let Some(lock) = parcel.take("device").map(File::from) else { return Ok(None) };
-        let claim = parcel.take("claim").map(|socket| Claim::of(lock.try_clone()?, socket.into()));
+    /// Takes over the share in a bundle, if that has one.
+    pub(crate) fn unpack(bundle: &mut Bundle) -> io::Result<Option<Held>> {
+        let Some(lock) = bundle.take("device").map(File::from) else { return Ok(None) };
+        let claim = bundle.take("claim").map(|socket| Claim::of(lock.try_clone()?, socket.into()));
         Ok(Some(Held { claim: claim.transpose()?, lock }))
     }
 }

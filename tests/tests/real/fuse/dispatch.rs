@@ -19,8 +19,8 @@ use outrider_core::lock::{LockName, Mode};
 use outrider_hal::{BLOCK_BYTES, Instant};
 use outrider_hosted::fuse::{Buffer, Mount, Options};
 use outrider_hosted::mount::{
-    COUNTERS_XATTR, Core, CoreHandle, DataDevice, Dispatcher, IoDeadline, LOCKS_XATTR, PID_XATTR,
-    PoolBuf, STATFS_XATTR, VolumeStatus,
+    COUNTERS_XATTR, Client, ClientHandle, DataDevice, Dispatcher, IoDeadline, LOCKS_XATTR,
+    PID_XATTR, PoolBuf, STATFS_XATTR, VolumeStatus,
 };
 use outrider_hosted::platform::disk::{Access, open_file};
 use outrider_tests::model::host::Host;
@@ -138,7 +138,7 @@ fn zero(device: &fs::File, range: &IoRange) {
     device.write_all_at(&bytes, at).unwrap();
 }
 
-impl Core for Cores {
+impl Client for Cores {
     fn submit(
         &mut self,
         _: Instant,
@@ -263,8 +263,8 @@ struct OneCore {
     shared: Arc<(Mutex<Cores>, Condvar)>,
 }
 
-impl CoreHandle for OneCore {
-    type Core = Cores;
+impl ClientHandle for OneCore {
+    type Client = Cores;
 
     fn with<R>(&self, act: impl FnOnce(&mut Cores, Instant) -> R) -> R {
         let mut cores = self.shared.0.lock().unwrap();

@@ -6,7 +6,7 @@ use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
 
 impl Rejoin<'_> {
-    /// Whether the core has all requests, so that an export is possible.
+    /// Whether the client has all requests, so that an export is possible.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         matches!(self.phase, Phase::Serving | Phase::Final)

@@ -1,4 +1,4 @@
-//! The table of open files: the kernel's handles, which outlive a core, and the core's.
+//! The table of open files: the kernel's handles, which outlive a client, and the client's.
 //!
 //! ```text
 //!            eviction, read-only                 first use, or in the background
@@ -187,7 +187,7 @@ impl Handles {
     }
 }
 
-/// The state of a file whose core is gone.
+/// The state of a file whose client is gone.
 pub(super) fn after_eviction(usage: Usage, held_lock: bool) -> FileState {
     let held_lock = held_lock && !is_active(Mutant::LostLockIgnored);
     match held_lock || usage.writes() && !is_active(Mutant::OldHandleWrites) {

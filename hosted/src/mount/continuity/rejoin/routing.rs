@@ -1,11 +1,11 @@
-//! The path of each request: to the core with the core's handle, to an answer of this module's, or
-//! into the set of held requests.
+//! The path of each request: to the client with the client's handle, to an answer of this module's,
+//! or into the set of held requests.
 //!
 //! # Invariants
 //!
-//! * Requests and answers carry the kernel's handles on the platform's side, and the core's on the
-//!   other.
-//! * A request that page invalidation may wait for is not held between two cores, but for a page
+//! * Requests and answers carry the kernel's handles on the platform's side, and the client's on
+//!   the other.
+//! * A request that page invalidation may wait for is not held between two clients, but for a page
 //!   read, which the invalidation skips.
 //! * A release is never interrupted, because the kernel does not repeat it.
 
@@ -30,7 +30,7 @@ const BACKGROUND_REOPENS: usize = 4;
 /// access time updates are lower.
 const OWN_IDS: u64 = 1 << 62 | 1;
 
-/// A request that no core has.
+/// A request that no client has.
 pub(super) struct Held<'m> {
     call: Call<'m>,
     pub(super) clearance: Clearance,
@@ -51,7 +51,7 @@ pub(super) enum Clearance {
     Denied,
 }
 
-/// An open in the core.
+/// An open in the client.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Opening {
     /// The inode, unless the reply names it.
@@ -75,8 +75,8 @@ impl Opening {
 
 /// The decision for a request.
 enum Route {
-    /// Submit it, with this handle of the core's if it has one.
-    Core(Option<Handle>),
+    /// Submit it, with this handle of the client's if it has one.
+    Client(Option<Handle>),
     Answer(Result<Reply, OpError>),
     Hold,
 }
@@ -89,7 +89,7 @@ impl<'m> Rejoin<'m> {
     ///
     /// # Errors
     ///
-    /// Returns the request if the core has no slot for it, or has ended for good.
+    /// Returns the request if the client has no slot for it, or has ended for good.
     #[expect(clippy::result_large_err, reason = "a rejected request is returned whole")]
     pub fn submit(
         &mut self,
@@ -99,7 +99,7 @@ impl<'m> Rejoin<'m> {
         request: Request<&'m mut [u8]>,
     ) -> Result<(), Request<&'m mut [u8]>> {
         if matches!(request.op, Op::Forget { .. }) {
-            // A core ignores lookups that it has not counted.
+            // A client ignores lookups that it has not counted.
             return mount.submit(now, id, request);
         }
         // Held requests come first.
@@ -131,7 +131,7 @@ impl<'m> Rejoin<'m> {
         match route {
             Route::Answer(result) => self.answer(id, call, result),
             Route::Hold => self.hold(id, call, Clearance::Unknown),
-            Route::Core(own) => {
+            Route::Client(own) => {
                 let translated = FileLock { handle: own.unwrap_or(handle).0, ..lock };
                 match mount.submit_file_lock(id, want, &translated) {
                     Ok(()) => drop(self.locking.insert(id, (want, lock))),
@@ -168,7 +168,7 @@ impl<'m> Rejoin<'m> {
             if let Some(answer) = self.answers.pop_front() {
                 return Some(answer);
             }
-            if self.is_between_cores()
+            if self.is_between_clients()
                 && !is_active(Mutant::AbortedNotRepeated)
                 && let Some((id, request)) = mount.poll_aborted()
             {
@@ -214,7 +214,7 @@ impl<'m> Rejoin<'m> {
         }
     }
 
-    /// Routes an operation. Returns it if the core rejects it.
+    /// Routes an operation. Returns it if the client rejects it.
     #[expect(clippy::result_large_err, reason = "a rejected request is returned whole")]
     fn forward(
         &mut self,
@@ -236,7 +236,7 @@ impl<'m> Rejoin<'m> {
                 return Ok(());
             }
             Route::Answer(result) => self.answer(id, Call::Op(request), result),
-            Route::Core(own) => {
+            Route::Client(own) => {
                 let opening = Opening::of(&request);
                 set_handle(&mut request.op, own);
                 if let Err(mut request) = mount.submit(now, id, request) {
@@ -268,7 +268,7 @@ impl<'m> Rejoin<'m> {
                 FAIL
             }
             (Op::Fsync { .. }, _) if self.take_error(handle, &file) => FAIL,
-            // The source of a stage has lost changes, which the new core does not know.
+            // The source of a stage has lost changes, which the new client does not know.
             (Op::Archive(_), _) if file.has_error || self.unreported.contains(&ino) => FAIL,
             _ => self.route_by_state(mount, now, handle, &file),
         }
@@ -293,9 +293,9 @@ impl<'m> Rejoin<'m> {
         file: &OpenFile,
     ) -> Route {
         match file.state {
-            FileState::Open(own) => Route::Core(Some(own)),
+            FileState::Open(own) => Route::Client(Some(own)),
             FileState::Lost { .. } => FAIL,
-            FileState::Detached | FileState::Reopening if self.is_between_cores() => Route::Hold,
+            FileState::Detached | FileState::Reopening if self.is_between_clients() => Route::Hold,
             FileState::Detached | FileState::Reopening if !accepts_requests(mount) => FAIL,
             FileState::Reopening => Route::Hold,
             FileState::Detached => {
@@ -323,14 +323,14 @@ impl<'m> Rejoin<'m> {
             // The kernel holds back write-backs during a truncation, and invalidation awaits them.
             Op::Setattr { ino, set, .. }
                 if set.size.is_some()
-                    && self.is_between_cores()
+                    && self.is_between_clients()
                     && self.handles.has_lost_mapping(*ino) =>
             {
                 FAIL
             }
-            _ if self.is_between_cores() => Route::Hold,
+            _ if self.is_between_clients() => Route::Hold,
             _ if self.handles.lost_locks().len() == 0 || is_active(Mutant::LockHolderWrites) => {
-                Route::Core(None)
+                Route::Client(None)
             }
             _ => self.route_after_lost_lock(id, request, clearance),
         }
@@ -351,7 +351,7 @@ impl<'m> Rejoin<'m> {
         let opens = opens.filter(|ino| self.handles.has_lost_lock(*ino));
         match (self.policy, *clearance) {
             (RejoinPolicy::Always, _) | (RejoinPolicy::Auto, Clearance::Granted) => {
-                Route::Core(None)
+                Route::Client(None)
             }
             (RejoinPolicy::Auto, Clearance::Unknown) if changes || opens.is_some() => {
                 *clearance = Clearance::Asked;
@@ -366,11 +366,11 @@ impl<'m> Rejoin<'m> {
                 self.counters.changes_refused += 1;
                 FAIL
             }
-            _ => Route::Core(None),
+            _ => Route::Client(None),
         }
     }
 
-    /// Has the core open a detached file. Returns whether it accepted that.
+    /// Has the client open a detached file. Returns whether it accepted that.
     fn reopen(
         &mut self,
         mount: &mut Mount<'m>,
@@ -396,7 +396,7 @@ impl<'m> Rejoin<'m> {
         is_accepted
     }
 
-    /// Takes back a request from the evicted core.
+    /// Takes back a request from the evicted client.
     fn on_aborted(&mut self, id: RequestId, mut request: Request<&'m mut [u8]>) {
         if let Some(handle) = self.reopening.remove(&id) {
             return self.on_reopened(handle, Err(OpError::Io));
@@ -415,14 +415,14 @@ impl<'m> Rejoin<'m> {
         self.is_due = true;
     }
 
-    /// Translates a result of the core. Returns whether the platform gets it.
+    /// Translates a result of the client. Returns whether the platform gets it.
     fn on_done(&mut self, id: RequestId, result: &mut Result<Reply, OpError>) -> bool {
         if let Some(handle) = self.reopening.remove(&id) {
             self.on_reopened(handle, *result);
             return false;
         }
         if let Some((want, lock)) = self.locking.remove(&id)
-            && self.is_between_cores()
+            && self.is_between_clients()
             && *result == Err(OpError::Io)
         {
             self.hold(id, Call::Lock(want, lock), Clearance::Unknown);
@@ -441,9 +441,9 @@ impl<'m> Rejoin<'m> {
         true
     }
 
-    /// Records a file that the core has opened, and returns the kernel's handle for it.
+    /// Records a file that the client has opened, and returns the kernel's handle for it.
     fn on_opened(&mut self, Opening { usage, user, .. }: Opening, ino: Ino, own: Handle) -> Handle {
-        let state = match self.is_between_cores() {
+        let state = match self.is_between_clients() {
             true => self.detach(usage, false),
             false => FileState::Open(own),
         };
@@ -453,7 +453,7 @@ impl<'m> Rejoin<'m> {
     fn on_reopened(&mut self, handle: Handle, result: Result<Reply, OpError>) {
         self.is_due = true;
         let state = match result {
-            _ if self.is_between_cores() => FileState::Detached,
+            _ if self.is_between_clients() => FileState::Detached,
             Ok(Reply::Opened(own)) => FileState::Open(own),
             Ok(_) | Err(_) => {
                 self.fail_users_of(handle, result.err().unwrap_or(OpError::Io));

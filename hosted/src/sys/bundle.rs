@@ -1,11 +1,11 @@
-//! Parcels: named values and open files that one process passes to another over a Unix socket.
+//! Bundles: named values and open files that one process passes to another over a Unix socket.
 //!
-//! A parcel is one byte with descriptors attached. The first is a memfd with a JSON object: the
+//! A bundle is one byte with descriptors attached. The first is a memfd with a JSON object: the
 //! values, and under `files` the names of the other descriptors.
 //!
 //! # Invariants
 //!
-//! * A parcel arrives whole or not at all, and sending one to an empty socket does not block.
+//! * A bundle arrives whole or not at all, and sending one to an empty socket does not block.
 //! * Its files stay open while it is in the socket, also across execve(2).
 
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -25,19 +25,19 @@ use std::os::unix::fs::FileExt;
 
 const FILES_MAX: usize = 64;
 
-/// A parcel.
+/// A bundle.
 #[derive(Debug)]
-pub struct Parcel {
+pub struct Bundle {
     /// A JSON object.
     pub values: Value,
     files: BTreeMap<String, OwnedFd>,
 }
 
-impl Parcel {
-    /// A parcel with this JSON object, and no files.
+impl Bundle {
+    /// A bundle with this JSON object, and no files.
     #[must_use]
-    pub fn new(values: Value) -> Parcel {
-        Parcel { values, files: BTreeMap::new() }
+    pub fn new(values: Value) -> Bundle {
+        Bundle { values, files: BTreeMap::new() }
     }
 
     /// Adds a copy of a descriptor.
@@ -116,17 +116,17 @@ impl Parcel {
         Ok(())
     }
 
-    /// Waits for a parcel, and removes it from the socket.
-    pub fn receive(socket: impl AsFd) -> io::Result<Parcel> {
-        Parcel::read(socket, RecvFlags::empty())
+    /// Waits for a bundle, and removes it from the socket.
+    pub fn receive(socket: impl AsFd) -> io::Result<Bundle> {
+        Bundle::read(socket, RecvFlags::empty())
     }
 
-    /// A copy of the parcel that is in the socket now.
-    pub fn peek(socket: impl AsFd) -> io::Result<Parcel> {
-        Parcel::read(socket, RecvFlags::PEEK | RecvFlags::DONTWAIT)
+    /// A copy of the bundle that is in the socket now.
+    pub fn peek(socket: impl AsFd) -> io::Result<Bundle> {
+        Bundle::read(socket, RecvFlags::PEEK | RecvFlags::DONTWAIT)
     }
 
-    fn read(socket: impl AsFd, flags: RecvFlags) -> io::Result<Parcel> {
+    fn read(socket: impl AsFd, flags: RecvFlags) -> io::Result<Bundle> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
         let (mut control, mut byte) = (RecvAncillaryBuffer::new(&mut space), [0]);
         let flags = flags | RecvFlags::CMSG_CLOEXEC;
@@ -142,7 +142,7 @@ impl Parcel {
             let file = files.next().ok_or_else(|| missing(&name))?;
             Ok((name, file))
         };
-        Ok(Parcel { files: names.into_iter().map(named).collect::<io::Result<_>>()?, values })
+        Ok(Bundle { files: names.into_iter().map(named).collect::<io::Result<_>>()?, values })
     }
 }
 
@@ -151,7 +151,7 @@ fn missing(name: &str) -> io::Error {
 }
 
 fn memfd_with(bytes: &[u8]) -> io::Result<File> {
-    let mut file = File::from(memfd_create("outrider-parcel", MemfdFlags::CLOEXEC)?);
+    let mut file = File::from(memfd_create("outrider-bundle", MemfdFlags::CLOEXEC)?);
     file.write_all(bytes).map(|()| file)
 }
 
@@ -163,22 +163,22 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    use super::{OsString, OsStringExt, Parcel, json};
+    use super::{Bundle, OsString, OsStringExt, json};
     use std::os::unix::net::UnixStream;
 
     #[test]
-    fn parcel_can_be_peeked_at_until_it_is_received() {
+    fn bundle_can_be_peeked_at_until_it_is_received() {
         let (sender, receiver) = UnixStream::pair().unwrap();
-        let (mut sent, name) = (Parcel::new(json!({ "n": 300 })), OsString::from_vec(vec![0xff]));
+        let (mut sent, name) = (Bundle::new(json!({ "n": 300 })), OsString::from_vec(vec![0xff]));
         sent.set_strings("name", &[&name]);
         sent.add_bytes("file", b"contents").unwrap();
         sent.send(sender).unwrap();
-        for parcel in [Parcel::peek(&receiver).unwrap(), Parcel::receive(&receiver).unwrap()] {
-            assert_eq!(parcel.bytes("file").unwrap(), b"contents");
-            assert_eq!(parcel.string("name").unwrap(), name);
-            assert_eq!(parcel.number::<u16>("n").unwrap(), 300);
-            assert!(parcel.number::<u8>("n").is_err() && !parcel.flag("absent"));
+        for bundle in [Bundle::peek(&receiver).unwrap(), Bundle::receive(&receiver).unwrap()] {
+            assert_eq!(bundle.bytes("file").unwrap(), b"contents");
+            assert_eq!(bundle.string("name").unwrap(), name);
+            assert_eq!(bundle.number::<u16>("n").unwrap(), 300);
+            assert!(bundle.number::<u8>("n").is_err() && !bundle.flag("absent"));
         }
-        assert!(Parcel::peek(&receiver).is_err());
+        assert!(Bundle::peek(&receiver).is_err());
     }
 }

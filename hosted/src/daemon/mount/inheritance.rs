@@ -1,7 +1,7 @@
 //! What a mount's process inherits from the previous one, and leaves to the next.
 //!
 //! A successor is started as `outrider mount --resume`, with the mount's other arguments. Its
-//! standard input is a socket with a [`Parcel`], which names one of three purposes:
+//! standard input is a socket with a [`Bundle`], which names one of three purposes:
 //!
 //! | purpose | started by | inherits |
 //! |---|---|---|
@@ -11,9 +11,10 @@
 //!
 //! # Invariants
 //!
-//! * The parcel of a reload stays in the socket until the new program [commits](Lineage::commit).
-//!   If it fails before that, it [runs the previous program](fall_back), which finds it there.
-//! * The core is not stepped before that point.
+//! * The bundle of a reload stays in the socket until the new program
+//!   [commits](Inheritance::commit). If it fails before that, it [runs the previous
+//!   program](fall_back), which finds it there.
+//! * The client is not stepped before that point.
 //! * Later releases read every [`VERSION`] that an earlier one writes. Values and files can be
 //!   added without a new version if ignoring them is harmless.
 
@@ -21,11 +22,11 @@ use super::program::{self, FAILURE_VARIABLE, Program};
 use super::{Config, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::mount::{Client, CrashState, State};
+use outrider_hosted::mount::{CrashState, MountNode, State};
 use outrider_hosted::platform::clock::{BootClock, add_paused_time};
 use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::parcel::Parcel;
 use outrider_hosted::sys::procfs::Process;
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use serde_json::json;
@@ -36,7 +37,7 @@ use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
-/// The version of the parcel's format.
+/// The version of the bundle's format.
 const VERSION: u64 = 1;
 /// The line that a successor writes to its socket when it has done what was asked.
 pub(super) const READY: &[u8] = b"ready\n";
@@ -63,15 +64,15 @@ impl Purpose {
     }
 }
 
-/// A process's place among those of one mount.
+/// Why a mount's process runs, and what it has from the previous one.
 #[derive(Debug)]
-pub(crate) struct Lineage {
+pub(crate) struct Inheritance {
     pub(super) purpose: Purpose,
     pub(super) program: Program,
     /// The command line of a successor.
     pub(super) arguments: Vec<OsString>,
     /// Empty in the first process.
-    pub(super) inherited: Parcel,
+    pub(super) inherited: Bundle,
     /// The inherited records, until they are imported.
     pub(super) state: State,
     pub(super) crash_state: CrashState,
@@ -85,19 +86,19 @@ fn invalid(error: impl std::fmt::Display) -> Failure {
     Failure::new(format!("cannot take over the mount: {error}"))
 }
 
-impl Lineage {
-    /// The lineage of a mount's first process. Call it before the process enters a namespace.
-    pub(crate) fn first(enters_namespace: bool) -> Result<Lineage, Failure> {
+impl Inheritance {
+    /// The inheritance of a mount's first process. Call it before the process enters a namespace.
+    pub(crate) fn first(enters_namespace: bool) -> Result<Inheritance, Failure> {
         let program = Program::current(enters_namespace)
             .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
-        Ok(Lineage::new(Purpose::Mount, program, Parcel::new(json!({}))))
+        Ok(Inheritance::new(Purpose::Mount, program, Bundle::new(json!({}))))
     }
 
-    fn new(purpose: Purpose, program: Program, inherited: Parcel) -> Lineage {
+    fn new(purpose: Purpose, program: Program, inherited: Bundle) -> Inheritance {
         let (state, crash_state, crash_state_file) = Default::default();
         let arguments = inherited.strings("arguments").unwrap_or_default();
         let crashes = inherited.number("crashes").ok().zip(inherited.number("restarted_at").ok());
-        Lineage {
+        Inheritance {
             purpose,
             program,
             arguments,
@@ -114,21 +115,21 @@ impl Lineage {
         self.arguments = arguments;
     }
 
-    /// The lineage of a successor, from its standard input.
-    pub(crate) fn inherit() -> Result<Lineage, Failure> {
-        let mut parcel = Parcel::peek(io::stdin()).map_err(invalid)?;
-        let version: u64 = parcel.number("version").map_err(invalid)?;
+    /// The inheritance of a successor, from its standard input.
+    pub(crate) fn inherit() -> Result<Inheritance, Failure> {
+        let mut bundle = Bundle::peek(io::stdin()).map_err(invalid)?;
+        let version: u64 = bundle.number("version").map_err(invalid)?;
         let purposes = [Purpose::Trial, Purpose::Reload, Purpose::Restart];
-        let purpose = purposes.into_iter().find(|it| parcel.values["purpose"] == it.name());
+        let purpose = purposes.into_iter().find(|it| bundle.values["purpose"] == it.name());
         let purpose = purpose.filter(|_| version == VERSION).ok_or_else(|| {
             invalid(format!("its state has format {version}, which this version cannot read"))
         })?;
         // The kernel has named the process after the link in `/proc`.
-        if let Some(name) = parcel.values["name"].as_str().and_then(|it| CString::new(it).ok()) {
+        if let Some(name) = bundle.values["name"].as_str().and_then(|it| CString::new(it).ok()) {
             let _ = rustix::thread::set_name(&name);
         }
-        add_paused_time(Duration::from_nanos(parcel.number("paused_ns").unwrap_or(0)));
-        Ok(Lineage::new(purpose, Program::unpack(&mut parcel).map_err(invalid)?, parcel))
+        add_paused_time(Duration::from_nanos(bundle.number("paused_ns").unwrap_or(0)));
+        Ok(Inheritance::new(purpose, Program::unpack(&mut bundle).map_err(invalid)?, bundle))
     }
 
     /// Whether the process only checks that it could take over.
@@ -157,7 +158,11 @@ impl Lineage {
     }
 
     /// Passes the inherited state to a new node, and starts the crash state.
-    pub(super) fn import(&mut self, config: &Config<'_>, node: &mut Client) -> Result<(), Failure> {
+    pub(super) fn import(
+        &mut self,
+        config: &Config<'_>,
+        node: &mut MountNode,
+    ) -> Result<(), Failure> {
         if self.is_successor() && self.inherited.values["volume"] != config.volume.fsid() {
             return Err(invalid(format!("{} holds another volume now", config.device.display())));
         }
@@ -204,9 +209,9 @@ impl Lineage {
         }
     }
 
-    /// The parcel for a successor, with the values that all purposes share.
-    pub(super) fn parcel(&self, config: &Config<'_>, purpose: Purpose) -> io::Result<Parcel> {
-        let mut parcel = Parcel::new(json!({
+    /// The bundle for a successor, with the values that all purposes share.
+    pub(super) fn bundle(&self, config: &Config<'_>, purpose: Purpose) -> io::Result<Bundle> {
+        let mut bundle = Bundle::new(json!({
             "version": VERSION,
             "purpose": purpose.name(),
             "name": Process::current().name(),
@@ -214,16 +219,16 @@ impl Lineage {
             "crashes": self.crashes.map(|(count, _)| count),
             "restarted_at": self.crashes.map(|(_, at)| at),
         }));
-        parcel.set_strings("arguments", &self.arguments);
-        self.program.pack(&mut parcel).map(|()| parcel)
+        bundle.set_strings("arguments", &self.arguments);
+        self.program.pack(&mut bundle).map(|()| bundle)
     }
 
-    /// The parcel that the watchdog needs for a restart, but for the connection. `None` if there is
+    /// The bundle that the watchdog needs for a restart, but for the connection. `None` if there is
     /// to be none.
-    pub(super) fn restart_parcel(&self, config: &Config<'_>) -> io::Result<Option<Parcel>> {
+    pub(super) fn restart_bundle(&self, config: &Config<'_>) -> io::Result<Option<Bundle>> {
         let Some(crash_state) = &self.crash_state_file else { return Ok(None) };
-        let mut parcel = self.parcel(config, Purpose::Restart)?;
-        parcel.add("crash_state", crash_state).map(|()| Some(parcel))
+        let mut bundle = self.bundle(config, Purpose::Restart)?;
+        bundle.add("crash_state", crash_state).map(|()| Some(bundle))
     }
 
     /// The request that this process has yet to answer: the time for which it was paused, or the
@@ -246,36 +251,36 @@ pub(crate) fn identify(arguments: &[OsString]) -> String {
     essential.map(|it| it.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Closes the socket on standard input, and with it the files of a parcel in it.
+/// Closes the socket on standard input, and with it the files of a bundle in it.
 pub(super) fn release_standard_input() -> io::Result<()> {
     Ok(rustix::stdio::dup2_stdin(File::open("/dev/null")?)?)
 }
 
 /// Proves to the mount that this program could take over: builds a node, and imports the state.
-pub(crate) fn run_trial(config: &Config<'_>, mut lineage: Lineage) -> Result<(), Failure> {
+pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Result<(), Failure> {
     let report = || rustix::io::write(io::stdin(), DEFERS_AND_READY).map(drop).map_err(invalid);
-    drop(Parcel::receive(io::stdin()).map_err(invalid)?);
+    drop(Bundle::receive(io::stdin()).map_err(invalid)?);
     let waker = Waker::new().map_err(invalid)?;
-    let (mut pump, ..) = setup::build_node(config, &waker, lineage.nonce())?;
+    let (mut pump, ..) = setup::build_node(config, &waker, inheritance.nonce())?;
     report()?;
-    lineage.inherited = Parcel::receive(io::stdin()).map_err(invalid)?;
-    lineage.import(config, pump.node_mut())?;
+    inheritance.inherited = Bundle::receive(io::stdin()).map_err(invalid)?;
+    inheritance.import(config, pump.node_mut())?;
     report()
 }
 
 /// Runs the previous program again, if this one has failed in a reload before it committed.
 /// Otherwise returns the failure.
 pub(crate) fn fall_back(failure: Failure) -> Failure {
-    if let Ok(parcel) = Parcel::peek(io::stdin())
+    if let Ok(bundle) = Bundle::peek(io::stdin())
         && std::env::var_os(FAILURE_VARIABLE).is_none()
         && let (Ok(previous), Ok(arguments)) =
-            (parcel.file("previous"), parcel.strings("arguments"))
+            (bundle.file("previous"), bundle.strings("arguments"))
     {
         let reason = format!("the new program has failed: {}", failure.what);
         log::flush();
         let mut command = program::command(&previous, &arguments);
         command.env(FAILURE_VARIABLE, &reason);
-        let error = program::execute(&mut command, parcel.flag("previous_defers_signals"));
+        let error = program::execute(&mut command, bundle.flag("previous_defers_signals"));
         return Failure::new(format!("{reason}; and so has the previous one: {error}"));
     }
     failure

@@ -1,9 +1,10 @@
-//! The process's [write gate](Gate), for threads that block in their writes.
+//! The process's [write barrier](Gate), for threads that block in their writes.
 //!
 //! # Invariants
 //!
 //! * Every write, discard and flush of a daemon passes through it.
-//! * A gate that no [keeper](super::reservation::Keeper) manages is always open, and takes no lock.
+//! * A barrier that no [keeper](super::reservation::Keeper) manages is always open, and takes no
+//!   lock.
 //! * Its lock is never held during a write, or while another lock is taken.
 
 use crate::sync::{locked, unpoisoned};
@@ -14,29 +15,29 @@ use std::{fmt, io};
 
 type Hook = Box<dyn Fn() + Send + Sync>;
 
-/// A write that has had no effect, and must be tried again when the gate no longer holds writes.
+/// A write that has had no effect, and must be tried again when the barrier no longer holds writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Held;
 
-/// The gate that all of a process's handles on the device share.
+/// The barrier that all of a process's handles on the device share.
 #[derive(Default)]
-pub struct WriteGate {
-    gate: Mutex<Gate>,
+pub struct WriteBarrier {
+    barrier: Mutex<Gate>,
     released: Condvar,
-    /// Called when the device has refused a write. Set if the gate is managed.
+    /// Called when the device has refused a write. Set if the barrier is managed.
     conflict_hook: OnceLock<Hook>,
     /// Called when writes are no longer held.
     release_hook: OnceLock<Hook>,
 }
 
-impl fmt::Debug for WriteGate {
+impl fmt::Debug for WriteBarrier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.gate.fmt(f)
+        self.barrier.fmt(f)
     }
 }
 
-impl WriteGate {
-    /// Closes the gate, before the first write, and leaves it to the caller to open it.
+impl WriteBarrier {
+    /// Closes the barrier, before the first write, and leaves it to the caller to open it.
     pub(crate) fn manage(&self, conflict_hook: impl Fn() + Send + Sync + 'static) {
         assert!(self.conflict_hook.set(Box::new(conflict_hook)).is_ok(), "it is already managed");
     }
@@ -46,13 +47,13 @@ impl WriteGate {
         assert!(self.release_hook.set(Box::new(hook)).is_ok(), "the release hook is already set");
     }
 
-    /// Calls `act` with the gate's state, and restarts held writes if that releases them.
+    /// Calls `act` with the barrier's state, and restarts held writes if that releases them.
     pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Gate) -> R) -> R {
-        let mut gate = locked(&self.gate);
-        let was_holding = gate.passage() == Passage::Hold;
-        let result = act(&mut gate);
-        let is_released = was_holding && gate.passage() != Passage::Hold;
-        drop(gate);
+        let mut barrier = locked(&self.barrier);
+        let was_holding = barrier.passage() == Passage::Hold;
+        let result = act(&mut barrier);
+        let is_released = was_holding && barrier.passage() != Passage::Hold;
+        drop(barrier);
         if is_released {
             self.released.notify_all();
             self.release_hook.get().into_iter().for_each(|hook| hook());
@@ -62,38 +63,38 @@ impl WriteGate {
 
     /// Whether a write would be held now.
     pub(crate) fn is_holding(&self) -> bool {
-        self.conflict_hook.get().is_some() && locked(&self.gate).passage() == Passage::Hold
+        self.conflict_hook.get().is_some() && locked(&self.barrier).passage() == Passage::Hold
     }
 
-    /// Runs a write, unless the gate holds it.
+    /// Runs a write, unless the barrier holds it.
     pub(crate) fn try_pass<T>(
         &self,
         write: impl FnOnce() -> io::Result<T>,
     ) -> Result<io::Result<T>, Held> {
         let Some(conflict_hook) = self.conflict_hook.get() else { return Ok(write()) };
-        let passage = locked(&self.gate).begin();
+        let passage = locked(&self.barrier).begin();
         let result = match passage {
             Passage::Open => write(),
             Passage::Hold => return Err(Held),
             Passage::Fail => return Ok(Err(Errno::CANCELED.into())),
         };
         let error = result.as_ref().err().and_then(Errno::from_io_error);
-        if !locked(&self.gate).end(error == Some(Errno::BADE)) {
+        if !locked(&self.barrier).end(error == Some(Errno::BADE)) {
             return Ok(result);
         }
         conflict_hook();
         Err(Held)
     }
 
-    /// Runs a write, and waits while the gate holds it.
+    /// Runs a write, and waits while the barrier holds it.
     pub(crate) fn pass<T>(&self, mut write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
         loop {
             if let Ok(result) = self.try_pass(&mut write) {
                 return result;
             }
-            let holds = |gate: &mut Gate| gate.passage() == Passage::Hold;
-            let gate: MutexGuard<'_, Gate> = locked(&self.gate);
-            drop(unpoisoned(self.released.wait_while(gate, holds)));
+            let holds = |barrier: &mut Gate| barrier.passage() == Passage::Hold;
+            let barrier: MutexGuard<'_, Gate> = locked(&self.barrier);
+            drop(unpoisoned(self.released.wait_while(barrier, holds)));
         }
     }
 }
