@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! * No socket call blocks, so a slow peer delays no other.
-//! * A peer has [`PEER_TIMEOUT`] to send its whole request, and as long to take the response.
-//! * At most [`PEERS_MAX`] connections are open. A further one replaces the oldest.
+//! * A peer has `PEER_TIMEOUT` to send its whole request, and as long to take the response.
+//! * At most `PEERS_MAX` connections are open. A further one replaces the oldest.
 //! * A response is built after its request arrived. Requests that arrive together share one.
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};

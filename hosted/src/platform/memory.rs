@@ -123,7 +123,7 @@ impl HeapBuffers {
         buffer
     }
 
-    /// Frees a buffer, or returns it if it did not come from [`lend`](Self::as_region).
+    /// Frees a buffer, or returns it if it did not come from [`lend`](Self::lend).
     #[expect(unsafe_code, reason = "a leaked box has no safe way back")]
     pub(crate) fn free(&mut self, buffer: &'static mut [u8]) -> Option<&'static mut [u8]> {
         if !self.lent.remove(&(buffer.as_ptr().addr(), buffer.len())) {
