@@ -37,6 +37,13 @@
 //! | `failure`, `handover` | the end of the mount, and the state that outlives it |
 //! | `status`, `trace` | what an observer sees |
 //!
+//! # Deadlines
+//!
+//! A part's step returns [`Next`], so a timer is a field of its part and a test in that step. A
+//! part that gives work to an earlier part of the step returns [`Next::Again`]. A step follows each
+//! event, request and resumption; any other call of the platform that gives a part work sets
+//! `next`.
+//!
 //! # Invariants
 //!
 //! * Every accepted request gets one [`Answer::Done`], which returns its buffer. An [`Op::Forget`]
@@ -54,9 +61,8 @@
 //!   transactions are empty ones, which advance its sequence number.
 
 use crate::arena::Arena;
-use crate::format::wire::Kind;
 use crate::mutant::{Mutant, is_active};
-use crate::node::{Action, Event, More, Node};
+use crate::node::{Action, Event, More, Next, Node};
 use bad_blocks::BadBlocks;
 use commit::Commit;
 use commit::syncs::Syncs;
@@ -173,6 +179,8 @@ pub struct Mount<'m> {
     trace: trace::MountTrace,
     /// Attempts on the fast path since the last step.
     fast_streak: u32,
+    /// When the parts need their next step.
+    next: Next,
 }
 
 impl<'m> Mount<'m> {
@@ -219,6 +227,7 @@ impl<'m> Mount<'m> {
             handover: Handover::default(),
             trace: trace::MountTrace::default(),
             fast_streak: 0,
+            next: Next::Again,
         })
     }
 
@@ -298,46 +307,87 @@ impl<'m> Mount<'m> {
         call(space, &mut space::Borrowed { mount, engine, link, statfs, commit, orphans })
     }
 
-    fn step_quotas(&mut self, now: Instant) -> More {
-        self.note_quota_root();
+    /// Notes whether the lease has expired.
+    fn step_lease(&mut self, now: Instant) -> Next {
+        self.link.lease.set_expired(self.engine.locks.is_suspended(now));
+        if self.link.lease.is_expired() {
+            self.engine.locks.expire_pending_replies();
+        }
+        if is_active(Mutant::EvictionByLease) && self.state() == MountState::Suspended {
+            self.on_evicted(now);
+        }
+        self.lease_end().filter(|_| !is_active(Mutant::AnswerAfterLease)).into()
+    }
+
+    /// Ends the waits that must end even without a lease.
+    fn step_waits(&mut self, now: Instant) -> Next {
         let mount = self.conditions();
-        let Mount { engine, link, orphans, .. } = self;
-        self.quotas.step(now, &mut quotas::Borrowed { mount, engine, link, orphans })
+        let Mount { engine, link, .. } = self;
+        file_locks::step(now, mount, engine, link);
+        if mount.has_ended() {
+            aborts::fail_all(now, engine);
+            return Next::Idle;
+        }
+        aborts::end_interrupted(now, mount, engine);
+        if mount.is_preparing_reload {
+            aborts::abandon_background(now, engine);
+        }
+        self.waiters.end_awaits(now, mount, engine);
+        let next = self.statfs.step(now, mount, &mut self.orphans, engine, link);
+        self.with_space(|space, cx| space.step_checks(now, cx));
+        next
     }
 
-    fn step_declarations(&mut self, now: Instant) -> More {
-        self.declarations.step(now, self.conditions(), &mut self.engine, &mut self.link);
-        More::No
+    /// Runs operations, and makes their changes durable.
+    fn step_under_lease(&mut self, now: Instant) -> Next {
+        let mount = self.conditions();
+        self.retries.step(now, &mut self.engine);
+        let mut next = self.step_fills(now);
+        next |= self.revokes.step(now, &mut self.commit, &mut self.engine);
+        next |= self.step_operations(now);
+        self.note_quota_root();
+        let Mount { engine, link, orphans, commit, syncs, .. } = self;
+        next |= self.quotas.step(now, &mut quotas::Borrowed { mount, engine, link, orphans });
+        next |= self.declarations.step(now, mount, engine, link);
+        next |= commit.step(now, mount, syncs, engine, link);
+        next |= syncs.step(now, mount, || commit.dirty_since_ms(now, link), engine, link);
+        next |= commit.send(now, mount, engine, link);
+        next | orphans.step(now, mount, engine)
     }
 
-    fn step_membership(&mut self, now: Instant) {
+    /// Steps the parts that have work in any state of the mount.
+    fn step_background(&mut self, now: Instant) -> Next {
+        let mount = self.conditions();
+        let mut next = prefetch::step(now, mount, &mut self.engine);
+        next |= self.with_space(|space, cx| space.step(now, cx));
+        let Mount { engine, link, orphans, commit, .. } = self;
+        next |= self.compaction.step(now, mount, engine, link);
+        next |= self.trimmer.step(now, mount, orphans, commit, engine, link);
+        self.bad_blocks.collect(mount, engine);
+        // These two change the conditions.
+        next |= self.freeze.step(now, mount, engine, link);
+        next | self.step_snapshot(now)
+    }
+
+    fn step_membership(&mut self, now: Instant) -> Next {
         let mount = self.conditions();
         if matches!(mount.lifecycle, Lifecycle::Joining | Lifecycle::Mounted) {
-            return;
+            return Next::Idle;
         }
         let has_freed =
             self.orphans.is_empty() && !space::has_last_trims(mount, &self.engine, &self.link);
         let work = Remaining { is_drained: self.is_drained(), has_freed };
-        self.membership.step(now, mount, work, &mut self.engine, &mut self.link);
+        self.membership.step(now, mount, work, &mut self.engine, &mut self.link)
     }
 
-    fn step_snapshot(&mut self, now: Instant) -> More {
-        let Some(server) = &mut self.snapshot else { return More::No };
+    fn step_snapshot(&mut self, now: Instant) -> Next {
+        let Some(server) = &mut self.snapshot else { return Next::Idle };
         server.step(now, &mut self.membership, &mut self.engine, &mut self.link).unwrap_or_else(
             |refusal| {
                 self.refuse(now, refusal);
-                More::Yes
+                Next::Again
             },
         )
-    }
-
-    fn step_trimmer(&mut self, now: Instant) {
-        let is_freeing =
-            self.trimmer.awaits_frees() && self.orphans.is_freeing(self.conditions(), &self.engine);
-        if let Some(until) = self.trimmer.step(now, self.conditions(), is_freeing, &mut self.link) {
-            self.orphans.expedite();
-            self.commit.expedite_frees(until);
-        }
     }
 }
 
@@ -358,88 +408,21 @@ impl<'m> Node<'m> for Mount<'m> {
 
     fn step(&mut self, now: Instant) -> More {
         self.trace_changes(now);
-        self.step_messages(now);
-        self.link.lease.set_expired(self.engine.locks.is_suspended(now));
-        if self.link.lease.is_expired() {
-            self.engine.locks.expire_pending_replies();
-        }
-        if self.link.lease.is_expired()
-            && self.membership.lifecycle() == Lifecycle::Mounted
-            && is_active(Mutant::EvictionByLease)
-        {
-            self.on_evicted(now);
-        }
-        file_locks::step(now, self.conditions(), &mut self.engine, &self.link);
-        if !self.has_ended() {
-            aborts::end_interrupted(now, self.conditions(), &mut self.engine);
-            if self.handover.is_preparing {
-                aborts::abandon_background(now, &mut self.engine);
-            }
-            self.waiters.end_awaits(now, self.conditions(), &mut self.engine);
-            self.statfs.step(
-                now,
-                self.conditions(),
-                &mut self.orphans,
-                &mut self.engine,
-                &self.link,
-            );
-            self.with_space(|space, cx| space.step_checks(now, cx));
-        }
-        let mut more = More::No;
+        let mut next = self.step_messages(now);
+        next |= self.step_lease(now);
+        next |= self.step_waits(now);
         if self.may_submit() {
-            self.retries.step(now, &mut self.engine);
-            for more_of in [
-                self.step_fills(now),
-                self.revokes.step(now, &mut self.commit, &mut self.engine),
-                self.step_operations(now),
-                self.step_declarations(now),
-                self.commit.step(now, self.conditions(), &self.syncs, &mut self.engine, &self.link),
-                self.step_quotas(now),
-                self.syncs.step(
-                    now,
-                    self.conditions(),
-                    || self.commit.dirty_since_ms(now, &self.link),
-                    &mut self.engine,
-                    &self.link,
-                ),
-            ] {
-                more = if more_of == More::Yes { More::Yes } else { more };
-            }
-            let mount = self.conditions();
-            self.orphans.step(now, mount, &mut self.engine);
-        } else if self.has_ended() {
-            aborts::fail_all(now, &mut self.engine);
+            next |= self.step_under_lease(now);
         }
-        if prefetch::step(now, self.conditions(), &mut self.engine) == More::Yes {
-            more = More::Yes;
-        }
-        self.commit.send(now, self.conditions(), &mut self.engine, &mut self.link);
-        if self.with_space(|space, cx| space.step(now, cx)) == More::Yes {
-            more = More::Yes;
-        }
-        if self.compaction.step(now, self.conditions(), &mut self.engine, &mut self.link)
-            == More::Yes
-        {
-            more = More::Yes;
-        }
-        if self.step_snapshot(now) == More::Yes {
-            more = More::Yes;
-        }
-        if self.freeze.step(now, self.conditions(), &mut self.engine, &mut self.link) == More::Yes {
-            more = More::Yes;
-        }
-        self.step_trimmer(now);
-        self.bad_blocks.collect(self.conditions(), &mut self.engine);
-        self.step_requests(now);
-        self.step_membership(now);
+        next |= self.step_background(now);
+        next |= self.step_requests(now);
+        next |= self.step_membership(now);
         // Serialize this step's requests and answers into the send buffers.
         self.link.leader.session.step(now);
         self.trace_changes(now);
-        match self.step_actions(now) {
-            More::Yes => More::Yes,
-            More::No if self.has_ready() => More::Yes,
-            More::No => more,
-        }
+        next |= self.step_actions(now);
+        self.next = next | Next::again_if(self.has_ready());
+        self.next.more()
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
@@ -447,41 +430,8 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let up =
-            self.link.is_up() && !self.membership.is_quiescing() && self.link.can_send(Kind::Root);
-        let root = up.then(|| self.link.lease.renewal_due()).flatten();
-        let statfs = self
-            .statfs
-            .request_time(&self.engine)
-            .filter(|_| up && StatfsCache::can_send(&self.link));
-        let mount = self.conditions();
-        let works = mount.may_submit;
-        let due = [
-            self.link.leader.poll_timeout(),
-            root,
-            statfs,
-            self.orphans.poll_timeout(mount, up, &self.link),
-            self.space.retry_time(&self.engine),
-            works.then(|| self.engine.locks.poll_timeout()).flatten(),
-            works.then(|| self.engine.slots.next_time()).flatten(),
-            self.engine.slots.next_signal(),
-            self.engine.file_locks.poll_timeout(),
-            self.commit.poll_timeout(mount, &self.syncs, &self.engine, &self.link),
-            self.quotas.poll_timeout(mount, &self.engine.fs, &self.link),
-            self.declarations.poll_timeout(mount),
-            self.syncs.poll_timeout(mount, &self.engine, &self.link),
-            self.compaction.poll_timeout(mount, &self.engine, &self.link),
-            self.trimmer.poll_timeout(mount, &self.link),
-            self.waiters.report_time(mount, &self.engine, &self.link),
-            self.bad_blocks.report_timeout(mount, &self.link),
-            self.membership.poll_timeout(),
-            self.freeze.deadline(),
-            self.link.device_check_timeout(mount),
-            (works || self.has_inherited_lease())
-                .then_some(self.link.lease.until())
-                .filter(|_| !is_active(Mutant::AnswerAfterLease)),
-        ];
-        due.into_iter().flatten().min()
+        (self.next | self.link.leader.poll_timeout() | self.engine.timers(self.may_submit()))
+            .deadline()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {

@@ -22,7 +22,7 @@ use crate::client::op::query::Query;
 use crate::client::op::quota::QuotaOp;
 use crate::client::op::{self, Op, OpError};
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// Operation attempts per step.
@@ -35,19 +35,19 @@ const FAILURES_MAX: u8 = 5;
 impl Mount<'_> {
     /// Runs the ready operations. If any ran, another step is needed: it may wait for another
     /// component, or have released something that one waits for.
-    pub(super) fn step_operations(&mut self, now: Instant) -> More {
+    pub(super) fn step_operations(&mut self, now: Instant) -> Next {
         self.fast_streak = 0;
         self.step_lock_waiters(now);
         self.engine.zeroing.step(&mut self.engine.slots, &mut self.engine.locks);
         self.engine.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
-        let mut more = More::No;
+        let mut next = Next::Idle;
         for _ in 0..ATTEMPTS_PER_STEP {
             let Some(at) = self.engine.slots.start_oldest_ready() else { break };
             self.run(now, at);
             self.trace_wait(now, at);
-            more = More::Yes;
+            next = Next::Again;
         }
-        more
+        next
     }
 
     /// Tries to run a request that was just submitted or resumed. If this returns true, it has an

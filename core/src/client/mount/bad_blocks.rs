@@ -21,10 +21,11 @@ use super::engine::Engine;
 use super::link::Link;
 use crate::error::Error;
 use crate::format::bad_block::{BadBlock, Cause};
+use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::FEATURE_BAD_BLOCKS;
 use crate::format::wire::message::{ClientRequest, Verdict};
-use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -152,31 +153,26 @@ impl BadBlocks {
         }
     }
 
-    /// The index of the next report, and its time.
-    fn next_report(&self, mount: Conditions, link: &Link<'_>) -> Option<(usize, Instant)> {
-        let entries = self.0.iter().enumerate();
-        let due = entries.filter(|(_, entry)| entry.report == Report::Due);
-        let (at, entry) = due.min_by_key(|(_, entry)| entry.not_before)?;
-        let can_send = mount.lifecycle == Lifecycle::Mounted
-            && link.is_up()
-            && link.has_features(FEATURE_BAD_BLOCKS)
-            && link.can_send(Kind::ReportBadBlock);
-        (can_send && !is_active(Mutant::BadBlockNotReported)).then_some((at, entry.not_before))
-    }
-
-    /// The time at which a report is due.
-    pub(super) fn report_timeout(&self, mount: Conditions, link: &Link<'_>) -> Option<Instant> {
-        self.next_report(mount, link).map(|(_, at)| at)
-    }
-
     /// Sends the next report, if one is due.
-    pub(super) fn send_report(&mut self, now: Instant, mount: Conditions, link: &mut Link<'_>) {
-        let Some((at, _)) = self.next_report(mount, link).filter(|(_, at)| *at <= now) else {
-            return;
-        };
-        if link.send(&ClientRequest::ReportBadBlock(self.0[at].bad)) {
-            self.0[at].report = Report::Sent;
+    pub(super) fn send_report(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        link: &mut Link<'_>,
+    ) -> Next {
+        let may_report = mount.lifecycle == Lifecycle::Mounted
+            && link.has_features(FEATURE_BAD_BLOCKS)
+            && !is_active(Mutant::BadBlockNotReported);
+        let due = self.0.iter_mut().filter(|entry| may_report && entry.report == Report::Due);
+        let Some(entry) = due.min_by_key(|entry| entry.not_before) else { return Next::Idle };
+        if now < entry.not_before {
+            return Next::At(entry.not_before);
         }
+        // The session takes one report at a time, so the next waits for an answer.
+        if link.send(&ClientRequest::ReportBadBlock(entry.bad)) {
+            entry.report = Report::Sent;
+        }
+        Next::Idle
     }
 
     /// Handles the answer to a report.

@@ -40,7 +40,7 @@ use crate::format::Seq;
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::{More, Next};
 use crate::trace::TraceEvent;
 use core::time::Duration;
 use empty::EmptyCommits;
@@ -111,11 +111,6 @@ impl Commit {
         link.clock_ms(now).saturating_sub(age.as_millis() as u64)
     }
 
-    /// The earliest time at which a transaction may begin.
-    fn begins_at(&self) -> Instant {
-        self.not_before.max(self.loan_retry_at)
-    }
-
     /// Updates the failure delay, the dirty age and the dirty budget. Returns true if more budget
     /// is available than when `before` items were dirty.
     fn update_dirty_budget(&mut self, now: Instant, before: u32, engine: &mut Engine<'_>) -> bool {
@@ -133,21 +128,31 @@ impl Commit {
         is_wider || engine.items.usage().dirty_items < before
     }
 
-    /// Whether a trigger applies and no delay does.
-    fn is_due(&self, now: Instant, mount: Conditions, syncs: &Syncs, engine: &Engine<'_>) -> bool {
-        if !mount.may_submit || awaits_device(engine) || self.begins_at() > now {
-            return false;
+    /// The time at which the next transaction begins, unless an event comes first.
+    fn begin_time(
+        &self,
+        now: Instant,
+        mount: Conditions,
+        syncs: &Syncs,
+        engine: &Engine<'_>,
+    ) -> Option<Instant> {
+        if !engine.transactions.is_idle() || awaits_device(engine) {
+            return None;
         }
         let (usage, (items_max, chunks_max)) = (engine.items.usage(), engine.items.dirty_max());
-        self.is_awaited(mount, syncs, engine)
+        let is_wanted = self.is_awaited(mount, syncs, engine)
             || engine.journal.is_transaction_wanted()
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || engine.loans.is_transaction_wanted()
             || (self.expedite_until > now && engine.loans.blocks.freed.count() > 0)
-            || self.dirty_until(engine).is_some_and(|at| at <= now)
-            || self.empty.next_time(mount, engine).is_some_and(|at| at <= now)
-            || (mount.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0)
+            || (mount.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0);
+        let times = [
+            is_wanted.then_some(now),
+            self.dirty_until(engine),
+            self.empty.next_time(mount, engine),
+        ];
+        Some(times.into_iter().flatten().min()?.max(self.not_before).max(self.loan_retry_at))
     }
 
     fn is_awaited(&self, mount: Conditions, syncs: &Syncs, engine: &Engine<'_>) -> bool {
@@ -169,30 +174,6 @@ impl Commit {
         self.dirty_since.map(|since| since.plus(age))
     }
 
-    /// The time at which the next transaction begins without a new trigger, or a refused one is
-    /// resent.
-    pub(super) fn poll_timeout(
-        &self,
-        mount: Conditions,
-        syncs: &Syncs,
-        engine: &Engine<'_>,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        if !mount.is_operating || link.lease.is_expired() {
-            return None;
-        }
-        if !engine.transactions.is_idle() {
-            return can_send(mount, engine, link).then_some(self.not_before);
-        }
-        if awaits_device(engine) {
-            return None;
-        }
-        let asked = self.is_awaited(mount, syncs, engine);
-        let times = [self.dirty_until(engine), self.empty.next_time(mount, engine)];
-        let at = if asked { Some(Instant(0)) } else { times.into_iter().flatten().min() };
-        at.map(|at| at.max(self.begins_at()))
-    }
-
     /// Handles the refusal of the transaction.
     pub(super) fn on_refused(&mut self, now: Instant, error: ErrorCode, engine: &mut Engine<'_>) {
         engine.transactions.handle_refused(&mut engine.items, &mut engine.loans, error);
@@ -207,24 +188,24 @@ impl Commit {
         syncs: &Syncs,
         engine: &mut Engine<'_>,
         link: &Link<'_>,
-    ) -> More {
+    ) -> Next {
         let dirty = engine.items.usage().dirty_items;
-        let mut more = engine.transactions.step(&mut engine.items, &mut engine.loans, COPY_BUDGET);
-        let is_drained = more == More::No;
+        let more = engine.transactions.step(&mut engine.items, &mut engine.loans, COPY_BUDGET);
+        let mut next = Next::from(more);
         if self.update_dirty_budget(now, dirty, engine) {
             engine.slots.wake(|park| *park == Park::Durable);
-            more = More::Yes;
+            next = Next::Again;
         }
-        let begins =
-            is_drained && engine.transactions.is_idle() && self.is_due(now, mount, syncs, engine);
-        if begins && self.begin(now, syncs, engine, link) == More::Yes {
-            more = More::Yes;
+        if more == More::No
+            && let Some(at) = self.begin_time(now, mount, syncs, engine)
+        {
+            next |= if now < at { Next::At(at) } else { self.begin(now, syncs, engine, link) };
         }
         if !engine.transactions.is_copying() && engine.slots.waits(|park| *park == Park::Snapshot) {
             engine.slots.wake(|park| *park == Park::Snapshot);
-            return More::Yes;
+            next = Next::Again;
         }
-        more
+        next
     }
 
     fn begin(
@@ -233,7 +214,7 @@ impl Commit {
         syncs: &Syncs,
         engine: &mut Engine<'_>,
         link: &Link<'_>,
-    ) -> More {
+    ) -> Next {
         match engine.transactions.begin(&mut engine.items, &mut engine.loans, engine.root) {
             Ok(begun) => {
                 self.trace_started(now, syncs, engine);
@@ -248,12 +229,12 @@ impl Commit {
                 if begun.is_none() {
                     notify_durable(now, engine);
                 }
-                More::Yes
+                Next::Again
             }
-            Err(BeginError::Closed | BeginError::Busy) => More::No,
+            Err(BeginError::Closed | BeginError::Busy) => Next::Idle,
             Err(BeginError::Loan) => {
                 self.loan_retry_at = engine.retry_time(now);
-                More::No
+                Next::At(self.loan_retry_at)
             }
         }
     }
@@ -265,10 +246,14 @@ impl Commit {
         mount: Conditions,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) {
-        if can_send(mount, engine, link)
-            && self.not_before <= now
-            && let Some(transaction) = engine.transactions.message()
+    ) -> Next {
+        if !can_send(mount, engine, link) {
+            return Next::Idle;
+        }
+        if now < self.not_before {
+            return Next::At(self.not_before);
+        }
+        if let Some(transaction) = engine.transactions.message()
             && link.send(&ClientRequest::Transaction(transaction))
         {
             let (seq, number) = (seq_in_flight(engine), transaction.number);
@@ -277,6 +262,7 @@ impl Commit {
             self.sent_at = now;
             engine.transactions.handle_sent();
         }
+        Next::Idle
     }
 
     /// Handles the leader's record of the transaction: its journal entries are void.

@@ -13,7 +13,7 @@ use super::{Lifecycle, Violation};
 use crate::client::compact::Compactor;
 use crate::format::wire::message::ClientRequest;
 use crate::format::wire::{ErrorCode, Kind};
-use crate::node::More;
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// The part of a mount that compacts for the leader.
@@ -26,40 +26,25 @@ pub(super) struct Compaction {
 impl Compaction {
     /// Advances the compactions, and reports their results.
     pub(super) fn step(
-        &mut self,
+        &self,
         now: Instant,
         mount: Conditions,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) -> More {
-        match mount.lifecycle {
-            Lifecycle::Joining | Lifecycle::Mounted => {}
-            Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
-                engine.compactor.close();
-            }
+    ) -> Next {
+        let compactor = &mut engine.compactor;
+        if !matches!(mount.lifecycle, Lifecycle::Joining | Lifecycle::Mounted) {
+            compactor.close();
         }
-        let mut more = if mount.may_submit { engine.compactor.step() } else { More::No };
-        if engine.compactor.read_from(engine.reader.cache()) {
-            more = More::Yes;
+        let mut next = if mount.may_submit { compactor.step().into() } else { Next::Idle };
+        next |= Next::again_if(compactor.read_from(engine.reader.cache()));
+        if now < self.retry_at {
+            return next | Next::At(self.retry_at);
         }
-        if link.is_up() && !mount.is_quiescing && self.retry_at <= now {
-            send_messages(&mut engine.compactor, link);
+        if link.is_up() && !mount.is_quiescing {
+            send_messages(compactor, link);
         }
-        more
-    }
-
-    /// The time at which a message is due, if it can be sent. Otherwise the next event is the
-    /// answer to an earlier one.
-    pub(super) fn poll_timeout(
-        &self,
-        mount: Conditions,
-        engine: &Engine<'_>,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        let can = |kind| link.can_send(kind);
-        let waits = engine.compactor.ready().is_some() && can(Kind::CompactReady)
-            || engine.compactor.has_result() && can(Kind::Compacted);
-        (waits && link.is_up() && !mount.is_quiescing).then_some(self.retry_at)
+        next
     }
 
     /// Handles the answer to a compaction message.

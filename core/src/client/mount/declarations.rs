@@ -16,6 +16,7 @@ use super::slots::Park;
 use crate::format::file_set::FileSet;
 use crate::format::handover::{ImportError, Sink, Tag};
 use crate::format::wire::message::ClientRequest;
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -44,9 +45,9 @@ impl Declarations {
         mount: Conditions,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) {
+    ) -> Next {
         if !self.is_enabled || mount.is_quiescing {
-            return;
+            return Next::Idle;
         }
         if self.period_ends.take_if(|at| *at <= now).is_some() {
             let is_clean = engine.transactions.is_idle() && !engine.is_dirty();
@@ -59,9 +60,13 @@ impl Declarations {
             self.period_ends.get_or_insert(now.plus(PERIOD));
         }
         self.retry_at.take_if(|at| *at <= now);
-        if self.is_sent || self.retry_at.is_some() || !link.is_up() {
-            return;
+        if !self.is_sent && self.retry_at.is_none() && link.is_up() {
+            self.send(engine, link);
         }
+        Next::from(self.retry_at) | self.period_ends
+    }
+
+    fn send(&mut self, engine: &mut Engine<'_>, link: &mut Link<'_>) {
         if engine.fs.declared.is_due() && !engine.transactions.is_ready() {
             engine.fs.declared.begin_request();
         }
@@ -69,12 +74,6 @@ impl Declarations {
             self.is_sent = link.send(&ClientRequest::Declare(files));
             engine.counters.declarations += u64::from(self.is_sent);
         }
-    }
-
-    /// The next deadline of [`step`](Self::step).
-    pub(super) fn poll_timeout(&self, mount: Conditions) -> Option<Instant> {
-        let at = [self.retry_at, self.period_ends].into_iter().flatten().min();
-        at.filter(|_| mount.may_submit && !mount.is_quiescing)
     }
 
     /// Handles the answer to a declaration.

@@ -15,7 +15,7 @@ use crate::client::transaction::Transactions;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
 use crate::format::wire::message::AT_ONCE_MAX;
-use crate::node::{Action, More};
+use crate::node::{Action, Next};
 use crate::quorum::Watcher;
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, Tag};
@@ -44,16 +44,17 @@ pub(super) struct Flushes {
 
 impl<'m> Mount<'m> {
     /// Queues block requests and connection actions, in priority order.
-    pub(super) fn step_actions(&mut self, now: Instant) -> More {
+    pub(super) fn step_actions(&mut self, now: Instant) -> Next {
+        let mount = self.conditions();
+        let may = mount.may_submit;
+        let writes = may && self.freeze.allows_writes();
         while !self.actions.is_full() {
-            let may = self.may_submit();
-            let writes = may && self.freeze.allows_writes();
             let logs = (may || !self.engine.journal.is_ready()) && self.freeze.allows_writes();
             let action = if let Some(action) = self.link.leader.poll_action(now) {
                 action
             } else if let Some(request) = self.link.leader.watcher.poll_request(now) {
                 Action::Block(request)
-            } else if let Some(request) = self.link.poll_device_check(now, self.conditions()) {
+            } else if let Some(request) = self.link.poll_device_check(now, mount) {
                 Action::Block(request)
             } else if let Some(request) = may.then(|| self.engine.reader.poll_request()).flatten() {
                 Action::Block(tagged(request, TAG_READER))
@@ -72,10 +73,10 @@ impl<'m> Mount<'m> {
                 writes.then(|| self.engine.compactor.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_COMPACT))
-            } else if let Some(op) = self.trimmer.poll_discard(now, self.conditions()) {
+            } else if let Some(op) = self.trimmer.poll_discard(now, mount) {
                 Action::Block(BlockRequest { tag: Tag(TAG_DISCARD), op })
             } else {
-                return More::No;
+                return self.link.device_check_time(mount).into();
             };
             if let Action::Block(request) = &action {
                 self.freeze.on_submitted(&request.op);
@@ -87,7 +88,7 @@ impl<'m> Mount<'m> {
             assert!(self.actions.push_back(action).is_ok(), "the queue is not full");
         }
         // The queue is full: the driver must drain it first.
-        More::Yes
+        Next::Again
     }
 
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {

@@ -23,6 +23,7 @@ use crate::format::key::NameSecret;
 use crate::format::{ClientId, CommitNo};
 use crate::lock::client::{Class, LockClient, OpId, Revocation};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::trace::{TraceEvent, Tracer};
 use outrider_hal::Instant;
 
@@ -154,6 +155,13 @@ impl<'m> Engine<'m> {
         if let (Some(loan), Some(client)) = (self.loans.journal(), client) {
             self.journal.lend(loan, JournalOwner { client, nonce: self.config.nonce });
         }
+    }
+
+    /// The earliest timer of an operation or a lock. Any part can set one, so they are read from
+    /// their tables. Some run only under the lease.
+    pub(super) fn timers(&self, has_lease: bool) -> Next {
+        let always = Next::from(self.slots.next_signal()) | self.file_locks.poll_timeout();
+        if has_lease { always | self.locks.poll_timeout() | self.slots.next_time() } else { always }
     }
 
     /// Whether any item is dirty.

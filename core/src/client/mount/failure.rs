@@ -20,6 +20,7 @@ use crate::client::op::{Handle, OpError, Request, RequestId};
 use crate::format::Ino;
 use crate::format::key::{Key, KeyBytes, Zone};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use outrider_hal::Instant;
 use zerocopy::transmute;
 
@@ -43,6 +44,7 @@ impl<'m> Mount<'m> {
         if !self.has_ended() {
             self.note_losses();
         }
+        self.next = Next::Again;
         self.membership.on_failed(refusal);
         self.engine.loans.close();
         self.orphans.abandon();

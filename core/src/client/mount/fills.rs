@@ -5,7 +5,7 @@ use super::Mount;
 use super::slots::{Park, Stage};
 use crate::client::op::OpError;
 use crate::client::reader::ReaderEvent;
-use crate::node::{More, Next};
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// The reader's work per step, in runs, manifest leaves or small batches of items.
@@ -13,7 +13,7 @@ const READER_BUDGET: u32 = 64;
 
 impl Mount<'_> {
     /// Starts the fills that operations wait for, steps the reader and handles its events.
-    pub(super) fn step_fills(&mut self, now: Instant) -> More {
+    pub(super) fn step_fills(&mut self, now: Instant) -> Next {
         while let Some(at) =
             self.engine.slots.oldest_parked(|park| matches!(park, Park::Fill { asked: false, .. }))
         {
@@ -27,15 +27,15 @@ impl Mount<'_> {
             let asked = Park::Fill { at: key, range, asked: true };
             self.engine.slots.set_stage(at, Stage::Parked(asked));
         }
-        let mut next = Next::from(self.scans.step(&mut self.engine, &self.link));
+        let mut next = self.scans.step(&mut self.engine, &self.link);
         next |= self.engine.reader.step(&mut self.engine.items, READER_BUDGET);
         while let Some(event) = self.engine.reader.poll_event() {
             next |= self.on_reader_event(now, event);
         }
-        next.more()
+        next
     }
 
-    fn on_reader_event(&mut self, now: Instant, event: ReaderEvent) -> More {
+    fn on_reader_event(&mut self, now: Instant, event: ReaderEvent) -> Next {
         if let ReaderEvent::Failed { error, .. }
         | ReaderEvent::Searched(Err(error))
         | ReaderEvent::Scanned(Err(error)) = &event
@@ -68,6 +68,6 @@ impl Mount<'_> {
                 return self.scans.step(&mut self.engine, &self.link);
             }
         }
-        More::No
+        Next::Idle
     }
 }

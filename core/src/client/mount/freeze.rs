@@ -29,7 +29,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientAnswer;
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
-use crate::node::More;
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::{BlockOp, Instant};
 
@@ -79,11 +79,6 @@ impl Freeze {
     /// Whether dirty items are to be committed at once.
     pub(super) fn is_draining(&self) -> bool {
         self.phase == Phase::Draining && !is_active(Mutant::FreezeBeforeCommit)
-    }
-
-    /// The time at which the freeze ends by itself.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        (self.phase != Phase::Running).then_some(self.until)
     }
 
     /// Whether the volume is frozen, or a freeze is being reached.
@@ -148,9 +143,9 @@ impl Freeze {
         mount: Conditions,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) -> More {
+    ) -> Next {
         match self.phase {
-            Phase::Running => return More::No,
+            Phase::Running => return Next::Idle,
             _ if mount.has_ended() => self.forget(engine, link),
             _ if self.until <= now => self.end(engine, link),
             Phase::Pages => {
@@ -158,13 +153,13 @@ impl Freeze {
                 let has_pages =
                     !is_active(Mutant::FreezeIgnoresPages) && engine.locks.write_back_pages(now);
                 if has_pages || !is_idle {
-                    return More::No;
+                    return Next::At(self.until);
                 }
                 self.phase = Phase::Draining;
             }
             Phase::Draining => {
                 if !self.hold_back_all(now, engine) || !is_committed(engine) {
-                    return More::No;
+                    return Next::At(self.until);
                 }
                 self.phase = Phase::Stopping;
             }
@@ -174,9 +169,9 @@ impl Freeze {
                     link.answer(ticket, Ok(ClientAnswer::Quiesce));
                 }
             }
-            Phase::Stopping | Phase::Quiet => return More::No,
+            Phase::Stopping | Phase::Quiet => return Next::At(self.until),
         }
-        More::Yes
+        Next::Again
     }
 
     /// Holds back every operation that must wait for the thaw and can. Returns whether no other is

@@ -20,6 +20,7 @@
 
 use super::{Lifecycle, Mount};
 use crate::format::handover::{ImportError, Sink, Tag, byte_fields, joined, known};
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// The reason why a mount cannot be exported now.
@@ -52,12 +53,14 @@ impl Mount<'_> {
     /// Starts to remove the [obstacles](Self::handover_obstacle) to an export. Requests are still
     /// executed, so the platform must hold back new ones for a while.
     pub fn prepare_handover(&mut self) {
+        self.next = Next::Again;
         self.handover.is_preparing = true;
         self.engine.compactor.set_paused(true);
     }
 
     /// Undoes [`prepare_handover`](Self::prepare_handover).
     pub fn cancel_handover(&mut self) {
+        self.next = Next::Again;
         self.handover.is_preparing = false;
         self.engine.compactor.set_paused(false);
     }

@@ -40,9 +40,10 @@ use super::engine::Engine;
 use super::link::Link;
 use crate::format::Term;
 use crate::format::quorum::Slot;
+use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientRequest;
-use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use outrider_hal::{Endpoint, Instant};
 
 /// The reason why a mount has failed without being evicted.
@@ -186,87 +187,56 @@ impl Membership {
         work: Remaining,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) {
-        self.advance(now, mount, work, engine, link);
-        // A farewell that is due and unsent waits for an event, such as the answer to a request.
-        if self.farewell_at <= now && !is_active(Mutant::FarewellStaysDue) {
-            self.farewell_at = Instant(0);
-        }
-    }
-
-    fn advance(
-        &mut self,
-        now: Instant,
-        mount: Conditions,
-        work: Remaining,
-        engine: &mut Engine<'_>,
-        link: &mut Link<'_>,
-    ) {
+    ) -> Next {
         match self.lifecycle {
-            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Left => {}
-            Lifecycle::Leaving => self.step_leaving(now, mount, work, engine, link),
-            Lifecycle::Evicted | Lifecycle::Refused if self.is_complete || !work.is_drained => {}
-            Lifecycle::Evicted | Lifecycle::Refused if is_unrecorded(link) => {
-                self.on_farewell_done(link);
+            Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Left => return Next::Idle,
+            Lifecycle::Leaving if link.leader.session.client().is_none() && !link.is_up() => {
+                // No server has admitted the client. One that has recorded it will time it out.
+                self.lifecycle = Lifecycle::Left;
+                link.leader.end();
+                return Next::Idle;
             }
-            Lifecycle::Refused => self.send_farewell(now, engine, link),
-            Lifecycle::Evicted => {
-                if self.is_session_reset || !link.leader.session.is_idle() {
-                    return self.send_farewell(now, engine, link);
+            _ if self.is_complete || !work.is_drained => return Next::Idle,
+            Lifecycle::Leaving => {
+                let is_idle = engine.transactions.is_idle() && !engine.journal.is_writing();
+                // The leader needs the client's answer to the end of a freeze.
+                if !is_idle || engine.is_dirty() || !work.has_freed || mount.is_freezing {
+                    return Next::Idle;
                 }
-                self.is_session_reset = true;
-                self.farewell_sent = false;
-                link.leader.session.discard_messages();
-                self.send_farewell(now, engine, link);
-                link.leader.restart();
+                engine.loans.close();
+                self.quiescing = true;
             }
+            Lifecycle::Evicted | Lifecycle::Refused => {}
         }
+        if is_unrecorded(link) {
+            self.on_farewell_done(link);
+            return Next::Idle;
+        }
+        if self.lifecycle == Lifecycle::Evicted
+            && !self.is_session_reset
+            && link.leader.session.is_idle()
+        {
+            (self.is_session_reset, self.farewell_sent) = (true, false);
+            link.leader.session.discard_messages();
+            link.leader.restart();
+        }
+        self.send_farewell(now, engine, link)
     }
 
-    /// Once everything is durable and drained, sends the farewell after all earlier requests have
-    /// been answered.
-    fn step_leaving(
-        &mut self,
-        now: Instant,
-        mount: Conditions,
-        work: Remaining,
-        engine: &mut Engine<'_>,
-        link: &mut Link<'_>,
-    ) {
-        if link.leader.session.client().is_none() && !link.is_up() {
-            // No server has admitted the client. One that has recorded it will time it out.
-            self.lifecycle = Lifecycle::Left;
-            return link.leader.end();
-        }
-        let is_idle = engine.transactions.is_idle() && !engine.journal.is_writing();
-        let durable = is_idle && !engine.is_dirty();
-        // The leader needs the client's answer to the end of a freeze.
-        if work.is_drained && work.has_freed && durable && !mount.is_freezing {
-            engine.loans.close();
-            self.quiescing = true;
-            if is_unrecorded(link) {
-                return self.on_farewell_done(link);
-            }
-            self.send_farewell(now, engine, link);
-        }
-    }
-
-    fn send_farewell(&mut self, now: Instant, engine: &Engine<'_>, link: &mut Link<'_>) {
+    /// Sends the farewell, which the session takes once all earlier requests have been answered.
+    fn send_farewell(&mut self, now: Instant, engine: &Engine<'_>, link: &mut Link<'_>) -> Next {
         // The farewell releases all locks, so the kernel's TTLs under them must have expired.
         if !is_active(Mutant::ExitReportedBeforeTtl) {
             self.farewell_at = self.farewell_at.max(engine.locks.cached_until());
         }
-        let due = !self.farewell_sent && self.farewell_at <= now;
-        if due && link.can_send(Kind::Farewell) {
-            self.farewell_sent = link.send(&ClientRequest::Farewell);
+        if now < self.farewell_at {
+            return Next::At(self.farewell_at);
         }
-    }
-
-    /// The time at which the farewell is due.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let Membership { quiescing, farewell_sent, is_complete, farewell_at, .. } = *self;
-        (quiescing && !farewell_sent && !is_complete && farewell_at > Instant(0))
-            .then_some(farewell_at)
+        self.farewell_sent = self.farewell_sent || link.send(&ClientRequest::Farewell);
+        if is_active(Mutant::FarewellStaysDue) && !self.farewell_sent {
+            return Next::At(self.farewell_at);
+        }
+        Next::Idle
     }
 }
 

@@ -29,6 +29,7 @@ use crate::format::{Seq, Term};
 use crate::lock::client::Reply;
 use crate::lock::{Held, LockName, Mode, ToClient};
 use crate::net::{ClientSessionEvent, End, Incoming, Ticket};
+use crate::node::Next;
 use crate::trace::TraceEvent;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -66,7 +67,7 @@ enum Received {
 
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
-    pub(super) fn step_messages(&mut self, now: Instant) {
+    pub(super) fn step_messages(&mut self, now: Instant) -> Next {
         self.link.leader.session.step(now);
         self.link.leader.step(now);
         while let Some(end) = self.link.leader.poll_lost(now) {
@@ -96,10 +97,11 @@ impl<'m> Mount<'m> {
         for _ in 0..MESSAGES_PER_STEP {
             match self.take_message(now) {
                 Ok(true) => {}
-                Ok(false) => break,
+                Ok(false) => return Next::Idle,
                 Err(Violation) => self.on_violation(),
             }
         }
+        Next::Again
     }
 
     /// Handles admission by a leader, which will recover the held locks as in every term.
@@ -378,28 +380,31 @@ impl<'m> Mount<'m> {
         Ok(())
     }
 
-    /// Sends the requests that are due.
-    pub(super) fn step_requests(&mut self, now: Instant) {
+    /// Sends the requests that are due. One for which the session has no room waits for an answer.
+    pub(super) fn step_requests(&mut self, now: Instant) -> Next {
+        let (mount, mut next) = (self.conditions(), Next::Idle);
         if !self.link.is_up() {
-            return;
+            return next;
         }
-        if self.membership.is_quiescing() {
-            return self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
+        if !mount.is_quiescing {
+            self.send_lock_messages(now);
+            let Mount { engine, link, .. } = self;
+            file_locks::send_batch(engine, link);
+            if mount.lifecycle == Lifecycle::Mounted {
+                link.send_client_info(now);
+            }
+            next |= self.reservation.send_registration(now, link);
+            next |= link.request_root(now, engine);
+            next |= self.statfs.send_request(now, engine, link);
+            next |= self.quotas.request_shard(now, mount, &engine.fs, link);
+            next |= self.quotas.send_announcement(now, link);
+            next |= self.orphans.send_query(now, engine, link);
+            next |= self.bad_blocks.send_report(now, mount, link);
+            next |= self.waiters.report(now, mount, engine, link);
+            self.waiters.send_query(engine, link);
         }
-        self.send_lock_messages(now);
-        file_locks::send_batch(&mut self.engine, &mut self.link);
-        if self.membership.lifecycle() == Lifecycle::Mounted {
-            self.link.send_client_info(now);
-        }
-        self.reservation.send_registration(now, &mut self.link);
-        self.link.request_root(now, &mut self.engine);
-        self.statfs.send_request(now, &mut self.engine, &mut self.link);
-        self.quotas.send_requests(now, self.conditions(), &self.engine.fs, &mut self.link);
-        self.engine.counters.orphan_questions +=
-            u64::from(self.orphans.send_query(now, &mut self.link));
-        self.bad_blocks.send_report(now, self.conditions(), &mut self.link);
-        self.waiters.send_requests(now, self.conditions(), &mut self.engine, &mut self.link);
-        self.waiters.send_watch(self.conditions(), &self.engine.slots, &mut self.link);
+        self.waiters.send_watch(mount, &self.engine.slots, &mut self.link);
+        next
     }
 
     fn send_lock_messages(&mut self, now: Instant) {

@@ -18,8 +18,8 @@ use crate::client::items::{self, Range};
 use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
-use crate::format::wire::Kind;
 use crate::format::wire::message::{ClientRequest, InoSet, Inos};
+use crate::node::Next;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -75,8 +75,31 @@ impl Orphans {
     }
 
     /// Collects orphans, begins to delete the unused ones, and continues the scan.
-    pub(super) fn step(&mut self, now: Instant, mount: Conditions, engine: &mut Engine<'_>) {
-        if !mount.is_operating || mount.is_read_only || mount.is_preparing_reload {
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+    ) -> Next {
+        self.collect(now, mount, engine);
+        let scans = mount.lifecycle == Lifecycle::Mounted && may_delete(mount);
+        if !scans || self.scan.is_searching || self.queue.is_full() {
+            return Next::Idle;
+        }
+        if self.scan.at <= now {
+            let bytes = |ino| key_bytes(&Key::orphan(ino));
+            let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
+            if engine.reader.search(range).is_ok() {
+                self.scan.is_searching = true;
+                return Next::Again;
+            }
+            self.scan.at = now.plus(self.retry);
+        }
+        Next::At(self.scan.at)
+    }
+
+    fn collect(&mut self, now: Instant, mount: Conditions, engine: &mut Engine<'_>) {
+        if !may_delete(mount) {
             return;
         }
         while !self.queue.is_full()
@@ -89,14 +112,6 @@ impl Orphans {
         {
             engine.slots.begin_background(ino, task);
         }
-        if self.scan_timeout(mount).is_some_and(|at| at <= now) {
-            let bytes = |ino| key_bytes(&Key::orphan(ino));
-            let range = Range { first: bytes(self.scan.from), last: bytes(Ino(u64::MAX)) };
-            match engine.reader.search(range) {
-                Ok(()) => self.scan.is_searching = true,
-                Err(_) => self.scan.at = now.plus(self.retry),
-            }
-        }
     }
 
     /// Lets the deletions begin at once. Returns whether there are any.
@@ -106,7 +121,7 @@ impl Orphans {
         mount: Conditions,
         engine: &mut Engine<'_>,
     ) -> bool {
-        self.step(now, mount, engine);
+        self.collect(now, mount, engine);
         self.expedite();
         self.is_deleting(mount, engine)
     }
@@ -127,25 +142,6 @@ impl Orphans {
         if !self.scan.is_searching {
             self.scan.from = Ino(0);
         }
-    }
-
-    /// The time at which the scan continues.
-    fn scan_timeout(&self, mount: Conditions) -> Option<Instant> {
-        let searches = mount.lifecycle == Lifecycle::Mounted && !mount.is_read_only;
-        let scans = searches && !self.scan.is_searching && !self.queue.is_full();
-        (scans && !mount.is_preparing_reload).then_some(self.scan.at)
-    }
-
-    /// The time of the next search, or of the next query if the mount `may_ask`. A query for which
-    /// the session has no room waits for an answer.
-    pub(super) fn poll_timeout(
-        &self,
-        mount: Conditions,
-        may_ask: bool,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        let query = self.queue.poll_timeout().filter(|_| may_ask && link.can_send(Kind::Orphans));
-        query.into_iter().chain(self.scan_timeout(mount).filter(|_| mount.may_submit)).min()
     }
 
     /// Handles a search result: one orphan, or the end of the round.
@@ -173,22 +169,27 @@ impl Orphans {
         }
     }
 
-    /// Sends the query, if one is due. Returns whether it did.
-    pub(super) fn send_query(&mut self, now: Instant, link: &mut Link<'_>) -> bool {
-        let question = self.queue.due_query(now);
-        if question.is_empty() {
-            return false;
+    /// Sends the query, if one is due.
+    pub(super) fn send_query(
+        &mut self,
+        now: Instant,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) -> Next {
+        let next = Next::from(self.queue.query_time());
+        if next > Next::At(now) {
+            return next;
         }
-        let records: Vec<_, QUERY_MAX> = question.iter().map(|ino| U64::new(ino.0)).collect();
+        let records: Vec<_, QUERY_MAX> = self.queue.query().map(|ino| U64::new(ino.0)).collect();
         let Ok(inos) = Inos::new(&records) else {
             self.queue.abandon();
-            return false;
+            return Next::Again;
         };
-        let is_sent = link.send(&ClientRequest::Orphans(inos));
-        if is_sent {
+        if link.send(&ClientRequest::Orphans(inos)) {
             self.queue.on_sent();
+            engine.counters.orphan_questions += 1;
         }
-        is_sent
+        Next::Idle
     }
 
     /// Handles the answer. `unused` takes an inode's position in the query.
@@ -223,4 +224,8 @@ pub(super) fn in_use(inos: &Inos<'_>, engine: &mut Engine<'_>) -> InoSet {
         }
     }
     used
+}
+
+fn may_delete(mount: Conditions) -> bool {
+    mount.is_operating && !mount.is_read_only && !mount.is_preparing_reload
 }

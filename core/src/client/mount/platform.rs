@@ -15,6 +15,7 @@ use crate::format::wire::message::{ClientInfo, Preempt, TrimRequest};
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::kernel_cache::Invalidation;
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -105,7 +106,9 @@ impl<'m> Mount<'m> {
                     true => op::ReplyTtl::default(),
                     false => reply_ttl.delivered_at(self.engine.locks.invalidations()),
                 };
-                Answer::Done { result, buffer: self.engine.slots.end(at), ttl }
+                let buffer = self.engine.slots.end(at);
+                self.next |= Next::again_if(self.is_handing_over());
+                Answer::Done { result, buffer, ttl }
             }
         };
         Some((id, answer))
@@ -183,6 +186,7 @@ impl<'m> Mount<'m> {
         id: RequestId,
         range: TrimRequest,
     ) -> Result<(), OpError> {
+        self.next = Next::Again;
         if self.engine.config.read_only {
             return Err(OpError::ReadOnly);
         }
@@ -238,6 +242,7 @@ impl<'m> Mount<'m> {
     /// were [reported as lost](Self::handle_lost_write). The mount hides it from other hosts by not
     /// returning blocks meanwhile.
     pub fn set_write_behind(&mut self, in_flight: bool) {
+        self.next |= Next::again_if(self.engine.has_write_behind && !in_flight);
         self.engine.has_write_behind = in_flight;
     }
 
@@ -250,11 +255,13 @@ impl<'m> Mount<'m> {
         awaited: Awaited,
         waited: Duration,
     ) -> Option<u16> {
+        self.next = Next::Again;
         self.waiters.note(now, id, awaited, waited)
     }
 
     /// Records that such a request no longer waits.
     pub fn end_waiter(&mut self, now: Instant, id: RequestId) {
+        self.next = Next::Again;
         self.waiters.end(now, id);
     }
 
@@ -266,6 +273,7 @@ impl<'m> Mount<'m> {
 
     /// Sets the client information.
     pub fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
+        self.next = Next::Again;
         self.link.set_client_info(now, client_info);
     }
 
@@ -300,6 +308,7 @@ impl<'m> Mount<'m> {
     /// Starts to make all changes so far durable, as syncfs(2) requires. Returns the ticket for
     /// [`poll_sync`](Self::poll_sync). A caller that stops waiting need not cancel anything.
     pub fn begin_sync(&mut self) -> u64 {
+        self.next = Next::Again;
         self.syncs.begin(&self.engine)
     }
 
@@ -320,6 +329,7 @@ impl<'m> Mount<'m> {
     /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the
     /// window in which a crash loses changes; it does not close it.
     pub fn sync_when_idle(&mut self) {
+        self.next = Next::Again;
         self.syncs.enable_when_idle();
     }
 
@@ -327,6 +337,7 @@ impl<'m> Mount<'m> {
     /// sends the farewell, which returns all loans. Waits for a server unless it has never reached
     /// one. Handles need not be closed.
     pub fn leave(&mut self, _now: Instant) {
+        self.next = Next::Again;
         self.membership.leave();
     }
 }

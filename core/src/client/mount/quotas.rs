@@ -26,7 +26,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, ClientRequest};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
-use crate::node::More;
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -113,24 +113,24 @@ pub(super) struct Quotas {
 
 impl Quotas {
     /// Advances what tasks wait for, and wakes them.
-    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
-        let was_reading = self.is_reading;
+    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
+        let mut next = Next::Idle;
         if cx.engine.fs.accounts.is_in_use() {
             cx.engine.fs.accounts.note_committed(cx.engine.journal.recorded());
-            self.read_view(cx);
-            let ended =
-                [self.step_announcement(now, &mut cx.engine.fs), self.step_recheck(now, cx)];
-            if cx.engine.fs.accounts.poll_wake() || ended.contains(&true) {
+            let done = |fs: &Fs<'_>| (fs.accounts.announcements.done, fs.accounts.rechecks.done);
+            let before = done(&cx.engine.fs);
+            next |= self.read_view(cx);
+            next |= self.step_announcement(now, &mut cx.engine.fs);
+            next |= self.step_recheck(now, cx);
+            if cx.engine.fs.accounts.poll_wake() || done(&cx.engine.fs) != before {
                 cx.engine.slots.wake(|park| *park == Park::Account);
             }
         }
-        self.step_notice(now, cx);
-        // A scan that has just begun needs a step of the reader.
-        if self.is_reading && !was_reading { More::Yes } else { More::No }
+        next | self.step_notice(now, cx)
     }
 
     /// Starts the next scan for a view, unless the reader is busy.
-    fn read_view(&mut self, cx: &mut Borrowed<'_, '_>) {
+    fn read_view(&mut self, cx: &mut Borrowed<'_, '_>) -> Next {
         let may_read = cx.engine.fs.accounts.shard().is_some() || cx.mount.is_read_only;
         if may_read
             && !self.is_reading
@@ -142,7 +142,9 @@ impl Quotas {
                 .is_ok()
         {
             self.is_reading = true;
+            return Next::Again;
         }
+        Next::Idle
     }
 
     /// Handles the result of a scan, if it was for a view.
@@ -162,9 +164,8 @@ impl Quotas {
         }
     }
 
-    /// Advances the rechecks. Returns whether one has ended.
-    fn step_recheck(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> bool {
-        let before = cx.engine.fs.accounts.rechecks.done;
+    /// Advances the rechecks.
+    fn step_recheck(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
         if self.deletions_until.is_some() && !cx.is_deleting() {
             self.deletions_until = None;
         }
@@ -181,30 +182,29 @@ impl Quotas {
                 }
                 Some(Recheck::Deleting(ticket, until)) => {
                     if is_up && now < until && cx.hasten_deletions(now) {
-                        break;
+                        return Next::At(until);
                     }
                     Some(Recheck::Root(ticket, cx.link.lease.ask_for_root()))
                 }
                 Some(Recheck::Root(ticket, asked)) => {
                     if is_up && !cx.link.lease.has_root(asked) {
-                        break;
+                        return Next::Idle;
                     }
                     cx.engine.fs.accounts.rechecks.done = ticket;
                     None
                 }
-                None => break,
+                None => return Next::Idle,
             };
         }
-        cx.engine.fs.accounts.rechecks.done > before
     }
 
     /// Acknowledges the leader's notice, once the counters show what was freed before it.
-    fn step_notice(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) {
-        let Some(mut notice) = self.notice else { return };
+    fn step_notice(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
+        let Some(mut notice) = self.notice else { return Next::Idle };
         if notice.edits.is_none() {
             let is_deleting = cx.hasten_deletions(now);
             if now < notice.until() && (is_deleting || cx.engine.fs.expects_orphan()) {
-                return;
+                return Next::At(notice.until());
             }
             cx.engine.fs.stop_expecting_orphan();
         }
@@ -214,10 +214,11 @@ impl Quotas {
         if self.notice.is_none() {
             cx.link.answer(notice.ticket, Ok(ClientAnswer::LimitsChanged));
         }
+        self.notice.map(|it| it.until()).into()
     }
 
-    /// Advances the announcements. Returns whether one has ended.
-    fn step_announcement(&mut self, now: Instant, fs: &mut Fs<'_>) -> bool {
+    /// Advances the announcements.
+    fn step_announcement(&mut self, now: Instant, fs: &mut Fs<'_>) -> Next {
         let (tickets, current) = (&mut fs.accounts.announcements, &mut self.announcement);
         let ended = current.take_if(|announcement| announcement.until <= now);
         tickets.done = ended.map_or(tickets.done, |ended| ended.ticket);
@@ -225,21 +226,31 @@ impl Quotas {
             let (ticket, until) = (tickets.asked, now.plus(ANNOUNCEMENT_MAX));
             *current = Some(Announcement { ticket, until, ask_at: Some(now), is_sent: false });
         }
-        ended.is_some()
+        current.map(|it| it.until).into()
     }
 
-    /// Sends the requests that are due.
-    pub(super) fn send_requests(
+    /// Requests the shard, if it is needed.
+    pub(super) fn request_shard(
         &mut self,
         now: Instant,
         mount: Conditions,
         fs: &Fs<'_>,
         link: &mut Link<'_>,
-    ) {
-        if self.shard_timeout(mount, fs).is_some_and(|at| at <= now) {
-            let has_quotas = fs.accounts.is_enabled() || is_active(Mutant::ScanEndsEarly);
-            self.shard_request = link.send(&ClientRequest::Shard).then_some(has_quotas);
+    ) -> Next {
+        let is_needed = fs.accounts.needs_shard() && !mount.is_read_only;
+        if !is_needed || self.shard_request.is_some() || !mount.is_operating {
+            return Next::Idle;
         }
+        if now < self.shard_at {
+            return Next::At(self.shard_at);
+        }
+        let has_quotas = fs.accounts.is_enabled() || is_active(Mutant::ScanEndsEarly);
+        self.shard_request = link.send(&ClientRequest::Shard).then_some(has_quotas);
+        Next::Idle
+    }
+
+    /// Sends the announcement, or asks whether the other clients have acknowledged it.
+    pub(super) fn send_announcement(&mut self, now: Instant, link: &mut Link<'_>) -> Next {
         if let Some(announcement) = &mut self.announcement
             && announcement.ask_at.is_some_and(|at| at <= now)
         {
@@ -248,33 +259,7 @@ impl Quotas {
             announcement.is_sent |= is_sent;
             announcement.ask_at = (!is_sent).then(|| now.plus(ANNOUNCEMENT_POLL));
         }
-    }
-
-    /// The time at which the shard is requested.
-    fn shard_timeout(&self, mount: Conditions, fs: &Fs<'_>) -> Option<Instant> {
-        let is_needed = fs.accounts.needs_shard() && !mount.is_read_only;
-        (is_needed && self.shard_request.is_none() && mount.is_operating).then_some(self.shard_at)
-    }
-
-    /// The next deadline.
-    pub(super) fn poll_timeout(
-        &self,
-        mount: Conditions,
-        fs: &Fs<'_>,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        if !mount.may_submit {
-            return None;
-        }
-        let Quotas { announcement, notice, recheck, .. } = *self;
-        let deleting = match recheck {
-            Some(Recheck::Deleting(_, until)) => Some(until),
-            Some(Recheck::Root(..)) | None => None,
-        };
-        let can_send = link.is_up() && !mount.is_quiescing;
-        let requests = [self.shard_timeout(mount, fs), announcement.and_then(|it| it.ask_at)];
-        let requests = requests.into_iter().flatten().filter(|_| can_send).chain(deleting);
-        requests.chain(notice.map(|it| it.until())).chain(announcement.map(|it| it.until)).min()
+        self.announcement.and_then(|it| it.ask_at).into()
     }
 
     /// Handles the answer to the request for a shard. Returns whether the volume was known to have

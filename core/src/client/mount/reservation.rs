@@ -17,6 +17,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Preempt, Registered};
 use crate::mutant::{Mutant, is_active};
 use crate::net::Ticket;
+use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
 use heapless::Deque;
 use outrider_hal::Instant;
@@ -63,15 +64,18 @@ impl Reservation {
     }
 
     /// Reports the current registration to the leader, unless that is done.
-    pub(super) fn send_registration(&mut self, now: Instant, link: &mut Link<'_>) {
-        let Reservation { current, sent, confirmed, retry_at, .. } = *self;
-        let is_due = current != confirmed && sent.is_none() && retry_at <= now;
-        let Some(registration) = current.filter(|_| is_due) else { return };
+    pub(super) fn send_registration(&mut self, now: Instant, link: &mut Link<'_>) -> Next {
+        let is_new = self.current != self.confirmed && self.sent.is_none();
+        let Some(registration) = self.current.filter(|_| is_new) else { return Next::Idle };
+        if now < self.retry_at {
+            return Next::At(self.retry_at);
+        }
         let is_preemptible = registration.is_preemptible;
         if link.send(&ClientRequest::Registered(Registered { is_preemptible })) {
             self.sent = Some((registration, now));
             self.was_preemptible |= is_preemptible;
         }
+        Next::Idle
     }
 
     /// Handles the answer to that report. A late one is as void as a late lease renewal.

@@ -25,7 +25,7 @@ use crate::client::op::{Op, OpError, Reply};
 use crate::error::Error;
 use crate::format::Seq;
 use crate::format::key::Key;
-use crate::node::More;
+use crate::node::{More, Next};
 
 /// The wait for the reader, with no need for a newer root.
 pub(super) const AWAITS_READER: Stage = Stage::Parked(Park::Feed { question: 0 });
@@ -80,12 +80,11 @@ impl Scans {
     }
 
     /// Starts the next read, unless the reader is busy. The reader then needs a step.
-    pub(super) fn step(&mut self, engine: &mut Engine<'_>, link: &Link<'_>) -> More {
+    pub(super) fn step(&mut self, engine: &mut Engine<'_>, link: &Link<'_>) -> Next {
         let has_root =
             |park: &Park| matches!(park, Park::Feed { question } if link.lease.has_root(*question));
         while let Some(at) = engine.slots.oldest_parked(has_root) {
             let request = &mut engine.slots.body(at).request;
-            let is_walk = matches!(request.op, Op::Query(_));
             let range = match request.op {
                 Op::Quota(QuotaOp::List { first, last }) => Some((first, last)),
                 Op::Query(_) => feed::next_range(request, self.stable),
@@ -104,11 +103,9 @@ impl Scans {
             }
             self.reading = Some((at, self.stable));
             engine.slots.set_stage(at, Stage::Parked(Park::Reading));
-            if !is_walk {
-                return More::Yes;
-            }
+            return Next::Again;
         }
-        More::No
+        Next::Idle
     }
 
     /// Handles the result of a read, if it was for a request that still waits.

@@ -31,7 +31,7 @@ use crate::format::wire::message::{ManifestRoot, RootNow, Statfs};
 use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use crate::store::reserves::Floors;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -138,9 +138,9 @@ impl LocalServer {
         membership: &mut Membership,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) -> Result<More, Refusal> {
+    ) -> Result<Next, Refusal> {
         if membership.lifecycle().has_ended() {
-            return Ok(More::No);
+            return Ok(Next::Idle);
         }
         let is_written = |slot: &Slot| link.leader.watcher.is_written(*slot);
         if let Some(slot) = Slot::ALL.into_iter().find(is_written)
@@ -154,9 +154,9 @@ impl LocalServer {
             membership.on_joined();
             link.lease.grant_locally(LEASE_END);
             engine.locks.handle_lease(now, LEASE_END);
-            return Ok(More::Yes);
+            return Ok(Next::Again);
         }
-        let mut more = More::No;
+        let mut next = Next::Idle;
         while let Some(message) = engine.locks.poll_message(now) {
             // Releases need no handling.
             let ToServer::Request { name, mode } = message else { continue };
@@ -164,16 +164,16 @@ impl LocalServer {
             let grant = ToClient::Grant { name, generation: self.grants, mode };
             let taken = engine.locks.handle_message(now, TERM, &grant);
             assert!(taken.is_ok(), "the grant matches the request");
-            more = More::Yes;
+            next = Next::Again;
         }
         if link.lease.take_root_wanted() {
             let known = engine.reader.answer_root(&self.root);
             assert!(known.is_ok(), "the root was accepted at the start");
-            more = More::Yes;
+            next = Next::Again;
         }
         if link.lease.answer_locally(&engine.slots) {
-            more = More::Yes;
+            next = Next::Again;
         }
-        Ok(more)
+        Ok(next)
     }
 }

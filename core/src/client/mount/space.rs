@@ -25,7 +25,7 @@ use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
 use crate::format::wire::message::{ClientRequest, LoanPurpose};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
 use statfs::StatfsCache;
@@ -62,8 +62,8 @@ pub(super) struct Space {
 
 impl Space {
     /// Requests loans, and returns unneeded space.
-    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
-        let mut more = self.step_reclaim(now, cx);
+    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
+        let mut next = self.step_reclaim(now, cx);
         let is_over = cx.engine.loans.awaits_freed() && !self.expects_space(now, cx);
         if is_over || self.retry_time(cx.engine).is_some_and(|due| due <= now) {
             cx.engine.loans.retry();
@@ -80,16 +80,16 @@ impl Space {
         if cx.engine.loans.poll_wake() || is_wider {
             cx.engine.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
             cx.commit.on_loans_changed(now);
-            more = More::Yes;
+            next = Next::Again;
         }
         if cx.link.is_up() && !cx.mount.is_quiescing && cx.engine.journal.is_ready() {
             send_request(cx.engine, cx.link);
         }
-        more
+        next | self.retry_time(cx.engine)
     }
 
     /// Starts the next trim or scan.
-    fn step_reclaim(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> More {
+    fn step_reclaim(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
         if self.recall_pending {
             cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
             if !cx.engine.fs.is_trimming() && cx.engine.slots.deleting().all(|ino| ino == Ino(0)) {
@@ -105,16 +105,16 @@ impl Space {
             && let Some((ino, task)) = cx.engine.fs.poll_reclaim()
         {
             cx.engine.slots.begin_background(ino, task);
-            return More::Yes;
+            return Next::Again;
         }
         if has_last_trims(cx.mount, cx.engine, cx.link)
             && cx.engine.slots.has_room_for_deletion()
             && let Some((ino, task)) = cx.engine.fs.poll_last_trim(&cx.engine.locks)
         {
             cx.engine.slots.begin_background(ino, task);
-            return More::Yes;
+            return Next::Again;
         }
-        More::No
+        Next::Idle
     }
 
     /// Starts to reclaim speculative preallocation, because a request here lacks space.
@@ -128,7 +128,7 @@ impl Space {
     }
 
     /// The time at which the request is retried after a shortage.
-    pub(super) fn retry_time(&self, engine: &Engine<'_>) -> Option<Instant> {
+    fn retry_time(&self, engine: &Engine<'_>) -> Option<Instant> {
         let due = self.since.plus(engine.config.timing.retry * engine.loans.backoff_factor());
         engine.loans.needs_retry().then_some(due)
     }

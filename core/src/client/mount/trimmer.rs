@@ -23,10 +23,13 @@
 pub(super) mod discard_unit;
 
 use super::Violation;
+use super::commit::Commit;
 use super::conditions::{Conditions, Lifecycle};
 use super::config::MountConfig;
 use super::counters::Counters;
+use super::engine::Engine;
 use super::link::Link;
+use super::orphans::Orphans;
 use super::space::FREEING_MAX;
 use crate::client::op::{OpError, Reply, RequestId};
 use crate::format::BLOCK_BYTES;
@@ -35,6 +38,7 @@ use crate::format::wire::greeting::FEATURE_TRIM;
 use crate::format::wire::message::{ClientRequest, TRIM_EXTENTS_MAX, TrimLoan, TrimRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use core::time::Duration;
 use discard_unit::DiscardUnit;
 use heapless::Deque;
@@ -244,31 +248,17 @@ impl Trimmer {
         self.pass.is_some() || self.waiting.is_some() || self.may_hold
     }
 
-    /// Whether a program's pass has not begun, because the mount's own frees come first.
-    pub(super) fn awaits_frees(&self) -> bool {
-        self.waiting.is_some()
-    }
-
-    /// The interval between background passes, if they may run.
-    fn background_interval(&self, mount: Conditions) -> Option<Duration> {
-        self.interval.filter(|_| !mount.is_preparing_reload)
-    }
-
-    /// Whether the next request could be sent.
-    fn may_ask(&self, mount: Conditions, link: &Link<'_>) -> bool {
-        self.stage == Stage::Idle && may_trim(mount) && link.is_up() && link.can_send(Kind::Trim)
-    }
-
-    /// Begins and ends passes, and sends the next request. If a pass waits because the mount
-    /// `is_freeing` blocks, returns the time until which it does.
-    #[must_use]
+    /// Begins and ends passes, and sends the next request. A program's pass first waits for the
+    /// mount's own frees.
     pub(super) fn step(
         &mut self,
         now: Instant,
         mount: Conditions,
-        is_freeing: bool,
+        orphans: &mut Orphans,
+        commit: &mut Commit,
+        engine: &Engine<'_>,
         link: &mut Link<'_>,
-    ) -> Option<Instant> {
+    ) -> Next {
         if !matches!(mount.lifecycle, Lifecycle::Joining | Lifecycle::Mounted) {
             self.end_pass(Some(OpError::Io));
             self.pass = self.waiting.take().map(|(pass, _)| pass);
@@ -280,57 +270,61 @@ impl Trimmer {
         if self.stage == Stage::Lent && self.lent.is_empty() {
             self.stage = Stage::Idle;
         }
-        if !self.may_ask(mount, link) {
-            return None;
+        if self.stage != Stage::Idle
+            || !may_trim(mount)
+            || !link.is_up()
+            || !link.can_send(Kind::Trim)
+        {
+            return Next::Idle;
         }
-        let waits_until =
-            self.waiting.map(|(_, until)| until).filter(|until| now < *until && is_freeing);
-        if waits_until.is_none() {
-            self.begin_pass(now, mount);
-        }
-        self.send_request(now, link);
-        waits_until
+        let next = match self.waiting {
+            Some((_, until)) if now < until && orphans.is_freeing(mount, engine) => {
+                orphans.expedite();
+                commit.expedite_frees(until);
+                Next::At(until)
+            }
+            Some(_) | None => self.begin_pass(now, mount),
+        };
+        next | self.send_request(now, link)
     }
 
     /// Begins the pass that is due. A program's replaces one in the background.
-    fn begin_pass(&mut self, now: Instant, mount: Conditions) {
+    fn begin_pass(&mut self, now: Instant, mount: Conditions) -> Next {
         if let Some((pass, _)) = self.waiting.take() {
             self.pass = Some(pass);
         }
-        if let Some(interval) = self.background_interval(mount)
+        if let Some(interval) = self.interval
+            && !mount.is_preparing_reload
             && self.pass.is_none()
-            && self.background_at <= now
         {
+            if now < self.background_at {
+                return Next::At(self.background_at);
+            }
             self.pass = Some(Pass::new(RECENT, None, self.unit));
             self.background_at = now.plus(interval);
         }
+        Next::Idle
     }
 
     /// Asks for the next loan, or returns the last one, if that is due.
-    fn send_request(&mut self, now: Instant, link: &mut Link<'_>) {
-        if now < self.retry_at || (self.pass.is_none() && !self.may_hold) {
-            return;
+    fn send_request(&mut self, now: Instant, link: &mut Link<'_>) -> Next {
+        if self.pass.is_none() && !self.may_hold {
+            return Next::Idle;
+        }
+        if now < self.retry_at {
+            return Next::At(self.retry_at);
         }
         if !link.has_features(FEATURE_TRIM) {
             // Such a leader cannot serve a volume that allows trim loans.
             self.may_hold = false;
-            return self.fail(now, OpError::NotSupported);
+            self.fail(now, OpError::NotSupported);
+            return Next::Again;
         }
         let request = self.pass.map_or(TrimRequest::RETURN, |pass| pass.rest);
         if link.send(&ClientRequest::Trim(request)) {
             (self.stage, self.may_hold) = (Stage::Asked, true);
         }
-    }
-
-    /// The time at which [`step`](Self::step) has work.
-    pub(super) fn poll_timeout(&self, mount: Conditions, link: &Link<'_>) -> Option<Instant> {
-        let request = (self.pass.is_some() || self.may_hold).then_some(self.retry_at);
-        let pass = match self.waiting {
-            Some((_, until)) => Some(until),
-            None if self.pass.is_some() => None,
-            None => self.background_interval(mount).map(|_| self.background_at),
-        };
-        request.into_iter().chain(pass).min().filter(|_| self.may_ask(mount, link))
+        Next::Idle
     }
 
     /// Handles the leader's refusal.

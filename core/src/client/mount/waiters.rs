@@ -33,6 +33,7 @@ use crate::format::wire::message::{
 };
 use crate::indexed::{Indexed, Record};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
@@ -260,33 +261,28 @@ impl<'m> Waiters<'m> {
         }
     }
 
-    /// The time of the next report, if one could be sent.
-    pub(super) fn report_time(
-        &self,
-        mount: Conditions,
-        engine: &Engine<'_>,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        let entries = &self.entries;
-        let due = entries[entries.first(due_by(Instant(u64::MAX)))?].due;
-        let is_served = mount.lifecycle == Lifecycle::Mounted && link.is_up();
-        let may_send = is_served && engine.config.volume.has_archive();
-        due.filter(|_| may_send && can_report(link))
-    }
-
-    /// Sends the report that is due, and then the oldest query.
-    pub(super) fn send_requests(
+    /// Sends the report, if one is due.
+    pub(super) fn report(
         &mut self,
         now: Instant,
         mount: Conditions,
-        engine: &mut Engine<'_>,
+        engine: &Engine<'_>,
         link: &mut Link<'_>,
-    ) {
-        if self.report_time(mount, engine, link).is_some_and(|due| due <= now) {
-            let records = self.take_report(now);
-            let is_sent = send_report(&records, link);
-            assert!(is_sent, "can_request was checked");
+    ) -> Next {
+        let first = self.entries.first(due_by(Instant(u64::MAX)));
+        let may_send = mount.lifecycle == Lifecycle::Mounted && engine.config.volume.has_archive();
+        let due = first.and_then(|slot| self.entries[slot].due);
+        let next = Next::from(due.filter(|_| may_send && can_report(link)));
+        if next > Next::At(now) {
+            return next;
         }
+        let is_sent = send_report(&self.take_report(now), link);
+        assert!(is_sent, "can_request was checked");
+        Next::Idle
+    }
+
+    /// Sends the oldest query.
+    pub(super) fn send_query(&mut self, engine: &mut Engine<'_>, link: &mut Link<'_>) {
         if self.asked.is_none()
             && let Some(at) = engine.slots.oldest_parked(|park| *park == Park::Waiters)
         {

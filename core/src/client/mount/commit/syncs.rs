@@ -17,7 +17,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::link::Link;
 use crate::client::mount::slots::Park;
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::{Completion, Instant};
 
@@ -76,16 +76,18 @@ impl Syncs {
         since_ms: impl FnOnce() -> u64,
         engine: &mut Engine<'_>,
         link: &Link<'_>,
-    ) -> More {
+    ) -> Next {
         if self.edits != engine.items.edits() {
             (self.edits, self.edited_at) = (engine.items.edits(), now);
         }
-        if self.idle_timeout(mount, engine, link).is_some_and(|at| at <= now) {
+        let idle = Next::from(self.idle_timeout(mount, engine, link));
+        if idle <= Next::At(now) {
             self.begin(engine);
-            return More::Yes;
+            return Next::Again;
         }
-        if self.log_timeout(mount, engine).is_none_or(|at| at > now) {
-            return More::No;
+        let write = Next::from(self.log_timeout(engine));
+        if write > Next::At(now) {
+            return idle | write;
         }
         let wants_all = !engine.is_synced(self.wanted)
             || engine.slots.waits(|park| *park == Park::Synced { data_only: false });
@@ -96,23 +98,10 @@ impl Syncs {
         }
         self.began = now;
         if engine.journal.is_writing() {
-            return More::No;
+            return idle;
         }
         engine.slots.wake(is_sync);
-        More::Yes
-    }
-
-    /// The next deadline of [`step`](Self::step).
-    pub(crate) fn poll_timeout(
-        &self,
-        mount: Conditions,
-        engine: &Engine<'_>,
-        link: &Link<'_>,
-    ) -> Option<Instant> {
-        [self.idle_timeout(mount, engine, link), self.log_timeout(mount, engine)]
-            .into_iter()
-            .flatten()
-            .min()
+        Next::Again
     }
 
     /// The start time of the next idle sync, unless another change comes first.
@@ -127,13 +116,12 @@ impl Syncs {
             && !is_active(Mutant::UnmountNotLogged);
         let edits = engine.items.edits();
         let is_needed = self.wanted < edits && !engine.is_synced(edits);
-        ((self.when_idle || is_stranded) && is_needed && mount.may_submit)
-            .then(|| self.edited_at.plus(IDLE_DELAY))
+        ((self.when_idle || is_stranded) && is_needed).then(|| self.edited_at.plus(IDLE_DELAY))
     }
 
     /// The time of the next journal write, unless more syncs arrive.
-    fn log_timeout(&self, mount: Conditions, engine: &Engine<'_>) -> Option<Instant> {
-        if !mount.may_submit || !engine.journal.can_log() || engine.journal.is_writing() {
+    fn log_timeout(&self, engine: &Engine<'_>) -> Option<Instant> {
+        if !engine.journal.can_log() || engine.journal.is_writing() {
             return None;
         }
         match engine.slots.waiting(is_sync) {

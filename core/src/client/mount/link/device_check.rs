@@ -145,12 +145,11 @@ impl<'m> DeviceCheck<'m> {
     }
 
     /// The time of the next read.
-    fn poll_timeout(&self) -> Option<Instant> {
+    fn next_time(&self) -> Option<Instant> {
         (self.slot.is_some() && self.block.is_some()).then_some(self.due)
     }
 
     fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
-        self.poll_timeout().filter(|due| *due <= now)?;
         let blkno = match self.next {
             NextRead::Quorum => {
                 self.began = now;
@@ -269,11 +268,12 @@ impl<'m> Link<'m> {
         now: Instant,
         mount: Conditions,
     ) -> Option<BlockRequest<'m>> {
-        if mount.has_ended() { None } else { self.device_check.poll_request(now) }
+        self.device_check_time(mount).filter(|at| *at <= now)?;
+        self.device_check.poll_request(now)
     }
 
-    /// The time of the next device check.
-    pub(crate) fn device_check_timeout(&self, mount: Conditions) -> Option<Instant> {
-        if mount.has_ended() { None } else { self.device_check.poll_timeout() }
+    /// The time of that read.
+    pub(crate) fn device_check_time(&self, mount: Conditions) -> Option<Instant> {
+        self.device_check.next_time().filter(|_| !mount.has_ended())
     }
 }

@@ -16,6 +16,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Park, Slots};
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// An outstanding root request.
@@ -77,11 +78,6 @@ impl Lease {
     /// Sets the expiry without a renewal, for a mount that has no server.
     pub(crate) fn grant_locally(&mut self, until: Instant) {
         self.until = until;
-    }
-
-    /// The time of the next renewal; `None` while one is outstanding.
-    pub(crate) fn renewal_due(&self) -> Option<Instant> {
-        self.request.is_none().then_some(self.request_at)
     }
 
     /// Makes a root request due at once, because no known root is readable.
@@ -162,16 +158,20 @@ impl Link<'_> {
     }
 
     /// Sends a root request if a renewal is due, or if the reader or a feed walk needs a root.
-    pub(crate) fn request_root(&mut self, now: Instant, engine: &mut Engine<'_>) {
-        let Lease { request, request_at, is_root_wanted, .. } = self.lease;
-        let due =
-            request_at <= now || is_root_wanted || self.lease.is_request_awaited(&engine.slots);
-        if due && request.is_none() && self.send(&ClientRequest::Root) {
+    pub(crate) fn request_root(&mut self, now: Instant, engine: &mut Engine<'_>) -> Next {
+        let Lease { request: None, request_at, is_root_wanted, .. } = self.lease else {
+            return Next::Idle;
+        };
+        if now < request_at && !is_root_wanted && !self.lease.is_request_awaited(&engine.slots) {
+            return Next::At(request_at);
+        }
+        if self.send(&ClientRequest::Root) {
             engine.counters.roots += 1;
             self.lease.requested += 1;
             self.lease.request = Some(RootRequest { at: now, wanted: is_root_wanted });
             self.lease.request_at = now.plus(engine.config.timing.renew);
         }
+        Next::Idle
     }
 
     /// Renews the lease with the answer to a root request, whose root has been recorded.

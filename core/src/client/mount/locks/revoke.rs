@@ -10,7 +10,7 @@ use crate::client::mount::engine::Engine;
 use crate::format::key::KeyRange;
 use crate::lock::client::Action;
 use crate::lock::{LockName, Mode};
-use crate::node::More;
+use crate::node::{More, Next};
 use outrider_hal::Instant;
 
 /// Items dropped per step, in each span of a lock.
@@ -30,7 +30,7 @@ impl Revokes {
         now: Instant,
         commit: &mut Commit,
         engine: &mut Engine<'_>,
-    ) -> More {
+    ) -> Next {
         engine.locks.handle_timeout(now);
         loop {
             if let Some((name, to)) = self.dropping {
@@ -38,14 +38,14 @@ impl Revokes {
                 if to == Mode::Null
                     && spans.any(|span| engine.items.invalidate(&span, DROPS_PER_STEP) == More::Yes)
                 {
-                    return More::Yes;
+                    return Next::Again;
                 }
                 self.dropping = None;
                 engine.counters.revokes += 1;
                 engine.locks.items_dropped(now, &name);
             }
             match engine.locks.poll_action() {
-                None => return More::No,
+                None => return Next::Idle,
                 Some(Action::MakeDurable { name: _ }) => commit.request_for_revoke(),
                 Some(Action::DropItems { name, to, pass: _ }) => {
                     self.dropping = Some((name, to));

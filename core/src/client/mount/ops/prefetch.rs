@@ -7,12 +7,12 @@
 use crate::client::mount::Lifecycle;
 use crate::client::mount::conditions::Conditions;
 use crate::client::mount::engine::Engine;
-use crate::node::More;
+use crate::node::Next;
 use outrider_hal::Instant;
 
 /// Starts the prefetches that are due, or abandons all.
-pub(crate) fn step(now: Instant, mount: Conditions, engine: &mut Engine<'_>) -> More {
-    let mut more = More::No;
+pub(crate) fn step(now: Instant, mount: Conditions, engine: &mut Engine<'_>) -> Next {
+    let mut next = Next::Idle;
     if mount.lifecycle != Lifecycle::Mounted
         || mount.is_preparing_reload
         || engine.slots.are_deletions_paused()
@@ -20,9 +20,9 @@ pub(crate) fn step(now: Instant, mount: Conditions, engine: &mut Engine<'_>) -> 
         while let Some(at) = engine.slots.find_prefetch() {
             engine.end_task(now, at);
             engine.slots.end(at);
-            more = More::Yes;
+            next = Next::Again;
         }
-        return more;
+        return next;
     }
     while engine.fs.is_prefetch_due()
         && engine.slots.has_room_for_prefetch()
@@ -30,7 +30,7 @@ pub(crate) fn step(now: Instant, mount: Conditions, engine: &mut Engine<'_>) -> 
     {
         engine.slots.begin_prefetch(task);
         engine.counters.prefetches += 1;
-        more = More::Yes;
+        next = Next::Again;
     }
-    more
+    next
 }

@@ -66,12 +66,9 @@ impl Queue {
         }
     }
 
-    /// The inodes to query now.
-    pub(super) fn due_query(&self, now: Instant) -> Vec<Ino, QUERY_MAX> {
-        if now < self.due_at() || self.is_asking() {
-            return Vec::new();
-        }
-        self.of(Stage::Waiting).collect()
+    /// The inodes of the next query.
+    pub(super) fn query(&self) -> impl Iterator<Item = Ino> {
+        self.of(Stage::Waiting)
     }
 
     fn due_at(&self) -> Instant {
@@ -132,7 +129,7 @@ impl Queue {
     }
 
     /// The time of the next query.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+    pub(super) fn query_time(&self) -> Option<Instant> {
         let waits = self.of(Stage::Waiting).next().is_some() && !self.is_asking();
         waits.then_some(self.due_at())
     }

@@ -15,9 +15,9 @@ use crate::client::mount::orphans::Orphans;
 use crate::client::mount::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
-use crate::format::wire::Kind;
 use crate::format::wire::message::{ClientRequest, Statfs};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -89,7 +89,7 @@ impl StatfsCache {
 
     /// The time to request the figures: at the start, since there may be no server when they are
     /// needed, and whenever a request waits and they are old.
-    pub(crate) fn request_time(&self, engine: &Engine<'_>) -> Option<Instant> {
+    fn request_time(&self, engine: &Engine<'_>) -> Option<Instant> {
         let StatfsCache { at, asked, is_fetched, retry_at, .. } = *self;
         let is_awaited =
             engine.slots.waits(|park| matches!(park, Park::Statfs | Park::Space { .. }));
@@ -98,27 +98,23 @@ impl StatfsCache {
         due.filter(|_| asked.is_none())
     }
 
-    /// Whether the session has room for the request.
-    pub(crate) fn can_send(link: &Link<'_>) -> bool {
-        link.can_send(Kind::Statfs)
-    }
-
     /// Requests the figures, if that is due.
     pub(crate) fn send_request(
         &mut self,
         now: Instant,
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
-    ) {
-        if self.request_time(engine).is_none_or(|due| due > now) {
-            return;
+    ) -> Next {
+        let next = Next::from(self.request_time(engine));
+        if next > Next::At(now) {
+            return next;
         }
         let (used, freed) = (&engine.loans.blocks.used, &engine.loans.blocks.freed);
         let mut known = Totals { used: used.durable_blocks(), freed: freed.durable_blocks() };
         if used.in_flight_blocks() + freed.in_flight_blocks() > 0 && engine.transactions.is_sent() {
             if now < self.deferred_since.get_or_insert(now).plus(WAIT_MAX) {
                 self.retry_at = now.plus(POLL);
-                return;
+                return Next::At(self.retry_at);
             }
             known.freed += freed.in_flight_blocks();
         }
@@ -126,6 +122,7 @@ impl StatfsCache {
             engine.counters.statfs += 1;
             (self.asked, self.is_fetched, self.deferred_since) = (Some(known), true, None);
         }
+        Next::Idle
     }
 
     /// Answers statfs(2). Without a server or a lease it uses the last numbers, since umount(8)
@@ -137,7 +134,7 @@ impl StatfsCache {
         orphans: &mut Orphans,
         engine: &mut Engine<'_>,
         link: &Link<'_>,
-    ) {
+    ) -> Next {
         if !is_active(Mutant::StatfsOmitsOwnChanges) {
             let blocks = &engine.loans.blocks;
             self.correct(
@@ -147,15 +144,15 @@ impl StatfsCache {
         }
         if !engine.slots.waits(|park| *park == Park::Statfs) {
             self.waiting_since = None;
-            return;
+            return Next::Idle;
         }
         let is_up = link.is_up();
         let until = self.waiting_since.get_or_insert(now).plus(WAIT_MAX);
         if is_up && mount.may_submit && now < until && orphans.hasten(now, mount, engine) {
-            return;
+            return Next::At(until);
         }
         if !self.is_usable(now, engine.config.timing.statfs_age, is_up) {
-            return;
+            return Next::Idle;
         }
         self.waiting_since = None;
         while let Some(at) = engine.slots.oldest_parked(|park| *park == Park::Statfs) {
@@ -168,5 +165,6 @@ impl StatfsCache {
                 engine.slots.finish(at, Ok(op::Reply::Statfs(engine.space)));
             }
         }
+        Next::Idle
     }
 }
