@@ -31,6 +31,8 @@
 //! * A request that changes the volume is answered once its commit is durable *and* a claim check
 //!   that began afterwards shows no later leader. No client is admitted until that holds for the
 //!   first commit of the term. A refusal for a corrupt block also waits for such a check.
+//! * Each part's step returns when it must run again, and nothing else knows its deadlines. Work
+//!   that may move the deadline of a part that has already run is followed by another step.
 //! * The server listens for as long as its voter takes part in elections, as leader or standby. It
 //!   answers reachability probes and publishes their count in its quorum block. A standby refuses
 //!   all other connections.
@@ -42,7 +44,6 @@ mod commits;
 mod compaction;
 mod config;
 mod counters;
-mod deadlines;
 mod dispatch;
 mod events;
 mod freeze;
@@ -71,7 +72,7 @@ use crate::format::wire::PAYLOAD_BYTES_MAX;
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
-use crate::node::{Action, Event, More, Node};
+use crate::node::{Action, Event, More, Next, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::reservation::{Mode, Passage, Registration};
 use crate::store::Store;
@@ -143,6 +144,8 @@ pub struct Server<'m> {
     is_stopping: bool,
     /// The time at which the leader began to serve.
     serving_since: Instant,
+    /// When the parts need their next step, as they have said in the last.
+    next: Next,
     transfers: Transfers<'m>,
     actions: Deque<Action<'m>, ACTIONS>,
     /// The buffer for the message that is being handled.
@@ -235,6 +238,7 @@ impl<'m> Server<'m> {
             phase: Phase::Following,
             is_stopping: false,
             serving_since: Instant(0),
+            next: Next::Idle,
             transfers: Transfers::default(),
             actions: Deque::new(),
             inbox: arena.one([0; PAYLOAD_BYTES_MAX])?,
@@ -430,56 +434,40 @@ impl<'m> Server<'m> {
     }
 
     /// The leader's part of a step.
-    fn step_leader(&mut self, now: Instant) -> More {
+    fn step_leader(&mut self, now: Instant) -> Next {
+        let mut next = Next::Idle;
         if self.serving().is_some() {
-            self.step_departures(now);
+            next |= self.step_departures(now);
             self.orphans.step(&mut self.clients);
-            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
-            self.step_freeze(now);
+            next |= self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
+            next |= self.step_freeze(now);
         }
-        let mut more = match self.freeze.holds_requests() {
-            true if self.freeze.holds_io() => [More::No; 3],
-            true => [self.step_store(now); 3],
-            false => [self.step_store(now), self.step_requests(now), self.step_store(now)],
-        };
+        if !self.freeze.holds_io() {
+            next |= self.step_store(now);
+        }
+        if !self.freeze.holds_requests() {
+            next |= self.step_requests(now);
+            next |= self.step_store(now);
+        }
         if self.serving().is_some() {
-            if self.settings.step(
-                now,
-                &self.config.volume,
-                &mut self.voter,
-                &mut self.clients,
-                &mut self.requests.table,
-            ) == More::Yes
-            {
-                more[0] = More::Yes;
-            }
-            self.preempts.step(now, &self.voter, &mut self.clients);
-            self.clients.send_limits_notices(&self.commits);
-            let forwarder = self.handovers.forwarder(now, self.commits.root(), &self.store.cache);
-            if self.locks.step_cluster_locks(
-                now,
-                &forwarder,
-                &self.config.volume,
-                &self.commits,
-                &mut self.clients,
-                &mut self.log,
-            ) == More::Yes
-            {
-                more[0] = More::Yes;
-            }
-            if self.locks.step_file_locks(&mut self.clients) == More::Yes {
-                more[0] = More::Yes;
-            }
+            let Server { config, voter, store, clients, requests, commits, locks, log, .. } = self;
+            let volume = &config.volume;
+            next |= self.settings.step(now, volume, voter, clients, &mut requests.table);
+            self.preempts.step(now, voter, clients);
+            clients.send_limits_notices(commits);
+            let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
+            next |= locks.step_cluster_locks(now, &forwarder, volume, commits, clients, log);
+            next |= locks.step_file_locks(clients);
         }
         // Moves the answers into the send buffers.
         self.clients.sessions.step(now);
-        if more.contains(&More::Yes) { More::Yes } else { More::No }
+        next
     }
 
-    fn step_freeze(&mut self, now: Instant) {
+    fn step_freeze(&mut self, now: Instant) -> Next {
         let is_settled = self.store.open_commit() == Some(self.commits.confirmed().next())
             && self.transfers.in_flight == 0;
-        self.freeze.step(now, is_settled, &self.claims, &mut self.clients, &mut self.log);
+        self.freeze.step(now, is_settled, &self.claims, &mut self.clients, &mut self.log)
     }
 }
 
@@ -489,12 +477,8 @@ impl<'m> Node<'m> for Server<'m> {
         match event {
             Event::Completed(done) => self.on_completed(now, done),
             Event::Accepted(stream) => {
-                self.listener.on_accepted(
-                    now,
-                    stream,
-                    &self.config.secret,
-                    &mut self.clients.sessions,
-                );
+                let sessions = &mut self.clients.sessions;
+                self.listener.on_accepted(now, stream, &self.config.secret, sessions);
             }
             Event::ListenFailed => self.listener.on_failed(now, &mut self.clients, &mut self.log),
             Event::Received { stream, len } => self.clients.sessions.received(now, stream, len),
@@ -510,18 +494,17 @@ impl<'m> Node<'m> for Server<'m> {
         self.log.report_voter(self.config.slot, &self.voter);
         self.trace_election(now);
         self.step_notices(now);
-        self.step_ending(now);
+        self.next = self.step_ending(now);
         self.step_sessions(now);
-        self.step_giving_way(now);
-        let leads = self.is_in_term() && self.voter.may_act(now);
-        let more = if leads { self.step_leader(now) } else { More::No };
-        self.step_notices(now);
-        let actions = self.step_actions(now);
-        self.trace_election(now);
-        match actions {
-            More::Yes => More::Yes,
-            More::No => more,
+        let mut next = self.step_giving_way(now);
+        if self.is_in_term() && self.voter.may_act(now) {
+            next |= self.step_leader(now);
         }
+        next |= Next::again_if(self.step_notices(now));
+        next |= self.step_actions(now);
+        self.trace_election(now);
+        self.next |= next;
+        self.next.more()
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
@@ -529,15 +512,7 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let (voter, sessions) = (self.voter.poll_timeout(), self.clients.sessions.poll_timeout());
-        let (compaction, bad_blocks) = match self.freeze.holds_requests() {
-            true => (None, None),
-            false => {
-                (self.compactions.poll_timeout(&self.clients.members), self.bad_block_timeout())
-            }
-        };
-        let due = [voter, sessions, compaction, bad_blocks, self.next_timer()];
-        due.into_iter().chain([self.settings.poll_timeout()]).flatten().min()
+        (self.next | self.voter.poll_timeout() | self.clients.sessions.poll_timeout()).deadline()
     }
 
     fn recv_space(&mut self, stream: StreamId) -> &mut [u8] {

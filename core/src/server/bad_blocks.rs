@@ -28,7 +28,7 @@ mod list;
 mod probe;
 mod resign;
 
-use super::clients::{Asked, Clients};
+use super::clients::Asked;
 use super::compaction::planner::Planner;
 use super::compaction::rewrite::RunRef;
 use super::config::ServerConfig;
@@ -42,10 +42,9 @@ use crate::format::block::Magic;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{
-    BadBlockEntry, BadBlockSummary, ScrubRecord, ServerAnswer, Verdict,
-};
+use crate::format::wire::message::{BadBlockEntry, BadBlockSummary, ScrubRecord, Verdict};
 use crate::format::{ClientId, RunId};
+use crate::node::Next;
 use crate::quorum::{SuperEvent, Voter};
 use crate::store::Store;
 use check::{Check, Finding};
@@ -187,7 +186,7 @@ impl<'m> BadBlocks<'m> {
         }
     }
 
-    /// Handles a report.
+    /// Handles a report. Returns the verdict, unless that waits for a check.
     pub(super) fn on_report(
         &mut self,
         now: Instant,
@@ -195,8 +194,7 @@ impl<'m> BadBlocks<'m> {
         bad: BadBlock,
         volume: &Super,
         voter: &mut Voter<'_>,
-        clients: &mut Clients<'_>,
-    ) {
+    ) -> Option<Result<Verdict, ErrorCode>> {
         let source = Source::Report(asked);
         let listed = self.list.on_reported(now, &bad);
         let answer = match listed {
@@ -207,9 +205,12 @@ impl<'m> BadBlocks<'m> {
             }
             Some(listed) if bad.is_recovered || !listed.is_recovered => Ok(verdict(&listed)),
             _ if self.suspects.len() >= REPORTS_MAX => Err(ErrorCode::Busy),
-            _ => return self.suspects.push_back((bad, source)).expect("there is room"),
+            _ => {
+                self.suspects.push_back((bad, source)).expect("there is room");
+                return None;
+            }
         };
-        clients.answer(asked, answer.map(ServerAnswer::ReportBadBlock));
+        Some(answer)
     }
 
     /// Handles the end of a scrub.
@@ -261,16 +262,25 @@ impl<'m> BadBlocks<'m> {
     }
 
     /// Takes the blocks that the store has found bad, and begins the next check.
-    pub(super) fn step(&mut self, now: Instant, store: &mut Store<'_>, table: &mut Table<'_>) {
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        store: &mut Store<'_>,
+        table: &mut Table<'_>,
+    ) -> Next {
         while let Some(bad) = store.poll_bad_block() {
             self.list.on_reported(now, &bad);
             self.suspect_own(bad);
         }
-        if self.next_check(table).is_none_or(|at| at > now) {
-            return;
+        let due = if self.suspects.is_empty() { self.list.next_check() } else { Some(now) };
+        if due.is_none_or(|at| at > now) {
+            return due.into();
+        }
+        if self.check.is_some() || table.active().any(|slot| slot.replay.has_entry()) {
+            return Next::Idle;
         }
         let Ok(index) = table.begin(Work::CheckBlock, ClientId(0)) else {
-            return;
+            return Next::Idle;
         };
         self.check = Some(match self.list.take_due(now) {
             Some(entry) => (Check::new(entry.bad, !entry.is_verified), Source::Other, index),
@@ -279,13 +289,7 @@ impl<'m> BadBlocks<'m> {
                 (Check::new(bad, bad.cause.is_in_contents()), source, index)
             }
         });
-    }
-
-    /// The time at which the next check can begin.
-    pub(super) fn next_check(&self, table: &Table<'_>) -> Option<Instant> {
-        let at = if self.suspects.is_empty() { self.list.next_check()? } else { Instant(0) };
-        let is_verifying = table.active().any(|slot| slot.replay.has_entry());
-        (self.check.is_none() && !is_verifying && table.has_room()).then_some(at)
+        Next::Idle
     }
 
     /// Handles the completion of the probe's read.
@@ -299,14 +303,13 @@ impl<'m> BadBlocks<'m> {
         }
     }
 
-    /// Called when the result of the check is confirmed.
+    /// Called when the result of the check is confirmed. Returns the report that waits for it.
     pub(super) fn on_checked(
         &mut self,
         now: Instant,
         planner: &mut Planner<'_>,
-        clients: &mut Clients<'_>,
         log: &mut Log<'_>,
-    ) {
+    ) -> Option<(Asked, Result<Verdict, ErrorCode>)> {
         let (check, source, _) = self.check.take().expect("a check has ended");
         let (bad, list) = (check.bad, &mut self.list);
         let answer = match check.finding().expect("the check has ended") {
@@ -347,9 +350,8 @@ impl<'m> BadBlocks<'m> {
                 }
             }
         };
-        if let Source::Report(asked) = source {
-            clients.answer(asked, answer.map(ServerAnswer::ReportBadBlock));
-        }
+        let Source::Report(asked) = source else { return None };
+        Some((asked, answer))
     }
 
     fn on_cleared(&self, bad: BadBlock, planner: &mut Planner<'_>, log: &mut Log<'_>) {

@@ -97,7 +97,7 @@ impl<'m> Clients<'m> {
     }
 
     /// Whether the leader has listened for a whole recovery window.
-    fn has_listened_long(&self, now: Instant) -> bool {
+    fn has_listened_for_window(&self, now: Instant) -> bool {
         self.listening_since.is_some_and(|since| since.plus(self.timing.recovery) <= now)
     }
 

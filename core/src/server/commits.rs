@@ -3,6 +3,7 @@
 use super::config::ServerTiming;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq};
+use crate::node::Next;
 use crate::store::Store;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -66,16 +67,15 @@ impl Commits {
     }
 
     /// Closes the open commit if it is full or its time has come.
-    pub(super) fn step(&mut self, now: Instant, store: &mut Store<'_>) {
-        let is_due = self.close_at.is_some_and(|at| at <= now);
-        if store.open_commit().is_some() && (is_due || store.is_commit_wanted()) {
+    pub(super) fn step(&mut self, now: Instant, store: &mut Store<'_>) -> Next {
+        if store.open_commit().is_none() {
+            return Next::Idle;
+        }
+        if self.close_at.is_some_and(|at| at <= now) || store.is_commit_wanted() {
             self.close_at = None;
             store.commit();
         }
-    }
-
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.close_at
+        self.close_at.into()
     }
 
     /// Called when the client records are loaded, from which `stable` follows.

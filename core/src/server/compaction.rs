@@ -65,6 +65,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::{LOWERS_MAX, UPPERS_MAX};
 use crate::net::{RequestId, ServerSessions, SessionId};
+use crate::node::Next;
 use crate::store::Store;
 use crate::store::trees::Trees;
 use budget::Placement;
@@ -75,7 +76,6 @@ use outrider_hal::Instant;
 use planner::{Executor, Planned, Planner, Trigger};
 use reclaim::Pressure;
 use remote::Space;
-use rewrite::RunRef;
 
 /// The leader's compactions.
 pub(super) struct Compactions<'m> {
@@ -138,19 +138,30 @@ impl<'m> Compactions<'m> {
         clients: &mut Clients<'_>,
         bad_blocks: &mut BadBlocks<'_>,
         log: &mut Log<'_>,
-    ) {
-        self.abandon_overdue(now, clients, log);
-        free_unstarted_space(now, &mut clients.members, &mut requests.table);
+    ) -> Next {
+        let next = self.abandon_overdue(now, clients, log)
+            | free_unstarted_space(now, &mut clients.members, &mut requests.table);
         self.begin_rewrite(bad_blocks, &mut requests.table);
         self.begin_local_retry(&mut requests.table);
+        next | self.begin_pick(now, store, requests, clients)
+    }
+
+    fn begin_pick(
+        &mut self,
+        now: Instant,
+        store: &Store<'_>,
+        requests: &mut Requests<'_>,
+        clients: &Clients<'_>,
+    ) -> Next {
         let executor = self.executor(now, store, clients);
         self.planner.has_executor = executor.is_some();
-        let Some(aim) = self.planner.due(now, store, self.local.inputs()) else {
-            return;
+        let aim = match self.planner.due(now, store, self.local.inputs()) {
+            Ok(aim) => aim,
+            Err(next) => return next,
         };
         if self.planner.is_tight && requests.needs_drain(&store.trees) {
             // The inputs of the last compaction, once free, are the space for the next.
-            return self.planner.defer(now);
+            return Next::At(self.planner.defer(now));
         }
         if let Some(executor) = executor
             && let Ok(index) = requests.table.begin(Work::PickCompaction, ClientId(0))
@@ -159,24 +170,17 @@ impl<'m> Compactions<'m> {
                 self.planner.last_asked = client;
             }
             self.planner.begin(index, aim, executor);
+            Next::Idle
         } else {
-            self.planner.postpone(now);
+            self.planner.postpone(now)
         }
     }
 
-    /// A run with a bad block whose rewrite can begin now.
-    pub(super) fn due_rewrite(
-        &self,
-        bad_blocks: &BadBlocks<'_>,
-        table: &Table<'_>,
-    ) -> Option<RunRef> {
-        let Compactions { planner, local } = self;
-        let run = bad_blocks.next_rewrite()?;
-        (planner.is_resting() && local.is_idle() && table.has_room()).then_some(run)
-    }
-
+    /// Begins to rewrite a run with a bad block.
     fn begin_rewrite(&mut self, bad_blocks: &mut BadBlocks<'_>, table: &mut Table<'_>) {
-        if let Some(run) = self.due_rewrite(bad_blocks, table)
+        if let Some(run) = bad_blocks.next_rewrite()
+            && self.planner.is_resting()
+            && self.local.is_idle()
             && let Ok(index) = table.begin(Work::PickCompaction, ClientId(0))
         {
             bad_blocks.on_rewrite_begun(run.id);
@@ -222,7 +226,8 @@ impl<'m> Compactions<'m> {
     }
 
     /// Abandons the jobs of clients that are disconnected or overdue.
-    fn abandon_overdue(&mut self, now: Instant, clients: &Clients<'_>, log: &mut Log<'_>) {
+    fn abandon_overdue(&mut self, now: Instant, clients: &Clients<'_>, log: &mut Log<'_>) -> Next {
+        let mut next = Next::Idle;
         for at in 0..self.planner.jobs.len() {
             let client = self.planner.jobs[at].client;
             let is_up = clients.is_connected(client);
@@ -235,18 +240,11 @@ impl<'m> Compactions<'m> {
                 self.planner.recheck();
                 let event = ServerEvent::CompactionFailed(client, ErrorCode::NotConnected);
                 log.push(event);
+            } else {
+                next |= job.next();
             }
         }
-    }
-
-    /// The time of the next compaction timeout.
-    pub(super) fn poll_timeout(&self, members: &Members<'_>) -> Option<Instant> {
-        let spaces = members.all().iter().flat_map(|member| member.compactions.spaces);
-        let back = spaces.filter_map(|space| match space {
-            Space::Back(from) => Some(from),
-            Space::Free | Space::Asked(..) | Space::Out(_) => None,
-        });
-        back.chain(self.planner.poll_timeout()).min()
+        next
     }
 
     /// Called when a step of the local compaction is durable. Returns the error if it has failed.
@@ -386,7 +384,8 @@ impl<'m> Compactions<'m> {
 }
 
 /// Begins to free the output space of jobs that clients have not started.
-fn free_unstarted_space(now: Instant, members: &mut Members<'_>, table: &mut Table<'_>) {
+fn free_unstarted_space(now: Instant, members: &mut Members<'_>, table: &mut Table<'_>) -> Next {
+    let mut next = Next::Idle;
     for at in 0..members.all().len() {
         let member @ Member { client, compactions, .. } = members.all()[at];
         let due = |space: &Space| matches!(space, Space::Back(from) if *from <= now);
@@ -398,5 +397,13 @@ fn free_unstarted_space(now: Instant, members: &mut Members<'_>, table: &mut Tab
             members.all_mut()[at].compactions.spaces[place] =
                 Space::Back(now.plus(COMPACTION_RETRY_DELAY));
         }
+        for space in compactions.spaces {
+            if let Space::Back(from) = space
+                && from > now
+            {
+                next |= Next::At(from);
+            }
+        }
     }
+    next
 }

@@ -41,7 +41,7 @@ pub enum ServerEvent {
     /// That link is up again.
     LinkUp,
     /// The server ends its term because its link is down.
-    HandingOver,
+    GivingWay,
     /// The volume is frozen.
     Frozen,
     /// The freeze has ended with this result.
@@ -152,7 +152,7 @@ impl ServerEvent {
             | ServerEvent::Courtesy(_)
             | ServerEvent::Evicting(..)
             | ServerEvent::LinkDown
-            | ServerEvent::HandingOver
+            | ServerEvent::GivingWay
             | ServerEvent::Thawed(_)
             | ServerEvent::FileLocksOverflow(_)
             | ServerEvent::RunUnreadable(..)
@@ -195,7 +195,7 @@ impl fmt::Display for ServerEvent {
             ServerEvent::Evicting(client, cause) => write!(f, "evicting client {client}: {cause}"),
             ServerEvent::LinkDown => f.write_str("the network link is down"),
             ServerEvent::LinkUp => f.write_str("the network link is up"),
-            ServerEvent::HandingOver => {
+            ServerEvent::GivingWay => {
                 f.write_str("resigning: the network link is down, and another server can lead")
             }
             ServerEvent::Frozen => f.write_str("the volume is frozen"),

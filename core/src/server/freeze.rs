@@ -34,6 +34,7 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::quorum::CheckToken;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -96,11 +97,6 @@ impl Freeze {
     /// Whether the leader submits no I/O.
     pub(super) fn holds_io(&self) -> bool {
         self.phase == Phase::Frozen && !is_active(Mutant::FrozenLeaderWrites)
-    }
-
-    /// The time at which the freeze ends, or a thaw stops waiting.
-    pub(super) fn deadline(&self) -> Option<Instant> {
-        (self.phase != Phase::Idle).then_some(self.until)
     }
 
     /// Milliseconds until the freeze ends by itself; 0 if there is none.
@@ -224,7 +220,7 @@ impl Freeze {
         claims: &Claims,
         clients: &mut Clients<'_>,
         log: &mut Log<'_>,
-    ) {
+    ) -> Next {
         if let Some(report) = self.ending(now, claims, clients) {
             self.end(report, clients, log);
         }
@@ -246,6 +242,7 @@ impl Freeze {
                 member.quiescence = Quiescence::Releasing;
             }
         }
+        if self.phase == Phase::Idle { Next::Idle } else { Next::At(self.until) }
     }
 
     /// The report with which the freeze or the thaw ends now, if it does.

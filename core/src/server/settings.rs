@@ -49,7 +49,7 @@ use crate::format::wire::message::{
     NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Reason, ServerAnswer,
 };
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use crate::quorum::{Voter, Writes};
 use crate::store::Store;
 use core::time::Duration;
@@ -112,11 +112,6 @@ impl<'m> SettingsState<'m> {
         self.writer.cancel();
     }
 
-    /// The time of the next scan for a change that waits for other nodes.
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.change.filter(|change| change.stage == Stage::Asking).map(|change| change.scan_at)
-    }
-
     /// The settings that are proposed and not yet confirmed.
     fn proposed(&self) -> Option<Settings> {
         let is_open = |change: &Change| !matches!(change.stage, Stage::Publishing(_));
@@ -175,15 +170,16 @@ impl<'m> SettingsState<'m> {
         voter: &mut Voter<'_>,
         clients: &mut Clients<'_>,
         table: &mut Table<'_>,
-    ) -> More {
+    ) -> Next {
         let before = self.change.map(|change| change.stage);
         if self.is_spare_due && self.writer.is_idle() {
             self.is_spare_due = false;
             self.writer.begin(Job::Spare(spare_blkno(volume.blocks())));
         }
         let is_idle = self.writer.is_idle();
+        let mut next = Next::Idle;
         match before {
-            Some(Stage::Asking) => self.step_asking(now, volume, voter, clients, table),
+            Some(Stage::Asking) => next = self.step_asking(now, volume, voter, clients, table),
             Some(Stage::Enabling(Some(writes))) if voter.has_written(writes) => {
                 self.set_stage(Stage::Asking);
             }
@@ -197,7 +193,7 @@ impl<'m> SettingsState<'m> {
         }
         self.send_notices(volume, clients);
         let after = self.change.map(|change| change.stage);
-        if after == before { More::No } else { More::Yes }
+        next | Next::again_if(after != before)
     }
 
     fn step_asking(
@@ -207,8 +203,8 @@ impl<'m> SettingsState<'m> {
         voter: &mut Voter<'_>,
         clients: &mut Clients<'_>,
         table: &mut Table<'_>,
-    ) {
-        let Some(change) = &mut self.change else { return };
+    ) -> Next {
+        let Some(change) = &mut self.change else { return Next::Idle };
         if change.first_seqs.is_none() && voter.has_scanned_since(change.began) {
             let seq = |slot| voter.view(slot).record().map_or(0, |record| record.seq);
             change.first_seqs = Some(Slot::ALL.map(seq));
@@ -229,6 +225,7 @@ impl<'m> SettingsState<'m> {
         } else if is_final || change.began.plus(TIMEOUT) <= now {
             self.end_change(Ok(&obstacles), clients);
         }
+        Next::At(change.scan_at)
     }
 
     /// The nodes that cannot follow the proposal, or have not yet shown that they can.

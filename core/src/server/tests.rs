@@ -183,7 +183,7 @@ impl Rig {
     fn step_compaction(&mut self) {
         self.now = Instant(self.now.0 + 20_000_000);
         let due = self.planner.due(self.now, &self.store, self.local_compaction.inputs());
-        if let Some(aim) = due
+        if let Ok(aim) = due
             && self.local_compaction.is_idle()
         {
             self.planner.begin_local(0, aim);
@@ -457,7 +457,7 @@ fn level_0_trigger_counts_only_durable_runs() {
         rig.record();
     }
     assert!(durable(&rig) < 4);
-    assert_eq!(rig.planner.due(rig.now, &rig.store, &[]), None);
+    assert_eq!(rig.planner.due(rig.now, &rig.store, &[]).ok(), None);
     let mut enough = 0;
     for _ in 0..1000 {
         if rig.store.trees.level_runs[0] < 4 {

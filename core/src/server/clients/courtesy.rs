@@ -24,6 +24,7 @@ use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::format::wire::message::{EvictionCause, RecentEviction};
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::quorum::Voter;
 use crate::reservation::Mode;
 use crate::server::events::ServerEvent;
@@ -83,41 +84,40 @@ impl Courtesy {
         Some(RecentEviction { client, age_ms, cause })
     }
 
-    /// The next time at which the leader may decide to evict this mounted client.
-    pub(in crate::server) fn next_eviction_check(
-        &self,
-        member: &Member,
-        clients: &Clients<'_>,
-    ) -> Option<Instant> {
-        match member.is_courtesy() {
-            true => Some(self.check_at),
-            false => clients.window_end(member),
-        }
-    }
-
-    /// Finds the courtesy clients. Returns whether they must be checked for conflicts.
+    /// Finds the courtesy clients. A check for conflicts is due for a new one.
     pub(in crate::server) fn step(
         &mut self,
         now: Instant,
         clients: &mut Clients<'_>,
         log: &mut Log<'_>,
-    ) -> bool {
-        let mut is_due = self.check_at <= now;
+    ) -> Next {
+        let mut next = Next::Idle;
         for at in 0..clients.members.all().len() {
-            let member = clients.members.all()[at];
+            let member = &clients.members.all()[at];
             if !member.is_mounted() {
                 continue;
             }
-            let is_courtesy = clients.window_end(&member).is_some_and(|end| end <= now);
-            clients.members.all_mut()[at].state = MemberState::Mounted { is_courtesy };
+            let window_end = clients.window_end(member);
+            let is_courtesy = window_end.is_some_and(|end| end <= now);
             if is_courtesy && !member.is_courtesy() {
-                is_due = true;
+                self.check_at = now;
                 if clients.grants_courtesy() {
                     log.push(ServerEvent::Courtesy(member.client));
                 }
             }
+            clients.members.all_mut()[at].state = MemberState::Mounted { is_courtesy };
+            next |= match is_courtesy {
+                true if self.is_check_due(now) => Some(now.plus(CHECK_INTERVAL)),
+                true => Some(self.check_at),
+                false => window_end,
+            };
         }
-        is_due
+        next
+    }
+
+    /// Whether the courtesy clients must be checked for conflicts in this step.
+    pub(in crate::server) fn is_check_due(&self, now: Instant) -> bool {
+        self.check_at <= now
     }
 
     /// Called when all courtesy clients have been checked.

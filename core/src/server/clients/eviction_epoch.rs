@@ -70,7 +70,7 @@ impl<'m> EpochWriter<'m> {
             self.step = if is_active(Mutant::EpochCopyNotHealed) { Step::Idle } else { Step::Read };
         }
         if self.step == Step::Idle {
-            let is_due = |member: &&Member| member.awaits_epoch_write() && member.retry_at <= now;
+            let is_due = |member: &&Member| member.awaits_epoch_write() && member.may_retry(now);
             self.step = Step::Write(members.all().iter().find(is_due)?.client);
         }
         let block = self.block.take()?;

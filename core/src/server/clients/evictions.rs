@@ -32,6 +32,7 @@ use super::Clients;
 use super::members::{Member, MemberState, Retention};
 use crate::format::ClientId;
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::server::locks::LockServices;
 use crate::server::request::eviction::{EvictState, RecordUpdate};
 use crate::server::request::table::{Table, Work};
@@ -49,18 +50,22 @@ impl Clients<'_> {
         now: Instant,
         locks: &mut LockServices<'_>,
         table: &mut Table<'_>,
-    ) {
+    ) -> Next {
+        let mut next = Next::Idle;
         for at in 0..self.members.all().len() {
             let member = &mut self.members.all_mut()[at];
             // The delay is over even if nothing is to be retried, as after a client's own farewell.
-            if member.retry_at <= now && !is_active(Mutant::EvictionRetryStaysDue) {
-                member.retry_at = Instant(0);
-            }
+            member.retry_at.take_if(|at| *at <= now && !is_active(Mutant::EvictionRetryStaysDue));
+            next |= member.retry_at;
             if let Some(eviction) = member.eviction_mut()
-                && matches!(eviction.retention, Retention::Until(until) if until <= now)
+                && let Retention::Until(until) = eviction.retention
             {
-                (eviction.retention, eviction.files_slot) = (Retention::Inactive, None);
-                locks.release_retained(member.client);
+                if until <= now {
+                    (eviction.retention, eviction.files_slot) = (Retention::Inactive, None);
+                    locks.release_retained(member.client);
+                } else {
+                    next |= Next::At(until);
+                }
             }
             let member = self.members.all()[at];
             let is_fenced = || {
@@ -85,7 +90,7 @@ impl Clients<'_> {
                 }
             };
             let busy = table.active().any(|slot| slot.client == member.client);
-            if !busy && member.retry_at <= now {
+            if !busy && member.may_retry(now) {
                 let leaves = matches!(work, Work::Farewell);
                 // If the table is full, a later step retries.
                 if table.begin(work, member.client).is_ok() && leaves {
@@ -93,6 +98,7 @@ impl Clients<'_> {
                 }
             }
         }
+        next
     }
 
     /// Whether a client record may soon become free: a client is leaving, evicted, being evicted,
@@ -112,7 +118,7 @@ impl Clients<'_> {
             if let MemberState::Leaving(eviction) = member.state {
                 member.state = eviction.map_or(MemberState::MOUNTED, MemberState::Evicted);
             }
-            member.retry_at = retry_at;
+            member.retry_at = Some(retry_at);
         }
     }
 

@@ -32,6 +32,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::FenceConfirmation;
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::server::log::Log;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -53,12 +54,6 @@ pub struct Fence {
 }
 
 impl Clients<'_> {
-    /// Stops the timers of retries that are due, however late the platform asks for them.
-    pub(in crate::server) fn expire_fence_timers(&mut self, now: Instant) {
-        let evictions = self.members.all_mut().iter_mut().filter_map(Member::eviction_mut);
-        evictions.filter(|it| it.fence_at <= now).for_each(|it| it.fence_at = Instant(0));
-    }
-
     /// Handles a fence request from an operator or from the client's watchdog. Like a farewell, it
     /// is answered when the release of all the client's resources is durable. Returns whether
     /// the client must be evicted first.
@@ -132,12 +127,11 @@ impl Fencing {
             eviction.fence_at = now.plus(pause.min(RETRY_MAX));
         }
     }
+}
 
-    /// The time of the next fence retry. `None` while a fence is in progress.
-    pub(in crate::server) fn next_fence_at(&self, members: &Members<'_>) -> Option<Instant> {
-        let retries = unfenced(members).map(|(_, eviction)| eviction.fence_at);
-        retries.filter(|at| self.client.is_none() && *at > Instant(0)).min()
-    }
+/// The end of the next backoff. The platform asks for a fence after each step.
+pub(in crate::server) fn next_retry(now: Instant, members: &Members<'_>) -> Next {
+    unfenced(members).map(|(_, eviction)| eviction.fence_at).filter(|at| *at > now).min().into()
 }
 
 /// The evicted clients that may still write.

@@ -94,7 +94,7 @@ pub(in crate::server) struct Member {
     /// The version of the retained files that it was last sent; 0 if none.
     pub(in crate::server) files_sent: u64,
     /// The time at which a failed eviction is retried.
-    pub(in crate::server) retry_at: Instant,
+    pub(in crate::server) retry_at: Option<Instant>,
     /// The time at which a client from another boot of its machine was recorded.
     pub(in crate::server) rebooted_at: Option<Instant>,
     /// It is confirmed as fenced, including the I/O that it had submitted.
@@ -214,6 +214,10 @@ impl Member {
         matches!(self.state, MemberState::Evicted(_)) && !self.is_fenced
     }
 
+    pub(super) fn may_retry(&self, now: Instant) -> bool {
+        self.retry_at.is_none_or(|at| at <= now)
+    }
+
     /// Its eviction, if one has begun.
     pub(in crate::server) fn eviction(&self) -> Option<&Eviction> {
         match &self.state {
@@ -277,7 +281,7 @@ impl Member {
             is_journal_unreadable: false,
             discards_journal: false,
             files_sent: 0,
-            retry_at: Instant(0),
+            retry_at: None,
             rebooted_at: None,
             is_fenced: false,
             is_preemptible: false,

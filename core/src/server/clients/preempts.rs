@@ -101,7 +101,7 @@ impl Preempts {
         self.awaited_until = None;
         let members = clients.members.all().iter();
         let evicted = members.filter(|it| it.awaits_fence());
-        let overdue = self.unfenced_leaders(voter).filter(|_| clients.has_listened_long(now));
+        let overdue = self.unfenced_leaders(voter).filter(|_| clients.has_listened_for_window(now));
         let unfenced = evicted.count() + overdue.count();
         let counted = (unfenced, if unfenced > 0 { clients.connected() } else { 0 });
         let before = core::mem::replace(&mut self.counted, counted);
@@ -165,7 +165,7 @@ impl Preempts {
         let client = of_host().filter(|it| it.awaits_preempt()).map(|it| it.client).max();
         let is_due = match client {
             Some(_) => of_host().all(Member::was_evicted),
-            None => of_host().all(|it| it.is_fenced) && clients.has_listened_long(now),
+            None => of_host().all(|it| it.is_fenced) && clients.has_listened_for_window(now),
         };
         let leaders =
             self.unfenced_leaders(voter).filter(|it| ReservationKey::of(it.host) == Some(key));

@@ -9,6 +9,7 @@
 //!   without a connection, or [`REMOTE_RESULT_TIMEOUT`] in any case. Transactions do not wait for a
 //!   job that takes longer than [`THROTTLE_TIMEOUT`].
 
+use super::delays::{REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT};
 use crate::error::Corruption;
 use crate::format::extent::Extent;
 use crate::format::records::ManifestKey;
@@ -16,9 +17,7 @@ use crate::format::wire::message::{Compacted, OUTPUTS_MAX};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::picker::Pick;
-use crate::server::compaction::delays::{
-    REMOTE_DISCONNECT_TIMEOUT, REMOTE_RESULT_TIMEOUT, THROTTLE_TIMEOUT,
-};
+use crate::node::Next;
 use heapless::Vec;
 use outrider_hal::Instant;
 
@@ -62,6 +61,11 @@ impl Job {
     pub(in crate::server) fn slow_at(&self) -> Option<Instant> {
         self.pick.as_ref()?;
         (!self.is_slow).then_some(self.asked_at.plus(THROTTLE_TIMEOUT))
+    }
+
+    /// The earlier of those two times.
+    pub(in crate::server) fn next(&self) -> Next {
+        Next::from(self.slow_at()) | self.abandon_at()
     }
 
     /// Validates a client's result, and returns the output runs for the manifest.

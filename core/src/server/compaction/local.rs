@@ -183,11 +183,6 @@ impl<'m> LocalCompaction<'m> {
         self.place
     }
 
-    /// Whether the compaction waits only for the next step.
-    pub(in crate::server) fn wants_step(&self) -> bool {
-        self.pause == Pause::Step
-    }
-
     /// Called at the end of a term. The allocated space stays quarantined for the successor.
     pub(in crate::server) fn reset(&mut self) {
         self.abandon();

@@ -29,6 +29,7 @@
 //! * Only the transactions throttled by [`Planner::throttles_writes`] wait for a compaction.
 
 use super::budget::{Placement, SpaceBudget};
+use super::delays::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
 use super::idle::IdleSchedule;
 use super::job::Job;
 use super::reclaim::Reclaim;
@@ -45,8 +46,8 @@ use crate::lsm::picker::{
     Bounds, LOWERS_MAX, Pick, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
 };
 use crate::mutant::{Mutant, is_active};
+use crate::node::Next;
 use crate::server::clients::members::Members;
-use crate::server::compaction::delays::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
 use crate::server::counters::CompactionCounters;
 use crate::server::limits::ServerLimits;
 use crate::server::request::{Context, Halt, Progress};
@@ -227,13 +228,13 @@ impl<'m> Planner<'m> {
         (busy, pending)
     }
 
-    /// The reason for which a compaction is due now, if any.
+    /// The reason for which a compaction is due now, or else when to ask again.
     pub(in crate::server) fn due(
         &mut self,
         now: Instant,
         store: &Store<'_>,
         own: &[Run],
-    ) -> Option<Trigger> {
+    ) -> Result<Trigger, Next> {
         // Waiting deletes end the pause after a lack of space, if a merge has more room now.
         let has_more_room = self.is_failing
             && self.lacked_space
@@ -242,33 +243,33 @@ impl<'m> Planner<'m> {
         self.not_before = self.not_before.filter(|at| *at > now && !has_more_room);
         self.is_failing &= self.not_before.is_some();
         if self.place.is_some() || self.not_before.is_some() {
-            return None;
+            return Err(self.not_before.into());
         }
         let mut level_runs = store.trees.level_runs;
         // Only durable runs can be compacted, so the others must not count towards the trigger.
         let durable = store.root().map_or(0, |root| root.fields().level_runs[0].get());
         level_runs[0] = level_runs[0].min(durable);
         if self.is_wanted(&level_runs, own) {
-            return Some(Trigger::Levels);
+            return Ok(Trigger::Levels);
         }
         let idle = self.idle.due(now).map(Trigger::Idle);
-        let aim = self.reclaim.ratio().map(Trigger::Reclaim).or(idle)?;
+        let aim = self.reclaim.ratio().map(Trigger::Reclaim).or(idle);
+        let aim = aim.ok_or(Next::from(self.idle.poll_timeout()))?;
         if self.is_active() || !own.is_empty() {
-            self.postpone(now);
-            return None;
+            return Err(self.postpone(now));
         }
-        Some(aim)
+        Ok(aim)
     }
 
     /// Postpones a due compaction that cannot begin now.
-    pub(in crate::server) fn postpone(&mut self, now: Instant) {
+    pub(in crate::server) fn postpone(&mut self, now: Instant) -> Next {
         self.idle.postpone(now);
-        self.reclaim.postpone(now);
+        Next::At(now.plus(PICKER_POLL_INTERVAL))
     }
 
-    /// Delays the next pick by a moment.
-    pub(in crate::server) fn defer(&mut self, now: Instant) {
-        self.not_before = Some(now.plus(PICK_DELAY));
+    /// Delays the next pick by a moment, and returns its time.
+    pub(in crate::server) fn defer(&mut self, now: Instant) -> Instant {
+        *self.not_before.insert(now.plus(PICK_DELAY))
     }
 
     /// Called when a transaction has added runs.
@@ -282,16 +283,6 @@ impl<'m> Planner<'m> {
         let mut idle = *level_runs;
         idle.iter_mut().zip(pending).for_each(|(runs, busy)| *runs = runs.saturating_sub(busy));
         self.policy.is_due(&idle)
-    }
-
-    /// The time of the next check whether a compaction is due or overdue.
-    pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
-        let due =
-            [self.idle.poll_timeout(), self.reclaim.poll_timeout()].into_iter().flatten().min();
-        let due = self.not_before.or(due);
-        let due = due.filter(|_| self.place.is_none());
-        let jobs = self.jobs.iter().flat_map(|job| [job.abandon_at(), job.slow_at()]);
-        jobs.flatten().chain(due).min()
     }
 
     /// Whether a pick can begin.
@@ -353,7 +344,6 @@ impl<'m> Planner<'m> {
 
     /// Called when busy runs have become available.
     pub(in crate::server) fn recheck(&mut self) {
-        self.reclaim.wake();
         if !self.is_failing {
             self.not_before = None;
         }
@@ -369,7 +359,8 @@ impl<'m> Planner<'m> {
         self.counters.failures += 1;
         if lacked_space && !core::mem::replace(&mut self.lacked_space, true) {
             // The smallest compaction is tried at once.
-            return self.defer(now);
+            self.defer(now);
+            return;
         }
         self.idle.on_nothing();
         self.reclaim.abandon();
@@ -455,7 +446,9 @@ impl<'m> Planner<'m> {
                 // The next check of its block asks again.
                 Trigger::Rewrite(_) => {}
             },
-            (Stage::Declined, _) => self.defer(now),
+            (Stage::Declined, _) => {
+                self.defer(now);
+            }
             (Stage::Failed(error), _) => {
                 self.on_failed(now, COMPACTION_RETRY_DELAY, error == Error::NoSpace);
             }

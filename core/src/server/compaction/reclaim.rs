@@ -16,8 +16,6 @@
 
 use crate::lsm::picker::EXHAUSTIVE;
 use crate::mutant::{Mutant, is_active};
-use crate::server::compaction::delays::PICKER_POLL_INTERVAL;
-use outrider_hal::Instant;
 
 /// The ratio of each stage of a round.
 const STAGES: [u64; 3] = [8, 64, EXHAUSTIVE];
@@ -45,8 +43,6 @@ pub(in crate::server) struct Reclaim {
     round: Option<Round>,
     /// The last round that ran to its end.
     finished: Option<Round>,
-    /// The time at which the planner is woken for the round.
-    wake_at: Instant,
 }
 
 impl Reclaim {
@@ -58,7 +54,6 @@ impl Reclaim {
         }
         let round = self.round.get_or_insert(Round { pressure, seq, stage: 0 });
         round.pressure = round.pressure.max(pressure);
-        self.wake();
     }
 
     /// Called when deletes have got space. The round continues with cheap compactions only.
@@ -87,26 +82,11 @@ impl Reclaim {
         } else {
             self.finished = self.round.take();
         }
-        self.wake();
     }
 
     /// A compaction has failed. The next loan that finds no space starts another round.
     pub(super) fn abandon(&mut self) {
         self.round = None;
-    }
-
-    /// Postpones the round because no compaction can start now.
-    pub(super) fn postpone(&mut self, now: Instant) {
-        self.wake_at = now.plus(PICKER_POLL_INTERVAL);
-    }
-
-    /// Called when a compaction may be able to start.
-    pub(super) fn wake(&mut self) {
-        self.wake_at = Instant(0);
-    }
-
-    pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.round.map(|_| self.wake_at)
     }
 }
 
@@ -137,7 +117,7 @@ mod tests {
         reclaim.press(Pressure::Urgent, 1);
         finish(&mut reclaim);
         reclaim.press(Pressure::Mild, 1);
-        assert_eq!(reclaim.poll_timeout(), None);
+        assert_eq!(reclaim.ratio(), None);
         reclaim.press(Pressure::Mild, 2);
         assert_eq!(reclaim.ratio(), Some(8));
     }

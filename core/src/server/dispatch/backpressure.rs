@@ -9,6 +9,7 @@
 
 use crate::format::CommitNo;
 use crate::format::wire::message::LoanPurpose;
+use crate::node::Next;
 use crate::server::Server;
 use crate::server::request::loan::LoanState;
 use crate::server::request::recall_space::{is_returning, recall};
@@ -58,18 +59,25 @@ impl Server<'_> {
     }
 
     /// Wakes the local compaction, and the throttled requests that can resume.
-    pub(super) fn wake_throttled(&mut self, now: Instant) {
+    pub(super) fn wake_throttled(&mut self, now: Instant) -> Next {
         if let Some(index) = self.compactions.local.wake() {
             self.requests.table.ready(index);
         }
+        let mut next = Next::Idle;
         if self.requests.table.throttled() > 0 {
             for index in 0..self.requests.table.slots.len() {
-                let is_throttled = self.requests.table.slots[index].stage == Stage::Throttled;
-                if is_throttled && !self.should_throttle(now, index) {
+                let slot = &self.requests.table.slots[index];
+                if slot.stage != Stage::Throttled {
+                    continue;
+                }
+                if self.should_throttle(now, index) {
+                    next |= slot.loan.space_wait.map(|wait| wait.until).filter(|at| *at > now);
+                } else {
                     self.requests.table.unthrottle(index);
                 }
             }
         }
+        next
     }
 
     /// Called when a loan has found no space. It resumes when more is free, or when there is
@@ -116,7 +124,7 @@ impl Server<'_> {
     pub(super) fn revoke_pins(&mut self, now: Instant) {
         if self.store.deferred.blocks() > 0 {
             self.store.deferred.drop_pins();
-            self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
+            self.next |= self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
             self.requests.drain.take_released(&mut self.store);
         }
     }

@@ -20,7 +20,7 @@
 
 use crate::format::wire::ErrorCode;
 use crate::format::{ClientId, CommitNo};
-use crate::node::More;
+use crate::node::Next;
 use crate::quorum::CheckToken;
 use crate::server::events::ServerEvent;
 use crate::server::request::load::Loading;
@@ -35,17 +35,17 @@ const STORE_STEPS: u32 = 64;
 
 impl Server<'_> {
     /// Steps the store and handles its events.
-    pub(in crate::server) fn step_store(&mut self, now: Instant) -> More {
-        let mut more = More::Yes;
+    pub(in crate::server) fn step_store(&mut self, now: Instant) -> Next {
         for _ in 0..STORE_STEPS {
             if !self.is_in_term() {
-                return More::No;
+                return Next::Idle;
             }
+            let mut next = Next::Idle;
             if matches!(self.phase, Phase::LoadingClients(_) | Phase::Serving(_)) {
-                self.commits.step(now, &mut self.store);
+                next = self.commits.step(now, &mut self.store);
             }
             let before = self.store.open_commit();
-            more = self.store.step();
+            next |= self.store.step();
             if let Some(commit) = before.filter(|_| self.store.open_commit() != before) {
                 self.log.tracer.emit(now, TraceEvent::CommitStarted { commit });
                 let stable = self.clients.members.stable(self.store.trees.next_seq);
@@ -53,6 +53,7 @@ impl Server<'_> {
             }
             if before.is_none() && self.store.open_commit().is_some() {
                 self.handovers.on_commit_opened(now, &mut self.store);
+                next = Next::Again;
             }
             match self.store.poll_event() {
                 Some(StoreEvent::Loaded) => self.take_over(now),
@@ -70,11 +71,11 @@ impl Server<'_> {
                     self.log.tracer.emit(now, TraceEvent::StoreFailed {});
                     self.resign(error);
                 }
-                None if more == More::No => return More::No,
+                None if next != Next::Again => return next,
                 None => {}
             }
         }
-        more
+        Next::Again
     }
 
     /// Called when a request has read a corrupt block. It ends after a claim check.
@@ -109,27 +110,22 @@ impl Server<'_> {
 
     /// Confirms a commit, and answers all requests that joined it.
     fn confirm(&mut self, now: Instant, commit: CommitNo) {
-        self.log.tracer.emit(now, TraceEvent::CommitConfirmed { commit });
-        self.store.confirm(commit);
-        self.voter.commit_confirmed(commit);
+        let Server { config, voter, store, log, .. } = self;
+        log.tracer.emit(now, TraceEvent::CommitConfirmed { commit });
+        store.confirm(commit);
+        voter.commit_confirmed(commit);
         let (blocks, is_first) =
-            (self.config.volume.blocks(), matches!(self.phase, Phase::TakingOver(_)));
-        self.settings.on_confirmed(
-            is_first,
-            &self.store,
-            &mut self.config.volume,
-            &mut self.voter,
-            &mut self.log,
-        );
-        if self.config.volume.blocks() > blocks {
+            (config.volume.blocks(), matches!(self.phase, Phase::TakingOver(_)));
+        self.settings.on_confirmed(is_first, store, &mut config.volume, voter, log);
+        if config.volume.blocks() > blocks {
             // A compaction that lacked space may now have it.
             self.compactions.planner.on_changed();
         }
         self.transfers.renew_retries();
-        self.log.counters.commits += 1;
-        self.commits.on_confirmed(commit, &self.store);
+        log.counters.commits += 1;
+        self.commits.on_confirmed(commit, store);
         self.requests.drain.on_confirmed();
-        self.readers.on_confirmed(self.store.term(), commit, &mut self.clients);
+        self.readers.on_confirmed(store.term(), commit, &mut self.clients);
         if let Phase::TakingOver(term) = self.phase {
             self.phase = Phase::LoadingClients(term);
             let load = Work::Load(Loading::FIRST);

@@ -4,33 +4,31 @@
 use crate::file_locks::{ClientOp, Message};
 use crate::format::ClientId;
 use crate::format::wire::message::{EvictionCause, ServerAnswer};
+use crate::node::Next;
 use crate::server::Server;
+use crate::server::clients::fence;
 use crate::server::clients::members::{Eviction, MemberState};
 use crate::server::events::ServerEvent;
 use outrider_hal::Instant;
 
 impl Server<'_> {
     /// Begins the evictions that are due, and advances those in progress.
-    pub(in crate::server) fn step_departures(&mut self, now: Instant) {
-        if self.courtesy.step(now, &mut self.clients, &mut self.log) {
+    pub(in crate::server) fn step_departures(&mut self, now: Instant) -> Next {
+        let next = self.courtesy.step(now, &mut self.clients, &mut self.log);
+        if self.courtesy.is_check_due(now) {
             for at in 0..self.clients.members.all().len() {
-                let member = &self.clients.members.all()[at];
+                let Server { courtesy, clients, locks, voter, .. } = &*self;
+                let member = &clients.members.all()[at];
                 if member.is_courtesy()
-                    && let Some(cause) = self.courtesy.eviction_cause(
-                        now,
-                        member,
-                        &self.clients,
-                        &self.locks,
-                        &self.voter,
-                    )
+                    && let Some(cause) = courtesy.eviction_cause(now, member, clients, locks, voter)
                 {
                     self.begin_eviction(now, member.client, cause);
                 }
             }
             self.courtesy.on_checked(now);
         }
-        self.clients.expire_fence_timers(now);
-        self.clients.step_evictions(now, &mut self.locks, &mut self.requests.table);
+        next | self.clients.step_evictions(now, &mut self.locks, &mut self.requests.table)
+            | fence::next_retry(now, &self.clients.members)
     }
 
     /// Evicts the courtesy clients for whose locks alone a request would be refused. The request

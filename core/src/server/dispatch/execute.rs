@@ -25,7 +25,7 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
-use crate::node::More;
+use crate::node::Next;
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::compaction::Compactions;
@@ -44,7 +44,6 @@ use crate::server::request::transaction::{Opened, transaction};
 use crate::server::request::trim::Trim;
 use crate::server::request::{Context, Halt, Progress, Requests, declaration, shard};
 use crate::server::trace::WorkStep;
-use crate::store::fenced::FencedLeaders;
 use outrider_hal::Instant;
 
 /// Attempts of requests in one step of the server.
@@ -52,32 +51,30 @@ const RUNS_PER_STEP: u32 = 64;
 
 impl Server<'_> {
     /// Runs the requests that are ready.
-    pub(in crate::server) fn step_requests(&mut self, now: Instant) -> More {
-        if self.serving().is_some() {
-            self.step_jobs(now);
-        }
-        self.wake_throttled(now);
+    pub(in crate::server) fn step_requests(&mut self, now: Instant) -> Next {
+        let mut next = self.step_jobs(now) | self.wake_throttled(now);
         for _ in 0..RUNS_PER_STEP {
             while let Some(woken) = self.store.poll_wake() {
                 self.requests.table.wake(woken);
             }
-            if !self.is_in_term() {
-                return More::No;
-            }
-            let Some(index) = self.requests.table.next() else {
-                return if self.compactions.local.wants_step() { More::Yes } else { More::No };
-            };
+            // The queue is empty once the term has ended.
+            let Some(index) = self.requests.table.next() else { break };
             self.run(now, index);
+            // A request can give work to any part.
+            next = Next::Again;
         }
-        More::Yes
+        next
     }
 
     /// Begins the background jobs that are due. Each is an ordinary request in the table.
-    fn step_jobs(&mut self, now: Instant) {
+    fn step_jobs(&mut self, now: Instant) -> Next {
+        if self.serving().is_none() {
+            return Next::Idle;
+        }
         let Server { requests, store, clients, bad_blocks, log, .. } = self;
-        requests.step_space_jobs(now, store, || self.preempts.fenced_leaders(&self.voter));
-        bad_blocks.step(now, store, &mut requests.table);
-        self.compactions.step(now, store, requests, clients, bad_blocks, log);
+        requests.step_space_jobs(now, store, || self.preempts.fenced_leaders(&self.voter))
+            | bad_blocks.step(now, store, &mut requests.table)
+            | self.compactions.step(now, store, requests, clients, bad_blocks, log)
     }
 
     /// Runs one attempt of a request.
@@ -139,6 +136,7 @@ impl Server<'_> {
 
     /// Called when a request is complete. Its answer waits for the commit.
     fn on_done(&mut self, now: Instant, index: usize) {
+        let Server { store, clients, .. } = self;
         let slot = &mut self.requests.table.slots[index];
         let commit = match &slot.work {
             Work::Load(_) => {
@@ -153,17 +151,12 @@ impl Server<'_> {
                 return;
             }
             Work::Loan => {
-                self.recalls.on_lent(
-                    slot,
-                    &self.store,
-                    &mut self.clients.members,
-                    &mut self.compactions,
-                );
+                self.recalls.on_lent(slot, store, &mut clients.members, &mut self.compactions);
                 slot.loan.commit
             }
             Work::Evict(state) => state.commit,
-            Work::CheckBlock => self.store.current_commit(),
-            Work::Trim(_) => self.store.last_changed_commit(),
+            Work::CheckBlock => store.current_commit(),
+            Work::Trim(_) => store.last_changed_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Declare
@@ -175,7 +168,7 @@ impl Server<'_> {
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
             | Work::LocalCompaction => {
-                self.store.open_commit().expect("the request has just changed the commit")
+                store.open_commit().expect("the request has just changed the commit")
             }
         };
         self.join(now, index, commit);
@@ -213,41 +206,21 @@ impl Server<'_> {
 
     /// Makes a request wait until `commit` is confirmed.
     fn join(&mut self, now: Instant, index: usize, commit: CommitNo) {
+        let Server { store, commits, locks, compactions, .. } = self;
         self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Joined(commit));
         let slot = &mut self.requests.table.slots[index];
         slot.stage = Stage::Joined(commit);
         let early = is_active(Mutant::AnswerBeforeDurable)
             && matches!(slot.work, Work::Loan | Work::Transaction { .. });
-        if commit <= self.commits.confirmed() || early {
+        if commit <= commits.confirmed() || early {
             self.answer(now, index);
-        } else if self.store.open_commit() == Some(commit) {
-            self.handovers.schedule_commit(
-                now,
-                slot,
-                &self.store,
-                &self.locks,
-                &self.compactions.planner,
-                &mut self.commits,
-            );
+        } else if store.open_commit() == Some(commit) {
+            self.handovers.schedule_commit(now, slot, store, locks, &compactions.planner, commits);
         }
     }
 
     /// Runs the next step of a request's handler.
     fn run_handler(&mut self, now: Instant, index: usize) -> Result<Progress, Halt> {
-        let fenced = match &self.requests.table.slots[index].work {
-            Work::FreeQuarantined { .. } => self.preempts.fenced_leaders(&self.voter),
-            _ => FencedLeaders::NONE,
-        };
-        let is_change = matches!(self.requests.table.slots[index].work, Work::Configure);
-        let proposal = is_change
-            .then(|| {
-                self.settings.accepted_proposal(
-                    &self.config.volume,
-                    &self.voter,
-                    &self.clients.members,
-                )
-            })
-            .flatten();
         let table = &self.requests.table;
         let is_space_awaited = matches!(table.slots[index].work, Work::Trim(_))
             && table.active().any(|slot| slot.loan.space_wait.is_some());
@@ -269,9 +242,13 @@ impl Server<'_> {
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
             Work::DrainFreed => drain.step(&mut cx, &mut log.counters, regions),
-            Work::FreeQuarantined { from } => free_quarantined(&mut cx, &fenced, from),
+            Work::FreeQuarantined { from } => {
+                free_quarantined(&mut cx, &self.preempts.fenced_leaders(&self.voter), from)
+            }
             Work::CheckBlock => bad_blocks.run(&mut cx),
             Work::Configure => {
+                let proposal =
+                    self.settings.accepted_proposal(&config.volume, &self.voter, members);
                 cx.store.configure(&proposal.ok_or(Halt::Refuse(ErrorCode::Busy))?, cx.pins)?;
                 Ok(Progress::Done)
             }
@@ -392,8 +369,9 @@ impl Server<'_> {
 
     /// Answers an executed request whose commit is confirmed.
     pub(super) fn answer(&mut self, now: Instant, index: usize) {
-        self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Done);
-        let slot = &mut self.requests.table.slots[index];
+        let Server { clients, requests, commits, compactions, bad_blocks, log, .. } = self;
+        log.trace_work(now, &requests.table.slots[index], WorkStep::Done);
+        let slot = &mut requests.table.slots[index];
         slot.stage = Stage::Free;
         let (client, asked) = (slot.client, slot.asked);
         let answer = match &slot.work {
@@ -402,14 +380,14 @@ impl Server<'_> {
             Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,
-                seq_stable: self.commits.stable(),
-                root: self.commits.root(),
+                seq_stable: commits.stable(),
+                root: commits.root(),
             }),
             Work::Declare => ServerAnswer::Declare,
             Work::Shard(shard) => ServerAnswer::Shard(ShardGrant {
                 shard: *shard,
                 ino_next: self.store.trees.next_ino,
-                root: self.commits.root(),
+                root: commits.root(),
             }),
             Work::Farewell => {
                 self.on_left(client);
@@ -417,11 +395,11 @@ impl Server<'_> {
             }
             Work::Greet { stream, client, .. } => {
                 let (stream, client) = (*stream, *client);
-                if let Some(member) = self.clients.members.find(client) {
+                if let Some(member) = clients.members.find(client) {
                     (member.state, member.is_new) = (MemberState::MOUNTED, true);
                     member.recorded_at = now;
                 }
-                self.clients.on_booted(now, client);
+                clients.on_booted(now, client);
                 // A client that has disconnected meanwhile returns with the same nonce.
                 return self.admit(now, stream, client);
             }
@@ -430,56 +408,47 @@ impl Server<'_> {
                 return self.on_evicted(now, client, blocks);
             }
             Work::UpdateRecord(RecordUpdate::RetentionOver) => {
-                return self.clients.on_retention_over(client);
+                return clients.on_retention_over(client);
             }
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
-                return self.clients.on_machine_id_cleared(client, &mut self.log);
+                return clients.on_machine_id_cleared(client, log);
             }
             Work::UpdateRecord(RecordUpdate::Preemptible(is_preemptible)) => {
-                if let Some(member) = self.clients.members.find(client) {
+                if let Some(member) = clients.members.find(client) {
                     member.is_preemptible = *is_preemptible;
                 }
                 ServerAnswer::Registered
             }
             Work::CheckBlock => {
-                return self.bad_blocks.on_checked(
-                    now,
-                    &mut self.compactions.planner,
-                    &mut self.clients,
-                    &mut self.log,
-                );
+                if let Some((asked, verdict)) =
+                    bad_blocks.on_checked(now, &mut compactions.planner, log)
+                {
+                    self.send_verdict(asked, verdict);
+                }
+                return;
             }
             Work::Configure => {
-                return self.settings.on_configured(Ok(()), &mut self.voter, &mut self.clients);
+                return self.settings.on_configured(Ok(()), &mut self.voter, clients);
             }
             Work::LocalCompaction => {
-                let failure = self.compactions.on_merged(
-                    now,
-                    index,
-                    &mut self.requests.table,
-                    &mut self.bad_blocks,
-                    &mut self.log,
-                );
+                let failure =
+                    compactions.on_merged(now, index, &mut requests.table, bad_blocks, log);
                 if failure == Some(Error::NoSpace) {
                     self.revoke_pins(now);
                 }
                 return;
             }
             Work::PickCompaction => {
-                return self.compactions.on_planned(
-                    now,
-                    &mut self.requests.table,
-                    &mut self.clients,
-                );
+                return compactions.on_planned(now, &mut requests.table, clients);
             }
             Work::Compacted { failed } => {
                 if let Some(error) = *failed {
-                    self.log.push(ServerEvent::CompactionFailed(client, error));
+                    log.push(ServerEvent::CompactionFailed(client, error));
                 }
                 ServerAnswer::Compacted
             }
             Work::CompactReady { at_once } => {
-                if let Some(member) = self.clients.members.find(client) {
+                if let Some(member) = clients.members.find(client) {
                     member.compactions = RemoteCompactions::ready(*at_once);
                 }
                 ServerAnswer::CompactReady

@@ -13,7 +13,7 @@ use crate::file_locks::Message;
 use crate::format::account::Shard;
 use crate::format::wire::message::{
     ClientAnswer, ClientRequest, Emitter, EvictionCause, FileLockList, Outcome, Payload,
-    PinRequest, RootNow, ServerAnswer,
+    PinRequest, RootNow, ServerAnswer, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
@@ -147,7 +147,9 @@ impl Server<'_> {
                 self.settings.on_configure(now, asked, &wanted, volume, voter, clients);
             }
             ClientRequest::ReportBadBlock(bad) => {
-                self.bad_blocks.on_report(now, asked, bad, volume, voter, clients);
+                if let Some(verdict) = self.bad_blocks.on_report(now, asked, bad, volume, voter) {
+                    self.send_verdict(asked, verdict);
+                }
             }
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
@@ -267,10 +269,15 @@ impl Server<'_> {
         }
     }
 
+    /// Answers the report of a bad block.
+    pub(super) fn send_verdict(&mut self, asked: Asked, verdict: Result<Verdict, ErrorCode>) {
+        self.clients.answer(asked, verdict.map(ServerAnswer::ReportBadBlock));
+    }
+
     fn on_pin(&mut self, now: Instant, asked: Asked, request: &PinRequest) {
         let Server { readers, freeze, store, clients, commits, log, .. } = self;
         // A pin that has expired must not be renewed.
-        readers.step(now, store, clients, log);
+        self.next |= readers.step(now, store, clients, log);
         if let Some(pin) = readers.on_pin(now, asked, request, freeze, store, commits).transpose() {
             clients.answer(asked, pin.map(ServerAnswer::Pin));
         }
@@ -278,7 +285,7 @@ impl Server<'_> {
 
     fn on_thaw(&mut self, now: Instant, asked: Asked, token: u64) {
         // The thaw of a freeze that has expired must fail.
-        self.step_freeze(now);
+        self.next = self.step_freeze(now) | self.next;
         let check = || self.claims.begin(now, &mut self.voter);
         self.freeze.on_thaw(now, asked, token, check, &mut self.clients, &mut self.log);
     }
@@ -295,12 +302,8 @@ impl Server<'_> {
         for record in list.records() {
             let message = Message::parse(record).map_err(|_| ProtocolViolation)?;
             self.evict_silent_holders(now, client, &message);
-            let answer = self.locks.on_file_lock(
-                client,
-                &message,
-                &mut self.clients.members,
-                &mut self.log,
-            )?;
+            let members = &mut self.clients.members;
+            let answer = self.locks.on_file_lock(client, &message, members, &mut self.log)?;
             answers.push(answer).map_err(|_| ProtocolViolation)?;
         }
         let answers = FileLockList::new(&answers).map_err(|_| ProtocolViolation)?;

@@ -10,6 +10,7 @@
 
 use crate::error::Error;
 use crate::format::features::INCOMPAT_KNOWN;
+use crate::node::Next;
 use crate::quorum::{Notice, Slots};
 use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::preempts::Preempts;
@@ -18,12 +19,15 @@ use crate::server::events::ServerEvent;
 use crate::server::freeze::Freeze;
 use crate::server::request::handovers::Handovers;
 use crate::server::{Phase, Server};
+use core::ops::ControlFlow;
 use outrider_hal::Instant;
 
 impl Server<'_> {
-    /// Handles the voter's notices.
-    pub(in crate::server) fn step_notices(&mut self, now: Instant) {
+    /// Handles the voter's notices. Returns whether there were any.
+    pub(in crate::server) fn step_notices(&mut self, now: Instant) -> bool {
+        let mut has_any = false;
         while let Some(notice) = self.voter.poll_notice(now) {
+            has_any = true;
             self.trace_election(now);
             match notice {
                 // A server that is stopping has already released its slot.
@@ -60,6 +64,7 @@ impl Server<'_> {
                 Notice::Resigned(term) => self.log.push(ServerEvent::Resigned(term)),
             }
         }
+        has_any
     }
 
     /// Called when the newest root has been found. Takes over from the leader that wrote it.
@@ -109,28 +114,27 @@ impl Server<'_> {
     }
 
     /// Stops a leaving server that no client needs, and ends the term of one whose link is down.
-    pub(in crate::server) fn step_giving_way(&mut self, now: Instant) {
+    pub(in crate::server) fn step_giving_way(&mut self, now: Instant) -> Next {
         let server = self.conditions();
         // Both parts set the same flag in the quorum block, so only one of them runs.
         if self.leaving.has_begun() {
-            if self.leaving.step(now, server, &self.clients, &mut self.voter) {
-                self.stop();
+            match self.leaving.step(now, server, &self.clients, &mut self.voter) {
+                ControlFlow::Continue(next) => return next,
+                ControlFlow::Break(()) => self.stop(),
             }
         } else if !self.is_stopping
             && self.link.step(now, server, &self.clients, &mut self.voter, &mut self.log)
         {
             self.end_term();
         }
+        Next::Idle
     }
 
     /// Ends the term because the store, or the loading of the client records, has failed.
     pub(super) fn resign(&mut self, error: Error) {
         self.log.push(ServerEvent::StoreFailed(error));
-        let suspect = self.bad_blocks.block_of(
-            error,
-            matches!(self.phase, Phase::Loading(_)),
-            &mut self.store,
-        );
+        let is_finding_root = matches!(self.phase, Phase::Loading(_));
+        let suspect = self.bad_blocks.block_of(error, is_finding_root, &mut self.store);
         self.end_term();
         self.bad_blocks.on_resigned(suspect);
     }
@@ -147,6 +151,7 @@ impl Server<'_> {
         self.reset_parts();
         self.cancel_retries();
         self.phase = Phase::Ending { is_flushed: !self.transfers.has_written, at: Instant(0) };
+        self.next = Next::Again;
     }
 
     /// Resets all per-term state. Every field is named, so that a new part cannot be forgotten.
@@ -187,6 +192,7 @@ impl Server<'_> {
             election_trace: _,
             transfers: _,
             actions: _,
+            next: _,
             inbox: _,
         } = self;
         requests.reset(&mut store.cache);
@@ -209,18 +215,19 @@ impl Server<'_> {
     }
 
     /// Advances the end of a term, whose I/O may still be in flight.
-    pub(in crate::server) fn step_ending(&mut self, now: Instant) {
-        let Phase::Ending { is_flushed, at } = self.phase else { return };
+    pub(in crate::server) fn step_ending(&mut self, now: Instant) -> Next {
+        let Phase::Ending { is_flushed, at } = self.phase else { return Next::Idle };
         self.voter.step_down(now);
-        if self.transfers.in_flight > 0 || now < at {
-            return;
+        if now < at {
+            return Next::At(at);
         }
-        if !self.bad_blocks.has_judged_resignation() {
-            return;
+        if self.transfers.in_flight > 0 || !self.bad_blocks.has_judged_resignation() {
+            return Next::Idle;
         }
         self.is_stopping |= self.bad_blocks.fatal_block().is_some();
         if !is_flushed {
-            return self.flush();
+            self.flush();
+            return Next::Idle;
         }
         self.store.reset();
         self.transfers.has_written = false;
@@ -230,6 +237,7 @@ impl Server<'_> {
         } else {
             self.voter.resign(now);
         }
+        Next::Idle
     }
 
     /// Whether this server can continue from the loaded root. If not, the term must end.

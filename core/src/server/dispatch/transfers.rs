@@ -10,7 +10,7 @@
 //!   not use up the retries of other blocks.
 //! * A term's last flush is submitted only when `in_flight` is 0.
 
-use crate::node::{Action, More};
+use crate::node::{Action, Next};
 use crate::quorum::Voter;
 use crate::server::compaction::local::LocalCompaction;
 use crate::server::{Phase, Server};
@@ -79,13 +79,15 @@ impl Transfers<'_> {
 
 impl<'m> Server<'m> {
     /// Queues the next device and network actions.
-    pub(in crate::server) fn step_actions(&mut self, now: Instant) -> More {
+    pub(in crate::server) fn step_actions(&mut self, now: Instant) -> Next {
         while !self.actions.is_full() {
-            let Some(action) = self.next_action(now) else { return More::No };
+            let Some(action) = self.next_action(now) else {
+                return self.listener.retry_at().into();
+            };
             assert!(self.actions.push_back(action).is_ok(), "capacity was checked");
         }
         // The driver must drain the queue first.
-        More::Yes
+        Next::Again
     }
 
     fn next_action(&mut self, now: Instant) -> Option<Action<'m>> {
@@ -131,20 +133,21 @@ impl<'m> Server<'m> {
 
     /// Handles an I/O completion.
     pub(in crate::server) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
+        let Server { voter, clients, log, .. } = self;
         if done.tag == TAG_FLUSH {
             self.transfers.in_flight -= 1;
             self.on_flushed(now, &done);
         } else if done.tag == TAG_EPOCH {
             self.transfers.in_flight -= 1;
-            self.epoch_writer.handle_completion(now, done, &mut self.clients);
+            self.epoch_writer.handle_completion(now, done, clients);
         } else if done.tag == TAG_SUPER {
             self.transfers.in_flight -= 1;
             match self.settings.handle_completion(
                 done,
-                &mut self.voter,
-                &mut self.clients,
+                voter,
+                clients,
                 &mut self.requests.table,
-                &mut self.log,
+                log,
             ) {
                 Ok(()) => self.follow_voter(),
                 Err(error) => self.resign(error),
@@ -153,12 +156,8 @@ impl<'m> Server<'m> {
             self.transfers.in_flight -= 1;
             self.bad_blocks.on_probe_read(done, &mut self.requests.table);
         } else if (Store::TAGS..TAG_FLUSH.0).contains(&done.tag.0) {
-            self.voter.handle_completion(now, done);
-            self.bad_blocks.log_super_events(
-                &mut self.voter,
-                &mut self.compactions.planner,
-                &mut self.log,
-            );
+            voter.handle_completion(now, done);
+            self.bad_blocks.log_super_events(voter, &mut self.compactions.planner, log);
         } else if self.is_in_term() && self.transfers.take_retry(&done) {
             assert!(self.transfers.retries.push_back(done).is_ok(), "capacity was checked");
         } else {

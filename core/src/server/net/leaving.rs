@@ -25,10 +25,12 @@
 //! * A server that has not joined the election stops at once. A standby that does not become the
 //!   leader stops after the time that an uncontested election may take.
 
+use crate::node::Next;
 use crate::quorum::{Role, Voter};
 use crate::server::Conditions;
 use crate::server::clients::Clients;
 use crate::server::config::ServerConfig;
+use core::ops::ControlFlow;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -55,19 +57,17 @@ impl Leaving {
         self.until.is_some()
     }
 
-    pub(in crate::server) fn poll_timeout(&self) -> Option<Instant> {
-        self.until
-    }
-
-    /// Advances the process of leaving. Returns whether the server must stop.
+    /// Advances the process of leaving. Breaks if the server must stop.
     pub(in crate::server) fn step(
         &mut self,
         now: Instant,
         server: Conditions,
         clients: &Clients<'_>,
         voter: &mut Voter<'_>,
-    ) -> bool {
-        let Some(until) = self.until.as_mut().filter(|_| !server.is_stopping) else { return false };
+    ) -> ControlFlow<(), Next> {
+        let Some(until) = self.until.as_mut().filter(|_| !server.is_stopping) else {
+            return ControlFlow::Continue(Next::Idle);
+        };
         let is_useless = if server.is_serving {
             // The timeout restarts for as long as the server leads.
             *until = now.plus(self.election);
@@ -77,7 +77,11 @@ impl Leaving {
         };
         // A server that stays withdraws its announcement, so that others can stop.
         voter.announce_leaving(!is_needed(server, clients, voter));
-        is_useless || voter.has_scanned_since_leaving() && voter.has_successor()
+        let is_replaced = voter.has_scanned_since_leaving() && voter.has_successor();
+        match is_useless || is_replaced {
+            true => ControlFlow::Break(()),
+            false => ControlFlow::Continue(Next::At(*until)),
+        }
     }
 }
 

@@ -95,7 +95,7 @@ impl Link {
         let ends = gives_way && voter.has_scanned_since_leaving() && voter.has_successor();
         if ends {
             self.state = State::GaveWay(now);
-            log.push(ServerEvent::HandingOver);
+            log.push(ServerEvent::GivingWay);
         }
         ends
     }

@@ -8,6 +8,7 @@ use super::Requests;
 use super::freed::FIRST_OF_LEADERS;
 use super::table::Work;
 use crate::format::ClientId;
+use crate::node::Next;
 use crate::store::Store;
 use crate::store::fenced::FencedLeaders;
 use core::time::Duration;
@@ -24,17 +25,13 @@ impl Requests<'_> {
         self.quarantine_at = now;
     }
 
-    pub(in crate::server) fn poll_timeout(&self) -> Instant {
-        self.quarantine_at
-    }
-
     /// Begins the job that is due. If the table is full, a later step retries.
     pub(in crate::server) fn step_space_jobs(
         &mut self,
         now: Instant,
         store: &mut Store<'_>,
         fenced_leaders: impl FnOnce() -> FencedLeaders,
-    ) {
+    ) -> Next {
         self.drain.take_released(store);
         let is_running = self
             .table
@@ -49,5 +46,6 @@ impl Requests<'_> {
         } else if self.needs_drain(&store.trees) && !is_running {
             let _ = self.table.begin(Work::DrainFreed, ClientId(0));
         }
+        Next::At(self.quarantine_at)
     }
 }

@@ -20,7 +20,7 @@ use crate::format::{ClientId, CommitNo, Seq};
 use crate::quorum::CheckToken;
 use crate::server::clients::Asked;
 use crate::server::limits::ServerLimits;
-use outrider_hal::{Instant, StreamId};
+use outrider_hal::StreamId;
 
 /// The kind of a request.
 #[derive(Debug)]
@@ -154,11 +154,6 @@ impl<'m> Table<'m> {
         self.slots.iter().filter(|slot| slot.stage != Stage::Free)
     }
 
-    /// Whether a request can begin.
-    pub(in crate::server) fn has_room(&self) -> bool {
-        self.slots.iter().any(|slot| slot.stage == Stage::Free)
-    }
-
     /// Begins a request and queues it.
     pub(in crate::server) fn begin(
         &mut self,
@@ -227,14 +222,5 @@ impl<'m> Table<'m> {
             slot.stage = Stage::Free;
         }
         (self.queue_len, self.throttled) = (0, 0);
-    }
-
-    /// The earliest deadline of the loans that wait for space.
-    pub(in crate::server) fn space_deadline(&self) -> Option<Instant> {
-        if self.throttled == 0 {
-            return None;
-        }
-        let throttled = self.slots.iter().filter(|slot| slot.stage == Stage::Throttled);
-        throttled.filter_map(|slot| slot.loan.space_wait.map(|short| short.until)).min()
     }
 }

@@ -36,6 +36,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Pin, PinRequest, ServerAnswer};
 use crate::format::{CommitNo, RunId, Term};
+use crate::node::Next;
 use crate::server::clients::{Asked, Clients};
 use crate::server::commits::Commits;
 use crate::server::freeze::Freeze;
@@ -217,7 +218,7 @@ impl<'m> Readers<'m> {
         store: &mut Store<'_>,
         clients: &mut Clients<'_>,
         log: &mut Log<'_>,
-    ) {
+    ) -> Next {
         let is_wanted = store.deferred.blocks() > 0 && is_short_of_space(store);
         let is_lost = store.deferred.take_lost() || is_wanted;
         let mut has_changed = false;
@@ -231,6 +232,7 @@ impl<'m> Readers<'m> {
         if has_changed {
             store.set_pinned(self.pinned_range());
         }
+        self.timeout().into()
     }
 }
 

@@ -9,6 +9,7 @@ use crate::format::Term;
 use crate::format::quorum::{BootId, HostId, Incarnation, Slot};
 use crate::format::records::Pool;
 use crate::format::wire::message::{ClientRequest, Emitter, LoanRequest, Payload};
+use crate::node::Next;
 use crate::server::request::table::{Stage, Work};
 use crate::{net, quorum};
 
@@ -63,7 +64,8 @@ fn duplicate_request_is_answered_once_durable() {
     let again = loan_request(1, [10, 0], 0);
     assert_eq!(ask(&mut server, client, &again), Stage::Joined(commit));
     assert!(
-        server.commits.poll_timeout() == Some(Instant(1).plus(server.config.timing.group_commit)),
+        server.commits.step(Instant(1), &mut server.store)
+            == Next::At(Instant(1).plus(server.config.timing.group_commit)),
         "the duplicate must start the commit timer"
     );
 }

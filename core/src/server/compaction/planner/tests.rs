@@ -46,10 +46,10 @@ fn slow_remote_compaction_stops_throttling_writes() {
     let pick = Some(new_pick(LIMIT));
     planner.jobs[0] = Job { client: ClientId(1), id: 1, pick, asked_at, ..Job::NONE };
     assert!(planner.throttles_writes(&level_0(LIMIT), false));
-    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(THROTTLE_TIMEOUT)));
+    assert_eq!(planner.jobs[0].next().deadline(), Some(asked_at.plus(THROTTLE_TIMEOUT)));
     planner.jobs[0].is_slow = true;
     assert!(!planner.throttles_writes(&level_0(LIMIT), false), "the slow job has all the runs");
     assert!(planner.throttles_writes(&level_0(LIMIT), true), "a local compaction is running");
     assert!(planner.throttles_writes(&level_0(2 * LIMIT), false), "other runs can be compacted");
-    assert_eq!(planner.poll_timeout(), Some(asked_at.plus(REMOTE_RESULT_TIMEOUT)));
+    assert_eq!(planner.jobs[0].next().deadline(), Some(asked_at.plus(REMOTE_RESULT_TIMEOUT)));
 }
