@@ -251,6 +251,9 @@ impl<'m> BadBlocks<'m> {
 
     /// Lists a block that keeps a journal entry from being replayed. The caller logs it.
     pub(super) fn list_journal_block(&mut self, now: Instant, bad: BadBlock, log: &mut Log<'_>) {
+        // The replay's read has made it a suspect, whose check would find it unused and unlist it.
+        self.suspects
+            .retain(|(other, source)| matches!(source, Source::Report(_)) || !is_same(other, &bad));
         let list = &mut self.list;
         log.counters.bad_blocks += u64::from(list.insert(now, bad, true, None) == Inserted::New);
         list.check_at(now.plus(JOURNAL_LISTING), |other| is_same(other, &bad));

@@ -192,6 +192,8 @@ fn journal_corrupt() -> Result<(), Violation> {
             let lost = BadBlock { is_recovered: false, ..bad };
             await_events(&mut stage.world, &[ServerEvent::JournalEntryLost(journal.client, lost)])?;
             stage.require("the block is listed", listed(&stage.world) == [lost])?;
+            run(&mut stage.world, SECOND * 2)?;
+            stage.require("it stays listed after the replay", listed(&stage.world) == [lost])?;
             stage.synced.insert("last".to_owned(), None);
         } else {
             await_healing(&mut stage, &bad)?;
