@@ -68,6 +68,7 @@
 //! are reported as [`Id::Ring`] or, if the root has a valid copy, as [`Id::RootCopy`].
 
 mod accounts;
+pub mod bloom;
 mod clients;
 mod differences;
 mod directories;

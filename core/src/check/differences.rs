@@ -1,26 +1,11 @@
-//! Computes the symmetric difference of two large sets in little memory, with an invertible Bloom
-//! lookup table (Goodrich and Mitzenmacher, 2011; Eppstein, Goodrich, Uyeda and Varghese, 2011).
-//!
-//! The sets are streamed in, each element with the sign of its set. An element hashes to three
-//! buckets. Each bucket holds the sum of its elements' signs, their XOR, and the signed sum of
-//! their hashes, so elements in both sets cancel out. A bucket with a single element left reveals
-//! it, and removing that element from its other buckets (*peeling*) reveals more.
-//!
-//! # Invariants
-//!
-//! * Equal sets of any size leave every bucket empty. Different sets leave a non-empty bucket,
-//!   except with probability 2^-64.
-//! * Differences can be listed as long as they number no more than about half of [`BUCKETS`].
+//! The items that lack their counterpart, found by subtracting sets in a [table](super::bloom).
 
+use super::bloom::{BloomTable, Bucket, Side};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::key::{ItemKey, Key, KeyBytes, Zone};
-use siphasher::sip::SipHasher13;
-use zerocopy::IntoBytes;
 
 /// Number of buckets.
 const BUCKETS: usize = 3 * 2048;
-/// Number of buckets per element, one in each third of the table.
-const PROBES: usize = 3;
 
 /// The pair of sets being compared. Each variant lists the fields of its elements.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,22 +47,8 @@ pub(super) struct Difference {
     pub(super) is_reported: bool,
 }
 
-#[derive(Clone, Copy, Default)]
-struct Bucket {
-    count: i64,
-    check: u64,
-    words: [u64; 5],
-}
-
-impl Bucket {
-    fn is_empty(&self) -> bool {
-        self.count == 0 && self.check == 0 && self.words == [0; 5]
-    }
-}
-
 pub(super) struct Differences<'m> {
-    key: [u8; 16],
-    buckets: &'m mut [Bucket],
+    table: BloomTable<&'m mut [Bucket]>,
     found: &'m mut [Option<Difference>],
     len: usize,
 }
@@ -133,73 +104,45 @@ impl<'m> Differences<'m> {
         key: &[u8; 16],
     ) -> Result<Differences<'m>, ArenaFull> {
         Ok(Differences {
-            key: *key,
-            buckets: arena.slice(BUCKETS as u32, |_| Bucket::default())?,
+            table: BloomTable::new(arena.slice(BUCKETS as u32, |_| Bucket::default())?, *key),
             found: arena.slice(BUCKETS as u32, |_| None)?,
             len: 0,
         })
     }
 
     pub(super) fn clear(&mut self) {
-        self.buckets.fill(Bucket::default());
+        self.table.clear();
         self.len = 0;
-    }
-
-    fn hash(&self, words: &[u64; 5]) -> u64 {
-        SipHasher13::new_with_key(&self.key).hash(words.as_bytes())
     }
 
     /// Hashes data for [`Element::digest`].
     pub(super) fn digest(&self, bytes: &[u8]) -> u64 {
-        SipHasher13::new_with_key(&self.key).hash(bytes)
+        self.table.hash(bytes)
     }
 
     /// Inserts an element of the first or the second set.
     pub(super) fn put(&mut self, element: &Element, is_first: bool) {
-        self.mix(element, if is_first { 1 } else { -1 });
-    }
-
-    fn mix(&mut self, element: &Element, sign: i64) {
-        let words = element.words();
-        let hash = self.hash(&words);
-        let third = self.buckets.len() / PROBES;
-        for probe in 0..PROBES {
-            // 21 bits of the hash for each third.
-            let at = (hash >> (21 * probe)) as usize % third;
-            let bucket = &mut self.buckets[probe * third + at];
-            bucket.count += sign;
-            bucket.check = bucket.check.wrapping_add(hash.wrapping_mul(sign.cast_unsigned()));
-            for (mixed, word) in bucket.words.iter_mut().zip(words) {
-                *mixed ^= word;
-            }
-        }
+        self.table.add(element.words(), if is_first { Side::Left } else { Side::Right });
     }
 
     /// Makes one peeling pass over all buckets. Returns false if it decoded nothing.
     pub(super) fn peel(&mut self) -> bool {
-        let before = self.len;
-        for at in 0..self.buckets.len() {
-            let bucket = self.buckets[at];
-            if !matches!(bucket.count, 1 | -1) || self.len == self.found.len() {
-                continue;
-            }
-            let hash = self.hash(&bucket.words);
-            let check = hash.wrapping_mul(bucket.count.cast_unsigned());
-            let Some(element) = Element::of(bucket.words).filter(|_| check == bucket.check) else {
-                continue;
+        self.table.peel(|words, side| {
+            let (Some(element), Some(place)) = (Element::of(words), self.found.get_mut(self.len))
+            else {
+                return false;
             };
-            let is_first = bucket.count == 1;
+            let is_first = side == Side::Left;
             let key = element.key(is_first).into();
-            self.found[self.len] = Some(Difference { key, element, is_first, is_reported: false });
+            *place = Some(Difference { key, element, is_first, is_reported: false });
             self.len += 1;
-            self.mix(&element, -bucket.count);
-        }
-        self.len > before
+            true
+        })
     }
 
     /// Whether some differences could not be decoded.
     pub(super) fn has_undecoded(&self) -> bool {
-        self.buckets.iter().any(|bucket| !bucket.is_empty())
+        !self.table.is_empty()
     }
 
     /// Sorts the decoded differences by item key.
