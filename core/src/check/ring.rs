@@ -15,7 +15,7 @@ use crate::format::extent::Extent;
 use crate::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use crate::format::root::Root;
 use crate::format::super_block::Super;
-use crate::format::{BLOCK_BYTES, Block, BlockNo, CommitNo, Term};
+use crate::format::{Block, BlockNo, CommitNo, Term};
 
 type Rank = (Term, CommitNo);
 
@@ -44,10 +44,7 @@ pub(super) fn address(volume: &Super, number: u64) -> Option<BlockNo> {
 impl Rings {
     /// Verifies a ring block.
     pub(super) fn verify(&mut self, volume: &Super, blkno: BlockNo, block: &Block) -> Contents {
-        if block.0 == [0; BLOCK_BYTES] {
-            return Ok(None);
-        }
-        let root = Root::open_copy(block, volume, blkno)?;
+        let Some(root) = Root::open_or_blank(block, volume, blkno)? else { return Ok(None) };
         if Some(root.rank()) > self.newest.as_ref().map(Root::rank) {
             self.newest = Some(root);
         }

@@ -120,6 +120,15 @@ impl Root {
         Root::verify(block, &volume.volume(), blkno, volume.blocks())?.belonging_at(first)
     }
 
+    /// Like [`open_copy`](Self::open_copy), for a scan of the rings: a blank block has no root.
+    pub fn open_or_blank(
+        block: &Block,
+        volume: &Super,
+        blkno: BlockNo,
+    ) -> Result<Option<Root>, Corruption> {
+        (block.0 != Block::ZERO.0).then(|| Root::open_copy(block, volume, blkno)).transpose()
+    }
+
     fn verify(
         block: &Block,
         volume: &Volume,

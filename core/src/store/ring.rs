@@ -14,7 +14,7 @@ use crate::format::block::Magic;
 use crate::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use crate::format::root::Root;
 use crate::format::super_block::Super;
-use crate::format::{BLOCK_BYTES, Block, BlockNo};
+use crate::format::{Block, BlockNo};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{BlockResult, IoError};
 
@@ -69,13 +69,10 @@ impl RingScan {
         block: &Block,
         result: BlockResult,
     ) -> Option<Root> {
-        let found = match result {
-            Err(error) => Err(Fault::Io(error)),
-            Ok(()) if block.0 == [0; BLOCK_BYTES] => Ok(None),
-            Ok(()) => Root::open_copy(block, volume, address(volume, number))
-                .map(Some)
-                .map_err(Fault::Corrupt),
+        let open = |()| {
+            Root::open_or_blank(block, volume, address(volume, number)).map_err(Fault::Corrupt)
         };
+        let found = result.map_err(Fault::Io).and_then(open);
         self.faults[number] = found.as_ref().err().copied();
         found.ok().flatten()
     }

@@ -193,12 +193,12 @@ impl Fixed {
             read_each(cx.device, start, &mut blocks);
             for (at, block) in blocks.iter().enumerate() {
                 let blkno = start.plus(at as u64);
-                if block.0 == Block::ZERO.0 {
+                let Some(root) = Root::open_or_blank(block, &cx.volume, blkno).transpose() else {
                     positions[at].0 |= !is_suspect;
                     continue;
-                }
+                };
                 self.to_erase.push(blkno);
-                let Ok(root) = Root::open_copy(block, &cx.volume, blkno) else {
+                let Ok(root) = root else {
                     bad.push(blkno);
                     positions[at].1 = true;
                     continue;

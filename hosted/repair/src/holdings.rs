@@ -4,7 +4,8 @@
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
-use crate::tree::{self, Tree};
+use crate::tree;
+use crate::walk::Tree;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::records::{

@@ -50,6 +50,7 @@ mod scan;
 mod space;
 mod state;
 mod tree;
+pub mod walk;
 mod writer;
 
 pub use device::{Device, Memory, REQUEST_BLOCKS};

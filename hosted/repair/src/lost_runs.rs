@@ -9,9 +9,9 @@
 //!   on a level that lacks runs, and no file has its blocks.
 //! * If more runs remain than the root counts, some are dead. Repair then refuses, because
 //!   adopting them would bring deleted files back.
-//! * A run that is not found leaves no hole, so the items below it look sure. Any file may then be
-//!   a deleted one whose blocks others have written since. The count of runs excludes that only if
-//!   the trees that list the dead ones are intact.
+//! * A run that is not found leaves no hole, so the items below it look certain. Any file may then
+//!   be a deleted one whose blocks others have written since. The count of runs excludes that only
+//!   if the trees that list the dead ones are intact.
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
@@ -22,7 +22,7 @@ use crate::order;
 use crate::report::NoteKind;
 use crate::run::{self, Run};
 use crate::scan::{Found, scan};
-use crate::tree::{self, Bounds, Tree};
+use crate::walk::{self, Bounds, Tree};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::Key;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
@@ -116,7 +116,7 @@ fn listed_runs(
     let mut listed = Listed::new();
     for leaf in &leaves {
         let Ok(block) = read_one(cx.device, leaf.at.blkno()) else { continue };
-        let Some(node) = tree::open(&block, &cx.volume.volume(), leaf.at.blkno(), None) else {
+        let Ok(node) = walk::open(&block, &cx.volume.volume(), leaf.at.blkno(), None) else {
             continue;
         };
         for (key, value) in (0..node.count()).map(|slot| node.item(slot)) {

@@ -6,7 +6,7 @@
 use crate::context::Context;
 use crate::device::{REQUEST_BLOCKS, read_each, requests};
 use crate::options::Phase;
-use crate::tree::{self, Tree};
+use crate::walk::{self, Tree};
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use outrider_core::format::btree::{BlockRef, TreeRoot};
@@ -127,7 +127,7 @@ impl Found {
     }
 
     fn take_node(&mut self, block: &Block, volume: &Volume, blkno: BlockNo) -> Option<()> {
-        let node = tree::open(block, volume, blkno, None)?;
+        let node = walk::open(block, volume, blkno, None).ok()?;
         let (seq, body) = (block::header(block).seq.get(), &block.0[size_of::<BlockHeader>()..]);
         let last = self.last_node.replace((blkno, seq, crc32c(body)));
         if last.map(|(at, seq, crc)| (at.plus(1), seq, crc)) == self.last_node {

@@ -11,79 +11,19 @@ use crate::device::read_each;
 use crate::error::Error;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
-use outrider_core::alloc::{BY_BLOCK, BY_LENGTH};
-use outrider_core::format::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
+use crate::walk::{Bounds, Tree, Walk};
+use outrider_core::format::block::{self, BlockHeader, Magic, Volume};
 use outrider_core::format::btree::{
-    self, BlockRef, INNER_ITEMS_MAX, NODE_BYTES, Node, NodeHeader, NodeItemHeader, SLOTS_AT,
-    TreeRoot, item_cost,
+    BlockRef, INNER_ITEMS_MAX, NODE_BYTES, Node, NodeHeader, NodeItemHeader, SLOTS_AT, TreeRoot,
+    item_cost,
 };
 use outrider_core::format::extent::Extent;
-use outrider_core::format::root::RootBlock;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo};
-use outrider_core::store::trees::{CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE};
 use std::collections::BTreeSet;
 use zerocopy::{FromZeros, Immutable, IntoBytes};
 
 /// The children of a new inner node.
 const CHILDREN: usize = INNER_ITEMS_MAX * 3 / 4;
-
-/// The trees, by the kind number in their nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum Tree {
-    FreeByBlock = BY_BLOCK.0,
-    FreeByLength = BY_LENGTH.0,
-    Manifest = MANIFEST.0,
-    Clients = CLIENTS.0,
-    Loans = LOANS.0,
-    OpenSeqs = OPEN_SEQS.0,
-    Freed = FREED.0,
-    Quarantine = QUARANTINE.0,
-}
-
-impl Tree {
-    pub(crate) fn root(self, root: &RootBlock) -> TreeRoot {
-        match self {
-            Tree::FreeByBlock => root.free_by_block,
-            Tree::FreeByLength => root.free_by_length,
-            Tree::Manifest => root.manifest,
-            Tree::Clients => root.clients,
-            Tree::Loans => root.loans,
-            Tree::OpenSeqs => root.open_seqs,
-            Tree::Freed => root.freed,
-            Tree::Quarantine => root.quarantine,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        match self {
-            Tree::FreeByBlock => "the tree of free extents by block",
-            Tree::FreeByLength => "the tree of free extents by length",
-            Tree::Manifest => "the manifest",
-            Tree::Clients => "the tree of clients",
-            Tree::Loans => "the tree of loans",
-            Tree::OpenSeqs => "the tree of open transactions",
-            Tree::Freed => "the tree of freed extents",
-            Tree::Quarantine => "the tree of quarantined extents",
-        }
-    }
-}
-
-/// The keys that a node may hold.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct Bounds {
-    /// Inclusive.
-    pub(crate) low: Vec<u8>,
-    /// Exclusive.
-    pub(crate) high: Option<Vec<u8>>,
-}
-
-impl Bounds {
-    /// Whether any key from `first` to `last` is within the bounds.
-    pub(crate) fn admits(&self, first: &[u8], last: &[u8]) -> bool {
-        last >= &self.low[..] && self.high.as_ref().is_none_or(|high| first < &high[..])
-    }
-}
 
 /// The result of a walk.
 #[derive(Debug, Default)]
@@ -124,58 +64,30 @@ pub(crate) fn walk(
     mut visit: impl FnMut(&[u8], &[u8]) -> Option<()>,
 ) -> Walked {
     let (mut walked, volume) = (Walked::default(), cx.volume.volume());
-    let top = root.height.checked_sub(1).map(|level| (root.node, level, Bounds::default()));
-    let mut pending: Vec<_> = top.into_iter().collect();
+    let mut walk = Walk::new(tree, root);
     let mut copies = vec![Block::ZERO; volume.node_blocks() as usize];
-    while let Some((at, level, bounds)) = pending.pop() {
-        let blkno = at.blkno();
+    while let Some(place) = walk.pop() {
+        let blkno = place.blkno();
         if !Extent::new(blkno, 1).is_inside(cx.volume.blocks()) || !walked.nodes.insert(blkno) {
-            walked.lost.push((blkno, bounds));
+            walked.lost.push((blkno, place.bounds));
             continue;
         }
         read_each(cx.device, blkno, &mut copies);
         let (good, bad): (Vec<usize>, Vec<usize>) = (0..copies.len()).partition(|copy| {
             let blkno = blkno.plus(*copy as u64);
-            let node = open(&copies[*copy], &volume, blkno, Some(at.seq()));
-            node.is_some_and(|node| fits(&node, tree, level, &bounds))
+            place.open(&copies[*copy], &volume, blkno).is_ok_and(|node| place.admits(&node))
         });
         let Some(node) = good.first().map(|copy| Node::new(&copies[*copy])) else {
-            walked.lost.push((blkno, bounds));
+            walked.lost.push((blkno, place.bounds));
             continue;
         };
         walked.bad_copies.extend(bad.iter().map(|copy| blkno.plus(*copy as u64)));
-        if level == 0 {
-            let records = (0..node.count()).map(|slot| node.item(slot));
-            if records.filter(|(key, value)| visit(key, value).is_none()).count() > 0 {
-                walked.lost.push((blkno, bounds));
-            }
-            continue;
-        }
-        let mut high = bounds.high;
-        for slot in (0..node.count()).rev() {
-            let low = if slot > 0 { node.key(slot).to_vec() } else { bounds.low.clone() };
-            let high = high.replace(low.clone());
-            pending.push((node.child(slot), level - 1, Bounds { low, high }));
+        let records = walk.enter(&place, node);
+        if records.filter(|(key, value)| visit(key, value).is_none()).count() > 0 {
+            walked.lost.push((blkno, place.bounds));
         }
     }
     walked
-}
-
-/// Verifies a node on its own.
-pub(crate) fn open<'b>(
-    block: &'b Block,
-    volume: &Volume,
-    blkno: BlockNo,
-    seq: Option<u64>,
-) -> Option<Node<'b>> {
-    block::open(block, volume, &ExpectedHeader { magic: Magic::Btree, blkno, seq }).ok()?;
-    btree::parse(block).ok().map(|()| Node::new(block))
-}
-
-fn fits(node: &Node<'_>, tree: Tree, level: u8, bounds: &Bounds) -> bool {
-    // The first key of an inner node is empty.
-    let mut keys = (usize::from(level > 0)..node.count()).map(|slot| node.key(slot));
-    node.kind() == tree as u8 && node.level() == level && keys.all(|key| bounds.admits(key, key))
 }
 
 /// The number of nodes on each level of a new tree, leaves first.

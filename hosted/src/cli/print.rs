@@ -19,7 +19,6 @@ use crate::volume::reader::{RingBlock, Run, Volume, whole};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::Key;
 use outrider_core::format::layout::QUORUM_BLKNO;
@@ -30,6 +29,7 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
+use outrider_repair::walk::Tree;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
 
@@ -268,9 +268,9 @@ impl Volume {
         Ok(self.runs()?.iter().map(Run::show).collect())
     }
 
-    fn lists(&self, tree: &TreeRoot, kind: u8, show: Show) -> Result<Value, Failure> {
+    fn lists(&self, root: &Root, tree: Tree, show: Show) -> Result<Value, Failure> {
         let mut values = Vec::new();
-        self.each(tree, kind, &mut |key, value| {
+        self.each(root, tree, &mut |key, value| {
             let mut shown = show(key)?;
             shown["extents"] = extents(list(value)?);
             values.push(shown);
@@ -283,14 +283,14 @@ impl Volume {
         let (root, blocks) = (self.newest_root()?, self.super_block.blocks());
         let fields = root.fields();
         let mut free = Vec::new();
-        self.each(&fields.free_by_block, 1, &mut |key, value| {
+        self.each(&root, Tree::FreeByBlock, &mut |key, value| {
             free.push(extent(whole::<BlockKey>(key)?.last, whole::<Length>(value)?, blocks)?);
             Ok(())
         })?;
-        let freed = self.lists(&fields.freed, 7, |key| {
+        let freed = self.lists(&root, Tree::Freed, |key| {
             Ok(json!({ "commit": whole::<FreedKey>(key)?.commit.get() }))
         })?;
-        let quarantine = self.lists(&fields.quarantine, 8, |key| {
+        let quarantine = self.lists(&root, Tree::Quarantine, |key| {
             let key = whole::<QuarantineKey>(key)?;
             let owner = match OwnerKind::parse(key.kind)? {
                 OwnerKind::Round => "round",
@@ -316,10 +316,9 @@ impl Volume {
 
     fn clients(&self) -> Result<Value, Failure> {
         let root = self.newest_root()?;
-        let fields = root.fields();
         let mut clients = Vec::new();
         let declared = declarations::read(self, &root)?;
-        self.each(&fields.clients, 4, &mut |key, value| {
+        self.each(&root, Tree::Clients, &mut |key, value| {
             let key = whole::<ClientKey>(key)?;
             if key.part == ClientPart::Client as u8 {
                 let mut client = show_client(key, whole::<ClientRecord>(value)?);
@@ -328,7 +327,7 @@ impl Volume {
             }
             Ok(())
         })?;
-        let loans = self.lists(&fields.loans, 5, |key| {
+        let loans = self.lists(&root, Tree::Loans, |key| {
             let key = whole::<LoanKey>(key)?;
             let pools = ["data", "runs", "inodes", "run-ids", "compaction", "journal", "trim"];
             let pool = usize::from(key.pool).checked_sub(1).and_then(|pool| pools.get(pool));
@@ -336,7 +335,7 @@ impl Volume {
             Ok(json!({ "client": key.client.get(), "pool": pool }))
         })?;
         let mut open_seqs = Vec::new();
-        self.each(&fields.open_seqs, 6, &mut |key, value| {
+        self.each(&root, Tree::OpenSeqs, &mut |key, value| {
             let (key, open) = (whole::<OpenSeqKey>(key)?, whole::<OpenSeq>(value)?);
             let (seq, client) = (key.seq.get(), key.client.get());
             open_seqs.push(json!({ "seq": seq, "client": client, "floor": open.floor.get() }));

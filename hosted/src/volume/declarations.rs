@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use outrider_core::format::file_set::FileRanges;
 use outrider_core::format::records::{ClientKey, ClientPart};
 use outrider_core::format::root::Root;
+use outrider_repair::walk::Tree;
 use std::collections::BTreeMap;
 
 /// The first and last inode of each range, by client id.
@@ -13,7 +14,7 @@ pub(crate) type Declarations = BTreeMap<u64, Vec<[u64; 2]>>;
 /// Reads the declarations of the clients that have one in `root`.
 pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Declarations, Failure> {
     let mut all = Declarations::new();
-    volume.each(&root.fields().clients, 4, &mut |key, value| {
+    volume.each(root, Tree::Clients, &mut |key, value| {
         let key = whole::<ClientKey>(key)?;
         if key.part == ClientPart::Declaration as u8 {
             let ranges = FileRanges::parse(value)?.records().iter();

@@ -19,6 +19,7 @@ use outrider_core::format::root::Root;
 use outrider_core::format::run_faults::verify_run;
 use outrider_core::format::{Block, ClientId, block};
 use outrider_core::lsm::manifest;
+use outrider_repair::walk::Tree;
 use std::collections::BTreeMap;
 use std::fmt;
 
@@ -55,7 +56,7 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
         return Ok(Vec::new());
     }
     let mut records = BTreeMap::new();
-    volume.each(&root.fields().clients, 4, &mut |key, value| {
+    volume.each(root, Tree::Clients, &mut |key, value| {
         let key = whole::<ClientKey>(key)?;
         if key.part == ClientPart::Client as u8 {
             records.insert(key.client.get(), *whole::<ClientRecord>(value)?);
@@ -63,7 +64,7 @@ pub(crate) fn read(volume: &Volume, root: &Root) -> Result<Vec<Journal>, Failure
         Ok(())
     })?;
     let mut journals = Vec::new();
-    volume.each(&root.fields().loans, 5, &mut |key, value| {
+    volume.each(root, Tree::Loans, &mut |key, value| {
         let key = whole::<LoanKey>(key)?;
         if key.pool == Pool::Journal as u8
             && let Some(record) =

@@ -10,8 +10,7 @@ use super::device::{DeviceReader, corruption_name};
 use super::exclusive::in_use::QuorumBlocks;
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
-use outrider_core::format::block::{self, ExpectedHeader, Magic};
-use outrider_core::format::btree::{self, Node, TreeRoot};
+use outrider_core::format::btree::Node;
 use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use outrider_core::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LoanKey, ManifestEntry, ManifestKey, OpenSeq,
@@ -19,7 +18,8 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Seq};
+use outrider_core::format::{Block, BlockNo, Seq};
+use outrider_repair::walk::{Place, Tree, Walk};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 /// A volume opened for offline reading.
@@ -75,27 +75,20 @@ impl Volume {
 
     fn ring_block(&self, blkno: BlockNo) -> Result<RingBlock, Failure> {
         let block = self.device.read(blkno)?;
-        let root = match block.0 == [0; BLOCK_BYTES] {
-            true => Ok(None),
-            false => Root::open_copy(&block, &self.super_block, blkno).map(Some),
-        };
-        Ok((blkno, root))
-    }
-
-    /// Reads and verifies one copy of a node.
-    fn node_copy(&self, blkno: BlockNo, seq: u64) -> Result<Box<Block>, Failure> {
-        let block = self.device.read(blkno)?;
-        let promise = ExpectedHeader { magic: Magic::Btree, blkno, seq: Some(seq) };
-        let opened = block::open(&block, &self.super_block.volume(), &promise);
-        opened.and_then(|()| btree::parse(&block)).map_err(|what| self.corrupt(blkno, what))?;
-        Ok(block)
+        Ok((blkno, Root::open_or_blank(&block, &self.super_block, blkno)))
     }
 
     /// Reads a node or, if it is bad, its mirror.
-    fn node(&self, at: btree::BlockRef) -> Result<Box<Block>, Failure> {
-        self.node_copy(at.blkno(), at.seq()).or_else(|failure| {
-            let mirror = at.blkno().0.checked_add(1).filter(|_| self.super_block.is_redundant());
-            mirror.and_then(|blkno| self.node_copy(BlockNo(blkno), at.seq()).ok()).ok_or(failure)
+    fn node(&self, place: &Place) -> Result<Box<Block>, Failure> {
+        let read = |blkno| {
+            let block = self.device.read(blkno)?;
+            let opened = place.open(&block, &self.super_block.volume(), blkno);
+            opened.map_err(|what| self.corrupt(blkno, what))?;
+            Ok(block)
+        };
+        read(place.blkno()).or_else(|failure| {
+            let mirror = place.blkno().0.checked_add(1).filter(|_| self.super_block.is_redundant());
+            mirror.and_then(|blkno| read(BlockNo(blkno)).ok()).ok_or(failure)
         })
     }
 
@@ -127,45 +120,18 @@ impl Volume {
     }
 
     /// Visits each item of a tree in key order.
-    pub(crate) fn each(
-        &self,
-        tree: &TreeRoot,
-        kind: u8,
-        each: &mut Each<'_>,
-    ) -> Result<(), Failure> {
-        let mut last = Vec::new();
-        match tree.height {
-            0 => Ok(()),
-            height => self.each_below(tree.node, height - 1, kind, &mut last, each),
-        }
-    }
-
-    fn each_below(
-        &self,
-        at: btree::BlockRef,
-        level: u8,
-        kind: u8,
-        last: &mut Vec<u8>,
-        each: &mut Each<'_>,
-    ) -> Result<(), Failure> {
-        let blkno = at.blkno();
-        let corrupt = |what| self.corrupt(blkno, what);
-        let block = self.node(at)?;
-        let node = Node::new(&block);
-        if node.kind() != kind || node.level() != level {
-            return Err(corrupt(Corruption::Level));
-        }
-        for index in 0..node.count() {
-            if level > 0 {
-                self.each_below(node.child(index), level - 1, kind, last, each)?;
-                continue;
+    pub(crate) fn each(&self, root: &Root, tree: Tree, each: &mut Each<'_>) -> Result<(), Failure> {
+        let (mut walk, mut last) = (Walk::new(tree, &tree.root(root.fields())), Vec::new());
+        while let Some(place) = walk.pop() {
+            let corrupt = |what| self.corrupt(place.blkno(), what);
+            let block = self.node(&place)?;
+            for (key, value) in walk.enter(&place, Node::new(&block)) {
+                if !last.is_empty() && key <= &last[..] {
+                    return Err(corrupt(Corruption::Order));
+                }
+                key.clone_into(&mut last);
+                each(key, value).map_err(corrupt)?;
             }
-            let (key, value) = node.item(index);
-            if !last.is_empty() && key <= &last[..] {
-                return Err(corrupt(Corruption::Order));
-            }
-            key.clone_into(last);
-            each(key, value).map_err(corrupt)?;
         }
         Ok(())
     }
@@ -173,7 +139,7 @@ impl Volume {
     /// The runs, in the order of the manifest.
     pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
         let (root, mut runs) = (self.newest_root()?, Vec::new());
-        self.each(&root.fields().manifest, 3, &mut |key, value| {
+        self.each(&root, Tree::Manifest, &mut |key, value| {
             let entry = *whole::<ManifestEntry>(value)?;
             entry.check(self.super_block.blocks())?;
             runs.push(Run { key: *whole(key)?, entry });
@@ -186,7 +152,7 @@ impl Volume {
     pub(crate) fn recorded_clients(&self) -> Result<Vec<(u64, &'static str)>, Failure> {
         let root = self.newest_root()?;
         let mut clients = Vec::new();
-        self.each(&root.fields().clients, 4, &mut |key, value| {
+        self.each(&root, Tree::Clients, &mut |key, value| {
             let key = whole::<ClientKey>(key)?;
             if key.part == ClientPart::Client as u8 {
                 let record = whole::<ClientRecord>(value)?;
@@ -206,7 +172,7 @@ impl Volume {
     /// transaction.
     pub(crate) fn first_open(&self, root: &Root) -> Result<Option<Seq>, Failure> {
         let mut first: Option<Seq> = None;
-        self.each(&root.fields().open_seqs, 6, &mut |_, value| {
+        self.each(root, Tree::OpenSeqs, &mut |_, value| {
             let floor = Seq(whole::<OpenSeq>(value)?.floor.get());
             first = Some(first.map_or(floor, |first| first.min(floor)));
             Ok(())
@@ -217,7 +183,7 @@ impl Volume {
     /// The number of data blocks that are lent to clients and unused.
     pub(crate) fn lent(&self, root: &Root) -> Result<u64, Failure> {
         let mut blocks = 0u64;
-        self.each(&root.fields().loans, 5, &mut |key, value| {
+        self.each(root, Tree::Loans, &mut |key, value| {
             if whole::<LoanKey>(key)?.pool == Pool::Data as u8 {
                 let lent: u64 = list(value)?.iter().map(|extent| extent.len()).sum();
                 blocks = blocks.saturating_add(lent);

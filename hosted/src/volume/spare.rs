@@ -22,12 +22,11 @@ use outrider_core::format::records::BlockKey;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::super_block::{Super, SuperBlock, Unverified};
 use outrider_hal::{Block, BlockNo};
+use outrider_repair::walk::Tree;
 use zerocopy::FromBytes;
 
 /// Number of blocks after the last free extent that are searched: 64 MiB.
 const TAIL_BLOCKS: u64 = 1 << 14;
-/// The kind of the tree of free extents by address.
-const FREE_TREE: u8 = 1;
 
 /// Reads a block; `None` if it is unreadable.
 pub(super) type Read<'a> = dyn Fn(BlockNo) -> Option<Box<Block>> + 'a;
@@ -68,7 +67,8 @@ impl Metadata {
     /// The highest address that it shows to be part of its volume: its own, or a free block.
     pub(super) fn reach(&self) -> u64 {
         let free = || {
-            let node = node(&self.block).filter(|it| it.kind() == FREE_TREE && it.level() == 0)?;
+            let node = node(&self.block)
+                .filter(|it| it.kind() == Tree::FreeByBlock as u8 && it.level() == 0)?;
             last_key(&node)
         };
         free().unwrap_or(0).max(self.expected.blkno.0)

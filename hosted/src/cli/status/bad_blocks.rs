@@ -7,6 +7,7 @@ use crate::volume::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
+use outrider_repair::walk::Tree;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
@@ -63,17 +64,16 @@ pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
         Ok(root) => root,
         Err(failure) => return Some(failure.what),
     };
-    let of = root.fields();
-    // The trees with their kinds, the small ones first.
+    // The small trees come first.
     let trees = [
-        (&of.clients, 4),
-        (&of.loans, 5),
-        (&of.open_seqs, 6),
-        (&of.freed, 7),
-        (&of.quarantine, 8),
-        (&of.free_by_block, 1),
-        (&of.free_by_length, 2),
-        (&of.manifest, 3),
+        Tree::Clients,
+        Tree::Loans,
+        Tree::OpenSeqs,
+        Tree::Freed,
+        Tree::Quarantine,
+        Tree::FreeByBlock,
+        Tree::FreeByLength,
+        Tree::Manifest,
     ];
     let mut is_late = false;
     let mut visit = |_: &[u8], _: &[u8]| {
@@ -81,8 +81,7 @@ pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
         // Any error ends the traversal.
         if is_late { Err(Corruption::Bounds) } else { Ok(()) }
     };
-    let failure =
-        trees.iter().find_map(|(tree, kind)| volume.each(tree, *kind, &mut visit).err())?;
+    let failure = trees.iter().find_map(|tree| volume.each(&root, *tree, &mut visit).err())?;
     // A leader that this host cannot reach may have reused the node.
     let is_current = volume.newest_root().is_ok_and(|newest| newest.rank() == root.rank());
     let what = failure.what.trim_end_matches("; run outrider check");
