@@ -599,9 +599,9 @@ mutants! {
     /// statfs reports the server's numbers without the mount's own changes.
     StatfsOmitsOwnChanges,
     /// Repair takes a version for the newest although a lost block may have held a newer one.
-    DoubtfulTakenAsSure,
-    /// Repair writes no tombstone over a doubtful value that it rejects.
-    DoubtfulNotCovered,
+    UncertainTakenAsCertain,
+    /// Repair writes no tombstone over an uncertain value that it rejects.
+    UncertainNotCovered,
     /// Repair keeps the permissions of an inode whose ACL may be lost.
     PermissionsOutliveAcl,
     /// Repair writes its root although the blocks it refers to have not been flushed.

@@ -1,9 +1,9 @@
 //! Decides on the corrections that make the items of a volume consistent.
 //!
 //! A run without its bad block would uncover older values and deleted files. So the newest readable
-//! version of each key is either *sure* or *doubtful* ([`holes`]). One pass over all items finds
-//! the inodes and entries that are doubtful or inconsistent ([`survey`]). Only those are then read
-//! again, and each step sees the corrections of the steps before it:
+//! version of each key is either *certain* or *uncertain* ([`holes`]). One pass over all items
+//! finds the inodes and entries that are uncertain or inconsistent ([`survey`]). Only those are
+//! then read again, and each step sees the corrections of the steps before it:
 //!
 //! | step | afterwards |
 //! |---|---|
@@ -18,11 +18,11 @@
 //!
 //! # Invariants
 //!
-//! * Each doubtful value is confirmed by a sure item, covered by a correction, or reported.
-//! * The owner and mode of a doubtful inode are never used. Blocks that may have been another
+//! * Each uncertain value is confirmed by a certain item, covered by a correction, or reported.
+//! * The owner and mode of an uncertain inode are never used. Blocks that may have been another
 //!   file's are readable only by root.
-//! * An inode whose own items are sure and consistent is not changed, unless it loses a name or, as
-//!   a directory, an entry.
+//! * An inode whose own items are certain and consistent is not changed, unless it loses a name or,
+//!   as a directory, an entry.
 //! * Consistent items without holes get no correction.
 //! * Memory is a few bits per block, 17 bytes per directory, and tables that grow only with the
 //!   corruption, each up to [`LIMIT`](input::LIMIT) entries.

@@ -13,9 +13,9 @@
 //!
 //! * Afterwards the runs are sorted by age, and runs of equal age are disjoint.
 //! * If the order of two runs stays unknown, each key in which they differ becomes a hole of the
-//!   one that is put first. The other's value is then doubtful.
+//!   one that is put first. The other's value is then uncertain.
 //! * They may also differ in a key that one has, and that lies in a hole of the other. The run with
-//!   the hole is put first if possible, which makes the value doubtful without losing it.
+//!   the hole is put first if possible, which makes the value uncertain without losing it.
 
 use crate::context::Context;
 use crate::error::Error;

@@ -203,7 +203,7 @@ changes! {
     InodeLost "inode_lost" "its inode was lost, with owner, mode, times, project and flags",
     MaybeDeleted "maybe_deleted" "it may have been deleted before",
     DataLost "data_lost" "some or all of its data may be missing",
-    DataDoubtful "data_doubtful" "its data may be outdated, or those of another file",
+    DataUncertain "data_doubtful" "its data may be outdated, or those of another file",
     DataShared "data_shared" "it shared blocks with another file",
     TargetLost "target_lost" "its target is lost",
     NameLost "name_lost" "a name is lost",

@@ -60,7 +60,7 @@
 //!   election tests catch it.
 //! * [`Mutant::ChecksumSkipped`]: cluster simulations corrupt no blocks. The corruption tests catch
 //!   it.
-//! * [`Mutant::DoubtfulTakenAsSure`], [`Mutant::DoubtfulNotCovered`],
+//! * [`Mutant::UncertainTakenAsCertain`], [`Mutant::UncertainNotCovered`],
 //!   [`Mutant::PermissionsOutliveAcl`]: no volume is repaired there.
 //! * [`Mutant::RepairRootBeforeFlush`], [`Mutant::RepairAdoptsDeadRun`],
 //!   [`Mutant::RepairReplaysCommittedEntry`], [`Mutant::OutageCountsAsBadBlocks`],
@@ -406,8 +406,8 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::StatfsOmitsOwnChanges | Mutant::FragmentsUnused => {
             (None, Detector::Test("full_volume_mutants_are_caught"))
         }
-        Mutant::DoubtfulTakenAsSure
-        | Mutant::DoubtfulNotCovered
+        Mutant::UncertainTakenAsCertain
+        | Mutant::UncertainNotCovered
         | Mutant::PermissionsOutliveAcl => (None, Detector::Test("item_repair_mutants_are_caught")),
         Mutant::OutageCountsAsBadBlocks
         | Mutant::UnreadableCostsFiles

@@ -2,10 +2,10 @@
 //!
 //! # Invariants
 //!
-//! * An entry is kept only if one of its items is sure. A doubtful item follows a sure twin,
-//!   whether that is a value or an absence.
-//! * Sure items differ only on an inconsistent volume. The majority then decides, and a tombstone
-//!   counts against the entry.
+//! * An entry is kept only if one of its items is certain. An uncertain item follows a certain
+//!   twin, whether that is a value or an absence.
+//! * Certain items differ only on an inconsistent volume. The majority then decides, and a
+//!   tombstone counts against the entry.
 
 use super::survey::Positions;
 use super::view::Version;
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// An entry that some item describes, with the hash of its name corrected.
 struct Candidate {
     entry: Entry,
-    /// The sure items that describe it, and those of them that have the right hash.
+    /// The certain items that describe it, and those of them that have the right hash.
     votes: usize,
     exact_votes: usize,
 }
@@ -44,20 +44,20 @@ pub(super) fn resolve(
 /// Leaves one complete entry at a position, or none. Returns the entry if items were missing.
 fn resolve_position(work: &mut Work<'_>, keys: Vec<Key>) -> Result<Option<Entry>, Error> {
     let (items, candidates) = gather(work, keys)?;
-    let count_sure = |entry: &Entry, is_counted: &dyn Fn(&Version) -> bool| {
+    let count_certain = |entry: &Entry, is_counted: &dyn Fn(&Version) -> bool| {
         let versions = entry.keys().map(|key| &items[&key]);
-        versions.into_iter().filter(|version| version.is_sure && is_counted(version)).count()
+        versions.into_iter().filter(|version| version.is_certain && is_counted(version)).count()
     };
     let winner = candidates
         .iter()
-        .filter(|it| it.votes >= count_sure(&it.entry, &Version::is_tombstone).max(1))
+        .filter(|it| it.votes >= count_certain(&it.entry, &Version::is_tombstone).max(1))
         .max_by_key(|it| (it.exact_votes, it.votes))
         .map(|it| &it.entry);
     for Candidate { entry, votes, .. } in &candidates {
-        let is_refuted = *votes == 0 && count_sure(entry, &|_| true) > 0;
+        let is_refuted = *votes == 0 && count_certain(entry, &|_| true) > 0;
         let case = work.case(entry.ino)?;
         if !is_refuted && winner.is_none_or(|winner| winner.ino != entry.ino) {
-            case.doubtful_names.push(entry.clone());
+            case.uncertain_names.push(entry.clone());
         }
     }
     let (value, mut is_rebuilt) = (winner.map(Entry::value), false);
@@ -88,8 +88,8 @@ fn gather(
         {
             let entry = Entry { hash: name_hash(&work.secret, &stored.name), ..stored.clone() };
             keys.extend(stored.keys().into_iter().chain(entry.keys()));
-            let votes = usize::from(version.is_sure);
-            let exact_votes = usize::from(version.is_sure && entry == stored);
+            let votes = usize::from(version.is_certain);
+            let exact_votes = usize::from(version.is_certain && entry == stored);
             match candidates.iter_mut().find(|known| known.entry == entry) {
                 Some(known) => {
                     known.votes += votes;

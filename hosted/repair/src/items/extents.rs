@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * Metadata comes before sure extents, and those of all files before doubtful ones.
-//! * If a file's sure extents add up to its inode's counts, its doubtful ones are outdated.
+//! * Metadata comes before certain extents, and those of all files before uncertain ones.
+//! * If a file's certain extents add up to its inode's counts, its uncertain ones are outdated.
 //! * A file with blocks that may be, or may have been, another file's becomes private.
 //! * A file with missing data does not stay under its name, where programs would read zeros. A
 //!   missing offline extent is missing data too.
@@ -101,15 +101,15 @@ struct File {
     ino: Ino,
     /// The keys of its extent items, and the valid extents among them.
     keys: Vec<Key>,
-    sure: Vec<FileExtent>,
-    doubtful: Vec<FileExtent>,
+    certain: Vec<FileExtent>,
+    uncertain: Vec<FileExtent>,
     /// The extents to write, by last block.
     kept: BTreeMap<u64, FileExtent>,
     /// Those of them whose blocks an earlier extent has.
     to_copy: Vec<FileExtent>,
     /// It keeps blocks that may hold old data, or another file's.
-    has_doubtful_data: bool,
-    /// Its sure extents contradict each other, the metadata, the free space or the size.
+    has_uncertain_data: bool,
+    /// Its certain extents contradict each other, the metadata, the free space or the size.
     is_inconsistent: bool,
     is_shared: bool,
     has_lost_data: bool,
@@ -154,8 +154,8 @@ impl File {
         }
     }
 
-    fn keep_sure(&mut self, input: &Input<'_>, shared: Option<&BlockMap>, data: &mut BlockMap) {
-        for extent in self.sure.clone() {
+    fn keep_certain(&mut self, input: &Input<'_>, shared: Option<&BlockMap>, data: &mut BlockMap) {
+        for extent in self.certain.clone() {
             let blocks = device_blocks(&extent);
             self.is_shared |= shared.zip(blocks).is_some_and(|(map, blocks)| map.overlaps(blocks));
             let (usable, on_metadata) = split(self.unmapped(&extent, u64::MAX), input.metadata);
@@ -174,9 +174,9 @@ impl File {
         }
     }
 
-    /// Fills unmapped ranges before file block `end` from doubtful extents, avoiding `taken`.
-    fn keep_doubtful(&mut self, end: u64, taken: [Option<&BlockMap>; 2], data: &mut BlockMap) {
-        for mut extent in self.doubtful.clone() {
+    /// Fills unmapped ranges before file block `end` from uncertain extents, avoiding `taken`.
+    fn keep_uncertain(&mut self, end: u64, taken: [Option<&BlockMap>; 2], data: &mut BlockMap) {
+        for mut extent in self.uncertain.clone() {
             match extent.mapping {
                 Mapping::Reserved(_) => continue,
                 Mapping::OfflineReserved(_) => extent.mapping = Mapping::Offline,
@@ -184,7 +184,7 @@ impl File {
             }
             let maps = taken.into_iter().flatten().chain([&*data]);
             let parts = maps.fold(self.unmapped(&extent, end), |parts, map| split(parts, map).0);
-            self.has_doubtful_data |= !parts.is_empty();
+            self.has_uncertain_data |= !parts.is_empty();
             self.keep(parts, data);
         }
     }
@@ -198,7 +198,7 @@ impl File {
 
     /// The device blocks of its old extents.
     fn old_blocks(&self) -> impl Iterator<Item = Extent> {
-        self.sure.iter().chain(&self.doubtful).filter_map(device_blocks)
+        self.certain.iter().chain(&self.uncertain).filter_map(device_blocks)
     }
 }
 
@@ -209,7 +209,7 @@ pub(super) struct Space {
     pub(super) released: Vec<Extent>,
 }
 
-/// Decides on the extents of all cases. `data` has the blocks of all sure extents.
+/// Decides on the extents of all cases. `data` has the blocks of all certain extents.
 pub(super) fn decide(
     work: &mut Work<'_>,
     mut data: BlockMap,
@@ -221,20 +221,20 @@ pub(super) fn decide(
         let file = read(work, ino)?;
         extents += file.keys.len();
         check_limit(extents)?;
-        file.sure.iter().filter_map(device_blocks).for_each(|blocks| data.remove(blocks));
+        file.certain.iter().filter_map(device_blocks).for_each(|blocks| data.remove(blocks));
         if work.case(ino)?.inode.is_some_and(|inode| inode.kind == FileKind::Regular) {
             files.push(file);
         } else if !file.keys.is_empty() {
             others.push(file);
         }
     }
-    files.iter_mut().for_each(|file| file.keep_sure(input, shared, &mut data));
+    files.iter_mut().for_each(|file| file.keep_certain(input, shared, &mut data));
     for file in &mut files {
         let case = work.case(file.ino)?;
         if !case.has_size || file.is_short(case) {
             let sized = case.inode.filter(|inode| case.has_size && !inode.truncating);
             let end = sized.map_or(u64::MAX, |inode| inode.size.div_ceil(BLOCK_BYTES as u64));
-            file.keep_doubtful(end, [Some(input.metadata), input.not_data], &mut data);
+            file.keep_uncertain(end, [Some(input.metadata), input.not_data], &mut data);
         }
     }
     let old = files.iter().chain(&others).flat_map(File::old_blocks);
@@ -265,7 +265,8 @@ fn read(work: &mut Work<'_>, ino: Ino) -> Result<File, Error> {
             device_blocks(extent).is_none_or(|blocks| blocks.is_inside(work.input.volume_blocks))
         };
         let extent = item.version.bytes().and_then(parse).filter(is_inside);
-        if item.version.is_sure { &mut file.sure } else { &mut file.doubtful }.extend(extent);
+        if item.version.is_certain { &mut file.certain } else { &mut file.uncertain }
+            .extend(extent);
     }
     Ok(file)
 }
@@ -319,17 +320,17 @@ fn conclude(file: &mut File, case: &mut Case, has_hole: bool) {
         inode.permissions &= !SET_IDS;
         case.changes.insert(Change::DataLost);
     }
-    if file.has_doubtful_data || file.is_inconsistent {
-        case.changes.insert(Change::DataDoubtful);
+    if file.has_uncertain_data || file.is_inconsistent {
+        case.changes.insert(Change::DataUncertain);
     }
     if file.is_shared {
         case.changes.insert(Change::DataShared);
     }
-    if file.has_doubtful_data || file.is_inconsistent || file.is_shared {
+    if file.has_uncertain_data || file.is_inconsistent || file.is_shared {
         case.make_private();
     }
-    // A rebuilt inode that may stay has both change indices to vouch for its doubtful extents.
-    let is_unconfirmed = file.has_doubtful_data && (case.is_sure || !is_exact);
+    // A rebuilt inode that may stay has both change indices to vouch for its uncertain extents.
+    let is_unconfirmed = file.has_uncertain_data && (case.is_certain || !is_exact);
     if file.has_lost_data || file.is_inconsistent || file.is_shared || is_unconfirmed {
         (case.must_move, case.is_data_changed) = (true, true);
     }

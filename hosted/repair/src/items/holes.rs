@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! * A hole *may hold* a key if it contains the key and the run's filter does not exclude it.
-//! * A version is *doubtful* if a hole of a newer run may hold its key. An absence is
-//!   doubtful if any hole may. All else is *sure*.
+//! * A version is *uncertain* if a hole of a newer run may hold its key. An absence is
+//!   uncertain if any hole may. All else is *certain*.
 
 use super::input::Source;
 use outrider_core::format::Ino;
@@ -89,11 +89,11 @@ impl<'a> Holes<'a> {
             && self.covering[self.interval(key)].contains(&source)
     }
 
-    /// Whether a version of this age is doubtful or, without an age, an absence.
-    pub(super) fn is_doubtful(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
+    /// Whether a version of this age is uncertain or, without an age, an absence.
+    pub(super) fn is_uncertain(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
         let mut sources = self.covering[self.interval(key)].iter().map(|at| &self.sources[*at]);
         sources.any(|source| age.is_none_or(|age| source.age < age) && self.admits(source, key))
-            && !mutant::is_active(Mutant::DoubtfulTakenAsSure)
+            && !mutant::is_active(Mutant::UncertainTakenAsCertain)
     }
 
     /// Whether a hole may hold a key of a range whose keys all have the same filter hash.

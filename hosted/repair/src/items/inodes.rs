@@ -1,15 +1,15 @@
 //! Decides whether an inode is kept, rebuilt or removed, and removes items that do not fit it.
 //!
-//! A sure entry in a change index proves that the inode exists. If it matches a doubtful inode, it
-//! also proves that no change with a later sequence number is lost. It does not prove that the
-//! inode is the newest: one sequence number can cover several durable versions, by way of a journal
-//! or of two clients. So even then the owner and the mode are not used.
+//! A certain entry in a change index proves that the inode exists. If it matches an uncertain
+//! inode, it also proves that no change with a later sequence number is lost. It does not prove
+//! that the inode is the newest: one sequence number can cover several durable versions, by way of
+//! a journal or of two clients. So even then the owner and the mode are not used.
 //!
 //! # Invariants
 //!
-//! * Directory entries have been resolved, so each remaining one is sure or confirmed.
-//! * An inode's type, device number and symlink target never change, so doubtful ones are valid.
-//! * An inode that was surely deleted or unlinked is removed without a report.
+//! * Directory entries have been resolved, so each remaining one is certain or confirmed.
+//! * An inode's type, device number and symlink target never change, so uncertain ones are valid.
+//! * An inode that was certainly deleted or unlinked is removed without a report.
 
 use super::holes::{between, of_index, of_kind};
 use super::input::{ROOT, is_usable};
@@ -60,18 +60,18 @@ pub(super) fn remove_without_data(work: &mut Work<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What other items tell about an inode whose own item is doubtful or missing.
+/// What other items tell about an inode whose own item is uncertain or missing.
 struct Evidence {
     kind: Option<FileKind>,
     names: usize,
     /// It has a name or an entry.
     is_linked: bool,
-    /// It has attributes, extents or a target; and one of them is sure.
+    /// It has attributes, extents or a target; and one of them is certain.
     has_items: bool,
-    has_sure_items: bool,
-    /// It has an entry in a change index; and one of them is sure.
+    has_certain_items: bool,
+    /// It has an entry in a change index; and one of them is certain.
     is_indexed: bool,
-    is_surely_indexed: bool,
+    is_certainly_indexed: bool,
 }
 
 fn evidence(work: &mut Work<'_>, ino: Ino) -> Result<Evidence, Error> {
@@ -89,28 +89,29 @@ fn evidence(work: &mut Work<'_>, ino: Ino) -> Result<Evidence, Error> {
         has_entries.then_some(FileKind::Directory),
         extents.first().map(|_| FileKind::Regular),
         target.first().map(|_| FileKind::Symlink),
-        case.doubtful_names.first().map(|name| name.kind),
+        case.uncertain_names.first().map(|name| name.kind),
     ];
     let mut index = case.unmatched_index.clone();
     index.extend(case.old.iter().flat_map(|old| index_keys(ino, old)));
-    let (mut is_indexed, mut is_surely_indexed) = (false, false);
+    let (mut is_indexed, mut is_certainly_indexed) = (false, false);
     for key in index.into_iter().filter(|key| *key != Key::orphan(ino)) {
         let version = work.view.get(key)?;
         is_indexed |= version.is_live();
-        is_surely_indexed |= version.is_live() && version.is_sure;
+        is_certainly_indexed |= version.is_live() && version.is_certain;
     }
     Ok(Evidence {
         kind: kinds.into_iter().flatten().next(),
         names: names.len(),
         is_linked: ino == ROOT || has_entries || !names.is_empty(),
         has_items: items().next().is_some(),
-        has_sure_items: items().any(|item| item.version.is_sure),
+        has_certain_items: items().any(|item| item.version.is_certain),
         is_indexed,
-        is_surely_indexed,
+        is_certainly_indexed,
     })
 }
 
-/// Decides on an inode that is not sure to exist. Its `inode` stays `None` if it is to be removed.
+/// Decides on an inode that is not certain to exist. Its `inode` stays `None` if it is to be
+/// removed.
 fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
     let evidence = evidence(work, ino)?;
     let orphan = work.view.get(Key::orphan(ino))?;
@@ -121,15 +122,15 @@ fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
     let case = work.case(ino)?;
     case.kind = evidence.kind;
     let exists = evidence.is_linked
-        || evidence.has_sure_items
-        || evidence.is_surely_indexed && !case.is_sure;
-    let is_deleted = !exists && (case.is_sure || is_index_complete && !evidence.is_indexed);
-    if is_deleted || !evidence.is_linked && orphan.is_sure && orphan.is_live() {
+        || evidence.has_certain_items
+        || evidence.is_certainly_indexed && !case.is_certain;
+    let is_deleted = !exists && (case.is_certain || is_index_complete && !evidence.is_indexed);
+    if is_deleted || !evidence.is_linked && orphan.is_certain && orphan.is_live() {
         return Ok(());
     }
     case.changes.insert(Change::InodeLost);
-    let is_surely_live = evidence.is_linked || exists && orphan.is_sure;
-    if !is_surely_live {
+    let is_certainly_live = evidence.is_linked || exists && orphan.is_certain;
+    if !is_certainly_live {
         case.changes.insert(Change::MaybeDeleted);
     }
     let Some(kind) = evidence.kind else { return Ok(()) };
@@ -146,7 +147,7 @@ fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
     }
     let mut is_confirmed = |key: Option<Key>| -> Result<bool, Error> {
         let Some(key) = key else { return Ok(false) };
-        work.view.get(key).map(|version| version.is_sure && version.is_live())
+        work.view.get(key).map(|version| version.is_certain && version.is_live())
     };
     let file = old.filter(|old| old.kind == FileKind::Regular);
     let has_size = is_confirmed(file.map(|old| Key::data_seq(old.data_seq, ino)))?;
@@ -164,7 +165,7 @@ fn rebuild(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
         ..base
     });
     case.make_private();
-    (case.is_sure, case.has_size) = (false, has_size);
+    (case.is_certain, case.has_size) = (false, has_size);
     (case.is_changed, case.is_data_changed) = (true, true);
     case.must_move = kind != FileKind::Directory && !is_current;
     Ok(())
@@ -180,7 +181,7 @@ fn remove(work: &mut Work<'_>, ino: Ino) -> Result<(), Error> {
     work.delete(of_kind(ino, FsKind::Symlink))?;
     let case = work.case(ino)?;
     case.inode = None;
-    case.lose_doubtful_names();
+    case.lose_uncertain_names();
     case.changes.remove(&Change::AccessRestricted);
     Ok(())
 }
@@ -225,16 +226,16 @@ fn fit_items(work: &mut Work<'_>, ino: Ino, inode: &Inode) -> Result<(), Error> 
 
 /// Raises a directory's next position above those in use.
 fn fit_next_position(work: &mut Work<'_>, dir: Ino, inode: &Inode) -> Result<(), Error> {
-    let is_sure = work.case(dir)?.is_sure;
+    let is_certain = work.case(dir)?.is_certain;
     let mut next = inode.next_readdir_pos;
     let above = between(Key::readdir(dir, next), of_kind(dir, FsKind::Readdir).last());
     let mut scan = work.view.scan(above)?;
     while let Some(item) = scan.next(&mut work.view)? {
-        if item.version.is_live() || !is_sure {
+        if item.version.is_live() || !is_certain {
             next = item.key.second + 1;
         }
     }
-    if !is_sure {
+    if !is_certain {
         next = next.saturating_add(COUNTER_MARGIN);
     }
     work.case(dir)?.inode = Some(Inode { next_readdir_pos: next, ..*inode });

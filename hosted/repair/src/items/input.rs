@@ -59,8 +59,8 @@ pub(crate) struct Input<'a> {
     pub(crate) volume_blocks: u64,
     /// The blocks that no extent may keep.
     pub(crate) metadata: &'a BlockMap,
-    /// The blocks that intact trees prove to hold no file data. A doubtful extent loses them, and
-    /// a sure one that has them makes its file private.
+    /// The blocks that intact trees prove to hold no file data. An uncertain extent loses them, and
+    /// a certain one that has them makes its file private.
     pub(crate) not_data: Option<&'a BlockMap>,
     /// The blocks that must not be written before the new root is durable.
     pub(crate) in_use: &'a BlockMap,

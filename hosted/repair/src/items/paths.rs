@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * An entry can vanish without a trace only if holes hide both of its items in the directory. A
-//!   sure directory inode shows by its size whether that happened.
+//!   certain directory inode shows by its size whether that happened.
 //! * A file can vanish without a trace only if its name and its index entry do too.
 
 use super::holes::{of_index, of_kind};

@@ -5,9 +5,10 @@
 //!
 //! # Invariants
 //!
-//! * An inode that is not in `suspects` is sure, and agrees with its items and its index entries.
-//! * An entry that is not in `positions` has three equal items, and one of them is sure.
-//! * A doubtful item that a sure counterpart confirms takes no memory.
+//! * An inode that is not in `suspects` is certain, and agrees with its items and its index
+//!   entries.
+//! * An entry that is not in `positions` has three equal items, and one of them is certain.
+//! * An uncertain item that a certain counterpart confirms takes no memory.
 
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks, has_foreign_data};
@@ -44,9 +45,9 @@ pub(super) struct Survey {
     pub(super) unmatched_index: Vec<(Ino, Key)>,
     /// Each directory and its parent, or 0, in ascending order.
     pub(super) directories: Vec<(Ino, Ino)>,
-    /// The blocks of all sure extents.
+    /// The blocks of all certain extents.
     pub(super) data: BlockMap,
-    /// The blocks that several sure extents have. Their inodes are all suspects.
+    /// The blocks that several certain extents have. Their inodes are all suspects.
     pub(super) shared: Option<BlockMap>,
     pub(super) highest_ino: u64,
     pub(super) highest_seq: u64,
@@ -264,12 +265,12 @@ impl<'a> Pass<'a> {
         let Some(value) = item.version.bytes() else { return Ok(()) };
         self.current.has_items = true;
         match item.parsed {
-            ItemKey::Inode(_) => self.take_inode(value, item.version.is_sure),
+            ItemKey::Inode(_) => self.take_inode(value, item.version.is_certain),
             ItemKey::Dirent { .. } | ItemKey::Readdir { .. } | ItemKey::Backref { .. } => {
                 self.take_entry(item, value, view);
                 check_limit(self.survey.positions.len() + self.survey.name_hashes.len())?;
             }
-            // A target never changes, so a doubtful part is as good as a sure one.
+            // A target never changes, so an uncertain part is as good as a certain one.
             ItemKey::Symlink { part, .. } => {
                 let current = &mut self.current;
                 current.require(FileKind::Symlink);
@@ -278,7 +279,7 @@ impl<'a> Pass<'a> {
                 current.target_bytes += value.len() as u64;
             }
             ItemKey::Extent { last, .. } => match FileExtent::parse(last, value) {
-                Ok(extent) if item.version.is_sure => self.take_extent(&extent),
+                Ok(extent) if item.version.is_certain => self.take_extent(&extent),
                 Ok(_) | Err(_) => self.current.is_suspect = true,
             },
             ItemKey::Xattr { .. }
@@ -291,13 +292,13 @@ impl<'a> Pass<'a> {
         Ok(())
     }
 
-    fn take_inode(&mut self, value: &[u8], is_sure: bool) {
+    fn take_inode(&mut self, value: &[u8], is_certain: bool) {
         let Ok(inode) = Inode::parse(value) else { return };
         let ino = self.current.ino;
         self.survey.inodes += 1;
         self.survey.charges.add(&inode);
         self.current.inode = Some(inode);
-        self.current.is_suspect |= !is_sure || !is_usable(ino.0);
+        self.current.is_suspect |= !is_certain || !is_usable(ino.0);
         for key in index_keys(ino, &inode) {
             self.differences.add(index_element(&key, ino), Side::Right);
             if key != Key::orphan(ino) {
@@ -338,8 +339,8 @@ impl<'a> Pass<'a> {
             current.require(entry.kind);
             (current.names, current.parent) = (current.names + 1, dir);
             let twins = [Key::dirent(dir, entry.hash, pos), Key::readdir(dir, pos)];
-            needs_decision |= !item.version.is_sure
-                && twins.iter().all(|twin| view.holes.is_doubtful(twin, None));
+            needs_decision |= !item.version.is_certain
+                && twins.iter().all(|twin| view.holes.is_uncertain(twin, None));
         }
         if needs_decision {
             self.survey.add_position(dir, pos, item.key);

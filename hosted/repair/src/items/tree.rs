@@ -136,15 +136,15 @@ fn fit_names(work: &mut Work<'_>, ino: Ino, parents: &Parents) -> Result<Option<
         case.changes.clear();
         return Ok(None);
     }
-    let has_doubtful = !case.doubtful_names.is_empty();
-    let lacks_name = match case.is_sure {
+    let has_uncertain = !case.uncertain_names.is_empty();
+    let lacks_name = match case.is_certain {
         true => {
-            names.len() + case.old_names.len() < inode.nlink as usize && (has_hole || has_doubtful)
+            names.len() + case.old_names.len() < inode.nlink as usize && (has_hole || has_uncertain)
         }
-        false => has_doubtful,
+        false => has_uncertain,
     };
     if names.is_empty() && case.old_names.is_empty() || lacks_name && !is_directory {
-        case.lose_doubtful_names();
+        case.lose_uncertain_names();
         case.changes.insert(Change::NameLost);
     }
     case.must_move |= names.is_empty();

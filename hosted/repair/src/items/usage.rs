@@ -4,7 +4,7 @@
 //!
 //! * Counters that add up to their account's charges stay as they are. Other accounts get one
 //!   counter in the first shard, which is free because no client is recorded afterwards.
-//! * Limits are kept, also doubtful ones: an older limit is better than none. That is reported.
+//! * Limits are kept, also uncertain ones: an older limit is better than none. That is reported.
 //! * The mark that every inode is counted stays only if it is true.
 
 use super::holes::between;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * A scan returns each valid key once, in ascending order, also if its version is a tombstone.
-//! * A correction is sure. So is a tombstone whose key is never used again.
+//! * A correction is certain. So is a tombstone whose key is never used again.
 //! * A correction exists only where it differs from what the runs hold.
 
 use super::holes::{Holes, between};
@@ -33,7 +33,7 @@ enum Stored {
 #[derive(Clone)]
 pub(super) struct Version {
     stored: Stored,
-    pub(super) is_sure: bool,
+    pub(super) is_certain: bool,
 }
 
 impl Version {
@@ -59,7 +59,7 @@ impl Version {
 
     fn corrected(value: Option<&Vec<u8>>) -> Version {
         let stored = value.map_or(Stored::Tombstone, |bytes| Stored::Correction(bytes.clone()));
-        Version { stored, is_sure: true }
+        Version { stored, is_certain: true }
     }
 }
 
@@ -170,7 +170,7 @@ impl<'a> View<'a> {
         let version = self.scan(between(key, key))?.pop(self)?;
         Ok(version.unwrap_or_else(|| Version {
             stored: Stored::Absent,
-            is_sure: !self.holes.is_doubtful(&key, None),
+            is_certain: !self.holes.is_uncertain(&key, None),
         }))
     }
 
@@ -178,7 +178,7 @@ impl<'a> View<'a> {
     pub(super) fn set(&mut self, key: Key, value: Option<&[u8]>) -> Result<bool, Error> {
         let old = self.uncorrected(key)?;
         let is_left_out =
-            value.is_none() && !old.is_sure && mutant::is_active(Mutant::DoubtfulNotCovered);
+            value.is_none() && !old.is_certain && mutant::is_active(Mutant::UncertainNotCovered);
         if old.bytes() == value || is_left_out {
             self.corrections.remove(&key);
             return Ok(false);
@@ -259,7 +259,7 @@ impl Cursor {
             Value::Bytes(_) => Stored::InBlock(Rc::clone(&self.block), self.item),
             Value::Tombstone => Stored::Tombstone,
         };
-        Version { stored, is_sure: true }
+        Version { stored, is_certain: true }
     }
 }
 
@@ -320,7 +320,7 @@ impl Scan {
                 None => drop(PeekMut::pop(head)),
             }
         }
-        version.is_sure = !view.holes.is_doubtful(&key, Some(age))
+        version.is_certain = !view.holes.is_uncertain(&key, Some(age))
             || version.is_tombstone() && is_never_reused(&key);
         Ok(Some(version))
     }

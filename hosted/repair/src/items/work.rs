@@ -71,13 +71,13 @@ pub(super) fn index_keys(ino: Ino, inode: &Inode) -> impl Iterator<Item = Key> +
     [Some(Key::meta_seq(inode.meta_seq, ino)), data, orphan].into_iter().flatten()
 }
 
-/// An inode under examination. Examining a sure, consistent inode changes nothing.
+/// An inode under examination. Examining a certain, consistent inode changes nothing.
 #[derive(Default)]
 pub(super) struct Case {
     /// The newest readable inode item.
     pub(super) old: Option<Inode>,
-    /// `old` is sure, whether it is an inode or none.
-    pub(super) is_sure: bool,
+    /// `old` is certain, whether it is an inode or none.
+    pub(super) is_certain: bool,
     /// The inode to write; `None` if it is removed.
     pub(super) inode: Option<Inode>,
     /// The type, which is also known of some removed inodes.
@@ -99,7 +99,7 @@ pub(super) struct Case {
     /// The names that it had, and has no more.
     pub(super) old_names: Vec<Entry>,
     /// Names that nothing confirmed. They are old names if it turns out to lack one.
-    pub(super) doubtful_names: Vec<Entry>,
+    pub(super) uncertain_names: Vec<Entry>,
     pub(super) changes: BTreeSet<Change>,
 }
 
@@ -121,9 +121,9 @@ impl Case {
         self.changes.insert(Change::AccessRestricted);
     }
 
-    /// Counts the doubtful names as lost.
-    pub(super) fn lose_doubtful_names(&mut self) {
-        self.old_names.append(&mut self.doubtful_names);
+    /// Counts the uncertain names as lost.
+    pub(super) fn lose_uncertain_names(&mut self) {
+        self.old_names.append(&mut self.uncertain_names);
     }
 }
 
@@ -149,9 +149,9 @@ impl<'a> Work<'a> {
         };
         let version = self.view.get(Key::inode(ino))?;
         let old = version.bytes().and_then(|bytes| Inode::parse(bytes).ok());
-        let is_sure = version.is_sure && old.is_some() == version.is_live();
-        let (inode, kind) = (old.filter(|_| is_sure), old.map(|inode| inode.kind));
-        Ok(vacant.insert(Case { old, is_sure, inode, kind, has_size: true, ..Case::default() }))
+        let is_certain = version.is_certain && old.is_some() == version.is_live();
+        let (inode, kind) = (old.filter(|_| is_certain), old.map(|inode| inode.kind));
+        Ok(vacant.insert(Case { old, is_certain, inode, kind, has_size: true, ..Case::default() }))
     }
 
     /// The numbers of the open cases, ascending.

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * An attribute is kept only if all its parts are sure.
+//! * An attribute is kept only if all its parts are certain.
 //! * Each attribute that an inode ever had took one ID. If all IDs below `next_xattr_id` are seen,
 //!   as values or as tombstones, no hole hides another.
 //! * If an attribute that restricts access may be lost, the group and others lose all permissions.
@@ -48,7 +48,7 @@ pub(super) struct Attributes {
     capability: Vec<Key>,
     /// The items to delete.
     removed: Vec<Key>,
-    /// Some of them are sure, but belong to no attribute.
+    /// Some of them are certain, but belong to no attribute.
     has_stray_parts: bool,
     is_lost: bool,
     is_restriction_lost: bool,
@@ -79,7 +79,7 @@ impl Attributes {
         let count = kept.map_or(0, |head| usize::from(head.parts()));
         self.removed.extend(parts[count..].iter().map(|part| part.key));
         self.has_stray_parts |= (kept.is_some() || is_deleted)
-            && parts[count..].iter().any(|part| part.version.is_sure);
+            && parts[count..].iter().any(|part| part.version.is_certain);
         if kept.is_some() {
             self.kept_end = self.kept_end.max(id + 1);
         } else if !is_deleted {
@@ -91,13 +91,13 @@ impl Attributes {
         }
     }
 
-    /// Keeps the attribute with these live parts if it is sure, complete and valid.
+    /// Keeps the attribute with these live parts if it is certain, complete and valid.
     fn keep(&mut self, head: &XattrHead<'_>, parts: &[Item], secret: &NameSecret) -> bool {
         let (name, key) = (head.name.bytes(), parts[0].key);
         let Some(parts) = parts.get(..head.parts().into()) else { return false };
         let is_valid = |(number, part): (u8, &Item)| {
             let value = part.version.bytes().unwrap_or_default();
-            part.version.is_sure
+            part.version.is_certain
                 && part.key.fourth == number
                 && (number == 0 || head.parse_part(number, value).is_ok())
         };
@@ -186,7 +186,7 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
             case.changes.insert(Change::ItemsRemoved);
             case.is_changed = true;
         }
-        inode.next_xattr_id = match case.is_sure {
+        inode.next_xattr_id = match case.is_certain {
             true => inode.next_xattr_id.max(attributes.kept_end),
             false => inode.next_xattr_id.max(attributes.seen_end).saturating_add(COUNTER_MARGIN),
         };

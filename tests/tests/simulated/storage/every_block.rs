@@ -119,9 +119,11 @@ fn item_repair_mutants_are_caught() {
     // Blocks with attributes come first: only they can show a lost ACL.
     let mut places: Vec<_> = sample.places.iter().filter(|it| it.part == Part::Items).collect();
     places.sort_by_cached_key(|place| !verdict::has_acl_without_inode(&sample, place));
-    for mutant in
-        [Mutant::DoubtfulTakenAsSure, Mutant::DoubtfulNotCovered, Mutant::PermissionsOutliveAcl]
-    {
+    for mutant in [
+        Mutant::UncertainTakenAsCertain,
+        Mutant::UncertainNotCovered,
+        Mutant::PermissionsOutliveAcl,
+    ] {
         activate(Some(mutant));
         let failure = |place| Some((place, trial(&sample, place, Fault::Noise).err()?));
         let caught = places.iter().copied().find_map(failure);

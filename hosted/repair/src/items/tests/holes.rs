@@ -5,7 +5,7 @@ use super::{ACL, acl, sample};
 use crate::items::holes::{between, of_index, of_kind};
 use crate::items::input::ROOT;
 use crate::report::Change::{
-    AccessRestricted, Closed, DataDoubtful, DataLost, EntriesLost, EntryRebuilt, InodeLost,
+    AccessRestricted, Closed, DataLost, DataUncertain, EntriesLost, EntryRebuilt, InodeLost,
     MaybeDeleted, NameLost, TargetLost, XattrsLost,
 };
 use crate::report::Gap;
@@ -44,7 +44,7 @@ fn entry_is_rebuilt_from_any_one_item() {
 }
 
 #[test]
-fn doubtful_entry_items_follow_a_sure_absence() {
+fn uncertain_entry_items_follow_a_certain_absence() {
     for kept in 0..3 {
         let (mut volume, _, _) = sample();
         let keys = volume.entry("/d/f").unwrap().keys();
@@ -58,7 +58,7 @@ fn doubtful_entry_items_follow_a_sure_absence() {
 }
 
 #[test]
-fn name_with_three_doubtful_items_goes() {
+fn name_with_three_uncertain_items_goes() {
     let (mut volume, dir, file) = sample();
     let old = volume.entry("/d/f").unwrap().keys();
     volume.rename("/d/f", dir, "secret");
@@ -156,7 +156,7 @@ fn matching_index_entries_keep_the_name_but_not_the_mode() {
     let run = volume.commit();
     volume.lose(run, KeyRange::inode(file));
     let repaired = volume.repair();
-    repaired.assert(file, Changed, &["/d/f"], &[InodeLost, DataDoubtful, AccessRestricted]);
+    repaired.assert(file, Changed, &["/d/f"], &[InodeLost, DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.access(file), (0, 0o600));
     assert_eq!(repaired.volume.inode(file).unwrap().size, volume.inode(file).unwrap().size);
 }
@@ -184,12 +184,12 @@ fn index_proves_that_a_file_was_deleted() {
 }
 
 #[test]
-fn file_of_which_nothing_is_sure_does_not_keep_its_name() {
+fn file_of_which_nothing_is_certain_does_not_keep_its_name() {
     let (mut volume, _, file) = sample();
     volume.delete("/d/f");
     let run = volume.commit();
     volume.lose(run, KeyRange::ALL);
-    let changes = [InodeLost, MaybeDeleted, DataLost, DataDoubtful, NameLost, AccessRestricted];
+    let changes = [InodeLost, MaybeDeleted, DataLost, DataUncertain, NameLost, AccessRestricted];
     let repaired = volume.repair();
     repaired.assert(file, Moved, &["/d/f"], &changes);
     assert_eq!(repaired.volume.access(file), (0, 0o600));
@@ -239,7 +239,7 @@ fn file_with_missing_extents_moves_and_loses_setuid() {
 }
 
 #[test]
-fn doubtful_extent_yields_to_sure_owners_and_is_private() {
+fn uncertain_extent_yields_to_certain_owners_and_is_private() {
     let (mut volume, dir, file) = sample();
     volume.truncate(file);
     volume.write(file, 0, blocks(2000, 2));
@@ -248,13 +248,13 @@ fn doubtful_extent_yields_to_sure_owners_and_is_private() {
     let run = volume.commit();
     volume.lose(run, of_kind(file, FsKind::Extent));
     let repaired = volume.repair();
-    repaired.assert(file, Moved, &["/d/f"], &[DataLost, DataDoubtful, AccessRestricted]);
+    repaired.assert(file, Moved, &["/d/f"], &[DataLost, DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.extents(file), [(0, blocks(1000, 1))]);
     assert_eq!((repaired.volume.access(file), repaired.lost()), ((0, 0o600), vec![file]));
 }
 
 #[test]
-fn block_count_proves_doubtful_extents_outdated() {
+fn block_count_proves_uncertain_extents_outdated() {
     let (mut volume, _, file) = sample();
     volume.put_extent(file, 2, 1, Mapping::Reserved(blocks(3000, 1).start()));
     volume.commit();
@@ -268,7 +268,7 @@ fn block_count_proves_doubtful_extents_outdated() {
 }
 
 #[test]
-fn attribute_with_a_doubtful_part_is_removed_whole() {
+fn attribute_with_an_uncertain_part_is_removed_whole() {
     let (mut volume, _, file) = sample();
     volume.setxattr(file, ACL, &acl());
     volume.setxattr(file, "user.long", &[1; 1500]);

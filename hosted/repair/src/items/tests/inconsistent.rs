@@ -7,7 +7,7 @@ use crate::items::holes::between;
 use crate::items::input::ROOT;
 use crate::items::work::Entry;
 use crate::report::Change::{
-    AccessRestricted, CountsCorrected, Cycle, DataDoubtful, DataLost, DataShared, EntriesChanged,
+    AccessRestricted, CountsCorrected, Cycle, DataLost, DataShared, DataUncertain, EntriesChanged,
     EntryRebuilt, InodeLost, ItemsRemoved, NameDuplicate, NameLost, XattrsLost,
 };
 use crate::report::Outcome::{Changed, Corrected, Moved};
@@ -127,7 +127,7 @@ fn extents_lose_what_lies_on_metadata_or_outside() {
     let (mut volume, dir, _) = sample();
     let (on, outside) = (volume.file(dir, "on", METADATA - 1), volume.file(dir, "out", BLOCKS - 2));
     let repaired = volume.repair();
-    repaired.assert(on, Moved, &["/d/on"], &[DataLost, DataDoubtful, AccessRestricted]);
+    repaired.assert(on, Moved, &["/d/on"], &[DataLost, DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.extents(on), [(0, blocks(METADATA - 1, 1))]);
     repaired.assert(outside, Moved, &["/d/out"], &[DataLost]);
 }
@@ -137,7 +137,7 @@ fn overlapping_extent_past_the_end_is_trimmed_and_kept() {
     let (mut volume, _, file) = sample();
     volume.put_extent(file, 1, 3, Mapping::Data(BlockNo(2000)));
     let repaired = volume.repair();
-    repaired.assert(file, Moved, &["/d/f"], &[DataDoubtful, AccessRestricted]);
+    repaired.assert(file, Moved, &["/d/f"], &[DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.extents(file), [(0, blocks(1000, 2)), (2, blocks(2001, 2))]);
     assert_eq!(repaired.volume.inode(file).unwrap().size, 4 * 4096);
 }
@@ -265,7 +265,7 @@ fn file_with_free_blocks_becomes_private() {
     let (mut volume, _, file) = sample();
     volume.free.push(blocks(1000, 1));
     let repaired = volume.repair();
-    repaired.assert(file, Moved, &["/d/f"], &[DataDoubtful, AccessRestricted]);
+    repaired.assert(file, Moved, &["/d/f"], &[DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.access(file), (0, 0o600));
 }
 

@@ -225,7 +225,7 @@ pub(super) fn closing_survives_power_cuts() -> Result<(), String> {
 }
 
 #[test]
-fn interrupted_repair_leaves_no_doubtful_volume_open() {
+fn interrupted_repair_leaves_no_uncertain_volume_open() {
     closing_survives_power_cuts().unwrap();
 }
 
