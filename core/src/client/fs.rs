@@ -64,7 +64,6 @@ mod quotas;
 mod read;
 mod recheck;
 mod rename;
-mod restart;
 mod retained;
 mod seals;
 mod space;
@@ -72,41 +71,41 @@ mod sync;
 mod table;
 mod tag_queries;
 mod tags;
+mod task;
 mod xattrs;
 
 pub use changes::change_needs;
 pub use pools::{BlockPool, InoPool, TxnExtents};
 pub use sync::Synced;
+pub use task::Task;
 
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
 use super::op::{
-    Caller, FileState, Handle, IoRange, Op, OpBuffer, OpError, Question, Reply, Request, Statfs,
-    Transfer, WriteAt,
+    Caller, Handle, IoRange, Op, OpBuffer, OpError, Question, Reply, Request, Statfs, Transfer,
+    WriteAt,
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
 use crate::fair_share::LimitReached;
 use crate::format::item::Time;
-use crate::format::key::{Key, NameSecret};
-use crate::format::{BlockNo, Ino, Seq};
+use crate::format::key::NameSecret;
+use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant::{Mutant, is_active};
 use changes::Changes;
 use declared::Declared;
-use heapless::Vec;
 use last_reads::LastReads;
 use outrider_hal::Instant;
-use pools::admission::Attempts;
-use pools::need::Since;
 use prealloc::Prealloc;
-use prefetch::{Loading, Walks};
-use quotas::{Accounts, QuotaTask};
+use prefetch::Walks;
+use quotas::Accounts;
 use recheck::Evidence;
 use retained::Retained;
 use seals::Pending;
 use table::Table;
+use task::{AncestorWalk, Loading, Purpose, RenamePair, TransferState, ZeroStage};
 
 /// The root directory.
 pub const ROOT: Ino = Ino(1);
@@ -242,23 +241,6 @@ impl From<Wait> for Stop {
     }
 }
 
-/// The kind of a task.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Purpose {
-    /// Executing a request.
-    Request,
-    /// Checking that a supposed orphan has no link.
-    Confirm(Ino),
-    /// Deleting an inode.
-    Delete(Ino),
-    /// Freeing the speculative preallocation of a file.
-    Trim(Ino),
-    /// Scanning for such preallocation, from this inode on.
-    Scan(Ino),
-    /// Loading a directory that a tree walk is about to open.
-    Prefetch(Ino),
-}
-
 /// An inode that may have to be deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Orphan {
@@ -267,286 +249,6 @@ pub struct Orphan {
     /// This client has seen that it has no link and can get none. Otherwise it may be a temporary
     /// file that was linked after its orphan entry was read.
     pub is_certain: bool,
-}
-
-/// The state of a task's data transfer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum TransferState {
-    /// No transfer.
-    Idle,
-    /// A transfer of this many bytes is in flight.
-    InFlight(u32),
-    /// The transfer has ended: its length, and whether it succeeded.
-    Done(u32, bool),
-}
-
-/// The partial blocks that a task zeroes on the device, in order.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ZeroStage {
-    /// The bytes past EOF in the file's last block.
-    Tail,
-    /// The partial block at the start of a range.
-    RangeHead,
-    /// The partial block at the end of a range.
-    RangeTail,
-}
-
-/// The moved and the replaced inode that an earlier attempt of a rename found. They are checked
-/// again under all locks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct RenamePair {
-    ino: Ino,
-    other: Option<Ino>,
-}
-
-/// The progress of a rename's ancestor check.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum AncestorWalk {
-    /// Walking up from the target directory, looking for the moved inode.
-    Target(RenamePair, Ino),
-    /// Walking up from the source directory, looking for the replaced inode.
-    Source(RenamePair, Ino),
-    /// Finished.
-    Done(RenamePair, Result<(), OpError>),
-}
-
-/// The progress of a task that deals with offline data.
-#[derive(Debug, Default)]
-struct ArchiveTask {
-    /// The number to answer with: the blocks changed so far, or a version.
-    answer: u64,
-    /// The blocks of its range that it has checked, and those that it has finished.
-    checked: u64,
-    done: u64,
-    /// The check has found blocks to move.
-    has_pieces: bool,
-    /// Both files of a move are prepared.
-    is_moving: bool,
-    /// Under [`Mutant::MoveInTwoChanges`], the blocks that belong to neither file.
-    dropped: Option<(BlockNo, u64)>,
-}
-
-impl ArchiveTask {
-    /// Returns to the start of the range.
-    fn rewind(&mut self) {
-        *self = ArchiveTask { answer: self.answer, ..ArchiveTask::default() };
-    }
-}
-
-/// An operation in progress: the state that survives between attempts.
-#[derive(Debug)]
-pub struct Task {
-    purpose: Purpose,
-    /// Locks that the task holds or waits for.
-    held: Vec<LockName, HOLDS_MAX>,
-    /// The lock in `held` that it last waited for.
-    waits: Option<LockName>,
-    /// The file whose data it changes, if that may get a lock of its own.
-    narrows: Option<Ino>,
-    /// It has waited for the lock of that file's group.
-    has_awaited_group: bool,
-    /// The inode that it has claimed, and whether exclusively.
-    claim: Option<(Ino, bool)>,
-    /// A second inode that it has claimed, exclusively.
-    other_claim: Option<Ino>,
-    /// The inode that it waits to claim exclusively.
-    pending_claim: Option<Ino>,
-    /// See [`poll_released`](Self::poll_released). One attempt releases at most three.
-    released: Vec<Ino, 3>,
-    /// The task has applied a change, and so must run to completion.
-    changed: bool,
-    /// The new size is set; extents past it may still have to be removed.
-    resized: bool,
-    /// The access time was found due for an update, under the shared lock.
-    atime_due: bool,
-    /// The inode that the directory entry named in an earlier attempt.
-    last_found: Option<Ino>,
-    pair: Option<RenamePair>,
-    walk: Option<AncestorWalk>,
-    transfer_state: TransferState,
-    /// The transfer to request.
-    transfer: Option<Transfer>,
-    /// Bytes read, written or listed so far.
-    progress: u32,
-    /// The offset of an append, or the position of a search.
-    at: Option<u64>,
-    /// The last zeroing stage that is complete, and its start offset.
-    zeroed: Option<(ZeroStage, u64)>,
-    /// Zeroing has changed bytes on the device.
-    wiped: bool,
-    /// The key at which to resume.
-    cursor: Option<Key>,
-    /// Whether enough blocks are free for its reservation, once the mount has answered.
-    has_space: Option<bool>,
-    /// The start of its wait for blocks or an inode number.
-    needs_since: Since,
-    attempts: Attempts,
-    /// The error to fail with after its blocks have been freed.
-    refused: Option<OpError>,
-    /// The edit count that must become durable.
-    sync: Option<u64>,
-    /// A handle to close when the task ends: one that it has opened, or is releasing.
-    opened: Option<Handle>,
-    /// See [`file_state`](Self::file_state).
-    file_state: Option<FileState>,
-    /// The kernel may have repeated this call after [`OpError::Stale`], and would not again.
-    may_be_retry: bool,
-    quota: QuotaTask,
-    archive: ArchiveTask,
-    loading: Loading,
-    /// The period of the declaration in which it began to write file data.
-    period: Option<usize>,
-}
-
-impl Task {
-    /// A task for a request.
-    #[must_use]
-    pub fn for_request() -> Task {
-        Task::new(Purpose::Request)
-    }
-
-    /// A task that deletes an unlinked inode, after every client has reported it unused. It does
-    /// nothing if the inode is in use here. The reply counts the inodes deleted: 0 if another
-    /// client deleted it first.
-    #[must_use]
-    pub fn delete(ino: Ino) -> Task {
-        Task::new(Purpose::Delete(ino))
-    }
-
-    /// A task that checks an orphan that is not certain. The reply counts 1 if it has no link.
-    #[must_use]
-    pub fn confirm_orphan(ino: Ino) -> Task {
-        Task::new(Purpose::Confirm(ino))
-    }
-
-    /// Whether it is such a task.
-    #[must_use]
-    pub fn confirms_orphan(&self) -> bool {
-        matches!(self.purpose, Purpose::Confirm(_))
-    }
-
-    fn new(purpose: Purpose) -> Task {
-        Task {
-            purpose,
-            held: Vec::new(),
-            waits: None,
-            narrows: None,
-            has_awaited_group: false,
-            claim: None,
-            other_claim: None,
-            pending_claim: None,
-            released: Vec::new(),
-            changed: false,
-            resized: false,
-            atime_due: false,
-            last_found: None,
-            pair: None,
-            walk: None,
-            transfer_state: TransferState::Idle,
-            transfer: None,
-            progress: 0,
-            at: None,
-            zeroed: None,
-            wiped: false,
-            cursor: None,
-            has_space: None,
-            needs_since: None,
-            attempts: Attempts::default(),
-            refused: None,
-            sync: None,
-            opened: None,
-            file_state: None,
-            may_be_retry: true,
-            quota: QuotaTask::default(),
-            archive: ArchiveTask::default(),
-            loading: Loading::NotBegun,
-            period: None,
-        }
-    }
-
-    /// Records that the kernel repeats this call if it fails with [`OpError::Stale`].
-    pub fn mark_first_attempt(&mut self) {
-        self.may_be_retry = false;
-    }
-
-    /// An inode whose claim the task has released, so that tasks in [`Wait::Busy`] can be woken.
-    /// Call this after each attempt until it returns `None`.
-    pub fn poll_released(&mut self) -> Option<Ino> {
-        self.released.pop()
-    }
-
-    fn note_released(&mut self, ino: Ino) {
-        if !self.released.contains(&ino) {
-            // The list fills up only under a driver that never polls it and wakes all waiters
-            // instead.
-            let _ = self.released.push(ino);
-        }
-    }
-
-    /// Records the end of the transfer or zeroing.
-    pub fn transferred(&mut self, ok: bool) {
-        if let TransferState::InFlight(bytes) = self.transfer_state {
-            self.transfer_state = TransferState::Done(bytes, ok);
-        }
-    }
-
-    /// Records whether the blocks of [`Wait::Space`] are free. Others may still take them first.
-    pub fn set_has_space(&mut self, is_free: bool) {
-        self.has_space = Some(is_free);
-    }
-
-    /// The result with which the task can be aborted now, if any: no effect, or a short write. No
-    /// transfer may be in flight.
-    ///
-    /// `stalled` means that the task may never be able to continue. It then also ends, with an I/O
-    /// error, if only bytes on the device have changed, or if it is a partial write that cannot be
-    /// reported as short (a synchronous or mapped write). A task that closes a handle is never
-    /// aborted, because the close would not be repeated.
-    #[must_use]
-    pub fn abort_result(&self, op: &Op, stalled: bool) -> Option<Result<Reply, OpError>> {
-        if matches!(op, Op::Release { .. } | Op::Releasedir { .. }) {
-            return None;
-        }
-        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
-        let moved = matches!(self.transfer_state, TransferState::Done(_, _)) || self.wiped;
-        if moved && !reads && !stalled {
-            return None;
-        }
-        if let Op::Write { sync, at, .. } = op
-            && self.progress > 0
-        {
-            return match *sync || matches!(at, WriteAt::Mapped(_)) {
-                true => stalled.then_some(Err(OpError::Io)),
-                false => Some(Ok(Reply::Count(self.progress))),
-            };
-        }
-        let nothing = if moved && !reads { OpError::Io } else { OpError::Interrupted };
-        (!self.changed).then_some(Err(nothing))
-    }
-
-    /// The file's state in the last attempt, if the task opens or reads a file.
-    #[must_use]
-    pub fn file_state(&self) -> Option<FileState> {
-        self.file_state
-    }
-
-    /// The moved and the replaced inode, if the task renames.
-    #[must_use]
-    pub fn renamed(&self) -> [Option<Ino>; 2] {
-        self.pair.map_or([None; 2], |pair| [Some(pair.ino), pair.other])
-    }
-
-    /// Whether the task has truncated an existing file.
-    #[must_use]
-    pub fn has_resized(&self) -> bool {
-        self.resized
-    }
-
-    /// Whether the task has applied a change, and so must not be aborted.
-    #[must_use]
-    pub fn has_changed(&self) -> bool {
-        self.changed
-    }
 }
 
 /// The file system of a mount.
@@ -692,6 +394,17 @@ impl<'m> Fs<'m> {
 
     fn cancel_pending_claim(&mut self, task: &mut Task) -> Option<Ino> {
         task.pending_claim.take().inspect(|ino| self.table.cancel_pending_claim(*ino))
+    }
+
+    /// Whether the operation may change an item or file data.
+    #[must_use]
+    pub fn may_change(&self, op: &Op) -> bool {
+        match op {
+            Op::Open { how, .. } => how.truncate,
+            // It frees the file's speculative preallocation.
+            Op::Release { handle, .. } => self.table.blocks_reserved(*handle).1,
+            _ => op.writes(),
+        }
     }
 
     /// Whether a task has claimed the inode.

@@ -26,12 +26,12 @@ fn is_due(inode: &Inode, now: Time) -> bool {
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn update_atime(&mut self, ino: Ino) -> Result<Reply, Stop> {
-        if !self.task.atime_due {
+        if !*self.task.atime_due() {
             self.lock_inodes(&[(ino, Mode::Read)])?;
             if !is_due(&self.inode(ino)?, self.now) {
                 return Ok(Reply::Empty);
             }
-            self.task.atime_due = true;
+            *self.task.atime_due() = true;
         }
         self.lock_inodes(&[(ino, Mode::Write)])?;
         let inode = self.inode(ino)?;

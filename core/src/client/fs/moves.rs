@@ -64,7 +64,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (from, to, blocks) = (from / BLOCK, bytes.start / BLOCK, len.div_ceil(BLOCK));
         let route = Route { source, target, from, to, blocks, end: None };
         self.check_route(&route)?;
-        if self.task.archive.has_pieces {
+        if self.task.archive().has_pieces {
             self.unseal(source, &out)?;
             if !is_active(Mutant::StageUnsynced) {
                 self.await_sync()?;
@@ -75,7 +75,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             self.follow_route(&route)?;
         }
-        Ok(Reply::Offset(self.task.archive.answer))
+        Ok(Reply::Offset(self.task.archive().answer))
     }
 
     pub(super) fn move_blocks(
@@ -107,8 +107,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (from, to, blocks) = (bytes.start / BLOCK, to / BLOCK, len.div_ceil(BLOCK));
         let route = Route { source, target, from, to, blocks, end: Some(end) };
         self.check_route(&route)?;
-        if self.task.archive.has_pieces || into.size < end {
-            if !self.task.archive.is_moving {
+        if self.task.archive().has_pieces || into.size < end {
+            if !self.task.archive().is_moving {
                 for (ino, inode) in [(source, &out), (target, &into)] {
                     self.drop_capabilities(ino)?;
                     self.unseal(ino, inode)?;
@@ -117,12 +117,12 @@ impl OpAttempt<'_, '_, '_, '_> {
                 if !is_active(Mutant::MovedTailShown) {
                     self.clear_tail(target, into.size, end)?;
                 }
-                self.task.archive.is_moving = true;
+                self.task.archive().is_moving = true;
             }
             self.follow_route(&route)?;
             self.extend(target, end)?;
         }
-        Ok(Reply::Offset(self.task.archive.answer))
+        Ok(Reply::Offset(self.task.archive().answer))
     }
 
     /// Claims two regular files, locks them for writing, and ends their truncations.
@@ -132,7 +132,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         if self.task.claim.is_none() {
             let task = &mut *self.task;
-            task.archive.rewind();
+            task.archive().rewind();
             (task.sync, task.zeroed, task.transfer_state) = (None, None, TransferState::Idle);
         }
         let locked = self
@@ -194,26 +194,27 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn check_route(&mut self, route: &Route) -> Result<(), Stop> {
-        while self.task.archive.checked < route.blocks {
-            let (at, len) = self.piece(route, self.task.archive.checked)?;
-            self.task.archive.has_pieces |= at.is_some();
-            self.task.archive.checked += len;
+        while self.task.archive().checked < route.blocks {
+            let checked = self.task.archive().checked;
+            let (at, len) = self.piece(route, checked)?;
+            self.task.archive().has_pieces |= at.is_some();
+            self.task.archive().checked += len;
         }
         Ok(())
     }
 
     fn follow_route(&mut self, route: &Route) -> Result<(), Stop> {
-        while self.task.archive.done < route.blocks {
-            let skip = self.task.archive.done;
-            let (at, len) = match self.task.archive.dropped {
+        while self.task.archive().done < route.blocks {
+            let skip = self.task.archive().done;
+            let (at, len) = match self.task.archive().dropped {
                 Some((at, len)) => (Some(at), len),
                 None => self.piece(route, skip)?,
             };
             if let Some(at) = at {
                 self.move_piece(route, skip, at, len)?;
-                self.task.archive.answer += len;
+                self.task.archive().answer += len;
             }
-            self.task.archive.done += len;
+            self.task.archive().done += len;
         }
         Ok(())
     }
@@ -232,9 +233,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         taken.freed.clear();
         let given = self.patch_run(target, route.to + skip, len, Change::Map(at))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
-        if is_active(Mutant::MoveInTwoChanges) && self.task.archive.dropped.is_none() {
+        if is_active(Mutant::MoveInTwoChanges) && self.task.archive().dropped.is_none() {
             self.apply_patch(source, &out, out, &taken)?;
-            self.task.archive.dropped = Some((at, len));
+            self.task.archive().dropped = Some((at, len));
             return Err(Wait::Durable.into());
         }
         let mut new_into = self.patched(&into, into, &given)?;
@@ -254,7 +255,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.rewrite_inode(target, &into, new_into, route.end.is_some());
         let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
-        self.task.archive.dropped = None;
+        self.task.archive().dropped = None;
         given.freed.iter().for_each(|run| self.cx.blocks.free(*run));
         if route.end.is_some() && !is_active(Mutant::MovedBlockWrittenEarly) {
             self.note_pending(target);

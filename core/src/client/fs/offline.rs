@@ -179,7 +179,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         check_version(&inode, if ignores { inode.data_version } else { version })?;
         let bytes = bytes_of(range, inode.size)?;
         // A file that is opened later reads no page before the claim ends.
-        let is_open = self.task.archive.answer == 0 && self.fs.table.has_handles(ino);
+        let is_open = self.task.archive().answer == 0 && self.fs.table.has_handles(ino);
         if is_open && !is_active(Mutant::OpenFileReleased) {
             return Err(OpError::Busy.into());
         }
@@ -189,18 +189,18 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Releases or punches the blocks of these bytes, one patch at a time.
     fn remap(&mut self, ino: Ino, bytes: Range<u64>, change: Change) -> Result<Reply, Stop> {
         let (first, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
-        while first + self.task.archive.done < end {
-            let from = FileBlock(first + self.task.archive.done);
+        while first + self.task.archive().done < end {
+            let from = FileBlock(first + self.task.archive().done);
             let (old, reached) = self.extents_near(ino, from, FileBlock(end - 1))?;
             let patch = Patch::plan(&old, from, reached, change);
             if patch.offline != 0 {
                 let inode = self.archived_file(ino)?;
                 self.apply_patch_as(ino, &inode, inode, &patch, false)?;
-                self.task.archive.answer += patch.offline.unsigned_abs();
+                self.task.archive().answer += patch.offline.unsigned_abs();
             }
-            self.task.archive.done = reached.0 + 1 - first;
+            self.task.archive().done = reached.0 + 1 - first;
         }
-        Ok(Reply::Offset(self.task.archive.answer))
+        Ok(Reply::Offset(self.task.archive().answer))
     }
 
     fn restore(&mut self, ino: Ino, to: &Restored) -> Result<Reply, Stop> {
@@ -252,21 +252,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         loop {
             // The search continues after a wait, so that it ends however many extents there are.
-            let start = self.task.archive.checked;
-            while let Some(extent) = self.extent_from(ino, self.task.archive.checked)? {
+            let start = self.task.online_below;
+            while let Some(extent) = self.extent_from(ino, self.task.online_below)? {
                 if extent.mapping.is_offline() {
                     return Err(
                         OpError::Offline(Awaited { ino, block: extent.first(), kind }).into()
                     );
                 }
-                self.task.archive.checked = extent.last.0 + 1;
+                self.task.online_below = extent.last.0 + 1;
             }
             if start == 0 {
                 // The inode's count is corrupt.
                 return Err(OpError::Io.into());
             }
             // Earlier blocks were released during the wait.
-            self.task.archive.checked = 0;
+            self.task.online_below = 0;
         }
     }
 

@@ -13,7 +13,7 @@
 //! * A listing returns the same entries whether or not their inodes could be loaded.
 
 use super::read::value_buf;
-use super::{Fs, OpAttempt, Purpose, Stop, Task, Wait};
+use super::{Fs, Loading, OpAttempt, Purpose, Stop, Task, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::op::{EntryReader, Op};
 use crate::format::Ino;
@@ -36,15 +36,6 @@ const IDLE: Duration = Duration::from_secs(1);
 const COLD_DESCENTS: u32 = 2 * WINDOW as u32;
 /// Entries of one directory whose inodes are loaded: about one reply with attributes.
 const ENTRIES_MAX: u32 = 256;
-
-/// The progress of a task that loads the inodes of a directory's entries.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Loading {
-    NotBegun,
-    /// The next position, and the number of entries that are left.
-    At(u64, u32),
-    Ended,
-}
 
 /// The subdirectories that were listed recently, but not opened.
 pub(super) struct Walks<'m> {
@@ -157,31 +148,14 @@ impl Fs<'_> {
     }
 }
 
-impl Task {
-    /// Whether the task only loads a directory.
-    #[must_use]
-    pub fn is_prefetch(&self) -> bool {
-        matches!(self.purpose, Purpose::Prefetch(_))
-    }
-
-    /// Handles a failed read. Returns whether the task can go on without the item.
-    pub fn skip_loading(&mut self) -> bool {
-        let is_loading = matches!(self.loading, Loading::At(..));
-        if is_loading {
-            self.loading = Loading::Ended;
-        }
-        is_loading
-    }
-}
-
 impl OpAttempt<'_, '_, '_, '_> {
     /// Loads what the first listing of a directory reads.
     pub(super) fn prefetch(&mut self, dir: Ino) -> Result<(), Stop> {
-        if self.task.loading == Loading::NotBegun {
+        if *self.task.loading() == Loading::NotBegun {
             self.lock_only(&[(dir, Mode::Read)])?;
             self.directory(dir)?;
             self.parent(dir)?;
-            self.task.loading = Loading::At(FIRST_POS, ENTRIES_MAX);
+            *self.task.loading() = Loading::At(FIRST_POS, ENTRIES_MAX);
         }
         self.load_entries(dir)
     }
@@ -190,7 +164,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// whether it must start again, after loading the inodes that follow. A short reply would make
     /// the kernel list the rest without attributes, and look up each name.
     pub(super) fn restarts_listing(&mut self, stop: &Stop, pos: u64, entries: &[u8]) -> bool {
-        if !matches!(stop, Stop::Wait(Wait::Fill { .. })) || self.task.loading != Loading::NotBegun
+        if !matches!(stop, Stop::Wait(Wait::Fill { .. }))
+            || *self.task.loading() != Loading::NotBegun
         {
             return false;
         }
@@ -199,14 +174,14 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.table.forget(entry.ino, 1);
             left = left.saturating_sub(1);
         }
-        self.task.loading = Loading::At(pos.max(FIRST_POS), left);
+        *self.task.loading() = Loading::At(pos.max(FIRST_POS), left);
         true
     }
 
     /// Continues to load the inodes of a directory's entries, if the task has begun to.
     pub(super) fn load_entries(&mut self, dir: Ino) -> Result<(), Stop> {
-        while let Loading::At(pos, left) = self.task.loading {
-            self.task.loading = match self.load_entry(dir, pos) {
+        while let Loading::At(pos, left) = *self.task.loading() {
+            *self.task.loading() = match self.load_entry(dir, pos) {
                 Ok(Some(next)) if left > 1 => Loading::At(next, left - 1),
                 Err(stop @ Stop::Wait(_)) => return Err(stop),
                 // A listing reports an error when it gets there.

@@ -156,7 +156,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// gets the first chance: it can follow a symlink, open a FIFO and ask a security module.
     pub(super) fn may_open_in(&mut self, parent: &Inode, entry: Entry<'_>) -> Result<(), Stop> {
         let Entry { dir, inode, .. } = entry;
-        if !self.task.may_be_retry {
+        if self.task.is_first_call {
             return Err(OpError::Stale.into());
         }
         self.may_in(dir, parent, SEARCH)?;
@@ -191,7 +191,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Records the result of a lookup by a thread that may be repeating a call.
     pub(super) fn note_lookup(&mut self, entry: Entry<'_>) {
-        if self.caller.checked && self.caller.pid != 0 && self.task.may_be_retry {
+        if self.caller.checked && self.caller.pid != 0 && !self.task.is_first_call {
             self.fs.evidence.add(self.sighting(entry));
         }
     }
@@ -238,7 +238,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// The error for missing access. The kernel decides while it can still repeat the call: it may
     /// act with other credentials than the thread's, as it does for overlayfs.
     fn denial(&self) -> Stop {
-        if self.task.may_be_retry { OpError::AccessDenied } else { OpError::Stale }.into()
+        if self.task.is_first_call { OpError::Stale } else { OpError::AccessDenied }.into()
     }
 
     /// Whether Linux grants this access, by mode, ACL and capabilities. `mask` has [`SEARCH`] only

@@ -58,23 +58,23 @@ fn is_directory(inode: &Inode) -> bool {
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn rename(&mut self, names: &RenameArgs<'_>) -> Result<Reply, Stop> {
         loop {
-            if self.task.walk.is_some() {
+            if self.task.rename().walk.is_some() {
                 self.claim(RENAMES, true)?;
                 let mut wanted = Wanted::new();
                 want(&mut wanted, LockName::RENAME, Mode::Write);
                 self.lock(wanted)?;
             }
-            let searched = match self.task.walk {
+            let searched = match self.task.rename().walk {
                 Some(AncestorWalk::Done(pair, result)) => Some((pair, result)),
                 Some(walk @ (AncestorWalk::Target(..) | AncestorWalk::Source(..))) => {
-                    self.task.walk = Some(self.climb(names, walk)?);
+                    self.task.rename().walk = Some(self.climb(names, walk)?);
                     continue;
                 }
                 None => None,
             };
             let leaves = matches!(names.mode, RenameMode::Whiteout { .. });
             let whiteout = leaves.then(|| self.new_ino(names.dir, WHITEOUT)).transpose()?;
-            let known = self.task.pair;
+            let known = self.task.rename().pair;
             let moved = known.into_iter().flat_map(|pair| [Some(pair.ino), pair.other]).flatten();
             let inodes = [names.dir, names.to_dir].into_iter().chain(moved).chain(whiteout);
             let inodes: heapless::Vec<_, 5> = inodes.map(|ino| (ino, Mode::Write)).collect();
@@ -84,7 +84,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             };
             let pair = RenamePair { ino: found.ino, other: replaced.map(|found| found.ino) };
             if known != Some(pair) {
-                self.task.pair = Some(pair);
+                self.task.rename().pair = Some(pair);
                 continue;
             }
             let kinds = [Some(found.kind), replaced.map(|found| found.kind)];
@@ -92,7 +92,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 match searched {
                     Some((searched, result)) if searched == pair => result?,
                     Some(_) | None => {
-                        self.task.walk = Some(AncestorWalk::Target(pair, names.to_dir));
+                        self.task.rename().walk = Some(AncestorWalk::Target(pair, names.to_dir));
                         continue;
                     }
                 }

@@ -53,14 +53,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                 }
                 self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
             }
-            self.task.archive.answer = inode.data_version;
+            self.task.archive().answer = inode.data_version;
             self.fs.release_locks(self.cx, self.task);
         }
         // An earlier seal, too, may not be durable yet.
         if !is_active(Mutant::SealNotSynced) {
             self.await_sync()?;
         }
-        Ok(Reply::Offset(self.task.archive.answer))
+        Ok(Reply::Offset(self.task.archive().answer))
     }
 
     /// Waits until the file's data may change on the device. If the file is sealed, the task must

@@ -38,7 +38,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
         }
         self.require_online(ino, &inode, WaitKind::Write)?;
-        if let Some(error) = self.task.refused {
+        if let Some(error) = self.task.fallocate().refused {
             self.free_preallocation(ino)?;
             return Err(error.into());
         }
@@ -72,7 +72,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             match self.fill_holes(ino, first, last) {
                 Err(Stop::Fail(error)) => {
                     // Free the partial allocation: it is invisible, and other tasks need the space.
-                    self.task.refused = Some(error);
+                    self.task.fallocate().refused = Some(error);
                     self.free_preallocation(ino)?;
                     return Err(error.into());
                 }
@@ -101,7 +101,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Whether there is space for all holes in a range. Checked first, so that an allocation that
     /// will fail does not exhaust the space for other tasks meanwhile.
     fn has_space(&mut self, ino: Ino, first: FileBlock, last: FileBlock) -> Result<bool, Stop> {
-        if let Some(known) = self.task.has_space {
+        if let Some(known) = self.task.fallocate().has_space {
             return Ok(known);
         }
         let (mut at, mut blocks) = (first, 0);
@@ -115,7 +115,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.check_room(ino, blocks)?;
             return Err(Wait::Space(blocks).into());
         }
-        self.task.has_space = Some(true);
+        self.task.fallocate().has_space = Some(true);
         Ok(true)
     }
 

@@ -139,10 +139,10 @@ impl Fs<'_> {
     /// The keys that a prepared scan has yet to read. `None` if the query is no scan.
     pub(in crate::client) fn next_tag_scan(
         &self,
-        task: &Task,
+        task: &mut Task,
         query: &TagQuery,
     ) -> Option<(Key, Key)> {
-        Some((task.cursor?, self.tag_range(query, None)?.1))
+        Some(((*task.cursor())?, self.tag_range(query, None)?.1))
     }
 
     /// Adds the items that a scan has found, up to the key `through`, to its page.
@@ -161,8 +161,8 @@ impl Fs<'_> {
                 return Ok(More::No);
             }
         }
-        task.cursor = through.next().filter(|next| *next <= last);
-        if task.cursor.is_some() {
+        *task.cursor() = through.next().filter(|next| *next <= last);
+        if task.cursor().is_some() {
             return Ok(More::Yes);
         }
         if let TagQuery::Totals(..) = query {
@@ -199,7 +199,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.lock_tags(Mode::Read)?;
         }
         page.begin();
-        self.task.cursor = Some(first);
+        *self.task.cursor() = Some(first);
         Ok(Reply::Bytes)
     }
 
@@ -213,7 +213,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_inodes(&[(ino, Mode::Read)])?;
         self.inode(ino)?;
         let [hash, id, _] = from.map_or([0; 3], |from| from.0);
-        let mut first = self.task.cursor.unwrap_or_else(|| {
+        let mut first = self.task.cursor().unwrap_or_else(|| {
             page.begin();
             Key::xattr(ino, hash, id, 0)
         });
@@ -227,7 +227,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 break;
             }
             first = Key::xattr(ino, hash, id, u8::MAX);
-            self.task.cursor = Some(first);
+            *self.task.cursor() = Some(first);
         }
         Ok(Reply::Bytes)
     }

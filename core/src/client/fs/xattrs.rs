@@ -257,7 +257,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.inode(ino)?;
         let last = Key::xattr(ino, u64::MAX, u64::MAX, u8::MAX);
         loop {
-            let first = self.task.cursor.unwrap_or(Key::xattr(ino, 0, 0, 0));
+            let first = self.task.cursor().unwrap_or(Key::xattr(ino, 0, 0, 0));
             let mut value = value_buf();
             let Some(item) = self.next(first, last, &mut value)? else { break };
             let ItemKey::Xattr { ino: _, hash, id, part: 0 } = item.key else {
@@ -270,7 +270,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             {
                 self.list_name(head.name)?;
             }
-            self.task.cursor = Some(Key::xattr(ino, hash, id, u8::MAX));
+            *self.task.cursor() = Some(Key::xattr(ino, hash, id, u8::MAX));
         }
         match &mut self.buffer {
             None => Ok(Reply::Size(self.task.progress)),

@@ -145,5 +145,5 @@ impl Scans {
 pub(super) fn next_tag_range(at: usize, engine: &mut Engine<'_>) -> Option<(Key, Key)> {
     let body = engine.slots.body(at);
     let Op::Tags { query, .. } = &body.request.op else { return None };
-    engine.fs.next_tag_scan(&body.task, query)
+    engine.fs.next_tag_scan(&mut body.task, query)
 }

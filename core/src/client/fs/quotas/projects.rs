@@ -282,7 +282,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// change feeds.
     fn count_group(&mut self, from: Ino) -> Result<(), Stop> {
         loop {
-            let (first, mut room) = (self.task.cursor.unwrap_or(Key::inode(from)), value_buf());
+            let (first, mut room) = (self.task.cursor().unwrap_or(Key::inode(from)), value_buf());
             if first.first > from.0 | (GROUP_KEYS - 1) {
                 return Ok(());
             }
@@ -290,7 +290,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.lock_only(&[(Ino(first.first), mode)])?;
             let last = self.cx.locks.span(Ino(first.first)).last();
             let Some(item) = self.next(first, last, &mut room)? else {
-                self.task.cursor = Some(Key::inode(Ino(last.first + 1)));
+                *self.task.cursor() = Some(Key::inode(Ino(last.first + 1)));
                 continue;
             };
             if let ItemKey::Inode(ino) = item.key
@@ -306,7 +306,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 // Each inode is counted whole, so the scan may be interrupted.
                 (self.task.progress, self.task.changed) = (self.task.progress + 1, false);
             }
-            self.task.cursor = Some(Key::inode(Ino(item.key.key().first + 1)));
+            *self.task.cursor() = Some(Key::inode(Ino(item.key.key().first + 1)));
         }
     }
 }
