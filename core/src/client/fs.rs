@@ -182,8 +182,8 @@ pub enum Wait {
         /// Only file data and the metadata needed to read it, as for fdatasync(2).
         data_only: bool,
     },
-    /// The end of a snapshot's copy phase.
-    Snapshot,
+    /// The end of a batch's copy phase.
+    Batch,
     /// A cluster lock; [`LockClient::poll_ready`] returns the task.
     Lock(LockName),
     /// The end of another local task that has claimed this inode (0: a rename).
@@ -319,7 +319,7 @@ impl<'m> Fs<'m> {
             Purpose::Request => attempt.execute(op),
             Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
             Purpose::Confirm(ino) => attempt.is_unlinked(ino).map(|is| Reply::Count(is.into())),
-            Purpose::Trim(ino) => attempt.trim(ino).map(|()| Reply::Empty),
+            Purpose::Release(ino) => attempt.release_preallocation(ino).map(|()| Reply::Empty),
             Purpose::Prefetch(dir) => attempt.prefetch(dir).map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
         };
@@ -357,7 +357,7 @@ impl<'m> Fs<'m> {
         if let Some(handle) = task.opened.take() {
             self.table.close(handle);
         }
-        if matches!(task.purpose, Purpose::Trim(_) | Purpose::Scan(_)) {
+        if matches!(task.purpose, Purpose::Release(_) | Purpose::Scan(_)) {
             self.prealloc.on_ended();
         }
         self.release_locks(cx, task);

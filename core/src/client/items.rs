@@ -18,7 +18,7 @@
 //!   than a transaction that wrote one of its keys, or if its keys were invalidated after it began.
 //! * A *blind* item, written under a write-only lock, lies outside every range, is invisible to
 //!   lookups, and leaves the cache when it is durable.
-//! * A changed item stays dirty until a snapshot that contains it is durable. Only clean items are
+//! * A changed item stays dirty until a batch that contains it is durable. Only clean items are
 //!   evicted.
 //! * A change is first planned, which may stop and modifies nothing, and then applied, which cannot
 //!   stop. Only [`plan`](ItemCache::plan), [`reserve`](ItemCache::reserve), fills and
@@ -30,9 +30,9 @@
 //!
 //! ```text
 //!            create, blind change
-//!          +------------------------------------+        +--- snapshot failed ---+
+//!          +------------------------------------+        +--- batch failed ---+
 //!          |                                    v        v                       |
-//!   (none) --- fill ---> clean --- change ---> dirty - copied for a snapshot --> in flight
+//!   (none) --- fill ---> clean --- change ---> dirty - copied for a batch --> in flight
 //!      ^                 |   ^                  |                                |   |
 //!      +-- evicted, -----+   +---- durable, and not changed since the copy ------|---+
 //!      |   invalidated                          |                                |
@@ -41,9 +41,10 @@
 //! ```
 //!
 //! A *persistent* item may exist in a run, so deleting it leaves a tombstone. An item becomes
-//! persistent when a snapshot or the journal copies it. See [`snapshot`] for why one version of an
-//! item is enough while a snapshot is in flight.
+//! persistent when a batch or the journal copies it. See [`batch`] for why one version of an
+//! item is enough while a batch is in flight.
 
+pub mod batch;
 pub mod change;
 mod evict;
 mod evicted_names;
@@ -52,16 +53,15 @@ mod index;
 pub mod key;
 pub mod limits;
 mod ranges;
-pub mod snapshot;
 mod unlogged;
 mod values;
 
+pub use batch::{BatchRefused, Copied, Dirty, Generation};
 pub use change::{Edit, Plan, Stop, Wait};
 pub use fill::{FillEnd, FillId, FillRefused};
 pub use key::{KEY_BYTES, Key};
 pub use limits::{Limits, LimitsError, Needs};
 pub use ranges::Range;
-pub use snapshot::{Copied, Dirty, Generation, SnapshotRefused};
 pub use unlogged::UNLOGGED_MAX;
 pub use values::{CHUNK_BYTES, VALUE_BYTES_MAX, Value};
 
@@ -70,12 +70,12 @@ use crate::block::Chaos;
 use crate::format::CommitNo;
 use crate::list::{Link, List};
 use crate::node::More;
+use batch::Phase;
 use evicted_names::EvictedNameFilter;
 use fill::Fills;
 use index::Index;
 use key::{FIRST, predecessor, successor};
 use ranges::Ranges;
-use snapshot::Phase;
 use unlogged::Unlogged;
 use values::{Values, chunks_of};
 
@@ -169,10 +169,10 @@ pub struct Counters {
     pub ranges_evicted: u64,
     /// Edits applied.
     pub edits: u64,
-    /// Snapshots that became durable.
-    pub snapshots: u64,
-    /// Snapshots that failed.
-    pub snapshots_failed: u64,
+    /// Batches that became durable.
+    pub batches: u64,
+    /// Batches that failed.
+    pub batches_failed: u64,
 }
 
 /// Current usage of the cache.
@@ -362,8 +362,8 @@ impl<'m> ItemCache<'m> {
             let Some(entry) = self.first_in(range, ANY) else {
                 return More::No;
             };
-            self.leave_snapshot(&entry);
-            // `leave_snapshot` has freed the item if it was a tombstone.
+            self.leave_batch(&entry);
+            // `leave_batch` has freed the item if it was a tombstone.
             if self.index.find(&entry.key).is_some() {
                 let flags = self.slots[entry.id as usize].flags;
                 assert!(flags & DIRTY == 0, "invalidated while dirty");

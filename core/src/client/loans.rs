@@ -76,7 +76,7 @@ use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
 use heapless::Vec;
 
-mod handover;
+mod export;
 mod named;
 mod runs;
 

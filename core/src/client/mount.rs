@@ -34,7 +34,7 @@
 //! | `fills` | the reader's results |
 //! | `messages` | the leader's messages |
 //! | `device` | block requests and their completions |
-//! | `failure`, `handover` | the end of the mount, and the state that outlives it |
+//! | `failure`, `reload` | the end of the mount, and the state that outlives it |
 //! | `status`, `trace` | what an observer sees |
 //!
 //! # Deadlines
@@ -72,7 +72,6 @@ use declarations::Declarations;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER};
 use engine::Engine;
 use freeze::Freeze;
-use handover::Handover;
 use heapless::Deque;
 use link::Link;
 use locks::file_locks;
@@ -83,6 +82,7 @@ use ops::{aborts, prefetch};
 use orphans::Orphans;
 use outrider_hal::{Instant, StreamId};
 use quotas::Quotas;
+use reload::Reload;
 use reservation::Reservation;
 use scans::Scans;
 use settings::Notices;
@@ -106,7 +106,6 @@ mod engine;
 mod failure;
 mod fills;
 mod freeze;
-mod handover;
 mod limits;
 mod link;
 mod locks;
@@ -116,6 +115,7 @@ mod ops;
 mod orphans;
 mod platform;
 mod quotas;
+mod reload;
 mod reservation;
 mod scans;
 mod settings;
@@ -130,9 +130,9 @@ mod write_errors;
 
 pub use config::{MountConfig, MountTiming, StartError};
 pub use counters::Counters;
-pub use handover::Obstacle;
 pub use limits::{LimitsError, MountLimits};
 pub use membership::Refusal;
+pub use reload::Obstacle;
 pub use snapshot::SnapshotVolume;
 pub use status::MountState;
 pub use trimmer::discard_unit::DiscardUnit;
@@ -175,7 +175,7 @@ pub struct Mount<'m> {
     actions: Deque<Action<'m>, ACTIONS>,
     flushes: Flushes,
     allocating: AllocatingWrites,
-    handover: Handover,
+    reload: Reload,
     trace: trace::MountTrace,
     /// Attempts on the fast path since the last step.
     fast_streak: u32,
@@ -224,7 +224,7 @@ impl<'m> Mount<'m> {
             actions: Deque::new(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
-            handover: Handover::default(),
+            reload: Reload::default(),
             trace: trace::MountTrace::default(),
             fast_streak: 0,
             next: Next::Again,
@@ -282,7 +282,7 @@ impl<'m> Mount<'m> {
             is_read_only: self.engine.config.read_only,
             is_snapshot: self.snapshot.is_some(),
             is_quiescing: self.membership.is_quiescing(),
-            is_preparing_reload: self.handover.is_preparing,
+            is_preparing_reload: self.reload.is_preparing,
             is_freezing: self.is_freezing(),
             is_draining: self.freeze.is_draining(),
         }
@@ -375,7 +375,7 @@ impl<'m> Mount<'m> {
             return Next::Idle;
         }
         let has_freed =
-            self.orphans.is_empty() && !space::has_last_trims(mount, &self.engine, &self.link);
+            self.orphans.is_empty() && !space::has_last_releases(mount, &self.engine, &self.link);
         let work = Remaining { is_drained: self.is_drained(), has_freed };
         self.membership.step(now, mount, work, &mut self.engine, &mut self.link)
     }

@@ -49,7 +49,7 @@
 //! # Progress
 //!
 //! The waiting task restarts a stale fill under a newer root, for its key alone. This client's
-//! snapshots cannot make that fill stale again, because an unknown key has no dirty item. A root
+//! batches cannot make that fill stale again, because an unknown key has no dirty item. A root
 //! becomes unreadable only when its blocks are reused, which the leader defers.
 
 mod ahead;

@@ -28,10 +28,10 @@
 //!
 //! A change carries two sequence numbers. Locks use the first, [`seq`](Transactions::seq), to know
 //! when the change is committed. It is local to the client and counts attempts: a change after a
-//! snapshot is not part of that attempt, whatever its outcome.
+//! batch is not part of that attempt, whatever its outcome.
 //!
 //! The second, [`feed_seq`](Transactions::feed_seq), is stored in items and so appears in the
-//! change feeds. Up to the snapshot it is the open transaction's number. Later changes belong to
+//! change feeds. Up to the batch it is the open transaction's number. Later changes belong to
 //! the next transaction, which the server has not numbered yet, so until the attempt ends they
 //! carry the open number plus one. If the attempt fails, the same transaction is still open and the
 //! feeds do not fall behind. The next transaction's number is at least the open number plus one.
@@ -171,7 +171,7 @@ pub struct Transactions<'m> {
     filter_key: [u8; 16],
     limits: DirtyBudget,
     phase: Phase,
-    /// The transaction's item cache snapshot; `None` if it has no items.
+    /// The transaction's item cache batch; `None` if it has no items.
     generation: Option<Generation>,
     space: Option<BuildSpace<'m>>,
     /// The run being built, in the first reservation.
@@ -197,7 +197,7 @@ pub struct Transactions<'m> {
     /// The local sequence number of new changes.
     seq: Seq,
     /// The local sequence number of the last changes in the current attempt.
-    snapshot: Seq,
+    batch: Seq,
     durable: Seq,
     failure: Option<Failure>,
     counters: Counters,
@@ -238,7 +238,7 @@ impl<'m> Transactions<'m> {
             number: 0,
             open: None,
             seq: Seq(1),
-            snapshot: Seq(0),
+            batch: Seq(0),
             durable: Seq(0),
             failure: None,
             counters: Counters::default(),
@@ -289,7 +289,7 @@ impl<'m> Transactions<'m> {
     /// Begins a transaction, based on manifest `root`, of everything dirty, used and freed so far.
     /// An empty transaction only advances the sequence number.
     ///
-    /// Changes wait ([`items::Wait::Snapshot`](super::items::Wait)) until [`step`](Self::step) has
+    /// Changes wait ([`items::Wait::Batch`](super::items::Wait)) until [`step`](Self::step) has
     /// copied all items: see [`is_copying`](Self::is_copying).
     pub fn begin(
         &mut self,
@@ -308,10 +308,10 @@ impl<'m> Transactions<'m> {
         assert!(count <= self.limits.dirty_items && chunks <= self.limits.dirty_chunks);
         let takes = DirtyBudget { dirty_items: count, dirty_chunks: chunks };
         let pieces = loans.reserve(takes.unassigned()).ok_or(BeginError::Loan)?;
-        self.generation = match items.begin_snapshot() {
+        self.generation = match items.begin_batch() {
             Ok(generation) => Some(generation),
-            Err(items::SnapshotRefused::Clean) => None,
-            Err(items::SnapshotRefused::Busy) => {
+            Err(items::BatchRefused::Clean) => None,
+            Err(items::BatchRefused::Busy) => {
                 pieces.iter().for_each(|piece| loans.release_unused(piece, 0, false));
                 return Err(BeginError::Busy);
             }
@@ -321,7 +321,7 @@ impl<'m> Transactions<'m> {
         self.runs_len = 0;
         (self.flushes_failed, self.writes_suspect) = (0, false);
         self.root = root;
-        self.snapshot = self.seq;
+        self.batch = self.seq;
         self.seq = self.seq.next();
         self.phase = match self.generation {
             Some(_) => Phase::Copying,
@@ -346,7 +346,7 @@ impl<'m> Transactions<'m> {
 
     fn copy(&mut self, items: &mut ItemCache<'_>, loans: &mut Loans<'_>, budget: u32) -> More {
         for _ in 0..budget {
-            let Some(item) = items.peek_snapshot() else {
+            let Some(item) = items.peek_batch() else {
                 self.close_run(loans);
                 self.reservations.iter().for_each(|piece| loans.release_unused(piece, 0, false));
                 self.reservations.clear();
@@ -355,7 +355,7 @@ impl<'m> Transactions<'m> {
             };
             self.push(loans, &item);
             self.counters.items += 1;
-            items.advance_snapshot();
+            items.advance_batch();
         }
         More::Yes
     }
@@ -401,7 +401,7 @@ impl<'m> Transactions<'m> {
     }
 
     /// Whether changes wait for [`step`](Self::step). When that ends, run what waits for
-    /// [`fs::Wait::Snapshot`](super::fs::Wait).
+    /// [`fs::Wait::Batch`](super::fs::Wait).
     #[must_use]
     pub fn is_copying(&self) -> bool {
         self.phase == Phase::Copying
@@ -479,7 +479,7 @@ impl<'m> Transactions<'m> {
         }
         match self.generation.take() {
             Some(generation) => {
-                let ended = items.snapshot_done(generation, done.root.commit);
+                let ended = items.batch_done(generation, done.root.commit);
                 assert!(ended, "its items have been copied");
             }
             None => items.note_root(done.root.commit),
@@ -488,7 +488,7 @@ impl<'m> Transactions<'m> {
         self.phase = Phase::Idle;
         self.number = done.number;
         self.open = Some(done.seq_next);
-        self.durable = self.snapshot;
+        self.durable = self.batch;
         self.counters.transactions += 1;
         Some(Durable { seq: self.durable, stable: done.seq_stable, root: done.root })
     }
@@ -514,8 +514,8 @@ impl<'m> Transactions<'m> {
     /// Fails the attempt, and restores its items and extents.
     fn fail(&mut self, items: &mut ItemCache<'_>, loans: &mut Loans<'_>, failure: Failure) {
         if let Some(generation) = self.generation.take() {
-            let ended = items.snapshot_failed(generation);
-            assert!(ended, "the snapshot was begun");
+            let ended = items.batch_failed(generation);
+            assert!(ended, "the batch was begun");
         }
         for run in &self.runs[..self.runs_len] {
             loans.restore_run(run.entry.run(), run.entry.extent());

@@ -42,10 +42,10 @@ use heapless::Vec;
 use outrider_hal::Instant;
 use requests::{Next, Request, Requests, Stage};
 
-mod handover;
+mod export;
 mod requests;
 
-pub use handover::{command_fields, parse_command};
+pub use export::{command_fields, parse_command};
 
 /// The delay before a refused flock is retried, to let another host's release reach the leader.
 pub const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(25);

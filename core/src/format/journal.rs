@@ -6,7 +6,7 @@
 //!    entries of one half, and of the other: the two blocks of a pair alternate
 //! ```
 //!
-//! An *entry* is a complete snapshot of the client's open transaction, so only the newest entry of
+//! An *entry* is a complete copy of the client's open transaction, so only the newest entry of
 //! each transaction matters. Entries are numbered over the client's lifetime. Entries up to
 //! `entries_void` in the client's record are *void*: their changes are already committed to the
 //! volume. Each entry names its *base*, the entry on top of which it must be replayed.

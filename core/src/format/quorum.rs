@@ -258,7 +258,7 @@ pub struct Published {
     pub device_blocks: Option<u64>,
     /// The incompatible features that the voter supports.
     pub features_known: u64,
-    /// The voter has a write gate, and no guests write through its host's paths.
+    /// The voter has a write barrier, and no guests write through its host's paths.
     pub is_preemptible: bool,
     /// The voter's address, in every state.
     pub address: Option<Address>,

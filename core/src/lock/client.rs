@@ -59,7 +59,7 @@ use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod epochs;
-mod handover;
+mod export;
 mod history;
 pub mod kernel_cache;
 mod limits;
@@ -613,7 +613,7 @@ impl<'m> LockClient<'m> {
             lock.mode = revoke.to;
             lock.revoke = None;
             if lock.mode == Mode::Null {
-                lock.history.end_tenure();
+                lock.history.end_holding_period();
             }
             if !lock.mode.reads() {
                 lock.cached = CachedState::NONE;

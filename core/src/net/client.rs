@@ -37,7 +37,7 @@ use crate::format::{ClientId, Term};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::{Instant, StreamId};
 
-mod handover;
+mod export;
 
 /// Sizes of a client's session and its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

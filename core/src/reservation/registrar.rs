@@ -14,13 +14,13 @@
 //!
 //! # Invariants
 //!
-//! * The process holds [`Lock::Writer`] from before its gate can open until the gate is closed and
-//!   drained. It does so even while reservations are off, which it may learn late.
+//! * The process holds [`Lock::Writer`] from before its barrier can open until the barrier is
+//!   closed and drained. It does so even while reservations are off, which it may learn late.
 //! * It registers only while it holds [`Lock::Exclusive`].
-//! * It reserves only while its gate is open, so its mode is not older than its registration.
+//! * It reserves only while its barrier is open, so its mode is not older than its registration.
 //! * A host that cannot register is admitted too, because its device may not be reserved.
 
-use super::gate::{Gate, Passage, Registration};
+use super::barrier::{BarrierState, Passage, Registration};
 use super::mode::Mode;
 use crate::format::wire::message::{Preempt, ReservationKey};
 use crate::mutant::{Mutant, is_active};
@@ -56,8 +56,8 @@ pub trait Host {
     /// A failed device command.
     type Error;
 
-    /// Calls `act` with the process's gate.
-    fn gate<R>(&mut self, act: impl FnOnce(&mut Gate) -> R) -> R;
+    /// Calls `act` with the process's barrier.
+    fn barrier<R>(&mut self, act: impl FnOnce(&mut BarrierState) -> R) -> R;
 
     /// Takes a lock, unless another process excludes it.
     fn lock(&mut self, lock: Lock) -> bool;
@@ -157,7 +157,7 @@ pub struct Registrar {
 }
 
 impl Registrar {
-    /// A registrar whose gate is closed.
+    /// A registrar whose barrier is closed.
     #[must_use]
     pub fn new(duty: Duty) -> Registrar {
         Registrar {
@@ -187,7 +187,7 @@ impl Registrar {
         self.phase == Phase::Excluding
     }
 
-    /// The longest delay before the next step. A change of the gate calls for one at once.
+    /// The longest delay before the next step. A change of the barrier calls for one at once.
     #[must_use]
     pub fn poll_interval(&self) -> Duration {
         match (self.phase, self.mode) {
@@ -216,7 +216,7 @@ impl Registrar {
             Phase::Excluding => return self.register(host),
             Phase::Admitted => return self.watch(now, host),
             Phase::Draining => {
-                if host.gate(|gate| gate.is_drained()) {
+                if host.barrier(|barrier| barrier.is_drained()) {
                     host.unlock(Lock::Writer);
                     self.phase = Phase::Joining;
                 }
@@ -227,7 +227,7 @@ impl Registrar {
 
     /// Checks the registration. Returns whether the host has to register.
     fn check<H: Host>(&mut self, now: Instant, host: &mut H) -> Result<bool, H::Error> {
-        self.mode = host.gate(|gate| gate.mode());
+        self.mode = host.barrier(|barrier| barrier.mode());
         self.check_at = now.plus(self.duty.check_interval());
         self.is_reserve_due = self.duty == Duty::Mount && self.mode == Mode::Enforce;
         self.is_registered =
@@ -246,7 +246,7 @@ impl Registrar {
         }
         self.serial += 1;
         let is_preemptible = self.is_preemptible(host);
-        host.gate(|gate| gate.admit(Registration { serial: self.serial, is_preemptible }));
+        host.barrier(|barrier| barrier.admit(Registration { serial: self.serial, is_preemptible }));
         (self.phase, self.admitted_at) = (Phase::Admitted, now);
         must_register.map(drop)
     }
@@ -270,8 +270,8 @@ impl Registrar {
     }
 
     fn watch<H: Host>(&mut self, now: Instant, host: &mut H) -> Result<(), H::Error> {
-        let gate = host.gate(|gate| *gate);
-        if gate.registration().is_none() {
+        let barrier = host.barrier(|barrier| *barrier);
+        if barrier.registration().is_none() {
             self.conflict_delay = match now.since(self.admitted_at) < CONFLICT_DELAY_MAX {
                 true => (self.conflict_delay * 2).clamp(BUSY_POLL, CONFLICT_DELAY_MAX),
                 false => Duration::ZERO,
@@ -279,14 +279,14 @@ impl Registrar {
             (self.phase, self.join_at) = (Phase::Draining, now.plus(self.conflict_delay));
             return Ok(());
         }
-        let is_check_due = gate.mode() != self.mode || self.check_at <= now;
+        let is_check_due = barrier.mode() != self.mode || self.check_at <= now;
         if host.is_locked(Lock::Yield) || (is_check_due && self.check(now, host)?) {
-            host.gate(Gate::close);
+            host.barrier(BarrierState::close);
             self.phase = Phase::Draining;
         } else if is_check_due {
             let is_preemptible = self.is_preemptible(host);
-            host.gate(|gate| gate.set_preemptible(is_preemptible));
-        } else if self.is_reserve_due && self.is_registered && gate.passage() == Passage::Open {
+            host.barrier(|barrier| barrier.set_preemptible(is_preemptible));
+        } else if self.is_reserve_due && self.is_registered && barrier.passage() == Passage::Open {
             self.is_reserve_due = false;
             host.reserve()?;
         }

@@ -1,4 +1,4 @@
-//! The process's [write barrier](Gate), for threads that block in their writes.
+//! The process's [write barrier](BarrierState), for threads that block in their writes.
 //!
 //! # Invariants
 //!
@@ -8,7 +8,7 @@
 //! * Its lock is never held during a write, or while another lock is taken.
 
 use crate::sync::{locked, unpoisoned};
-use outrider_core::reservation::{Gate, Passage};
+use outrider_core::reservation::{BarrierState, Passage};
 use rustix::io::Errno;
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::{fmt, io};
@@ -22,7 +22,7 @@ pub(crate) struct Held;
 /// The barrier that all of a process's handles on the device share.
 #[derive(Default)]
 pub struct WriteBarrier {
-    barrier: Mutex<Gate>,
+    barrier: Mutex<BarrierState>,
     released: Condvar,
     /// Called when the device has refused a write. Set if the barrier is managed.
     conflict_hook: OnceLock<Hook>,
@@ -48,7 +48,7 @@ impl WriteBarrier {
     }
 
     /// Calls `act` with the barrier's state, and restarts held writes if that releases them.
-    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut Gate) -> R) -> R {
+    pub(crate) fn with<R>(&self, act: impl FnOnce(&mut BarrierState) -> R) -> R {
         let mut barrier = locked(&self.barrier);
         let was_holding = barrier.passage() == Passage::Hold;
         let result = act(&mut barrier);
@@ -92,8 +92,8 @@ impl WriteBarrier {
             if let Ok(result) = self.try_pass(&mut write) {
                 return result;
             }
-            let holds = |barrier: &mut Gate| barrier.passage() == Passage::Hold;
-            let barrier: MutexGuard<'_, Gate> = locked(&self.barrier);
+            let holds = |barrier: &mut BarrierState| barrier.passage() == Passage::Hold;
+            let barrier: MutexGuard<'_, BarrierState> = locked(&self.barrier);
             drop(unpoisoned(self.released.wait_while(barrier, holds)));
         }
     }

@@ -119,7 +119,7 @@ pub struct Counts {
     pub requests: u64,
     /// Runs of tasks.
     pub runs: u64,
-    /// Runs that ended in a wait, by kind: fill, transaction, snapshot, lock, busy, numbers,
+    /// Runs that ended in a wait, by kind: fill, transaction, batch, lock, busy, numbers,
     /// blocks.
     pub waits: [u64; 7],
     /// Credential queries.
@@ -499,7 +499,7 @@ impl<'m> World<'m> {
         while mount.items.step(5) == outrider_core::node::More::Yes {}
         mount.wants_durable = false;
         let (seq, synced) = (mount.seq, Synced::both(mount.items.edits()));
-        let Ok(generation) = mount.items.begin_snapshot() else {
+        let Ok(generation) = mount.items.begin_batch() else {
             mount.synced = synced;
             self.next_seq += 1;
             mount.seq = Seq(self.next_seq);
@@ -508,10 +508,10 @@ impl<'m> World<'m> {
             return;
         };
         let mut items = Vec::new();
-        while let Some(item) = mount.items.peek_snapshot() {
+        while let Some(item) = mount.items.peek_batch() {
             let value = item.value.map(|value| value.flatten().copied().collect());
             items.push((item.key, value));
-            mount.items.advance_snapshot();
+            mount.items.advance_batch();
         }
         let freed = mount.cut();
         mount.transaction = Some(Transaction { generation, seq, synced, items, freed });
@@ -534,7 +534,7 @@ impl<'m> World<'m> {
                 assert!(self.freed.insert(block), "block {block} is freed twice");
             }
         }
-        assert!(mount.items.snapshot_done(transaction.generation, self.root));
+        assert!(mount.items.batch_done(transaction.generation, self.root));
         mount.blocks.used.on_durable();
         mount.blocks.freed.on_durable();
         mount.inos.used.on_durable();
@@ -672,7 +672,7 @@ impl<'m> World<'m> {
             | Wait::Inos(_)
             | Wait::Blocks
             | Wait::Space(_)
-            | Wait::Snapshot
+            | Wait::Batch
             | Wait::Busy(_) => true,
             Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
@@ -691,7 +691,7 @@ impl<'m> World<'m> {
                 self.mounts[at].wants_durable = true;
                 1
             }
-            Wait::Snapshot => 2,
+            Wait::Batch => 2,
             Wait::Lock(_) => 3,
             Wait::Busy(_) => 4,
             Wait::Inos(_) => {

@@ -113,7 +113,7 @@ impl Keepers {
         }
         // A refused command is repeated later.
         let _ = keeper.registrar.step(world.clock(machine), &mut reservations.host(machine));
-        let registration = reservations.host(machine).gate(|gate| gate.registration());
+        let registration = reservations.host(machine).barrier(|barrier| barrier.registration());
         let of_server = world.with(machine, |server: &mut Server<'static>, now| {
             while let Some(event) = server.poll_event() {
                 if let ServerEvent::Preempted(_, proof) = event {
@@ -126,7 +126,7 @@ impl Keepers {
             (mount.reservation_mode(), mount.passage(registration), mount.poll_preempt())
         });
         let Some((mode, passage, request)) = of_server.or(of_mount) else { return false };
-        reservations.host(machine).gate(|gate| gate.update(mode, passage));
+        reservations.host(machine).barrier(|barrier| barrier.update(mode, passage));
         if let Some(request) = request {
             let rng = self.faults.as_mut().filter(|_| !world.injector().has_stopped());
             let delay = rng.map_or(Duration::ZERO, |rng| rng.span(MILLI, 8 * SECOND));

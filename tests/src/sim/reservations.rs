@@ -1,10 +1,10 @@
-//! The simulated disk's persistent reservations, and the write gates in front of it.
+//! The simulated disk's persistent reservations, and the write barriers in front of it.
 //!
 //! A machine that [joins](Reservations::join) is one process of a host. The machines with one key
 //! share the host's two paths and its locks.
 //!
 //! ```text
-//!            gate is open                      path is registered
+//!            barrier is open                      path is registered
 //!   Held ------------------> Sent (host) ---------------------------> lands
 //!    ^   \-----------------> Accepted (device's queue) -------------> lands, unless aborted
 //!    +------------------------ conflict ---+
@@ -19,7 +19,7 @@
 use crate::sim::trace::HostId;
 use outrider_core::format::ClientId;
 use outrider_core::format::wire::message::{Preempt, ReservationKey};
-use outrider_core::reservation::{Gate, Host, Lock, Passage};
+use outrider_core::reservation::{BarrierState, Host, Lock, Passage};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ struct Write {
 #[derive(Debug)]
 struct Process {
     key: ReservationKey,
-    gate: Gate,
+    barrier: BarrierState,
     locks: BTreeSet<Lock>,
     writer: Option<Writer>,
 }
@@ -92,7 +92,7 @@ pub struct Reservations {
     pub is_reserved: bool,
     /// Whether writes wait in the device's queue, or in the host's. By default half do each.
     pub queues_in_device: Option<bool>,
-    /// A machine that has no gate and takes no locks. It writes under its host's registration.
+    /// A machine that has no barrier and takes no locks. It writes under its host's registration.
     pub ungated: Option<HostId>,
     /// The host whose second path leads to a gateway that no preempt reaches.
     pub split: Option<Split>,
@@ -108,10 +108,10 @@ pub struct Reservations {
 }
 
 impl Reservations {
-    /// Makes the machine a process of the host with this key, whose gate is closed.
+    /// Makes the machine a process of the host with this key, whose barrier is closed.
     pub fn join(&mut self, machine: HostId, key: ReservationKey) {
-        let (gate, locks) = Default::default();
-        self.processes.insert(machine, Process { key, gate, locks, writer: None });
+        let (barrier, locks) = Default::default();
+        self.processes.insert(machine, Process { key, barrier, locks, writer: None });
     }
 
     /// The machine's view of its host.
@@ -164,7 +164,7 @@ impl Reservations {
         !self.is_reserved || is_split || self.registered.contains(&(key, id % PATHS.len() as u64))
     }
 
-    /// Passes a write, a discard or a flush to its machine's gate.
+    /// Passes a write, a discard or a flush to its machine's barrier.
     pub fn submit(&mut self, id: u64, machine: HostId, is_harmless: bool) {
         let Some(&Process { key, writer, .. }) = self.processes.get(&machine) else { return };
         let (machine, writer) = (Some(machine), writer.filter(|_| !is_harmless));
@@ -172,9 +172,9 @@ impl Reservations {
         self.send(id);
     }
 
-    fn gate(&mut self, id: u64) -> Option<&mut Gate> {
+    fn barrier(&mut self, id: u64) -> Option<&mut BarrierState> {
         let machine = self.writes.get(&id)?.machine.filter(|it| Some(*it) != self.ungated)?;
-        Some(&mut self.processes.get_mut(&machine)?.gate)
+        Some(&mut self.processes.get_mut(&machine)?.barrier)
     }
 
     fn set_stage(&mut self, id: u64, stage: Stage) {
@@ -185,8 +185,8 @@ impl Reservations {
         let is_in_device = self.queues_in_device.unwrap_or(id % 4 < 2);
         let is_accepted = is_in_device && self.is_allowed(id, self.writes[&id].key);
         let is_ungated = self.ungated.is_some() && self.writes[&id].machine == self.ungated;
-        let without_gate = if is_ungated { Passage::Open } else { Passage::Fail };
-        let stage = match self.gate(id).map_or(without_gate, Gate::begin) {
+        let without_barrier = if is_ungated { Passage::Open } else { Passage::Fail };
+        let stage = match self.barrier(id).map_or(without_barrier, BarrierState::begin) {
             Passage::Open if is_accepted => Stage::Accepted,
             Passage::Open => Stage::Sent,
             Passage::Hold => Stage::Held,
@@ -227,7 +227,7 @@ impl Reservations {
             Stage::Held => self.send(id),
             Stage::Sent | Stage::Accepted | Stage::Aborted => {
                 self.conflicts += 1;
-                let is_repeated = self.gate(id).is_some_and(|gate| gate.end(true));
+                let is_repeated = self.barrier(id).is_some_and(|barrier| barrier.end(true));
                 self.set_stage(id, if is_repeated { Stage::Held } else { Stage::Failed });
             }
         }
@@ -239,12 +239,12 @@ impl Reservations {
     pub fn finish(&mut self, id: u64) {
         let has_passed = |write: &Write| !matches!(write.stage, Stage::Held | Stage::Failed);
         if self.writes.get(&id).is_some_and(has_passed) {
-            let _ = self.gate(id).map(|gate| gate.end(false));
+            let _ = self.barrier(id).map(|barrier| barrier.end(false));
         }
         self.writes.remove(&id);
     }
 
-    /// Handles a crash, which ends the process's locks and closes its gate.
+    /// Handles a crash, which ends the process's locks and closes its barrier.
     pub fn crash(&mut self, machine: HostId) {
         if let Some(&Process { key, .. }) = self.processes.get(&machine) {
             self.join(machine, key);
@@ -279,8 +279,8 @@ impl SimulatedHost<'_> {
 impl Host for SimulatedHost<'_> {
     type Error = Conflict;
 
-    fn gate<R>(&mut self, act: impl FnOnce(&mut Gate) -> R) -> R {
-        act(&mut self.process().gate)
+    fn barrier<R>(&mut self, act: impl FnOnce(&mut BarrierState) -> R) -> R {
+        act(&mut self.process().barrier)
     }
 
     fn lock(&mut self, lock: Lock) -> bool {

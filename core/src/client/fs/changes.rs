@@ -264,8 +264,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                     fill(self.cx, &mut self.fills, &miss)?;
                 }
                 Err(items::Stop::Wait(items::Wait::Durable)) => return Err(Wait::Durable.into()),
-                Err(items::Stop::Wait(items::Wait::Snapshot)) => {
-                    return Err(Wait::Snapshot.into());
+                Err(items::Stop::Wait(items::Wait::Batch)) => {
+                    return Err(Wait::Batch.into());
                 }
                 // Planning has read every item, so this is corruption: an entry lacks one of its
                 // items, or an index is inconsistent.

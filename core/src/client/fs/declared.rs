@@ -24,8 +24,8 @@
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 
 use super::{Fs, OpAttempt, Stop, Wait};
+use crate::format::export::{ImportError, Sink, Tag, file_range, known};
 use crate::format::file_set::{FileRange, FileRanges, FileSet};
-use crate::format::handover::{ImportError, Sink, Tag, file_range, known};
 use crate::format::{Ino, Seq};
 use crate::lock::GROUP_KEYS;
 use crate::mutant::{Mutant, is_active};

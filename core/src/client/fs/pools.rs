@@ -6,7 +6,7 @@
 //!   new directory starts a group whose other numbers go to its children. So clients that work in
 //!   sibling directories do not contend.
 //! * Allocations and frees are recorded in the same attempt that changes the items. Between
-//!   attempts the items and the records agree, and a transaction snapshots both together.
+//!   attempts the items and the records agree, and a transaction takes both together.
 //! * Freed blocks never return to the pool. They go to the leader, which may lend them again once
 //!   the free is durable. Only blocks that never held data, and that no transaction or journal
 //!   entry has listed yet, can be reused directly.

@@ -1,8 +1,8 @@
 //! Speculative preallocation: its size, and its reclaim when the volume is full.
 //!
-//! A file that grows by appends gets unwritten blocks past its end. They are trimmed at close. When
-//! space runs out, a background task trims the files that this mount has preallocated for. A scan
-//! of all inodes finds what a crashed mount has left.
+//! A file that grows by appends gets unwritten blocks past its end. They are released at close.
+//! When space runs out, a background task releases what this mount has preallocated. A scan of all
+//! inodes finds what a crashed mount has left.
 //!
 //! A *log* is a file that has been reopened and extended twice. It keeps its preallocation at
 //! close, until another file takes its place in a table of logs, or the mount leaves.
@@ -10,8 +10,8 @@
 //! # Invariants
 //!
 //! * A closed log keeps no more blocks than it has written, nor more than [`LOG_BLOCKS_MAX`].
-//! * A trim holds the inode's write lock, and frees only unwritten blocks past the end of a file on
-//!   which fallocate(2) has reserved none.
+//! * A release holds the inode's write lock, and frees only unwritten blocks past the end of a file
+//!   on which fallocate(2) has reserved none.
 //! * One background task runs at a time. It skips a file that another task works on, since that
 //!   task may be the one that waits for space.
 
@@ -41,10 +41,10 @@ pub(super) struct Prealloc<'m> {
     len: usize,
     /// The files that were last extended after a reopen, in a direct-mapped table.
     logs: &'m mut [Ino],
-    /// A former log that is still to be trimmed.
+    /// A former log whose preallocation is still to be released.
     displaced: Option<Ino>,
-    /// The files before this index are still to be trimmed.
-    to_trim: usize,
+    /// The preallocation of the files before this index is still to be released.
+    to_release: usize,
     /// The inode numbers that are still to be scanned.
     to_scan: core::ops::Range<u64>,
     /// A file that the scan has found.
@@ -61,7 +61,7 @@ impl<'m> Prealloc<'m> {
             len: 0,
             logs,
             displaced: None,
-            to_trim: 0,
+            to_release: 0,
             to_scan: 0..0,
             found: None,
             is_running: false,
@@ -119,7 +119,7 @@ impl<'m> Prealloc<'m> {
         if let Some(at) = self.position(ino) {
             self.len -= 1;
             self.files[at] = self.files[self.len];
-            self.to_trim = self.to_trim.min(self.len);
+            self.to_release = self.to_release.min(self.len);
         }
     }
 
@@ -130,10 +130,10 @@ impl<'m> Prealloc<'m> {
 }
 
 impl Fs<'_> {
-    /// Schedules a trim of all files that this mount has preallocated for.
-    pub fn trim_all(&mut self) {
+    /// Schedules a release of all that this mount has preallocated.
+    pub fn release_all_preallocation(&mut self) {
         if !is_active(Mutant::PreallocationKept) {
-            self.prealloc.to_trim = self.prealloc.len;
+            self.prealloc.to_release = self.prealloc.len;
         }
     }
 
@@ -144,10 +144,10 @@ impl Fs<'_> {
         }
     }
 
-    /// Whether trims are scheduled that have not started.
+    /// Whether releases are scheduled that have not started.
     #[must_use]
-    pub fn is_trimming(&self) -> bool {
-        self.prealloc.to_trim > 0 || self.prealloc.found.or(self.prealloc.displaced).is_some()
+    pub fn is_releasing(&self) -> bool {
+        self.prealloc.to_release > 0 || self.prealloc.found.or(self.prealloc.displaced).is_some()
     }
 
     /// Whether inodes are still to be scanned.
@@ -156,9 +156,10 @@ impl Fs<'_> {
         !self.prealloc.to_scan.is_empty()
     }
 
-    /// A file to trim before the mount leaves. That must not wait for another host's lock.
+    /// A file with preallocation to release before the mount leaves. That must not wait for another
+    /// host's lock.
     #[must_use]
-    pub fn last_trim(&self, locks: &LockClient<'_>) -> Option<Ino> {
+    pub fn last_release(&self, locks: &LockClient<'_>) -> Option<Ino> {
         let is_held = |ino: &Ino| {
             let name = locks.lock_of(*ino);
             locks.mode(&name) == Mode::Write && locks.is_settled(&name)
@@ -166,15 +167,15 @@ impl Fs<'_> {
         self.prealloc.files().iter().copied().rfind(is_held)
     }
 
-    /// The background task that trims that file, which must then be run.
-    pub fn poll_last_trim(&mut self, locks: &LockClient<'_>) -> Option<(Ino, Task)> {
-        let ino = self.last_trim(locks).filter(|_| !self.prealloc.is_running)?;
+    /// The background task that releases it, which must then be run.
+    pub fn poll_last_release(&mut self, locks: &LockClient<'_>) -> Option<(Ino, Task)> {
+        let ino = self.last_release(locks).filter(|_| !self.prealloc.is_running)?;
         self.prealloc.remove(ino);
         self.prealloc.is_running = true;
-        Some((ino, Task::new(Purpose::Trim(ino))))
+        Some((ino, Task::new(Purpose::Release(ino))))
     }
 
-    /// The next background task, which must then be run, and the file that it trims. For a scan
+    /// The next background task, which must then be run, and its file. For a scan
     /// that is inode 0.
     pub fn poll_reclaim(&mut self) -> Option<(Ino, Task)> {
         let prealloc = &mut self.prealloc;
@@ -183,11 +184,11 @@ impl Fs<'_> {
         }
         let (ino, purpose) =
             if let Some(ino) = prealloc.found.take().or_else(|| prealloc.displaced.take()) {
-                (ino, Purpose::Trim(ino))
-            } else if prealloc.to_trim > 0 {
-                prealloc.to_trim -= 1;
-                let ino = prealloc.files[prealloc.to_trim];
-                (ino, Purpose::Trim(ino))
+                (ino, Purpose::Release(ino))
+            } else if prealloc.to_release > 0 {
+                prealloc.to_release -= 1;
+                let ino = prealloc.files[prealloc.to_release];
+                (ino, Purpose::Release(ino))
             } else if !prealloc.to_scan.is_empty() {
                 // Advanced first, so that a group that cannot be read is passed over.
                 let from = prealloc.to_scan.start;
@@ -203,7 +204,7 @@ impl Fs<'_> {
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// Frees the speculative preallocation of a file, unless another task works on the file.
-    pub(super) fn trim(&mut self, ino: Ino) -> Result<(), Stop> {
+    pub(super) fn release_preallocation(&mut self, ino: Ino) -> Result<(), Stop> {
         match self.free_preallocation(ino) {
             Err(Stop::Wait(Wait::Busy(_))) => Ok(()),
             Err(Stop::Fail(error)) => {
@@ -215,7 +216,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Looks for the next file to trim, from this inode to the end of its lock group.
+    /// Looks for the next file with preallocation to release, from this inode to the end of its
+    /// lock group.
     pub(super) fn scan(&mut self, from: Ino) -> Result<(), Stop> {
         loop {
             let at = self.task.at.unwrap_or(from.0);

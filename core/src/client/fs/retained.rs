@@ -5,8 +5,8 @@
 //! # Invariants
 //!
 //! * No block of a retained file is written or freed. A write, a truncation or a fallocate waits
-//!   before it has changed anything, and holds no lock and no claim meanwhile. A deletion or a trim
-//!   is put off. Names, attributes and reads are not affected.
+//!   before it has changed anything, and holds no lock and no claim meanwhile. A deletion or a
+//!   release is put off. Names, attributes and reads are not affected.
 //! * No page of a retained file becomes dirty: a page read that a store may follow waits too. So
 //!   write-back, which a revoke waits for, never waits for a fence.
 //! * A file is retained only if it has been in the set, and has had blocks, ever since its lock was
@@ -18,8 +18,8 @@
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::Ino;
+use crate::format::export::{ImportError, Sink, Tag, file_range, known};
 use crate::format::file_set::{FileRange, FileSet};
-use crate::format::handover::{ImportError, Sink, Tag, file_range, known};
 use crate::format::key::FileBlock;
 use crate::format::wire::message::Exclusions;
 use crate::lock::client::LockClient;

@@ -34,7 +34,7 @@ use crate::format::Ino;
 use crate::list::{Link, List};
 use crate::mutant::{Mutant, is_active};
 
-mod handover;
+mod export;
 
 const NONE: u32 = u32::MAX;
 

@@ -24,7 +24,7 @@ pub(super) enum Purpose {
     /// Deleting an inode.
     Delete(Ino),
     /// Freeing the speculative preallocation of a file.
-    Trim(Ino),
+    Release(Ino),
     /// Scanning for such preallocation, from this inode on.
     Scan(Ino),
     /// Loading a directory that a tree walk is about to open.

@@ -9,8 +9,8 @@
 //! An operation that also changes other state plans everything first. Nothing else may touch the
 //! cache between plan and apply; both happen within one call of the node.
 
+use super::batch::Phase;
 use super::fill::one_key;
-use super::snapshot::Phase;
 use super::values::VALUE_BYTES_MAX;
 use super::{BLIND, DIRTY, ItemCache, Key, Miss, Needs, PERSISTENT, PROTECTED, TOMBSTONE, marks};
 use crate::block::Chaos;
@@ -83,11 +83,11 @@ impl Needs {
 pub enum Wait {
     /// A fill of the missing key.
     Fill(Miss),
-    /// A snapshot to become durable, because the dirty budget is used up. The caller starts one if
+    /// A batch to become durable, because the dirty budget is used up. The caller starts one if
     /// none is in flight.
     Durable,
-    /// The end of a snapshot's copy phase. Changes wait for it; lookups do not.
-    Snapshot,
+    /// The end of a batch's copy phase. Changes wait for it; lookups do not.
+    Batch,
 }
 
 /// The reason why an operation stopped.
@@ -130,7 +130,7 @@ impl ItemCache<'_> {
     pub fn reserve(&mut self, needs: Needs) -> Result<(), Wait> {
         assert!(needs.fits(self.limits.change), "the change is larger than the limit for changes");
         match self.phase {
-            Phase::Copying { .. } => return Err(Wait::Snapshot),
+            Phase::Copying { .. } => return Err(Wait::Batch),
             Phase::Idle | Phase::InFlight | Phase::Ending { .. } => {}
         }
         if self.dirty_items + needs.items > self.dirty_max.0

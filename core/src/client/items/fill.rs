@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! * A fill reads a single root, no older than any root recorded when it begins.
-//! * When a snapshot becomes durable, fills from an older root that have yet to reach one of its
+//! * When a batch becomes durable, fills from an older root that have yet to reach one of its
 //!   keys become stale: once its items can be evicted, nothing else would keep their old versions
 //!   out. Invalidating keys has the same effect for any root, because another client may change
 //!   them before the fill ends.
@@ -19,7 +19,7 @@
 //!
 //! # Progress
 //!
-//! A stale fill is restarted with a newer root, for the missing key alone. This client's snapshots
+//! A stale fill is restarted with a newer root, for the missing key alone. This client's batches
 //! cannot make that fill stale again, because an unknown key has no dirty item.
 
 use super::key::{FIRST, successor};

@@ -6,7 +6,7 @@
 //! measures both, and the standard library's map. Each entry has *marks*, and each inner entry has
 //! the union of the marks below it, so a search for a mark skips unmarked subtrees.
 //!
-//! Snapshots and evictions visit items in key order, so most keys are in the leaf where the last
+//! Batches and evictions visit items in key order, so most keys are in the leaf where the last
 //! descent ended (`recent`). That leaf is tried first, also by updates: one that leaves the union
 //! of the leaf's marks unchanged affects no other node.
 //!

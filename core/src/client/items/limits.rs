@@ -41,7 +41,7 @@ pub struct Limits {
     pub items: u32,
     /// 64-byte value chunks. A value of n bytes takes n / 64, rounded up.
     pub chunks: u32,
-    /// Items changed since the last durable snapshot, in the snapshot in flight or the next one.
+    /// Items changed since the last durable batch, in the batch in flight or the next one.
     pub dirty_items: u32,
     /// Chunks in the values of dirty items.
     pub dirty_chunks: u32,

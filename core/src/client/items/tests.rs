@@ -7,8 +7,8 @@ mod model;
 use super::key::{FIRST, Key, LAST, predecessor, successor};
 use super::values::chunks_of;
 use super::{
-    ANY, BLIND, DIRTY, Dirty, Edit, FillEnd, FillRefused, Generation, ItemCache, Limits,
-    LimitsError, Miss, Needs, PERSISTENT, PROTECTED, Range, SnapshotRefused, Stop, TOMBSTONE,
+    ANY, BLIND, BatchRefused, DIRTY, Dirty, Edit, FillEnd, FillRefused, Generation, ItemCache,
+    Limits, LimitsError, Miss, Needs, PERSISTENT, PROTECTED, Range, Stop, TOMBSTONE,
     VALUE_BYTES_MAX, Wait, marks,
 };
 use crate::arena::{Arena, ArenaFull, REGION_ALIGN};
@@ -168,15 +168,15 @@ fn fill(cache: &mut ItemCache<'_>, root: u64, items: &[(u16, &[u8])]) {
     cache.fill_end(id, &LAST).unwrap();
 }
 
-/// Begins a snapshot and copies it. Returns the keys, and whether each is a tombstone.
+/// Begins a batch and copies it. Returns the keys, and whether each is a tombstone.
 fn copy(cache: &mut ItemCache<'_>) -> (Generation, Vec<(Key, bool)>) {
-    let snapshot = cache.begin_snapshot().unwrap();
+    let batch = cache.begin_batch().unwrap();
     let mut copied = Vec::new();
-    while let Some(item) = cache.peek_snapshot() {
+    while let Some(item) = cache.peek_batch() {
         copied.push((item.key, item.value.is_none()));
-        cache.advance_snapshot();
+        cache.advance_batch();
     }
-    (snapshot, copied)
+    (batch, copied)
 }
 
 fn step_to_end(cache: &mut ItemCache<'_>) {
@@ -197,9 +197,9 @@ fn delete_under_a_fill(cache: &mut ItemCache<'_>) -> Result<(), FillEnd> {
     cache.fill_item(other, &key(7), b"seven").unwrap();
     cache.fill_end(other, &key(7)).unwrap();
     delete(cache, 7);
-    let (snapshot, copied) = copy(cache);
+    let (batch, copied) = copy(cache);
     assert_eq!(copied, [(key(7), true)]);
-    assert!(cache.snapshot_done(snapshot, CommitNo(2)));
+    assert!(cache.batch_done(batch, CommitNo(2)));
     step_to_end(cache);
     // Simulate the eviction of the key's known range.
     cache.ranges.subtract(&alone);
@@ -239,9 +239,9 @@ fn fill_under_old_root_does_not_restore_old_value() {
         cache.fill_item(other, &key(7), b"old").unwrap();
         cache.fill_end(other, &key(7)).unwrap();
         change(cache, &[Edit::Replace { key: key(7), value: b"new" }]);
-        let (snapshot, _) = copy(cache);
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
-        // The snapshot is durable but not processed yet, so its items still shadow the fill's.
+        let (batch, _) = copy(cache);
+        assert!(cache.batch_done(batch, CommitNo(2)));
+        // The batch is durable but not processed yet, so its items still shadow the fill's.
         cache.fill_item(id, &key(6), b"six").unwrap();
         step_to_end(cache);
         assert!(cache.evict());
@@ -251,7 +251,7 @@ fn fill_under_old_root_does_not_restore_old_value() {
 }
 
 #[test]
-fn single_key_fill_survives_snapshot_of_other_keys() {
+fn single_key_fill_survives_batch_of_other_keys() {
     with_large_cache(|cache| {
         let alone = Range { first: key(9), last: key(9) };
         let other = cache.fill_begin(&alone, &key(9), CommitNo(1)).unwrap();
@@ -259,8 +259,8 @@ fn single_key_fill_survives_snapshot_of_other_keys() {
         create(cache, 9, b"nine");
         let five = Range { first: key(5), last: key(5) };
         let id = cache.fill_begin(&five, &key(5), CommitNo(1)).unwrap();
-        let (snapshot, _) = copy(cache);
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
+        let (batch, _) = copy(cache);
+        assert!(cache.batch_done(batch, CommitNo(2)));
         step_to_end(cache);
         assert_eq!(cache.fill_end(id, &key(5)), Ok(()));
         assert_eq!(read(cache, 5), Ok(None));
@@ -363,24 +363,24 @@ fn a_corrupt_source_ends_a_fill() {
 }
 
 #[test]
-fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
+fn an_item_changed_while_its_batch_is_in_flight_stays_dirty() {
     with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a"), (2, b"b"), (3, b"c")]);
         let value = b"first";
         for number in 1..4 {
             change(cache, &[Edit::Replace { key: key(number), value }]);
         }
-        let (snapshot, copied) = copy(cache);
+        let (batch, copied) = copy(cache);
         assert_eq!(copied.len(), 3);
         change(cache, &[Edit::Replace { key: key(2), value: b"second" }]);
         delete(cache, 3);
         let two = Range { first: key(2), last: key(2) };
-        let both = Dirty { open: Some(Generation(2)), in_flight: Some(snapshot) };
+        let both = Dirty { open: Some(Generation(2)), in_flight: Some(batch) };
         assert_eq!(cache.dirty_in(&two), both);
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
-        assert_eq!(cache.begin_snapshot(), Err(SnapshotRefused::Busy));
+        assert!(cache.batch_done(batch, CommitNo(2)));
+        assert_eq!(cache.begin_batch(), Err(BatchRefused::Busy));
         // A duplicate reply is ignored.
-        assert!(!cache.snapshot_done(snapshot, CommitNo(3)));
+        assert!(!cache.batch_done(batch, CommitNo(3)));
         let one = Range { first: key(1), last: key(1) };
         assert_eq!(cache.dirty_in(&one), Dirty { open: None, in_flight: None });
         assert_eq!(cache.dirty_in(&two), Dirty { open: Some(Generation(2)), in_flight: None });
@@ -392,35 +392,35 @@ fn an_item_changed_while_its_snapshot_is_in_flight_stays_dirty() {
 }
 
 #[test]
-fn snapshot_copy_blocks_changes_but_not_lookups() {
+fn batch_copy_blocks_changes_but_not_lookups() {
     with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a")]);
         create(cache, 5, b"five");
         create(cache, 6, b"six");
-        cache.begin_snapshot().unwrap();
+        cache.begin_batch().unwrap();
         let edits = [Edit::Delete { key: key(5) }];
-        assert_eq!(cache.plan(&edits).unwrap_err(), Stop::Wait(Wait::Snapshot));
+        assert_eq!(cache.plan(&edits).unwrap_err(), Stop::Wait(Wait::Batch));
         assert_eq!(read(cache, 6), Ok(Some(b"six".to_vec())));
-        cache.advance_snapshot();
+        cache.advance_batch();
         assert!(cache.plan(&edits).is_err());
-        cache.advance_snapshot();
-        assert!(cache.peek_snapshot().is_none());
+        cache.advance_batch();
+        assert!(cache.peek_batch().is_none());
         change(cache, &edits);
     });
 }
 
 #[test]
-fn a_failed_snapshot_loses_nothing() {
+fn a_failed_batch_loses_nothing() {
     with_large_cache(|cache| {
         fill(cache, 1, &[(1, b"a")]);
         create(cache, 5, b"five");
         create(cache, 6, b"six");
         delete(cache, 1);
-        let (snapshot, _) = copy(cache);
+        let (batch, _) = copy(cache);
         create(cache, 7, b"seven");
         // The item has been copied, so it may be in a run.
         delete(cache, 5);
-        assert!(cache.snapshot_failed(snapshot));
+        assert!(cache.batch_failed(batch));
         let failed = cache.dirty_in(&Range { first: key(6), last: key(6) });
         assert_eq!(failed, Dirty { open: Some(Generation(2)), in_flight: None });
         step_to_end(cache);
@@ -428,8 +428,8 @@ fn a_failed_snapshot_loses_nothing() {
         assert_eq!(again, Generation(2));
         let expected = [(key(1), true), (key(5), true), (key(6), false), (key(7), false)];
         assert_eq!(copied, expected);
-        assert!(!cache.snapshot_done(snapshot, CommitNo(9)));
-        assert!(cache.snapshot_done(again, CommitNo(2)));
+        assert!(!cache.batch_done(batch, CommitNo(9)));
+        assert!(cache.batch_done(again, CommitNo(2)));
         step_to_end(cache);
         assert_eq!(cache.usage().dirty_items, 0);
         audit(cache);
@@ -443,7 +443,7 @@ fn an_item_that_never_left_the_cache_leaves_no_tombstone() {
         create(cache, 5, b"five");
         delete(cache, 5);
         assert_eq!(cache.usage().items, 0);
-        assert_eq!(cache.begin_snapshot(), Err(SnapshotRefused::Clean));
+        assert_eq!(cache.begin_batch(), Err(BatchRefused::Clean));
         assert_eq!(read(cache, 5), Ok(None));
     });
 }
@@ -456,15 +456,15 @@ fn blind_items_are_invisible_and_dropped_when_durable() {
         change(cache, &edits);
         assert!(read(cache, 1).is_err());
         assert!(cache.next(&key(0), &key(5)).is_err());
-        let (snapshot, copied) = copy(cache);
+        let (batch, copied) = copy(cache);
         assert_eq!(copied, [(key(1), false), (key(2), true)]);
         change(cache, &[Edit::CreateBlind { key: key(2), value: b"two" }]);
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
+        assert!(cache.batch_done(batch, CommitNo(2)));
         step_to_end(cache);
         assert_eq!(cache.usage().items, 1);
-        let (snapshot, copied) = copy(cache);
+        let (batch, copied) = copy(cache);
         assert_eq!(copied, [(key(2), false)]);
-        assert!(cache.snapshot_done(snapshot, CommitNo(3)));
+        assert!(cache.batch_done(batch, CommitNo(3)));
         step_to_end(cache);
         assert_eq!((cache.usage().items, cache.usage().chunks), (0, 0));
         assert!(read(cache, 1).is_err());
@@ -477,8 +477,8 @@ fn deleted_by_another() -> Option<Vec<u8>> {
     let mut seen = None;
     with_large_cache(|cache| {
         change(cache, &[Edit::CreateBlind { key: key(1), value: b"one" }]);
-        let (snapshot, _) = copy(cache);
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
+        let (batch, _) = copy(cache);
+        assert!(cache.batch_done(batch, CommitNo(2)));
         step_to_end(cache);
         fill(cache, 3, &[(2, b"two")]);
         assert_eq!(read(cache, 2), Ok(Some(b"two".to_vec())));
@@ -539,9 +539,9 @@ fn a_change_is_all_or_nothing() {
     });
 }
 
-/// A change that exceeds the dirty budget waits for a snapshot, and then fits.
+/// A change that exceeds the dirty budget waits for a batch, and then fits.
 #[test]
-fn a_full_dirty_budget_waits_for_the_snapshot() {
+fn a_full_dirty_budget_waits_for_the_batch() {
     with_cache(&Limits::least(CHANGE), |cache| {
         fill(cache, 1, &[]);
         let value = [7; VALUE_BYTES_MAX];
@@ -550,9 +550,9 @@ fn a_full_dirty_budget_waits_for_the_snapshot() {
         }
         let edit = [Edit::Create { key: key(50), value: &value }];
         assert_eq!(cache.plan(&edit).unwrap_err(), Stop::Wait(Wait::Durable));
-        let (snapshot, _) = copy(cache);
+        let (batch, _) = copy(cache);
         assert_eq!(cache.plan(&edit).unwrap_err(), Stop::Wait(Wait::Durable));
-        assert!(cache.snapshot_done(snapshot, CommitNo(2)));
+        assert!(cache.batch_done(batch, CommitNo(2)));
         step_to_end(cache);
         change(cache, &edit);
         audit(cache);
@@ -603,9 +603,9 @@ fn smallest_cache_makes_progress() {
                 _ => unreachable!(),
             }));
             root += 1;
-            let (snapshot, copied) = copy(cache);
+            let (batch, copied) = copy(cache);
             assert_eq!(copied.len(), edits.len());
-            assert!(cache.snapshot_done(snapshot, CommitNo(root)));
+            assert!(cache.batch_done(batch, CommitNo(root)));
             step_to_end(cache);
             audit(cache);
         }
@@ -728,9 +728,9 @@ fn benchmark_operations() {
         time("create", 1000, &mut || {
             (0..1000).for_each(|number| create(cache, 2 * number + 1, &value));
         });
-        let mut snapshot = None;
-        time("copy for a snapshot", 1000, &mut || snapshot = Some(copy(cache).0));
-        assert!(cache.snapshot_done(snapshot.unwrap(), CommitNo(2)));
+        let mut batch = None;
+        time("copy for a batch", 1000, &mut || batch = Some(copy(cache).0));
+        assert!(cache.batch_done(batch.unwrap(), CommitNo(2)));
         time("step to the end", 1000, &mut || step_to_end(cache));
         let range = Range { first: key(COUNT), last: LAST };
         time("fill that evicts", COUNT, &mut || {

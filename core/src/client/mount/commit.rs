@@ -52,7 +52,7 @@ use syncs::{Syncs, is_sync};
 const SPACE_AGE: Duration = Duration::from_millis(600);
 /// Threshold for [`SPACE_AGE`], in blocks: 1 MiB.
 const SPACE_THRESHOLD: u64 = 256;
-/// Items copied for a snapshot, or cleaned after one, per step.
+/// Items copied for a batch, or cleaned after one, per step.
 const COPY_BUDGET: u32 = 512;
 /// Maximum number of items in a transaction whose blocks are kept.
 const KEPT_ITEMS_MAX: u32 = 512;
@@ -201,8 +201,8 @@ impl Commit {
         {
             next |= if now < at { Next::At(at) } else { self.begin(now, syncs, engine, link) };
         }
-        if !engine.transactions.is_copying() && engine.slots.waits(|park| *park == Park::Snapshot) {
-            engine.slots.wake(|park| *park == Park::Snapshot);
+        if !engine.transactions.is_copying() && engine.slots.waits(|park| *park == Park::Batch) {
+            engine.slots.wake(|park| *park == Park::Batch);
             next = Next::Again;
         }
         next

@@ -65,7 +65,7 @@ impl Orphans {
     /// Whether files are being deleted, or their preallocation is being freed.
     pub(super) fn is_deleting(&self, mount: Conditions, engine: &Engine<'_>) -> bool {
         !self.queue.is_empty()
-            || (mount.lifecycle == Lifecycle::Mounted && engine.fs.is_trimming())
+            || (mount.lifecycle == Lifecycle::Mounted && engine.fs.is_releasing())
             || engine.slots.deleting().any(|ino| ino != Ino(0))
     }
 

@@ -50,8 +50,8 @@ pub(super) enum Park {
     Durable,
     /// Its changes to be durable, by the journal or by a transaction.
     Synced { data_only: bool },
-    /// The end of the copying for a snapshot.
-    Snapshot,
+    /// The end of the copying for a batch.
+    Batch,
     /// A lock.
     Lock,
     /// The invalidation of the dentries in these directories.
@@ -99,7 +99,7 @@ const QUEUED: [Park; 13] = [
     Park::Durable,
     Park::Synced { data_only: false },
     Park::Synced { data_only: true },
-    Park::Snapshot,
+    Park::Batch,
     Park::Inos,
     Park::Blocks,
     Park::Declared,
@@ -116,7 +116,7 @@ impl Park {
     fn is_local(&self) -> bool {
         matches!(
             self,
-            Park::Fill { .. } | Park::Snapshot | Park::Zeroing | Park::Reading | Park::Until(_)
+            Park::Fill { .. } | Park::Batch | Park::Zeroing | Park::Reading | Park::Until(_)
         ) || is_active(Mutant::WaiterStaysActive)
     }
 }
@@ -579,7 +579,7 @@ impl<'m> Slots<'m> {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
             Wait::Synced { data_only } => Park::Synced { data_only },
-            Wait::Snapshot => Park::Snapshot,
+            Wait::Batch => Park::Batch,
             Wait::Lock(_) => Park::Lock,
             Wait::Busy(ino) => return self.park_busy(at, ino),
             Wait::Inos(_) => Park::Inos,

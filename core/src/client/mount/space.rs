@@ -4,7 +4,7 @@
 //!
 //! * The dirty budget never exceeds what the blocks held for runs can take. A transaction therefore
 //!   needs no further space, and a lock can always be released.
-//! * A request fails with ENOSPC only after the mount has returned its spare blocks, trimmed its
+//! * A request fails with ENOSPC only after the mount has returned its spare blocks, released its
 //!   speculative preallocation, committed what it frees and asked again. That takes at most
 //!   [`FREEING_MAX`].
 //! * When the server recalls blocks for another mount, this mount does the same.
@@ -56,7 +56,7 @@ pub(super) struct Space {
     freeing_until: Option<Instant>,
     /// The start time of the last scan.
     scanned_at: Option<Instant>,
-    /// A recall is served again when the trims that it started have ended.
+    /// A recall is served again when the releases that it started have ended.
     recall_pending: bool,
 }
 
@@ -88,28 +88,28 @@ impl Space {
         next | self.retry_time(cx.engine)
     }
 
-    /// Starts the next trim or scan.
+    /// Starts the next release or scan.
     fn step_reclaim(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
         if self.recall_pending {
             cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
-            if !cx.engine.fs.is_trimming() && cx.engine.slots.deleting().all(|ino| ino == Ino(0)) {
-                // Trimmed blocks that no transaction had reported are back in the pool.
+            if !cx.engine.fs.is_releasing() && cx.engine.slots.deleting().all(|ino| ino == Ino(0)) {
+                // Released blocks that no transaction had reported are back in the pool.
                 cx.engine.loans.handle_recall();
                 self.recall_pending = false;
             }
         }
         if cx.mount.lifecycle == Lifecycle::Mounted
             && !cx.mount.is_preparing_reload
-            && (cx.engine.fs.is_trimming() || cx.engine.fs.is_scanning())
+            && (cx.engine.fs.is_releasing() || cx.engine.fs.is_scanning())
             && cx.engine.slots.has_room_for_deletion()
             && let Some((ino, task)) = cx.engine.fs.poll_reclaim()
         {
             cx.engine.slots.begin_background(ino, task);
             return Next::Again;
         }
-        if has_last_trims(cx.mount, cx.engine, cx.link)
+        if has_last_releases(cx.mount, cx.engine, cx.link)
             && cx.engine.slots.has_room_for_deletion()
-            && let Some((ino, task)) = cx.engine.fs.poll_last_trim(&cx.engine.locks)
+            && let Some((ino, task)) = cx.engine.fs.poll_last_release(&cx.engine.locks)
         {
             cx.engine.slots.begin_background(ino, task);
             return Next::Again;
@@ -119,7 +119,7 @@ impl Space {
 
     /// Starts to reclaim speculative preallocation, because a request here lacks space.
     fn reclaim_preallocation(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) {
-        cx.engine.fs.trim_all();
+        cx.engine.fs.release_all_preallocation();
         let is_due = self.scanned_at.is_none_or(|at| at.plus(SCAN_INTERVAL) <= now);
         if is_due && cx.statfs.ino_next > Ino(0) {
             self.scanned_at = Some(now);
@@ -145,14 +145,14 @@ impl Space {
     pub(super) fn on_recall(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> u64 {
         note_dirty(cx.engine);
         let spare = cx.engine.loans.handle_recall();
-        cx.engine.fs.trim_all();
+        cx.engine.fs.release_all_preallocation();
         self.recall_pending |=
-            cx.mount.lifecycle == Lifecycle::Mounted && cx.engine.fs.is_trimming();
+            cx.mount.lifecycle == Lifecycle::Mounted && cx.engine.fs.is_releasing();
         if !cx.orphans.is_freeing(cx.mount, cx.engine) {
             return spare;
         }
         cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
-        // The size of what is still to be deleted or trimmed is not known.
+        // The size of what is still to be deleted or released is not known.
         spare + cx.engine.loans.blocks.freed.count().max(1)
     }
 
@@ -191,13 +191,13 @@ impl Space {
     }
 }
 
-/// Whether the mount is leaving, and can first trim the preallocation of closed logs.
-pub(super) fn has_last_trims(mount: Conditions, engine: &Engine<'_>, link: &Link<'_>) -> bool {
+/// Whether the mount is leaving, and can first release the preallocation of closed logs.
+pub(super) fn has_last_releases(mount: Conditions, engine: &Engine<'_>, link: &Link<'_>) -> bool {
     mount.lifecycle == Lifecycle::Leaving
         && !mount.is_quiescing
         && link.reaches_leader()
         && !is_active(Mutant::LogKeptAtUnmount)
-        && engine.fs.last_trim(&engine.locks).is_some()
+        && engine.fs.last_release(&engine.locks).is_some()
 }
 
 fn send_request(engine: &mut Engine<'_>, link: &mut Link<'_>) {

@@ -73,7 +73,7 @@ impl Mount<'_> {
     }
 
     /// The expiry time of the lease; `None` unless the mount may submit I/O and return read
-    /// results, or has just inherited the lease in a handover.
+    /// results, or has just inherited the lease in a reload.
     #[must_use]
     pub fn lease_end(&self) -> Option<Instant> {
         (self.may_submit() || self.has_inherited_lease()).then_some(self.link.lease.until())

@@ -213,7 +213,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Fill { .. } | Park::Reading => "metadata-read",
         Park::Durable | Park::Committed { .. } => "transaction",
         Park::Synced { .. } => "sync",
-        Park::Snapshot => "transaction-snapshot",
+        Park::Batch => "transaction-snapshot",
         Park::Lock => "lock",
         Park::Declared => "declaration",
         Park::Fence => "fence",

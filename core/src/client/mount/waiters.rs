@@ -12,7 +12,7 @@
 //! * Each entry is reported at once, and then every [`RENEWAL`]. A refusal comes as the answer.
 //! * Nothing is sent for a volume without the feature `archive`, whose leader may be older.
 //! * A [watch] is outstanding while a request waits for data or for waiters. A
-//!   farewell and a handover need all requests answered, so an empty report ends it before those.
+//!   farewell and a reload need all requests answered, so an empty report ends it before those.
 
 mod watch;
 

@@ -185,7 +185,7 @@ impl Server {
         &mut self,
         request: &Transaction<'_>,
         disk: &BTreeMap<u64, Block>,
-        want: &Snapshot,
+        want: &Batch,
         copied: &BTreeSet<items::Key>,
     ) {
         if request.number == self.transaction {
@@ -287,7 +287,7 @@ fn read_run(run: &ManifestEntry, disk: &BTreeMap<u64, Block>, to: &mut Values) {
 
 /// The expected contents of a transaction.
 #[derive(Debug, Clone, Default, PartialEq)]
-struct Snapshot {
+struct Batch {
     items: Values,
     used: BTreeSet<u64>,
     inos: BTreeSet<u64>,
@@ -304,9 +304,9 @@ struct World {
     cached: BTreeMap<u64, Block>,
     /// All items, as tasks see them.
     model: BTreeMap<items::Key, Vec<u8>>,
-    /// Changes since the last snapshot, and the changes in that snapshot.
-    open: Snapshot,
-    sent: Snapshot,
+    /// Changes since the last batch, and the changes in that batch.
+    open: Batch,
+    sent: Batch,
     /// Blocks allocated to files.
     files: BTreeSet<u64>,
     /// Keys that any attempt has copied.
@@ -368,8 +368,8 @@ impl World {
             disk: BTreeMap::new(),
             cached: BTreeMap::new(),
             model: BTreeMap::new(),
-            open: Snapshot::default(),
-            sent: Snapshot::default(),
+            open: Batch::default(),
+            sent: Batch::default(),
             files: BTreeSet::new(),
             copied: BTreeSet::new(),
             persistent: BTreeSet::new(),
@@ -397,7 +397,7 @@ impl World {
         };
         let plan = match self.items.plan(&[edit]) {
             Ok(plan) => plan,
-            Err(Stop::Wait(Wait::Durable | Wait::Snapshot)) => {
+            Err(Stop::Wait(Wait::Durable | Wait::Batch)) => {
                 self.waits += 1;
                 return false;
             }
@@ -474,7 +474,7 @@ impl World {
         let copying = self.transactions.is_copying();
         let more = self.transactions.step(&mut self.items, &mut self.loans, budget);
         // Changes resume once the last item is copied, whether this step or the next detects it.
-        if copying && (more == More::No || self.items.peek_snapshot().is_none()) {
+        if copying && (more == More::No || self.items.peek_batch().is_none()) {
             self.copied.extend(self.sent.items.keys());
             self.persistent.extend(self.sent.items.keys());
         }
@@ -681,7 +681,7 @@ impl World {
     }
 
     fn open_is_empty(&self) -> bool {
-        self.open == Snapshot::default() && self.sent == Snapshot::default()
+        self.open == Batch::default() && self.sent == Batch::default()
     }
 }
 
@@ -956,7 +956,7 @@ fn futile_loan_causes_backoff() {
 }
 
 #[test]
-fn changes_after_the_snapshot_are_not_durable_with_it() {
+fn changes_after_the_batch_are_not_durable_with_it() {
     let mut world = World::new(1000);
     world.borrow(100, None);
     world.borrow(100, None);

@@ -22,8 +22,8 @@
 //!   The server grants in request order, so a request waits for at most one grace period and one
 //!   handover of each other client.
 //! * A reader requests write access only if the client wrote in each of its last [`WRITE_STREAK`]
-//!   tenures. A tenure lasts from a grant until the mode is null. One without a write ends the
-//!   streak, so a wrong guess is made once.
+//!   holding periods. A holding period lasts from a grant until the mode is null. One without a
+//!   write ends the streak, so a wrong guess is made once.
 //! * A busy write lock that [one thread](LockClient::is_used_by_one_thread) uses may give brief
 //!   TTLs although it is contended. No other thread holds a kernel lock that this one could block
 //!   on before it has proved that it applied its reply.
@@ -38,7 +38,7 @@ use outrider_hal::Instant;
 const GRACE_COMMITS: u32 = 16;
 /// Upper bound of that period, as a multiple of [`Limits::grace`].
 const GRACE_FACTOR_MAX: u32 = 2;
-/// Consecutive tenures with a write after which readers request write access.
+/// Consecutive holding periods with a write after which readers request write access.
 const WRITE_STREAK: u8 = 3;
 /// The history of a lock that is not held expires this long after its last use.
 const EXPIRY: Duration = Duration::from_secs(1);
@@ -60,13 +60,13 @@ pub(super) struct History {
     is_wanted: bool,
     /// The last operation that found the lock gone came soon after its last use.
     is_prompt: bool,
-    /// A writer was admitted in this tenure, or waits for an upgrade.
+    /// A writer was admitted in this holding period, or waits for an upgrade.
     has_written: bool,
-    /// Consecutive earlier tenures with a write.
+    /// Consecutive earlier holding periods with a write.
     write_streak: u8,
     /// The last thread that got entries or attributes under the lock; 0 for none.
     thread: u32,
-    /// Another thread did too, in this tenure and in the one before.
+    /// Another thread did too, in this holding period and in the one before.
     has_threads: [bool; 2],
 }
 
@@ -87,7 +87,7 @@ impl History {
     }
 
     /// Records that the mode has become null.
-    pub(super) fn end_tenure(&mut self) {
+    pub(super) fn end_holding_period(&mut self) {
         let has_written = self.has_written && self.demand.is_some();
         if has_written || !is_active(Mutant::WriteExpectedForEver) {
             self.write_streak = if has_written { self.write_streak.saturating_add(1) } else { 0 };
@@ -206,7 +206,7 @@ impl LockClient<'_> {
     }
 
     /// Whether the lock is busy and usable for writing, and one thread has had all replies under it
-    /// in this tenure and the one before.
+    /// in this holding period and the one before.
     #[must_use]
     pub fn is_used_by_one_thread(&self, now: Instant, name: &LockName) -> bool {
         let Some(slot) = self.table.find(name) else { return false };

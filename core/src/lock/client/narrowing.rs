@@ -18,7 +18,7 @@
 
 use super::{Class, HoldState, LockClient, NONE, OpId, Reply, Violation};
 use crate::arena::{Arena, ArenaFull};
-use crate::format::handover::{ImportError, Sink, Tag, joined, known};
+use crate::format::export::{ImportError, Sink, Tag, joined, known};
 use crate::format::key::KeyRange;
 use crate::format::wire::message::Exclusions;
 use crate::format::{Ino, Term};

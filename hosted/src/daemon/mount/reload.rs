@@ -191,7 +191,7 @@ impl Attempt<'_> {
             if node.with(|client, _| client.is_freezing()) {
                 return Err("the volume is frozen; try again after outrider thaw".to_owned());
             }
-            let waits_for = node.with(|client, _| match client.handover_obstacle() {
+            let waits_for = node.with(|client, _| match client.export_obstacle() {
                 Some(obstacle @ (Obstacle::NoLeader | Obstacle::Ended)) => Some(obstacle),
                 _ => client.poll_sync(ticket).is_none().then_some(Obstacle::Commit),
             });
@@ -229,7 +229,7 @@ impl Attempt<'_> {
     ) -> Result<Busy, String> {
         let (requests, replies) = (self.parts.requests, self.mount.replies());
         let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
-        requests.client().with(|client, _| client.prepare_handover());
+        requests.client().with(|client, _| client.prepare_export());
         loop {
             replies.pause_reading(true);
             let busy = match requests.export(|state| take_over(self, state)) {
@@ -252,7 +252,7 @@ impl Attempt<'_> {
     }
 
     fn resume(&self) {
-        self.parts.requests.client().with(|client, _| client.cancel_handover());
+        self.parts.requests.client().with(|client, _| client.cancel_export());
         self.mount.replies().pause_reading(false);
     }
 

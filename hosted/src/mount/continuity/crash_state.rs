@@ -20,7 +20,7 @@ use super::state::State;
 use crate::sync::locked;
 use outrider_core::client::op::{Handle, OpenAccess};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::byte_fields;
+use outrider_core::format::export::byte_fields;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::BTreeMap;
 use std::fs::File;

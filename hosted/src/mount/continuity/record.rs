@@ -1,6 +1,6 @@
 //! The records of what the kernel holds.
 //!
-//! They follow the rules of [the client's records](outrider_core::format::handover), which have the
+//! They follow the rules of [the client's records](outrider_core::format::export), which have the
 //! numbers below 64. Fields are stored in the order of their declaration.
 
 use super::open_file::{FileState, OpenFile, Usage};
@@ -8,7 +8,7 @@ use outrider_core::client::op::{Caller, Handle, Op, OpenAccess, OpenHow, Request
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::{LockCommand, command_fields, parse_command};
 use outrider_core::format::Ino;
-use outrider_core::format::handover::{ImportError, byte_fields, field_bytes, narrow};
+use outrider_core::format::export::{ImportError, byte_fields, field_bytes, narrow};
 use outrider_hal::Instant;
 
 macro_rules! records {

@@ -3,7 +3,7 @@
 //! As bytes, each is its number, the count of its fields, and the fields: 64-bit, little-endian.
 
 use super::record::Record;
-use outrider_core::format::handover::{ImportError, Tag, byte_fields, field_bytes};
+use outrider_core::format::export::{ImportError, Tag, byte_fields, field_bytes};
 
 /// The client's records, and those of what the kernel holds.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]

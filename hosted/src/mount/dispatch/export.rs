@@ -87,7 +87,7 @@ impl Dispatcher<Handle<MountNode>> {
         client.with(|client, _| {
             waiters.hold(|waiters| {
                 let _held = pool.hold().ok_or(Busy::Invalidating)?;
-                if let Some(obstacle) = client.handover_obstacle() {
+                if let Some(obstacle) = client.export_obstacle() {
                     return Err(Busy::Client(obstacle));
                 }
                 let (mut state, calls) = (State::default(), client.file_lock_calls());

@@ -6,7 +6,7 @@ use super::locks::Locks;
 use crate::platform::clock::BootClock;
 use crate::platform::write_barrier::WriteBarrier;
 use outrider_core::format::wire::message::ReservationKey;
-use outrider_core::reservation::{Duty, Gate, Host, Lock, Mode, Passage, Registrar};
+use outrider_core::reservation::{BarrierState, Duty, Host, Lock, Mode, Passage, Registrar};
 use outrider_hal::Clock;
 use std::path::Path;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl LinuxHost {
 
     /// Sets the mode, in a process that has no node.
     pub fn set_mode(&mut self, mode: Mode) {
-        self.gate(|barrier| barrier.update(mode, Passage::Hold));
+        self.barrier(|barrier| barrier.update(mode, Passage::Hold));
     }
 
     /// Registers the host for a command, unless it is registered. The host's daemons end their
@@ -76,7 +76,7 @@ impl LinuxHost {
 impl Host for LinuxHost {
     type Error = Error;
 
-    fn gate<R>(&mut self, act: impl FnOnce(&mut Gate) -> R) -> R {
+    fn barrier<R>(&mut self, act: impl FnOnce(&mut BarrierState) -> R) -> R {
         self.barrier.with(act)
     }
 

@@ -147,14 +147,14 @@ impl Thread {
                 Ok(Request::Stop) => break,
             }
         }
-        while !self.host.gate(|barrier| barrier.is_drained()) {
+        while !self.host.barrier(|barrier| barrier.is_drained()) {
             std::thread::sleep(DRAIN_POLL);
         }
     }
 
     fn step(&mut self) {
         let (now, was_registered) = (BootClock.now(), self.registrar.is_registered());
-        let before = self.host.gate(|barrier| barrier.registration());
+        let before = self.host.barrier(|barrier| barrier.registration());
         if let Err(error) = self.registrar.step(now, &mut self.host) {
             self.warn(match error {
                 Error::Unsupported(why) => {
@@ -165,7 +165,7 @@ impl Thread {
                 }
             });
         }
-        if self.host.gate(|barrier| barrier.registration()) != before {
+        if self.host.barrier(|barrier| barrier.registration()) != before {
             self.node.wake();
         }
         if self.registrar.is_registered() && !was_registered {

@@ -174,10 +174,10 @@ fn hypervisor() -> Result<(), Violation> {
     stage.audit()
 }
 
-/// A leader without a gate is paused with a commit in its host's queue. Its host is preempted for
-/// a mount, and registers again before the leader resumes.
+/// A leader without a barrier is paused with a commit in its host's queue. Its host is preempted
+/// for a mount, and registers again before the leader resumes.
 pub const UNGATED_LEADER: Script =
-    Script { name: "the host of a leader without a gate is preempted", run: ungated_leader };
+    Script { name: "the host of a leader without a barrier is preempted", run: ungated_leader };
 
 fn ungated_leader() -> Result<(), Violation> {
     let mut stage = start_with(SERVER, 2, |_, device| device.ungated = Some(SERVER))?;

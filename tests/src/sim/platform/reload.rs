@@ -13,7 +13,7 @@ use outrider_core::client::mount::{MountConfig, MountLimits};
 use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::format::handover::Tag;
+use outrider_core::format::export::Tag;
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;

@@ -8,8 +8,8 @@ use super::{Region, SplitMix};
 use crate::arena::Arena;
 use crate::client::items::key::{FIRST, Key};
 use crate::client::items::{
-    Counters, Edit, FillEnd, FillId, FillRefused, Generation, ItemCache, Limits, Needs, Range,
-    SnapshotRefused, Stop, VALUE_BYTES_MAX, Wait,
+    BatchRefused, Counters, Edit, FillEnd, FillId, FillRefused, Generation, ItemCache, Limits,
+    Needs, Range, Stop, VALUE_BYTES_MAX, Wait,
 };
 use crate::error::Error;
 use crate::format::CommitNo;
@@ -73,10 +73,10 @@ enum Op {
     FillItems(u8, u8),
     FillRest(u8),
     FillAbort(u8),
-    SnapshotBegin,
+    BatchBegin,
     Copy(u8),
-    SnapshotDone,
-    SnapshotFailed,
+    BatchDone,
+    BatchFailed,
     Step(u8),
     Shrink(u8),
     Revoke(u8, u8),
@@ -101,10 +101,10 @@ fn op() -> impl Strategy<Value = Op> {
         10 => (any::<u8>(), 1..12u8).prop_map(|(fill, n)| Op::FillItems(fill, n)),
         10 => any::<u8>().prop_map(Op::FillRest),
         1 => any::<u8>().prop_map(Op::FillAbort),
-        4 => Just(Op::SnapshotBegin),
+        4 => Just(Op::BatchBegin),
         6 => (1..30u8).prop_map(Op::Copy),
-        4 => Just(Op::SnapshotDone),
-        1 => Just(Op::SnapshotFailed),
+        4 => Just(Op::BatchDone),
+        1 => Just(Op::BatchFailed),
         6 => (1..30u8).prop_map(Op::Step),
         2 => (1..4u8).prop_map(Op::Shrink),
         2 => (lock, any::<u8>()).prop_map(|(l, seed)| Op::Revoke(l, seed)),
@@ -156,9 +156,9 @@ struct Model {
     live: Items,
     /// Dirty in the open generation.
     open: BTreeSet<Key>,
-    /// In the snapshot, and not yet processed by `step`.
-    snapshot: BTreeSet<Key>,
-    /// The snapshot's copies.
+    /// In the batch, and not yet processed by `step`.
+    batch: BTreeSet<Key>,
+    /// The batch's copies.
     copies: BTreeMap<Key, Option<Vec<u8>>>,
     phase: Phase,
     /// Created here, and never copied.
@@ -184,7 +184,7 @@ impl Model {
             root_min: 0,
             live: items,
             open: BTreeSet::new(),
-            snapshot: BTreeSet::new(),
+            batch: BTreeSet::new(),
             copies: BTreeMap::new(),
             phase: Phase::Idle,
             fresh: BTreeSet::new(),
@@ -223,10 +223,10 @@ impl Model {
                 }
                 Ok(())
             }
-            Op::SnapshotBegin => self.begin_snapshot(cache),
+            Op::BatchBegin => self.begin_batch(cache),
             Op::Copy(items) => self.copy(cache, *items),
-            Op::SnapshotDone => self.snapshot_done(cache),
-            Op::SnapshotFailed => self.snapshot_failed(cache),
+            Op::BatchDone => self.batch_done(cache),
+            Op::BatchFailed => self.batch_failed(cache),
             Op::Step(work) => self.step(cache, *work),
             Op::Shrink(work) => {
                 let _ = cache.shrink(u32::from(*work));
@@ -292,7 +292,7 @@ impl Model {
     }
 
     fn is_dirty(&self, key: &Key) -> bool {
-        self.open.contains(key) || self.snapshot.contains(key)
+        self.open.contains(key) || self.batch.contains(key)
     }
 
     fn change(
@@ -333,7 +333,7 @@ impl Model {
                     self.live.remove(&key);
                     if self.fresh.remove(&key) {
                         self.open.remove(&key);
-                        self.snapshot.remove(&key);
+                        self.batch.remove(&key);
                     } else {
                         self.open.insert(key);
                     }
@@ -346,7 +346,7 @@ impl Model {
 
     fn may_wait(&self, cache: &ItemCache<'_>, wait: Wait) -> Outcome {
         match wait {
-            Wait::Snapshot => prop_assert!(matches!(self.phase, Phase::Copying(_))),
+            Wait::Batch => prop_assert!(matches!(self.phase, Phase::Copying(_))),
             Wait::Durable => {
                 let usage = cache.usage();
                 let limits = &cache.limits;
@@ -463,20 +463,20 @@ impl Model {
         Ok(())
     }
 
-    fn begin_snapshot(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
-        match cache.begin_snapshot() {
-            Ok(snapshot) => {
+    fn begin_batch(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
+        match cache.begin_batch() {
+            Ok(batch) => {
                 prop_assert_eq!(self.phase, Phase::Idle);
                 prop_assert!(!self.open.is_empty());
-                self.snapshot = core::mem::take(&mut self.open);
-                self.phase = Phase::Copying(snapshot);
+                self.batch = core::mem::take(&mut self.open);
+                self.phase = Phase::Copying(batch);
                 self.copies.clear();
             }
-            Err(SnapshotRefused::Clean) => {
+            Err(BatchRefused::Clean) => {
                 prop_assert_eq!(self.phase, Phase::Idle);
                 prop_assert!(self.open.is_empty());
             }
-            Err(SnapshotRefused::Busy) => prop_assert_ne!(self.phase, Phase::Idle),
+            Err(BatchRefused::Busy) => prop_assert_ne!(self.phase, Phase::Idle),
         }
         Ok(())
     }
@@ -484,30 +484,30 @@ impl Model {
     fn copy(&mut self, cache: &mut ItemCache<'_>, items: u8) -> Outcome {
         let mut buffer = [0; VALUE_BYTES_MAX];
         for _ in 0..items {
-            let Phase::Copying(snapshot) = self.phase else {
-                prop_assert!(cache.peek_snapshot().is_none());
+            let Phase::Copying(batch) = self.phase else {
+                prop_assert!(cache.peek_batch().is_none());
                 return Ok(());
             };
-            let copied = cache.peek_snapshot().unwrap();
+            let copied = cache.peek_batch().unwrap();
             let value = copied.value.map(|value| value.copy_to(&mut buffer).to_vec());
-            let expected = self.snapshot.iter().find(|key| !self.copies.contains_key(*key));
+            let expected = self.batch.iter().find(|key| !self.copies.contains_key(*key));
             prop_assert_eq!(Some(&copied.key), expected);
             prop_assert_eq!(value.as_ref(), self.live.get(&copied.key));
             self.fresh.remove(&copied.key);
             self.copies.insert(copied.key, value);
-            cache.advance_snapshot();
-            if self.copies.len() == self.snapshot.len() {
-                self.phase = Phase::InFlight(snapshot);
+            cache.advance_batch();
+            if self.copies.len() == self.batch.len() {
+                self.phase = Phase::InFlight(batch);
             }
         }
         Ok(())
     }
 
-    fn snapshot_done(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
-        let Phase::InFlight(snapshot) = self.phase else {
-            // No snapshot is in flight, so the reply must be ignored.
+    fn batch_done(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
+        let Phase::InFlight(batch) = self.phase else {
+            // No batch is in flight, so the reply must be ignored.
             let root = CommitNo(self.root_min as u64);
-            prop_assert!(!cache.snapshot_done(Generation(0), root));
+            prop_assert!(!cache.batch_done(Generation(0), root));
             return Ok(());
         };
         let mut items = self.roots[self.newest()].clone();
@@ -519,18 +519,18 @@ impl Model {
         }
         self.roots.push(items);
         self.root_min = self.newest();
-        prop_assert!(cache.snapshot_done(snapshot, CommitNo(self.root_min as u64)));
-        prop_assert!(!cache.snapshot_done(snapshot, CommitNo(self.root_min as u64)));
+        prop_assert!(cache.batch_done(batch, CommitNo(self.root_min as u64)));
+        prop_assert!(!cache.batch_done(batch, CommitNo(self.root_min as u64)));
         self.phase = Phase::Durable;
         Ok(())
     }
 
-    fn snapshot_failed(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
-        let (Phase::Copying(snapshot) | Phase::InFlight(snapshot)) = self.phase else {
-            prop_assert!(!cache.snapshot_failed(cache.open));
+    fn batch_failed(&mut self, cache: &mut ItemCache<'_>) -> Outcome {
+        let (Phase::Copying(batch) | Phase::InFlight(batch)) = self.phase else {
+            prop_assert!(!cache.batch_failed(cache.open));
             return Ok(());
         };
-        prop_assert!(cache.snapshot_failed(snapshot));
+        prop_assert!(cache.batch_failed(batch));
         self.phase = Phase::Failed;
         Ok(())
     }
@@ -539,7 +539,7 @@ impl Model {
         let more = cache.step(u32::from(work));
         if let Phase::Durable | Phase::Failed = self.phase {
             for _ in 0..work {
-                let Some(key) = self.snapshot.pop_first() else {
+                let Some(key) = self.batch.pop_first() else {
                     self.phase = Phase::Idle;
                     break;
                 };
@@ -558,18 +558,18 @@ impl Model {
     fn revoke(&mut self, cache: &mut ItemCache<'_>, lock: u8, seed: u8) -> Outcome {
         let range = lock_range(lock);
         let has = |keys: &BTreeSet<Key>| keys.range(range.first..=range.last).next().is_some();
-        let (open, snapshot) = (has(&self.open), has(&self.snapshot));
+        let (open, batch) = (has(&self.open), has(&self.batch));
         let dirty = cache.dirty_in(&range);
         let running = matches!(self.phase, Phase::Copying(_) | Phase::InFlight(_));
         let failed = self.phase == Phase::Failed;
-        prop_assert_eq!(dirty.open.is_some(), open || failed && snapshot);
-        prop_assert_eq!(dirty.in_flight.is_some(), running && snapshot);
+        prop_assert_eq!(dirty.open.is_some(), open || failed && batch);
+        prop_assert_eq!(dirty.in_flight.is_some(), running && batch);
         if dirty.open.is_some() || dirty.in_flight.is_some() {
             return Ok(());
         }
         while cache.invalidate(&range, 5) == More::Yes {}
         prop_assert!(cache.index.ceil(&range.first, !0).is_none_or(|e| e.key > range.last));
-        self.snapshot.retain(|key| !range.contains(key));
+        self.batch.retain(|key| !range.contains(key));
         let mut items = self.roots[self.newest()].clone();
         let mut random = SplitMix(seed.into());
         for _ in 0..6 {
@@ -590,7 +590,7 @@ impl Model {
     /// Checks the invariants that hold between operations.
     fn check(&self, cache: &mut ItemCache<'_>) -> Outcome {
         audit(cache);
-        let dirty: BTreeSet<&Key> = self.open.union(&self.snapshot).collect();
+        let dirty: BTreeSet<&Key> = self.open.union(&self.batch).collect();
         prop_assert_eq!(cache.usage().dirty_items as usize, dirty.len());
         prop_assert_eq!(cache.usage().fills as usize, self.reading.len());
         // The blind key range holds only dirty items.
@@ -626,7 +626,7 @@ fn play(limits: &Limits, ops: &[Op], mutant: Option<Mutant>) -> Result<Counters,
     }
     // Finally, everything can become durable, and the tree then matches the live items.
     while model.phase != Phase::Idle || !model.open.is_empty() {
-        for op in [Op::SnapshotBegin, Op::Copy(255), Op::SnapshotDone, Op::Step(255)] {
+        for op in [Op::BatchBegin, Op::Copy(255), Op::BatchDone, Op::Step(255)] {
             model.run(&mut cache, &op)?;
         }
     }
@@ -661,8 +661,8 @@ fn sum(total: &mut Counters, run: &Counters) {
         (&mut total.items_invalidated, run.items_invalidated),
         (&mut total.ranges_evicted, run.ranges_evicted),
         (&mut total.edits, run.edits),
-        (&mut total.snapshots, run.snapshots),
-        (&mut total.snapshots_failed, run.snapshots_failed),
+        (&mut total.batches, run.batches),
+        (&mut total.batches_failed, run.batches_failed),
     ];
     pairs.into_iter().for_each(|(total, run)| *total += run);
 }
@@ -683,7 +683,7 @@ fn every_lookup_matches_model_or_misses() {
     assert!(total.filter_hits > 0);
     assert!(total.fills > 0 && total.fills_stale > 0 && total.items_refused > 0);
     assert!(total.items_evicted > 0 && total.ranges_evicted > 0 && total.items_invalidated > 0);
-    assert!(total.snapshots > 0 && total.snapshots_failed > 0);
+    assert!(total.batches > 0 && total.batches_failed > 0);
 }
 
 /// Whether the model test catches this mutant.

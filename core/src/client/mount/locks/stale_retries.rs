@@ -15,7 +15,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Body, Park, Stage};
 use crate::client::op::{Op, OpError, Reply, Request};
 use crate::format::Ino;
-use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
+use crate::format::export::{ImportError, Sink, Tag, known, narrow};
 use crate::lock::client::LockClient;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;

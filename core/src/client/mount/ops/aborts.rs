@@ -49,7 +49,7 @@ pub(crate) fn fail_all(now: Instant, engine: &mut Engine<'_>) {
     }
 }
 
-/// Abandons deletions and trims, which can take long, while an export is wanted. Each of their
+/// Abandons deletions and releases, which can take long, while an export is wanted. Each of their
 /// changes is complete in itself, and a later scan finds what is left.
 pub(crate) fn abandon_background(now: Instant, engine: &mut Engine<'_>) {
     let rests = |stage: Stage| match stage {

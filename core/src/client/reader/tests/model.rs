@@ -319,16 +319,16 @@ impl Mount {
     /// Commits this client's changes.
     fn transact(&mut self) {
         while self.bench.items.step(100) == More::Yes {}
-        let Ok(snapshot) = self.bench.items.begin_snapshot() else { return };
+        let Ok(batch) = self.bench.items.begin_batch() else { return };
         let mut taken = Items::new();
-        while let Some(item) = self.bench.items.peek_snapshot() {
+        while let Some(item) = self.bench.items.peek_batch() {
             let value = item.value.map(|value| value.copy_to(&mut [0; 600]).to_vec());
             taken.insert(transmute!(item.key), value);
-            self.bench.items.advance_snapshot();
+            self.bench.items.advance_batch();
         }
         self.bench.fixture.record(taken);
         self.make_story_durable();
-        assert!(self.bench.items.snapshot_done(snapshot, self.bench.root().commit));
+        assert!(self.bench.items.batch_done(batch, self.bench.root().commit));
         self.grant_all();
         if self.one_in(2) {
             while self.bench.items.step(100) == More::Yes {}

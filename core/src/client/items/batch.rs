@@ -1,27 +1,27 @@
-//! Snapshots: the dirty items that a transaction takes, and their return to the clean state.
+//! Batches: the dirty items that a transaction takes, and their return to the clean state.
 //!
 //! ```text
-//!               begin_snapshot        last advance_snapshot
+//!               begin_batch        last advance_batch
 //!      +-> Idle --------------> Copying --------------> InFlight
 //!      |                           |                       |  |
-//!      | step: no item left        | snapshot_failed       |  | snapshot_done
+//!      | step: no item left        | batch_failed       |  | batch_done
 //!      +---- Ending (not durable) <+-----------------------+  |
 //!      +---- Ending (durable) <-------------------------------+
 //! ```
 //!
-//! Two bits per item record whether it was changed in the *open* generation, in the snapshot's
+//! Two bits per item record whether it was changed in the *open* generation, in the batch's
 //! generation, or in both. Generations alternate between the bits.
 //!
 //! # Why one version of an item is enough
 //!
-//! The caller copies the snapshot's items into a run buffer between `begin_snapshot` and the last
-//! `advance_snapshot`. Changes wait only during that copy ([`Wait::Snapshot`](super::Wait)), so it
+//! The caller copies the batch's items into a run buffer between `begin_batch` and the last
+//! `advance_batch`. Changes wait only during that copy ([`Wait::Batch`](super::Wait)), so it
 //! captures a state between two changes, with no partial operation. From then on the copy is
 //! written, sent and resent until it is acknowledged. The cache's version serves only lookups and
-//! later snapshots, which both need the newest value. The copy is bounded by the dirty budget,
+//! later batches, which both need the newest value. The copy is bounded by the dirty budget,
 //! about 1 MiB.
 //!
-//! If the transaction fails permanently, its items return to the open generation. The next snapshot
+//! If the transaction fails permanently, its items return to the open generation. The next batch
 //! takes their newest version together with all later changes, which is again a state between two
 //! changes. An item deleted meanwhile becomes a tombstone, because a copied item may exist on the
 //! device. So it is also harmless if the failed transaction did commit, provided that the leader
@@ -29,11 +29,11 @@
 //!
 //! # Invariants
 //!
-//! * There is one snapshot at a time. The next can begin when `step` has processed all items of the
+//! * There is one batch at a time. The next can begin when `step` has processed all items of the
 //!   last.
-//! * An item changed after the snapshot began has the open generation's bit, and is still dirty
-//!   when the snapshot is durable.
-//! * After `snapshot_done` the snapshot's items count as clean, although `step` has yet to process
+//! * An item changed after the batch began has the open generation's bit, and is still dirty
+//!   when the batch is durable.
+//! * After `batch_done` the batch's items count as clean, although `step` has yet to process
 //!   them. It then frees tombstones and blind items; the others become ordinary clean items.
 
 use super::index::Entry;
@@ -45,7 +45,7 @@ use super::{
 use crate::format::CommitNo;
 use crate::mutant::{Mutant, is_active};
 
-/// A generation: all changes between two snapshots. Numbered consecutively.
+/// A generation: all changes between two batches. Numbered consecutively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Generation(pub u64);
 
@@ -61,10 +61,10 @@ impl Generation {
     }
 }
 
-/// The state of the current snapshot.
+/// The state of the current batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// No snapshot.
+    /// No batch.
     Idle,
     /// Its items are being copied; `next`, in slot `id`, is the first not yet copied.
     Copying { next: Key, id: u32 },
@@ -74,16 +74,16 @@ pub(super) enum Phase {
     Ending { durable: Option<CommitNo>, next: Key },
 }
 
-/// The reason why no snapshot can begin.
+/// The reason why no batch can begin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum SnapshotRefused {
+pub enum BatchRefused {
     /// Nothing is dirty.
     Clean,
-    /// The last snapshot has not ended, or [`ItemCache::step`] has not processed all its items.
+    /// The last batch has not ended, or [`ItemCache::step`] has not processed all its items.
     Busy,
 }
 
-/// An item of a snapshot.
+/// An item of a batch.
 #[derive(Clone, Copy)]
 pub struct Copied<'a> {
     /// Its key.
@@ -95,39 +95,39 @@ pub struct Copied<'a> {
 /// The generations that have dirty items in a range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Dirty {
-    /// The open generation, if it has items there: the next snapshot must become durable.
+    /// The open generation, if it has items there: the next batch must become durable.
     pub open: Option<Generation>,
-    /// The generation of the snapshot in flight, if it has items there: that must become durable.
+    /// The generation of the batch in flight, if it has items there: that must become durable.
     pub in_flight: Option<Generation>,
 }
 
 impl ItemCache<'_> {
-    /// Begins a snapshot of all dirty items. Later changes belong to the next generation, and wait
+    /// Begins a batch of all dirty items. Later changes belong to the next generation, and wait
     /// until the items have been copied.
-    pub fn begin_snapshot(&mut self) -> Result<Generation, SnapshotRefused> {
+    pub fn begin_batch(&mut self) -> Result<Generation, BatchRefused> {
         match self.phase {
             Phase::Idle => {}
             Phase::Copying { .. } | Phase::InFlight | Phase::Ending { .. } => {
-                return Err(SnapshotRefused::Busy);
+                return Err(BatchRefused::Busy);
             }
         }
-        let first = self.index.ceil(&FIRST, self.open.bit()).ok_or(SnapshotRefused::Clean)?;
-        let snapshot = self.open;
-        self.open = Generation(snapshot.0 + 1);
+        let first = self.index.ceil(&FIRST, self.open.bit()).ok_or(BatchRefused::Clean)?;
+        let batch = self.open;
+        self.open = Generation(batch.0 + 1);
         self.phase = Phase::Copying { next: first.key, id: first.id };
-        Ok(snapshot)
+        Ok(batch)
     }
 
     /// The next item to copy, in key order; `None` when all are copied.
     #[must_use]
-    pub fn peek_snapshot(&self) -> Option<Copied<'_>> {
+    pub fn peek_batch(&self) -> Option<Copied<'_>> {
         let (key, id) = self.copying()?;
         let deleted = self.slots[id as usize].flags & TOMBSTONE != 0;
         Some(Copied { key, value: (!deleted).then(|| self.value(id)) })
     }
 
     /// Marks the peeked item as copied and moves to the next.
-    pub fn advance_snapshot(&mut self) {
+    pub fn advance_batch(&mut self) {
         let Some((key, id)) = self.copying() else {
             return;
         };
@@ -140,33 +140,33 @@ impl ItemCache<'_> {
         };
     }
 
-    /// Records that this generation's snapshot is durable and contained in `root`. Returns false
-    /// for an outdated reply, if that snapshot is not in flight.
-    pub fn snapshot_done(&mut self, snapshot: Generation, root: CommitNo) -> bool {
-        let in_flight = self.phase == Phase::InFlight && self.in_flight(snapshot);
+    /// Records that this generation's batch is durable and contained in `root`. Returns false
+    /// for an outdated reply, if that batch is not in flight.
+    pub fn batch_done(&mut self, batch: Generation, root: CommitNo) -> bool {
+        let in_flight = self.phase == Phase::InFlight && self.in_flight(batch);
         if in_flight {
             self.note_root(root);
-            self.counters.snapshots += 1;
+            self.counters.batches += 1;
             self.phase = Phase::Ending { durable: Some(root), next: FIRST };
         }
         in_flight
     }
 
-    /// Records that this generation's snapshot has failed and will not be retried unchanged. Its
-    /// items stay dirty. Returns whether that snapshot was in progress.
-    pub fn snapshot_failed(&mut self, snapshot: Generation) -> bool {
+    /// Records that this generation's batch has failed and will not be retried unchanged. Its
+    /// items stay dirty. Returns whether that batch was in progress.
+    pub fn batch_failed(&mut self, batch: Generation) -> bool {
         let begun = match self.phase {
-            Phase::Copying { .. } | Phase::InFlight => self.in_flight(snapshot),
+            Phase::Copying { .. } | Phase::InFlight => self.in_flight(batch),
             Phase::Idle | Phase::Ending { .. } => false,
         };
         if begun {
-            self.counters.snapshots_failed += 1;
+            self.counters.batches_failed += 1;
             self.phase = Phase::Ending { durable: None, next: FIRST };
         }
         begun
     }
 
-    /// Processes up to `work` items of a snapshot that has ended.
+    /// Processes up to `work` items of a batch that has ended.
     pub fn step(&mut self, work: u32) -> More {
         for _ in 0..work {
             let Phase::Ending { durable, next } = self.phase else {
@@ -177,7 +177,7 @@ impl ItemCache<'_> {
                 return More::No;
             };
             self.phase = Phase::Ending { durable, next: entry.key };
-            self.leave_snapshot(&entry);
+            self.leave_batch(&entry);
         }
         match self.phase {
             Phase::Ending { .. } => More::Yes,
@@ -191,13 +191,13 @@ impl ItemCache<'_> {
     pub fn dirty_in(&mut self, range: &Range) -> Dirty {
         let open = self.first_in(range, self.open.bit()).is_some();
         let before = self.first_in(range, self.open.bit_before()).is_some();
-        let snapshot = Generation(self.open.0 - 1);
+        let batch = Generation(self.open.0 - 1);
         match self.phase {
             Phase::Idle | Phase::Ending { durable: Some(_), .. } => {
                 Dirty { open: open.then_some(self.open), in_flight: None }
             }
             Phase::Copying { .. } | Phase::InFlight => {
-                Dirty { open: open.then_some(self.open), in_flight: before.then_some(snapshot) }
+                Dirty { open: open.then_some(self.open), in_flight: before.then_some(batch) }
             }
             Phase::Ending { durable: None, .. } => {
                 Dirty { open: (open || before).then_some(self.open), in_flight: None }
@@ -205,8 +205,8 @@ impl ItemCache<'_> {
         }
     }
 
-    /// Removes an item from the snapshot that has ended, if it belongs to it.
-    pub(super) fn leave_snapshot(&mut self, entry: &Entry) {
+    /// Removes an item from the batch that has ended, if it belongs to it.
+    pub(super) fn leave_batch(&mut self, entry: &Entry) {
         let (bit, open) = (self.open.bit_before(), self.open.bit());
         let Phase::Ending { durable, .. } = self.phase else {
             return;
@@ -242,8 +242,8 @@ impl ItemCache<'_> {
         }
     }
 
-    fn in_flight(&self, snapshot: Generation) -> bool {
-        snapshot.0 + 1 == self.open.0
+    fn in_flight(&self, batch: Generation) -> bool {
+        batch.0 + 1 == self.open.0
     }
 
     fn copying(&self) -> Option<(Key, u32)> {

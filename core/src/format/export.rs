@@ -1,4 +1,4 @@
-//! The handover format: the state that a mount's process passes to its successor in a reload.
+//! The export format: the state that a mount's process passes to its successor in a reload.
 //!
 //! The state is a sequence of records. A record is a [`Tag`] and a list of 64-bit fields. It never
 //! reaches the device or another host, but it does cross releases of the program.

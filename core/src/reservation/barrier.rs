@@ -1,14 +1,14 @@
-//! The gate through which one process writes to the device, and flushes it.
+//! The write barrier through which one process writes to the device, and flushes it.
 //!
 //! # Invariants
 //!
-//! * The gate is open only while it has a registration, and the node has passed that one.
+//! * The barrier is open only while it has a registration, and the node has passed that one.
 //! * A write that the device refuses with a reservation conflict has had no effect. Unless
-//!   reservations are off, it closes the gate, and is repeated or failed later.
+//!   reservations are off, it closes the barrier, and is repeated or failed later.
 
 use super::mode::Mode;
 
-/// What happens to a write that arrives at the gate.
+/// What happens to a write that arrives at the barrier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Passage {
     /// It goes to the device.
@@ -29,16 +29,16 @@ pub struct Registration {
     pub is_preemptible: bool,
 }
 
-/// The state of a gate. It starts closed.
+/// The state of a barrier. It starts closed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Gate {
+pub struct BarrierState {
     mode: Mode,
     registration: Option<Registration>,
     passage: Passage,
     in_flight: u32,
 }
 
-impl Gate {
+impl BarrierState {
     /// The mode, as the node last knew it.
     #[must_use]
     pub fn mode(&self) -> Mode {
@@ -69,7 +69,7 @@ impl Gate {
         (self.mode, self.passage) = (mode, if is_unregistered { Passage::Hold } else { passage });
     }
 
-    /// Tries to begin a write. If the gate is open, [`end`](Self::end) must follow.
+    /// Tries to begin a write. If the barrier is open, [`end`](Self::end) must follow.
     #[must_use]
     pub fn begin(&mut self) -> Passage {
         self.in_flight += u32::from(self.passage == Passage::Open);

@@ -1,7 +1,7 @@
-//! Handover of a session. The successor resumes it as after a lost connection.
+//! Export and import of a session. The successor resumes it as after a lost connection.
 
 use super::ClientSession;
-use crate::format::handover::{ImportError, Sink, Tag, joined, known};
+use crate::format::export::{ImportError, Sink, Tag, joined, known};
 use crate::format::{ClientId, Term};
 use zerocopy::little_endian::U64;
 

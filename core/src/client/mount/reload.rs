@@ -1,12 +1,12 @@
-//! Handover: a mount passes its state to a new mount, which continues as the same client.
+//! Reload: a mount passes its state to a new mount, which continues as the same client.
 //!
 //! ```text
-//!   old:  Mounted --prepare_handover--> commits, starts nothing --no obstacle--> export
-//!                <--cancel_handover---                                             |
+//!   old:  Mounted ---prepare_export---> commits, starts nothing --no obstacle--> export
+//!                <---cancel_export----                                             |
 //!   new:  carve --> import --> Joining --greeted, root known--> Mounted  <---------+
 //! ```
 //!
-//! To the leader a handover is a lost connection. The client keeps its session, cluster locks,
+//! To the leader a reload is a lost connection. The client keeps its session, cluster locks,
 //! loans, journal and file locks. Only caches are lost.
 //!
 //! # Invariants
@@ -19,7 +19,7 @@
 //!   executes nothing until a leader has admitted it.
 
 use super::{Lifecycle, Mount};
-use crate::format::handover::{ImportError, Sink, Tag, byte_fields, joined, known};
+use crate::format::export::{ImportError, Sink, Tag, byte_fields, joined, known};
 use crate::node::Next;
 use outrider_hal::Instant;
 
@@ -40,9 +40,9 @@ pub enum Obstacle {
     Background,
 }
 
-/// State of a handover.
+/// State of a reload.
 #[derive(Debug, Default)]
-pub(super) struct Handover {
+pub(super) struct Reload {
     /// An export is wanted.
     pub(super) is_preparing: bool,
     /// The mount was imported.
@@ -50,24 +50,24 @@ pub(super) struct Handover {
 }
 
 impl Mount<'_> {
-    /// Starts to remove the [obstacles](Self::handover_obstacle) to an export. Requests are still
+    /// Starts to remove the [obstacles](Self::export_obstacle) to an export. Requests are still
     /// executed, so the platform must hold back new ones for a while.
-    pub fn prepare_handover(&mut self) {
+    pub fn prepare_export(&mut self) {
         self.next = Next::Again;
-        self.handover.is_preparing = true;
+        self.reload.is_preparing = true;
         self.engine.compactor.set_paused(true);
     }
 
-    /// Undoes [`prepare_handover`](Self::prepare_handover).
-    pub fn cancel_handover(&mut self) {
+    /// Undoes [`prepare_export`](Self::prepare_export).
+    pub fn cancel_export(&mut self) {
         self.next = Next::Again;
-        self.handover.is_preparing = false;
+        self.reload.is_preparing = false;
         self.engine.compactor.set_paused(false);
     }
 
     /// What prevents an export now, if anything.
     #[must_use]
-    pub fn handover_obstacle(&self) -> Option<Obstacle> {
+    pub fn export_obstacle(&self) -> Option<Obstacle> {
         let is_served = self.link.reaches_leader() && self.engine.locks.is_live();
         let is_idle = self.is_drained()
             && self.actions.is_empty()
@@ -104,7 +104,7 @@ impl Mount<'_> {
 
     /// Passes the state to `sink`, or nothing if there is an obstacle.
     pub fn export(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
-        self.handover_obstacle().map_or(Ok(()), Err)?;
+        self.export_obstacle().map_or(Ok(()), Err)?;
         let client = joined::<7>(&[
             &self.identity(),
             &[self.link.lease.until().0, self.engine.transactions.number()],
@@ -127,7 +127,7 @@ impl Mount<'_> {
     pub fn import(&mut self, now: Instant, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
         match tag {
             Tag::Client => self.import_client(now, known(fields)?),
-            _ if !self.handover.is_successor => Err(ImportError::Invalid),
+            _ if !self.reload.is_successor => Err(ImportError::Invalid),
             Tag::Session => self.link.leader.session.import(fields),
             Tag::Locks => self.engine.locks.import_term(fields),
             Tag::Lock => self.engine.locks.import_lock(now, fields),
@@ -157,10 +157,10 @@ impl Mount<'_> {
 
     fn import_client(&mut self, now: Instant, fields: [u64; 7]) -> Result<(), ImportError> {
         let [identity @ .., lease_end, transaction, flushes_failed, is_announced] = fields;
-        if identity != self.identity() || self.handover.is_successor {
+        if identity != self.identity() || self.reload.is_successor {
             return Err(ImportError::Invalid);
         }
-        self.handover.is_successor = true;
+        self.reload.is_successor = true;
         self.link.lease.grant_locally(Instant(lease_end));
         self.engine.locks.handle_lease(now, Instant(lease_end));
         self.link.lease.set_expired(self.engine.locks.is_suspended(now));
@@ -181,14 +181,14 @@ impl Mount<'_> {
 
     /// Whether the mount waits for a leader under its predecessor's lease.
     pub(super) fn has_inherited_lease(&self) -> bool {
-        self.handover.is_successor
+        self.reload.is_successor
             && self.membership.lifecycle() == Lifecycle::Joining
             && !self.link.lease.is_expired()
     }
 
     /// Whether an export is wanted and no operation is left. Then the mount commits, and starts no
     /// invalidation: that could wait for a request which the platform holds back.
-    pub(super) fn is_handing_over(&self) -> bool {
-        self.handover.is_preparing && self.engine.slots.used() == 0
+    pub(super) fn is_exporting(&self) -> bool {
+        self.reload.is_preparing && self.engine.slots.used() == 0
     }
 }

@@ -1,8 +1,8 @@
-//! Handover of the loans. The successor is the same client, so everything stays lent.
+//! Export and import of the loans. The successor is the same client, so everything stays lent.
 
 use super::{JournalLoan, Loans, part};
+use crate::format::export::{ImportError, Sink, Tag, known, narrow};
 use crate::format::extent::Extent;
-use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
 use crate::format::records::Pool;
 use crate::format::wire::message::PoolPartRecord;
 use crate::format::{BlockNo, Ino};

@@ -1,4 +1,4 @@
-//! Handover of a client's file locks, delegations and waiting requests.
+//! Export and import of a client's file locks, delegations and waiting requests.
 //!
 //! # Invariants
 //!
@@ -8,7 +8,7 @@
 use super::requests::{Request, Stage};
 use super::{CallId, Delegation, FileLockClient, Leader, LockCommand};
 use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
-use crate::format::handover::{ImportError, Sink, Tag, joined, known, narrow};
+use crate::format::export::{ImportError, Sink, Tag, joined, known, narrow};
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, is_active};
 

@@ -1,4 +1,4 @@
-//! Handover of the cluster locks, with what the kernel caches under them.
+//! Export and import of the cluster locks, with what the kernel caches under them.
 //!
 //! # Invariants
 //!
@@ -7,9 +7,7 @@
 
 use super::kernel_cache::CachedState;
 use super::{LockClient, Phase, SessionState};
-use crate::format::handover::{
-    ImportError, Sink, Tag, joined, key_fields, known, narrow, parse_key,
-};
+use crate::format::export::{ImportError, Sink, Tag, joined, key_fields, known, narrow, parse_key};
 use crate::lock::{LockName, Mode};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;

@@ -1,4 +1,4 @@
-//! Handover of the inode and handle tables.
+//! Export and import of the inode and handle tables.
 //!
 //! # Invariants
 //!
@@ -8,7 +8,7 @@
 use super::{NONE, Opened, Table};
 use crate::client::fs::Fs;
 use crate::format::Ino;
-use crate::format::handover::{ImportError, Sink, Tag, known, narrow};
+use crate::format::export::{ImportError, Sink, Tag, known, narrow};
 use crate::mutant::{Mutant, is_active};
 
 impl Fs<'_> {
@@ -43,7 +43,7 @@ impl Fs<'_> {
             Tag::Inode => self.table.import_inode(known(fields)?)?,
             Tag::Preallocated => {
                 let [ino] = known(fields)?.map(Ino);
-                // A file that finds no room is trimmed at its close, or by a scan.
+                // Without room, the preallocation is released at its close, or by a scan.
                 if self.prealloc.limit(ino, u64::MAX) > 0 {
                     self.prealloc.insert(ino);
                 }

@@ -1,4 +1,4 @@
-//! Handover of the journal, all of whose entries are void.
+//! Export and import of the journal, all of whose entries are void.
 //!
 //! # Invariants
 //!
@@ -7,7 +7,7 @@
 //!   that it read itself could be the one that announces its eviction.
 
 use super::{Journal, Open};
-use crate::format::handover::{ImportError, Sink, Tag, byte_fields, field_bytes, known};
+use crate::format::export::{ImportError, Sink, Tag, byte_fields, field_bytes, known};
 use crate::format::journal::EvictionEpoch;
 use crate::mutant::{Mutant, is_active};
 use zerocopy::{FromZeros, IntoBytes};
