@@ -45,8 +45,6 @@ use requests::{Next, Request, Requests, Stage};
 mod export;
 mod requests;
 
-pub use export::{command_fields, parse_command};
-
 /// The delay before a refused flock is retried, to let another host's release reach the leader.
 pub const FLOCK_RETRY_DELAY: Duration = Duration::from_millis(25);
 

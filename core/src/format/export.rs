@@ -1,157 +1,149 @@
 //! The export format: the state that a mount's process passes to its successor in a reload.
 //!
-//! The state is a sequence of records. A record is a [`Tag`] and a list of 64-bit fields. It never
+//! The state is a sequence of records. A record is a number and a list of 64-bit fields. It never
 //! reaches the device or another host, but it does cross releases of the program.
 //!
 //! # Invariants
 //!
-//! * A tag's number and the meaning of its fields never change.
-//! * A later release may add tags, and add fields at the end of a record. A missing field reads as
-//!   0, so 0 means what the earlier release did.
-//! * A record with an unknown tag, or an unknown field that is not 0, is refused. So a release
+//! * A record's number and the meaning of its fields never change.
+//! * A later release may add records, and add fields at the end of a record. A missing field reads
+//!   as 0, so 0 means what the earlier release did.
+//! * A record with an unknown number, or an unknown field that is not 0, is refused. So a release
 //!   takes over from a later one only if no state would be lost.
 
 use super::Ino;
+use super::extent::Extent;
 use super::file_set::FileRange;
 use super::key::Key;
+use super::wire::message::Exclusions;
 use core::fmt;
+use outrider_hal::{BlockNo, Instant};
 
-macro_rules! tags {
-    ($( $(#[$doc:meta])* $tag:ident = $number:literal, )*) => {
-        /// The kind of a record. Each lists its fields in order.
-        #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        pub enum Tag { $( $(#[$doc])* $tag = $number, )* }
+/// Declares an enum of records. Fields are stored in the order of their declaration.
+#[macro_export]
+macro_rules! export_records {
+    ($(#[$meta:meta])* pub enum $enum:ident {
+        $( $(#[$doc:meta])* $number:literal => $name:ident { $($field:ident: $type:ty),* $(,)? } )*
+    }) => {
+        $(#[$meta])*
+        #[derive(Debug, Clone, PartialEq, Eq)]
+        #[allow(missing_docs, reason = "each record describes its fields")]
+        pub enum $enum { $( $(#[$doc])* $name { $($field: $type),* }, )* }
 
-        impl Tag {
-            /// The tag with this number, if this release knows it.
-            #[must_use]
-            pub fn parse(number: u64) -> Option<Tag> {
-                match number {
-                    $( $number => Some(Tag::$tag), )*
-                    _ => None,
+        impl $enum {
+            /// Appends its fields, and returns its number.
+            pub fn emit(&self, words: &mut impl Extend<u64>) -> u64 {
+                match self {
+                    $( $enum::$name { $($field),* } => {
+                        $( Field::<$enum>::emit($field, words); )*
+                        $number
+                    } )*
                 }
+            }
+
+            /// The record with this number and these fields; `None` for another number.
+            pub fn parse(number: u64, mut words: &[u64]) -> Result<Option<$enum>, ImportError> {
+                let record = match number {
+                    $( $number => $enum::$name {
+                        $( $field: Field::<$enum>::parse(&mut words)?, )*
+                    }, )*
+                    _ => return Ok(None),
+                };
+                let is_known = words.iter().all(|word| *word == 0);
+                is_known.then_some(Some(record)).ok_or(ImportError::Unknown)
             }
         }
     };
 }
 
-tags! {
-    /// The volume's id, the two halves of the nonce, the end of the lease, the number of the last
-    /// transaction, failed flushes, and whether the leader knows that the client compacts.
-    Client = 1,
-    /// The client's id, the term, the last greeting's number, the features, the last message sent
-    /// and the last received, and the last request made and the last received.
-    Session = 2,
-    /// The term, the epoch, the number of invalidations, and the end of the last TTL.
-    Locks = 3,
-    /// A cluster lock: its [key](key_fields); the mode held, on record, requested and of cached
-    /// pages; the generation; 1 plus the mode that a revoke leaves; when it was granted, the ends
-    /// of the long and of the brief TTL, and whether ACLs are cached; the epoch of its grant.
-    Lock = 4,
-    /// The number of the last loan request.
-    Loans = 5,
-    /// Unused lent space: pool, start, length.
-    Lent = 6,
-    /// Space to return: pool, start, length, and whether a refused request has listed it.
-    Returned = 7,
-    /// Unused inode numbers: the directory that takes them, the first, and the end.
-    InodeGroup = 8,
-    /// The journal's first block and length, and its first run id and their number.
-    JournalLoan = 9,
-    /// The last entry, the open half, whether the eviction epoch block is known, and its six words.
-    Journal = 10,
-    /// The number of write errors, and how many of them a handle has reported.
-    WriteErrors = 11,
-    /// A handle of the core, in ascending order of the low half: the handle, its inode, its user,
-    /// blocks reserved, whether speculatively, write errors reported, and the end of its listing.
-    Handle = 12,
-    /// An inode that the kernel knows: its number, lookups, whether it is unlinked, a temporary
-    /// file and found by an orphan scan, and 1 plus the write errors that it has seen.
-    Inode = 13,
-    /// An inode with speculative preallocation.
-    Preallocated = 14,
-    /// The number of the last file lock request, whether the leader lacks file locks, and whether
-    /// it has large tables.
-    FileLocks = 15,
-    /// A held file lock: inode, family, owner, kind, first and last byte, pid, handle; then its
-    /// user, and whether it is still to be reported.
-    FileLock = 16,
-    /// A delegation: inode, family, its age, and whether it is being returned.
-    Delegation = 17,
-    /// A file lock request: the lock as above; its user, number, command and stage; whether a call
-    /// waits, and its id; and whether it is cancelled, was refused, unlocks first, found the leader
-    /// full, and is a downgrade.
-    FileLockRequest = 18,
-    /// A thread that has used its retry after ESTALE, and since when.
-    StaleRetry = 19,
-    /// The leader records declarations, and whether it has one of this client.
-    Declarations = 20,
-    /// The first and the last of a range of declared files.
-    Declared = 21,
-    /// Two epochs: files of the set, and of the older set, are retained under later grants. Then
-    /// whether the kernel has pages of a retained file.
-    Retention = 22,
-    /// The first and the last of a range of retained files, and whether it is of the older set,
-    /// which only version 0.2 has.
-    Retained = 23,
-    /// The first and the last of a range of such files under one lock, and an epoch. They are not
-    /// retained if the lock has been held since then.
-    RetainedExempt = 24,
-    /// The first inode of a held group, and a bit for each inode that its grant excludes.
-    Exclusions = 40,
-    /// An open file of the kernel: its handle, inode, user, whether it has locked, its state
-    /// (open, detached, lost, or lost with a lock), the core's handle, and whether fsync fails.
-    OpenFile = 64,
-    /// A file lock request without a reply: its id, its thread, and whether it is signalled.
-    LockCall = 65,
-    /// The longest TTL of any reply, and when the last expires.
-    LongestTtl = 66,
-    /// A cached directory entry: the directory, its expiry, and the name as [bytes](byte_fields).
-    Entry = 67,
-    /// Cached attributes: the first of 64 inodes, a bit for each, and their expiry.
-    Attributes = 68,
-    /// Cached ACLs: the first of 64 inodes, and a bit for each.
-    Acls = 69,
-    /// Cached pages: the first of 64 inodes, a bit for each, and a bit for each that may be dirty.
-    Pages = 70,
-    /// An open file that may have pages: its inode, its handle, and its access.
-    PageUser = 71,
-    /// A reply that its thread may not have applied: the thread, the deadline, its inode or 0, the
-    /// first inode of one of its locks, and whether that covers its entry. Each lock has a record.
-    Unapplied = 72,
-    /// A handle and a thread whose write has failed.
-    FailedWrite = 73,
-    /// The epoch of the kernel's handles, and the last serial number. It precedes the open files.
-    KernelHandles = 74,
-    /// Lost changes that no fsync has reported: the first of 64 inodes, and a bit for each.
-    Unreported = 75,
-    /// A file lock request that is repeated after an eviction: the lock, the command, and its id.
-    RepeatableLock = 76,
-    /// A request that waits for offline data: its id; its kind (a read, a read of pages, or 2 plus
-    /// the access of an open); inode, handle, offset and length; user, group, thread, and whether
-    /// they are mapped; milliseconds waited; and whether it is signalled, and has O_DIRECT.
-    Waiter = 84,
-    /// A handle that caches the listing of a directory: the inode, and the handle.
-    Listing = 80,
+export_records! {
+    /// A record of the client. The numbers from 64 on are the platform's.
+    pub enum Record {
+        /// The client, with the number of its last transaction, and whether the leader knows that
+        /// it compacts. It precedes all others.
+        1 => Client {
+            fsid: u64, nonce: [u64; 2], lease_end: Instant, transaction: u64, flushes_failed: u64,
+            compacts: bool,
+        }
+        /// The session, with its last greeting. The numbers are those of the last message sent and
+        /// the last received, and of the last request made and the last received.
+        2 => Session { client: u64, term: u64, greeting: u64, features: u64, numbers: [u64; 4] }
+        /// The state of all cluster locks, with the end of the last TTL.
+        3 => Locks { term: u64, epoch: u64, invalidations: u64, cached_until: Instant }
+        /// A cluster lock, with the mode that a revoke leaves. `cached` has the time of its grant,
+        /// the ends of the long and of the brief TTL, and whether ACLs are cached.
+        4 => Lock {
+            key: Key, mode: u8, server_mode: u8, requested: u8, pages: u8, generation: u64,
+            revoke: Option<u64>, cached: [u64; 4], epoch: u64,
+        }
+        /// The number of the last loan request.
+        5 => Loans { number: u64 }
+        /// Unused lent space.
+        6 => Lent { pool: u64, extent: Extent }
+        /// Space to return, and whether a refused request has listed it.
+        7 => Returned { pool: u64, extent: Extent, is_listed: bool }
+        /// Unused inode numbers, and the directory that takes them.
+        8 => InodeGroup { dir: Ino, first: u64, end: u64 }
+        /// The space of the journal.
+        9 => JournalLoan { blocks: Extent, run_ids: Extent }
+        /// The journal's last entry, its open half, and the eviction epoch block.
+        10 => Journal { number: u64, half: u64, has_epoch: bool, epoch: [u64; 6] }
+        /// The number of write errors, and how many of them a handle has reported.
+        11 => WriteErrors { errors: u64, seen: u64 }
+        /// A handle, in ascending order of the low half, with the blocks that it has reserved.
+        12 => Handle {
+            handle: u64, ino: Ino, user: u32, reserved: u32, speculative: bool, errors_seen: u64,
+            list_end: u64,
+        }
+        /// An inode that the kernel knows. `scanned` is set if an orphan scan has found it.
+        13 => Inode {
+            ino: Ino, lookups: u64, unlinked: bool, tmpfile: bool, scanned: bool,
+            errors_seen: Option<u64>,
+        }
+        /// An inode with speculative preallocation.
+        14 => Preallocated { ino: Ino }
+        /// The number of the last file lock request, and the leader's tables of file locks.
+        15 => FileLocks { number: u64, is_unsupported: bool, is_large: bool }
+        /// A held file lock: inode, family, owner, kind, first and last byte, pid and handle.
+        16 => FileLock { lock: [u64; 8], user: u32, is_unreported: bool }
+        /// A delegation.
+        17 => Delegation { ino: Ino, family: u64, since: u64, is_returning: bool }
+        /// A file lock request, and the call that waits for it.
+        18 => FileLockRequest {
+            lock: [u64; 8], user: u32, number: u64, want: u64, stage: u64, has_call: bool, id: u64,
+            is_cancelled: bool, was_refused: bool, unlocks_first: bool, is_leader_full: bool,
+            is_downgraded: bool,
+        }
+        /// A thread that has used its retry after ESTALE.
+        19 => StaleRetry { pid: u32, at: Instant }
+        /// The leader records declarations, and whether it has one of this client.
+        20 => Declarations { is_recorded: bool }
+        /// Declared files.
+        21 => Declared { files: FileRange }
+        /// Files of the set, and of the older set, are retained under grants after these epochs.
+        /// `has_pages` is set if the kernel has pages of a retained file.
+        22 => Retention { epochs: [u64; 2], has_pages: bool }
+        /// Retained files. Only version 0.2 has an older set.
+        23 => Retained { files: FileRange, is_older: bool }
+        /// Such files under one lock. They are not retained if it has been held since the epoch.
+        24 => RetainedExempt { files: FileRange, epoch: u64 }
+        /// The first inode of a held group, and a bit for each inode that its grant excludes.
+        40 => Exclusions { first: Ino, bits: [u64; Exclusions::WORDS] }
+    }
 }
 
 /// The receiver of exported records.
-pub type Sink<'s> = dyn FnMut(Tag, &[u64]) + 's;
+pub type Sink<'s> = dyn FnMut(Record) + 's;
 
 /// The reason why a record cannot be imported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ImportError {
-    /// It has a tag or a field that this release does not know.
+    /// It has a number or a field that this release does not know.
     Unknown,
     /// A field has an invalid value, or contradicts another record.
     Invalid,
     /// This release's tables are too small for it.
     Full,
-}
-
-/// The range of files with this first and last inode.
-pub fn file_range([first, last]: [u64; 2]) -> Result<FileRange, ImportError> {
-    (first <= last).then(|| FileRange::new(Ino(first), Ino(last))).ok_or(ImportError::Invalid)
 }
 
 impl fmt::Display for ImportError {
@@ -164,28 +156,71 @@ impl fmt::Display for ImportError {
     }
 }
 
-/// The `N` fields that this release knows of a record.
-pub fn known<const N: usize>(fields: &[u64]) -> Result<[u64; N], ImportError> {
-    if fields.iter().skip(N).any(|field| *field != 0) {
-        return Err(ImportError::Unknown);
+/// A value that takes one or more words in a record of the enum `R`.
+pub trait Field<R>: Sized {
+    /// Appends its words.
+    fn emit(&self, words: &mut impl Extend<u64>);
+
+    /// Removes its words from the front.
+    fn parse(words: &mut &[u64]) -> Result<Self, ImportError>;
+}
+
+/// Removes the next words. Missing ones read as 0.
+pub fn take<const N: usize>(words: &mut &[u64]) -> [u64; N] {
+    core::array::from_fn(|_| words.split_off_first().copied().unwrap_or(0))
+}
+
+impl<R, const N: usize> Field<R> for [u64; N] {
+    fn emit(&self, words: &mut impl Extend<u64>) {
+        words.extend(*self);
     }
-    Ok(core::array::from_fn(|at| fields.get(at).copied().unwrap_or(0)))
+
+    fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+        Ok(take(words))
+    }
+}
+
+macro_rules! fields {
+    ($( $type:ty: |$it:ident| $emit:expr, |$words:pat_param| $parse:expr; )*) => { $(
+        impl<R> Field<R> for $type {
+            fn emit(&self, words: &mut impl Extend<u64>) {
+                let $it = *self;
+                words.extend($emit);
+            }
+
+            fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+                let $words = take(words);
+                $parse
+            }
+        }
+    )* };
+}
+
+fields! {
+    u64: |it| [it], |[it]| Ok(it);
+    u32: |it| [it.into()], |[it]| narrow(it);
+    u16: |it| [it.into()], |[it]| narrow(it);
+    u8: |it| [it.into()], |[it]| narrow(it);
+    bool: |it| [it.into()], |[it]| Ok(it != 0);
+    Option<u64>: |it| [it.map_or(0, |it| it + 1)], |[it]| Ok(it.checked_sub(1));
+    Ino: |it| [it.0], |[it]| Ok(Ino(it));
+    Instant: |it| [it.0], |[it]| Ok(Instant(it));
+    FileRange: |it| [it.first.get(), it.last.get()], |[first, last]| {
+        (first <= last).then(|| FileRange::new(Ino(first), Ino(last))).ok_or(ImportError::Invalid)
+    };
+    Extent: |it| [it.start().0, it.len()], |[start, len]| {
+        let extent = Extent::new(BlockNo(start), narrow::<u32>(len)?.into());
+        (len > 0 && extent.checked_end().is_some()).then_some(extent).ok_or(ImportError::Invalid)
+    };
+    // The first key of a lock, whose other components are 0.
+    Key: |it| [it.zone.into(), it.first, it.kind.into(), it.second], |[zone, first, kind, second]| {
+        Ok(Key { zone: narrow(zone)?, first, kind: narrow(kind)?, second, third: 0, fourth: 0 })
+    };
 }
 
 /// A field as a narrower number.
 pub fn narrow<T: TryFrom<u64>>(field: u64) -> Result<T, ImportError> {
     T::try_from(field).map_err(|_| ImportError::Invalid)
-}
-
-/// The fields of a lock's first key: zone, `first`, kind and `second`.
-#[must_use]
-pub fn key_fields(key: &Key) -> [u64; 4] {
-    [key.zone.into(), key.first, key.kind.into(), key.second]
-}
-
-/// The inverse of [`key_fields`].
-pub fn parse_key([zone, first, kind, second]: [u64; 4]) -> Result<Key, ImportError> {
-    Ok(Key { zone: narrow(zone)?, first, kind: narrow(kind)?, second, third: 0, fourth: 0 })
 }
 
 /// Bytes as fields: eight in each, little-endian, and the last padded with zeros.
@@ -200,9 +235,29 @@ pub fn field_bytes(fields: &[u64]) -> impl Iterator<Item = u8> {
     fields.iter().flat_map(|field| field.to_le_bytes())
 }
 
-/// `N` fields from several lists, padded with zeros.
-#[must_use]
-pub fn joined<const N: usize>(parts: &[&[u64]]) -> [u64; N] {
-    let mut fields = parts.iter().flat_map(|part| part.iter().copied());
-    core::array::from_fn(|_| fields.next().unwrap_or(0))
+#[cfg(test)]
+mod tests {
+    use super::{ImportError, Record};
+    use heapless::Vec;
+
+    #[test]
+    fn records_keep_their_released_lengths() {
+        let lengths = [7, 8, 4, 15, 1, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 3, 3];
+        for (number, len) in (1..).zip(lengths).chain([(40, 17)]) {
+            let (ones, mut words) = ([1; 20], Vec::<u64, 20>::new());
+            let record = Record::parse(number, &ones[..len]).unwrap().unwrap();
+            assert_eq!((record.emit(&mut words), &words[..]), (number, &ones[..len]));
+            assert_eq!(Record::parse(number, &ones[..=len]), Err(ImportError::Unknown));
+        }
+    }
+
+    #[test]
+    fn missing_fields_read_as_zero_and_invalid_ones_are_refused() {
+        assert_eq!(Record::parse(11, &[5]), Ok(Some(Record::WriteErrors { errors: 5, seen: 0 })));
+        for (number, words) in
+            [(6, [1, 9, 0]), (6, [1, u64::MAX, 2]), (19, [1 << 32, 0, 0]), (21, [2, 1, 0])]
+        {
+            assert_eq!(Record::parse(number, &words), Err(ImportError::Invalid), "{number}");
+        }
+    }
 }

@@ -24,7 +24,7 @@
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 
 use super::{Fs, OpAttempt, Stop, Wait};
-use crate::format::export::{ImportError, Sink, Tag, file_range, known};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::{FileRange, FileRanges, FileSet};
 use crate::format::{Ino, Seq};
 use crate::lock::GROUP_KEYS;
@@ -129,24 +129,21 @@ impl Declared {
 
     /// Exports the declaration. No request is unanswered, and every write is flushed.
     pub(in crate::client) fn export(&self, sink: &mut Sink<'_>) {
-        sink(Tag::Declarations, &[self.recorded.is_some().into()]);
+        sink(Record::Declarations { is_recorded: self.recorded.is_some() });
         for range in self.recorded.iter().flat_map(|files| files.ranges().records()) {
-            sink(Tag::Declared, &[range.first.get(), range.last.get()]);
+            sink(Record::Declared { files: *range });
         }
     }
 
-    /// Imports a [`Tag::Declarations`] record.
-    pub(in crate::client) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [is_recorded] = known(fields)?;
-        self.recorded = (is_recorded != 0).then_some(FileSet::EMPTY);
-        self.is_durable = is_recorded != 0;
+    /// Imports a [`Record::Declarations`].
+    pub(in crate::client) fn import(&mut self, is_recorded: bool) {
+        self.recorded = is_recorded.then_some(FileSet::EMPTY);
+        self.is_durable = is_recorded;
         self.has_created = true;
-        Ok(())
     }
 
-    /// Imports a [`Tag::Declared`] record. Its files count as written in the current period.
-    pub(in crate::client) fn import_range(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let range = file_range(known(fields)?)?;
+    /// Imports a [`Record::Declared`]. Its files count as written in the current period.
+    pub(in crate::client) fn import_range(&mut self, range: FileRange) -> Result<(), ImportError> {
         self.recorded.as_mut().ok_or(ImportError::Invalid)?.add_if_exact(range);
         self.periods[self.current].files.add(range);
         Ok(())

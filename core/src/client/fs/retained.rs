@@ -18,7 +18,7 @@
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::Ino;
-use crate::format::export::{ImportError, Sink, Tag, file_range, known};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::{FileRange, FileSet};
 use crate::format::key::FileBlock;
 use crate::format::wire::message::Exclusions;
@@ -113,10 +113,10 @@ impl<'m> Retained<'m> {
 
     /// Exports the set, and the files in it that are not retained.
     pub(in crate::client) fn export(&self, locks: &LockClient<'_>, sink: &mut Sink<'_>) {
-        sink(Tag::Retention, &[0, 0, self.has_pages.into()]);
+        sink(Record::Retention { epochs: [0, 0], has_pages: self.has_pages });
         let ranges = self.files.ranges().records();
         for range in ranges {
-            sink(Tag::Retained, &[range.first.get(), range.last.get(), 0]);
+            sink(Record::Retained { files: *range, is_older: false });
         }
         for grant in locks.inode_grants() {
             let entry = self.by_lock.get(grant.slot).filter(|entry| entry.epoch == grant.epoch);
@@ -130,7 +130,8 @@ impl<'m> Retained<'m> {
                 while let Some(next) = exempt.next_if(|next| next.0 - 1 == last.0) {
                     last = next;
                 }
-                sink(Tag::RetainedExempt, &[first.0, last.0, grant.epoch.0]);
+                let files = FileRange::new(first, last);
+                sink(Record::RetainedExempt { files, epoch: grant.epoch.0 });
             }
         }
     }
@@ -139,19 +140,16 @@ impl<'m> Retained<'m> {
     pub(in crate::client) fn import(
         &mut self,
         locks: &LockClient<'_>,
-        tag: Tag,
-        fields: &[u64],
+        record: &Record,
     ) -> Result<(), ImportError> {
-        let [first, second, third] = known(fields)?;
-        if tag == Tag::Retention {
-            (self.imported, self.has_pages) = ([Epoch(first), Epoch(second)], third != 0);
-            return Ok(());
-        }
-        let range = file_range([first, second])?;
-        match tag {
-            Tag::Retained => self.import_range(locks, range, third != 0),
-            Tag::RetainedExempt => {
-                if let Some(grant) = locks.grant_of(Ino(first)).filter(|it| it.epoch.0 <= third) {
+        match *record {
+            Record::Retention { epochs, has_pages } => {
+                (self.imported, self.has_pages) = (epochs.map(Epoch), has_pages);
+            }
+            Record::Retained { files, is_older } => self.import_range(locks, files, is_older),
+            Record::RetainedExempt { files: range, epoch } => {
+                let first = range.first.get();
+                if let Some(grant) = locks.grant_of(Ino(first)).filter(|it| it.epoch.0 <= epoch) {
                     let exempt = in_group(&[range], &grant).inodes(grant.first);
                     let retained = self.under(&grant);
                     exempt.for_each(|ino| retained.remove(ino));

@@ -7,7 +7,7 @@
 //!   that it read itself could be the one that announces its eviction.
 
 use super::{Journal, Open};
-use crate::format::export::{ImportError, Sink, Tag, byte_fields, field_bytes, known};
+use crate::format::export::{ImportError, Record, Sink, byte_fields, field_bytes};
 use crate::format::journal::EvictionEpoch;
 use crate::mutant::{Mutant, is_active};
 use zerocopy::{FromZeros, IntoBytes};
@@ -26,14 +26,21 @@ impl Journal<'_> {
         }
         let epoch = self.writer.eviction_epoch();
         let number = if is_active(Mutant::ReloadRenumbersEntries) { 0 } else { self.number };
-        let words = epoch.iter().flat_map(|epoch| byte_fields(epoch.as_bytes()));
-        let mut fields = [number, self.open.half, epoch.is_some().into()].into_iter().chain(words);
-        sink(Tag::Journal, &[(); 9].map(|()| fields.next().unwrap_or(0)));
+        let mut words = epoch.iter().flat_map(|epoch| byte_fields(epoch.as_bytes()));
+        let words = [(); 6].map(|()| words.next().unwrap_or(0));
+        sink(Record::Journal {
+            number,
+            half: self.open.half,
+            has_epoch: epoch.is_some(),
+            epoch: words,
+        });
     }
 
     /// Imports it into a journal that has submitted no request.
-    pub fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [number, half, is_epoch_known, words @ ..] = known::<9>(fields)?;
+    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+        let Record::Journal { number, half, has_epoch, epoch: words } = *record else {
+            return Err(ImportError::Unknown);
+        };
         if half > 1 {
             return Err(ImportError::Invalid);
         }
@@ -41,7 +48,7 @@ impl Journal<'_> {
         self.open = Open { half, base: number, ..Open::default() };
         let mut epoch = EvictionEpoch::new_zeroed();
         epoch.as_mut_bytes().iter_mut().zip(field_bytes(&words)).for_each(|(to, byte)| *to = byte);
-        self.writer.continue_with((is_epoch_known != 0).then_some(epoch));
+        self.writer.continue_with(has_epoch.then_some(epoch));
         Ok(())
     }
 }

@@ -13,7 +13,7 @@ use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::Park;
-use crate::format::export::{ImportError, Sink, Tag};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::FileSet;
 use crate::format::wire::message::ClientRequest;
 use crate::node::Next;
@@ -111,15 +111,15 @@ impl Declarations {
     /// Imports one of those records.
     pub(super) fn import(
         &mut self,
-        tag: Tag,
-        fields: &[u64],
+        record: &Record,
         engine: &mut Engine<'_>,
     ) -> Result<(), ImportError> {
         self.is_enabled = true;
-        match tag {
-            Tag::Declarations => engine.fs.declared.import(fields),
-            Tag::Declared => engine.fs.declared.import_range(fields),
-            _ => engine.fs.retained.import(&engine.locks, tag, fields),
+        match *record {
+            Record::Declarations { is_recorded } => engine.fs.declared.import(is_recorded),
+            Record::Declared { files } => engine.fs.declared.import_range(files)?,
+            _ => engine.fs.retained.import(&engine.locks, record)?,
         }
+        Ok(())
     }
 }

@@ -19,7 +19,7 @@
 //!   executes nothing until a leader has admitted it.
 
 use super::{Lifecycle, Mount};
-use crate::format::export::{ImportError, Sink, Tag, byte_fields, joined, known};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::node::Next;
 use outrider_hal::Instant;
 
@@ -105,12 +105,14 @@ impl Mount<'_> {
     /// Passes the state to `sink`, or nothing if there is an obstacle.
     pub fn export(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
         self.export_obstacle().map_or(Ok(()), Err)?;
-        let client = joined::<7>(&[
-            &self.identity(),
-            &[self.link.lease.until().0, self.engine.transactions.number()],
-            &[self.engine.counters.flushes_failed, self.engine.compactor.is_announced().into()],
-        ]);
-        sink(Tag::Client, &client);
+        sink(Record::Client {
+            fsid: self.engine.config.volume.fsid(),
+            nonce: self.nonce_words(),
+            lease_end: self.link.lease.until(),
+            transaction: self.engine.transactions.number(),
+            flushes_failed: self.engine.counters.flushes_failed,
+            compacts: self.engine.compactor.is_announced(),
+        });
         self.link.leader.session.export(sink);
         self.engine.locks.export(sink);
         self.engine.loans.export(sink);
@@ -124,59 +126,59 @@ impl Mount<'_> {
 
     /// Imports the next record of an export. The mount has the exporter's nonce, and has never been
     /// stepped. After an error it must be discarded.
-    pub fn import(&mut self, now: Instant, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
-        match tag {
-            Tag::Client => self.import_client(now, known(fields)?),
-            _ if !self.reload.is_successor => Err(ImportError::Invalid),
-            Tag::Session => self.link.leader.session.import(fields),
-            Tag::Locks => self.engine.locks.import_term(fields),
-            Tag::Lock => self.engine.locks.import_lock(now, fields),
-            Tag::Exclusions => self.engine.locks.import_exclusions(fields),
-            Tag::Loans | Tag::Lent | Tag::Returned | Tag::InodeGroup | Tag::JournalLoan => {
-                self.engine.loans.import(tag, fields)
+    pub fn import(&mut self, now: Instant, record: &Record) -> Result<(), ImportError> {
+        let identity = (self.engine.config.volume.fsid(), self.nonce_words());
+        let Mount { engine, link, .. } = self;
+        match *record {
+            Record::Client { fsid, nonce, lease_end, transaction, flushes_failed, compacts } => {
+                if (fsid, nonce) != identity || self.reload.is_successor {
+                    return Err(ImportError::Invalid);
+                }
+                self.reload.is_successor = true;
+                link.lease.grant_locally(lease_end);
+                engine.locks.handle_lease(now, lease_end);
+                link.lease.set_expired(engine.locks.is_suspended(now));
+                engine.transactions.continue_from(transaction);
+                engine.counters.flushes_failed = flushes_failed;
+                if compacts {
+                    engine.compactor.assume_announced();
+                }
             }
-            Tag::Journal => {
-                self.engine.journal.import(fields).map(|()| self.engine.lend_journal(self.client()))
+            _ if !self.reload.is_successor => return Err(ImportError::Invalid),
+            Record::Session { .. } => link.leader.session.import(record)?,
+            Record::Locks { .. } | Record::Lock { .. } | Record::Exclusions { .. } => {
+                engine.locks.import(now, record)?;
             }
-            Tag::WriteErrors | Tag::Handle | Tag::Inode | Tag::Preallocated => {
-                self.engine.fs.import(tag, fields)
+            Record::Loans { .. }
+            | Record::Lent { .. }
+            | Record::Returned { .. }
+            | Record::InodeGroup { .. }
+            | Record::JournalLoan { .. } => engine.loans.import(record)?,
+            Record::Journal { .. } => {
+                engine.journal.import(record)?;
+                engine.lend_journal(link.leader.session.client());
             }
-            Tag::FileLocks | Tag::FileLock | Tag::Delegation | Tag::FileLockRequest => {
-                self.engine.file_locks.import(tag, fields)
-            }
-            Tag::Declarations
-            | Tag::Declared
-            | Tag::Retention
-            | Tag::Retained
-            | Tag::RetainedExempt => self.declarations.import(tag, fields, &mut self.engine),
-            Tag::StaleRetry => self.retries.import(fields),
-            // These are the platform's.
-            _ => Err(ImportError::Unknown),
-        }
-    }
-
-    fn import_client(&mut self, now: Instant, fields: [u64; 7]) -> Result<(), ImportError> {
-        let [identity @ .., lease_end, transaction, flushes_failed, is_announced] = fields;
-        if identity != self.identity() || self.reload.is_successor {
-            return Err(ImportError::Invalid);
-        }
-        self.reload.is_successor = true;
-        self.link.lease.grant_locally(Instant(lease_end));
-        self.engine.locks.handle_lease(now, Instant(lease_end));
-        self.link.lease.set_expired(self.engine.locks.is_suspended(now));
-        self.engine.transactions.continue_from(transaction);
-        self.engine.counters.flushes_failed = flushes_failed;
-        if is_announced != 0 {
-            self.engine.compactor.assume_announced();
+            Record::WriteErrors { .. }
+            | Record::Handle { .. }
+            | Record::Inode { .. }
+            | Record::Preallocated { .. } => engine.fs.import(record)?,
+            Record::FileLocks { .. }
+            | Record::FileLock { .. }
+            | Record::Delegation { .. }
+            | Record::FileLockRequest { .. } => engine.file_locks.import(record)?,
+            Record::Declarations { .. }
+            | Record::Declared { .. }
+            | Record::Retention { .. }
+            | Record::Retained { .. }
+            | Record::RetainedExempt { .. } => self.declarations.import(record, engine)?,
+            Record::StaleRetry { pid, at } => self.retries.expect_retry(at, pid),
         }
         Ok(())
     }
 
-    /// The volume's id and the client's nonce.
-    fn identity(&self) -> [u64; 3] {
-        let mut nonce = byte_fields(&self.engine.config.nonce);
-        [Some(self.engine.config.volume.fsid()), nonce.next(), nonce.next()]
-            .map(|it| it.unwrap_or(0))
+    fn nonce_words(&self) -> [u64; 2] {
+        let nonce = u128::from_le_bytes(self.engine.config.nonce);
+        [nonce as u64, (nonce >> 64) as u64]
     }
 
     /// Whether the mount waits for a leader under its predecessor's lease.

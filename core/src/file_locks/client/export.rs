@@ -8,7 +8,7 @@
 use super::requests::{Request, Stage};
 use super::{CallId, Delegation, FileLockClient, Leader, LockCommand};
 use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
-use crate::format::export::{ImportError, Sink, Tag, joined, known, narrow};
+use crate::format::export::{Field, ImportError, Record, Sink, narrow, take};
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, is_active};
 
@@ -34,10 +34,8 @@ fn lock_fields(lock: &FileLock) -> [u64; 8] {
     [file.ino.0, family, owner.id, kind, span.first, span.last, pid.into(), handle]
 }
 
-/// The lock at the start of a record, and the `N` fields after it.
-fn parse_lock<const N: usize>(fields: &[u64]) -> Result<(FileLock, [u64; N]), ImportError> {
-    let (&[ino, family, id, kind, first, last, pid, handle], rest) =
-        fields.split_first_chunk().ok_or(ImportError::Invalid)?;
+fn parse_lock(fields: [u64; 8]) -> Result<FileLock, ImportError> {
+    let [ino, family, id, kind, first, last, pid, handle] = fields;
     let lock = FileLock {
         file: File { ino: Ino(ino), family: value_of(&FAMILIES, family)? },
         owner: Owner { client: ClientId(0), id },
@@ -46,19 +44,19 @@ fn parse_lock<const N: usize>(fields: &[u64]) -> Result<(FileLock, [u64; N]), Im
         pid: narrow(pid)?,
         handle,
     };
-    if first <= last { Ok((lock, known(rest)?)) } else { Err(ImportError::Invalid) }
+    if first <= last { Ok(lock) } else { Err(ImportError::Invalid) }
 }
 
-/// A lock and a command as the fields of a record.
-#[must_use]
-pub fn command_fields(want: LockCommand, lock: &FileLock) -> [u64; 9] {
-    joined(&[&lock_fields(lock), &[number_of(&COMMANDS, &want)]])
-}
+impl<R> Field<R> for (LockCommand, FileLock) {
+    fn emit(&self, words: &mut impl Extend<u64>) {
+        words.extend(lock_fields(&self.1));
+        words.extend([number_of(&COMMANDS, &self.0)]);
+    }
 
-/// The inverse of [`command_fields`].
-pub fn parse_command(fields: &[u64]) -> Result<(LockCommand, FileLock), ImportError> {
-    let (lock, [want]) = parse_lock(fields)?;
-    Ok((value_of(&COMMANDS, want)?, lock))
+    fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+        let [lock @ .., want] = take::<9>(words);
+        Ok((value_of(&COMMANDS, want)?, parse_lock(lock)?))
+    }
 }
 
 impl FileLockClient<'_> {
@@ -77,76 +75,83 @@ impl FileLockClient<'_> {
 
     /// Exports a client that is [at rest](Self::is_at_rest).
     pub fn export(&self, sink: &mut Sink<'_>) {
-        let leader = [self.leader == Leader::Unsupported, self.shares == self.limits.large];
-        let number = [self.requests.last_number()];
-        sink(Tag::FileLocks, &joined::<3>(&[&number, &leader.map(u64::from)]));
+        sink(Record::FileLocks {
+            number: self.requests.last_number(),
+            is_unsupported: self.leader == Leader::Unsupported,
+            is_large: self.shares == self.limits.large,
+        });
         let held = self.held.records().filter(|_| !is_active(Mutant::ReloadForgetsFileLocks));
         for (lock, user, is_unreported) in held {
-            let rest = [user.into(), is_unreported.into()];
-            sink(Tag::FileLock, &joined::<10>(&[&lock_fields(lock), &rest]));
+            sink(Record::FileLock { lock: lock_fields(lock), user, is_unreported });
         }
-        for Delegation { file, since, is_returning, .. } in self.delegations.iter() {
+        for &Delegation { file, since, is_returning, is_reported: _ } in self.delegations.iter() {
             let family = number_of(&FAMILIES, &file.family);
-            sink(Tag::Delegation, &[file.ino.0, family, *since, (*is_returning).into()]);
+            sink(Record::Delegation { ino: file.ino, family, since, is_returning });
         }
         for it in self.requests.all().filter(|_| !is_active(Mutant::ReloadForgetsWaiters)) {
-            let (want, stage) = (number_of(&COMMANDS, &it.want), number_of(&STAGES, &it.stage));
-            let flags = [
-                it.is_cancelled,
-                it.was_refused,
-                it.unlocks_first,
-                it.is_leader_full,
-                it.is_downgraded,
-            ];
-            let fields = joined::<19>(&[
-                &lock_fields(&it.lock),
-                &[it.user.into(), it.number, want, stage],
-                &it.id.map_or([0, 0], |id| [1, id.0]),
-                &flags.map(u64::from),
-            ]);
-            sink(Tag::FileLockRequest, &fields);
+            sink(Record::FileLockRequest {
+                lock: lock_fields(&it.lock),
+                user: it.user,
+                number: it.number,
+                want: number_of(&COMMANDS, &it.want),
+                stage: number_of(&STAGES, &it.stage),
+                has_call: it.id.is_some(),
+                id: it.id.map_or(0, |id| id.0),
+                is_cancelled: it.is_cancelled,
+                was_refused: it.was_refused,
+                unlocks_first: it.unlocks_first,
+                is_leader_full: it.is_leader_full,
+                is_downgraded: it.is_downgraded,
+            });
         }
     }
 
     /// Imports one of the records that [`export`](Self::export) makes.
-    pub fn import(&mut self, tag: Tag, fields: &[u64]) -> Result<(), ImportError> {
-        match tag {
-            Tag::FileLocks => {
-                let [number, is_unsupported, is_large] = known(fields)?;
+    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+        match *record {
+            Record::FileLocks { number, is_unsupported, is_large } => {
                 self.requests.continue_from(number);
-                self.leader =
-                    if is_unsupported == 0 { Leader::Reported } else { Leader::Unsupported };
-                self.shares = if is_large == 0 { self.limits.small } else { self.limits.large };
+                self.leader = if is_unsupported { Leader::Unsupported } else { Leader::Reported };
+                self.shares = if is_large { self.limits.large } else { self.limits.small };
                 Ok(())
             }
-            Tag::FileLock => {
-                let (lock, [user, is_unreported]) = parse_lock(fields)?;
-                let restored = self.held.restore(&lock, narrow(user)?, is_unreported != 0);
+            Record::FileLock { lock, user, is_unreported } => {
+                let restored = self.held.restore(&parse_lock(lock)?, user, is_unreported);
                 restored.map_err(|_| ImportError::Full)
             }
-            Tag::Delegation => {
-                let [ino, family, since, is_returning] = known(fields)?;
-                let file = File { ino: Ino(ino), family: value_of(&FAMILIES, family)? };
-                let is_returning = is_returning != 0;
+            Record::Delegation { ino, family, since, is_returning } => {
+                let file = File { ino, family: value_of(&FAMILIES, family)? };
                 let delegation = Delegation { file, since, is_returning, is_reported: true };
                 self.delegations.insert(delegation).map(drop).ok_or(ImportError::Full)
             }
-            Tag::FileLockRequest => self.import_request(fields),
-            _ => Err(ImportError::Unknown),
+            _ => self.import_request(record),
         }
     }
 
-    fn import_request(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let (lock, [user, number, want, stage, has_call, id, flags @ ..]) =
-            parse_lock::<11>(fields)?;
-        let [is_cancelled, was_refused, unlocks_first, is_leader_full, is_downgraded] =
-            flags.map(|flag| flag != 0);
-        let request = Request {
-            id: (has_call != 0).then_some(CallId(id)),
-            number,
-            user: narrow(user)?,
-            want: value_of(&COMMANDS, want)?,
+    fn import_request(&mut self, record: &Record) -> Result<(), ImportError> {
+        let Record::FileLockRequest {
             lock,
+            user,
+            number,
+            want,
+            stage,
+            has_call,
+            id,
+            is_cancelled,
+            was_refused,
+            unlocks_first,
+            is_leader_full,
+            is_downgraded,
+        } = *record
+        else {
+            return Err(ImportError::Unknown);
+        };
+        let request = Request {
+            id: has_call.then_some(CallId(id)),
+            number,
+            user,
+            want: value_of(&COMMANDS, want)?,
+            lock: parse_lock(lock)?,
             stage: value_of(&STAGES, stage)?,
             is_cancelled,
             was_refused,

@@ -18,16 +18,13 @@
 
 use super::{Class, HoldState, LockClient, NONE, OpId, Reply, Violation};
 use crate::arena::{Arena, ArenaFull};
-use crate::format::export::{ImportError, Sink, Tag, joined, known};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::format::key::KeyRange;
 use crate::format::wire::message::Exclusions;
 use crate::format::{Ino, Term};
 use crate::lock::{GROUP_KEYS, LockName, Mode, Scope, ToClient};
 use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
-
-/// The fields of a [`Tag::Exclusions`] record.
-const FIELDS: usize = 1 + Exclusions::WORDS;
 
 /// The recent past of a file's locks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,15 +174,18 @@ impl LockClient<'_> {
     pub(super) fn export_exclusions(&self, name: &LockName, sink: &mut Sink<'_>) {
         let excluded = self.exclusions(name);
         if excluded != Exclusions::NONE && !is_active(Mutant::ReloadForgetsExclusions) {
-            sink(Tag::Exclusions, &joined::<FIELDS>(&[&[name.start().first], &excluded.0]));
+            sink(Record::Exclusions { first: Ino(name.start().first), bits: excluded.0 });
         }
     }
 
-    /// Imports a [`Tag::Exclusions`] record.
-    pub fn import_exclusions(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [first, words @ ..] = known::<FIELDS>(fields)?;
-        let slot = self.held(&LockName::inode(Ino(first))).ok_or(ImportError::Invalid)?;
-        self.excluded[slot] = Exclusions(words);
+    /// Imports the exclusions of the group with this first inode.
+    pub(super) fn import_exclusions(
+        &mut self,
+        first: Ino,
+        excluded: &Exclusions,
+    ) -> Result<(), ImportError> {
+        let slot = self.held(&LockName::inode(first)).ok_or(ImportError::Invalid)?;
+        self.excluded[slot] = *excluded;
         Ok(())
     }
 }

@@ -1,7 +1,7 @@
 //! Export and import of a session. The successor resumes it as after a lost connection.
 
 use super::ClientSession;
-use crate::format::export::{ImportError, Sink, Tag, joined, known};
+use crate::format::export::{ImportError, Record, Sink};
 use crate::format::{ClientId, Term};
 use zerocopy::little_endian::U64;
 
@@ -15,18 +15,26 @@ impl ClientSession<'_> {
     /// Exports a session that is [at rest](Self::is_at_rest).
     pub fn export(&self, sink: &mut Sink<'_>) {
         let (Some(client), Some(numbers)) = (self.client, self.session.numbers()) else { return };
-        let identity = [client.0, U64::from(self.term).get(), self.attempt, self.features];
-        sink(Tag::Session, &joined::<8>(&[&identity, &numbers]));
+        let (term, greeting) = (U64::from(self.term).get(), self.attempt);
+        sink(Record::Session {
+            client: client.0,
+            term,
+            greeting,
+            features: self.features,
+            numbers,
+        });
     }
 
     /// Imports it into a session that has never connected.
-    pub fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [client, term, attempt, features, numbers @ ..] = known::<8>(fields)?;
+    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+        let Record::Session { client, term, greeting, features, numbers } = *record else {
+            return Err(ImportError::Unknown);
+        };
         let term = Term::from(U64::new(term));
         if client == 0 || term == Term::NONE || self.client.is_some() {
             return Err(ImportError::Invalid);
         }
-        (self.client, self.attempt, self.features) = (Some(ClientId(client)), attempt, features);
+        (self.client, self.attempt, self.features) = (Some(ClientId(client)), greeting, features);
         (self.term, self.session_term) = (term, term);
         self.session.continue_from(numbers);
         Ok(())

@@ -194,8 +194,8 @@ impl Table {
         let at = old.map(|(at, _)| *at).or_else(|| self.free.pop());
         let (at, mut slot) = (at.unwrap_or(self.slots.len() as u64), [0; SLOT_WORDS]);
         if let Some(record) = record {
-            let (number, fields) = record.emit();
-            slot[0] = number;
+            let mut fields = Vec::new();
+            slot[0] = record.emit(&mut fields);
             slot[1..=fields.len()].copy_from_slice(&fields);
             self.slots.insert(key, (at, record));
         } else {

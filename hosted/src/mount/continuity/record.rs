@@ -1,110 +1,69 @@
 //! The records of what the kernel holds.
 //!
 //! They follow the rules of [the client's records](outrider_core::format::export), which have the
-//! numbers below 64. Fields are stored in the order of their declaration.
+//! numbers below 64.
 
 use super::open_file::{FileState, OpenFile, Usage};
 use outrider_core::client::op::{Caller, Handle, Op, OpenAccess, OpenHow, RequestId};
 use outrider_core::file_locks::FileLock;
-use outrider_core::file_locks::client::{LockCommand, command_fields, parse_command};
+use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
-use outrider_core::format::export::{ImportError, byte_fields, field_bytes, narrow};
+use outrider_core::format::export::{Field, ImportError, byte_fields, field_bytes, narrow, take};
 use outrider_hal::Instant;
 
-macro_rules! records {
-    ($($(#[$doc:meta])* $number:literal => $name:ident { $($field:ident: $type:ty),* $(,)? })*) => {
-        /// A record. A bitmap has a bit for each of 64 inodes, from `first` on.
-        #[derive(Debug, Clone, PartialEq, Eq)]
-        #[expect(missing_docs, reason = "each record describes its fields")]
-        pub enum Record { $( $(#[$doc])* $name { $($field: $type),* }, )* }
-
-        impl Record {
-            /// Its number and its fields.
-            pub(super) fn emit(&self) -> (u64, Vec<u64>) {
-                let mut words = Vec::new();
-                match self {
-                    $( Record::$name { $($field),* } => {
-                        $( Field::emit($field, &mut words); )*
-                        ($number, words)
-                    } )*
-                }
-            }
-
-            /// `None` if the number is not one of these.
-            pub(super) fn parse(number: u64, mut words: &[u64]) -> Parsed<Option<Record>> {
-                let record = match number {
-                    $( $number => Record::$name { $($field: Field::parse(&mut words)?),* }, )*
-                    _ => return Ok(None),
-                };
-                let is_known = words.iter().all(|word| *word == 0);
-                is_known.then_some(Some(record)).ok_or(ImportError::Unknown)
-            }
+outrider_core::export_records! {
+    /// A record. A bitmap has a bit for each of 64 inodes, from `first` on.
+    pub enum Record {
+        /// An open file, under the kernel's handle.
+        64 => OpenFile { handle: Handle, file: OpenFile }
+        /// A file lock request without a reply.
+        65 => LockCall { id: RequestId, thread: u32, has_signal: bool }
+        /// The longest TTL of any reply, and when the last expires.
+        66 => LongestTtl { ttl_ns: u64, expires_by: Instant }
+        /// A cached directory entry.
+        67 => Entry { dir: Ino, expiry: Instant, name: Box<[u8]> }
+        /// A bitmap of inodes with cached attributes.
+        68 => Attributes { first: Ino, bits: u64, expiry: Instant }
+        /// A bitmap of inodes with cached ACLs.
+        69 => Acls { first: Ino, bits: u64 }
+        /// Bitmaps of inodes with cached pages, and of those whose pages may be dirty.
+        70 => Pages { first: Ino, cached: u64, writable: u64 }
+        /// An open file that may have pages. It follows the record of those.
+        71 => PageUser { ino: Ino, handle: Handle, access: OpenAccess }
+        /// A reply that its thread may not have applied, with its inode or 0. There is a record for
+        /// the first inode of each of its locks, which covers either attributes or its entry.
+        72 => Unapplied { thread: u32, deadline: Instant, ino: Ino, first: Ino, is_entry: bool }
+        /// A handle and a thread whose write has failed.
+        73 => FailedWrite { handle: Handle, thread: u32 }
+        /// The epoch of the kernel's handles, and the last serial number. It precedes the open
+        /// files.
+        74 => KernelHandles { epoch: u16, serial: u64 }
+        /// A bitmap of inodes with lost changes that no fsync has reported.
+        75 => Unreported { first: Ino, bits: u64 }
+        /// A file lock request that is repeated after an eviction.
+        76 => RepeatableLock { request: (LockCommand, FileLock), id: RequestId }
+        /// A handle that caches the listing of a directory.
+        80 => Listing { dir: Ino, handle: Handle }
+        /// A request that waits for offline data, with or without O_DIRECT.
+        84 => Waiter {
+            id: RequestId,
+            op: WaitingOp,
+            caller: Box<Caller>,
+            waited_ms: u64,
+            has_signal: bool,
+            is_direct: bool,
         }
-    };
-}
-
-records! {
-    /// An open file, under the kernel's handle.
-    64 => OpenFile { handle: Handle, file: OpenFile }
-    /// A file lock request without a reply.
-    65 => LockCall { id: RequestId, thread: u32, has_signal: bool }
-    /// The longest TTL of any reply, and when the last expires.
-    66 => LongestTtl { ttl_ns: u64, expires_by: Instant }
-    /// A cached directory entry.
-    67 => Entry { dir: Ino, expiry: Instant, name: Box<[u8]> }
-    /// A bitmap of inodes with cached attributes.
-    68 => Attributes { first: Ino, bits: u64, expiry: Instant }
-    /// A bitmap of inodes with cached ACLs.
-    69 => Acls { first: Ino, bits: u64 }
-    /// Bitmaps of inodes with cached pages, and of those whose pages may be dirty.
-    70 => Pages { first: Ino, cached: u64, writable: u64 }
-    /// An open file that may have pages. It follows the record of those.
-    71 => PageUser { ino: Ino, handle: Handle, access: OpenAccess }
-    /// A reply that its thread may not have applied, with its inode or 0. There is a record for the
-    /// first inode of each of its locks, which covers either attributes or its entry.
-    72 => Unapplied { thread: u32, deadline: Instant, ino: Ino, first: Ino, is_entry: bool }
-    /// A handle and a thread whose write has failed.
-    73 => FailedWrite { handle: Handle, thread: u32 }
-    /// The epoch of the kernel's handles, and the last serial number. It precedes the open files.
-    74 => KernelHandles { epoch: u16, serial: u64 }
-    /// A bitmap of inodes with lost changes that no fsync has reported.
-    75 => Unreported { first: Ino, bits: u64 }
-    /// A file lock request that is repeated after an eviction.
-    76 => RepeatableLock { request: (LockCommand, FileLock), id: RequestId }
-    /// A handle that caches the listing of a directory.
-    80 => Listing { dir: Ino, handle: Handle }
-    /// A request that waits for offline data, with or without O_DIRECT.
-    84 => Waiter {
-        id: RequestId,
-        op: WaitingOp,
-        caller: Box<Caller>,
-        waited_ms: u64,
-        has_signal: bool,
-        is_direct: bool,
     }
 }
 
 type Parsed<T> = Result<T, ImportError>;
 
-/// A value that takes one or more words of a record.
-trait Field: Sized {
-    fn emit(&self, words: &mut Vec<u64>);
-
-    /// Removes its words from the front.
-    fn parse(words: &mut &[u64]) -> Parsed<Self>;
-}
-
-/// Removes the next words. Missing ones read as 0.
-fn take<const N: usize>(words: &mut &[u64]) -> [u64; N] {
-    std::array::from_fn(|_| words.split_off_first().copied().unwrap_or(0))
-}
-
 macro_rules! one_word {
     ($( $type:ty: |$it:ident| $emit:expr, $parse:expr; )*) => { $(
-        impl Field for $type {
-            fn emit(&self, words: &mut Vec<u64>) {
+        impl Field<Record> for $type {
+            fn emit(&self, words: &mut impl Extend<u64>) {
                 let $it = *self;
-                words.push($emit);
+                words.extend([$emit]);
             }
 
             fn parse(words: &mut &[u64]) -> Parsed<$type> {
@@ -116,14 +75,8 @@ macro_rules! one_word {
 }
 
 one_word! {
-    u64: |it| it, Ok(it);
-    u32: |it| it.into(), narrow(it);
-    u16: |it| it.into(), narrow(it);
-    bool: |it| it.into(), Ok(it != 0);
-    Ino: |it| it.0, Ok(Ino(it));
     Handle: |it| it.0, Ok(Handle(it));
     RequestId: |it| it.0, Ok(RequestId(it));
-    Instant: |it| it.0, Ok(Instant(it));
     OpenAccess: |it| access_number(it), parse_access(it);
 }
 
@@ -146,8 +99,8 @@ fn parse_access(number: u64) -> Parsed<OpenAccess> {
 }
 
 /// A name, which takes the rest of its record.
-impl Field for Box<[u8]> {
-    fn emit(&self, words: &mut Vec<u64>) {
+impl Field<Record> for Box<[u8]> {
+    fn emit(&self, words: &mut impl Extend<u64>) {
         words.extend(byte_fields(self));
     }
 
@@ -156,8 +109,8 @@ impl Field for Box<[u8]> {
     }
 }
 
-impl Field for OpenFile {
-    fn emit(&self, words: &mut Vec<u64>) {
+impl Field<Record> for OpenFile {
+    fn emit(&self, words: &mut impl Extend<u64>) {
         let OpenFile { ino, user, has_locked, has_error, state } = *self;
         let [state, own] = match state {
             FileState::Open(own) => [0, own.0],
@@ -180,18 +133,8 @@ impl Field for OpenFile {
     }
 }
 
-impl Field for (LockCommand, FileLock) {
-    fn emit(&self, words: &mut Vec<u64>) {
-        words.extend(command_fields(self.0, &self.1));
-    }
-
-    fn parse(words: &mut &[u64]) -> Parsed<Self> {
-        parse_command(&take::<9>(words))
-    }
-}
-
-impl Field for Box<Caller> {
-    fn emit(&self, words: &mut Vec<u64>) {
+impl Field<Record> for Box<Caller> {
+    fn emit(&self, words: &mut impl Extend<u64>) {
         words.extend([self.uid, self.gid, self.pid, self.mapped.into()].map(u64::from));
     }
 
@@ -230,8 +173,8 @@ impl WaitingOp {
     }
 }
 
-impl Field for WaitingOp {
-    fn emit(&self, words: &mut Vec<u64>) {
+impl Field<Record> for WaitingOp {
+    fn emit(&self, words: &mut impl Extend<u64>) {
         words.extend(WaitingOp::words(&self.0).expect("the operation was checked"));
     }
 
@@ -287,7 +230,8 @@ mod tests {
                 &[84, 8, 3, 5, 0, 0, 0, 2, 3, 4, 1, 9, 0, 1],
             ),
         ] {
-            assert_eq!(record.emit(), (words[0], words[1..].to_vec()));
+            let mut fields = Vec::new();
+            assert_eq!((record.emit(&mut fields), &fields[..]), (words[0], &words[1..]));
             assert_eq!(Record::parse(words[0], &words[1..]), Ok(Some(record)));
         }
         assert_eq!(Record::parse(69, &[64]), Ok(Some(Record::Acls { first, bits: 0 })));

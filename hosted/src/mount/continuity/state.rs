@@ -3,13 +3,12 @@
 //! As bytes, each is its number, the count of its fields, and the fields: 64-bit, little-endian.
 
 use super::record::Record;
-use outrider_core::format::export::{ImportError, Tag, byte_fields, field_bytes};
+use outrider_core::format::export::{self, ImportError, byte_fields, field_bytes};
 
 /// The client's records, and those of what the kernel holds.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct State {
-    /// Still encoded, since the client parses them.
-    client: Vec<u64>,
+    pub(in crate::mount) client: Vec<export::Record>,
     pub(in crate::mount) records: Vec<Record>,
 }
 
@@ -20,7 +19,10 @@ impl State {
         for_each(&byte_fields(bytes).collect::<Vec<_>>(), |number, fields| {
             match Record::parse(number, fields)? {
                 Some(record) => state.records.push(record),
-                None => state.push_client(Tag::parse(number).ok_or(ImportError::Unknown)?, fields),
+                None => {
+                    let record = export::Record::parse(number, fields)?;
+                    state.client.push(record.ok_or(ImportError::Unknown)?);
+                }
             }
             Ok(())
         })?;
@@ -31,31 +33,30 @@ impl State {
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut words = Vec::new();
-        for (number, fields) in self.records.iter().map(Record::emit) {
-            push(&mut words, number, &fields);
-        }
-        field_bytes(&self.client).chain(field_bytes(&words)).collect()
+        self.client.iter().for_each(|record| push(&mut words, |to| record.emit(to)));
+        self.records.iter().for_each(|record| push(&mut words, |to| record.emit(to)));
+        field_bytes(&words).collect()
     }
 
-    /// Appends a record of the client.
-    pub(in crate::mount) fn push_client(&mut self, tag: Tag, fields: &[u64]) {
-        push(&mut self.client, tag as u64, fields);
-    }
-
-    /// Passes each of those to `import`. An error names the record that was refused.
+    /// Passes each record of the client to `import`. An error names the record that was refused.
     pub(in crate::mount) fn import_client(
         &self,
-        mut import: impl FnMut(Tag, &[u64]) -> Result<(), ImportError>,
+        mut import: impl FnMut(&export::Record) -> Result<(), ImportError>,
     ) -> Result<(), String> {
-        for_each(&self.client, |number, fields| {
-            import(Tag::parse(number).ok_or(ImportError::Unknown)?, fields)
+        self.client.iter().try_for_each(|record| {
+            import(record).map_err(|error| refusal(record.emit(&mut Vec::new()), error))
         })
     }
 }
 
-fn push(words: &mut Vec<u64>, number: u64, fields: &[u64]) {
-    words.extend([number, fields.len() as u64]);
+fn push(words: &mut Vec<u64>, emit: impl FnOnce(&mut Vec<u64>) -> u64) {
+    let mut fields = Vec::new();
+    words.extend([emit(&mut fields), fields.len() as u64]);
     words.extend(fields);
+}
+
+fn refusal(number: u64, error: ImportError) -> String {
+    format!("a record of type {number} in the state {error}")
 }
 
 fn for_each(
@@ -63,7 +64,7 @@ fn for_each(
     mut visit: impl FnMut(u64, &[u64]) -> Result<(), ImportError>,
 ) -> Result<(), String> {
     while let [number, after @ ..] = words {
-        let refused = |error| format!("a record of type {number} in the state {error}");
+        let refused = |error| refusal(*number, error);
         let parts = after
             .split_first()
             .and_then(|(len, fields)| fields.split_at_checked(usize::try_from(*len).ok()?));
@@ -76,13 +77,13 @@ fn for_each(
 
 #[cfg(test)]
 mod tests {
-    use super::{Record, State, Tag, field_bytes};
+    use super::{Record, State, export, field_bytes};
     use outrider_core::format::Ino;
 
     #[test]
     fn unknown_and_truncated_records_are_refused() {
         let (mut state, bytes) = (State::default(), |words| Vec::from_iter(field_bytes(words)));
-        state.push_client(Tag::Loans, &[7]);
+        state.client.push(export::Record::Loans { number: 7 });
         state.records.push(Record::Acls { first: Ino(64), bits: 5 });
         assert_eq!(state.to_bytes(), bytes(&[5, 1, 7, 69, 2, 64, 5]));
         assert_eq!(State::parse(&state.to_bytes()), Ok(state));

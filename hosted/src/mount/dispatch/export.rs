@@ -41,7 +41,7 @@ impl MountNode {
         state: &State,
         crash_state: &CrashState,
     ) -> Result<(), String> {
-        state.import_client(|tag, fields| self.mount.import(now, tag, fields))?;
+        state.import_client(|record| self.mount.import(now, record))?;
         state.records.iter().for_each(|record| self.rejoin.import(record));
         self.rejoin.set_crash_state(crash_state);
         Ok(())
@@ -98,7 +98,7 @@ impl Dispatcher<Handle<MountNode>> {
                 {
                     return Err(Busy::Client(Obstacle::Requests));
                 }
-                let sink = &mut |tag, fields: &[u64]| state.push_client(tag, fields);
+                let sink = &mut |record| state.client.push(record);
                 client.mount.export(sink).map_err(Busy::Client)?;
                 let records = &mut state.records;
                 client.rejoin.export(records);

@@ -26,7 +26,7 @@ pub fn try_reload(world: &mut World, host: HostId, limits: MountLimits, holds_ca
     let successor = world.with(host, |platform: &mut Platform, _| {
         platform.holds_calls = holds_calls;
         platform.mount.prepare_export();
-        platform.hand_over(limits)
+        platform.export(limits)
     });
     successor.flatten().map(|successor| world.replace_process(host, successor)).is_some()
 }

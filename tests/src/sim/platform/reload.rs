@@ -13,7 +13,7 @@ use outrider_core::client::mount::{MountConfig, MountLimits};
 use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::format::export::Tag;
+use outrider_core::format::export::Record;
 use outrider_core::format::item::Time;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
@@ -38,7 +38,7 @@ struct Kept {
 pub struct Successor {
     config: MountConfig,
     limits: MountLimits,
-    records: Vec<(Tag, Vec<u64>)>,
+    records: Vec<(u64, Vec<u64>)>,
     kept: RefCell<Option<Kept>>,
 }
 
@@ -71,12 +71,16 @@ impl Platform {
 
     /// Exports the mount, if nothing prevents that. The node must then be
     /// [replaced](crate::sim::world::World::replace_process) at once.
-    pub fn hand_over(&mut self, limits: MountLimits) -> Option<Successor> {
+    pub fn export(&mut self, limits: MountLimits) -> Option<Successor> {
         let mut records = Vec::new();
         if self.running.len() != self.mount.file_lock_calls() {
             return None;
         }
-        self.mount.export(&mut |tag, fields| records.push((tag, fields.to_vec()))).ok()?;
+        let mut sink = |record: Record| {
+            let mut fields = Vec::new();
+            records.push((record.emit(&mut fields), fields));
+        };
+        self.mount.export(&mut sink).ok()?;
         let kept = Kept {
             waiting: take(&mut self.waiting),
             running: take(&mut self.running),
@@ -103,9 +107,10 @@ impl Program for Successor {
         boot.entropy.fill(&mut config.secret);
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut new = Platform::carve(&mut arena, &self.limits, &config).expect("the same limits");
-        for (tag, fields) in &self.records {
-            let imported = new.mount.import(boot.now, *tag, fields);
-            imported.unwrap_or_else(|error| panic!("{tag:?} {fields:?} {error}"));
+        for (number, fields) in &self.records {
+            let record = Record::parse(*number, fields).ok().flatten().expect("it was exported");
+            let imported = new.mount.import(boot.now, &record);
+            imported.unwrap_or_else(|error| panic!("{record:?} {error}"));
         }
         let kept = self.kept.take().expect("it starts once");
         (new.waiting, new.running, new.done) = (kept.waiting, kept.running, kept.done);

@@ -15,7 +15,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Body, Park, Stage};
 use crate::client::op::{Op, OpError, Reply, Request};
 use crate::format::Ino;
-use crate::format::export::{ImportError, Sink, Tag, known, narrow};
+use crate::format::export::{Record, Sink};
 use crate::lock::client::LockClient;
 use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
@@ -52,21 +52,14 @@ impl StaleRetries {
     }
 
     /// Records that the thread's call has used its one retry.
-    fn expect_retry(&mut self, now: Instant, pid: u32) {
+    pub(crate) fn expect_retry(&mut self, now: Instant, pid: u32) {
         // While the list is full, every request counts as a possible retry.
         let _ = self.0.push_back(StaleRetry { pid, at: now, from: None });
     }
 
     /// Exports the threads that have used their retry.
     pub(crate) fn export(&self, sink: &mut Sink<'_>) {
-        self.0.iter().for_each(|it| sink(Tag::StaleRetry, &[it.pid.into(), it.at.0]));
-    }
-
-    /// Imports one of them.
-    pub(crate) fn import(&mut self, fields: &[u64]) -> Result<(), ImportError> {
-        let [pid, at] = known(fields)?;
-        self.expect_retry(Instant(at), narrow(pid)?);
-        Ok(())
+        self.0.iter().for_each(|it| sink(Record::StaleRetry { pid: it.pid, at: it.at }));
     }
 
     /// Handles a finished request. If it was a retry, its thread may get ESTALE again, unless the
