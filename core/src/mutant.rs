@@ -192,7 +192,7 @@ mutants! {
     SplitHostPreemptible,
     /// A preempt counts against a server that has not published that it is preemptible.
     AnyServerPreempted,
-    /// A server with a write gate is preemptible although guests write through its host's paths.
+    /// A server with a write barrier is preemptible although guests write through its host's paths.
     HypervisorPreemptible,
     /// The fencing program waits for as long as any preempt is awaited.
     PreemptsStarveProgram,

@@ -30,9 +30,9 @@
 //!
 //! ```text
 //!            create, blind change
-//!          +------------------------------------+        +--- batch failed ---+
+//!          +------------------------------------+        +---- batch failed -----+
 //!          |                                    v        v                       |
-//!   (none) --- fill ---> clean --- change ---> dirty - copied for a batch --> in flight
+//!   (none) --- fill ---> clean --- change ---> dirty -- copied for a batch ----> in flight
 //!      ^                 |   ^                  |                                |   |
 //!      +-- evicted, -----+   +---- durable, and not changed since the copy ------|---+
 //!      |   invalidated                          |                                |
@@ -211,7 +211,7 @@ pub struct ItemCache<'m> {
     protected: List,
     dirty_items: u32,
     dirty_chunks: u32,
-    /// The current limits on dirty items and chunks: see [`narrow`](Self::narrow).
+    /// The current limits on dirty items and chunks: see [`set_dirty_max`](Self::set_dirty_max).
     dirty_max: (u32, u32),
     /// The generation of new changes.
     open: Generation,

@@ -46,7 +46,7 @@
 //!
 //! # Invariants
 //!
-//! * Every accepted request gets one [`Answer::Done`], which returns its buffer. An [`Op::Forget`]
+//! * Every accepted request gets one `Answer::Done`, which returns its buffer. An `Op::Forget`
 //!   is always accepted and gets none.
 //! * After the lease has expired, no read result is returned and no I/O is submitted. The lease
 //!   runs from when its renewal was *sent*, or from the leader's last observed write to the device
@@ -55,7 +55,7 @@
 //!   middle of a multi-step change or of a transfer.
 //! * A suspended mount keeps its state and waits. Changes that are not durable are lost only if it
 //!   is evicted, if it withdraws after [a lost write](Refusal::LostWrite), or if the server refuses
-//!   its transactions permanently. Every request then fails with [`OpError::Io`].
+//!   its transactions permanently. Every request then fails with `OpError::Io`.
 //! * The item cache and the reader learn a grant's root before the lock admits any operation.
 //! * A read-only mount changes no item, borrows nothing and writes nothing to the device. Its only
 //!   transactions are empty ones, which advance its sequence number.

@@ -605,9 +605,7 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::PreemptNotVerified | Mutant::SplitHostPreemptible => {
             (None, Detector::Script(scripted::reservations::TWO_GATEWAYS))
         }
-        Mutant::AnyServerPreempted => {
-            (None, Detector::Script(scripted::reservations::UNGATED_LEADER))
-        }
+        Mutant::AnyServerPreempted => (None, Detector::Script(scripted::reservations::NO_BARRIER)),
         Mutant::HypervisorPreemptible => {
             (None, Detector::Script(scripted::reservations::HYPERVISOR))
         }

@@ -223,7 +223,7 @@ pub const ALL: &[Script] = &[
     reservations::POWER_LOST,
     reservations::LONE_LEADER,
     reservations::HYPERVISOR,
-    reservations::UNGATED_LEADER,
+    reservations::NO_BARRIER,
     reservations::TWO_GATEWAYS,
     reservations::PREEMPTS_HANG,
     reservations::QUEUED_IN_DEVICE,

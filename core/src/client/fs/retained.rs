@@ -42,7 +42,7 @@ pub(in crate::client) struct Retained<'m> {
     files: FileSet,
     /// By the lock's slot. A grant without an entry is newer than the set, and retains all of it.
     by_lock: LazyVec<'m, UnderGrant>,
-    /// During an import, the epochs of the [`Tag::Retention`] record.
+    /// During an import, the epochs of the [`Record::Retention`].
     imported: [Epoch; 2],
     /// The kernel has been given pages of a retained file.
     has_pages: bool,

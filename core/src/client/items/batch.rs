@@ -1,10 +1,10 @@
 //! Batches: the dirty items that a transaction takes, and their return to the clean state.
 //!
 //! ```text
-//!               begin_batch        last advance_batch
+//!               begin_batch           last advance_batch
 //!      +-> Idle --------------> Copying --------------> InFlight
 //!      |                           |                       |  |
-//!      | step: no item left        | batch_failed       |  | batch_done
+//!      | step: no item left        | batch_failed          |  | batch_done
 //!      +---- Ending (not durable) <+-----------------------+  |
 //!      +---- Ending (durable) <-------------------------------+
 //! ```

@@ -191,7 +191,9 @@ impl Server<'_> {
             ClientRequest::Holders(query) => locks.report_holders(asked, &query, clients),
             ClientRequest::Clients(from) => self.report_clients(now, asked, from),
             ClientRequest::Waits(skip) => self.report_waits(now, asked, skip),
-            ClientRequest::Statfs => self.clients.answer(asked, Ok(self.statfs())),
+            ClientRequest::Statfs => {
+                self.clients.answer(asked, Ok(ServerAnswer::Statfs(self.statfs())));
+            }
             ClientRequest::Health => self.clients.answer(asked, Ok(self.health(now))),
             ClientRequest::Status => self.clients.answer(asked, Ok(self.status(now))),
         }

@@ -23,7 +23,7 @@ fn ms(time: Duration) -> u32 {
 }
 
 impl Server<'_> {
-    pub(super) fn statfs(&self) -> ServerAnswer<'static> {
+    pub(super) fn statfs(&self) -> Statfs {
         let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
         let mounted = |member: &&Member| member.is_mounted();
@@ -36,11 +36,11 @@ impl Server<'_> {
             .map(|member| member.lent[0] + member.lent[1] + member.trimming)
             .sum();
         let free = trees.free.free_blocks() + self.store.freed_blocks();
-        ServerAnswer::Statfs(Statfs {
+        Statfs {
             blocks,
             blocks_free: (free + lent).saturating_sub(self.store.floors().data()),
             ino_next: trees.next_ino,
-        })
+        }
     }
 
     pub(super) fn status(&self, now: Instant) -> ServerAnswer<'static> {

@@ -176,10 +176,10 @@ fn hypervisor() -> Result<(), Violation> {
 
 /// A leader without a barrier is paused with a commit in its host's queue. Its host is preempted
 /// for a mount, and registers again before the leader resumes.
-pub const UNGATED_LEADER: Script =
-    Script { name: "the host of a leader without a barrier is preempted", run: ungated_leader };
+pub const NO_BARRIER: Script =
+    Script { name: "the host of a leader without a barrier is preempted", run: no_barrier };
 
-fn ungated_leader() -> Result<(), Violation> {
+fn no_barrier() -> Result<(), Violation> {
     let mut stage = start_with(SERVER, 2, |_, device| device.ungated = Some(SERVER))?;
     device(&stage.world, |device| device.queues_in_device = Some(false));
     stage.sync("file")?;
