@@ -17,6 +17,7 @@
 //! peer through TCP.
 
 use core::ops::{BitOr, BitOrAssign};
+use heapless::Deque;
 use outrider_hal::{BlockRequest, Completion, Endpoint, Instant, StreamId};
 
 /// An input to a node.
@@ -151,6 +152,34 @@ impl<T: Into<Next>> BitOrAssign<T> for Next {
     }
 }
 
+/// The actions of a node that its driver has not taken yet.
+///
+/// A node whose queue is full may have more. It needs a step when the driver has made room, and not
+/// before: a driver that waits for a busy device would never sleep.
+#[derive(Default)]
+pub(crate) struct ActionQueue<'m>(Deque<Action<'m>, 64>);
+
+impl<'m> ActionQueue<'m> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub(crate) fn is_full(&self) -> bool {
+        self.0.is_full()
+    }
+
+    /// Adds an action to a queue that is not full.
+    pub(crate) fn push(&mut self, action: Action<'m>) {
+        assert!(self.0.push_back(action).is_ok(), "the queue is not full");
+    }
+
+    /// Takes the oldest action, and makes the node's `next` step due if the queue was full.
+    pub(crate) fn pop(&mut self, next: &mut Next) -> Option<Action<'m>> {
+        *next |= Next::again_if(self.is_full());
+        self.0.pop_front()
+    }
+}
+
 /// A server, a mount or a voter, as its driver sees it.
 pub trait Node<'m> {
     /// Records an event. This is cheap: [`step`](Self::step) does the resulting work.
@@ -159,7 +188,8 @@ pub trait Node<'m> {
     /// Does a bounded amount of work, including what has become due by `now`.
     fn step(&mut self, now: Instant) -> More;
 
-    /// Returns the next action. The driver executes actions in this order.
+    /// Returns the next action. The driver executes actions in this order, and calls
+    /// [`poll_timeout`](Self::poll_timeout) afterwards.
     fn poll_action(&mut self) -> Option<Action<'m>>;
 
     /// Returns the time at which `step` must be called even if no event occurs.

@@ -72,7 +72,7 @@ use crate::format::wire::PAYLOAD_BYTES_MAX;
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
 use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
-use crate::node::{Action, Event, More, Next, Node};
+use crate::node::{Action, ActionQueue, Event, More, Next, Node};
 use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::reservation::{Mode, Passage, Registration};
 use crate::store::Store;
@@ -89,7 +89,6 @@ use commits::Commits;
 use compaction::Compactions;
 use dispatch::transfers::Transfers;
 use freeze::Freeze;
-use heapless::Deque;
 use locks::LockServices;
 use locks::orphans::Orphans;
 use log::Log;
@@ -106,9 +105,6 @@ use settings::SettingsState;
 use status::readers::Readers;
 use status::waiters::Waiters;
 use trace::ElectionTrace;
-
-/// Capacity of the queue of actions that the driver has not polled.
-const ACTIONS: usize = 64;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Phase {
@@ -147,7 +143,7 @@ pub struct Server<'m> {
     /// When the parts need their next step, as they have said in the last.
     next: Next,
     transfers: Transfers<'m>,
-    actions: Deque<Action<'m>, ACTIONS>,
+    actions: ActionQueue<'m>,
     /// The buffer for the message that is being handled.
     inbox: Option<&'m mut [u8; PAYLOAD_BYTES_MAX]>,
 
@@ -240,7 +236,7 @@ impl<'m> Server<'m> {
             serving_since: Instant(0),
             next: Next::Idle,
             transfers: Transfers::default(),
-            actions: Deque::new(),
+            actions: ActionQueue::default(),
             inbox: arena.one([0; PAYLOAD_BYTES_MAX])?,
             voter,
             store,
@@ -508,7 +504,7 @@ impl<'m> Node<'m> for Server<'m> {
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front().inspect(|action| self.log.tracer.on_action(action))
+        self.actions.pop(&mut self.next).inspect(|action| self.log.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {

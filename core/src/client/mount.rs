@@ -62,7 +62,7 @@
 
 use crate::arena::Arena;
 use crate::mutant::{Mutant, is_active};
-use crate::node::{Action, Event, More, Next, Node};
+use crate::node::{Action, ActionQueue, Event, More, Next, Node};
 use bad_blocks::BadBlocks;
 use commit::Commit;
 use commit::syncs::Syncs;
@@ -72,7 +72,6 @@ use declarations::Declarations;
 use device::{Flushes, TAG_DEVICE_CHECK, TAG_WATCHER};
 use engine::Engine;
 use freeze::Freeze;
-use heapless::Deque;
 use link::Link;
 use locks::file_locks;
 use locks::revoke::Revokes;
@@ -137,9 +136,6 @@ pub use snapshot::SnapshotVolume;
 pub use status::MountState;
 pub use trimmer::discard_unit::DiscardUnit;
 
-/// Capacity of the queue of pending actions.
-const ACTIONS: usize = 64;
-
 /// A protocol violation by the server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Violation;
@@ -172,7 +168,7 @@ pub struct Mount<'m> {
     snapshot: Option<LocalServer>,
 
     // The interface to the platform.
-    actions: Deque<Action<'m>, ACTIONS>,
+    actions: ActionQueue<'m>,
     flushes: Flushes,
     allocating: AllocatingWrites,
     reload: Reload,
@@ -221,7 +217,7 @@ impl<'m> Mount<'m> {
             trimmer: Trimmer::new(config),
             waiters: Waiters::carve(arena, limits.requests)?,
             snapshot: None,
-            actions: Deque::new(),
+            actions: ActionQueue::default(),
             flushes: Flushes::default(),
             allocating: AllocatingWrites::default(),
             reload: Reload::default(),
@@ -426,7 +422,7 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn poll_action(&mut self) -> Option<Action<'m>> {
-        self.actions.pop_front().inspect(|action| self.engine.tracer.on_action(action))
+        self.actions.pop(&mut self.next).inspect(|action| self.engine.tracer.on_action(action))
     }
 
     fn poll_timeout(&self) -> Option<Instant> {

@@ -85,10 +85,9 @@ impl<'m> Mount<'m> {
                 self.flushes.in_flight += 1;
                 self.allocating.on_flush_submitted();
             }
-            assert!(self.actions.push_back(action).is_ok(), "the queue is not full");
+            self.actions.push(action);
         }
-        // The queue is full: the driver must drain it first.
-        Next::Again
+        Next::Idle
     }
 
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {

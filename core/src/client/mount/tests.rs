@@ -32,7 +32,7 @@ use crate::net::{
     BufferLimits, Cluster, ClusterKey, Incoming, ServerSessions, ServerSessionsConfig,
     ServerSessionsEvent, ServerSessionsLimits, SessionLimits, Timing,
 };
-use crate::node::{Action, Event, Node};
+use crate::node::{Action, Event, More, Node};
 use crate::quorum;
 use core::net::Ipv6Addr;
 use core::time::Duration;
@@ -647,6 +647,18 @@ fn failed_transaction_is_retried_after_a_delay() {
     rig.run(Duration::from_secs(5));
     let tried = rig.transactions - before;
     assert!((5..=10).contains(&tried), "{tried} times");
+}
+
+#[test]
+fn full_action_queue_asks_for_a_step_only_when_it_has_room() {
+    let mut rig = Rig::mounted();
+    while !rig.mount.actions.is_full() {
+        rig.mount.actions.push(Action::Unlisten);
+    }
+    assert!((0..4).any(|_| rig.mount.step(rig.now) == More::No));
+    assert!(rig.mount.poll_timeout() > Some(rig.now));
+    assert!(rig.mount.poll_action().is_some());
+    assert!(rig.mount.poll_timeout().is_some_and(|at| at <= rig.now));
 }
 
 /// Committed items stay dirty until they are cleaned, which takes several steps.

@@ -84,10 +84,9 @@ impl<'m> Server<'m> {
             let Some(action) = self.next_action(now) else {
                 return self.listener.retry_at().into();
             };
-            assert!(self.actions.push_back(action).is_ok(), "capacity was checked");
+            self.actions.push(action);
         }
-        // The driver must drain the queue first.
-        Next::Again
+        Next::Idle
     }
 
     fn next_action(&mut self, now: Instant) -> Option<Action<'m>> {
@@ -184,7 +183,8 @@ impl<'m> Server<'m> {
     /// Submits the last flush of a term, if the action queue has room.
     pub(super) fn flush(&mut self) {
         let request = BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush };
-        if self.actions.push_back(Action::Block(request)).is_ok() {
+        if !self.actions.is_full() {
+            self.actions.push(Action::Block(request));
             self.transfers.in_flight += 1;
         }
     }

@@ -9,7 +9,7 @@ use crate::format::Term;
 use crate::format::quorum::{BootId, HostId, Incarnation, Slot};
 use crate::format::records::Pool;
 use crate::format::wire::message::{ClientRequest, Emitter, LoanRequest, Payload};
-use crate::node::Next;
+use crate::node::{Action, Next, Node};
 use crate::server::request::table::{Stage, Work};
 use crate::{net, quorum};
 
@@ -119,4 +119,15 @@ fn drained_lists_do_not_throttle_requests() {
     server.requests.drain = entering;
     let request = loan_request(1, [10, 0], 0);
     assert!(matches!(ask(&mut server, client, &request), Stage::Joined(_)));
+}
+
+#[test]
+fn full_action_queue_asks_for_a_step_only_when_it_has_room() {
+    let mut server = serving(Rig::new(9).store);
+    while !server.actions.is_full() {
+        server.actions.push(Action::Unlisten);
+    }
+    assert_eq!((server.step_actions(Instant(1)), server.next), (Next::Idle, Next::Idle));
+    assert!(server.poll_action().is_some());
+    assert_eq!(server.next, Next::Again);
 }
