@@ -22,7 +22,6 @@ use super::link::Link;
 use crate::error::Error;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::wire::ErrorCode;
-use crate::format::wire::greeting::FEATURE_BAD_BLOCKS;
 use crate::format::wire::message::{ClientRequest, Verdict};
 use crate::mutant::{Mutant, is_active};
 use crate::node::Next;
@@ -160,9 +159,8 @@ impl BadBlocks {
         mount: Conditions,
         link: &mut Link<'_>,
     ) -> Next {
-        let may_report = mount.lifecycle == Lifecycle::Mounted
-            && link.has_features(FEATURE_BAD_BLOCKS)
-            && !is_active(Mutant::BadBlockNotReported);
+        let may_report =
+            mount.lifecycle == Lifecycle::Mounted && !is_active(Mutant::BadBlockNotReported);
         let due = self.0.iter_mut().filter(|entry| may_report && entry.report == Report::Due);
         let Some(entry) = due.min_by_key(|entry| entry.not_before) else { return Next::Idle };
         if now < entry.not_before {

@@ -9,7 +9,7 @@ mod reach_probe;
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
 use crate::format::layout::spare_blkno;
-use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome};
+use crate::format::wire::message::{ClientAnswer, ClientRequest, Outcome, Payload};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::net::{ClientSessionLimits, Ticket};
 use client_info::ClientInfoState;
@@ -62,9 +62,10 @@ impl<'m> Link<'m> {
         self.leader.session.can_request(kind).is_ok()
     }
 
-    /// Queues a request. Returns false if the session cannot take it now.
+    /// Queues a request. Returns false if the session cannot take it now, or if the leader does not
+    /// know its kind.
     pub(super) fn send(&mut self, request: &ClientRequest<'_>) -> bool {
-        self.leader.session.request(request).is_ok()
+        self.has_features(request.kind().feature()) && self.leader.session.request(request).is_ok()
     }
 
     /// Answers a request of the leader.

@@ -514,6 +514,12 @@ impl Kind {
         self.properties().is_for_admin
     }
 
+    /// The feature with which the receiver must have greeted; 0 if it needs none.
+    #[must_use]
+    pub const fn feature(self) -> u64 {
+        self.properties().feature
+    }
+
     /// The features of the greeting that any kind requires.
     #[must_use]
     pub const fn all_features() -> u64 {

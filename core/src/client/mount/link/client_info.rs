@@ -6,8 +6,6 @@
 //!   platform updates it.
 
 use super::Link;
-use crate::format::wire::Kind;
-use crate::format::wire::greeting::FEATURE_CLIENT_INFO;
 use crate::format::wire::message::{ClientInfo, ClientRequest};
 use outrider_hal::Instant;
 
@@ -36,15 +34,11 @@ impl ClientInfoState {
 impl Link<'_> {
     /// Sends the client information if the leader supports it and does not have it.
     pub(crate) fn send_client_info(&mut self, now: Instant) {
-        let Some((given_at, client_info)) = self.client_info.info else { return };
-        let session = &mut self.leader.session;
-        let can = session.is_up() && session.has_features(FEATURE_CLIENT_INFO);
-        if self.client_info.is_sent || !can || session.can_request(Kind::SetClientInfo).is_err() {
-            return;
+        if let ClientInfoState { info: Some((given_at, info)), is_sent: false } = &self.client_info
+        {
+            let request = ClientRequest::SetClientInfo(info.after(now.since(*given_at)));
+            self.client_info.is_sent = self.send(&request);
         }
-        let client_info = client_info.after(now.since(given_at));
-        self.client_info.is_sent =
-            session.request(&ClientRequest::SetClientInfo(client_info)).is_ok();
     }
 
     /// Sets the client information.

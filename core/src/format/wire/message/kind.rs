@@ -68,7 +68,8 @@ impl Properties {
         Properties { needs_mounted: true, ..self }
     }
 
-    /// The request is sent only to a peer that has greeted with this feature.
+    /// Only a peer that has greeted with this feature knows the request. A mount's link sends it to
+    /// no other; the server and the commands must test the feature themselves.
     pub(super) const fn requires(self, feature: u64) -> Properties {
         Properties { feature, ..self }
     }
