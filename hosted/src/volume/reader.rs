@@ -4,7 +4,7 @@
 //!
 //! * Nothing is written. Corrupt metadata is reported, never interpreted.
 //! * With redundancy, a bad node or root is read from its copy.
-//! * A tree is read node by node and only while its keys ascend, so every traversal terminates.
+//! * A tree is read only while its keys ascend, and no node twice, so every traversal is bounded.
 
 use super::device::{DeviceReader, corruption_name};
 use super::exclusive::in_use::QuorumBlocks;
@@ -20,6 +20,7 @@ use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
 use outrider_repair::walk::{Place, Tree, Walk};
+use std::collections::HashSet;
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
 /// A volume opened for offline reading.
@@ -122,8 +123,12 @@ impl Volume {
     /// Visits each item of a tree in key order.
     pub(crate) fn each(&self, root: &Root, tree: Tree, each: &mut Each<'_>) -> Result<(), Failure> {
         let (mut walk, mut last) = (Walk::new(tree, &tree.root(root.fields())), Vec::new());
+        let mut visited = HashSet::new();
         while let Some(place) = walk.pop() {
             let corrupt = |what| self.corrupt(place.blkno(), what);
+            if !visited.insert(place.blkno().0) {
+                return Err(corrupt(Corruption::Order));
+            }
             let block = self.node(&place)?;
             for (key, value) in walk.enter(&place, Node::new(&block)) {
                 if !last.is_empty() && key <= &last[..] {
