@@ -274,6 +274,8 @@ mutants! {
     OrphansBeforeRecovery,
     /// An inode that a scan has found is deleted after one answer, even if it had a link then.
     ScannedOrphanNotConfirmed,
+    /// An orphan stays queued for ever if a reload that is then cancelled abandons its check.
+    AbandonedOrphanStaysQueued,
     /// Locks are granted before all recorded clients have reported their locks.
     GrantInRecovery,
     /// A lock is granted as soon as the revoke of a conflicting grant is sent.

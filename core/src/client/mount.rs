@@ -326,7 +326,7 @@ impl<'m> Mount<'m> {
         }
         aborts::end_interrupted(now, mount, engine);
         if mount.is_preparing_reload {
-            aborts::abandon_background(now, engine);
+            aborts::abandon_background(now, &mut self.orphans, engine);
         }
         self.waiters.end_awaits(now, mount, engine);
         let next = self.statfs.step(now, mount, &mut self.orphans, engine, link);

@@ -316,6 +316,9 @@ pub fn detectors(mutant: Mutant) -> Detectors {
         Mutant::EvictionRetryStaysDue => (None, Detector::Script(journals::UNREADABLE)),
         Mutant::EpochTrustedInFlight => (None, Detector::Script(journals::EPOCH_LANDS_TWICE)),
         Mutant::UnconfirmedKept => (None, Detector::Script(scripted::settings::NEVER_CONFIRMED)),
+        Mutant::AbandonedOrphanStaysQueued => {
+            (None, Detector::Script(scripted::orphans::RELOAD_CANCELLED))
+        }
         Mutant::ScannedOrphanNotConfirmed => {
             (None, Detector::Script(scripted::orphans::LINKED_TMPFILE))
         }

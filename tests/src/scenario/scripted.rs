@@ -193,6 +193,7 @@ pub const ALL: &[Script] = &[
     waiters::AWAITED,
     settings::NEVER_CONFIRMED,
     orphans::LINKED_TMPFILE,
+    orphans::RELOAD_CANCELLED,
     busy_loops::UNMOUNT,
     busy_loops::LATE_ANSWER,
     aborted_writes::INTERRUPTED,

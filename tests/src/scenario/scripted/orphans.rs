@@ -7,6 +7,8 @@ use crate::check::Violation;
 use crate::scenario::mount::MountProgram;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{NewMode, Op, Reply};
@@ -17,6 +19,38 @@ pub const LINKED_TMPFILE: Script =
     Script { name: "a scan finds a temporary file that is linked", run: linked_tmpfile };
 
 fn linked_tmpfile() -> Result<(), Violation> {
+    let (mut stage, file @ File { ino, .. }, scanner) = scanner_of_linked_tmpfile()?;
+    let has_asked = |at: &Platform| at.mount.counters().orphan_questions > 0;
+    stage.until("it asks", |world| world.guest(scanner).is_some_and(has_asked))?;
+    run(&mut stage.world, MILLI * 50)?;
+    let File { handle, .. } = open(&mut stage.world, WRITER, file)?;
+    call(&mut stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("file") })?;
+    run(&mut stage.world, SECOND * 3)?;
+
+    let read = begin(&mut stage.world, WRITER, Op::Read { ino, handle, at: 0, len: 9 });
+    let read = outcome(&mut stage.world, WRITER, read, MINUTE)?;
+    stage.require("the open file is intact", matches!(read, Some(Ok(it)) if it.data == b"data"))
+}
+
+/// A reload abandons the check of such an orphan, and is then cancelled.
+pub const RELOAD_CANCELLED: Script =
+    Script { name: "a cancelled reload has abandoned an orphan", run: reload_cancelled };
+
+fn reload_cancelled() -> Result<(), Violation> {
+    let (mut stage, _, scanner) = scanner_of_linked_tmpfile()?;
+    let tasks = |world: &World| world.guest(scanner).map(|at: &Platform| at.mount.requests());
+    stage.until("it checks the orphan", |world| tasks(world) == Some(1))?;
+    stage.world.with(scanner, |at: &mut Platform, _| at.mount.prepare_export());
+    stage.until("the check is abandoned", |world| tasks(world) == Some(0))?;
+    stage.world.with(scanner, |at: &mut Platform, now| {
+        at.mount.cancel_export();
+        at.mount.leave(now);
+    });
+    stage.await_state(scanner, MountState::Left)
+}
+
+/// A temporary file that was just linked, and a new mount whose query about it waits for a second.
+fn scanner_of_linked_tmpfile() -> Result<(Fixture, File, HostId), Violation> {
     let mut stage = Fixture::new(&[])?;
     let create = Op::Tmpfile { dir: ROOT, mode: NewMode { permissions: 0o600, umask: 0 } };
     let Reply::Created(attr, handle) = call(&mut stage.world, WRITER, create)?.reply else {
@@ -32,14 +66,5 @@ fn linked_tmpfile() -> Result<(), Violation> {
     let program = MountProgram::new(stage.volume, MountLimits::small());
     let scanner = stage.world.add_host("mount", program);
     stage.await_state(scanner, MountState::Mounted)?;
-    let has_asked = |at: &Platform| at.mount.counters().orphan_questions > 0;
-    stage.until("it asks", |world| world.guest(scanner).is_some_and(has_asked))?;
-    run(&mut stage.world, MILLI * 50)?;
-    let File { handle, .. } = open(&mut stage.world, WRITER, file)?;
-    call(&mut stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("file") })?;
-    run(&mut stage.world, SECOND * 3)?;
-
-    let read = begin(&mut stage.world, WRITER, Op::Read { ino, handle, at: 0, len: 9 });
-    let read = outcome(&mut stage.world, WRITER, read, MINUTE)?;
-    stage.require("the open file is intact", matches!(read, Some(Ok(it)) if it.data == b"data"))
+    Ok((stage, file, scanner))
 }

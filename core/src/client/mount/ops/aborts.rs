@@ -2,8 +2,10 @@
 
 use crate::client::mount::conditions::Conditions;
 use crate::client::mount::engine::Engine;
+use crate::client::mount::orphans::Orphans;
 use crate::client::mount::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, OpError, Reply};
+use crate::mutant::{Mutant, is_active};
 use outrider_hal::Instant;
 
 /// Aborts interrupted requests whose delay has expired. This needs no lease or server, since
@@ -51,13 +53,19 @@ pub(crate) fn fail_all(now: Instant, engine: &mut Engine<'_>) {
 
 /// Abandons deletions and releases, which can take long, while an export is wanted. Each of their
 /// changes is complete in itself, and a later scan finds what is left.
-pub(crate) fn abandon_background(now: Instant, engine: &mut Engine<'_>) {
+pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &mut Engine<'_>) {
     let rests = |stage: Stage| match stage {
         Stage::Ready => true,
         Stage::Parked(park) => park != Park::Zeroing,
         Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
     };
     while let Some(at) = engine.slots.find_background(rests) {
+        let body = engine.slots.body(at);
+        if let Some(ino) = body.deletes.filter(|_| body.task.confirms_orphan())
+            && !is_active(Mutant::AbandonedOrphanStaysQueued)
+        {
+            orphans.on_confirmed(ino, false);
+        }
         engine.end_task(now, at);
         engine.slots.wake_busy(at, None);
         engine.slots.end(at);
