@@ -15,6 +15,7 @@ import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 from archive import FAST, MIB, Site, free_port, until
 from hosts import OUTRIDER, run
@@ -254,6 +255,10 @@ def limits():
             assert user("pin", earlier) == user("pin", earlier) == (0, "")
             code, said = user("pin", later)
             assert code == 3 and "8.00 MiB, but its pins keep only" in said, (code, said)
+            # Commands that run at once all get the count, for one file or for several.
+            with ThreadPoolExecutor(6) as pool:
+                results = list(pool.map(lambda name: user("pin", name), [earlier, later] * 3))
+            assert all(code == 3 for code, _ in results), results
             assert user("unpin", ".")[0] == 0
         code, said = user("pin", "0")
         assert code == 3 and "pins keep only" in said, said

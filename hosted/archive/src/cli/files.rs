@@ -151,8 +151,10 @@ pub(super) fn pin(Options { selection, timeout }: &Options) -> Result<u8> {
         attempt().map_err(|error| outcome.failed.push(Failure::of(&node.shown, error))).is_ok()
     });
     let files = files(nodes);
-    outcome.failed.extend(room::check_pins(&files, *timeout));
+    let (failed, counts) = room::check_pins(&files);
+    outcome.failed.extend(failed);
     waits::recall(files, *timeout, &progress(BYTES_BAR), &mut outcome);
+    outcome.failed.extend(room::check_counts(counts, *timeout));
     outcome.show(selection.json, Some("recalled"))
 }
 
@@ -162,7 +164,13 @@ pub(super) fn unpin(selection: &Selection) -> Result<u8> {
     let bar = progress(FILES_BAR).with_message("unpinning");
     bar.set_length(nodes.len() as u64);
     for node in bar.wrap_iter(nodes.iter()) {
-        if let Err(error) = node.open().and_then(|file| owner::remove(file, PIN)) {
+        let unpin = |file| {
+            if !node.is_dir {
+                room::withdraw_count(&file)?;
+            }
+            owner::remove(file, PIN)
+        };
+        if let Err(error) = node.open().and_then(unpin) {
             outcome.failed.push(Failure::of(&node.shown, error));
         }
     }

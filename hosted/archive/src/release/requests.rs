@@ -22,7 +22,7 @@ use crate::record::Attributes;
 use crate::volume::Ino;
 use outrider_api::owner::{RELEASE_ANSWER, RELEASE_REQUEST};
 use rustix::io::Errno;
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 
@@ -54,8 +54,9 @@ pub(crate) struct Requests {
     waiting: Option<(Ino, u64)>,
     /// The same for this pass.
     first_waiting: Option<Ino>,
-    /// The users whose pins this pass has counted.
-    counted: Mutex<BTreeSet<u32>>,
+    /// The users whose pins this pass has counted, with the size if that was for the current page.
+    /// An earlier size may lack the pin of a later request.
+    counted: Mutex<BTreeMap<u32, Option<u64>>>,
 }
 
 impl Requests {
@@ -67,6 +68,7 @@ impl Requests {
             return Ok(false);
         };
         self.after = last;
+        lock(&self.counted).values_mut().for_each(|bytes| *bytes = None);
         let is_allowed = match may_release(cx) {
             Err(error @ Error::Volume { .. }) => return Err(error),
             // The other activities report what is wrong with the target.
@@ -110,10 +112,13 @@ impl Requests {
             return Ok(None);
         }
         let uid = cx.volume.stat(ino)?.uid;
-        if !lock(&self.counted).insert(uid) {
-            return Ok(Some(Outcome::AwaitsNextPass));
+        let mut counted = lock(&self.counted);
+        if let Some(bytes) = counted.get(&uid) {
+            return Ok(Some(bytes.map_or(Outcome::AwaitsNextPass, Outcome::Counted)));
         }
-        Ok(Some(Outcome::Counted(pins::count(cx.volume, uid)?)))
+        // A count that fails is not repeated either.
+        let known = counted.entry(uid).or_default();
+        Ok(Some(Outcome::Counted(*known.insert(pins::count(cx.volume, uid)?))))
     }
 
     fn end_pass(&mut self, now_ms: u64) {

@@ -2,6 +2,7 @@
 
 use super::tree::{Node, Pins};
 use super::{Failure, Listed};
+use crate::mounted::Mounted;
 use crate::release::PINNED_BYTES;
 use crate::report::{THRESHOLDS, Thresholds, log};
 use crate::volume::{BLOCK, LOCK_FILE, Space};
@@ -9,6 +10,7 @@ use indicatif::HumanBytes;
 use outrider_api::owner::{self, RELEASE_ANSWER, RELEASE_REQUEST};
 use outrider_api::{self as api, Errno};
 use std::collections::BTreeMap;
+use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
 /// Files that the agent keeps for this long after their stage are worth their recall.
@@ -26,8 +28,16 @@ pub(super) fn check_recall(files: &[Node]) -> Vec<Failure> {
     groups(files.iter(), |node| node.id.0).filter_map(judge).collect()
 }
 
-/// The same for the limit on each user's pins, with these files and all that were pinned earlier.
-pub(super) fn check_pins(files: &[Node], timeout: Duration) -> Vec<Failure> {
+/// A count of one user's pins that the agent was asked for.
+pub(super) struct Count {
+    node: Node,
+    limit: u64,
+    request: api::Result<()>,
+}
+
+/// The same for the limit on each user's pins, with these files alone. Where they fit, asks the
+/// agent to count the earlier pins too.
+pub(super) fn check_pins(files: &[Node]) -> (Vec<Failure>, Vec<Count>) {
     let (mut pins, mut failed, mut asked) = (Pins::default(), Vec::new(), Vec::new());
     // A pin of root has no limit, and is the only one that covers a file of root.
     let is_limited = |node: &&Node| {
@@ -39,25 +49,28 @@ pub(super) fn check_pins(files: &[Node], timeout: Duration) -> Vec<Failure> {
             let limit = space.percent(agent.pin_limit);
             let found = excess(&files, limit, |_, _| Ok(true));
             if found.is_none() {
-                asked.push((first, limit, ask_for_count(first)));
+                asked.push(Count { node: first.clone(), limit, request: ask_for_count(first) });
             }
             judge_pins(first, found?.0, limit)
         };
         failed.extend(failure(first, room(first).map(|room| room.and_then(judge))));
     }
+    (failed, asked)
+}
+
+/// The users whose counts exceed their limit. Remarks on each count that the agent has not given.
+pub(super) fn check_counts(counts: Vec<Count>, timeout: Duration) -> Vec<Failure> {
     let deadline = Instant::now() + timeout.min(COUNT_TIMEOUT);
-    for (node, limit, request) in asked {
-        let why = match request.and_then(|()| await_count(node, deadline)) {
-            Ok(Some(bytes)) => {
-                failed.extend(failure(node, Ok(judge_pins(node, bytes, limit))));
-                continue;
-            }
-            Ok(None) => "no agent has done that in time".to_owned(),
+    let judge = |Count { node, limit, request }| {
+        let why = match request.and_then(|()| await_count(&node, deadline)) {
+            Ok(Ok(bytes)) => return failure(&node, Ok(judge_pins(&node, bytes, limit))),
+            Ok(Err(why)) => why.to_owned(),
             Err(error) => error.to_string(),
         };
         log(&format!("the earlier pins of user {} are not counted: {why}", node.uid));
-    }
-    failed
+        None
+    };
+    counts.into_iter().filter_map(judge).collect()
 }
 
 fn groups<'n, K: Ord>(
@@ -83,16 +96,38 @@ fn ask_for_count(node: &Node) -> api::Result<()> {
     owner::set(&file, RELEASE_REQUEST)
 }
 
-/// Its answer in bytes, if that comes in time. Leaves neither the request nor the answer behind.
-fn await_count(node: &Node, deadline: Instant) -> api::Result<Option<u64>> {
+/// Its answer in bytes, or why there is none. The answer stays, since other commands may wait for
+/// it too.
+fn await_count(node: &Node, deadline: Instant) -> api::Result<Result<u64, &'static str>> {
     let file = node.open()?;
-    while owner::get(&file, RELEASE_REQUEST)?.is_some() && Instant::now() < deadline {
+    // Only root can look at the agents' lock.
+    let may_answer = Mounted::open(&node.path, false).and_then(|it| it.is_locked()) != Ok(false);
+    loop {
+        let is_asked = owner::get(&file, RELEASE_REQUEST)?.is_some();
+        let answer = owner::get(&file, RELEASE_ANSWER)?.unwrap_or_default();
+        if !answer.is_empty() {
+            let text = String::from_utf8_lossy(&answer);
+            let bytes = text.strip_prefix(PINNED_BYTES).and_then(|it| it.parse().ok());
+            return Ok(bytes.ok_or("the agent cannot do that; it may be of an older version"));
+        }
+        if !may_answer || Instant::now() >= deadline {
+            return withdraw_count(&file).map(|()| Err("no agent has done that in time"));
+        }
+        if !is_asked {
+            // Another command has reset the answer, or has withdrawn the request.
+            ask_for_count(node)?;
+        }
         std::thread::sleep(COUNT_PAUSE);
     }
-    owner::remove(&file, RELEASE_REQUEST)?;
-    let answer = owner::get(&file, RELEASE_ANSWER)?.unwrap_or_default();
-    owner::remove(&file, RELEASE_ANSWER)?;
-    Ok(String::from_utf8_lossy(&answer).strip_prefix(PINNED_BYTES).and_then(|it| it.parse().ok()))
+}
+
+/// Removes an unanswered request for a count, which an older agent would take for a release.
+pub(super) fn withdraw_count(file: &OwnedFd) -> api::Result<()> {
+    if owner::get(file, RELEASE_ANSWER)?.is_some_and(|answer| answer.is_empty()) {
+        owner::remove(file, RELEASE_REQUEST)?;
+        owner::remove(file, RELEASE_ANSWER)?;
+    }
+    Ok(())
 }
 
 /// `None` if no agent has published any, or the mount does not show the lock file to this user.
