@@ -36,6 +36,10 @@ mod offline;
 pub mod owner;
 #[doc(hidden)]
 pub mod panics;
+#[doc(hidden)]
+pub mod plural;
+#[doc(hidden)]
+pub mod polling;
 pub mod quota;
 mod sys;
 mod tags;

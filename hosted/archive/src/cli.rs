@@ -17,6 +17,7 @@ use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use outrider_api::escape::plain;
 use outrider_api::metrics_http;
+use outrider_api::plural::{agreeing, plural};
 use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -249,17 +250,20 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
     let mut lines: Vec<String> = found.bad.iter().map(line).collect();
     lines.extend(found.unchecked.iter().cloned());
     lines.push(format!(
-        "{} files, {}, {} catalogs: {} bad objects, {} rewritten",
-        found.files,
+        "{}, {}, {}: {}, {} rewritten",
+        plural(found.files, "file"),
         HumanBytes(found.bytes),
-        found.catalogs,
-        found.bad.len(),
+        plural(found.catalogs, "catalog"),
+        plural(found.bad.len(), "bad object"),
         found.bad.len() - left
     ));
     show(pass.json, &found, &lines)?;
     match found.unchecked.len() {
         0 => Ok(code(left == 0)),
-        count => Err(Error::Store(format!("{count} files are not checked; try again later"))),
+        count => {
+            let files = agreeing(count, "file is", "files are");
+            Err(Error::Store(format!("{files} not checked; try again later")))
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use crate::objects::put_verified;
 use crate::record::{Record, Window, bytes_of};
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
+use outrider_api::polling::Polling;
 use rustix::io::Errno;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
@@ -55,13 +56,14 @@ pub(crate) fn read(cx: &Context<'_>, reader: &Reader<'_>, ranges: &[Range<u64>])
 
 /// `None` if a program does not give up its lease on the file within a second.
 fn open_to_rewrite<'a>(cx: &Context<'a>, ino: Ino) -> Result<Option<Reader<'a>>> {
-    for _ in 0..20 {
+    let polling = Polling::start(Duration::from_secs(1), Duration::from_millis(50));
+    loop {
         match cx.volume.open(ino) {
-            Err(error) if error.is_leased() => std::thread::sleep(Duration::from_millis(50)),
+            Err(error) if error.is_leased() && polling.pause() => {}
+            Err(error) if error.is_leased() => return Ok(None),
             opened => return opened.map(Some),
         }
     }
-    Ok(None)
 }
 
 /// Rewrites a window's object from the file. Returns false if the file no longer has that data

@@ -10,6 +10,7 @@ use crate::state::{self, REBUILD, STATUS, State};
 use crate::volume::{BLOCK, Ino, Volume, path_of};
 use indicatif::HumanBytes;
 use outrider_api::owner::PIN;
+use outrider_api::plural::plural;
 use prometheus::{Counter, Gauge, Registry, TextEncoder};
 use serde::Serialize;
 use std::collections::HashSet;
@@ -206,11 +207,31 @@ impl Status {
                 self.low_percent
             ),
             format!("catalog   {}", catalog.as_deref().unwrap_or("none")),
-            format!("to copy   {} files, {} failing", self.queued_files, self.failing_files),
-            format!("copied    {} files, {}", count.copied_files, bytes(count.copied_bytes)),
-            format!("released  {} files, {}", count.released_files, bytes(count.released_bytes)),
-            format!("pinned    {} files, {}", self.pinned_files, bytes(self.pinned_bytes)),
-            format!("staged    {}, {} refusals", bytes(count.staged_bytes), count.refusals),
+            format!(
+                "to copy   {}, {} failing",
+                plural(self.queued_files, "file"),
+                self.failing_files
+            ),
+            format!(
+                "copied    {}, {}",
+                plural(count.copied_files, "file"),
+                bytes(count.copied_bytes)
+            ),
+            format!(
+                "released  {}, {}",
+                plural(count.released_files, "file"),
+                bytes(count.released_bytes)
+            ),
+            format!(
+                "pinned    {}, {}",
+                plural(self.pinned_files, "file"),
+                bytes(self.pinned_bytes)
+            ),
+            format!(
+                "staged    {}, {}",
+                bytes(count.staged_bytes),
+                plural(count.refusals, "refusal")
+            ),
             format!("waiters   {}", self.waiters_total),
         ]);
         let name = |ino, path: &Option<String>| path.clone().unwrap_or(format!("inode {ino}"));

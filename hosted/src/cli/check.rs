@@ -18,6 +18,7 @@ use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
 use crate::volume::rereads::describe_unreadable;
 use clap::Args;
+use outrider_api::plural::plural;
 use outrider_core::check::{Check, Counts, Finding, Holder, Limit};
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Map, Value, json};
@@ -122,7 +123,8 @@ pub(super) fn check_with_progress(
     check_volume(device, rate, |check| {
         progress.show(|| {
             let Counts { runs, items, inodes, .. } = check.counts();
-            format!("checked {runs} runs, {items} items, {inodes} inodes")
+            let (runs, items) = (plural(runs, "run"), plural(items, "item"));
+            format!("checked {runs}, {items}, {}", plural(inodes, "inode"))
         });
     })
 }
@@ -213,13 +215,12 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
             format!("{name} has no errors in the blocks that could be read\n")
         }
         0 => format!(
-            "{name} is clean: {} inodes, {} items in {} runs, {} records in {} nodes, {} free \
-             blocks\n",
-            counts.inodes,
-            counts.items,
-            counts.runs,
-            counts.records,
-            counts.nodes,
+            "{name} is clean: {}, {} in {}, {} in {}, {} free blocks\n",
+            plural(counts.inodes, "inode"),
+            plural(counts.items, "item"),
+            plural(counts.runs, "run"),
+            plural(counts.records, "record"),
+            plural(counts.nodes, "node"),
             counts.blocks[Holder::Free as usize]
         ),
         errors => format!("{name} has {errors} errors; none were repaired\n"),

@@ -7,6 +7,8 @@ use std::io::{self, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+pub use outrider_api::polling::Polling;
+
 static PAUSED_NANOS: AtomicU64 = AtomicU64::new(0);
 
 /// The total time for which this machine has been paused since detection started.
@@ -31,31 +33,6 @@ impl Clock for BootClock {
         let now = clock_gettime(ClockId::Boottime);
         let seconds = now.tv_sec.cast_unsigned();
         Instant(seconds * 1_000_000_000 + now.tv_nsec.cast_unsigned()).plus(paused_time())
-    }
-}
-
-/// The pace and the time limit of a loop that waits for something that cannot wake it.
-#[derive(Debug, Clone, Copy)]
-pub struct Polling {
-    deadline: Instant,
-    interval: Duration,
-}
-
-impl Polling {
-    /// Starts the clock.
-    #[must_use]
-    pub fn start(timeout: Duration, interval: Duration) -> Polling {
-        Polling { deadline: BootClock.now().plus(timeout), interval }
-    }
-
-    /// Sleeps until the next attempt. Returns false at once if the time is up.
-    #[must_use]
-    pub fn pause(&self) -> bool {
-        let has_time = BootClock.now() < self.deadline;
-        if has_time {
-            std::thread::sleep(self.interval);
-        }
-        has_time
     }
 }
 

@@ -12,9 +12,9 @@ use outrider_core::format::quorum::{Incarnation, Slot, State, parse};
 use outrider_core::format::super_block::Super;
 use outrider_core::quorum::Slots;
 use outrider_hal::Endpoint;
+use outrider_hosted::platform::clock::Polling;
 use std::net::Ipv6Addr;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Poll interval for the quorum blocks.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -61,10 +61,10 @@ pub(crate) fn watch_slots(
     slots: Slots,
     runs: Option<Slot>,
 ) -> Result<Vec<ServerSlot>, Failure> {
-    let began = Instant::now();
-    let first = QuorumBlocks::read(reader)?;
     // A running server writes every half lease; a whole lease allows for delays.
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
+    let polling = Polling::start(lease, POLL_INTERVAL);
+    let first = QuorumBlocks::read(reader)?;
     let mut voters = Vec::new();
     for (slot, block) in first.iter().filter(|(slot, _)| slots.contains(*slot)) {
         let at = first.address(volume, slot).map_or(UNKNOWN, |address| address.endpoint);
@@ -81,8 +81,7 @@ pub(crate) fn watch_slots(
     }
     let is_awaited =
         |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);
-    while voters.iter().any(is_awaited) && began.elapsed() < lease {
-        sleep(POLL_INTERVAL);
+    while voters.iter().any(is_awaited) && polling.pause() {
         let now = QuorumBlocks::read(reader)?;
         for ((slot, before), (_, after)) in first.iter().zip(now.iter()) {
             if before.0 != after.0

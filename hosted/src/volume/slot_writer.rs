@@ -19,7 +19,7 @@ use outrider_core::quorum::{
     Config, Identity, Notice, Refusal, Role, Slots, Timing, Voter, VoterBlocks, slot_address,
 };
 use outrider_hal::{Block, BlockRequest, Clock, Completion};
-use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::clock::{BootClock, Polling};
 use outrider_hosted::platform::disk::Access;
 use outrider_repair::{Device, Retrying};
 use std::path::Path;
@@ -131,13 +131,13 @@ pub(crate) fn release(
         voter.set_address(address);
     }
     let mut visitor = Visitor { voter, device_blocks: reader.blocks(), end: None };
-    let deadline = BootClock.now().plus(RELEASE_TIMEOUT);
+    let polling = Polling::start(RELEASE_TIMEOUT, POLL_INTERVAL);
     loop {
         drive(&mut visitor, path, Access::ReadWrite, |_| {})?;
         match visitor.end {
             Some(Notice::Stopped(Ok(()))) => return Ok(Ok(())),
             Some(Notice::Refused(refusal)) => return Ok(Err(refusal)),
-            None if BootClock.now() < deadline => std::thread::sleep(POLL_INTERVAL),
+            None if polling.pause() => {}
             Some(_) | None => {
                 return Err(refused_write(
                     path,

@@ -11,6 +11,7 @@ use crate::report::log;
 use crate::volume::BLOCK;
 use indicatif::HumanBytes;
 use outrider_api::owner::{self, PIN};
+use outrider_api::plural::plural;
 use outrider_api::{self as api, Errno};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -102,7 +103,8 @@ impl Outcome {
         let moved = verb.map(|verb| format!(", {verb} {files} with {bytes}")).unwrap_or_default();
         log_failures(&self.failed);
         self.stopped.into_iter().for_each(log);
-        show(json, self, &[format!("{} files{moved}, {} failed", self.files, self.failed.len())])?;
+        let files = plural(self.files, "file");
+        show(json, self, &[format!("{files}{moved}, {} failed", self.failed.len())])?;
         Ok(if self.stopped.is_some() { DOWN } else { code(self.failed.is_empty()) })
     }
 }

@@ -9,6 +9,7 @@ use crate::error::{Error, Result};
 use crate::ledger::Retention;
 use crate::prune::{Request, prune};
 use indicatif::HumanBytes;
+use outrider_api::plural::plural;
 use std::io::{IsTerminal, Write, stderr, stdin};
 use std::time::{Duration, SystemTime};
 
@@ -62,10 +63,10 @@ pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) ->
     ];
     lines.extend((done.lost_files > 0).then(|| {
         format!(
-            "{} of that belong to {} files that vanished without a recorded deletion; bring them \
+            "{} of that belong to {} that vanished without a recorded deletion; bring them \
              back with outrider archive restore --lost, or add --discard-lost",
             HumanBytes(done.lost_bytes),
-            done.lost_files
+            plural(done.lost_files, "file")
         )
     }));
     lines.push(format!("the states of the last {words} stay{}", oldest.unwrap_or_default()));

@@ -17,6 +17,8 @@ use crate::restore::versions::{self, Version};
 use crate::state::{self, STATUS};
 use crate::{adoption, clock, restore};
 use indicatif::HumanBytes;
+use outrider_api::plural::{agreeing, plural};
+use outrider_api::polling::Polling;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -95,19 +97,19 @@ pub(super) struct Restore {
 pub(super) fn rebuild(place: &Place, options: &rebuild::Options, json: bool) -> Result<u8> {
     let (volume, target) = place.open(true)?;
     // `status` holds the lock for a moment.
-    let mut attempts = 0..20;
+    let polling = Polling::start(Duration::from_secs(2), Duration::from_millis(100));
     while !volume.try_lock()? {
-        let busy = || Error::Refused("an agent or a rebuild is running; stop it first".into());
-        attempts.next().ok_or_else(busy)?;
-        std::thread::sleep(Duration::from_millis(100));
+        if !polling.pause() {
+            return Err(Error::Refused("an agent or a rebuild is running; stop it first".into()));
+        }
     }
     let bar = progress(BAR);
     let done = rebuild::rebuild(&volume, &target, options, &bar).map_err(with_remedy)?;
     drop(bar);
     let first = format!(
-        "rebuilt {} directories and {} files, with {} offline, {}",
-        done.directories,
-        done.files,
+        "rebuilt {} and {}, with {} offline, {}",
+        agreeing(done.directories, "directory", "directories"),
+        plural(done.files, "file"),
         HumanBytes(done.offline_bytes),
         origin(&done)
     );
@@ -139,9 +141,9 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
     done.remarks.extend(remarks);
     drop(bar);
     let first = format!(
-        "restored {} directories and {} files, with {}, to {}{}",
-        done.directories,
-        done.files,
+        "restored {} and {}, with {}, to {}{}",
+        agreeing(done.directories, "directory", "directories"),
+        plural(done.files, "file"),
         HumanBytes(done.offline_bytes),
         options.to.join(name).display(),
         if options.lost { String::new() } else { format!(", {}", origin(&done)) }
@@ -199,15 +201,22 @@ fn origin(done: &Rebuilt) -> String {
 }
 
 fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
-    let displaced = format!("lost their names, and are in displaced-{}", done.catalog);
+    let displaced = |what| format!("{what} in displaced-{}", done.catalog);
+    let displaced = ["lost its name, and is", "lost their names, and are"].map(displaced);
     let notes = [
-        (done.outdated, "have older content"),
-        (done.uncopied, "are missing, because they were never copied"),
-        (done.failed, "are incomplete"),
-        (done.displaced, &displaced),
+        (done.outdated, "has older content", "have older content"),
+        (
+            done.uncopied,
+            "is missing, because it was never copied",
+            "are missing, because they were never copied",
+        ),
+        (done.failed, "is incomplete", "are incomplete"),
+        (done.displaced, &displaced[0], &displaced[1]),
     ];
-    let notes = notes.iter().filter(|(count, _)| *count > 0);
-    let notes = notes.map(|(count, what)| format!("{count} files {what}"));
+    let notes = notes.iter().filter(|(count, ..)| *count > 0);
+    let notes = notes.map(|(count, one, other)| {
+        agreeing(count, &format!("file {one}"), &format!("files {other}"))
+    });
     let quotas = done.lacks_quotas.then(|| rebuild::LACKS_QUOTAS.into());
     let remarks = done.remarks.iter().cloned();
     let lines: Vec<String> =

@@ -79,6 +79,9 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
     }
     match failing_files(volume, &State::read(volume)?)? {
         0 => Ok(()),
+        1 => Err(Error::Refused(
+            "1 file is not archived, or its copy is bad; see outrider archive status".into(),
+        )),
         count => Err(Error::Refused(format!(
             "{count} files are not archived, or their copies are bad; see outrider archive status"
         ))),

@@ -16,13 +16,14 @@ use crate::parallel::lock;
 use crate::report::{THRESHOLDS, log};
 use crate::state::{REBUILD, STATE};
 use crate::volume::{Ino, LOCK_FILE};
+use outrider_api::polling::Polling;
 use outrider_api::{self as api, XattrMode};
 use rustix::fs::{self, CWD, FlockOperation, Gid, Mode, OFlags, RenameFlags, Uid};
 use rustix::io::Errno;
 use std::fs::{File, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::sync::{Mutex, Once};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 const HOLDER: &str = "scoutfs.hide.archive.holder";
 const MODE: Mode = Mode::from_raw_mode(api::AGENT_FILE_MODE as u32);
@@ -118,16 +119,15 @@ impl LockFile {
 
     /// Whether this agent is to be the active one: it has got the lock, or no agent has that.
     pub(super) fn acquire(&self, api: &api::Volume) -> Result<bool> {
-        let start = Instant::now();
+        let polling = Polling::start(GRACE, PAUSE);
         while !self.try_lock(api)? {
             if self.is_holder_alive(api)? != Some(false) {
                 return Ok(false);
             }
-            if start.elapsed() > GRACE {
+            if !polling.pause() {
                 log(&format!("a program that is no agent has locked {LOCK_FILE}; ignoring that"));
                 return self.announce(api).map(|()| true);
             }
-            std::thread::sleep(PAUSE);
         }
         Ok(true)
     }

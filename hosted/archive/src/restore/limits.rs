@@ -16,6 +16,7 @@ use crate::rebuild::plan::is_uncopied;
 use crate::volume::{BLOCK, Ino, Limit, Volume, parse_limit};
 use indicatif::HumanBytes;
 use outrider_api::owner::path_of;
+use outrider_api::plural::plural;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::SEPARATE;
 use outrider_api::quota::{Account, AccountState};
@@ -153,7 +154,7 @@ fn excess(AccountState { account, limits, usage }: &AccountState) -> Option<Stri
     let figures = match (1..blocks).contains(&limits.blocks) {
         true => format!("{} of {}", bytes(blocks), bytes(limits.blocks)),
         false if (1..inodes).contains(&limits.inodes) => {
-            format!("{inodes} of {} inodes", limits.inodes)
+            format!("{inodes} of {}", plural(limits.inodes, "inode"))
         }
         false => return None,
     };

@@ -14,6 +14,7 @@ use crate::cli::progress::Progress;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_hosted::sys::escape::plain;
@@ -308,7 +309,8 @@ pub(super) fn scan(options: &ScanOptions) -> Result<(), Failure> {
         let step = quotas.count()?;
         let (next, end) = (step.next.get(), step.end.get());
         (counted, is_complete) = (counted + step.changed.get(), next >= end);
-        progress.show(|| format!("{}%, {counted} inodes counted", next / end.div_ceil(100).max(1)));
+        let percent = next / end.div_ceil(100).max(1);
+        progress.show(|| format!("{percent}%, {} counted", plural(counted, "inode")));
     }
     progress.erase();
     say(&format!("{}: all inodes are counted, {counted} of them now", plain(quotas.at.display())))

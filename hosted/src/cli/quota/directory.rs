@@ -7,6 +7,7 @@ use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::cli::progress::Progress;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use outrider_api::plural::plural;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
@@ -118,7 +119,7 @@ impl Directory {
             self.tree(id).assign(|ino, dir| {
                 visited += 1;
                 entered.insert(dir);
-                progress.show(|| format!("{visited} inodes visited"));
+                progress.show(|| format!("{} visited", plural(visited, "inode")));
                 Ok(ino != spared && quotas.assign(ino, dir, id)?)
             })
         };

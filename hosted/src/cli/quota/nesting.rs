@@ -18,6 +18,7 @@
 
 use super::names::{amount, bytes};
 use crate::size;
+use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::{
@@ -144,7 +145,7 @@ pub(super) fn used(usage: Usage) -> Amounts {
 }
 
 pub(super) fn show(resource: usize, amount: u64) -> String {
-    if resource == 0 { size::show(bytes(amount)) } else { format!("{amount} inodes") }
+    if resource == 0 { size::show(bytes(amount)) } else { plural(amount, "inode") }
 }
 
 /// The projects of a volume, and the steps that store the changes which were made to them.

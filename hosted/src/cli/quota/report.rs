@@ -9,6 +9,7 @@ use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::system_error;
 use clap::Args;
+use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
@@ -166,17 +167,14 @@ impl Figures {
 impl fmt::Display for Figures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (usage, [blocks, inodes]) = self.whole();
-        let of = |limit: u64, shown: String| {
-            if limit == 0 { String::new() } else { format!(" of {shown}") }
-        };
-        write!(
-            f,
-            "{}{}, {}{} inodes",
-            size::show(bytes(amount(usage.blocks))),
-            of(blocks, size::show(bytes(blocks))),
-            amount(usage.inodes),
-            of(inodes, inodes.to_string()),
-        )
+        write!(f, "{}", size::show(bytes(amount(usage.blocks))))?;
+        if blocks != 0 {
+            write!(f, " of {}", size::show(bytes(blocks)))?;
+        }
+        match inodes {
+            0 => write!(f, ", {}", plural(amount(usage.inodes), "inode")),
+            limit => write!(f, ", {} of {}", amount(usage.inodes), plural(limit, "inode")),
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 //! * JSON and the list have the exact bytes of every path.
 
 use crate::volume::closed;
+use outrider_api::plural::{agreeing, plural};
 use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
 use outrider_hosted::sys::escape::{plain, plain_lines};
@@ -56,7 +57,7 @@ impl Plan<'_> {
         }
         lines.extend(report.is_closed.then(|| closed::notice(&name)));
         if self.blocks == 0 {
-            lines.push(format!("{name} is clean: {} inodes", report.inodes));
+            lines.push(format!("{name} is clean: {}", plural(report.inodes, "inode")));
             return lines.join("\n") + "\n";
         }
         if report.missing_blocks > 0 {
@@ -64,7 +65,8 @@ impl Plan<'_> {
             lines.push(format!("{}; enlarge it", Error::TooFull { missing }));
         }
         let counts = OUTCOMES.map(|it| format!("{} {}", report.count(it), it.name())).join(", ");
-        lines.push(format!("{} inodes remain; {counts}", report.inodes));
+        let remaining = agreeing(report.inodes, "inode remains", "inodes remain");
+        lines.push(format!("{remaining}; {counts}"));
         let is_open_ended =
             !report.gaps.is_empty() || report.notes.iter().any(|note| note.may_lose_data);
         lines.push(match (report.to_restore().count(), is_open_ended) {

@@ -12,8 +12,7 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::open::{Claim, ClaimResult};
 use outrider_core::format::super_block::Super;
-use outrider_hal::Clock;
-use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::host::exclusive_open_name;
 use outrider_hosted::sys::log;
@@ -86,11 +85,10 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
 /// processes or invisible ones: a container has its own socket namespace.
 fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Failure> {
     let name = exclusive_open_name(volume, device);
-    let until = BootClock.now().plus(BUSY_TIMEOUT);
+    let polling = Polling::start(BUSY_TIMEOUT, RETRY_INTERVAL);
     loop {
         let tried =
             Claim::try_take(path, &name).map_err(|error| system_error(path, "open", &error))?;
-        let is_over = BootClock.now() >= until;
         match tried {
             ClaimResult::Taken(claim) => return Ok(Some(claim)),
             ClaimResult::Refused => {
@@ -101,6 +99,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
                     ));
                     return Ok(None);
                 }
+                let is_over = !polling.pause();
                 if is_over && has_foreign_users(path) {
                     return Err(in_use(path));
                 }
@@ -113,7 +112,7 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
                     return Ok(None);
                 }
             }
-            ClaimResult::Retry if is_over => {
+            ClaimResult::Retry if !polling.pause() => {
                 let (name, holders) = (path.display(), users(path));
                 let holders = holders.unwrap_or_else(|| "another user's process".to_owned());
                 return Err(Failure::new(format!(
@@ -123,7 +122,6 @@ fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Fail
             }
             ClaimResult::Retry => {}
         }
-        std::thread::sleep(RETRY_INTERVAL);
     }
 }
 
@@ -170,14 +168,14 @@ fn when_free<T>(
     act: impl Fn() -> io::Result<T>,
 ) -> Result<T, Failure> {
     let timeout = if device_number(path).is_some() { BUSY_TIMEOUT } else { Duration::ZERO };
-    let until = BootClock.now().plus(timeout);
+    let polling = Polling::start(timeout, RETRY_INTERVAL);
     loop {
         match act() {
             Err(error) if error.raw_os_error() != Some(taken.raw_os_error()) => {
                 return Err(system_error(path, doing, &error));
             }
-            Err(_) if BootClock.now() >= until => return Err(in_use(path)),
-            Err(_) => std::thread::sleep(RETRY_INTERVAL),
+            Err(_) if polling.pause() => {}
+            Err(_) => return Err(in_use(path)),
             Ok(done) => return Ok(done),
         }
     }

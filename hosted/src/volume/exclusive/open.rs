@@ -23,6 +23,7 @@
 //!   another process has it, root listens in the [runtime directory](runtime_dir) instead, and
 //!   other users share nothing. The claim itself never depends on the name.
 
+use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::host::runtime_dir;
 use rustix::fs::OFlags;
 use rustix::io::Errno;
@@ -40,7 +41,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Timeout for a holder to pass the descriptors.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -123,11 +124,15 @@ impl Claim {
 /// Creates the socket to which later processes connect. Only the holder of the exclusive open calls
 /// this, so any other socket of this name is stale or foreign.
 fn listen_at(name: &str) -> io::Result<UnixListener> {
-    let (address, until) = (SocketAddr::from_abstract_name(name)?, Instant::now() + EXIT_TIMEOUT);
-    while Instant::now() < until {
+    let address = SocketAddr::from_abstract_name(name)?;
+    let polling = Polling::start(EXIT_TIMEOUT, BIND_DELAY);
+    loop {
         match UnixListener::bind_addr(&address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse => std::thread::sleep(BIND_DELAY),
+            Err(error) if error.kind() == ErrorKind::AddrInUse => {}
             bound => return bound,
+        }
+        if !polling.pause() {
+            break;
         }
     }
     let private = private_path(name).and_then(|path| {

@@ -16,9 +16,9 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse, seq_after};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
+use outrider_hosted::platform::clock::Polling;
 use std::path::Path;
-use std::thread::sleep;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 /// Poll interval for a write to the quorum block.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -40,12 +40,11 @@ pub(super) fn serves_other_storage(path: &Path, volume: &Super, slot: Slot, here
     let devices = files.filter_map(|file| DeviceReader::open(&file).ok());
     let served: Vec<_> = devices.filter_map(|device| Some((version(&device)?, device))).collect();
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
-    let until = Instant::now() + lease * 2;
+    let polling = Polling::start(lease * 2, POLL_INTERVAL);
     let is_written_twice = |(first, device): &(u64, DeviceReader)| {
         version(device).is_some_and(|now| now != *first && now != seq_after(*first))
     };
-    while !served.is_empty() && Instant::now() < until {
-        sleep(POLL_INTERVAL);
+    while !served.is_empty() && polling.pause() {
         if served.iter().any(is_written_twice) {
             return page_cache::drop_all(path).is_empty()
                 && read().is_some_and(|after| after.0 == before.0);
