@@ -6,18 +6,16 @@
 mod bench;
 mod ci;
 mod cluster;
-mod guest;
 mod guests;
 mod image;
-mod interrupt;
 mod package;
 mod stress;
 mod tools;
 mod trace;
-mod wait;
 
 use clap::{Parser, Subcommand};
 use cluster::Kind;
+use outrider_cluster::{guest, interrupt, wait};
 use std::process::ExitCode;
 use tools::Failure;
 

@@ -1,36 +1,12 @@
 //! External programs that the tasks run, and their installation.
 
-use std::fmt::Display;
+pub(crate) use outrider_cluster::machine::{find, free_ports, mounted_below};
+pub(crate) use outrider_cluster::{Failure, output};
+use std::env;
 use std::io::IsTerminal;
-use std::net::{Ipv4Addr, TcpListener};
-use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::{env, fmt, fs};
-
-/// The reason why a task failed, in one line, with the remedy if there is one.
-#[derive(Debug)]
-pub(crate) struct Failure(pub(crate) String);
-
-impl Failure {
-    pub(crate) fn new(message: impl Display) -> Failure {
-        Failure(message.to_string())
-    }
-}
-
-impl From<Failure> for String {
-    fn from(failure: Failure) -> String {
-        failure.0
-    }
-}
-
-impl fmt::Display for Failure {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
 
 /// The root of the workspace.
 pub(crate) fn root() -> PathBuf {
@@ -97,31 +73,6 @@ pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {
     Ok(target().join("debug").join(name))
 }
 
-/// Ports of 127.0.0.1 that were free a moment ago. They are below the ephemeral range, so outgoing
-/// connections do not take them.
-pub(crate) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
-    const PORTS: Range<u16> = 10_000..32_000;
-    static ASKED: AtomicU16 = AtomicU16::new(0);
-    // Concurrent processes start at different ports.
-    let first = std::process::id().wrapping_mul(61);
-    let asked = || first.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed).into());
-    let port = |nth: u32| PORTS.start + (nth % u32::from(PORTS.end - PORTS.start)) as u16;
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    let free: Vec<u16> = PORTS.map(|_| port(asked())).filter(is_free).take(count).collect();
-    if free.len() < count {
-        return Err(Failure::new("no free port"));
-    }
-    Ok(free)
-}
-
-/// Whether something is mounted at or below `dir`. Reads the mount table, because the mount itself
-/// may not respond.
-pub(crate) fn mounted_below(dir: &Path) -> bool {
-    let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    let points = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-    points.map(|point| point.replace("\\040", " ")).any(|point| Path::new(&point).starts_with(dir))
-}
-
 /// Runs the command, which must succeed. `what` names it in messages.
 pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> {
     eprintln!("xtask: {what}");
@@ -132,19 +83,6 @@ pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> 
     }
 }
 
-/// Runs the command, which must succeed, and returns its output. `what` names it in messages.
-pub(crate) fn output(what: &str, command: &mut Command) -> Result<String, Failure> {
-    let output = command
-        .stderr(Stdio::inherit())
-        .output()
-        .map_err(|error| Failure(format!("cannot run {what}: {error}")))?;
-    if !output.status.success() {
-        return Err(Failure(format!("{what} failed: {}", output.status)));
-    }
-    String::from_utf8(output.stdout)
-        .map_err(|_| Failure(format!("the output of {what} is not UTF-8")))
-}
-
 /// A program that a task needs, and its Debian package.
 pub(crate) struct Tool {
     pub(crate) program: &'static str,
@@ -152,7 +90,7 @@ pub(crate) struct Tool {
 }
 
 /// The emulator that boots the image.
-pub(crate) const QEMU: Tool = Tool { program: "qemu-system-x86_64", package: "qemu-system-x86" };
+pub(crate) const QEMU: Tool = Tool { program: crate::guest::QEMU, package: "qemu-system-x86" };
 
 /// The interpreter of the test scripts.
 pub(crate) const PYTHON: Tool = Tool { program: "python3", package: "python3" };
@@ -231,12 +169,6 @@ impl Tools {
     }
 }
 
-/// Searches `PATH` for the program.
-pub(crate) fn find(program: &str) -> Option<PathBuf> {
-    let path = env::var_os("PATH")?;
-    env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file())
-}
-
 /// Whether FUSE is available.
 pub(crate) fn has_fuse() -> bool {
     Path::new("/dev/fuse").exists()
@@ -244,17 +176,4 @@ pub(crate) fn has_fuse() -> bool {
 
 fn is_root() -> bool {
     output("id -u", Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0")
-}
-
-#[cfg(test)]
-mod tests {
-    use super::mounted_below;
-    use std::path::Path;
-
-    #[test]
-    fn mount_points_are_detected() {
-        assert!(mounted_below(Path::new("/proc")));
-        assert!(!mounted_below(Path::new("/proc/self")));
-        assert!(!mounted_below(Path::new("/pro")));
-    }
 }

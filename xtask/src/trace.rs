@@ -3,9 +3,10 @@
 //! The decoder is a workspace of its own with many dependencies. It is built only when a trace is
 //! asked for, so the gate never builds it; the nightly run tests it.
 
-use crate::guest::{Guest, Machine, Scratch, Setup};
+use crate::guest::{Guest, Machine, Setup};
 use crate::image;
 use crate::tools::{Failure, QEMU, Tools, cargo, cargo_build, output, root, succeed, target};
+use outrider_cluster::machine::Scratch;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -5,7 +5,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
-use crate::process::{program, teardown, until};
+use crate::process::{program, until};
+use crate::teardown;
 use crate::volume::Volume;
 use outrider_hosted::sys::{mountinfo, procfs};
 use rustix::process::{Pid, Signal};

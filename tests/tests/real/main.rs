@@ -5,14 +5,6 @@
 mod beside;
 #[path = "../common/faulty_device.rs"]
 mod faulty_device;
-#[path = "../common/loop_device.rs"]
-mod loop_device;
-#[path = "../common/namespace.rs"]
-mod namespace;
-#[path = "../common/process.rs"]
-mod process;
-#[path = "../common/volume.rs"]
-mod volume;
 
 mod cli;
 mod cluster;
@@ -22,3 +14,5 @@ mod failure;
 mod fuse;
 mod harness;
 mod posix;
+
+use outrider_cluster::{loop_device, namespace, process, teardown, volume};

@@ -2,8 +2,9 @@
 //! contain.
 //!
 //! ```text
-//! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    xtask and tidy depend on none
+//! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    tidy depends on none
 //! api <- archive
+//! cluster <- {tests, xtask}
 //!
 //! inside core, above arena, crc32c, error, node:
 //!   format <- {block, net, quorum, lock}
@@ -68,9 +69,10 @@ const CRATES: &[(&str, &[&str])] = &[
     ("hosted/api", &["core"]),
     ("hosted/archive", &["api"]),
     ("hosted", &["hal", "core", "repair", "api"]),
-    ("tests", &["hal", "core", "repair", "api", "hosted"]),
+    ("tests", &["hal", "core", "repair", "api", "hosted", "cluster"]),
+    ("tests/cluster", &[]),
     ("tests/tidy", &[]),
-    ("xtask", &[]),
+    ("xtask", &["cluster"]),
 ];
 
 /// Modules of core that any other may use.

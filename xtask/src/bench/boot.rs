@@ -3,9 +3,10 @@
 //!
 //! The first row is QEMU's own start-up time. Nothing is asserted.
 
-use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Scratch, Setup};
+use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
 use crate::image;
 use crate::tools::{Failure, QEMU, Tools, build_program, build_test_program, free_ports, output};
+use outrider_cluster::machine::Scratch;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};

@@ -12,10 +12,10 @@ use crate::cluster::mount::Mount;
 use crate::cluster::process::Process;
 use crate::cluster::volume::{self, Volume};
 use crate::cluster::{STOP_TIMEOUT, endpoints};
-use crate::guest::Scratch;
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, Tools, build_program};
 use crate::wait::until;
+use outrider_cluster::machine::Scratch;
 use std::fs;
 use std::time::{Duration, Instant};
 

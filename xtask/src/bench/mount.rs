@@ -20,12 +20,12 @@ mod profile;
 mod results;
 mod systems;
 
-use crate::guest::Scratch;
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, Tools, build_program};
 use clap::Parser;
 use groups::{APPLICATIONS, GROUPS, Group, Placement};
 use operations::{Place, Worker};
+use outrider_cluster::machine::Scratch;
 use phases::Phase;
 use profile::Profile;
 use results::Results;

@@ -8,11 +8,12 @@ mod crates;
 mod serving;
 
 use crate::ci::timetable::Timetable;
-use crate::guest::{FILE, Guest, Machine, Scratch, Setup};
+use crate::guest::{FILE, Guest, Machine, Setup};
 use crate::image;
 use crate::tools::{
     FORMATTERS, FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root,
 };
+use outrider_cluster::machine::Scratch;
 use std::env;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};

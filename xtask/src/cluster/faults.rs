@@ -9,9 +9,9 @@
 use super::Server;
 use super::launcher::Endpoint;
 use super::mount::Mount;
-use super::proxy::{LinkState, Proxy};
 use crate::guest;
 use crate::tools::Failure;
+use outrider_cluster::proxy::{LinkState, Proxy};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
 use std::time::{Duration, Instant};

@@ -64,7 +64,7 @@ fn quoted(path: &Path) -> String {
 #[cfg(test)]
 mod tests {
     use super::Guide;
-    use crate::guest::Scratch;
+    use outrider_cluster::machine::Scratch;
     use std::path::Path;
     use std::process::Command;
 

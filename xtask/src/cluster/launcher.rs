@@ -6,11 +6,10 @@
 use super::process::{Process, StopMethod};
 use super::volume::Volume;
 use super::{AccelChoice, Options};
-use crate::guest::{
-    Accel, Guest, SHARED_BUFFERED, SHARED_DEVICE, SHARED_DIRECT, STOP, Scratch, Setup,
-};
+use crate::guest::{Accel, Guest, SHARED_BUFFERED, SHARED_DEVICE, SHARED_DIRECT, STOP, Setup};
 use crate::tools::Failure;
 use crate::trace;
+use outrider_cluster::machine::Scratch;
 use rustix::fs::{CWD, Mode, mkfifoat};
 use rustix::io::{FdFlags, fcntl_setfd};
 use std::fs::{self, File};

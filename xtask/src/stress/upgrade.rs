@@ -21,11 +21,11 @@ use crate::cluster::STOP_TIMEOUT;
 use crate::cluster::mount::Mount;
 use crate::cluster::process::{Process, StopMethod};
 use crate::cluster::volume::Volume;
-use crate::guest::Scratch;
 use crate::interrupt::Interrupt;
 use crate::tools::{
     Failure, Tools, build_program, build_test_program, cargo_build, output, root, succeed, target,
 };
+use outrider_cluster::machine::Scratch;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};

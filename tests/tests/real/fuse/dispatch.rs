@@ -5,7 +5,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
-use crate::process::{Process, teardown, until};
+use crate::process::{Process, until};
+use crate::teardown;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
     Answer, Caller, IoRange, Op, OpBuffer, Place, ReplyTtl, Request, RequestId, Resume,

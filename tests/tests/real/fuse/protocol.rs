@@ -4,7 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
-use crate::process::{copy_program, teardown, until};
+use crate::process::{copy_program, until};
+use crate::teardown;
 use outrider_core::client::op::{
     FallocateMode, NameBuf, Op, OpError, Question, Reply, Request, RequestId, Verdict,
 };

@@ -1,21 +1,20 @@
 //! Loop devices for tests.
-#![allow(dead_code, reason = "each test uses some of it")]
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// A loop device, detached on drop. Two devices over one file act as two hosts: a lock on one does
 /// not affect the other.
-pub(crate) struct LoopDevice(pub(crate) PathBuf);
+pub struct LoopDevice(pub PathBuf);
 
 impl LoopDevice {
     /// Attaches a file. Prints a skip note and returns `None` if loop devices are unavailable.
-    pub(crate) fn over(file: &Path) -> Option<LoopDevice> {
+    pub fn over(file: &Path) -> Option<LoopDevice> {
         LoopDevice::with(file, &[])
     }
 
     /// Like `over`, with options for losetup(8).
-    pub(crate) fn with(file: &Path, options: &[&str]) -> Option<LoopDevice> {
+    pub fn with(file: &Path, options: &[&str]) -> Option<LoopDevice> {
         let mut losetup = Command::new("losetup");
         let made = losetup.args(["--find", "--show"]).args(options).arg(file).output();
         let made = made.ok().filter(|made| made.status.success());
@@ -27,7 +26,7 @@ impl LoopDevice {
     }
 
     /// The device's path.
-    pub(crate) fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         self.0.to_str().unwrap_or_default()
     }
 }

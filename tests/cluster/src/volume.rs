@@ -1,5 +1,4 @@
 //! A test volume, with the program as its server and its mounts.
-#![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use super::process::{Process, memory_dir, program, unused_port};
@@ -10,17 +9,21 @@ use std::sync::Mutex;
 use tempfile::TempDir;
 
 /// A ready mount, killed and unmounted on drop.
-pub(crate) struct Mount {
-    pub(crate) process: Process,
-    pub(crate) at: PathBuf,
+pub struct Mount {
+    /// The process that serves it.
+    pub process: Process,
+    /// The mount point.
+    pub at: PathBuf,
 }
 
 impl Mount {
-    pub(crate) fn kill(mut self) {
+    /// Kills its process for good.
+    pub fn kill(mut self) {
         self.process.kill();
     }
 
-    pub(crate) fn stop(mut self) {
+    /// Unmounts it with SIGTERM, which must succeed.
+    pub fn stop(mut self) {
         self.process.stop();
     }
 }
@@ -34,7 +37,7 @@ impl Drop for Mount {
 }
 
 /// A volume with servers in quorum slots 0, 1, ...
-pub(crate) struct Volume {
+pub struct Volume {
     /// A shell that becomes the next server, started while the previous one ran.
     ///
     /// A child closes its copies of the test's files in execve(2), and close(2) waits for a server
@@ -45,12 +48,12 @@ pub(crate) struct Volume {
 
 impl Volume {
     /// Creates a volume with one slot. `None` if this machine cannot mount.
-    pub(crate) fn make(size: &str) -> Option<Volume> {
+    pub fn make(size: &str) -> Option<Volume> {
         Volume::of_voters(size, 1, 30_000)
     }
 
     /// A directory for a volume, without the volume. `None` if this machine cannot mount.
-    pub(crate) fn empty() -> Option<Volume> {
+    pub fn empty() -> Option<Volume> {
         let root = rustix::process::geteuid().is_root();
         if !root || !Path::new("/dev/fuse").exists() {
             println!("skipped: needs {}", if root { "/dev/fuse" } else { "root" });
@@ -60,12 +63,12 @@ impl Volume {
     }
 
     /// Creates a volume with one slot and this client limit.
-    pub(crate) fn make_for(size: &str, clients: u32) -> Option<Volume> {
+    pub fn make_for(size: &str, clients: u32) -> Option<Volume> {
         Volume::with(size, 1, ["--clients", &clients.to_string()])
     }
 
     /// Creates a volume with this many slots and this recovery window.
-    pub(crate) fn of_voters(size: &str, voters: u8, recovery_ms: u32) -> Option<Volume> {
+    pub fn of_voters(size: &str, voters: u8, recovery_ms: u32) -> Option<Volume> {
         Volume::with(size, voters, ["--recovery-ms", &recovery_ms.to_string()])
     }
 
@@ -81,17 +84,18 @@ impl Volume {
         Some(volume)
     }
 
-    pub(crate) fn device(&self) -> PathBuf {
+    /// The volume's file.
+    pub fn device(&self) -> PathBuf {
         self.dir.path().join("volume")
     }
 
     /// Starts a server that evicts an unresponsive client even without a conflict.
-    pub(crate) fn serve(&self) -> Process {
+    pub fn serve(&self) -> Process {
         self.serve_with(&["--courtesy-ms", "0"])
     }
 
     /// Starts a server with these options, which contain no spaces.
-    pub(crate) fn serve_with(&self, options: &[&str]) -> Process {
+    pub fn serve_with(&self, options: &[&str]) -> Process {
         let mut next = self.next_server.lock().unwrap();
         let mut server = next.take().unwrap_or_else(|| self.prepare_server());
         server.send_line(&options.join(" "));
@@ -110,12 +114,13 @@ impl Volume {
         shell
     }
 
-    pub(crate) fn mount(&self, name: &str) -> (Mount, PathBuf) {
+    /// Mounts it at a directory of this name.
+    pub fn mount(&self, name: &str) -> (Mount, PathBuf) {
         self.mount_with(name, "rw")
     }
 
     /// Mounts with these options.
-    pub(crate) fn mount_with(&self, name: &str, options: &str) -> (Mount, PathBuf) {
+    pub fn mount_with(&self, name: &str, options: &str) -> (Mount, PathBuf) {
         let at = self.at(name);
         let mut command = Command::new(program());
         command.args(["mount", "-f", "-o", options]).arg(self.device()).arg(&at);
@@ -126,7 +131,7 @@ impl Volume {
     }
 
     /// Runs `work` on two mounts of a new volume, then checks the volume.
-    pub(crate) fn on_two_hosts(work: impl FnOnce(&Path, &Path)) {
+    pub fn on_two_hosts(work: impl FnOnce(&Path, &Path)) {
         let Some(volume) = Volume::make("128M") else { return };
         let mut server = volume.serve();
         let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -138,7 +143,7 @@ impl Volume {
     }
 
     /// Creates a mount point.
-    pub(crate) fn at(&self, name: &str) -> PathBuf {
+    pub fn at(&self, name: &str) -> PathBuf {
         let at = self.dir.path().join(name);
         // stat(2) fails on a dead mount, so `create_dir_all` cannot tell that it is a directory.
         let made = fs::create_dir_all(&at).map_err(|error| error.kind());
@@ -147,7 +152,7 @@ impl Volume {
     }
 
     /// Asserts that `outrider check` finds the unused volume clean.
-    pub(crate) fn check(&self) {
+    pub fn check(&self) {
         let output = Command::new(program()).arg("check").arg(self.device()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
@@ -156,6 +161,6 @@ impl Volume {
 /// A mount has a second reader only with three CPUs. Half of the tests get each policy, by their
 /// names, on any machine.
 fn cpus_of_test() -> &'static str {
-    let name = std::thread::current().name().map(|name| crc32c::crc32c(name.as_bytes()));
+    let name = std::thread::current().name().map(|name| name.bytes().map(u32::from).sum::<u32>());
     if name.unwrap_or(0).is_multiple_of(2) { "2" } else { "4" }
 }

@@ -14,19 +14,17 @@
 //!   works on one gets an error, not the directory below it.
 //! * A test that passes is left alone.
 
-use outrider_hosted::sync::locked;
-use outrider_hosted::sys::mountinfo::{self, MountEntry};
-use outrider_hosted::sys::procfs;
+use crate::machine::{self, MountEntry, mounts_of};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::cell::OnceCell;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -46,7 +44,7 @@ thread_local! {
 
 /// Makes the calling test the owner of the threads and processes that it starts from now on. Does
 /// nothing without the privilege to mount.
-pub(crate) fn enroll() {
+pub fn enroll() {
     static HOOK: Once = Once::new();
     if thread::panicking() || Test::current().is_some() {
         return;
@@ -66,7 +64,7 @@ pub(crate) fn enroll() {
 }
 
 /// Like [`enroll`], and makes the test the owner of all mounts below its temporary directory.
-pub(crate) fn enroll_dir(dir: &Path) {
+pub fn enroll_dir(dir: &Path) {
     enroll();
     if let Some(test) = Test::current() {
         let dir = dir.canonicalize().expect("the directory exists");
@@ -75,12 +73,12 @@ pub(crate) fn enroll_dir(dir: &Path) {
 }
 
 /// Whether a thread of the calling test has panicked.
-pub(crate) fn has_failed() -> bool {
+pub fn has_failed() -> bool {
     Test::current().is_some_and(|test| test.has_failed.load(Ordering::SeqCst))
 }
 
 /// The calling test's processes.
-pub(crate) fn processes() -> Vec<Pid> {
+pub fn processes() -> Vec<Pid> {
     Test::current().map(|test| test.processes()).unwrap_or_default()
 }
 
@@ -137,7 +135,7 @@ impl Test {
     /// Aborts its connections and kills its processes.
     fn stop(&self) {
         // These come first: a process that closes a file in execve(2) can block readers of `/proc`.
-        self.own(mountinfo::mounts()).iter().for_each(abort);
+        self.own(mounts_of("self")).iter().for_each(abort);
         let deadline = Instant::now() + KILL_TIMEOUT;
         // A watchdog or a mount may start another process before it is killed.
         loop {
@@ -146,7 +144,7 @@ impl Test {
                 return;
             }
             for pid in &processes {
-                self.own(mountinfo::mounts_of(*pid)).iter().for_each(abort);
+                self.own(mounts_of(*pid)).iter().for_each(abort);
             }
             for pid in processes {
                 let _ = kill_process(pid, Signal::KILL);
@@ -159,7 +157,7 @@ impl Test {
     fn remove(&self) {
         self.stop();
         // A mount below an aborted one is out of reach, and is detached with that one.
-        for mount in self.own(mountinfo::mounts()) {
+        for mount in self.own(mounts_of("self")) {
             let _ = rustix::mount::unmount(&mount.path, UnmountFlags::DETACH);
         }
         for dir in locked(&self.dirs).iter() {
@@ -168,15 +166,15 @@ impl Test {
     }
 
     fn processes(&self) -> Vec<Pid> {
-        let own = procfs::Process::all(Path::new("/proc")).filter(|(pid, process)| {
-            *pid != std::process::id() && process.namespace("ipc").ok() == Some(self.namespace)
-        });
-        own.filter_map(|(pid, _)| Pid::from_raw(pid.cast_signed())).collect()
+        let is_own = |pid: &Pid| {
+            fs::metadata(format!("/proc/{pid}/ns/ipc")).is_ok_and(|it| it.ino() == self.namespace)
+        };
+        machine::processes().filter(|pid| *pid != getpid() && is_own(pid)).collect()
     }
 
     /// Its mounts in a mount table.
-    fn own(&self, table: io::Result<Vec<MountEntry>>) -> Vec<MountEntry> {
-        let (mut mounts, dirs) = (table.unwrap_or_default(), locked(&self.dirs));
+    fn own(&self, mut mounts: Vec<MountEntry>) -> Vec<MountEntry> {
+        let dirs = locked(&self.dirs);
         mounts.retain(|mount| dirs.iter().any(|dir| mount.path.starts_with(dir)));
         mounts
     }
@@ -192,6 +190,10 @@ impl Drop for Enrollment {
         }
         locked(&TESTS).retain(|test| test.namespace != self.0.namespace);
     }
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Fails all requests of a FUSE mount, present and future. Other mounts have no connection.

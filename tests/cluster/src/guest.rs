@@ -4,9 +4,8 @@
 //! * A guest has only its disks and QEMU's user-mode network, which forwards to and from addresses
 //!   of this machine.
 
-use crate::tools::{QEMU, mounted_below};
+use crate::machine::Scratch;
 use crate::wait::until;
-use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -14,11 +13,13 @@ use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
-use tempfile::TempDir;
+
+/// The emulator.
+pub const QEMU: &str = "qemu-system-x86_64";
 
 /// A machine type that the image runs on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(crate) enum Machine {
+pub enum Machine {
     /// QEMU's smallest machine.
     Microvm,
     /// A PC with PCI Express.
@@ -26,9 +27,11 @@ pub(crate) enum Machine {
 }
 
 impl Machine {
-    pub(crate) const ALL: [Machine; 2] = [Machine::Microvm, Machine::Q35];
+    /// All types.
+    pub const ALL: [Machine; 2] = [Machine::Microvm, Machine::Q35];
 
-    pub(crate) fn name(self) -> &'static str {
+    /// Its name on the command line.
+    pub fn name(self) -> &'static str {
         match self {
             Machine::Microvm => "microvm",
             Machine::Q35 => "q35",
@@ -53,7 +56,7 @@ impl Machine {
 
 /// QEMU's accelerator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Accel {
+pub enum Accel {
     /// Hardware virtualisation.
     Kvm,
     /// Emulation.
@@ -71,53 +74,55 @@ impl Accel {
 
 /// The configuration of a guest.
 #[derive(Clone)]
-pub(crate) struct Setup {
-    pub(crate) machine: Machine,
-    pub(crate) accel: Accel,
+pub struct Setup {
+    /// QEMU's `-machine`.
+    pub machine: Machine,
+    /// QEMU's `-accel`.
+    pub accel: Accel,
     /// QEMU's `-m`.
-    pub(crate) memory: String,
+    pub memory: String,
     /// The kernel command line.
-    pub(crate) append: String,
+    pub append: String,
     /// QEMU's `-cpu`.
-    pub(crate) cpu: &'static str,
+    pub cpu: &'static str,
     /// More properties of the disk, each with its comma.
-    pub(crate) disk: &'static str,
+    pub disk: &'static str,
     /// QEMU's `-blockdev` for the node `d0`, with `{}` in place of the disk's path.
-    pub(crate) blockdev: &'static str,
+    pub blockdev: &'static str,
     /// `hostfwd` rules of the network, each with its comma.
-    pub(crate) forward: String,
+    pub forward: String,
     /// QEMU arguments for other devices, before the disk and after it.
-    pub(crate) others: [Vec<String>; 2],
+    pub others: [Vec<String>; 2],
     /// Whether the guest can set QEMU's exit status.
-    pub(crate) exit_device: bool,
+    pub exit_device: bool,
     /// Whether there is an entropy device.
-    pub(crate) entropy: bool,
+    pub entropy: bool,
     /// Whether QEMU's standard error is discarded.
-    pub(crate) quiet: bool,
+    pub quiet: bool,
 }
 
 /// A plain file as disk.
-pub(crate) const FILE: &str = "driver=raw,node-name=d0,file.driver=file,file.filename={}";
+pub const FILE: &str = "driver=raw,node-name=d0,file.driver=file,file.filename={}";
 
 /// A file that is shared with other processes, all using direct I/O, so that they read what the
 /// guest has flushed.
-pub(crate) const SHARED_DIRECT: &str = "driver=raw,node-name=d0,cache.direct=on,file.driver=file,\
+pub const SHARED_DIRECT: &str = "driver=raw,node-name=d0,cache.direct=on,file.driver=file,\
                                         file.locking=off,file.filename={}";
 
 /// A block device that is shared with other processes or hosts.
-pub(crate) const SHARED_DEVICE: &str = "driver=raw,node-name=d0,cache.direct=on,\
+pub const SHARED_DEVICE: &str = "driver=raw,node-name=d0,cache.direct=on,\
                                         file.driver=host_device,file.locking=off,file.filename={}";
 
 /// A shared file on a file system without direct I/O. All its users share the page cache.
-pub(crate) const SHARED_BUFFERED: &str =
+pub const SHARED_BUFFERED: &str =
     "driver=raw,node-name=d0,file.driver=file,file.locking=off,file.filename={}";
 
 /// A guest's default memory size.
-pub(crate) const MEMORY: &str = "32M";
+pub const MEMORY: &str = "32M";
 
 impl Setup {
     /// A machine with an ordinary disk.
-    pub(crate) fn new(machine: Machine, append: &str) -> Setup {
+    pub fn new(machine: Machine, append: &str) -> Setup {
         Setup {
             machine,
             accel: Accel::Tcg,
@@ -135,7 +140,7 @@ impl Setup {
     }
 
     /// Makes the guest stream its trace on a second serial port, into this file or FIFO.
-    pub(crate) fn stream_trace_to(&mut self, path: &Path) {
+    pub fn stream_trace_to(&mut self, path: &Path) {
         let path = path.display().to_string().replace(',', ",,");
         self.append.push_str(" trace_stream");
         let chardev = format!("file,id=trace,path={path}");
@@ -144,11 +149,11 @@ impl Setup {
     }
 
     /// The QEMU command for this image and disk, with the console on standard input and output.
-    pub(crate) fn command(&self, image: &Path, disk: &Path) -> Command {
+    pub fn command(&self, image: &Path, disk: &Path) -> Command {
         let bus = self.machine.bus();
         // QEMU separates options with commas, so a literal comma is doubled.
         let disk = disk.display().to_string().replace(',', ",,");
-        let mut command = Command::new(QEMU.program);
+        let mut command = Command::new(QEMU);
         command
             .args(["-machine", self.machine.option(), "-accel", self.accel.option()])
             .args(["-cpu", self.cpu, "-m", &self.memory])
@@ -174,49 +179,10 @@ impl Setup {
 }
 
 /// The console byte (Ctrl-D) that makes a server guest shut down.
-pub(crate) const STOP: u8 = 4;
-
-/// A temporary directory. It is removed on drop, unless something is mounted below it.
-pub(crate) struct Scratch(pub(crate) PathBuf, TempDir);
-
-impl Scratch {
-    pub(crate) fn new(name: &str) -> Result<Scratch, String> {
-        Scratch::below(&std::env::temp_dir(), name)
-    }
-
-    /// A directory in `/dev/shm`, or an ordinary one if that does not exist.
-    pub(crate) fn in_memory(name: &str) -> Result<Scratch, String> {
-        let memory = Path::new("/dev/shm");
-        if memory.is_dir() { Scratch::below(memory, name) } else { Scratch::new(name) }
-    }
-
-    fn below(parent: &Path, name: &str) -> Result<Scratch, String> {
-        let dir = TempDir::with_prefix_in(format!("outrider-{name}-"), parent)
-            .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-        Ok(Scratch(dir.path().to_path_buf(), dir))
-    }
-
-    /// An empty disk of 64 MiB.
-    pub(crate) fn disk(&self) -> Result<PathBuf, String> {
-        let path = self.0.join("disk");
-        let sized = File::create(&path).and_then(|file| file.set_len(64 << 20));
-        sized.map_err(|error| format!("{}: {error}", path.display()))?;
-        Ok(path)
-    }
-}
-
-impl Drop for Scratch {
-    fn drop(&mut self) {
-        // Removal would descend into the mounted file system.
-        if mounted_below(&self.0) {
-            eprintln!("xtask: {} still has a mount; not removing it", self.0.display());
-            self.1.disable_cleanup(true);
-        }
-    }
-}
+pub const STOP: u8 = 4;
 
 /// A running guest.
-pub(crate) struct Guest {
+pub struct Guest {
     child: Child,
     lines: Receiver<String>,
     seen: Vec<String>,
@@ -226,14 +192,16 @@ pub(crate) struct Guest {
 }
 
 /// The exit status and console output of a guest.
-pub(crate) struct Ended {
-    pub(crate) status: Option<i32>,
-    pub(crate) lines: Vec<String>,
+pub struct Ended {
+    /// QEMU's exit code.
+    pub status: Option<i32>,
+    /// The lines of the console.
+    pub lines: Vec<String>,
 }
 
 impl Guest {
     /// Boots the image. All waits for this guest fail once `timeout` has passed.
-    pub(crate) fn start(
+    pub fn start(
         setup: &Setup,
         image: &Path,
         disk: &Path,
@@ -254,7 +222,7 @@ impl Guest {
     }
 
     /// The time since QEMU was started.
-    pub(crate) fn age(&self) -> Duration {
+    pub fn age(&self) -> Duration {
         self.started.elapsed()
     }
 
@@ -266,7 +234,7 @@ impl Guest {
     }
 
     /// Waits for a console line that contains `part`.
-    pub(crate) fn wait_for(&mut self, part: &str) -> Result<(), String> {
+    pub fn wait_for(&mut self, part: &str) -> Result<(), String> {
         loop {
             match self.next_line() {
                 Ok(line) if line.contains(part) => return Ok(()),
@@ -282,7 +250,7 @@ impl Guest {
     }
 
     /// Waits for the guest to exit.
-    pub(crate) fn wait(mut self) -> Result<Ended, String> {
+    pub fn wait(mut self) -> Result<Ended, String> {
         loop {
             match self.next_line() {
                 Ok(_) => {}
@@ -304,14 +272,14 @@ impl Guest {
     }
 
     /// Writes to the guest's console.
-    pub(crate) fn type_in(&mut self, bytes: &[u8]) -> Result<(), String> {
+    pub fn type_in(&mut self, bytes: &[u8]) -> Result<(), String> {
         let console = self.child.stdin.as_mut().ok_or("QEMU has no console")?;
         let typed = console.write_all(bytes).and_then(|()| console.flush());
         typed.map_err(|error| format!("QEMU's console: {error}"))
     }
 
     /// Sends commands to QEMU's monitor, and waits for the answer to each.
-    pub(crate) fn control(&self, commands: &[&str]) -> Result<(), String> {
+    pub fn control(&self, commands: &[&str]) -> Result<(), String> {
         control(&self.control, commands)
     }
 
@@ -329,7 +297,7 @@ impl Drop for Guest {
 }
 
 /// Sends commands to QEMU's monitor at this socket, and waits for the answer to each.
-pub(crate) fn control(socket: &Path, commands: &[&str]) -> Result<(), String> {
+pub fn control(socket: &Path, commands: &[&str]) -> Result<(), String> {
     let fail = |error: std::io::Error| format!("QEMU's monitor: {error}");
     let mut stream = UnixStream::connect(socket).map_err(fail)?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).map_err(fail)?;

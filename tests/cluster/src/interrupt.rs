@@ -1,6 +1,6 @@
 //! Signal handling: the first signal requests a clean shutdown, and a later one forces it.
 
-use crate::tools::Failure;
+use crate::Failure;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 /// Signals this soon after the start of the shutdown count as the same request.
 const ONE_REQUEST: Duration = Duration::from_millis(300);
 
-/// Shutdown requests by SIGINT, SIGTERM or SIGHUP.
-#[derive(Clone)]
-pub(crate) struct Interrupt {
+/// Shutdown requests by SIGINT, SIGTERM or SIGHUP. The default one gets none.
+#[derive(Clone, Default)]
+pub struct Interrupt {
     /// A signal has arrived and has not been consumed yet.
     signal: Arc<AtomicBool>,
     /// A signal arrived before the shutdown began.
@@ -21,12 +21,9 @@ pub(crate) struct Interrupt {
 }
 
 impl Interrupt {
-    pub(crate) fn catch() -> Result<Interrupt, Failure> {
-        let interrupt = Interrupt {
-            signal: Arc::default(),
-            requested: Arc::default(),
-            shutdown_began: Arc::default(),
-        };
+    /// Installs the signal handlers.
+    pub fn catch() -> Result<Interrupt, Failure> {
+        let interrupt = Interrupt::default();
         for signal in [SIGINT, SIGTERM, SIGHUP] {
             signal_hook::flag::register(signal, Arc::clone(&interrupt.signal))
                 .map_err(|error| Failure(format!("cannot install a signal handler: {error}")))?;
@@ -34,12 +31,13 @@ impl Interrupt {
         Ok(interrupt)
     }
 
-    pub(crate) fn is_requested(&self) -> bool {
+    /// Whether a signal has arrived.
+    pub fn is_requested(&self) -> bool {
         self.requested.load(Ordering::Relaxed) || self.signal.load(Ordering::Relaxed)
     }
 
     /// Begins the shutdown. A later signal forces it.
-    pub(crate) fn begin_shutdown(&self) {
+    pub fn begin_shutdown(&self) {
         if self.shutdown_began.set(Instant::now()).is_ok()
             && self.signal.swap(false, Ordering::Relaxed)
         {
@@ -48,7 +46,7 @@ impl Interrupt {
     }
 
     /// Whether a signal has arrived during the shutdown.
-    pub(crate) fn is_forced(&self) -> bool {
+    pub fn is_forced(&self) -> bool {
         let Some(since) = self.shutdown_began.get() else { return false };
         if since.elapsed() < ONE_REQUEST {
             self.signal.store(false, Ordering::Relaxed);

@@ -5,7 +5,7 @@
 //!   new ones until the link is up again.
 //! * Threads exit with their connection, or when the proxy is dropped.
 
-use crate::tools::Failure;
+use crate::Failure;
 use crate::wait::POLL_INTERVAL;
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -20,7 +20,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The state of the link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum LinkState {
+pub enum LinkState {
     /// Bytes are forwarded.
     Up,
     /// Bytes are held back.
@@ -44,11 +44,11 @@ impl Shared {
 
 /// A running proxy.
 #[derive(Debug)]
-pub(crate) struct Proxy(Shared);
+pub struct Proxy(Shared);
 
 impl Proxy {
     /// Forwards connections from one address to another.
-    pub(crate) fn new(from: SocketAddr, to: SocketAddr) -> Result<Proxy, Failure> {
+    pub fn new(from: SocketAddr, to: SocketAddr) -> Result<Proxy, Failure> {
         let proxy = TcpListener::bind(from).and_then(|listener| Proxy::of(listener, to));
         proxy.map_err(|error| Failure(format!("proxy at {from}: {error}")))
     }
@@ -63,7 +63,7 @@ impl Proxy {
     }
 
     /// Sets the state of the link.
-    pub(crate) fn set_state(&self, state: LinkState) {
+    pub fn set_state(&self, state: LinkState) {
         self.0.0.store(state as u8, Ordering::Relaxed);
     }
 }

@@ -1,5 +1,4 @@
 //! A private mount namespace for one test.
-#![allow(dead_code, reason = "each test uses some of it")]
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use super::process::{Process, program};
@@ -20,13 +19,15 @@ const HOLDER: &str = r"open M, '</proc/mounts'; my @others = grep { index($_, $A
 const TYPES: [&str; 3] = ["outrider", "fuse.outrider", "fuseblk.outrider"];
 
 /// The namespace, with copies of the volume's current mounts. Dropping it unmounts all of them.
-pub(crate) struct Namespace {
-    pub(crate) holder: Process,
+pub struct Namespace {
+    /// The process that keeps it alive.
+    pub holder: Process,
     dir: String,
 }
 
 impl Namespace {
-    pub(crate) fn new(volume: &Volume) -> Namespace {
+    /// Creates the namespace.
+    pub fn new(volume: &Volume) -> Namespace {
         let dir = volume.device().parent().unwrap().to_str().unwrap().to_owned();
         let mut unshare = Command::new("unshare");
         unshare.args(["--mount", "--propagation", "private", "perl", "-e", HOLDER, &dir]);
@@ -36,7 +37,7 @@ impl Namespace {
     }
 
     /// The same, with the package's helper links in `/sbin`. `None` without overlayfs.
-    pub(crate) fn with_helpers(volume: &Volume) -> Option<Namespace> {
+    pub fn with_helpers(volume: &Volume) -> Option<Namespace> {
         let links = volume.at("sbin");
         for name in TYPES.iter().flat_map(|it| [format!("mount.{it}"), format!("umount.{it}")]) {
             symlink(program(), links.join(name)).unwrap();
@@ -51,14 +52,14 @@ impl Namespace {
     }
 
     /// A command that runs in the namespace.
-    pub(crate) fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.args(["--mount", "--target", &self.holder.id().to_string()]).arg(program);
         nsenter
     }
 
     /// Runs a script in it. `$D` is the volume's directory, and `$OUTRIDER` the program.
-    pub(crate) fn try_sh(&self, script: &str) -> Output {
+    pub fn try_sh(&self, script: &str) -> Output {
         let mut sh = self.command("timeout");
         sh.args(["100", "sh", "-ec", script]).env("D", &self.dir).env("OUTRIDER", program());
         sh.output().unwrap()
@@ -66,7 +67,7 @@ impl Namespace {
 
     /// The same, for a script that must succeed. Returns its output.
     #[track_caller]
-    pub(crate) fn sh(&self, script: &str) -> String {
+    pub fn sh(&self, script: &str) -> String {
         let output = self.try_sh(script);
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap().trim_end().to_owned()

@@ -1,0 +1,55 @@
+//! Real clusters on one machine: volumes, and the program as their servers and mounts.
+//!
+//! * Every wait has a timeout.
+//! * Dropping a value ends its processes, and removes its mounts and devices.
+//! * Functions that return no `Result` are for tests, and fail by panicking. See [`teardown`].
+
+pub mod guest;
+pub mod interrupt;
+pub mod loop_device;
+pub mod machine;
+pub mod namespace;
+pub mod process;
+pub mod proxy;
+pub mod teardown;
+pub mod volume;
+pub mod wait;
+
+use std::fmt::{self, Display};
+use std::process::{Command, Stdio};
+
+/// The reason why a task failed, in one line, with the remedy if there is one.
+#[derive(Debug)]
+pub struct Failure(pub String);
+
+impl Failure {
+    /// A failure with this message.
+    pub fn new(message: impl Display) -> Failure {
+        Failure(message.to_string())
+    }
+}
+
+impl From<Failure> for String {
+    fn from(failure: Failure) -> String {
+        failure.0
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// Runs the command, which must succeed, and returns its output. `what` names it in messages.
+pub fn output(what: &str, command: &mut Command) -> Result<String, Failure> {
+    let output = command
+        .stderr(Stdio::inherit())
+        .output()
+        .map_err(|error| Failure(format!("cannot run {what}: {error}")))?;
+    if !output.status.success() {
+        return Err(Failure(format!("{what} failed: {}", output.status)));
+    }
+    String::from_utf8(output.stdout)
+        .map_err(|_| Failure(format!("the output of {what} is not UTF-8")))
+}

@@ -1,0 +1,131 @@
+//! This machine's ports, programs, processes, mounts and temporary directories.
+
+use crate::Failure;
+use rustix::process::Pid;
+use std::env;
+use std::fmt::Display;
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU16, Ordering};
+use tempfile::TempDir;
+
+/// Ports of 127.0.0.1 that were free a moment ago. They are below the ephemeral range, so outgoing
+/// connections do not take them.
+pub fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
+    const PORTS: Range<u16> = 10_000..32_000;
+    static ASKED: AtomicU16 = AtomicU16::new(0);
+    // Concurrent processes start at different ports.
+    let first = std::process::id().wrapping_mul(61);
+    let asked = || first.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed).into());
+    let port = |nth: u32| PORTS.start + (nth % u32::from(PORTS.end - PORTS.start)) as u16;
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
+    let free: Vec<u16> = PORTS.map(|_| port(asked())).filter(is_free).take(count).collect();
+    if free.len() < count {
+        return Err(Failure::new("no free port"));
+    }
+    Ok(free)
+}
+
+/// Searches `PATH` for the program.
+pub fn find(program: &str) -> Option<PathBuf> {
+    let path = env::var_os("PATH")?;
+    env::split_paths(&path).map(|dir| dir.join(program)).find(|path| path.is_file())
+}
+
+/// All processes.
+pub(crate) fn processes() -> impl Iterator<Item = Pid> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    entries.filter_map(|entry| Pid::from_raw(entry.file_name().to_str()?.parse().ok()?))
+}
+
+/// A file of `/proc/PID`. It is empty once the process is gone.
+pub(crate) fn process_file(pid: impl Display, name: &str) -> String {
+    String::from_utf8_lossy(&fs::read(format!("/proc/{pid}/{name}")).unwrap_or_default()).into()
+}
+
+/// The children of a process.
+pub(crate) fn children(parent: Pid) -> impl Iterator<Item = Pid> {
+    let line = format!("\nPPid:\t{parent}\n");
+    processes().filter(move |pid| process_file(*pid, "status").contains(&line))
+}
+
+/// A line of a mount table.
+pub(crate) struct MountEntry {
+    /// The device number, as `MAJOR:MINOR`.
+    pub(crate) device: String,
+    pub(crate) path: PathBuf,
+}
+
+/// The mount table of a process, or of `self`.
+pub(crate) fn mounts_of(pid: impl Display) -> Vec<MountEntry> {
+    const ESCAPES: [(&str, &str); 4] =
+        [(r"\040", " "), (r"\011", "\t"), (r"\012", "\n"), (r"\134", r"\")];
+    let entry = |line: &str| {
+        let mut fields = line.split(' ').map(str::to_owned);
+        let (device, path) = (fields.nth(2)?, fields.nth(1)?);
+        let path = ESCAPES.iter().fold(path, |path, (from, to)| path.replace(from, to));
+        Some(MountEntry { device, path: path.into() })
+    };
+    process_file(pid, "mountinfo").lines().filter_map(entry).collect()
+}
+
+/// Whether something is mounted at or below `dir`. Reads the mount table, because the mount itself
+/// may not respond.
+pub fn mounted_below(dir: &Path) -> bool {
+    mounts_of("self").iter().any(|mount| mount.path.starts_with(dir))
+}
+
+/// A temporary directory. It is removed on drop, unless something is mounted below it.
+pub struct Scratch(pub PathBuf, TempDir);
+
+impl Scratch {
+    /// A directory in `$TMPDIR`.
+    pub fn new(name: &str) -> Result<Scratch, String> {
+        Scratch::below(&std::env::temp_dir(), name)
+    }
+
+    /// A directory in `/dev/shm`, or an ordinary one if that does not exist.
+    pub fn in_memory(name: &str) -> Result<Scratch, String> {
+        let memory = Path::new("/dev/shm");
+        if memory.is_dir() { Scratch::below(memory, name) } else { Scratch::new(name) }
+    }
+
+    fn below(parent: &Path, name: &str) -> Result<Scratch, String> {
+        let dir = TempDir::with_prefix_in(format!("outrider-{name}-"), parent)
+            .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
+        Ok(Scratch(dir.path().to_path_buf(), dir))
+    }
+
+    /// An empty disk of 64 MiB.
+    pub fn disk(&self) -> Result<PathBuf, String> {
+        let path = self.0.join("disk");
+        let sized = File::create(&path).and_then(|file| file.set_len(64 << 20));
+        sized.map_err(|error| format!("{}: {error}", path.display()))?;
+        Ok(path)
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        // Removal would descend into the mounted file system.
+        if mounted_below(&self.0) {
+            eprintln!("cluster: {} still has a mount; not removing it", self.0.display());
+            self.1.disable_cleanup(true);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::mounted_below;
+    use std::path::Path;
+
+    #[test]
+    fn mount_points_are_detected() {
+        assert!(mounted_below(Path::new("/proc")));
+        assert!(!mounted_below(Path::new("/proc/self")));
+        assert!(!mounted_below(Path::new("/pro")));
+    }
+}
