@@ -1107,3 +1107,9 @@ fn is_hidden(name: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests;
+
+/// A file name, which must be valid.
+#[must_use]
+pub fn name(text: &str) -> NameBuf {
+    NameBuf::parse(text.as_bytes()).expect("a name")
+}

@@ -29,11 +29,9 @@ pub mod server;
 
 use crate::check::Violation;
 use crate::sim::faults::{Coverage, Fault, FaultSet};
-use crate::sim::trace::HostId;
 use crate::sim::world::World;
 #[cfg(outrider_mutants)]
 use outrider_core::mutant::{Mutant, activate};
-use outrider_core::server::Server;
 use std::time::Duration;
 
 /// A simulation scenario.
@@ -149,14 +147,4 @@ impl Scenario {
             work: world.stats_report(),
         }
     }
-}
-
-/// The leader, if there is one and it is running.
-fn leader(world: &World) -> Option<HostId> {
-    world.hosts().find(|host| {
-        let server = world.guest::<Server<'static>>(*host).filter(|_| world.is_running(*host));
-        server.is_some_and(|server| {
-            server.serving().is_some() && server.voter().may_act(world.clock(*host))
-        })
-    })
 }

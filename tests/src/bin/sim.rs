@@ -21,8 +21,10 @@
 //! * Each seed runs on one thread, and its result does not depend on the number of threads.
 
 use clap::Parser;
+use outrider_tests::cluster::programs::CLIENTS;
+use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
-use outrider_tests::scenario::{ALL, Report, Scenario, mount, scripted};
+use outrider_tests::scenario::{ALL, Report, Scenario, scripted};
 use outrider_tests::sim::faults::Coverage;
 use outrider_tests::sim::world::World;
 use std::cell::RefCell;
@@ -281,8 +283,8 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
 /// Compares what both readers find on a world's disk.
 fn read_back(world: &World) -> Result<Agreed, String> {
     let image = world.disk().image();
-    let volume = mount::volume(&image).ok_or("no volume")?;
-    agree(&image, &volume, mount::CLIENTS)
+    let volume = volume(&image).ok_or("no volume")?;
+    agree(&image, &volume, CLIENTS)
 }
 
 fn run_seed(

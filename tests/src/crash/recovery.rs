@@ -13,7 +13,7 @@
 //!   Blocks are compared in the order of reading.
 
 use super::Recording;
-use super::volume::{Cluster, Tree, read_tree, tails_are_zero};
+use super::volume::{MountedImage, Tree, read_tree, tails_are_zero};
 use crate::check::image::check;
 use crate::sim::disk_image::{DiskImage, Reads};
 use outrider_core::check::Finding;
@@ -36,7 +36,7 @@ pub struct Recovered {
 ///
 /// If mounting or reading fails, or a file has stale data past EOF.
 pub fn tree(image: DiskImage, volume: &Super, power: u8) -> Result<Tree, String> {
-    let mut cluster = Cluster::new(image, *volume, power);
+    let mut cluster = MountedImage::new(image, *volume, power);
     cluster.mount()?;
     let (tree, inos) = read_tree(&mut cluster).map_err(|error| format!("{error:?}"))?;
     let zero = tails_are_zero(&mut cluster, &tree, &inos).map_err(|error| format!("{error:?}"))?;
@@ -49,7 +49,7 @@ pub fn tree(image: DiskImage, volume: &Super, power: u8) -> Result<Tree, String>
 ///
 /// If mounting or reading fails.
 pub fn record(image: DiskImage, volume: &Super, power: u8) -> Result<Recording, String> {
-    let mut cluster = Cluster::new(image, *volume, power);
+    let mut cluster = MountedImage::new(image, *volume, power);
     cluster.world().borrow_mut().disk_mut().record();
     cluster.mount()?;
     read_tree(&mut cluster).map_err(|error| format!("{error:?}"))?;
@@ -64,7 +64,7 @@ pub fn record(image: DiskImage, volume: &Super, power: u8) -> Result<Recording, 
 ///
 /// If mounting or reading fails.
 pub fn snapshot_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
-    let mut cluster = Cluster::snapshot(image, *volume).ok_or("there is no root")?;
+    let mut cluster = MountedImage::snapshot(image, *volume).ok_or("there is no root")?;
     cluster.mount()?;
     read_tree(&mut cluster).map(|(tree, _)| tree).map_err(|error| format!("{error:?}"))
 }

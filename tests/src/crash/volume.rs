@@ -7,31 +7,25 @@
 //! * A call that does not complete within a minute fails with [`OpError::Interrupted`], which no
 //!   operation here returns otherwise.
 
+use crate::cluster::Builder;
+use crate::cluster::volume::{formatted, snapshot_volume};
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, OpOutput, User};
-use crate::scenario::mount::{formatted, snapshot_volume};
 use crate::sim::disk_image::DiskImage;
-use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{Call, Platform};
-use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::arena::Arena;
-use outrider_core::client::mount::{
-    MountConfig, MountLimits, MountState, MountTiming, SnapshotVolume,
-};
+use outrider_core::client::mount::{MountState, MountTiming};
 use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::client::op::{
     EntryReader, Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,
 };
 use outrider_core::format::item::{FileKind, Time};
-use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
+use outrider_core::format::quorum::BootId;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use outrider_core::net::Timing as NetTiming;
-use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
-use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
+use outrider_core::server::{Server, ServerLimits, ServerTiming};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -49,7 +43,7 @@ const NOW: Time = Time { sec: 2_000_000, nsec: 0 };
 
 /// Maximum number of turns in one wait, which detects livelocks.
 const TURNS_MAX: u64 = 1_000_000;
-/// The prefix of an error from [`Cluster::until`] that reports a livelock.
+/// The prefix of an error from [`MountedImage::until`] that reports a livelock.
 pub const LIVELOCK: &str = "livelock";
 
 /// Short timeouts, so that a crashed client is evicted quickly.
@@ -67,88 +61,6 @@ const MOUNT_TIMING: MountTiming = MountTiming {
     ..MountTiming::NORMAL
 };
 
-struct ServerProgram {
-    volume: Super,
-    limits: ServerLimits,
-    /// Number of power losses so far. Determines the boot id.
-    power: u8,
-}
-
-impl ServerProgram {
-    fn config(&self, entropy: &mut Rng) -> ServerConfig {
-        let (mut incarnation, mut secret) = ([0; 16], [0; 32]);
-        entropy.fill(&mut incarnation);
-        entropy.fill(&mut secret);
-        ServerConfig {
-            volume: self.volume,
-            slot: Slot::new(0).expect("a slot"),
-            address: None,
-            listen: None,
-            identity: Identity {
-                incarnation: Incarnation(incarnation),
-                host: QuorumHost([1; 16]),
-                boot: BootId([self.power; 16]),
-                exclusion: Exclusion::Host,
-                manual_fence: ManualFence::None,
-                seed: entropy.number(),
-            },
-            quorum: Timing::NORMAL,
-            net: NetTiming::DEFAULT,
-            timing: SERVER_TIMING,
-            secret,
-        }
-    }
-}
-
-impl Program for ServerProgram {
-    fn region_bytes(&self) -> usize {
-        let mut arena = Arena::measuring();
-        drop(Server::carve(&mut arena, &self.limits, &self.config(&mut Rng::new(0))));
-        arena.bytes_used()
-    }
-
-    fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
-        let config = self.config(&mut boot.entropy);
-        let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        Box::new(Server::carve(&mut arena, &self.limits, &config).expect("measured"))
-    }
-}
-
-struct MountProgram {
-    volume: Super,
-    snapshot: Option<SnapshotVolume<'static>>,
-}
-
-impl MountProgram {
-    fn config(&self, entropy: &mut Rng) -> MountConfig {
-        let read_only = self.snapshot.is_some();
-        MountConfig { timing: MOUNT_TIMING, read_only, ..Platform::config(self.volume, entropy) }
-    }
-}
-
-impl Program for MountProgram {
-    fn region_bytes(&self) -> usize {
-        let mut arena = Arena::measuring();
-        let config = self.config(&mut Rng::new(0));
-        drop(Platform::carve(&mut arena, &MountLimits::small(), &config));
-        arena.bytes_used()
-    }
-
-    fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
-        let config = self.config(&mut boot.entropy);
-        let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        let carved = Platform::carve(&mut arena, &MountLimits::small(), &config);
-        let mut platform = carved.expect("measured");
-        if let Some(snapshot) = &self.snapshot {
-            assert!(
-                platform.mount.mount_snapshot(boot.now, snapshot),
-                "the snapshot is from this volume"
-            );
-        }
-        Box::new(platform)
-    }
-}
-
 /// An empty volume and its super block.
 #[must_use]
 pub fn empty_volume() -> (DiskImage, Super) {
@@ -157,22 +69,22 @@ pub fn empty_volume() -> (DiskImage, Super) {
 
 /// A server and a mount on an image, or a snapshot mount alone.
 #[derive(Clone)]
-pub struct Cluster {
+pub struct MountedImage {
     world: Rc<RefCell<World>>,
     mount: HostId,
 }
 
-impl Cluster {
+impl MountedImage {
     /// A cluster that boots on this image after `power` power losses.
     #[must_use]
-    pub fn new(image: DiskImage, volume: Super, power: u8) -> Cluster {
-        Cluster::with_clients(image, volume, power, CLIENTS)
+    pub fn new(image: DiskImage, volume: Super, power: u8) -> MountedImage {
+        MountedImage::with_clients(image, volume, power, CLIENTS)
     }
 
     /// As [`new`](Self::new), for a volume with up to `clients` client records.
     #[must_use]
-    pub fn with_clients(image: DiskImage, volume: Super, power: u8, clients: u16) -> Cluster {
-        Cluster::with_limits(image, volume, power, ServerLimits::for_clients(clients))
+    pub fn with_clients(image: DiskImage, volume: Super, power: u8, clients: u16) -> MountedImage {
+        MountedImage::with_limits(image, volume, power, ServerLimits::for_clients(clients))
     }
 
     /// As [`new`](Self::new), with these limits of the server.
@@ -182,20 +94,23 @@ impl Cluster {
         volume: Super,
         power: u8,
         limits: ServerLimits,
-    ) -> Cluster {
-        let mut world = World::fault_free(power.into(), image);
-        world.add_host("server", ServerProgram { volume, limits, power });
-        let mount = world.add_host("mount", MountProgram { volume, snapshot: None });
-        Cluster { world: Rc::new(RefCell::new(world)), mount }
+    ) -> MountedImage {
+        MountedImage::of(Builder::new(power.into()).on((image, volume)).each_server(|it| {
+            (it.limits, it.timing, it.boot) = (limits, SERVER_TIMING, Some(BootId([power; 16])));
+        }))
     }
 
     /// A snapshot mount of an image. Returns `None` if the image has no root.
     #[must_use]
-    pub fn snapshot(image: DiskImage, volume: Super) -> Option<Cluster> {
+    pub fn snapshot(image: DiskImage, volume: Super) -> Option<MountedImage> {
         let snapshot = snapshot_volume(&image, &volume)?;
-        let mut world = World::fault_free(0, image);
-        let mount = world.add_host("mount", MountProgram { volume, snapshot: Some(snapshot) });
-        Some(Cluster { world: Rc::new(RefCell::new(world)), mount })
+        let cluster = Builder::new(0).on((image, volume)).servers(0);
+        Some(MountedImage::of(cluster.each_mount(|it| it.snapshot = Some(snapshot))))
+    }
+
+    fn of(cluster: Builder<'_>) -> MountedImage {
+        let cluster = cluster.mounts(1).each_mount(|it| it.timing = MOUNT_TIMING).build();
+        MountedImage { world: Rc::new(RefCell::new(cluster.world)), mount: cluster.mounts[0] }
     }
 
     /// The simulated world.
@@ -289,7 +204,7 @@ impl Cluster {
     }
 }
 
-impl Executor for Cluster {
+impl Executor for MountedImage {
     fn execute(&mut self, asked: &ModelRequest<'_>) -> Result<OpOutput, OpError> {
         let (user, op) = (asked.user.clone(), asked.op.clone());
         let call = Call { user, now: asked.now, op, data: asked.data.to_vec() };

@@ -15,7 +15,7 @@
 
 use super::Recording;
 use super::recovery::Recovered;
-use super::volume::{Cluster, Tree, empty_volume, read_tree};
+use super::volume::{MountedImage, Tree, empty_volume, read_tree};
 use crate::model::script::{OpenArg, Path, Step, Subject, Value};
 use crate::model::walk::Walk;
 use crate::model::{Model, User};
@@ -178,7 +178,7 @@ impl BaseVolume {
     ///
     /// If the mount fails or hangs.
     pub fn on((image, volume): (DiskImage, Super)) -> Result<BaseVolume, String> {
-        let cluster = Cluster::new(image, volume, 1);
+        let cluster = MountedImage::new(image, volume, 1);
         cluster.mount()?;
         let (mut mount, mut model) = (Walk::over(cluster.clone()), Walk::new(0o755));
         for at in [make(&mut mount, &prelude()), make(&mut model, &prelude())] {
@@ -208,7 +208,7 @@ impl BaseVolume {
     ///
     /// If the mount fails, hangs or disagrees with the model.
     pub fn record(&self, acts: &[WorkloadOp]) -> Result<Recorded, String> {
-        let cluster = Cluster::new(self.image.clone(), self.volume, 2);
+        let cluster = MountedImage::new(self.image.clone(), self.volume, 2);
         cluster.mount()?;
         let mut mount = Walk::over(cluster.clone());
         let mut model = Walk::over(self.model.clone());

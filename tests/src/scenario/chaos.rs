@@ -15,7 +15,8 @@ mod fences;
 use super::server::{self, CompactionBehaviour, Mount, SERVERS, Setting};
 use crate::check::Checker;
 use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, INTERRUPTED, LOST};
-use crate::scenario::{Scenario, leader};
+use crate::cluster::{Builder, leader};
+use crate::scenario::Scenario;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::node::ScheduledFault;
 use crate::sim::rng::{Chance, Rng};
@@ -77,8 +78,7 @@ fn world(seed: u64) -> World {
     };
     // Writes in flight at a pause should land after the node resumes.
     let injector = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
-    let world = World::with_injector(&root, injector, server::formatted(&setting.volume));
-    let (mut world, log) = server::populate(world, &setting);
+    let (mut world, log) = server::populate(Builder::new(seed).injector(|_| injector), &setting);
     let seen = Rc::new(RefCell::new(FaultCounts::default()));
     world.add_checker(FaultReport(Rc::clone(&seen)));
     world.set_workload(ChaosWorkload::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));

@@ -11,19 +11,19 @@
 //! * A call sees every change that had finished, on any host, when the call began.
 //! * Every call and every invalidation ends.
 
-use super::{Scenario, mount};
+use super::Scenario;
 use crate::check::{Checker, Violation};
+use crate::cluster::Builder;
+use crate::cluster::programs::MountProgram;
 use crate::model::kernel::threads::{Progress, Threads};
 use crate::scenario::features;
 use crate::sim::faults::FaultSet;
-use crate::sim::platform::{Platform, TIMING};
+use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use host::Host;
-use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -102,11 +102,8 @@ fn world_of(
     is_mount_slow: bool,
     spawn: impl FnOnce(&[Rc<Host>], &mut Rng, &mut Threads),
 ) -> World {
-    let mut limits = MountLimits::small();
-    // Entries are cached again soon after an invalidation.
-    (limits.locks.ttl, limits.locks.backoff_max) = (TIMING.lease / 10, HOLD_TIME_MIN);
-    let mut world =
-        mount::fault_free_on(seed, count, limits, mount::formatted_as(1, mount::BLOCKS, features));
+    let cluster = Builder::new(seed).mounts(count).features(features).boot_ids();
+    let mut world = cluster.each_mount(MountProgram::cache_metadata).build().world;
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
     let moves = Progress::default();
     let mut threads = Threads::default();

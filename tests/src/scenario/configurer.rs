@@ -2,8 +2,12 @@
 //! that until a leader has made or refused the change.
 
 use super::leader_link::LeaderConnection;
+use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::settings::Settings;
@@ -138,5 +142,33 @@ impl Node<'static> for Configurer {
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
         self.caller.session.send_bytes(stream)
+    }
+}
+
+impl Cluster {
+    /// Adds the host of an operator who changes the settings.
+    pub(super) fn add_configurer(&mut self) -> HostId {
+        self.world.add_host("operator", ConfigurerProgram(self.volume))
+    }
+
+    /// That host, which must be up.
+    pub(super) fn configurer(&self) -> HostId {
+        self.world
+            .hosts()
+            .find(|host| self.world.guest::<Configurer>(*host).is_some())
+            .expect("it runs")
+    }
+
+    /// Lets the operator ask for a change.
+    pub(super) fn ask(&mut self, wanted: Wanted) {
+        self.world.with(self.configurer(), |at: &mut Configurer, _| at.ask(wanted));
+    }
+
+    /// Waits for the answer, and returns what prevents the change.
+    pub(super) fn obstacles(&mut self) -> Result<Vec<Obstacle>, Violation> {
+        let operator = self.configurer();
+        let answer = |world: &World| world.guest::<Configurer>(operator)?.obstacles.clone();
+        self.until("the change is answered", |world| answer(world).is_some())?;
+        Ok(answer(&self.world).unwrap_or_default())
     }
 }

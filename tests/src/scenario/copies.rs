@@ -11,9 +11,10 @@
 
 use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
-use crate::scenario::Scenario;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted_for};
-use crate::sim::faults::{Fault, FaultBudget, FaultSet};
+use crate::cluster::programs::{MountProgram, ServerProgram};
+use crate::cluster::{Builder, Cluster};
+use crate::scenario::{Scenario, features};
+use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -59,23 +60,15 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = FaultBudget {
-        survives: required_faults(),
-        hosts_impaired_max: 3,
-        blocks_corrupt_max: 0,
-        corruptible: 0..0,
-    };
-    let (image, volume) = formatted_for(seed, SERVERS, BLOCKS);
-    let mut world = World::new(seed, promise, image);
-    for me in 0..SERVERS {
-        world.add_host("server", ServerProgram::new(me, volume));
-    }
-    let mounting = || MountProgram::new(volume, MountLimits::small());
-    for _ in MOUNTS {
-        world.add_host("mount", mounting());
-    }
+    let Cluster { mut world, volume, .. } = Builder::new(seed)
+        .servers(SERVERS)
+        .mounts(MOUNTS.len() as u16)
+        .features(features::draw(seed))
+        .random_faults(required_faults())
+        .build();
     let copy = world.copy_device(BLOCKS);
-    let stray = world.add_host("mount of the copy", mounting());
+    let stray =
+        world.add_host("mount of the copy", MountProgram::new(volume, MountLimits::small()));
     let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, volume) };
     let server = world.add_host("server of the copy", serving);
     [stray, server].into_iter().for_each(|host| world.attach(host, copy));

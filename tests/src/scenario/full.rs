@@ -18,10 +18,12 @@ mod user;
 pub use user::Filler;
 
 use super::Scenario;
-use super::mount::{MountProgram, ServerProgram, formatted_for};
 use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
+use crate::cluster::Builder;
+use crate::cluster::volume::formatted_as;
 use crate::fixtures::journals;
+use crate::scenario::features;
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::Rng;
@@ -33,7 +35,7 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::BLOCKS_MIN;
-use outrider_core::server::{Server, ServerLimits};
+use outrider_core::server::Server;
 use outrider_core::store::finalize::RESERVE_MIN;
 use outrider_core::store::reserves::Floors;
 use std::cell::{Cell, RefCell};
@@ -134,24 +136,17 @@ impl Plan {
 /// If the volume cannot be formatted.
 #[must_use]
 pub fn world(seed: u64, plan: Plan) -> World {
-    let (image, volume) = formatted_for(seed, 1, BLOCKS_MIN);
+    let (image, volume) = formatted_as(1, BLOCKS_MIN, features::draw(seed));
     let root = journals::newest_root(&image, &volume).expect("mkfs wrote a root");
     let fresh = root.fields().free_blocks.get() + blocks(root.reserve());
-    let mut world = World::fault_free(seed, image);
-    let limits = ServerLimits::for_clients(8);
-    world.add_host("server", ServerProgram { limits, ..ServerProgram::new(0, volume) });
     let mut limits = MountLimits::small();
     if plan.large_transactions {
         let items = &mut limits.items;
         (items.items, items.dirty_items) = (12_288, 8192);
         (items.chunks, items.dirty_chunks) = (16_384, 8192);
     }
-    for _ in 0..plan.mounts {
-        world.add_host(
-            "mount",
-            MountProgram { sends_boot_id: true, ..MountProgram::new(volume, limits) },
-        );
-    }
+    let cluster = Builder::new(seed).on((image, volume)).clients_max(8).mounts(plan.mounts);
+    let mut world = cluster.boot_ids().each_mount(|it| it.limits = limits).build().world;
     let (port, outcome, removed) = (Port::default(), Rc::default(), Rc::default());
     let rng = Rng::new(seed).fork("script");
     let floor = Floors::of(&volume).data();

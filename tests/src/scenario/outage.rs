@@ -13,8 +13,8 @@
 //! * There are no other faults, so the times are due to the protocol. In virtual time a node's step
 //!   costs a few microseconds, and a block transfer or a message a few tenths of a millisecond.
 
-use super::mount::voters;
 use crate::check::Violation;
+use crate::cluster::{Builder, leader};
 use crate::model::User as Name;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
@@ -81,7 +81,7 @@ pub struct FailoverTimes {
 ///
 /// If a call fails.
 pub fn run(seed: u64, end: End) -> Result<FailoverTimes, Violation> {
-    let mut world = voters(seed, SERVERS, MOUNTS);
+    let mut world = Builder::new(seed).servers(SERVERS).mounts(MOUNTS).boot_ids().build().world;
     let log = Rc::new(RefCell::new(Log::default()));
     let users = mounts().map(User::new).collect();
     world.set_workload(Users { users, log: Rc::clone(&log) });
@@ -157,14 +157,6 @@ fn mounts() -> impl Iterator<Item = HostId> {
 
 fn servers() -> impl Iterator<Item = HostId> {
     (0..SERVERS).map(HostId)
-}
-
-/// The server that serves and may act.
-fn leader(world: &World) -> Option<HostId> {
-    servers().find(|host| {
-        let server = world.guest::<Server<'static>>(*host);
-        server.is_some_and(|at| at.serving().is_some() && at.voter().may_act(world.clock(*host)))
-    })
 }
 
 /// How often servers have welcomed a mount.

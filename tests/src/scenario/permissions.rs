@@ -9,18 +9,17 @@
 //!
 //! Only signals disturb the calls. The scenario `mount` has the faults.
 
-use crate::scenario::Scenario;
+use crate::cluster::programs::MountProgram;
+use crate::cluster::{Builder, Cluster};
 use crate::scenario::mount::applications::{
     ApplicationLog, Applications, Disruptions, Linearizable,
 };
-use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_for};
+use crate::scenario::{Scenario, features};
 use crate::sim::faults::FaultSet;
-use crate::sim::platform::{self, Visibility};
+use crate::sim::platform::Visibility;
 use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use crate::sim::world::World;
-use outrider_core::client::mount::MountLimits;
-use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -38,15 +37,11 @@ pub const SCENARIO: Scenario = Scenario {
 };
 
 fn world(seed: u64) -> World {
-    let (image, volume) = formatted_for(seed, 1, BLOCKS);
-    let mut world = World::fault_free(seed, image);
-    world.add_host("server", ServerProgram::new(0, volume));
-    let mut limits = MountLimits::small();
+    let mut cluster = Builder::new(seed).mounts(3).features(features::draw(seed));
     if seed & 2 != 0 {
-        // The kernels cache names and attributes.
-        (limits.locks.ttl, limits.locks.backoff_max) = (platform::TIMING.lease / 10, HOLD_TIME_MIN);
+        cluster = cluster.each_mount(MountProgram::cache_metadata);
     }
-    let hosts = [(); 3].map(|()| world.add_host("mount", MountProgram::new(volume, limits)));
+    let Cluster { mut world, volume, mounts: hosts, .. } = cluster.build();
     let visibilities = match seed & 1 {
         0 => [Visibility::Full; 3],
         _ => [Visibility::Full, Visibility::NoThread, Visibility::Mapped],

@@ -16,23 +16,22 @@
 
 use crate::check::Checker;
 use crate::check::leaders::LeaderChecker;
+use crate::cluster::{Builder, Cluster};
 use crate::model::{OpOutput, User as Name};
-use crate::scenario::Scenario;
-use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted, formatted_for};
-use crate::sim::faults::{Fault, FaultBudget, FaultSet};
+use crate::scenario::{Scenario, features};
+use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MILLI, MINUTE};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, SetTime,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -64,31 +63,20 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let promise = FaultBudget {
-        survives: required_faults(),
-        hosts_impaired_max: 3,
-        blocks_corrupt_max: 0,
-        corruptible: 0..0,
-    };
-    let (image, volume) = formatted_for(seed, SERVERS, BLOCKS);
-    populate(World::new(seed, promise, image), seed, volume)
+    populate(
+        Builder::new(seed).features(features::draw(seed)).random_faults(required_faults()),
+        seed,
+    )
 }
 
 /// The same hosts without random faults.
 #[must_use]
 pub fn quiet(seed: u64) -> World {
-    let (image, volume) = formatted(SERVERS);
-    populate(World::fault_free(seed, image), seed, volume)
+    populate(Builder::new(seed), seed)
 }
 
-fn populate(mut world: World, seed: u64, volume: Super) -> World {
-    for me in 0..SERVERS {
-        world.add_host("server", ServerProgram::new(me, volume));
-    }
-    let limits = MountLimits::small();
-    let mounting = || MountProgram::new(volume, limits);
-    let mounts = (0..MOUNTS).map(|_| world.add_host("mount", mounting()));
-    let mounts: Vec<HostId> = mounts.collect();
+fn populate(cluster: Builder<'_>, seed: u64) -> World {
+    let Cluster { mut world, volume, mounts, .. } = cluster.servers(SERVERS).mounts(MOUNTS).build();
     let log = Rc::new(RefCell::new(Log::default()));
     let users = mounts.iter().flat_map(|host| {
         let watching = mounts.iter().map(|watched| User::new(*host, Some(*watched)));

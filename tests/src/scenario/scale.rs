@@ -14,9 +14,9 @@
 //! * A mount holds a lock until it is revoked, and reports it in every recovery.
 
 use super::leader_link::LeaderConnection;
-use super::server::{ServerProgram, formatted, volume_of};
+use super::server::{formatted, volume_of};
 use crate::check::Violation;
-use crate::sim::faults::FaultBudget;
+use crate::cluster::{Builder, leader};
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};
@@ -37,7 +37,7 @@ use outrider_core::net::{
     BufferLimits, ClientSessionEvent, ClientSessionLimits, Incoming, SessionLimits,
 };
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::server::{Server, ServerLimits, ServerTiming};
+use outrider_core::server::{ServerLimits, ServerTiming};
 use outrider_hal::{Instant, StreamId};
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -99,13 +99,12 @@ impl Scale {
     pub fn build(self, seed: u64) -> ScaleCluster {
         let volume = volume_of(self.limits());
         let limits = ServerLimits::of(&volume.fields().limits);
-        let mut world = World::new(seed, FaultBudget::nothing(), formatted(&volume));
         let mut server_bytes = 0;
-        for me in 0..SERVERS {
-            let serving = ServerProgram { me, volume, limits, timing: ServerTiming::NORMAL };
-            server_bytes = serving.region_bytes();
-            world.add_host("server", serving);
-        }
+        let cluster = Builder::new(seed).on((formatted(&volume), volume)).each_server(|it| {
+            (it.limits, it.timing) = (limits, ServerTiming::NORMAL);
+            server_bytes = it.region_bytes();
+        });
+        let mut world = cluster.servers(SERVERS).build().world;
         for me in 0..self.mounts {
             world.add_host("mount", HolderProgram { me, scale: self, volume });
         }
@@ -170,15 +169,6 @@ impl ScaleCluster {
         let done = self.world.run_until(TIMEOUT, all)?;
         self.demand(done, &format!("timed out waiting until {what}"))
     }
-}
-
-/// The server that serves.
-fn leader(world: &World) -> Option<HostId> {
-    let serves = |host: &HostId| {
-        let server = world.guest::<Server<'static>>(*host);
-        server.is_some_and(|server| server.serving().is_some())
-    };
-    (0..SERVERS).map(HostId).find(serves)
 }
 
 /// A mount's program.

@@ -36,7 +36,8 @@ pub mod waiters;
 pub mod write_errors;
 
 use crate::check::Violation;
-use crate::scenario::{leader, readers, register, server};
+use crate::cluster::leader;
+use crate::scenario::{readers, register, server};
 use crate::sim::faults::Fault;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -26,16 +26,16 @@ use crate::check::compaction::{
     BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
 use crate::check::leaders::LeaderChecker;
+use crate::cluster::Builder;
+use crate::cluster::volume::identity;
 use crate::scenario::leader_link::LeaderConnection;
 use crate::scenario::server::checker::{Log, ServerChecker};
 use crate::scenario::{Scenario, features};
 use crate::sim::disk_image::DiskImage;
-use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
-use crate::sim::net::Net;
+use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
-use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use compact::Compacting;
 use locking::Locking;
@@ -44,7 +44,7 @@ use outrider_core::arena::{Arena, REGION_ALIGN};
 use outrider_core::block::{Limits, RequestId};
 use outrider_core::format::features::INCOMPAT_REDUNDANCY;
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
-use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot, emit_blank};
+use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Slot, emit_blank};
 use outrider_core::format::records::Pool;
 use outrider_core::format::super_block::{ClusterLimits, Identity as Volume, Super};
 use outrider_core::format::wire::greeting::{Machine, Role};
@@ -57,15 +57,11 @@ use outrider_core::format::{ClientId, CommitNo, Seq, Term};
 use outrider_core::lock::{LockName, Mode};
 use outrider_core::net::{
     BufferLimits, ClientSessionEvent, ClientSessionLimits, Incoming, SessionLimits,
-    Timing as NetTiming,
 };
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
-use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming};
+use outrider_core::server::{ServerLimits, ServerTiming};
 use outrider_core::store::{Store, StoreEvent};
-use outrider_hal::{
-    Block, BlockNo, BlockOp, BlockRequest, Completion, Endpoint, Instant, StreamId, Tag,
-};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, StreamId, Tag};
 use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::mem::MaybeUninit;
@@ -78,7 +74,6 @@ pub const BLOCKS: u64 = 1 << 14;
 pub const SERVERS: u16 = 3;
 /// Mounts.
 pub const MOUNTS: u16 = 3;
-const PORT: u16 = 7000;
 /// The most client records at once. A mount that crashes leaves its record.
 const CLIENTS: u16 = 200;
 /// Transactions before a farewell.
@@ -125,34 +120,13 @@ pub(super) fn volume_for(seed: u64) -> Super {
 
 /// The volume with these cluster limits.
 pub(super) fn volume_of(limits: ClusterLimits) -> Super {
-    let mut voters = [None; 7];
-    for host in 0..SERVERS {
-        voters[usize::from(host)] = Some(Endpoint { addr: Net::addr(HostId(host)), port: PORT });
-    }
-    let identity = Volume {
-        fsid: 0x5ca1ab1e,
-        uuid: [5; 16],
-        label: [0; 64],
-        blocks: BLOCKS,
-        crc_seed: 77,
-        name_key: [7; 16],
-        cluster_key: [9; 32],
-        voters,
-        limits,
-    };
-    Super::new(&identity).expect("a sane volume")
+    Super::new(&Volume { limits, ..identity(SERVERS, BLOCKS) }).expect("a sane volume")
 }
 
 fn world(seed: u64) -> World {
-    let promise = FaultBudget {
-        survives: required_faults(),
-        hosts_impaired_max: 3,
-        blocks_corrupt_max: 0,
-        corruptible: 0..0,
-    };
     let volume = volume_for(seed);
     let setting = Setting { volume, ..Setting::ordinary(CompactionBehaviour::Any) };
-    populate(World::new(seed, promise, formatted(&volume)), &setting).0
+    populate(Builder::new(seed).random_faults(required_faults()), &setting).0
 }
 
 /// The same hosts without random faults. The given faults occur at every opportunity, and mounts
@@ -175,12 +149,7 @@ pub fn without_remote_compaction(seed: u64) -> World {
 }
 
 fn quiet_with(seed: u64, faults: &[Fault], compaction_behaviour: CompactionBehaviour) -> World {
-    let survives = FaultSet::of(faults);
-    let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
-    let root = Rng::new(seed);
-    let injector = FaultInjector::fixed(&root, promise, survives, 1_000_000);
-    let world = World::with_injector(&root, injector, formatted(&volume()));
-    populate(world, &Setting::ordinary(compaction_behaviour)).0
+    populate(Builder::new(seed).certain_faults(faults), &Setting::ordinary(compaction_behaviour)).0
 }
 
 /// Parameters of a world with these hosts.
@@ -226,17 +195,17 @@ impl Setting {
 }
 
 /// Adds the hosts and the checkers. Also returns the log of the mounts' requests.
-pub(super) fn populate(mut world: World, setting: &Setting) -> (World, Rc<RefCell<Log>>) {
+pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<RefCell<Log>>) {
     let log = Rc::new(RefCell::new(Log::of_lease(setting.lease())));
     let Setting { volume, recovery, io_lifetime, .. } = *setting;
     let timing =
         ServerTiming { recovery, io_lifetime, courtesy: Duration::ZERO, ..ServerTiming::NORMAL };
-    for me in 0..SERVERS {
-        let limits = limits(setting.clients);
-        world.add_host("server", ServerProgram { me, volume, limits, timing });
-    }
+    let limits = limits(setting.clients);
+    let cluster = cluster.on((formatted(&volume), volume)).servers(SERVERS);
+    let mut world =
+        cluster.each_server(move |it| (it.limits, it.timing) = (limits, timing)).build().world;
     for _ in 0..setting.mounts {
-        world.add_host("mount", MountProgram { log: Rc::clone(&log), setting: *setting });
+        world.add_host("mount", ProtocolClientProgram { log: Rc::clone(&log), setting: *setting });
     }
     world.add_checker(ServerChecker::new(volume, Rc::clone(&log)));
     world.add_checker(CompactionChecker::default());
@@ -301,65 +270,8 @@ fn limits(clients: u16) -> ServerLimits {
     ServerLimits { locks: ServerLimits::of(&locks).locks, ..merge::limits(clients) }
 }
 
-/// A server's program.
-pub(super) struct ServerProgram {
-    pub(super) me: u16,
-    pub(super) volume: Super,
-    pub(super) limits: ServerLimits,
-    pub(super) timing: ServerTiming,
-}
-
-impl ServerProgram {
-    fn config(&self, entropy: &mut Rng, boots: u32) -> ServerConfig {
-        let mut incarnation = [0; 16];
-        entropy.fill(&mut incarnation);
-        let mut secret = [0; 32];
-        entropy.fill(&mut secret);
-        ServerConfig {
-            volume: self.volume,
-            slot: Slot::new(self.me as u8).expect("a slot"),
-            address: None,
-            listen: None,
-            identity: Identity {
-                incarnation: Incarnation(incarnation),
-                host: QuorumHost([self.me as u8 + 1; 16]),
-                boot: BootId([boots as u8; 16]),
-                exclusion: Exclusion::Host,
-                manual_fence: ManualFence::None,
-                seed: entropy.number(),
-            },
-            quorum: Timing::NORMAL,
-            net: NetTiming::DEFAULT,
-            timing: self.timing,
-            secret,
-        }
-    }
-}
-
-impl Program for ServerProgram {
-    fn io_lifetime(&self) -> Duration {
-        Duration::ZERO
-    }
-
-    fn lease(&self) -> Duration {
-        MILLI * Timing::NORMAL.lease_ms
-    }
-
-    fn region_bytes(&self) -> usize {
-        let mut arena = Arena::measuring();
-        drop(Server::carve(&mut arena, &self.limits, &self.config(&mut Rng::new(0), 0)));
-        arena.bytes_used()
-    }
-
-    fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
-        let config = self.config(&mut boot.entropy, boot.boots);
-        let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        Box::new(Server::carve(&mut arena, &self.limits, &config).expect("measured"))
-    }
-}
-
-/// A mount's program.
-struct MountProgram {
+/// The program of a minimal mount.
+struct ProtocolClientProgram {
     log: Rc<RefCell<Log>>,
     setting: Setting,
 }
@@ -404,7 +316,7 @@ fn carve(
     }
 }
 
-impl Program for MountProgram {
+impl Program for ProtocolClientProgram {
     fn lease(&self) -> Duration {
         self.setting.lease()
     }

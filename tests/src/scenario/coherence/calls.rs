@@ -7,12 +7,13 @@ use super::BUSY;
 use super::host::Host;
 use super::host::vfs::{Place, acl_name, page_bytes};
 use crate::model::kernel::threads::{Threads, until};
+use crate::model::name;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
-    Handle, NameBuf, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr,
-    WriteAt, XattrMode,
+    Handle, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr, WriteAt,
+    XattrMode,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::features::INCOMPAT_ACLS;
@@ -102,10 +103,6 @@ pub(super) fn spawn(hosts: &[Rc<Host>], plan: Plan, rng: &mut Rng, threads: &mut
             });
         }
     }
-}
-
-pub(super) fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).expect("a name")
 }
 
 /// Sends a request whose reply the kernel does not cache.

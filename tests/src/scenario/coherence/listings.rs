@@ -6,11 +6,12 @@
 //! * A listing has each name that was created before it began, unless its removal has begun.
 //! * It has no name that was removed before it began, and none twice.
 
-use super::calls::{name, uncached};
+use super::calls::uncached;
 use super::host::Host;
 use super::host::readdir::{Listing, OpenDir};
 use super::{CACHE_HITS, INVALIDATIONS, STALLS, world_of};
 use crate::model::kernel::threads::{Threads, until};
+use crate::model::name;
 use crate::scenario::{Scenario, features};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};

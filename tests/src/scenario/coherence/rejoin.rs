@@ -16,17 +16,15 @@ use super::Log;
 use super::host::Host;
 use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
+use crate::cluster::{Builder, Cluster};
 use crate::model::kernel::threads::{Progress, Threads, until};
-use crate::scenario::Scenario;
-use crate::scenario::mount::{self, MountProgram, ServerProgram};
+use crate::scenario::{Scenario, features};
 use crate::sim::faults::FaultSet;
-use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::arena::Arena;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::OpError;
 use outrider_core::file_locks::FileLock;
@@ -64,9 +62,7 @@ pub const SCENARIO: Scenario = Scenario {
 };
 
 fn world(seed: u64) -> World {
-    let (image, volume) = mount::formatted_for(seed, 1, mount::BLOCKS);
-    let mut world = World::fault_free(seed, image);
-    world.add_host("server", ServerProgram::new(0, volume));
+    let mut cluster = Builder::new(seed).features(features::draw(seed)).build();
     let mut rng = Rng::new(seed).fork("rejoin");
     let mut limits = MountLimits::small();
     (limits.locks.ttl, limits.journal_blocks) =
@@ -75,50 +71,19 @@ fn world(seed: u64) -> World {
     let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
     let (moves, mut threads) = (Progress::default(), Threads::default());
     let machines = [(); 2].map(|()| {
-        let id = world.add_host("mount", Rejoining(MountProgram::new(volume, limits), policy));
+        let id = cluster
+            .add_mount_with(|it| (it.limits, it.rejoins) = (limits, Some((policy, OUTAGES))));
         let host = Host::new(id, false, Rng::new(rng.number()), Rc::clone(&log), moves.clone());
         host.is_evictable.set(true);
         Rc::new(Machine::new(host, policy, seed % 2 == 1))
     });
+    let Cluster { mut world, volume, .. } = cluster;
     programs::spawn(&machines, &mut rng, &mut threads);
     world.add_checker(Losses { machines: machines.clone(), log: Rc::clone(&log) });
     world.add_checker(VolumeChecker::new(volume));
     let next_outage = Time(0).plus(rng.span(3 * SECOND, 4 * SECOND));
-    world.set_workload(Cluster { machines, threads, moves, log, rng, outages: 0, next_outage });
+    world.set_workload(Outages { machines, threads, moves, log, rng, outages: 0, next_outage });
     world
-}
-
-/// A mount that rejoins.
-struct Rejoining(MountProgram, RejoinPolicy);
-
-impl Rejoining {
-    fn carve(&self, arena: &mut Arena<'static>, entropy: &mut Rng) -> Platform {
-        let (limits, config) = (&self.0.limits, Platform::config(self.0.volume, entropy));
-        let mut platform = Platform::carve(arena, limits, &config).expect("valid limits");
-        platform.allow_rejoins(arena, limits, (self.1, OUTAGES), entropy).expect("valid limits");
-        platform
-    }
-}
-
-impl Program for Rejoining {
-    fn io_lifetime(&self) -> Duration {
-        self.0.io_lifetime()
-    }
-
-    fn lease(&self) -> Duration {
-        self.0.lease()
-    }
-
-    fn region_bytes(&self) -> usize {
-        let mut arena = Arena::measuring();
-        drop(self.carve(&mut arena, &mut Rng::new(0)));
-        arena.bytes_used()
-    }
-
-    fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
-        let mut arena = Arena::new(boot.region).expect("regions are aligned");
-        Box::new(self.carve(&mut arena, &mut boot.entropy))
-    }
 }
 
 /// A host's one file lock call.
@@ -214,7 +179,7 @@ impl Machine {
 }
 
 /// Runs the hosts' kernels, and cuts their networks.
-struct Cluster {
+struct Outages {
     machines: [Rc<Machine>; 2],
     threads: Threads,
     moves: Progress,
@@ -224,7 +189,7 @@ struct Cluster {
     next_outage: Time,
 }
 
-impl Cluster {
+impl Outages {
     fn begin_outage(&mut self, world: &mut World) {
         let victim = self.machines[self.rng.below(2) as usize].host.id;
         let length = match self.rng.below(8) {
@@ -239,7 +204,7 @@ impl Cluster {
     }
 }
 
-impl Workload for Cluster {
+impl Workload for Outages {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         if self.outages < OUTAGES && self.next_outage <= world.now() {
             self.begin_outage(world);

@@ -4,11 +4,12 @@
 //! the other host. A second thread there truncates it to a large odd size. So each answer must be
 //! odd, or the even size that was just set.
 
-use super::calls::{name, uncached};
+use super::calls::uncached;
 use super::host::Host;
 use super::{BUSY, SCENARIO, world_of};
 use crate::check::Violation;
 use crate::model::kernel::threads::{Threads, until};
+use crate::model::name;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI};
 use outrider_core::client::fs::ROOT;

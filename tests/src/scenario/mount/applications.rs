@@ -16,15 +16,14 @@ use crate::model::kernel::history::History;
 use crate::model::kernel::instance::MountInstance;
 use crate::model::kernel::threads::Threads;
 use crate::model::kernel::{Counts, Failure, Kernel, Pid, Signal};
+use crate::model::name;
 use crate::sim::platform::{Platform, Visibility};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::{Mount, MountState};
-use outrider_core::client::op::{
-    FallocateMode, NameBuf, Op, OpError, RenameMode, XattrMode, XattrNameBuf,
-};
+use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, XattrMode, XattrNameBuf};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Instant;
 use std::cell::RefCell;
@@ -562,10 +561,6 @@ impl Application {
         self.files.borrow_mut().push((round, file));
         result
     }
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).expect("a name")
 }
 
 fn root_of(round: u32) -> Path {

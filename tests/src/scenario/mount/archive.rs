@@ -18,12 +18,13 @@ pub use programs::{RELEASED, STAGED, WAITED};
 
 use super::freezes::Freezes;
 use super::reloads::{self, Reloads};
-use super::{BLOCKS, MOUNTS, MountProgram, SERVERS, ServerProgram, Workloads, formatted_as};
+use super::{MOUNTS, SERVERS, Workloads};
 use crate::check::Checker;
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
+use crate::cluster::{Builder, Cluster};
 use crate::scenario::{Scenario, features};
-use crate::sim::faults::{Fault, FaultBudget, FaultSet};
+use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, Time};
@@ -71,14 +72,17 @@ fn world(seed: u64) -> World {
     let (survives, hosts_impaired_max) =
         if seed.is_multiple_of(2) { (survives.without(outages), 1) } else { (survives, 3) };
     let promise = FaultBudget { survives, hosts_impaired_max, ..FaultBudget::nothing() };
-    let (image, volume) = formatted_as(SERVERS, BLOCKS, features::draw(seed) | INCOMPAT_ARCHIVE);
-    let (mut world, rng) = (World::new(seed, promise, image), Rng::new(seed));
-    (0..SERVERS).for_each(|me| _ = world.add_host("server", ServerProgram::new(me, volume)));
+    let rng = Rng::new(seed);
     let mut limits = MountLimits::small();
     limits.journal_blocks = [0, 64, 256, 256][rng.fork("journals").below(4) as usize];
     let evicts_at_random = rng.fork("memory").below(2) == 0;
-    let program = || MountProgram { evicts_at_random, ..MountProgram::new(volume, limits) };
-    let hosts: Vec<_> = (0..MOUNTS).map(|_| world.add_host("mount", program())).collect();
+    let Cluster { mut world, volume, mounts: hosts, .. } = Builder::new(seed)
+        .servers(SERVERS)
+        .mounts(MOUNTS)
+        .features(features::draw(seed) | INCOMPAT_ARCHIVE)
+        .injector(|root| FaultInjector::swarm(root, promise))
+        .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
+        .build();
     let (judge, reloaded) = (Judge::default(), reloads::Count::default());
     let mut workloads: Vec<Box<dyn Workload>> =
         vec![Box::new(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()))];

@@ -1,12 +1,13 @@
 //! The scenario `growth`: the hosts and faults of `mount`, on a volume that grows several times.
 //! Each host sees each new size at a random time.
 
-use super::{BLOCKS, MOUNTS, SERVERS, formatted_for, populate_with, required_faults};
+use super::{MOUNTS, SERVERS, populate, required_faults};
 use crate::check::Checker;
 use crate::check::settings::SettingsChecker;
-use crate::scenario::Scenario;
+use crate::cluster::Builder;
+use crate::cluster::volume::{BLOCKS, formatted_as};
 use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
-use crate::sim::faults::FaultBudget;
+use crate::scenario::{Scenario, features};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
@@ -37,17 +38,12 @@ fn world(seed: u64) -> World {
         blocks += [1, 2, 100, BLOCKS / 2, BLOCKS][rng.below(5) as usize];
         blocks
     });
-    let (mut image, volume) = formatted_for(seed, SERVERS, BLOCKS);
+    let (mut image, volume) = formatted_as(SERVERS, BLOCKS, features::draw(seed));
     image.grow(blocks - BLOCKS);
-    let promise = FaultBudget {
-        survives: required_faults(),
-        hosts_impaired_max: 3,
-        ..FaultBudget::nothing()
-    };
     let done = Rc::new(Cell::new(0));
     let grower = Grower { sizes, done: Rc::clone(&done), due: Time(0).plus(SECOND * 2), rng };
-    let world = World::new(seed, promise, image);
-    let mut world = populate_with(world, seed, volume, false, Some(Box::new(grower)));
+    let cluster = Builder::new(seed).on((image, volume)).random_faults(required_faults());
+    let mut world = populate(cluster, seed, false, Some(Box::new(grower))).world;
     assert_eq!(world.add_host("operator", ConfigurerProgram(volume)), OPERATOR);
     world.hosts().for_each(|host| world.show_blocks(host, BLOCKS));
     world.add_checker(SettingsChecker::new(volume, sizes));

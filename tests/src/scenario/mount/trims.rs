@@ -1,9 +1,10 @@
 //! The scenario `trim`: the hosts and faults of `mount`, while the mounts trim random ranges.
 
-use super::{BLOCKS, MOUNTS, SERVERS, formatted_as, populate_with, required_faults};
+use super::{MOUNTS, SERVERS, populate, required_faults};
 use crate::check::discards::{DISCARDS, DiscardChecker};
+use crate::cluster::volume::BLOCKS;
+use crate::cluster::{Builder, Cluster};
 use crate::scenario::{Scenario, features};
-use crate::sim::faults::FaultBudget;
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
@@ -25,15 +26,10 @@ pub const SCENARIO: Scenario = Scenario {
 
 fn world(seed: u64) -> World {
     // No other volume can be trimmed.
-    let (image, volume) = formatted_as(SERVERS, BLOCKS, features::draw(seed) | INCOMPAT_SETTINGS);
-    let promise = FaultBudget {
-        survives: required_faults(),
-        hosts_impaired_max: 3,
-        ..FaultBudget::nothing()
-    };
-    let trims = Trims(Rng::new(seed).fork("trims"));
-    let world = World::new(seed, promise, image);
-    let mut world = populate_with(world, seed, volume, false, Some(Box::new(trims)));
+    let cluster = Builder::new(seed).features(features::draw(seed) | INCOMPAT_SETTINGS);
+    let trims = Box::new(Trims(Rng::new(seed).fork("trims")));
+    let Cluster { mut world, volume, .. } =
+        populate(cluster.random_faults(required_faults()), seed, false, Some(trims));
     world.add_checker(DiscardChecker::new(volume));
     world
 }

@@ -10,7 +10,7 @@
 //! * A host whose mount was evicted is rebooted, as an operator would do.
 
 use crate::check::Checker;
-use crate::model::{OpOutput, User as Name};
+use crate::model::{OpOutput, User as Name, name};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::MILLI;
@@ -19,7 +19,7 @@ use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
-    Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, RenameMode, Reply, WriteAt,
+    Handle, NewMode, Op, OpError, OpenAccess, OpenHow, RenameMode, Reply, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
@@ -202,10 +202,6 @@ pub struct Users {
     rng: Rng,
     log: Rc<RefCell<Log>>,
     clock: i64,
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).expect("a name")
 }
 
 fn bytes_of(file: u64) -> usize {

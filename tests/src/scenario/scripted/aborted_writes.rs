@@ -2,9 +2,10 @@
 //! data must not land on what another mount has written since.
 
 use super::calls::{File, begin_with, call, create_named, open, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::{Op, WriteAt};
@@ -23,7 +24,7 @@ pub const INTERRUPTED: Script =
 fn interrupted() -> Result<(), Violation> {
     let (mut attempts, mut has_abandoned) = (0, false);
     loop {
-        let mut stage = Fixture::new(&[])?;
+        let mut stage = Cluster::new(&[])?;
         let other = create_named(&mut stage.world, OTHER, "file")?;
         write(&mut stage.world, other, 0, &OLD)?;
         let file = open(&mut stage.world, WRITER, other)?;
@@ -49,7 +50,7 @@ pub const FAILED: Script = Script { name: "a write fails after its transfer", ru
 
 fn failed() -> Result<(), Violation> {
     const LAST: u64 = 300;
-    let mut stage = Fixture::on_volume(false)?;
+    let mut stage = Cluster::on_volume(false)?;
     let other = create_named(&mut stage.world, OTHER, "file")?;
     // In this order no two blocks form one extent, and the extents fill several item blocks.
     let offsets = (0..=LAST).rev().map(|block| block * BLOCK);
@@ -71,13 +72,13 @@ fn failed() -> Result<(), Violation> {
     stage.require("a write has failed after its transfer", false)
 }
 
-fn set_unreadable(stage: &mut Fixture, is_unreadable: bool) {
+fn set_unreadable(stage: &mut Cluster, is_unreadable: bool) {
     for blkno in (FIRST_BLKNO.0..stage.volume.blocks()).map(BlockNo) {
         stage.world.disk_mut().make_unreadable(blkno, is_unreadable);
     }
 }
 
-fn platform(stage: &Fixture) -> &Platform {
+fn platform(stage: &Cluster) -> &Platform {
     stage.world.guest(WRITER).expect("it runs")
 }
 
@@ -87,26 +88,26 @@ fn block_write(File { ino, handle, .. }: File, at: u64, sync: bool) -> Op {
 }
 
 /// Begins an overwrite that stays pending in write-behind until [`end_slowness`].
-fn begin_slow_write(stage: &mut Fixture, file: File, at: u64) -> u64 {
+fn begin_slow_write(stage: &mut Cluster, file: File, at: u64) -> u64 {
     stage.world.with(WRITER, |at: &mut Platform, _| {
         (at.write_fault, at.retry_limit) = (Some(WriteFault::Fails), MINUTE * 10);
     });
     begin_with(&mut stage.world, WRITER, block_write(file, at, false), &LATE)
 }
 
-fn end_slowness(stage: &mut Fixture) {
+fn end_slowness(stage: &mut Cluster) {
     stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = None);
 }
 
 /// Waits for the end of a write. Returns whether it has failed and left its data pending.
-fn is_abandoned(stage: &mut Fixture, id: u64) -> Result<bool, Violation> {
+fn is_abandoned(stage: &mut Cluster, id: u64) -> Result<bool, Violation> {
     let result = outcome(&mut stage.world, WRITER, id, MINUTE)?;
     stage.require("the write has ended", result.is_some())?;
     Ok(matches!(result, Some(Err(_))) && platform(stage).has_write_behind())
 }
 
 /// The other mount overwrites the block, and syncs. The writer's device recovers meanwhile.
-fn overwrite_and_audit(stage: &mut Fixture, other: File, at: u64) -> Result<(), Violation> {
+fn overwrite_and_audit(stage: &mut Cluster, other: File, at: u64) -> Result<(), Violation> {
     let id = begin_with(&mut stage.world, OTHER, block_write(other, at, true), &NEW);
     run(&mut stage.world, SECOND * 6)?;
     end_slowness(stage);

@@ -3,12 +3,15 @@
 
 use super::calls::{begin, call, create_named, outcome};
 use super::journals::fill;
-use super::journals::stage::{Fixture, OTHER, WRITER, counted, name};
+use super::journals::stage::{OTHER, WRITER, counted};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::volume::volume;
+use crate::cluster::{Cluster, leader, require};
 use crate::fixtures::journals::{manifest, newest_root};
+use crate::model::name;
+use crate::scenario::mount;
 use crate::scenario::operator::{AdminRequest, Operator};
-use crate::scenario::{leader, mount};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -159,7 +162,7 @@ pub const NODE_LOST: Script = Script { name: "no server can read a node", run: n
 
 fn node_lost() -> Result<(), Violation> {
     for cause in [NOISE, Cause::Unreadable] {
-        let mut stage = Fixture::on_volume(false)?;
+        let mut stage = Cluster::on_volume(false)?;
         stage.world.hosts().for_each(|host| stage.world.crash(host));
         let bad = node(&root(&stage).fields().free_by_block, 0, cause);
         let lost = BadBlock { is_recovered: false, ..bad };
@@ -179,7 +182,7 @@ pub const JOURNAL_CORRUPT: Script =
 
 fn journal_corrupt() -> Result<(), Violation> {
     for is_lost in [false, true] {
-        let mut stage = Fixture::on_volume(true)?;
+        let mut stage = Cluster::on_volume(true)?;
         stage.sync("first")?;
         stage.sync("last")?;
         let journal = stage.journal();
@@ -209,7 +212,7 @@ pub const UNDER_LOAD: Script = Script { name: "blocks go bad under load", run: u
 fn under_load() -> Result<(), Violation> {
     for seed in 0..crate::trials::trials(1) {
         let (mut world, mut rng) = (mount::without_faults(seed), Rng::new(seed).fork("bad blocks"));
-        let volume = mount::volume(&world.disk().image()).expect("it was formatted");
+        let volume = volume(&world.disk().image()).expect("it was formatted");
         run(&mut world, SECOND * 4)?;
         for turn in 0..12 {
             let image = world.disk().image();
@@ -244,8 +247,8 @@ fn under_load() -> Result<(), Violation> {
 }
 
 /// A volume with a large run of files, and a newer run with the tombstones of one of them.
-fn populated(is_redundant: bool) -> Result<Fixture, Violation> {
-    let mut stage = Fixture::on_volume(is_redundant)?;
+fn populated(is_redundant: bool) -> Result<Cluster, Violation> {
+    let mut stage = Cluster::on_volume(is_redundant)?;
     for file in (0..FILES).map(|number| format!("{number}")) {
         let file_handle = stage.put(&file)?;
         let release = Op::Release { ino: file_handle.ino, handle: file_handle.handle };
@@ -261,22 +264,22 @@ fn populated(is_redundant: bool) -> Result<Fixture, Violation> {
 }
 
 /// Selects a run of the manifest.
-type Choice = fn(&Fixture) -> ManifestEntry;
+type Choice = fn(&Cluster) -> ManifestEntry;
 
-fn root(stage: &Fixture) -> Root {
+fn root(stage: &Cluster) -> Root {
     newest_root(&stage.world.disk().image(), &stage.volume).expect("it is in use")
 }
 
-fn runs(stage: &Fixture) -> impl Iterator<Item = ManifestEntry> {
+fn runs(stage: &Cluster) -> impl Iterator<Item = ManifestEntry> {
     manifest(&stage.world.disk().image(), &stage.volume, &root(stage)).into_iter()
 }
 
-fn largest(stage: &Fixture) -> ManifestEntry {
+fn largest(stage: &Cluster) -> ManifestEntry {
     runs(stage).max_by_key(ManifestEntry::blocks).expect("there are runs")
 }
 
 /// The run that has the tombstones.
-fn newest(stage: &Fixture) -> ManifestEntry {
+fn newest(stage: &Cluster) -> ManifestEntry {
     let with_tombstones = runs(stage).filter(|run| run.tombstones.get() > 0);
     with_tombstones.min_by_key(ManifestEntry::blocks).expect("a file was removed")
 }
@@ -304,7 +307,7 @@ fn spoil(world: &mut World, bad: &BadBlock) {
     world.disk_mut().make_unreadable(bad.blkno, bad.cause == Cause::Unreadable);
 }
 
-fn unmount(stage: &mut Fixture, host: HostId) -> Result<(), Violation> {
+fn unmount(stage: &mut Cluster, host: HostId) -> Result<(), Violation> {
     stage.world.with(host, |at: &mut Platform, now| at.mount.leave(now));
     stage.await_state(host, MountState::Left)?;
     stage.world.crash(host);
@@ -312,20 +315,20 @@ fn unmount(stage: &mut Fixture, host: HostId) -> Result<(), Violation> {
 }
 
 /// Makes a block bad, and gives the reading mount empty caches.
-fn remount(stage: &mut Fixture, bad: &BadBlock) -> Result<(), Violation> {
+fn remount(stage: &mut Cluster, bad: &BadBlock) -> Result<(), Violation> {
     unmount(stage, OTHER)?;
     spoil(&mut stage.world, bad);
     stage.world.boot(OTHER);
     stage.await_state(OTHER, MountState::Mounted)
 }
 
-fn mount_log(stage: &mut Fixture) -> Vec<BadBlock> {
+fn mount_log(stage: &mut Cluster) -> Vec<BadBlock> {
     let drain = |at: &mut Platform, _| std::iter::from_fn(|| at.mount.poll_bad_block()).collect();
     stage.world.with(OTHER, drain).expect("it runs")
 }
 
 /// A mount reads all files although the block is bad, and its report has the block healed.
-fn met_by_mount(stage: &mut Fixture, bad: BadBlock) -> Result<(), Violation> {
+fn met_by_mount(stage: &mut Cluster, bad: BadBlock) -> Result<(), Violation> {
     remount(stage, &bad)?;
     stage.audit_files()?;
     await_healing(stage, &bad)?;
@@ -333,14 +336,14 @@ fn met_by_mount(stage: &mut Fixture, bad: BadBlock) -> Result<(), Violation> {
     stage.require(&format!("the mount logs {bad}, and not {logged:?}"), logged == [bad])
 }
 
-fn met_by_scrub(stage: &mut Fixture, bad: BadBlock) -> Result<(), Violation> {
+fn met_by_scrub(stage: &mut Cluster, bad: BadBlock) -> Result<(), Violation> {
     spoil(&mut stage.world, &bad);
     let verdict = report(&mut stage.world, &stage.volume, bad)?;
     stage.require(&format!("this is recoverable: {bad}"), verdict == Verdict::Recoverable)?;
     await_healing(stage, &bad)
 }
 
-fn await_healing(stage: &mut Fixture, bad: &BadBlock) -> Result<(), Violation> {
+fn await_healing(stage: &mut Cluster, bad: &BadBlock) -> Result<(), Violation> {
     await_events(&mut stage.world, &[ServerEvent::BadBlock(*bad), ServerEvent::BlockHealed(*bad)])?;
     stage.require("the list is empty", listed(&stage.world).is_empty())?;
     stage.audit_volume()
@@ -384,9 +387,4 @@ fn servers(world: &World) -> impl Iterator<Item = &Server<'static>> {
 fn listed(world: &World) -> Vec<BadBlock> {
     let leader = leader(world).and_then(|host| world.guest::<Server<'static>>(host));
     leader.into_iter().flat_map(Server::bad_blocks).collect()
-}
-
-fn require(world: &World, what: &str, is_so: bool) -> Result<(), Violation> {
-    let (at, what) = (world.now(), format!("expectation failed: {what}"));
-    if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
 }

@@ -1,9 +1,10 @@
 //! Scripts in which a node waits for a long time. The simulator requires that it sleeps meanwhile.
 
-use super::journals::stage::{Fixture, WRITER, writer};
+use super::journals::stage::{WRITER, writer};
 use super::kernel_cache::{CACHING, world_with_cached_entry};
 use super::{Script, partition, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_core::client::mount::MountState;
@@ -12,7 +13,7 @@ use outrider_core::client::mount::MountState;
 pub const UNMOUNT: Script = Script { name: "an unmount waits for the leader", run: unmount };
 
 fn unmount() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     run(&mut stage.world, SECOND * 3)?;
     stage.partition(SECOND * 3);
     stage.world.with(WRITER, |at: &mut Platform, now| at.mount.leave(now));

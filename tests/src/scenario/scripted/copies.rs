@@ -8,7 +8,9 @@
 use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
 use crate::check::image::first_corruption;
-use crate::scenario::mount::{self, BLOCKS, MountProgram, ServerProgram};
+use crate::cluster::programs::{MountProgram, ServerProgram};
+use crate::cluster::volume::{BLOCKS, snapshot_volume, volume};
+use crate::cluster::{fault_free, state};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -31,10 +33,10 @@ struct Pair {
 
 impl Pair {
     fn new() -> Result<Pair, Violation> {
-        let mut world = mount::fault_free(14, 1, MountLimits::small());
+        let mut world = fault_free(14, 1, MountLimits::small());
         world.run_until(MINUTE, |world| state(world, MOUNT) == Some(MountState::Mounted))?;
         let copy = world.disk_mut().copy(BLOCKS);
-        let volume = mount::volume(&world.disk().image()).expect("it is in use");
+        let volume = volume(&world.disk().image()).expect("it is in use");
         Ok(Pair { world, volume, copy })
     }
 
@@ -94,7 +96,7 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     let recorded = clients(&pair.world);
     let image = pair.world.disk_mut().image();
     let mounting = MountProgram {
-        snapshot: mount::snapshot_volume(&image, &pair.volume),
+        snapshot: snapshot_volume(&image, &pair.volume),
         ..MountProgram::new(pair.volume, MountLimits::small())
     };
     let host = pair.world.add_host("mount of the copy", mounting);
@@ -159,10 +161,6 @@ pub(super) fn device_exchanged_in_commit() -> Result<(), Violation> {
         None => Ok(()),
         Some(wrong) => violation(&world, format!("the original lacks what a copy has: {wrong:?}")),
     }
-}
-
-fn state(world: &World, host: HostId) -> Option<MountState> {
-    world.guest::<Platform>(host).map(|at| at.mount.state())
 }
 
 /// How many clients the original's server has ever recorded.

@@ -6,17 +6,15 @@
 
 use super::calls::{File, begin_with, call, create_named, end, fsync, open, outcome, write};
 use crate::check::Violation;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::cluster::{Builder, Cluster};
+use crate::model::name;
 use crate::sim::disk::meter::Requests;
 use crate::sim::net::NetStats;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
-use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
-use outrider_core::client::op::{NameBuf, Op, OpError, WriteAt};
-use outrider_core::server::ServerLimits;
+use outrider_core::client::op::{Op, OpError, WriteAt};
 use std::time::Duration;
 
 /// The first two mounts. The server is host 0.
@@ -93,48 +91,19 @@ pub struct Cost {
     pub ms: f64,
 }
 
-/// A server and some mounts without faults.
-pub(super) struct Cluster {
-    pub(super) world: World,
-}
-
-pub(super) fn name(name: &str) -> NameBuf {
-    NameBuf::parse(name.as_bytes()).expect("a name")
-}
-
 pub(super) fn append(File { ino, handle, .. }: File, len: usize) -> Op {
     Op::Write { ino, handle, at: WriteAt::End, len: len as u32, clear_setid: false, sync: false }
 }
 
 impl Cluster {
     /// Starts the hosts, and waits until all have mounted and are idle.
-    pub(super) fn new(mounts: u16, latency: Latency) -> Result<Cluster, Violation> {
-        let (image, volume) = formatted(1);
-        let mut world = World::fault_free(1, image);
-        world.disk_mut().fix_latency(latency.device);
-        world.net_mut().fix_latency(latency.network);
-        let limits = ServerLimits::for_clients(mounts.max(8));
-        world.add_host("server", ServerProgram { limits, ..ServerProgram::new(0, volume) });
-        for _ in 0..mounts {
-            world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
-        }
-        let is_mounted = |at: &Platform| at.mount.state() == MountState::Mounted;
-        let are_mounted = world.run_until(MINUTE, |world| {
-            (1..=mounts).all(|host| world.guest(HostId(host)).is_some_and(is_mounted))
-        })?;
-        let mut cluster = Cluster { world };
-        cluster.require("all have mounted", are_mounted)?;
+    pub(super) fn with_latency(mounts: u16, latency: Latency) -> Result<Cluster, Violation> {
+        let mut cluster = Builder::new(1).mounts(mounts).clients_max(mounts.max(8)).build();
+        cluster.world.disk_mut().fix_latency(latency.device);
+        cluster.world.net_mut().fix_latency(latency.network);
+        cluster.await_mounts()?;
         cluster.wait(100 * MILLI)?;
         Ok(cluster)
-    }
-
-    pub(super) fn require(&self, what: &str, is_so: bool) -> Result<(), Violation> {
-        let (at, what) = (self.world.now(), format!("expectation failed: {what}"));
-        if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
-    }
-
-    pub(super) fn wait(&mut self, how_long: Duration) -> Result<(), Violation> {
-        self.world.run_until(how_long, |_| false).map(drop)
     }
 
     /// Creates a file, and opens it on both mounts of [`PAIR`].
@@ -159,7 +128,7 @@ impl Cluster {
     }
 
     /// Makes the requests with which Linux creates a file.
-    fn create(&mut self, host: HostId, number: u32, syncs: bool) -> Result<(), Violation> {
+    fn create_as_linux(&mut self, host: HostId, number: u32, syncs: bool) -> Result<(), Violation> {
         let file = number.to_string();
         let lookup = Op::Lookup { dir: ROOT, name: name(&file) };
         let lookup = begin_with(&mut self.world, host, lookup, &[]);
@@ -181,15 +150,15 @@ impl Cluster {
     ) -> Result<(), Violation> {
         let turn = number as usize % 2;
         match work {
-            Work::Create => self.create(PAIR[0], number, false),
-            Work::SyncedCreate => self.create(PAIR[0], number, true),
+            Work::Create => self.create_as_linux(PAIR[0], number, false),
+            Work::SyncedCreate => self.create_as_linux(PAIR[0], number, true),
             Work::ColdStat => {
                 let lookup = Op::Lookup { dir: ROOT, name: name(&number.to_string()) };
                 call(&mut self.world, PAIR[1], lookup).map(drop)
             }
             Work::WriteThenRead => self.pass(files[0], files[1], number),
             Work::WriteThenReadInTurn => self.pass(files[turn], files[1 - turn], number),
-            Work::CreateInTurn => self.create(PAIR[turn], number, false),
+            Work::CreateInTurn => self.create_as_linux(PAIR[turn], number, false),
             Work::AppendInTurn => {
                 let (host, line) = (PAIR[turn], [b'x'; 100]);
                 let call = begin_with(&mut self.world, host, append(files[turn], 100), &line);
@@ -210,7 +179,7 @@ impl Cluster {
 ///
 /// If an operation has a wrong result.
 pub fn measure(work: Work, latency: Latency, count: u32) -> Result<Cost, Violation> {
-    let mut cluster = Cluster::new(2, latency)?;
+    let mut cluster = Cluster::with_latency(2, latency)?;
     let files = cluster.shared_file()?;
     let first = if work == Work::ColdStat { 0 } else { WARM_UP };
     if work == Work::ColdStat {

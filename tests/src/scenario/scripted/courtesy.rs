@@ -2,22 +2,23 @@
 //! down: only a conflict evicts, and then at once.
 
 use super::calls::{File, begin, begin_with, call, create_named, fsync, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, counted, name};
+use super::journals::stage::{OTHER, WRITER, counted};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::cluster::Cluster;
+use crate::model::name;
+use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{self, Family, FileLock, Kind, Owner, Span};
 use outrider_core::format::ClientId;
-use outrider_core::server::{Server, ServerLimits};
-use std::collections::BTreeMap;
+use outrider_core::server::Server;
 use std::time::Duration;
 
 /// The servers' recovery window, and their limit for a courtesy client.
@@ -27,29 +28,13 @@ const LIMIT: Duration = Duration::from_secs(40);
 const LONG: Duration = Duration::from_secs(17);
 
 /// Starts two servers with room for this many clients, and two mounts.
-pub(super) fn start_for(clients: u16) -> Result<Fixture, Violation> {
-    let (image, volume) = formatted(WRITER.0);
-    let mut world = World::fault_free(2, image);
-    for me in 0..WRITER.0 {
-        let (limits, program) =
-            (ServerLimits::for_clients(clients), ServerProgram::new(me, volume));
-        world.add_host("server", ServerProgram { limits, courtesy: LIMIT, ..program });
-    }
-    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
-    for _ in [WRITER, OTHER] {
-        add_mount(&mut stage);
-    }
-    stage.boot()?;
-    Ok(stage)
-}
-
-pub(super) fn add_mount(stage: &mut Fixture) -> HostId {
-    stage.world.add_host("mount", MountProgram::new(stage.volume, MountLimits::small()))
+pub(super) fn start_for(clients: u16) -> Result<Cluster, Violation> {
+    pair(2).clients_max(clients).each_server(|it| it.timing.courtesy = LIMIT).start()
 }
 
 /// Starts a cluster in which the other mount has a file of its own, and the writer has a change
 /// that is not synced. Returns both files.
-fn start() -> Result<(Fixture, File, File), Violation> {
+fn start() -> Result<(Cluster, File, File), Violation> {
     let mut stage = start_for(8)?;
     let own = create_named(&mut stage.world, OTHER, "own")?;
     write(&mut stage.world, own, 0, b"own")?;
@@ -63,7 +48,7 @@ pub(super) fn evictions(world: &World) -> u64 {
 
 /// Requires that a call succeeds within this time.
 pub(super) fn ends(
-    stage: &mut Fixture,
+    stage: &mut Cluster,
     host: HostId,
     id: u64,
     time: Duration,
@@ -73,7 +58,7 @@ pub(super) fn ends(
 }
 
 /// Writes and syncs a file whose lock its mount holds.
-fn work(stage: &mut Fixture, file: File) -> Result<(), Violation> {
+fn work(stage: &mut Cluster, file: File) -> Result<(), Violation> {
     let from = stage.world.now();
     write(&mut stage.world, file, 0, b"own")?;
     call(&mut stage.world, file.host, fsync(file))?;
@@ -81,7 +66,7 @@ fn work(stage: &mut Fixture, file: File) -> Result<(), Violation> {
 }
 
 /// Requires that the writer goes on, and has lost nothing.
-fn require_unharmed(stage: &mut Fixture, unsynced: File) -> Result<(), Violation> {
+fn require_unharmed(stage: &mut Cluster, unsynced: File) -> Result<(), Violation> {
     let synced = begin(&mut stage.world, WRITER, fsync(unsynced));
     ends(stage, WRITER, synced, MINUTE)?;
     stage.await_state(WRITER, MountState::Mounted)?;
@@ -91,7 +76,7 @@ fn require_unharmed(stage: &mut Fixture, unsynced: File) -> Result<(), Violation
 }
 
 /// Begins a call of the other mount that needs a lock of the writer.
-fn conflict(stage: &mut Fixture) -> u64 {
+fn conflict(stage: &mut Cluster) -> u64 {
     begin(&mut stage.world, OTHER, Op::Lookup { dir: ROOT, name: name("own") })
 }
 
@@ -146,7 +131,7 @@ fn recovery_needed() -> Result<(), Violation> {
     ends(&mut stage, OTHER, lookup, MILLI * 500)
 }
 
-fn lock(stage: &mut Fixture, file: File, command: LockCommand) -> u64 {
+fn lock(stage: &mut Cluster, file: File, command: LockCommand) -> u64 {
     let lock = FileLock {
         file: file_locks::File { ino: file.ino, family: Family::Flock },
         owner: Owner { client: ClientId(0), id: 7 },
@@ -189,7 +174,7 @@ pub const ROOM_NEEDED: Script =
     Script { name: "a courtesy client's space or record is needed", run: room_needed };
 
 fn room_needed() -> Result<(), Violation> {
-    let is_evicted_within = |stage: &mut Fixture, time| {
+    let is_evicted_within = |stage: &mut Cluster, time| {
         let is_evicted = stage.world.run_until(time, |world| evictions(world) == 1)?;
         stage.require(&format!("it is evicted within {time:?}"), is_evicted)
     };
@@ -223,7 +208,7 @@ fn room_needed() -> Result<(), Violation> {
     let mut stage = start_for(2)?;
     stage.world.crash(WRITER);
     run(&mut stage.world, RECOVERY + SECOND)?;
-    add_mount(&mut stage);
+    stage.add_mount();
     is_evicted_within(&mut stage, SECOND * 3)?;
 
     let mut stage = start_for(8)?;
@@ -235,7 +220,7 @@ fn room_needed() -> Result<(), Violation> {
 
 /// Separates the leader's host, which also has these mounts, from the standby's, which has the
 /// other mount. Returns the two servers.
-fn split(stage: &mut Fixture, local: &[HostId], how_long: Duration) -> [HostId; 2] {
+fn split(stage: &mut Cluster, local: &[HostId], how_long: Duration) -> [HostId; 2] {
     let leader = stage.leader();
     let standby = HostId(1 - leader.0);
     for (server, mount) in local.iter().map(|mount| (standby, *mount)).chain([(leader, OTHER)]) {
@@ -245,7 +230,7 @@ fn split(stage: &mut Fixture, local: &[HostId], how_long: Duration) -> [HostId; 
     [leader, standby]
 }
 
-fn set_link(stage: &mut Fixture, host: HostId, is_up: bool) {
+fn set_link(stage: &mut Cluster, host: HostId, is_up: bool) {
     stage.world.with(host, |server: &mut Server<'_>, _| server.set_link(is_up));
 }
 
@@ -258,7 +243,7 @@ pub const LINK_DOWN: Script = Script { name: "the leader's link goes down", run:
 
 fn link_down() -> Result<(), Violation> {
     let (mut stage, own, unsynced) = start()?;
-    let third = add_mount(&mut stage);
+    let third = stage.add_mount();
     stage.await_state(third, MountState::Mounted)?;
     let [leader, standby] = split(&mut stage, &[WRITER, third], LONG + SECOND * 7);
     set_link(&mut stage, leader, false);

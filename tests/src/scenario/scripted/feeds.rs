@@ -8,7 +8,7 @@ use super::calls::{File, begin, call, change, create, end, fsync};
 use super::run;
 use crate::check::Violation;
 use crate::check::feed::{FeedChecker, Log};
-use crate::scenario::mount;
+use crate::cluster::fault_free;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -27,8 +27,7 @@ const TURNS: i64 = 6;
 /// Runs the script.
 pub(super) fn change_during_commit() -> Result<(), Violation> {
     // Without a journal, each fsync is a transaction.
-    let mut world =
-        mount::fault_free(13, 2, MountLimits { journal_blocks: 0, ..MountLimits::small() });
+    let mut world = fault_free(13, 2, MountLimits { journal_blocks: 0, ..MountLimits::small() });
     let log = Rc::new(RefCell::new(Log::default()));
     world.add_checker(FeedChecker::new(Rc::clone(&log)));
     let is_mounted = |world: &World, host| {

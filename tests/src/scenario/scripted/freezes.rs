@@ -1,42 +1,43 @@
 //! Scripts that freeze the volume: it stays unchanged, or the thaw says that it may not have.
 
 use super::calls::{File, begin, begin_with, call, outcome};
-use super::courtesy::{add_mount, ends, evictions, start_for};
-use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
+use super::courtesy::{ends, evictions, start_for};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::scenario::mount::{MountProgram, snapshot_volume};
+use crate::cluster::volume::snapshot_volume;
+use crate::cluster::{Builder, Cluster};
+use crate::model::name;
 use crate::scenario::operator::{AdminRequest, Operator};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::ClientId;
 use outrider_core::format::layout::ROOT_BLKNO;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult,
 };
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 const TOKEN: u64 = 7;
 
 /// Starts an operator with a request.
-fn ask(stage: &mut Fixture, request: ClientRequest<'static>) -> HostId {
+fn ask(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId {
     stage.world.add_host("operator", AdminRequest { volume: stage.volume, request })
 }
 
-fn ask_freeze(stage: &mut Fixture, timeout: Duration) -> HostId {
+fn ask_freeze(stage: &mut Cluster, timeout: Duration) -> HostId {
     let timeout_ms = timeout.as_millis() as u32;
     ask(stage, ClientRequest::Freeze(FreezeRequest { token: TOKEN, timeout_ms }))
 }
 
 /// Waits for an operator's report, which must have this result and name these clients.
 fn expect(
-    stage: &mut Fixture,
+    stage: &mut Cluster,
     operator: HostId,
     result: FreezeResult,
     clients: &[ClientId],
@@ -49,37 +50,34 @@ fn expect(
     stage.require(&format!("the result is {result:?}, not {report:?}"), report == expected)
 }
 
-fn freeze(stage: &mut Fixture, timeout: Duration) -> Result<(), Violation> {
+fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
     let operator = ask_freeze(stage, timeout);
     expect(stage, operator, FreezeResult::Done, &[])
 }
 
-fn thaw(stage: &mut Fixture, result: FreezeResult, clients: &[ClientId]) -> Result<(), Violation> {
+fn thaw(stage: &mut Cluster, result: FreezeResult, clients: &[ClientId]) -> Result<(), Violation> {
     let operator = ask(stage, ClientRequest::Thaw(TOKEN));
     expect(stage, operator, result, clients)
 }
 
-fn thaw_without_token(stage: &mut Fixture, result: FreezeResult) -> Result<(), Violation> {
+fn thaw_without_token(stage: &mut Cluster, result: FreezeResult) -> Result<(), Violation> {
     let operator = ask(stage, ClientRequest::Thaw(0));
     expect(stage, operator, result, &[])
 }
 
-fn begin_write(stage: &mut Fixture, file: File, at: WriteAt, data: &[u8]) -> u64 {
+fn begin_write(stage: &mut Cluster, file: File, at: WriteAt, data: &[u8]) -> u64 {
     let File { host, ino, handle } = file;
     let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
     begin_with(&mut stage.world, host, op, data)
 }
 
 /// Requires that a snapshot mount of a copy of the device finds the expected files.
-fn audit_copy(stage: &Fixture) -> Result<(), Violation> {
+fn audit_copy(stage: &Cluster) -> Result<(), Violation> {
     let (image, volume) = (stage.world.disk().durable().clone(), stage.volume);
     let snapshot = snapshot_volume(&image, &volume);
-    let mut copy = Fixture { world: World::fault_free(1, image), volume, synced: BTreeMap::new() };
-    // The audit uses the last of these.
-    for _ in 0..=OTHER.0 {
-        let program = MountProgram { snapshot, ..MountProgram::new(volume, MountLimits::small()) };
-        copy.world.add_host("snapshot", program);
-    }
+    // The audit uses the last of these mounts.
+    let copy = Builder::new(1).on((image, volume)).servers(0).mounts(OTHER.0 + 1);
+    let mut copy = copy.each_mount(|it| it.snapshot = snapshot).build();
     copy.await_state(OTHER, MountState::Mounted)?;
     for (file, data) in &stage.synced {
         let lookup = begin(&mut copy.world, OTHER, Op::Lookup { dir: ROOT, name: name(file) });
@@ -110,7 +108,7 @@ fn holds() -> Result<(), Violation> {
 
     let overwrite = begin_write(&mut stage, file, WriteAt::Offset(0), b"overwritten");
     let unlink = begin(&mut stage.world, OTHER, Op::Unlink { dir: ROOT, name: name("unsynced") });
-    let third = add_mount(&mut stage);
+    let third = stage.add_mount();
     run(&mut stage.world, SECOND)?;
     // The waiting changes hold no lock.
     let from = stage.world.now();

@@ -2,10 +2,12 @@
 
 use super::Script;
 use super::calls::{begin_with, call, end};
-use super::costs::{Cluster, Cost, Latency, PAIR, Work, append, measure, name};
+use super::costs::{Cost, Latency, PAIR, Work, append, measure};
 use crate::check::Violation;
 use crate::check::image::first_corruption;
-use crate::scenario::mount::volume;
+use crate::cluster::Cluster;
+use crate::cluster::volume::volume;
+use crate::model::name;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -38,7 +40,7 @@ pub const LARGER_RUN: Script =
     Script { name: "a mount reads a run that was not forwarded", run: larger_run };
 
 fn larger_run() -> Result<(), Violation> {
-    let mut cluster = Cluster::new(2, Latency::DEVICE)?;
+    let mut cluster = Cluster::with_latency(2, Latency::DEVICE)?;
     cluster.shared_file()?;
     let links = || (0..48).map(|number| name(&format!("link-{number}")));
     for name in links() {
@@ -59,7 +61,7 @@ fn larger_run() -> Result<(), Violation> {
 pub const WRITES_END: Script = Script { name: "two writers become readers", run: writes_end };
 
 fn writes_end() -> Result<(), Violation> {
-    let mut cluster = Cluster::new(2, Latency::DEVICE)?;
+    let mut cluster = Cluster::with_latency(2, Latency::DEVICE)?;
     let files = cluster.shared_file()?;
     (0..12).try_for_each(|number| cluster.perform(Work::WriteThenReadInTurn, files, number))?;
     let mut lock_messages = [0; 2];
@@ -78,7 +80,7 @@ fn writes_end() -> Result<(), Violation> {
 pub const ONE_LOG: Script = Script { name: "two slow mounts append to one log", run: one_log };
 
 fn one_log() -> Result<(), Violation> {
-    let mut cluster = Cluster::new(2, Latency::DEVICE)?;
+    let mut cluster = Cluster::with_latency(2, Latency::DEVICE)?;
     let files = cluster.shared_file()?;
     let line = |mount: usize, number: u32| format!("{mount} {number:05}\n");
     let before = cluster.lock_messages();
@@ -106,7 +108,7 @@ pub const ONE_DIRECTORY: Script =
 
 fn one_directory() -> Result<(), Violation> {
     let latency = Latency { device: MILLI / 2, network: MILLI / 10 };
-    let mut cluster = Cluster::new(16, latency)?;
+    let mut cluster = Cluster::with_latency(16, latency)?;
     let link = |mount: usize, number: u32| name(&format!("{mount}-{}", number / 2));
     let shares = compete(&mut cluster, 16, 2 * MILLI, 3 * SECOND, |mount, number| {
         let (dir, name) = (ROOT, link(mount, number));

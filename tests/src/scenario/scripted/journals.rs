@@ -9,6 +9,8 @@ pub mod syncfs;
 use super::calls::{File, begin, call, change, create_named, fsync, outcome, write};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
+use crate::model::name;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -18,13 +20,12 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
 use outrider_core::client::op::{FallocateMode, Op};
-use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::Block;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::format::layout::{EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO};
+use outrider_core::format::{BLOCK_BYTES, Block};
 use outrider_core::server::Server;
-use stage::{Fixture, OTHER, WRITER, counted, name, writer};
+use stage::{OTHER, WRITER, counted, writer};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -33,7 +34,7 @@ pub const MANY_SYNCED: Script = Script { name: "many files are synced", run: man
 
 fn many_synced() -> Result<(), Violation> {
     const FILES: u64 = 200;
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     for number in 0..FILES {
         stage.sync(&format!("{number}"))?;
     }
@@ -54,7 +55,7 @@ fn dies_in_fsync() -> Result<(), Violation> {
         let journal = writer(world).counters().journal;
         journal.blocks + journal.flushes
     };
-    let mut stage = Fixture::new(&[Fault::DiskTorn])?;
+    let mut stage = Cluster::new(&[Fault::DiskTorn])?;
     // A run of three blocks, a flush, the entry, a flush.
     for steps in 0..=6 {
         stage.sync(&format!("before {steps}"))?;
@@ -76,7 +77,7 @@ pub const SYNCED_WITHOUT_SERVER: Script =
 
 fn synced_without_server() -> Result<(), Violation> {
     for is_received in [false, true] {
-        let mut stage = Fixture::new(&[])?;
+        let mut stage = Cluster::new(&[])?;
         log_two_transactions(&mut stage, |stage| match is_received {
             true => stage.world.block(stage.leader(), WRITER, MINUTE),
             false => stage.partition(MINUTE),
@@ -91,8 +92,8 @@ fn synced_without_server() -> Result<(), Violation> {
 
 /// Leaves entries in both halves of the writer's journal. `part` partitions it from its server.
 fn log_two_transactions(
-    stage: &mut Fixture,
-    part: impl FnOnce(&mut Fixture),
+    stage: &mut Cluster,
+    part: impl FnOnce(&mut Cluster),
 ) -> Result<(), Violation> {
     stage.sync("first")?;
     stage.put("closing")?;
@@ -109,7 +110,7 @@ fn log_two_transactions(
 pub const FLUSH_FAILS: Script = Script { name: "a journal's flush fails", run: flush_fails };
 
 fn flush_fails() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     stage.sync("first")?;
     // A transaction that is still in flight would keep the next from beginning.
     run(&mut stage.world, SECOND / 10)?;
@@ -138,7 +139,7 @@ pub const EVICTED_UNAWARE: Script =
 
 fn evicted_unaware() -> Result<(), Violation> {
     for flushes in 0..2 {
-        let mut stage = Fixture::new(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite])?;
+        let mut stage = Cluster::new(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite])?;
         stage.sync("first")?;
         let file = stage.put("late")?;
         let before = writer(&stage.world).counters().journal.flushes;
@@ -161,7 +162,7 @@ pub const EPOCH_LANDS_TWICE: Script =
     Script { name: "a write of the eviction epoch lands twice", run: epoch_lands_twice };
 
 fn epoch_lands_twice() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[Fault::NodeClockFrozen])?;
+    let mut stage = Cluster::new(&[Fault::NodeClockFrozen])?;
     let epoch = |world: &World| Rc::clone(world.disk().content(EVICTION_EPOCH_BLKNO));
     let synced = create_named(&mut stage.world, OTHER, "of the first to be evicted")?;
     call(&mut stage.world, OTHER, fsync(synced))?;
@@ -190,7 +191,7 @@ pub const EPOCH_COPY_LOST: Script =
     Script { name: "the copy of the eviction epoch is lost", run: epoch_copy_lost };
 
 fn epoch_copy_lost() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     stage.sync("first")?;
     stage.crash_and_audit()?;
     stage.world.disk_mut().overwrite(EVICTION_EPOCH_COPY_BLKNO, Rc::new(Block::ZERO));
@@ -212,7 +213,7 @@ pub const WRONG_MANUAL_FENCE: Script =
     Script { name: "a mount syncs after a wrong manual fence", run: wrong_manual_fence };
 
 fn wrong_manual_fence() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     stage.sync("first")?;
     let (client, leader) = (stage.journal().client, stage.leader());
     stage.partition(MINUTE);
@@ -230,7 +231,7 @@ pub const DIES_BEFORE_MARK: Script =
     Script { name: "a leader dies before its eviction is marked", run: dies_before_mark };
 
 fn dies_before_mark() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let leader = stage.leader();
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
     stage.until("it replays", |world| counted(world, |counters| counters.replayed) > 0)?;
@@ -246,7 +247,7 @@ pub const DIES_IN_REPLAY: Script =
     Script { name: "a leader dies in a replay", run: dies_in_replay };
 
 fn dies_in_replay() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[Fault::DiskHeldWrite])?;
+    let mut stage = Cluster::new(&[Fault::DiskHeldWrite])?;
     let leader = stage.leader();
     log_two_transactions(&mut stage, |stage| stage.world.block(WRITER, leader, MINUTE))?;
     let last = stage.journal().runs.last().expect("it has some").extent();
@@ -265,7 +266,7 @@ fn dies_in_replay() -> Result<(), Violation> {
     stage.audit()
 }
 
-fn make_unreadable(stage: &mut Fixture, blocks: Extent, is_so: bool) {
+fn make_unreadable(stage: &mut Cluster, blocks: Extent, is_so: bool) {
     (0..blocks.len())
         .for_each(|at| stage.world.disk_mut().make_unreadable(blocks.start().plus(at), is_so));
 }
@@ -276,7 +277,7 @@ pub const UNREADABLE: Script =
     Script { name: "a journal can't be read for a while", run: unreadable };
 
 fn unreadable() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let own = create_named(&mut stage.world, OTHER, "other's")?;
     let ino = stage.sync("first")?.ino;
     let journal = Extent::new(stage.journal().start, ENTRY_BLOCKS);
@@ -308,7 +309,7 @@ fn unreadable() -> Result<(), Violation> {
 pub const ABANDONED: Script = Script { name: "an operator abandons a journal", run: abandoned };
 
 fn abandoned() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     stage.sync("first")?;
     stage.sync("lost")?;
     stage.synced.insert("lost".to_owned(), None);
@@ -329,7 +330,7 @@ fn abandoned() -> Result<(), Violation> {
 pub const HANDED_OVER: Script = Script { name: "a synced file is handed over", run: handed_over };
 
 fn handed_over() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "both's")?;
     write(&mut stage.world, theirs, 0, b"one")?;
     let ours = stage.open(WRITER, "both's")?.expect("it was just made");
@@ -353,7 +354,7 @@ pub const LOGGED_AND_DELETED: Script =
     Script { name: "a file is synced and removed", run: logged_and_deleted };
 
 fn logged_and_deleted() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     // Enough files that the next entry does not rewrite their run.
     for number in 0..10 {
         stage.put(&format!("{number}"))?;
@@ -370,7 +371,7 @@ pub const LOGGED_AND_RECALLED: Script =
     Script { name: "blocks are recalled that an entry names", run: logged_and_recalled };
 
 fn logged_and_recalled() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "large")?;
     let file @ File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "grown")?;
     for block in 0..4 {
@@ -392,7 +393,7 @@ fn reserve(File { ino, handle, .. }: File, at: u64, len: u64) -> Op {
 }
 
 /// Gives all free space to a file.
-pub(super) fn fill(stage: &mut Fixture, file: File) -> Result<(), Violation> {
+pub(super) fn fill(stage: &mut Cluster, file: File) -> Result<(), Violation> {
     let (mut at, mut len) = (0, 1 << 27);
     while len >= 1 << 16 {
         let asked = begin(&mut stage.world, file.host, reserve(file, at, len));
@@ -409,7 +410,7 @@ pub const FULL_VOLUME: Script =
     Script { name: "a journal is replayed on a full volume", run: full };
 
 fn full() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let theirs = create_named(&mut stage.world, OTHER, "large")?;
     let file = stage.sync("first")?;
     fill(&mut stage, theirs)?;
@@ -425,7 +426,7 @@ pub const POWER_LOST: Script =
     Script { name: "data are synced, and all power is lost", run: power_lost };
 
 fn power_lost() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[Fault::DiskLost])?;
+    let mut stage = Cluster::new(&[Fault::DiskLost])?;
     let file @ File { ino, handle, .. } = stage.sync("log")?;
     let mut flushes = 0;
     for (at, data) in [(3, &b" grows"[..]), (0, b"LOG")] {

@@ -8,7 +8,7 @@
 use super::calls::{File, begin, change, create, end};
 use super::{partition, run};
 use crate::check::Violation;
-use crate::scenario::mount;
+use crate::cluster::fault_free;
 use crate::sim::platform::{self, Platform};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -44,7 +44,7 @@ pub(super) fn caching_limits() -> MountLimits {
 
 /// Returns a world with a file, and the time until which a kernel caches its entry and attributes.
 pub(super) fn world_with_cached_entry(seed: u64) -> Result<(World, File, Instant), Violation> {
-    let mut world = mount::fault_free(seed, 2, caching_limits());
+    let mut world = fault_free(seed, 2, caching_limits());
     let is_mounted = |world: &World, host| {
         let platform = world.guest::<Platform>(host);
         platform.is_some_and(|at| at.mount.state() == MountState::Mounted)

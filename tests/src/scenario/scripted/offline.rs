@@ -5,18 +5,17 @@ pub mod crashes;
 pub mod moves;
 
 use super::calls::{File, begin, begin_with, call, change, end, fsync, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, name};
+use super::journals::stage::{OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::model::User;
-use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted_without};
+use crate::cluster::Cluster;
+use crate::model::{User, name};
+use crate::scenario::configurer::Wanted;
+use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MINUTE, SECOND};
-use crate::sim::world::World;
 use agent::{BLOCK, Sealed, blocks, content, read_op, write_op};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::archive::{
     ArchiveOp, Awaited, ByteRange, EXTENT_OFFLINE, FileExtentRecord, InodeStatRecord, Restored,
     STAT_SEALED, WaitKind,
@@ -25,10 +24,9 @@ use outrider_core::client::op::{
     FallocateMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::format::Ino;
-use outrider_core::format::features::INCOMPAT_ARCHIVE;
+use outrider_core::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_DEFAULT};
 use outrider_core::format::item::{Protection, Time};
 use outrider_core::format::key::FileBlock;
-use std::collections::BTreeMap;
 use zerocopy::FromBytes;
 
 const ALL: ByteRange = ByteRange::ALL;
@@ -46,7 +44,7 @@ fn read_pages(File { ino, handle, .. }: File, range: ByteRange, stores: bool) ->
 }
 
 /// The first block, the length and the flags of each extent.
-fn extents(stage: &mut Fixture, ino: Ino) -> Result<Vec<(u64, u64, u32)>, Violation> {
+fn extents(stage: &mut Cluster, ino: Ino) -> Result<Vec<(u64, u64, u32)>, Violation> {
     let mut all = Vec::new();
     loop {
         let from = FileBlock(all.last().map_or(0, |(first, blocks, _)| first + blocks));
@@ -63,7 +61,7 @@ fn extents(stage: &mut Fixture, ino: Ino) -> Result<Vec<(u64, u64, u32)>, Violat
 pub const WAITS: Script = Script { name: "requests meet offline data", run: waits };
 
 fn waits() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let file @ File { ino, handle, .. } = stage.file_with(WRITER, "file", &data)?;
     change(&mut stage.world, file, 5)?;
     let sealed = stage.seal(OTHER, ino)?;
@@ -102,7 +100,7 @@ fn waits() -> Result<(), Violation> {
 pub const CHANGES: Script = Script { name: "a file changes after its copy", run: changes };
 
 fn changes() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let file @ File { ino, handle, .. } = stage.file_with(WRITER, "file", &content(10))?;
     let fallocate = |mode| Op::Fallocate { ino, handle, at: 8, len: 8, mode };
     for op in [
@@ -132,7 +130,7 @@ fn changes() -> Result<(), Violation> {
 pub const ARGUMENTS: Script = Script { name: "an agent makes mistakes", run: arguments };
 
 fn arguments() -> Result<(), Violation> {
-    let (mut stage, mut data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, mut data) = (Cluster::new(&[])?, content(10));
     let file @ File { ino, .. } = stage.file_with(WRITER, "file", &[])?;
     let (size, version, time) = (data.len() as u64, 77, Some(Time { sec: 9, nsec: 9 }));
     let to = Restored { size, version, offline: true, mtime: time, ctime: time, crtime: time };
@@ -191,7 +189,7 @@ fn arguments() -> Result<(), Violation> {
 pub const MANY_WAITERS: Script = Script { name: "a thousand readers wait", run: many_waiters };
 
 fn many_waiters() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let sealed = stage.released(WRITER, "file", &data)?;
     let file = stage.open_at_once(WRITER, sealed.ino)?;
     for (agent, range) in [(OTHER, blocks(0, 2)), (WRITER, blocks(2, 2))] {
@@ -209,7 +207,7 @@ fn many_waiters() -> Result<(), Violation> {
 pub const REMOVED: Script = Script { name: "awaited files are removed", run: removed };
 
 fn removed() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let mut files = Vec::new();
     for name in ["truncated", "unlinked"] {
         let sealed = stage.released(OTHER, name, &data)?;
@@ -236,7 +234,7 @@ fn removed() -> Result<(), Violation> {
 pub const AGENTS: Script = Script { name: "three agents stage one range", run: agents };
 
 fn agents() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let sealed = stage.released(WRITER, "file", &data)?;
     let hosts = [WRITER, OTHER, OTHER];
     let sources: Result<Vec<_>, _> = hosts.iter().map(|host| stage.source(*host, &data)).collect();
@@ -259,7 +257,7 @@ fn agents() -> Result<(), Violation> {
 pub const MAPPED: Script = Script { name: "mapped stores race a release", run: mapped };
 
 fn mapped() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let file = stage.file_with(WRITER, "file", &content(10))?;
     let sealed = stage.seal(WRITER, file.ino)?;
     call(&mut stage.world, WRITER, read_pages(file, blocks(0, 1), true))?;
@@ -282,7 +280,7 @@ fn mapped() -> Result<(), Violation> {
 pub const FLUSH_FAILS: Script = Script { name: "staged data is lost", run: flush_fails };
 
 fn flush_fails() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let sealed = stage.released(WRITER, "file", &data)?;
     run(&mut stage.world, SECOND * 2)?;
     let source = stage.source(WRITER, &data)?;
@@ -299,21 +297,15 @@ fn flush_fails() -> Result<(), Violation> {
 pub const ENABLED: Script = Script { name: "the archive is enabled in use", run: enabled };
 
 fn enabled() -> Result<(), Violation> {
-    let (image, volume) = formatted_without(WRITER.0, INCOMPAT_ARCHIVE);
-    let mut world = World::fault_free(47, image);
-    (0..WRITER.0).for_each(|me| _ = world.add_host("server", ServerProgram::new(me, volume)));
-    for _ in [WRITER, OTHER] {
-        world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
-    }
-    let operator = world.add_host("operator", ConfigurerProgram(volume));
-    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+    let mut stage = pair(47).features(INCOMPAT_DEFAULT & !INCOMPAT_ARCHIVE).build();
+    stage.add_configurer();
     stage.boot()?;
     let File { ino, .. } = stage.file_with(WRITER, "file", &content(10))?;
     let seal = Op::Archive(ArchiveOp::Seal { ino });
     stage.answers(OTHER, &seal, Err(OpError::NotSupported))?;
     stage.stat(OTHER, ino)?;
     let wanted = Wanted { blocks: 0, features: INCOMPAT_ARCHIVE };
-    stage.world.with(operator, |at: &mut Configurer, _| at.ask(wanted));
+    stage.ask(wanted);
     let has_heard = |at: &Platform| at.mount.config().volume.has_archive();
     stage.until("the mount has heard", |world| world.guest(OTHER).is_some_and(has_heard))?;
     let sealed = stage.seal(OTHER, ino)?;

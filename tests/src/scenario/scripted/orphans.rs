@@ -1,16 +1,17 @@
 //! Scripts about the deletion of inodes that have no link.
 
 use super::calls::{File, begin, call, open, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, name};
+use super::journals::stage::{OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::scenario::mount::MountProgram;
+use crate::cluster::Cluster;
+use crate::model::name;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{NewMode, Op, Reply};
 
 /// A new mount finds the orphan entry of a temporary file that was just linked. Its query is
@@ -50,8 +51,8 @@ fn reload_cancelled() -> Result<(), Violation> {
 }
 
 /// A temporary file that was just linked, and a new mount whose query about it waits for a second.
-fn scanner_of_linked_tmpfile() -> Result<(Fixture, File, HostId), Violation> {
-    let mut stage = Fixture::new(&[])?;
+fn scanner_of_linked_tmpfile() -> Result<(Cluster, File, HostId), Violation> {
+    let mut stage = Cluster::new(&[])?;
     let create = Op::Tmpfile { dir: ROOT, mode: NewMode { permissions: 0o600, umask: 0 } };
     let Reply::Created(attr, handle) = call(&mut stage.world, WRITER, create)?.reply else {
         unreachable!("a file is created")
@@ -63,8 +64,7 @@ fn scanner_of_linked_tmpfile() -> Result<(Fixture, File, HostId), Violation> {
     call(&mut stage.world, WRITER, Op::Release { ino, handle })?;
 
     stage.world.pause(OTHER, SECOND);
-    let program = MountProgram::new(stage.volume, MountLimits::small());
-    let scanner = stage.world.add_host("mount", program);
+    let scanner = stage.add_mount();
     stage.await_state(scanner, MountState::Mounted)?;
     Ok((stage, file, scanner))
 }

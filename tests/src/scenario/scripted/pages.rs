@@ -4,7 +4,8 @@
 use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
 use crate::check::Violation;
-use crate::scenario::mount;
+use crate::cluster::volume::formatted_without;
+use crate::cluster::{Builder, fault_free};
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -37,7 +38,7 @@ pub(super) fn mapped_and_written() -> Result<(), Violation> {
 pub(super) fn invalidation_during_fault() -> Result<(), Violation> {
     let mut limits = MountLimits::small();
     limits.locks.ttl = TIMING.lease / 10;
-    let (mut world, mapped, other) = mapping_in(mount::fault_free(27, 2, limits), false)?;
+    let (mut world, mapped, other) = mapping_in(fault_free(27, 2, limits), false)?;
     let (world, moment) = (&mut world, limits.locks.ttl / 4);
     run(world, SECOND)?;
     call(world, MAPPER, Op::Getattr { ino: mapped.ino })?;
@@ -71,9 +72,8 @@ pub(super) fn stored_and_read() -> Result<(), Violation> {
 /// the group's grant, so they also wait for a second invalidation, which skips their pages.
 /// Their pages may then be dirty, so the read waits for a third, under the file's lock.
 fn stored_and_read_with(has_inode_locks: bool) -> Result<(), Violation> {
-    let volume =
-        mount::formatted_without(1, if has_inode_locks { 0 } else { INCOMPAT_INODE_LOCKS });
-    let world = mount::fault_free_on(24, 2, MountLimits::small(), volume);
+    let volume = formatted_without(1, if has_inode_locks { 0 } else { INCOMPAT_INODE_LOCKS });
+    let world = Builder::new(24).on(volume).mounts(2).boot_ids().build().world;
     let (mut world, mapped, File { ino, handle, .. }) = mapping_in(world, true)?;
     let world = &mut world;
     let read = begin(world, OTHER, Op::Read { ino, handle, at: 0, len: 3 });
@@ -164,7 +164,7 @@ pub(super) fn write_during_read() -> Result<(), Violation> {
 
 /// A world with a file that is open at two mounts, the first of which has its page.
 fn mapping(seed: u64) -> Result<(World, File, File), Violation> {
-    mapping_in(mount::fault_free(seed, 2, MountLimits::small()), false)
+    mapping_in(fault_free(seed, 2, MountLimits::small()), false)
 }
 
 fn mapping_in(mut world: World, stores: bool) -> Result<(World, File, File), Violation> {

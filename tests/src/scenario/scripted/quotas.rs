@@ -4,16 +4,18 @@ pub(super) mod cluster;
 pub mod offline;
 
 use super::calls::{File, begin, begin_with, call, fsync, open, outcome, write};
-use super::journals::stage::{OTHER, WRITER, name, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
+use crate::cluster::volume::BLOCKS;
+use crate::model::name;
 use crate::scenario::configurer::Configurer;
-use crate::scenario::mount::BLOCKS;
 use crate::scenario::mount::reloads::try_reload;
 use crate::sim::platform::TIMING;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::world::World;
-use cluster::{Cluster, create_op};
+use cluster::create_op;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::quota::{NewLimitsRecord, QuotaOp};
@@ -39,7 +41,7 @@ pub(super) fn allocate(File { ino, handle, .. }: File, first: u64, blocks: u64) 
 pub const ONE_MOUNT: Script = Script { name: "one mount reaches a quota", run: one_mount };
 
 fn one_mount() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(1, true)?;
+    let mut cluster = Cluster::for_quotas(1, true)?;
     let dir = cluster.project(PROJECT)?;
     cluster.limit(PROJECT, 301, 20)?;
     let files = (0..4).map(|at| cluster.create(WRITER, dir, &at.to_string()));
@@ -63,7 +65,7 @@ pub const RACE: Script = Script { name: "eight mounts race to a quota", run: rac
 
 fn race() -> Result<(), Violation> {
     const LIMIT: i64 = 800;
-    let mut cluster = Cluster::start(8, true)?;
+    let mut cluster = Cluster::for_quotas(8, true)?;
     let (dir, hosts) = (cluster.project(PROJECT)?, cluster.mounts.clone());
     cluster.limit(PROJECT, LIMIT as u64, 0)?;
     let files = hosts.iter().map(|host| cluster.create(*host, dir, &host.to_string()));
@@ -88,7 +90,7 @@ fn race() -> Result<(), Violation> {
 pub const LOWERED: Script = Script { name: "a quota is lowered and freed", run: lowered };
 
 fn lowered() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     cluster.limit(PROJECT, 10_000, 0)?;
     let (large, small) =
@@ -120,7 +122,7 @@ fn lowered() -> Result<(), Violation> {
 pub const REPLACED: Script = Script { name: "mounts with quotas are replaced", run: replaced };
 
 fn replaced() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     // The dead mount holds no lock on this directory, so changes in it precede the replay.
     let aside = cluster.mkdir(OTHER, "aside")?;
@@ -137,7 +139,7 @@ fn replaced() -> Result<(), Violation> {
     cluster.world.boot(third);
     cluster.await_state(third, MountState::Mounted)?;
     cluster.create(third, aside, "before the replay")?;
-    cluster.await_mounts()?;
+    cluster.boot()?;
     put(&mut cluster, third, "third")?;
     put(&mut cluster, WRITER, "restarted")?;
     let unsynced = cluster.create(WRITER, dir, "unsynced")?;
@@ -156,7 +158,7 @@ pub const MANY_ACCOUNTS: Script =
     Script { name: "more accounts than a mount's table holds", run: many_accounts };
 
 fn many_accounts() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(1, true)?;
+    let mut cluster = Cluster::for_quotas(1, true)?;
     for at in 0..80 {
         let file = cluster.create(WRITER, ROOT, &at.to_string())?;
         chown(&mut cluster, file, 1 + at % 40)?;
@@ -171,7 +173,7 @@ fn many_accounts() -> Result<(), Violation> {
 pub const ENABLED: Script = Script { name: "quotas are enabled in use", run: enabled };
 
 fn enabled() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let mut files = Vec::new();
     for at in 0..6 {
         let file = cluster.create([WRITER, OTHER][at % 2], ROOT, &at.to_string())?;
@@ -205,7 +207,7 @@ pub const MOVED_AWAY: Script =
     Script { name: "a file is moved while it gets a project", run: moved_away };
 
 fn moved_away() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     cluster.limit(PROJECT, 100, 0)?;
     let (inside, outside) = (cluster.create(OTHER, dir, "a")?, cluster.create(OTHER, ROOT, "b")?);
@@ -231,7 +233,7 @@ pub const BORDERS: Script = Script { name: "names cross the border of a project"
 
 fn borders() -> Result<(), Violation> {
     const SECOND_PROJECT: Account = Account::project(8);
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let (dir, other) = (cluster.project(PROJECT)?, cluster.project(SECOND_PROJECT)?);
     let (file, shared) = (cluster.create(OTHER, dir, "file")?, cluster.create(OTHER, dir, "old")?);
     cluster.append(file, 3)?;
@@ -282,7 +284,7 @@ fn borders() -> Result<(), Violation> {
 pub const GENERATIONS: Script = Script { name: "mounts change limits at once", run: generations };
 
 fn generations() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     for generation in 1..10 {
         let is_slow = generation % 3 == 0;
         if is_slow {
@@ -311,7 +313,7 @@ pub const FREED_ELSEWHERE: Script =
     Script { name: "a quota is freed on another mount", run: freed_elsewhere };
 
 fn freed_elsewhere() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     cluster.limit(PROJECT, 8, 3)?;
     // Both files are under one lock, which the deletion needs.
@@ -359,7 +361,7 @@ pub const REFUSED_WITH_LOCKS: Script =
     Script { name: "calls that keep their locks reach a quota", run: refused_with_locks };
 
 fn refused_with_locks() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     cluster.mkdir(OTHER, "takes a shard")?;
     cluster.limit(PROJECT, 20, 0)?;
@@ -430,10 +432,10 @@ pub const REFUSED_IN_DIRECTORY: Script =
     Script { name: "a create at a quota meets an invalidation", run: refused_in_directory };
 
 fn refused_in_directory() -> Result<(), Violation> {
-    let (mut cluster, mut limits) = (Cluster::start(2, true)?, MountLimits::small());
+    let (mut cluster, mut limits) = (Cluster::for_quotas(2, true)?, MountLimits::small());
     limits.locks.ttl = TIMING.lease / 4;
-    let caching = cluster.add_mount_with(limits);
-    cluster.await_mounts()?;
+    let caching = cluster.add_mount_with(|it| it.limits = limits);
+    cluster.boot()?;
     cluster.mkdir(OTHER, "takes a shard")?;
     let dir = cluster.project(PROJECT)?;
     cluster.limit(PROJECT, 0, 2)?;
@@ -454,7 +456,7 @@ pub const CLOSED_ELSEWHERE: Script =
     Script { name: "an unlinked file is closed on another mount", run: closed_elsewhere };
 
 fn closed_elsewhere() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     // An orphan scan finds at most one of the files in time.
     for entry in ["first", "second", "third"] {
@@ -475,7 +477,7 @@ fn closed_elsewhere() -> Result<(), Violation> {
 pub const FULL_VOLUME: Script = Script { name: "a volume with quotas is full", run: full_volume };
 
 fn full_volume() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, true)?;
+    let mut cluster = Cluster::for_quotas(2, true)?;
     let dir = cluster.project(PROJECT)?;
     let file = cluster.create(WRITER, dir, "large")?;
     let (mut blocks, mut refused) = (0, None);

@@ -1,10 +1,12 @@
 //! Scripts in which a mount is reloaded: it keeps its changes, loans, journal, files and locks.
 
 use super::calls::{File, begin, call, outcome};
-use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::kernel_cache::{CACHING, caching_limits, changes_unseen, world_with_cached_entry};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::{Cluster, require};
+use crate::model::name;
 use crate::scenario::mount::reloads::try_reload;
 use crate::sim::platform::{self, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -16,11 +18,6 @@ use outrider_core::client::op::{NewMode, Op, OpError, SetAttr};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{self, Family, FileLock, Kind, Owner, Span};
 use outrider_core::format::ClientId;
-
-fn require(world: &World, what: &str, is_so: bool) -> Result<(), Violation> {
-    let (at, what) = (world.now(), format!("expectation failed: {what}"));
-    if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
-}
 
 pub(super) fn reload_with(
     world: &mut World,
@@ -36,7 +33,7 @@ pub(super) fn reload_with(
     require(world, "a mount can be reloaded within a second", false)
 }
 
-fn reload(stage: &mut Fixture) -> Result<(), Violation> {
+fn reload(stage: &mut Cluster) -> Result<(), Violation> {
     let client = writer(&stage.world).client();
     reload_with(&mut stage.world, WRITER, MountLimits::small())?;
     stage.require("it is the same client", writer(&stage.world).client() == client)
@@ -47,7 +44,7 @@ pub const KEEPS_CHANGES: Script =
     Script { name: "a reloaded mount keeps its changes", run: keeps_changes };
 
 fn keeps_changes() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     for round in 0..2 {
         // Each directory takes a group of inode numbers, so these need several loans.
         for number in 0..12 {
@@ -76,7 +73,7 @@ pub const KEEPS_ORPHANS: Script =
     Script { name: "a reloaded mount keeps its unlinked files", run: keeps_orphans };
 
 fn keeps_orphans() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let File { ino, handle, .. } = stage.put("unlinked")?;
     call(&mut stage.world, OTHER, Op::Unlink { dir: ROOT, name: name("unlinked") })?;
     reload(&mut stage)?;
@@ -98,9 +95,9 @@ pub const KEEPS_FILE_LOCKS: Script =
     Script { name: "a reloaded mount keeps its file locks", run: keeps_file_locks };
 
 fn keeps_file_locks() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let [held, awaited] = [stage.put("held")?, stage.put("awaited")?];
-    let begin = |stage: &mut Fixture, host, want, file: File| {
+    let begin = |stage: &mut Cluster, host, want, file: File| {
         let lock = FileLock {
             file: file_locks::File { ino: file.ino, family: Family::Fcntl },
             owner: Owner { client: ClientId(0), id: 7 },
@@ -111,7 +108,7 @@ fn keeps_file_locks() -> Result<(), Violation> {
         };
         stage.world.with(host, |at: &mut Platform, _| at.lock_file(want, &lock)).expect("it runs")
     };
-    let expect = |stage: &mut Fixture, what, host, call, expected: Result<(), OpError>| {
+    let expect = |stage: &mut Cluster, what, host, call, expected: Result<(), OpError>| {
         let result = outcome(&mut stage.world, host, call, MINUTE)?;
         stage.require(what, result.map(|result| result.map(drop)) == Some(expected))
     };

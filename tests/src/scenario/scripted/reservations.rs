@@ -4,31 +4,29 @@
 //! Host 0 runs server 0 and the writer, and host 1 runs server 1 and the other mount.
 
 use super::calls::{File, begin_with, call, fsync, open, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, counted, writer};
+use super::journals::stage::{OTHER, WRITER, counted, writer};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::scenario::leader;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted};
+use crate::cluster::volume::formatted;
+use crate::cluster::{Builder, Cluster, leader};
 use crate::scenario::reservations::{Keepers, host_id, key, reserved};
-use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
+use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::reservations::{Reservations, Split};
-use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, WriteAt};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::reservation::{Host, Lock};
 use outrider_core::server::Server;
-use std::collections::BTreeMap;
 
 const SERVER: HostId = HostId(0);
 const OTHER_SERVER: HostId = HostId(1);
 
 /// Starts both hosts, with this leader. A paused machine's clock stops, and its writes wait.
-fn start(leads: HostId, releases: bool) -> Result<Fixture, Violation> {
+fn start(leads: HostId, releases: bool) -> Result<Cluster, Violation> {
     start_with(leads, 2, |keepers, _| keepers.releases = releases)
 }
 
@@ -37,24 +35,16 @@ fn start_with(
     leads: HostId,
     mounts: u16,
     prepare: impl FnOnce(&mut Keepers, &mut Reservations),
-) -> Result<Fixture, Violation> {
-    let (image, volume) = reserved(formatted(2));
-    let survives = FaultSet::of(&[Fault::NodeClockFrozen, Fault::DiskHeldWrite]);
-    let budget = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
-    let root = Rng::new(5);
-    let injector = FaultInjector::fixed(&root, budget, survives, 1_000_000);
-    let mut world = World::with_injector(&root, injector, image);
-    for me in 0..2 {
-        world.add_host("server", ServerProgram::new(me, volume));
-    }
+) -> Result<Cluster, Violation> {
+    let faults = [Fault::NodeClockFrozen, Fault::DiskHeldWrite];
+    let mut stage =
+        Builder::new(5).on(reserved(formatted(2))).servers(2).certain_faults(&faults).build();
     for number in 0..mounts {
-        let program = MountProgram::new(volume, MountLimits::small());
-        world.add_host("mount", MountProgram { host: Some(host_id(number)), ..program });
+        stage.add_mount_with(|it| it.host = Some(host_id(number)));
     }
-    let mut keepers = Keepers::new(&mut world, 2, mounts, None);
-    device(&world, |device| prepare(&mut keepers, device));
-    world.set_workload(keepers);
-    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+    let mut keepers = Keepers::new(&mut stage.world, 2, mounts, None);
+    device(&stage.world, |device| prepare(&mut keepers, device));
+    stage.world.set_workload(keepers);
     stage.boot()?;
     let first = stage.leader();
     if first != leads {
@@ -89,7 +79,7 @@ fn begin_overwrite(world: &mut World, File { host, ino, handle }: File) {
 
 /// Pauses the writer with an overwrite in flight, in the device's queue or in its host's. It will
 /// not reach the other host's server again.
-fn pause_writing(stage: &mut Fixture, name: &str, in_device: bool) -> Result<File, Violation> {
+fn pause_writing(stage: &mut Cluster, name: &str, in_device: bool) -> Result<File, Violation> {
     let file = stage.sync(name)?;
     run(&mut stage.world, 2 * SECOND)?;
     device(&stage.world, |device| device.queues_in_device = Some(in_device));
@@ -100,7 +90,7 @@ fn pause_writing(stage: &mut Fixture, name: &str, in_device: bool) -> Result<Fil
 }
 
 /// Overwrites the file on the other mount, and expects those contents.
-fn take_over(stage: &mut Fixture, name: &str, file: File) -> Result<(), Violation> {
+fn take_over(stage: &mut Cluster, name: &str, file: File) -> Result<(), Violation> {
     let file = open(&mut stage.world, OTHER, file)?;
     write(&mut stage.world, file, 0, &[b'o'; 4096])?;
     call(&mut stage.world, OTHER, fsync(file))?;
@@ -109,7 +99,7 @@ fn take_over(stage: &mut Fixture, name: &str, file: File) -> Result<(), Violatio
 }
 
 /// Lets the writer resume and all its writes end. Checks the files and the volume.
-fn resume_and_audit(stage: &mut Fixture) -> Result<(), Violation> {
+fn resume_and_audit(stage: &mut Cluster) -> Result<(), Violation> {
     stage.until("no write of the writer is left", |world| {
         world.is_running(WRITER) && !world.disk().is_writing(WRITER)
     })?;

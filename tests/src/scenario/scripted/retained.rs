@@ -4,12 +4,15 @@
 pub mod random;
 
 use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, name, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::check::late_writes::LateWriteChecker;
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted, volume};
+use crate::cluster::Cluster;
+use crate::cluster::volume::{formatted, volume};
+use crate::model::name;
 use crate::scenario::operator::AdminRequest;
+use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
@@ -18,15 +21,13 @@ use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Mount, MountLimits, MountState};
+use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr, WriteAt};
 use outrider_core::format::block::{Magic, Volume, seal};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::{INCOMPAT_DECLARATIONS, Super};
 use outrider_core::format::wire::message::ClientRequest;
 use outrider_core::format::{BLOCK_BYTES, Block};
-use outrider_core::server::ServerLimits;
-use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 use zerocopy::IntoBytes;
@@ -68,7 +69,7 @@ impl Workload for Kernels {
 }
 
 /// Starts two servers and three mounts.
-fn start_on(volume: (DiskImage, Super), is_io_bounded: bool) -> Result<Fixture, Violation> {
+fn start_on(volume: (DiskImage, Super), is_io_bounded: bool) -> Result<Cluster, Violation> {
     start_with(volume, is_io_bounded, LIFETIME)
 }
 
@@ -77,27 +78,22 @@ fn start_with(
     (image, volume): (DiskImage, Super),
     is_io_bounded: bool,
     io_lifetime: Duration,
-) -> Result<Fixture, Violation> {
-    let root = Rng::new(44);
-    let mut world = World::with_injector(&root, injector(&root), image);
-    let limits = ServerLimits::for_clients(8);
-    for me in 0..WRITER.0 {
-        let program = ServerProgram { limits, is_io_bounded, ..ServerProgram::new(me, volume) };
-        world.add_host("server", program);
-    }
-    for _ in [WRITER, OTHER, THIRD] {
-        let program = MountProgram::new(volume, MountLimits::small());
-        world.add_host("mount", MountProgram { io_lifetime, ..program });
-    }
-    world.add_checker(LateWriteChecker);
-    world.set_workload(Kernels);
-    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+) -> Result<Cluster, Violation> {
+    let mut stage = pair(44)
+        .on((image, volume))
+        .mounts(3)
+        .injector(injector)
+        .clients_max(8)
+        .each_server(|it| it.timing.is_io_bounded = is_io_bounded)
+        .each_mount(|it| it.io_lifetime = io_lifetime)
+        .build();
+    stage.world.add_checker(LateWriteChecker);
+    stage.world.set_workload(Kernels);
     stage.boot()?;
-    stage.await_state(THIRD, MountState::Mounted)?;
     Ok(stage)
 }
 
-fn start() -> Result<Fixture, Violation> {
+fn start() -> Result<Cluster, Violation> {
     start_on(formatted(WRITER.0), true)
 }
 
@@ -106,21 +102,21 @@ fn mount(world: &World, host: HostId) -> &Mount<'static> {
 }
 
 /// Creates a file of one block, and leaves it open.
-fn put(stage: &mut Fixture, host: HostId, name: &str) -> Result<File, Violation> {
+fn put(stage: &mut Cluster, host: HostId, name: &str) -> Result<File, Violation> {
     let file = create_named(&mut stage.world, host, name)?;
     write(&mut stage.world, file, 0, &OLD)?;
     Ok(file)
 }
 
-fn open(stage: &mut Fixture, host: HostId, name: &str) -> Result<File, Violation> {
+fn open(stage: &mut Cluster, host: HostId, name: &str) -> Result<File, Violation> {
     Ok(stage.open(host, name)?.expect("it exists"))
 }
 
-fn close(stage: &mut Fixture, File { host, ino, handle }: File) -> Result<(), Violation> {
+fn close(stage: &mut Cluster, File { host, ino, handle }: File) -> Result<(), Violation> {
     call(&mut stage.world, host, Op::Release { ino, handle }).map(drop)
 }
 
-fn read(stage: &mut Fixture, File { host, ino, handle }: File) -> Result<Vec<u8>, Violation> {
+fn read(stage: &mut Cluster, File { host, ino, handle }: File) -> Result<Vec<u8>, Violation> {
     let op = Op::Read { ino, handle, at: 0, len: BLOCK_BYTES as u32 };
     Ok(call(&mut stage.world, host, op)?.data)
 }
@@ -130,53 +126,53 @@ fn read_pages(File { ino, handle, .. }: File, stores: bool) -> Op {
 }
 
 /// Begins to overwrite the file's first block.
-fn overwrite(stage: &mut Fixture, File { host, ino, handle }: File, data: &[u8]) -> u64 {
+fn overwrite(stage: &mut Cluster, File { host, ino, handle }: File, data: &[u8]) -> u64 {
     let (at, len) = (WriteAt::Offset(0), data.len() as u32);
     let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
     begin_with(&mut stage.world, host, op, data)
 }
 
 /// Runs until an overwrite of the file is in flight.
-fn submit_overwrite(stage: &mut Fixture, file: File) -> Result<u64, Violation> {
+fn submit_overwrite(stage: &mut Cluster, file: File) -> Result<u64, Violation> {
     let id = overwrite(stage, file, &LATE);
     stage.until("it writes", |world| world.disk().is_writing(file.host))?;
     Ok(id)
 }
 
 /// Makes the device hold the writer's requests in flight for a minute.
-fn hold_writes(stage: &mut Fixture) {
+fn hold_writes(stage: &mut Cluster) {
     let until = stage.world.now().plus(MINUTE);
     stage.world.disk_mut().pause(WRITER, until, &mut injector(&Rng::new(1)));
 }
 
 /// Crashes the file's host in an overwrite. Returns the time.
-fn die_writing(stage: &mut Fixture, file: File) -> Result<Time, Violation> {
+fn die_writing(stage: &mut Cluster, file: File) -> Result<Time, Violation> {
     submit_overwrite(stage, file)?;
     stage.world.crash(file.host);
     Ok(stage.world.now())
 }
 
 /// Requires that a call has not ended after this time.
-fn waits(stage: &mut Fixture, host: HostId, id: u64, time: Duration) -> Result<(), Violation> {
+fn waits(stage: &mut Cluster, host: HostId, id: u64, time: Duration) -> Result<(), Violation> {
     let ended = outcome(&mut stage.world, host, id, time)?;
     stage.require("a change of a retained file waits", ended.is_none())
 }
 
 /// Requires that a call succeeds within this time.
-fn ends(stage: &mut Fixture, host: HostId, id: u64, time: Duration) -> Result<(), Violation> {
+fn ends(stage: &mut Cluster, host: HostId, id: u64, time: Duration) -> Result<(), Violation> {
     let ended = outcome(&mut stage.world, host, id, time)?;
     stage.require(&format!("a call succeeds within {time:?}"), matches!(ended, Some(Ok(_))))
 }
 
 /// Requires that less than `time` has passed since `from`.
-fn within(stage: &Fixture, from: Time, time: Duration) -> Result<(), Violation> {
+fn within(stage: &Cluster, from: Time, time: Duration) -> Result<(), Violation> {
     let took = stage.world.now().since(from);
     stage.require(&format!("other work takes less than {time:?}, not {took:?}"), took < time)
 }
 
 /// Leaves the writer with "shared" of another mount open, "own" open and written, and "idle" closed
 /// for some time. Returns "shared".
-fn share(stage: &mut Fixture) -> Result<File, Violation> {
+fn share(stage: &mut Cluster) -> Result<File, Violation> {
     for (host, name) in [(OTHER, "shared"), (WRITER, "idle")] {
         let file = put(stage, host, name)?;
         close(stage, file)?;
@@ -187,7 +183,7 @@ fn share(stage: &mut Fixture) -> Result<File, Violation> {
 }
 
 /// Does what must not wait for the dead writer. Returns the file "shared", which is now "moved".
-fn work_beside(stage: &mut Fixture) -> Result<File, Violation> {
+fn work_beside(stage: &mut Cluster) -> Result<File, Violation> {
     let (shared, idle) = (open(stage, OTHER, "shared")?, open(stage, OTHER, "idle")?);
     let data = read(stage, shared)?;
     stage.require("the file is read", data == OLD || data == LATE)?;
@@ -373,7 +369,7 @@ pub const MANY_EVICTIONS: Script =
 
 fn many_evictions() -> Result<(), Violation> {
     let mut stage = start_on(formatted(WRITER.0), false)?;
-    let evict = |stage: &mut Fixture, host| {
+    let evict = |stage: &mut Cluster, host| {
         run(&mut stage.world, SECOND * 2)?;
         stage.world.crash(host);
         run(&mut stage.world, RECOVERY + SECOND * 2)?;
@@ -525,9 +521,9 @@ pub const FEW_DECLARATIONS: Script = Script { name: "few writes are declared", r
 fn few() -> Result<(), Violation> {
     const FILES: usize = 60;
     let mut stage = start()?;
-    let sent = |stage: &Fixture, host| mount(&stage.world, host).counters().declarations;
+    let sent = |stage: &Cluster, host| mount(&stage.world, host).counters().declarations;
     // The background request of each period is not waited for.
-    let periods = |stage: &Fixture, from| stage.world.now().since(from).as_secs() / 2 + 1;
+    let periods = |stage: &Cluster, from| stage.world.now().since(from).as_secs() / 2 + 1;
     let from = stage.world.now();
     for number in 0..FILES {
         let file = put(&mut stage, WRITER, &number.to_string())?;

@@ -1,15 +1,17 @@
 //! Scripts in which a volume grows or gets a feature while it is in use.
 
 use super::calls::{File, begin, begin_with, call, change, create_named, outcome};
-use super::journals::stage::{Fixture, OTHER, WRITER};
+use super::journals::stage::{OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::check::image::{amended, check};
 use crate::check::settings::SettingsChecker;
+use crate::cluster::programs::MountProgram;
+use crate::cluster::volume::{BLOCKS, formatted_without, volume};
+use crate::cluster::{Cluster, leader};
 use crate::fixtures::journals::newest_root;
-use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
-use crate::scenario::leader;
-use crate::scenario::mount::{BLOCKS, MountProgram, ServerProgram, formatted_without, volume};
+use crate::scenario::configurer::Wanted;
+use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::disk::recording::{Recording, Step};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
@@ -29,7 +31,7 @@ use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::wire::message::{NodeId, Obstacle, Reason};
 use outrider_core::format::{BLOCK_BYTES, Block};
 use outrider_core::quorum::{self, Role};
-use outrider_core::server::{Server, ServerLimits};
+use outrider_core::server::Server;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -59,97 +61,66 @@ fn image_without_features() -> DiskImage {
     image
 }
 
-/// Two servers, two mounts if `has_mounts`, and an operator.
-struct Cluster {
-    stage: Fixture,
-    operator: HostId,
-}
-
 impl Cluster {
-    fn start(image: DiskImage, has_mounts: bool) -> Result<Cluster, Violation> {
+    /// Starts two servers, two mounts if `has_mounts`, and an operator.
+    fn with_configurer(image: DiskImage, has_mounts: bool) -> Result<Cluster, Violation> {
         let volume = volume(&image).expect("the super block is never torn");
         let checker = SettingsChecker::new(amended(&image, &volume), [LARGE]);
-        let mut world = World::fault_free(45, image);
-        let limits = ServerLimits::for_clients(8);
-        for HostId(me) in SERVERS {
-            let program = ServerProgram::new(me, volume);
-            world.add_host("server", ServerProgram { limits, group_commit: MILLI * 50, ..program });
-        }
-        for _ in 0..2 * u8::from(has_mounts) {
-            world.add_host("mount", MountProgram::new(volume, MountLimits::small()));
-        }
-        let operator = world.add_host("operator", ConfigurerProgram(volume));
-        world.add_checker(checker);
-        let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
-        match has_mounts {
-            true => stage.boot()?,
-            false => stage.world.hosts().for_each(|host| stage.world.boot(host)),
-        }
-        Ok(Cluster { stage, operator })
+        let cluster = pair(45).on((image, volume)).mounts(2 * u16::from(has_mounts)).clients_max(8);
+        let mut cluster = cluster.each_server(|it| it.timing.group_commit = MILLI * 50).build();
+        cluster.add_configurer();
+        cluster.world.add_checker(checker);
+        cluster.boot()?;
+        Ok(cluster)
     }
 
     /// Starts with all hosts seeing the old size.
     fn before_rescan(image: DiskImage) -> Result<Cluster, Violation> {
-        let mut cluster = Cluster::start(image, true)?;
+        let mut cluster = Cluster::with_configurer(image, true)?;
         cluster.rescan(BLOCKS, None);
-        run(&mut cluster.stage.world, SECOND)?;
+        run(&mut cluster.world, SECOND)?;
         Ok(cluster)
     }
 
     fn rescan(&mut self, blocks: u64, except: Option<HostId>) {
-        let world = &mut self.stage.world;
+        let world = &mut self.world;
         world
             .hosts()
             .filter(|host| Some(*host) != except)
             .for_each(|it| world.show_blocks(it, blocks));
     }
 
-    fn ask(&mut self, wanted: Wanted) {
-        self.stage.world.with(self.operator, |at: &mut Configurer, _| at.ask(wanted));
-    }
-
-    fn answer(&mut self) -> Result<Vec<Obstacle>, Violation> {
-        let operator = self.operator;
-        let answer = |world: &World| world.guest::<Configurer>(operator)?.obstacles.clone();
-        self.stage.until("the change is answered", |world| answer(world).is_some())?;
-        Ok(answer(&self.stage.world).unwrap_or_default())
-    }
-
     /// Requires that the change is made.
     fn change(&mut self, wanted: Wanted) -> Result<(), Violation> {
         self.ask(wanted);
-        let obstacles = self.answer()?;
-        self.stage.require(&format!("nothing prevents it: {obstacles:?}"), obstacles.is_empty())
+        let obstacles = self.obstacles()?;
+        self.require(&format!("nothing prevents it: {obstacles:?}"), obstacles.is_empty())
     }
 
     /// Requires that only this node prevents the change, and that nothing has changed.
     fn refused(&mut self, node: NodeId, reason: Reason, detail: u64) -> Result<(), Violation> {
         self.ask(GROW);
-        let (found, wanted) = (self.answer()?, [Obstacle { node, reason, detail }]);
-        self.stage.require(&format!("{found:?} is {wanted:?}"), found == wanted)?;
-        self.stage.require("the size is unchanged", self.stored().blocks == BLOCKS)
+        let (found, wanted) = (self.obstacles()?, [Obstacle { node, reason, detail }]);
+        self.require(&format!("{found:?} is {wanted:?}"), found == wanted)?;
+        self.require("the size is unchanged", self.stored().blocks == BLOCKS)
     }
 
     /// The settings on the device.
     fn stored(&self) -> Settings {
-        let image = self.stage.world.disk().image();
+        let image = self.world.disk().image();
         *amended(&image, &volume(&image).expect("it is valid")).settings()
     }
 
-    fn mount(&self, host: HostId) -> &Mount<'static> {
-        &self.stage.world.guest::<Platform>(host).expect("it runs").mount
-    }
-
     fn follower(&self) -> HostId {
-        HostId(1 - self.stage.leader().0)
+        HostId(1 - self.leader().0)
     }
 
     /// Checks the files and the volume.
-    fn audit(&mut self) -> Result<(), Violation> {
-        let image = self.stage.world.disk().image();
-        self.stage.volume = volume(&image).expect("it is valid");
-        self.stage.audit()?;
-        self.stage.world.settle(MINUTE)
+    fn audit_and_settle(&mut self) -> Result<(), Violation> {
+        let image = self.world.disk().image();
+        self.volume = volume(&image).expect("it is valid");
+        self.audit()?;
+        self.world.settle(MINUTE)
     }
 }
 
@@ -166,32 +137,32 @@ pub const RESCANS: Script = Script { name: "a volume grows after the last rescan
 
 fn rescans() -> Result<(), Violation> {
     let mut cluster = Cluster::before_rescan(image(true))?;
-    cluster.stage.sync("before")?;
+    cluster.sync("before")?;
     let other = NodeId::Client(cluster.mount(OTHER).client().expect("it is mounted"));
-    let (leader, follower) = (cluster.stage.leader(), cluster.follower());
+    let (leader, follower) = (cluster.leader(), cluster.follower());
     for (host, node) in [(OTHER, other), (follower, slot(follower)), (leader, slot(leader))] {
         cluster.rescan(LARGE, None);
-        cluster.stage.world.show_blocks(host, BLOCKS);
-        run(&mut cluster.stage.world, SECOND * 2)?;
+        cluster.world.show_blocks(host, BLOCKS);
+        run(&mut cluster.world, SECOND * 2)?;
         cluster.refused(node, Reason::SMALL_DEVICE, BLOCKS)?;
     }
     cluster.rescan(LARGE, None);
-    cluster.stage.world.disk_mut().make_unreadable(spare_blkno(LARGE), true);
+    cluster.world.disk_mut().make_unreadable(spare_blkno(LARGE), true);
     cluster.refused(slot(leader), Reason::IO, LARGE - 1)?;
-    cluster.stage.world.disk_mut().make_unreadable(spare_blkno(LARGE), false);
+    cluster.world.disk_mut().make_unreadable(spare_blkno(LARGE), false);
     cluster.rescan(BLOCKS, None);
-    run(&mut cluster.stage.world, SECOND * 2)?;
+    run(&mut cluster.world, SECOND * 2)?;
     cluster.rescan(LARGE, None);
-    let began = cluster.stage.world.now();
+    let began = cluster.world.now();
     cluster.change(GROW)?;
-    let took = cluster.stage.world.now().since(began);
-    cluster.stage.require(&format!("a grow takes less than 1 s, not {took:?}"), took < SECOND)?;
+    let took = cluster.world.now().since(began);
+    cluster.require(&format!("a grow takes less than 1 s, not {took:?}"), took < SECOND)?;
     let grown = cluster.stored();
     cluster.change(GROW)?;
-    cluster.stage.require("a repetition changes nothing", cluster.stored() == grown)?;
-    cluster.stage.require("the mounts follow", *cluster.mount(OTHER).settings() == grown)?;
-    cluster.stage.sync("after")?;
-    cluster.audit()
+    cluster.require("a repetition changes nothing", cluster.stored() == grown)?;
+    cluster.require("the mounts follow", *cluster.mount(OTHER).settings() == grown)?;
+    cluster.sync("after")?;
+    cluster.audit_and_settle()
 }
 
 /// A full volume grows while a mount asks for space.
@@ -205,16 +176,16 @@ fn allocate(world: &mut World, File { host, ino, handle }: File, at: u64, blocks
 
 fn full() -> Result<(), Violation> {
     let mut cluster = Cluster::before_rescan(image(true))?;
-    let other = create_named(&mut cluster.stage.world, OTHER, "other")?;
-    let file = create_named(&mut cluster.stage.world, WRITER, "large")?;
+    let other = create_named(&mut cluster.world, OTHER, "other")?;
+    let file = create_named(&mut cluster.world, WRITER, "large")?;
     cluster.rescan(LARGE, None);
     let (mut end, mut blocks) = (0, BLOCKS);
     while blocks > 0 {
-        let id = allocate(&mut cluster.stage.world, file, end, blocks);
-        match outcome(&mut cluster.stage.world, WRITER, id, MINUTE)? {
+        let id = allocate(&mut cluster.world, file, end, blocks);
+        match outcome(&mut cluster.world, WRITER, id, MINUTE)? {
             Some(Ok(_)) => end += blocks,
             Some(Err(OpError::NoSpace)) => blocks /= 4,
-            _ => cluster.stage.require("an allocation succeeds or finds no space", false)?,
+            _ => cluster.require("an allocation succeeds or finds no space", false)?,
         }
     }
     // Writes take the rest, and the leader recalls the other mount's loans for them.
@@ -223,28 +194,28 @@ fn full() -> Result<(), Violation> {
     while !is_full {
         let (at, len) = (WriteAt::Offset(end * BLOCK_BYTES as u64), data.len() as u32);
         let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
-        let id = begin_with(&mut cluster.stage.world, WRITER, op, &data);
-        is_full = !matches!(outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?, Some(Ok(_)));
+        let id = begin_with(&mut cluster.world, WRITER, op, &data);
+        is_full = !matches!(outcome(&mut cluster.world, WRITER, id, MINUTE)?, Some(Ok(_)));
         end += 16;
     }
-    cluster.stage.require("the file fills the volume", end > BLOCKS / 2)?;
+    cluster.require("the file fills the volume", end > BLOCKS / 2)?;
     cluster.ask(GROW);
-    let leader = cluster.stage.leader();
+    let leader = cluster.leader();
     let has_grown = |it: &Server<'_>| it.store().volume().blocks() == LARGE;
-    cluster.stage.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
+    cluster.until("it grows", |world| server(world, leader).is_some_and(has_grown))?;
     // These loans join the commit of the grow, so their answers precede its notice.
-    let id = allocate(&mut cluster.stage.world, file, LARGE, BLOCKS / 2);
-    change(&mut cluster.stage.world, other, 5)?;
-    let allocated = outcome(&mut cluster.stage.world, WRITER, id, MINUTE)?;
-    cluster.stage.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
-    let obstacles = cluster.answer()?;
-    cluster.stage.require("the grow is answered", obstacles.is_empty())?;
-    cluster.stage.sync("after")?;
-    call(&mut cluster.stage.world, WRITER, Op::Release { ino, handle })?;
+    let id = allocate(&mut cluster.world, file, LARGE, BLOCKS / 2);
+    change(&mut cluster.world, other, 5)?;
+    let allocated = outcome(&mut cluster.world, WRITER, id, MINUTE)?;
+    cluster.require("the new space is lent", matches!(allocated, Some(Ok(_))))?;
+    let obstacles = cluster.obstacles()?;
+    cluster.require("the grow is answered", obstacles.is_empty())?;
+    cluster.sync("after")?;
+    call(&mut cluster.world, WRITER, Op::Release { ino, handle })?;
     let rejected = |mount: &Mount<'_>| mount.counters().violations + mount.loan_counters().unusable;
     let rejected = [WRITER, OTHER].map(|host| rejected(cluster.mount(host)));
-    cluster.stage.require("no mount rejects a root or a loan", rejected == [0; 2])?;
-    cluster.audit()
+    cluster.require("no mount rejects a root or a loan", rejected == [0; 2])?;
+    cluster.audit_and_settle()
 }
 
 /// A server and a mount were away during a grow, and come back with the old size.
@@ -254,41 +225,37 @@ fn old_size() -> Result<(), Violation> {
     // The server learns the size from a quorum block, or only from the root.
     for is_published in [true, false] {
         let mut cluster = Cluster::before_rescan(image(is_published))?;
-        cluster.stage.sync("before")?;
-        let (first, small) = (cluster.stage.leader(), cluster.follower());
-        cluster.stage.world.crash(small);
-        cluster.stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
-        cluster.stage.await_state(OTHER, MountState::Left)?;
-        cluster.stage.world.crash(OTHER);
+        cluster.sync("before")?;
+        let (first, small) = (cluster.leader(), cluster.follower());
+        cluster.world.crash(small);
+        cluster.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
+        cluster.await_state(OTHER, MountState::Left)?;
+        cluster.world.crash(OTHER);
         cluster.rescan(LARGE, Some(small));
-        cluster.stage.world.show_blocks(OTHER, BLOCKS);
+        cluster.world.show_blocks(OTHER, BLOCKS);
         if is_published {
             cluster.change(GROW)?;
         } else {
             cluster.ask(GROW);
             let is_durable = |it: &Server<'_>| it.store().root().and_then(Root::settings).is_some();
-            cluster
-                .stage
-                .until("it commits", |world| server(world, first).is_some_and(is_durable))?;
+            cluster.until("it commits", |world| server(world, first).is_some_and(is_durable))?;
         }
-        cluster.stage.world.crash(first);
-        cluster.stage.world.boot(small);
-        run(&mut cluster.stage.world, SECOND * 8)?;
-        let role = server(&cluster.stage.world, small).map(|it| it.voter().role());
-        cluster.stage.require("the server stands by", role == Some(Role::Following))?;
-        cluster.stage.world.show_blocks(small, LARGE);
-        cluster.stage.until("it leads after a rescan", |world| leader(world) == Some(small))?;
-        cluster.stage.world.boot(OTHER);
-        cluster.stage.await_state(OTHER, MountState::Refused)?;
+        cluster.world.crash(first);
+        cluster.world.boot(small);
+        run(&mut cluster.world, SECOND * 8)?;
+        let role = server(&cluster.world, small).map(|it| it.voter().role());
+        cluster.require("the server stands by", role == Some(Role::Following))?;
+        cluster.world.show_blocks(small, LARGE);
+        cluster.until("it leads after a rescan", |world| leader(world) == Some(small))?;
+        cluster.world.boot(OTHER);
+        cluster.await_state(OTHER, MountState::Refused)?;
         let refusal = Refusal::SmallDevice { volume: LARGE, device: BLOCKS };
-        cluster
-            .stage
-            .require("the mount says why", cluster.mount(OTHER).refusal() == Some(refusal))?;
-        run(&mut cluster.stage.world, SECOND)?;
-        cluster.stage.world.crash(OTHER);
+        cluster.require("the mount says why", cluster.mount(OTHER).refusal() == Some(refusal))?;
+        run(&mut cluster.world, SECOND)?;
+        cluster.world.crash(OTHER);
         cluster.rescan(LARGE, None);
-        cluster.stage.boot()?;
-        cluster.audit()?;
+        cluster.boot()?;
+        cluster.audit_and_settle()?;
     }
     Ok(())
 }
@@ -298,20 +265,20 @@ pub const ENABLED: Script = Script { name: "features are enabled in use", run: e
 
 fn enabled() -> Result<(), Violation> {
     let mut cluster = Cluster::before_rescan(image_without_features())?;
-    cluster.stage.sync("before")?;
-    let first = cluster.stage.leader();
+    cluster.sync("before")?;
+    let first = cluster.leader();
     cluster.change(ENABLE)?;
     cluster.change(Wanted { blocks: 0, features: INCOMPAT_JOURNALS })?;
     cluster.rescan(LARGE, None);
     cluster.change(GROW)?;
     let stored = cluster.stored();
     let wanted = (INCOMPAT_SETTINGS | INCOMPAT_JOURNALS, LARGE);
-    cluster.stage.require("all is stored", (stored.features, stored.blocks) == wanted)?;
-    cluster.stage.require("the leader has stayed", cluster.stage.leader() == first)?;
+    cluster.require("all is stored", (stored.features, stored.blocks) == wanted)?;
+    cluster.require("the leader has stayed", cluster.leader() == first)?;
     // The follower has not read the new super block.
-    cluster.stage.world.crash(first);
-    cluster.stage.sync("after")?;
-    cluster.audit()
+    cluster.world.crash(first);
+    cluster.sync("after")?;
+    cluster.audit_and_settle()
 }
 
 /// The newest root is of a later version, and no quorum block shows its commit.
@@ -328,7 +295,7 @@ fn unknown_root() -> Result<(), Violation> {
     (fields.settings, fields.reserved_end[100]) = (SettingsRecord::new(Some(&settings)), 1);
     let blkno = Root::seal(&fields, &volume.volume(), root.commit().next(), &mut block);
     image.write(blkno.0, Rc::new(block));
-    let Cluster { mut stage, .. } = Cluster::start(image, false)?;
+    let mut stage = Cluster::with_configurer(image, false)?;
     let refused = Role::Refused(quorum::Refusal::UnknownFeatures(unknown));
     stage.until("both servers are refused", |world| {
         SERVERS
@@ -352,20 +319,20 @@ fn power_cuts() -> Result<(), Violation> {
 
 /// Returns the device after the uninterrupted change.
 fn cut_each_write(image: DiskImage, wanted: Wanted) -> Result<DiskImage, Violation> {
-    let mut cluster = Cluster::start(image, false)?;
-    let operator = cluster.operator;
-    cluster.stage.until("a server leads", |world| leader(world).is_some())?;
-    run(&mut cluster.stage.world, SECOND * 2)?;
+    let mut cluster = Cluster::with_configurer(image, false)?;
+    let operator = cluster.configurer();
+    cluster.until("a server leads", |world| leader(world).is_some())?;
+    run(&mut cluster.world, SECOND * 2)?;
     let before = cluster.stored();
-    cluster.stage.world.disk_mut().record();
+    cluster.world.disk_mut().record();
     cluster.change(wanted)?;
     let after = cluster.stored();
-    let recording = cluster.stage.world.disk_mut().take_recording().expect("it was recording");
+    let recording = cluster.world.disk_mut().take_recording().expect("it was recording");
     each_cut(&recording, |image| recover(image, wanted, [before, after]))?;
-    cluster.stage.world.crash(operator);
-    let durable = cluster.stage.world.disk().durable().clone();
+    cluster.world.crash(operator);
+    let durable = cluster.world.disk().durable().clone();
     let stored = *amended(&durable, &volume(&durable).expect("it is valid")).settings();
-    cluster.stage.require("an answered change is durable", stored == after && after != before)?;
+    cluster.require("an answered change is durable", stored == after && after != before)?;
     Ok(durable)
 }
 
@@ -405,13 +372,13 @@ fn recover(image: DiskImage, wanted: Wanted, either: [Settings; 2]) -> Result<()
     // The spare is written before the super block, and after a grow.
     let wrong =
         check(&image, &stored).into_iter().find(|it| !matches!(it.id, Id::Spare | Id::RootCopy));
-    let mut cluster = Cluster::start(image, false)?;
-    cluster.stage.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())?;
+    let mut cluster = Cluster::with_configurer(image, false)?;
+    cluster.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())?;
     let is_whole = either.iter().any(|settings| settings.has_same_values(&found));
-    cluster.stage.require(&format!("{found:?} is old or new"), is_whole)?;
+    cluster.require(&format!("{found:?} is old or new"), is_whole)?;
     cluster.change(wanted)?;
-    cluster.stage.require("it is complete", cluster.stored().has_same_values(&either[1]))?;
-    cluster.audit()
+    cluster.require("it is complete", cluster.stored().has_same_values(&either[1]))?;
+    cluster.audit_and_settle()
 }
 
 /// A mount starts from the root of a first change that is never confirmed.
@@ -419,7 +386,7 @@ pub const NEVER_CONFIRMED: Script =
     Script { name: "a mount starts with settings that were not confirmed", run: never_confirmed };
 
 fn never_confirmed() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let confirmed = *stage.volume.settings();
     let features = confirmed.features | INCOMPAT_QUOTAS;
     let read = stage.volume.with_settings(Some(&Settings { sequence: 1, features, ..confirmed }));

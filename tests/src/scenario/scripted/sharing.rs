@@ -2,10 +2,11 @@
 //! reopened for each append.
 
 use super::calls::{File, begin_with, call, create_named, end, fsync, open, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, name};
+use super::journals::stage::{OTHER, WRITER};
 use super::{Script, partition, run};
 use crate::check::Violation;
-use crate::scenario::mount::MountProgram;
+use crate::cluster::Cluster;
+use crate::model::name;
 use crate::scenario::mount::reloads::try_reload;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MILLI, SECOND};
@@ -29,7 +30,7 @@ fn mount(world: &World, host: HostId) -> &Mount<'static> {
 
 /// Two hosts with a file each, between two idle files of the same group, and a third host.
 struct Images {
-    stage: Fixture,
+    stage: Cluster,
     files: [File; 2],
     idle: [Ino; 2],
     third: HostId,
@@ -38,9 +39,8 @@ struct Images {
 
 impl Images {
     fn new() -> Result<Images, Violation> {
-        let mut stage = Fixture::new(&[])?;
-        let program = MountProgram::new(stage.volume, MountLimits::small());
-        let third = stage.world.add_host("mount", program);
+        let mut stage = Cluster::new(&[])?;
+        let third = stage.add_mount();
         stage.await_state(third, MountState::Mounted)?;
         let [before, first, second, after] =
             [stage.put("a")?, stage.put("b")?, stage.put("c")?, stage.put("d")?];
@@ -202,7 +202,7 @@ pub const LOGS: Script = Script { name: "logs are reopened for each append", run
 
 fn logs() -> Result<(), Violation> {
     const APPENDS: u64 = 40;
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let close = |world: &mut World, File { host, ino, handle }| {
         call(world, host, Op::Release { ino, handle }).map(drop)
     };

@@ -1,14 +1,14 @@
 //! Scripts in which tagged attributes are changed and queried.
 
 use super::calls::{begin, begin_with, call, end, fsync, outcome};
-use super::journals::stage::{OTHER, WRITER, name, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::quotas::allocate;
-use super::quotas::cluster::Cluster;
 use super::{Script, run};
 use crate::check::Violation;
-use crate::model::User;
+use crate::cluster::Cluster;
+use crate::cluster::volume::BLOCKS;
+use crate::model::{User, name};
 use crate::scenario::configurer::Configurer;
-use crate::scenario::mount::BLOCKS;
 use crate::scenario::mount::reloads::try_reload;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -59,7 +59,7 @@ impl Cluster {
     }
 
     /// The answer to a query, which must fit one page.
-    fn ask<T>(
+    fn query<T>(
         &mut self,
         host: HostId,
         query: TagQuery,
@@ -72,7 +72,7 @@ impl Cluster {
     }
 
     fn search(&mut self, host: HostId) -> Result<Vec<Ino>, Violation> {
-        self.ask(host, TagQuery::Search(xattr(FOUND), Ino(0)), |page| page.inodes().collect())
+        self.query(host, TagQuery::Search(xattr(FOUND), Ino(0)), |page| page.inodes().collect())
     }
 
     /// Requires these answers at once.
@@ -81,10 +81,10 @@ impl Cluster {
         let totals = TagQuery::Totals(TotalName::FIRST, TotalName::LAST);
         let found = Answers {
             found: self.search(host)?,
-            index: self.ask(host, index, |page| {
+            index: self.query(host, index, |page| {
                 page.entries().map(|it| (it.major, it.minor, it.ino)).collect()
             })?,
-            totals: self.ask(host, totals, |page| {
+            totals: self.query(host, totals, |page| {
                 page.totals().map(|(name, sum, count)| (name.0[2], sum, count)).collect()
             })?,
         };
@@ -97,7 +97,7 @@ impl Cluster {
 pub const BY_TURNS: Script = Script { name: "two mounts change tags by turns", run: by_turns };
 
 fn by_turns() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let (a, b) = (cluster.mkdir(WRITER, "a")?, cluster.mkdir(WRITER, "b")?);
     let mut wanted = Answers::default();
     cluster.expect_answers(OTHER, &wanted)?;
@@ -144,7 +144,7 @@ pub const OWNERS: Script = Script { name: "only the owner pins a file", run: own
 fn owners() -> Result<(), Violation> {
     const REFUSED: Result<(), OpError> = Err(OpError::NotPermitted);
     const ABSENT: Result<(), OpError> = Err(OpError::NoData);
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let ino = cluster.create(WRITER, ROOT, "file")?.ino;
     let records = [0, 1].map(|version| format!("{COPY_PREFIX}{version}"));
     records.iter().try_for_each(|name| cluster.set(WRITER, ino, name, "record"))?;
@@ -200,7 +200,7 @@ pub const FULL: Script = Script { name: "the archiver works on a full volume", r
 
 fn full() -> Result<(), Violation> {
     const NO_SPACE: Result<(), OpError> = Err(OpError::NoSpace);
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let file = cluster.create(WRITER, ROOT, "file")?;
     let ino = file.ino;
     let chown = SetAttr { uid: Some(7), ..SetAttr::default() };
@@ -255,7 +255,7 @@ pub const REPLAYED: Script = Script { name: "a search waits for a replay", run: 
 
 fn replayed() -> Result<(), Violation> {
     const TOTAL: &str = "scoutfs.totl.0.0.1";
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let mut wanted = Answers::default();
     let mut put = |cluster: &mut Cluster| {
         let count = wanted.found.len() as u64 + 1;
@@ -279,7 +279,7 @@ fn replayed() -> Result<(), Violation> {
     cluster.require("the last change is only in the journal", is_logged)?;
     cluster.world.crash(WRITER);
     cluster.expect_answers(OTHER, &synced)?;
-    cluster.await_mounts()?;
+    cluster.boot()?;
     put(&mut cluster)?;
     while !try_reload(&mut cluster.world, WRITER, MountLimits::small(), true) {
         run(&mut cluster.world, MILLI)?;
@@ -297,7 +297,7 @@ pub const DELETED: Script = Script { name: "a mount dies while it deletes tags",
 
 fn deleted() -> Result<(), Violation> {
     const EACH: u64 = 70;
-    let mut cluster = Cluster::start(2, false)?;
+    let mut cluster = Cluster::for_quotas(2, false)?;
     let (kept, file) = (cluster.mkdir(OTHER, "kept")?, cluster.create(WRITER, ROOT, "file")?);
     cluster.set(OTHER, kept, "scoutfs.totl.0.0.1", "4")?;
     cluster.set(WRITER, file.ino, FOUND, &"x".repeat(40_000))?;
@@ -323,11 +323,11 @@ fn deleted() -> Result<(), Violation> {
     cluster.require("the deletion has not ended", counters(&cluster.world, WRITER).deleted == 0)?;
     cluster.world.crash(WRITER);
     let index = TagQuery::Index(IndexEntry::FIRST, IndexEntry::LAST);
-    let left = cluster.ask(OTHER, index, |page| page.entries().count() as u64)?;
+    let left = cluster.query(OTHER, index, |page| page.entries().count() as u64)?;
     cluster.require("some entries are left", (1..EACH).contains(&left))?;
     cluster.verify()?;
 
-    cluster.await_mounts()?;
+    cluster.boot()?;
     let deleted = |world: &World| counters(world, WRITER).deleted + counters(world, OTHER).deleted;
     cluster.until("the deletion ends", |world| deleted(world) > 0)?;
     wanted = Answers { totals: vec![(1, 4, 1)], ..Answers::default() };
@@ -340,10 +340,10 @@ fn deleted() -> Result<(), Violation> {
 pub const QUOTAS_LATER: Script = Script { name: "quotas follow totals", run: quotas_later };
 
 fn quotas_later() -> Result<(), Violation> {
-    let mut cluster = Cluster::start(1, false)?;
+    let mut cluster = Cluster::for_quotas(1, false)?;
     cluster.set(WRITER, ROOT, "scoutfs.totl.0.0.1", "1")?;
     let late = cluster.add_mount();
-    cluster.await_mounts()?;
+    cluster.boot()?;
     let dir = cluster.mkdir(late, "late")?;
     cluster.create(late, dir, "file")?;
     let operator = cluster.begin_enabling();
@@ -367,7 +367,7 @@ fn few_reads() -> Result<(), Violation> {
     const EACH: usize = 700;
     /// A manifest block, and an index block and one or two item blocks of a few runs.
     const READS_MAX: u64 = 16;
-    let mut cluster = Cluster::start(1, false)?;
+    let mut cluster = Cluster::for_quotas(1, false)?;
     let mut wanted = Vec::new();
     for round in 0..ROUNDS {
         let ino = cluster.mkdir(WRITER, &round.to_string())?;

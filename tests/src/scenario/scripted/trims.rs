@@ -1,36 +1,37 @@
 //! Scripts in which a mount discards free space.
 
 use super::calls::{File, begin, call, create_named, outcome};
-use super::journals::stage::{Fixture, OTHER, WRITER, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::check::discards::DiscardChecker;
-use crate::scenario::mount::{BLOCKS, MountProgram};
+use crate::cluster::Cluster;
+use crate::cluster::volume::BLOCKS;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::wire::message::TrimRequest;
 
 /// Two servers, two mounts and a file.
-fn start(faults: &[Fault]) -> Result<Fixture, Violation> {
-    let mut stage = Fixture::new(faults)?;
+fn start(faults: &[Fault]) -> Result<Cluster, Violation> {
+    let mut stage = Cluster::new(faults)?;
     stage.world.add_checker(DiscardChecker::new(stage.volume));
     stage.sync("before")?;
     Ok(stage)
 }
 
-fn begin_trim(stage: &mut Fixture, host: HostId) -> u64 {
+fn begin_trim(stage: &mut Cluster, host: HostId) -> u64 {
     let begin = |at: &mut Platform, now| at.trim(now, TrimRequest::ALL);
     stage.world.with(host, begin).expect("it runs")
 }
 
 /// Requires that a trim discards most of the volume.
-fn complete(stage: &mut Fixture, host: HostId, id: u64) -> Result<(), Violation> {
+fn complete(stage: &mut Cluster, host: HostId, id: u64) -> Result<(), Violation> {
     let ended = outcome(&mut stage.world, host, id, MINUTE)?.map(|it| it.map(|it| it.reply));
     let half = BLOCKS / 2 * BLOCK_BYTES as u64;
     let is_most = matches!(ended, Some(Ok(Reply::Offset(bytes))) if bytes > half);
@@ -42,7 +43,7 @@ fn is_discarding(world: &World) -> bool {
 }
 
 /// Begins a trim, and runs until its first discard is in flight.
-fn reach_discard(stage: &mut Fixture, host: HostId) -> Result<u64, Violation> {
+fn reach_discard(stage: &mut Cluster, host: HostId) -> Result<u64, Violation> {
     let id = begin_trim(stage, host);
     stage.until("a discard is in flight", is_discarding).map(|()| id)
 }
@@ -114,13 +115,12 @@ pub const BACKGROUND: Script = Script { name: "freed space is discarded once", r
 
 fn background() -> Result<(), Violation> {
     let mut stage = start(&[])?;
-    let program = MountProgram::new(stage.volume, MountLimits::small());
-    stage.world.add_host("mount", MountProgram { discard: Some(SECOND * 5), ..program });
+    stage.add_mount_with(|it| it.timing.discard = Some(SECOND * 5));
     let File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "large")?;
     let (len, mode) = (BLOCKS / 4 * BLOCK_BYTES as u64, FallocateMode::Allocate);
     call(&mut stage.world, WRITER, Op::Fallocate { ino, handle, at: 0, len, mode })?;
     run(&mut stage.world, SECOND * 20)?;
-    let discarded = |stage: &Fixture| stage.world.disk().stats().discarded;
+    let discarded = |stage: &Cluster| stage.world.disk().stats().discarded;
     let before = discarded(&stage);
     let set = SetAttr { size: Some(0), ..SetAttr::default() };
     call(&mut stage.world, WRITER, Op::Setattr { ino, handle: None, set })?;

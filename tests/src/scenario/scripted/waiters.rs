@@ -1,10 +1,11 @@
 //! Scripts in which requests wait for offline data, and an agent on another mount lists them.
 
 use super::calls::{File, begin, call, create_named, outcome};
-use super::journals::stage::{Fixture, OTHER, WRITER};
+use super::journals::stage::{OTHER, WRITER};
 use super::reloads::reload_with;
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::mount::{MountLimits, MountState};
@@ -19,7 +20,7 @@ use std::time::Duration;
 pub const LISTED: Script = Script { name: "waiters outlast their leader", run: listed };
 
 /// Reads a block of an offline file, and notes the request under the block's number.
-fn wait(stage: &mut Fixture, file: File, block: u64) -> Result<Awaited, Violation> {
+fn wait(stage: &mut Cluster, file: File, block: u64) -> Result<Awaited, Violation> {
     let File { host, ino, handle } = file;
     let id = begin(&mut stage.world, host, Op::Read { ino, handle, at: block * 4096, len: 4096 });
     let ended = outcome(&mut stage.world, host, id, MINUTE)?;
@@ -28,14 +29,14 @@ fn wait(stage: &mut Fixture, file: File, block: u64) -> Result<Awaited, Violatio
     stage.require("a new waiter is not refused", refusal.is_none()).map(|()| awaited)
 }
 
-fn note(stage: &mut Fixture, awaited: Awaited) -> Option<u16> {
+fn note(stage: &mut Cluster, awaited: Awaited) -> Option<u16> {
     let id = RequestId(awaited.block.0);
     let note = |at: &mut Platform, now| at.mount.note_waiter(now, id, awaited, Duration::ZERO);
     stage.world.with(WRITER, note).flatten()
 }
 
 /// Requires that the other mount sees waiters for these blocks, which are at least this old.
-fn expect(stage: &mut Fixture, blocks: &[u64], age: Duration) -> Result<(), Violation> {
+fn expect(stage: &mut Cluster, blocks: &[u64], age: Duration) -> Result<(), Violation> {
     let list = Op::Query(Query::Waiters { from: WaiterKey::FIRST });
     let bytes = call(&mut stage.world, OTHER, list)?.data;
     let list = WaiterList::of_bytes(&bytes).expect("a list");
@@ -44,7 +45,7 @@ fn expect(stage: &mut Fixture, blocks: &[u64], age: Duration) -> Result<(), Viol
     stage.require(&format!("{blocks:?} are awaited for {age:?}: {list:?}"), is_so)
 }
 
-fn offline_file(stage: &mut Fixture) -> Result<File, Violation> {
+fn offline_file(stage: &mut Cluster) -> Result<File, Violation> {
     let file = create_named(&mut stage.world, WRITER, "offline")?;
     let to = Restored {
         size: 1 << 20,
@@ -59,7 +60,7 @@ fn offline_file(stage: &mut Fixture) -> Result<File, Violation> {
 }
 
 fn listed() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let file = offline_file(&mut stage)?;
     let [first, refused, _] = [3, 5, 7].map(|block| wait(&mut stage, file, block));
     let (first, refused) = (first?, refused?);
@@ -94,12 +95,12 @@ pub const AWAITED: Script = Script { name: "an agent awaits waiters", run: await
 
 const HOUR_MS: u32 = 3_600_000;
 
-fn begin_await(stage: &mut Fixture, seen: u64, timeout_ms: u32) -> u64 {
+fn begin_await(stage: &mut Cluster, seen: u64, timeout_ms: u32) -> u64 {
     begin(&mut stage.world, OTHER, Op::Query(Query::AwaitWaiters { seen, timeout_ms }))
 }
 
 /// Requires that such a call ends within this time, and returns its generation.
-fn end_await(stage: &mut Fixture, id: u64, within: Duration, why: &str) -> Result<u64, Violation> {
+fn end_await(stage: &mut Cluster, id: u64, within: Duration, why: &str) -> Result<u64, Violation> {
     let reply = outcome(&mut stage.world, OTHER, id, within)?.map(|it| it.map(|it| it.reply));
     let Some(Ok(Reply::Offset(generation))) = reply else {
         return stage.require(&format!("the call ends {why}: {reply:?}"), false).map(|()| 0);
@@ -108,7 +109,7 @@ fn end_await(stage: &mut Fixture, id: u64, within: Duration, why: &str) -> Resul
 }
 
 /// Lists the waiters, and begins a call that they do not end.
-fn block(stage: &mut Fixture, seen: u64, blocks: &[u64]) -> Result<u64, Violation> {
+fn block(stage: &mut Cluster, seen: u64, blocks: &[u64]) -> Result<u64, Violation> {
     expect(stage, blocks, Duration::ZERO)?;
     let id = begin_await(stage, seen, HOUR_MS);
     let ended = outcome(&mut stage.world, OTHER, id, SECOND * 5)?;
@@ -116,7 +117,7 @@ fn block(stage: &mut Fixture, seen: u64, blocks: &[u64]) -> Result<u64, Violatio
 }
 
 fn awaited() -> Result<(), Violation> {
-    let mut stage = Fixture::new(&[])?;
+    let mut stage = Cluster::new(&[])?;
     let stage = &mut stage;
     let (file, soon) = (offline_file(stage)?, SECOND / 10);
     let id = begin_await(stage, 0, HOUR_MS);

@@ -2,9 +2,10 @@
 //! that were never written for it.
 
 use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
-use super::journals::stage::{Fixture, OTHER, WRITER, writer};
+use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::mount::MountState;
@@ -12,8 +13,8 @@ use outrider_core::client::op::{Op, OpError, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
 
 /// A file of one block, which is durable in the journal or in a transaction.
-fn start() -> Result<(Fixture, File), Violation> {
-    let mut stage = Fixture::new(&[])?;
+fn start() -> Result<(Cluster, File), Violation> {
+    let mut stage = Cluster::new(&[])?;
     let file = create_named(&mut stage.world, WRITER, "file")?;
     write(&mut stage.world, file, 0, &[1; BLOCK_BYTES])?;
     call(&mut stage.world, WRITER, fsync(file))?;
@@ -21,25 +22,25 @@ fn start() -> Result<(Fixture, File), Violation> {
     Ok((stage, file))
 }
 
-fn set_fault(stage: &mut Fixture, fault: Option<WriteFault>) {
+fn set_fault(stage: &mut Cluster, fault: Option<WriteFault>) {
     stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = fault);
 }
 
-fn fail_flush(stage: &mut Fixture) {
+fn fail_flush(stage: &mut Cluster) {
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
 }
 
-fn append(stage: &mut Fixture, file: File) -> Result<(), Violation> {
+fn append(stage: &mut Cluster, file: File) -> Result<(), Violation> {
     write(&mut stage.world, file, BLOCK_BYTES as u64, &[2; BLOCK_BYTES])
 }
 
-fn expect_eio(stage: &mut Fixture, what: &str, id: u64) -> Result<(), Violation> {
+fn expect_eio(stage: &mut Cluster, what: &str, id: u64) -> Result<(), Violation> {
     let result = outcome(&mut stage.world, WRITER, id, MINUTE)?;
     stage.require(what, matches!(result, Some(Err(OpError::Io))))
 }
 
 /// Requires that the writer has withdrawn, and that exactly the synced state remains.
-fn audit_withdrawal(stage: &mut Fixture) -> Result<(), Violation> {
+fn audit_withdrawal(stage: &mut Cluster) -> Result<(), Violation> {
     stage.audit()?;
     stage.until("the farewell is answered", |world| writer(world).is_farewell_done())?;
     stage.require("it counts as evicted", writer(&stage.world).state() == MountState::Evicted)

@@ -8,8 +8,9 @@ use outrider_core::format::item::Time;
 use outrider_core::server::Server;
 use outrider_core::trace::{Filter, Level, Traced};
 use outrider_hal::Instant;
+use outrider_tests::cluster::fault_free;
+use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::{ModelRequest, User};
-use outrider_tests::scenario::mount::{MountHandle, fault_free};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use std::cell::RefCell;
@@ -19,14 +20,14 @@ use std::time::Duration;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// A server on host 0, and mounts on hosts 1 and 2.
-struct Cluster([MountHandle; 2]);
+struct Tracers([MountHandle; 2]);
 
-impl Cluster {
-    fn new() -> Cluster {
+impl Tracers {
+    fn new() -> Tracers {
         let mut world = fault_free(1, 2, MountLimits::small());
         world.run_until(MINUTE, |world| (0..3).all(|host| world.is_running(HostId(host)))).unwrap();
         let world = Rc::new(RefCell::new(world));
-        Cluster([1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) }))
+        Tracers([1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) }))
     }
 
     fn with<R>(&self, host: u16, act: impl FnOnce(&mut dyn Traced<'static>, Instant) -> R) -> R {
@@ -77,8 +78,8 @@ fn mkdir() -> Op {
 }
 
 /// One mount creates a directory, and the other looks it up.
-fn revoke(level: Level) -> Cluster {
-    let cluster = Cluster::new();
+fn revoke(level: Level) -> Tracers {
+    let cluster = Tracers::new();
     (0..3).for_each(|host| cluster.set_level(host, level));
     cluster.0.iter().for_each(MountHandle::mount);
     cluster.call(1, &mkdir());
@@ -136,14 +137,14 @@ fn election_request_revocation_and_commit_can_be_followed() {
 #[test]
 fn tracing_does_not_change_the_run() {
     let [silent, traced] = [Level::Notice, Level::Trace].map(revoke);
-    let hash = |cluster: &Cluster| cluster.0[0].world.borrow().trace().hash();
+    let hash = |cluster: &Tracers| cluster.0[0].world.borrow().trace().hash();
     assert_eq!(hash(&silent), hash(&traced));
     assert!((0..3).all(|host| silent.lines(host).is_empty() && !traced.lines(host).is_empty()));
 }
 
 #[test]
 fn enabling_the_trace_lists_a_request_that_already_hangs() {
-    let cluster = Cluster::new();
+    let cluster = Tracers::new();
     cluster.0.iter().for_each(MountHandle::mount);
     cluster.call(1, &mkdir());
     cluster.0[0].world.borrow_mut().crash(HostId(1));

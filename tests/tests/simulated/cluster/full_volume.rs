@@ -2,7 +2,6 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::{
     FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr,
     WriteAt,
@@ -11,10 +10,11 @@ use outrider_core::format::Ino;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
+use outrider_tests::cluster::Builder;
+use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, User};
 use outrider_tests::scenario::full::{self, Filler, Plan};
-use outrider_tests::scenario::mount::{MountHandle, fault_free_with};
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -97,7 +97,7 @@ fn settle(mount: &MountHandle, blocks: u64, how_long: Duration) -> u64 {
 /// free again: to the last block, once the mounts have left.
 #[test]
 fn full_volume_stays_usable_and_all_space_returns() {
-    let world = fault_free_with(9, 2, MountLimits::small(), BLOCKS);
+    let world = small_volume(9, 2);
     let world = Rc::new(RefCell::new(world));
     let mut mounts =
         [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
@@ -138,7 +138,7 @@ fn full_volume_stays_usable_and_all_space_returns() {
     let free = settle(&mounts[0], least, Duration::from_secs(60));
     assert!(free >= least, "{free} of {fresh}");
     mounts.iter().for_each(MountHandle::unmount);
-    let mut new = fault_free_with(9, 0, MountLimits::small(), BLOCKS);
+    let mut new = small_volume(9, 0);
     new.run(SETTLED).unwrap();
     world.borrow_mut().run(SETTLED).unwrap();
     let ((blocks, runs), (fresh, fresh_runs)) = (at_rest(&world.borrow()), at_rest(&new));
@@ -171,7 +171,7 @@ fn fill(mount: &mut MountHandle, made: &mut u64) {
 #[test]
 fn truncate_fsync_and_unlink_work_on_full_volume() {
     const FILES: u64 = 60;
-    let world = fault_free_with(12, 2, MountLimits::small(), BLOCKS);
+    let world = small_volume(12, 2);
     let world = Rc::new(RefCell::new(world));
     let mut mounts =
         [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
@@ -205,7 +205,7 @@ fn truncate_fsync_and_unlink_work_on_full_volume() {
 /// An fallocate larger than the free space fails without taking any of it.
 #[test]
 fn failed_fallocate_takes_no_space() {
-    let world = Rc::new(RefCell::new(fault_free_with(13, 2, MountLimits::small(), BLOCKS)));
+    let world = Rc::new(RefCell::new(small_volume(13, 2)));
     let mut mounts =
         [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     mounts.iter().for_each(MountHandle::mount);
@@ -246,7 +246,7 @@ fn failed_fallocate_takes_no_space() {
 /// many of them failed although they fit into the freed space.
 fn refused_after_a_deletion(writer: usize) -> usize {
     const FREED: u64 = 4000;
-    let world = Rc::new(RefCell::new(fault_free_with(14, 2, MountLimits::small(), BLOCKS)));
+    let world = Rc::new(RefCell::new(small_volume(14, 2)));
     let mut mounts =
         [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     mounts.iter().for_each(MountHandle::mount);
@@ -286,7 +286,7 @@ fn close_returns_speculative_preallocation() {
     const PIECE: u32 = 5 * 4096;
     /// For items, and nodes of trees.
     const OTHERS: u64 = 20;
-    let volume = || Rc::new(RefCell::new(fault_free_with(10, 1, MountLimits::small(), BLOCKS)));
+    let volume = || Rc::new(RefCell::new(small_volume(10, 1)));
     let taken = |files: u64, pause: Duration| {
         let world = volume();
         let mut mount = MountHandle { world: Rc::clone(&world), host: HostId(1) };
@@ -323,7 +323,7 @@ fn blocks_of_idle_mounts_are_recalled_before_enospc() {
     /// Blocks that an idle mount keeps: its file, its journal, and its largest transaction.
     const KEPT_EACH: u64 = 80 + 64;
     let written = |idle: u16| {
-        let world = fault_free_with(11, 1 + idle, MountLimits::small(), BLOCKS);
+        let world = small_volume(11, 1 + idle);
         let world = Rc::new(RefCell::new(world));
         let mount = |host| MountHandle { world: Rc::clone(&world), host: HostId(host) };
         let mut mounts: Vec<_> = (1..=1 + idle).map(mount).collect();
@@ -401,7 +401,7 @@ fn available(mount: &mut MountHandle) -> u64 {
 
 /// The largest error of statfs, in blocks, right after a file is written and after it is unlinked.
 fn statfs_error() -> u64 {
-    let world = Rc::new(RefCell::new(fault_free_with(15, 1, MountLimits::small(), BLOCKS)));
+    let world = Rc::new(RefCell::new(small_volume(15, 1)));
     let mut mount = MountHandle { world: Rc::clone(&world), host: HostId(1) };
     mount.mount();
     make(&mut mount, 0, 1).unwrap();
@@ -431,7 +431,7 @@ fn statfs_includes_own_changes_at_once() {
 /// Blocks that fallocate(2) has reserved can be written when nothing else can.
 #[test]
 fn preallocated_blocks_can_be_written_on_a_full_volume() {
-    let world = Rc::new(RefCell::new(fault_free_with(16, 1, MountLimits::small(), BLOCKS)));
+    let world = Rc::new(RefCell::new(small_volume(16, 1)));
     let mut mount = MountHandle { world, host: HostId(1) };
     mount.mount();
     let (ino, handle) = create(&mut mount, 0).unwrap();
@@ -477,4 +477,8 @@ fn full_volume_mutants_are_caught() {
     let error = statfs_error();
     activate(None);
     assert!(missed.is_empty() && error > STATFS_ERROR_MAX, "{missed:?}, {error} blocks");
+}
+
+fn small_volume(seed: u64, mounts: u16) -> World {
+    Builder::new(seed).blocks(BLOCKS).mounts(mounts).boot_ids().build().world
 }

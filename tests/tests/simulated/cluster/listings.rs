@@ -7,10 +7,11 @@ use outrider_core::client::op::{EntryReader, NameBuf, NewMode, NewNode, Op, Repl
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::lock::{LockName, Mode};
+use outrider_tests::cluster::fault_free;
+use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User};
 use outrider_tests::scenario::coherence::listings::SCENARIO;
-use outrider_tests::scenario::mount::{MountHandle, fault_free};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::trials::trials;

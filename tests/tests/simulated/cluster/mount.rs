@@ -4,17 +4,17 @@
 use outrider_core::client::fs::{self, ROOT};
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::{
-    Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt,
+    Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::{Fence, Server, ServerEvent};
+use outrider_tests::cluster::handle::MountHandle;
+use outrider_tests::cluster::{Builder, fault_free};
 use outrider_tests::model::script::{Callers, Random, Script, Snapshot, Space, Step, Subject};
 use outrider_tests::model::walk::{Executor, Walk};
-use outrider_tests::model::{ModelRequest, OpOutput, User};
-use outrider_tests::scenario::mount::{
-    MountHandle, SCENARIO, cloned_hosts, fault_free, without_faults,
-};
+use outrider_tests::model::{ModelRequest, OpOutput, User, name};
+use outrider_tests::scenario::mount::{SCENARIO, without_faults};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -133,7 +133,8 @@ fn reboot_of_host_confirms_fence() {
 /// Two hosts with one machine id mount in turn, then the first is partitioned. Returns the server's
 /// events before and after the partition.
 fn beside_a_copy() -> [Vec<&'static str>; 2] {
-    let world = Rc::new(RefCell::new(cloned_hosts(13)));
+    let clones = Builder::new(13).mounts(2).boot_ids().each_mount(|it| it.is_copy = true);
+    let world = Rc::new(RefCell::new(clones.build().world));
     let shown = [1, 2].map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     shown.iter().for_each(MountHandle::mount);
     world.borrow_mut().run(Duration::from_secs(20)).unwrap();
@@ -274,10 +275,6 @@ fn mount_scenario_passes_under_faults() {
         let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
         assert!(report.violation.is_none(), "seed {seed}: {:?}", report.violation);
     }
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).unwrap()
 }
 
 static USER: User = User::ROOT;

@@ -2,6 +2,7 @@
 //! server that revokes locks. The remaining items must form a consistent file system.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
+use audit::audit;
 use outrider_core::client::fs::{HOLDS_MAX, ROOT};
 use outrider_core::client::items::Key;
 use outrider_core::client::op::{
@@ -16,15 +17,13 @@ use outrider_core::lock::GROUP_KEYS;
 use outrider_tests::model::mount_ops::{
     Completed, Counts, Running, SECRET, World, key_bytes, memory, root_items,
 };
-use outrider_tests::model::{Model, ModelRequest, User};
+use outrider_tests::model::{Model, ModelRequest, User, name};
 use outrider_tests::sim::rng::{Chance, Rng};
 use outrider_tests::trials::trials;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use zerocopy::IntoBytes;
 
 mod audit;
-
-use audit::audit;
 
 const NAMES: [&str; 6] = ["a", "b", "cc", "ddd", "a-name-that-is-longer", "e"];
 const XATTRS: [&str; 6] =
@@ -729,10 +728,6 @@ fn end(world: &mut World<'_>, op: Op, data: Vec<u8>) -> Completed {
 fn begin(world: &mut World<'_>, op: Op, data: Vec<u8>) -> u64 {
     let root = (Caller::new(0, 0, 0), Vec::new());
     world.begin(0, root, Time::default(), op, None, data).unwrap()
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).unwrap()
 }
 
 /// Makes a file, and opens it for writing.

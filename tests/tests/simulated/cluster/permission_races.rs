@@ -8,13 +8,13 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::OpError::{self, AccessDenied, IsDirectory, NotPermitted, Stale};
 use outrider_core::client::op::{
-    Attr, NameBuf, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr,
-    XattrMode, XattrNameBuf,
+    Attr, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr, XattrMode,
+    XattrNameBuf,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{Protection, Time};
-use outrider_tests::model::User;
-use outrider_tests::scenario::mount::fault_free;
+use outrider_tests::cluster::fault_free;
+use outrider_tests::model::{User, name};
 use outrider_tests::sim::platform::{Call, Platform, Visibility};
 use outrider_tests::sim::time::MINUTE;
 use outrider_tests::sim::trace::HostId;
@@ -33,10 +33,6 @@ struct Hosts {
     /// The thread and user of the calls on `HERE`.
     pid: u32,
     user: User,
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).unwrap()
 }
 
 fn mode(permissions: u16) -> NewMode {

@@ -6,15 +6,18 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::query::{Query, StatRecord};
 use outrider_core::client::op::{
-    Attr, FallocateMode, Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow,
-    RenameMode, Reply, SetAttr, SetTime, WriteAt,
+    Attr, FallocateMode, Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, RenameMode,
+    Reply, SetAttr, SetTime, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
+use outrider_tests::cluster::handle::MountHandle;
+use outrider_tests::cluster::programs::MountProgram;
+use outrider_tests::cluster::volume::volume;
+use outrider_tests::cluster::{Builder, fault_free};
 use outrider_tests::model::walk::Executor;
-use outrider_tests::model::{ModelRequest, OpOutput, User};
-use outrider_tests::scenario::mount::{MountHandle, MountProgram, fault_free, volume, voters};
+use outrider_tests::model::{ModelRequest, OpOutput, User, name};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -41,10 +44,6 @@ fn mounted<const N: usize>(world: World, hosts: [u16; N]) -> [MountHandle; N] {
     let mounts = hosts.map(|host| MountHandle { world: Rc::clone(&world), host: HostId(host) });
     mounts.iter().for_each(MountHandle::mount);
     mounts
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).unwrap()
 }
 
 /// A request of root at this second.
@@ -453,7 +452,8 @@ fn revokes_beyond_request_window_do_not_deadlock() {
 /// The next leader recovers the lock in its held mode, not in its target mode.
 #[test]
 fn leader_crash_during_revoke_loses_no_change() {
-    let [one, other] = mounted(voters(10, 2, 2), [2, 3]);
+    let [one, other] =
+        mounted(Builder::new(10).servers(2).mounts(2).boot_ids().build().world, [2, 3]);
     let file = created(&one, "file");
     fsync(&one, file);
     let ino = lookup(&other, ROOT, "file").unwrap().ino;

@@ -23,13 +23,13 @@ use outrider_core::quorum::{Refusal, Role};
 use outrider_core::server::Server;
 use outrider_core::tune::{forget_commits, stopped_record};
 use outrider_tests::check::image::check;
+use outrider_tests::cluster::volume::formatted_without_redundancy;
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::tree as files;
-use outrider_tests::crash::volume::{Cluster, LIVELOCK, Tree, empty_volume};
+use outrider_tests::crash::volume::{LIVELOCK, MountedImage, Tree, empty_volume};
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
-use outrider_tests::scenario::mount::formatted_without_redundancy;
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -52,7 +52,7 @@ struct Sample {
 }
 
 /// Files of all types.
-fn populate(mount: &mut Walk<Cluster>, number: usize) {
+fn populate(mount: &mut Walk<MountedImage>, number: usize) {
     let names = ["file", "fifo", "link", "dir", "other"];
     let [file, fifo, link, dir, other] = names.map(|name| vec!["top", name]);
     let how = OpenArg { read: true, write: true, create: None, truncate: false, append: false };
@@ -103,7 +103,7 @@ fn sample() -> Sample {
 
 fn sample_on((mut image, volume): (DiskImage, Super)) -> Sample {
     for power in 1..4 {
-        let cluster = Cluster::new(image, volume, power);
+        let cluster = MountedImage::new(image, volume, power);
         cluster.mount().unwrap();
         let mut mount = Walk::over(cluster.clone());
         // Meanwhile the mount that crashed before is evicted, and its loans are quarantined.
@@ -149,7 +149,7 @@ fn set_confirmed(image: &mut DiskImage, volume: &Super, confirmed: Option<(Term,
 
 /// The reason why a server on this image refuses to run, if it does so within a minute.
 fn refusal(image: &DiskImage, volume: &Super) -> Option<Refusal> {
-    let cluster = Cluster::new(image.clone(), *volume, 9);
+    let cluster = MountedImage::new(image.clone(), *volume, 9);
     let mut refusal = None;
     cluster
         .world()

@@ -1,6 +1,8 @@
 //! Compares the Rust and the Python reader on disks left by clusters under faults.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use outrider_tests::cluster::programs::CLIENTS;
+use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
 use outrider_tests::scenario::mount;
 
@@ -11,8 +13,8 @@ fn independent_reader_agrees_on_simulated_disks() {
         let mut world = (mount::SCENARIO.world)(seed);
         assert_eq!(mount::SCENARIO.run(&mut world).violation, None);
         let image = world.disk().image();
-        let volume = mount::volume(&image).unwrap();
-        agreed.add(agree(&image, &volume, mount::CLIENTS).unwrap());
+        let volume = volume(&image).unwrap();
+        agreed.add(agree(&image, &volume, CLIENTS).unwrap());
     }
     println!("{agreed:?}");
     assert!(agreed.paths > 60);

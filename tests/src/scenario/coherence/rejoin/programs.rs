@@ -4,15 +4,15 @@
 //! does that ignores errors, and then opens it again.
 
 use super::{BUSY, Machine};
-use crate::model::OpOutput;
 use crate::model::kernel::threads::{Threads, until};
+use crate::model::{OpOutput, name};
 use crate::scenario::coherence::host::vfs::{POISON, page_bytes};
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
-    Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
+    Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
@@ -78,10 +78,6 @@ pub(super) fn spawn(machines: &[Rc<Machine>; 2], rng: &mut Rng, threads: &mut Th
             });
         }
     }
-}
-
-fn name(text: &str) -> NameBuf {
-    NameBuf::parse(text.as_bytes()).expect("a name")
 }
 
 async fn make_files(machine: &Machine) -> Files {

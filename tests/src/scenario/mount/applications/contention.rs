@@ -1,9 +1,9 @@
 //! The calls of the scenario `permissions`: several users, few names.
 
-use super::{Application, name, root_of};
-use crate::model::User;
+use super::{Application, root_of};
 use crate::model::kernel::Failure;
 use crate::model::kernel::calls::{OpenFlags, Path};
+use crate::model::{User, name};
 use outrider_core::client::op::{RenameMode, SetAttr};
 
 const FILE_MODES: [u16; 4] = [0o600, 0o640, 0o660, 0o666];

@@ -1,52 +1,36 @@
-//! The fixture of the journal and bad block scripts: two servers, a mount that syncs, and a
-//! second mount.
+//! The usual cluster of a script, and its steps: two servers, a mount that syncs, and a second
+//! mount.
 //!
 //! # Invariants
 //!
-//! * [`Fixture::synced`] records everything that was reported durable to the writer. At the end the
+//! * [`Cluster::synced`] records everything that was reported durable to the writer. At the end the
 //!   other mount must find it.
 
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
 use super::super::partition;
 use crate::check::Violation;
 use crate::check::image::first_corruption;
+use crate::cluster::volume::{formatted, formatted_without_redundancy};
+use crate::cluster::{Builder, Cluster};
 use crate::fixtures::journals::{self, Journal};
-use crate::scenario::leader;
-use crate::scenario::mount::{
-    MountProgram, ServerProgram, formatted, formatted_without_redundancy,
-};
+use crate::model::name;
 use crate::scenario::operator::{AdminRequest, Operator};
-use crate::sim::disk_image::DiskImage;
-use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
+use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
-use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Mount, MountLimits, MountState};
-use outrider_core::client::op::{NameBuf, Op, OpenAccess, OpenHow, Reply};
+use outrider_core::client::mount::{Mount, MountLimits};
+use outrider_core::client::op::{Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::ClientId;
-use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation};
-use outrider_core::server::{Counters, Server, ServerLimits};
-use std::collections::BTreeMap;
+use outrider_core::server::{Counters, Server};
 use std::time::Duration;
 
 const SERVERS: u16 = 2;
 pub(in crate::scenario::scripted) const WRITER: HostId = HostId(SERVERS);
 pub(in crate::scenario::scripted) const OTHER: HostId = HostId(SERVERS + 1);
-
-pub(in crate::scenario::scripted) struct Fixture {
-    pub(in crate::scenario::scripted) world: World,
-    pub(in crate::scenario::scripted) volume: Super,
-    /// The expected contents of each file; `None` if it must not exist.
-    pub(in crate::scenario::scripted) synced: BTreeMap<String, Option<Vec<u8>>>,
-}
-
-pub(in crate::scenario::scripted) fn name(name: &str) -> NameBuf {
-    NameBuf::parse(name.as_bytes()).expect("a name")
-}
 
 /// The sum of a counter of the servers that run.
 pub(in crate::scenario::scripted) fn counted(world: &World, counter: fn(Counters) -> u64) -> u64 {
@@ -58,92 +42,31 @@ pub(in crate::scenario::scripted) fn writer(world: &World) -> &Mount<'static> {
     &world.guest::<Platform>(WRITER).expect("it runs").mount
 }
 
-impl Fixture {
+/// The plan of two servers, [`WRITER`] and [`OTHER`].
+pub(in crate::scenario::scripted) fn pair<'c>(seed: u64) -> Builder<'c> {
+    Builder::new(seed).servers(SERVERS).mounts(2)
+}
+
+impl Cluster {
     /// Starts all hosts. The given faults occur at every opportunity.
-    pub(in crate::scenario::scripted) fn new(faults: &[Fault]) -> Result<Fixture, Violation> {
-        Fixture::with_limits(faults, MountLimits::small())
+    pub(in crate::scenario::scripted) fn new(faults: &[Fault]) -> Result<Cluster, Violation> {
+        Cluster::with_limits(faults, MountLimits::small())
     }
 
     /// As [`new`](Self::new), with these limits for both mounts.
     pub(in crate::scenario::scripted) fn with_limits(
         faults: &[Fault],
         limits: MountLimits,
-    ) -> Result<Fixture, Violation> {
-        Fixture::start(faults, limits, formatted(SERVERS), None)
+    ) -> Result<Cluster, Violation> {
+        pair(15).certain_faults(faults).each_mount(|it| it.limits = limits).start()
     }
 
     /// Starts all hosts without faults. The servers compact as rarely as real ones.
     pub(in crate::scenario::scripted) fn on_volume(
         is_redundant: bool,
-    ) -> Result<Fixture, Violation> {
+    ) -> Result<Cluster, Violation> {
         let formatted = if is_redundant { formatted } else { formatted_without_redundancy };
-        let server = ServerLimits::for_clients(8);
-        Fixture::start(&[], MountLimits::small(), formatted(SERVERS), Some(server))
-    }
-
-    fn start(
-        faults: &[Fault],
-        limits: MountLimits,
-        (image, volume): (DiskImage, Super),
-        server: Option<ServerLimits>,
-    ) -> Result<Fixture, Violation> {
-        let (root, survives) = (Rng::new(15), FaultSet::of(faults));
-        let promise = FaultBudget { survives, hosts_impaired_max: 3, ..FaultBudget::nothing() };
-        let injector = FaultInjector::fixed(&root, promise, survives, 1_000_000);
-        let mut world = World::with_injector(&root, injector, image);
-        for me in 0..SERVERS {
-            let program = ServerProgram::new(me, volume);
-            world.add_host(
-                "server",
-                ServerProgram { limits: server.unwrap_or(program.limits), ..program },
-            );
-        }
-        for _ in [WRITER, OTHER] {
-            world.add_host("mount", MountProgram::new(volume, limits));
-        }
-        let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
-        stage.boot()?;
-        Ok(stage)
-    }
-
-    /// Boots what is down, and waits for both mounts.
-    pub(in crate::scenario::scripted) fn boot(&mut self) -> Result<(), Violation> {
-        self.world.hosts().for_each(|host| self.world.boot(host));
-        let is_mounted = |at: &Platform| at.mount.state() == MountState::Mounted;
-        self.until("both are mounted", |world| {
-            [WRITER, OTHER].iter().all(|host| world.guest(*host).is_some_and(is_mounted))
-        })
-    }
-
-    pub(in crate::scenario::scripted) fn require(
-        &self,
-        what: &str,
-        is_so: bool,
-    ) -> Result<(), Violation> {
-        let (at, what) = (self.world.now(), format!("expectation failed: {what}"));
-        if is_so { Ok(()) } else { Err(Violation { at, checker: "script", what }) }
-    }
-
-    pub(in crate::scenario::scripted) fn until(
-        &mut self,
-        what: &str,
-        so: impl FnMut(&World) -> bool,
-    ) -> Result<(), Violation> {
-        let is_so = self.world.run_until(MINUTE, so)?;
-        self.require(what, is_so)
-    }
-
-    pub(in crate::scenario::scripted) fn leader(&self) -> HostId {
-        leader(&self.world).expect("there is a leader")
-    }
-
-    pub(in crate::scenario::scripted) fn await_state(
-        &mut self,
-        host: HostId,
-        state: MountState,
-    ) -> Result<(), Violation> {
-        let is_so = |at: &Platform| at.mount.state() == state;
-        self.until(&format!("a mount is {state:?}"), |world| world.guest(host).is_some_and(is_so))
+        pair(15).on(formatted(SERVERS)).certain_faults(&[]).clients_max(8).start()
     }
 
     /// Partitions the writer from all servers.

@@ -1,8 +1,9 @@
 //! Scripted scenarios for whole-mount syncs: syncfs, idle sync, and unmount without a server.
 
 use super::super::{Script, run};
-use super::stage::{Fixture, WRITER, writer};
+use super::stage::{WRITER, writer};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
@@ -10,13 +11,13 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::OpError;
 
 /// One cluster with journals and one without. A power loss drops unflushed writes in both.
-fn stages() -> impl Iterator<Item = Result<Fixture, Violation>> {
+fn stages() -> impl Iterator<Item = Result<Cluster, Violation>> {
     let limits = [MountLimits::small(), MountLimits { journal_blocks: 0, ..MountLimits::small() }];
-    limits.into_iter().map(|limits| Fixture::with_limits(&[Fault::DiskLost], limits))
+    limits.into_iter().map(|limits| Cluster::with_limits(&[Fault::DiskLost], limits))
 }
 
 /// Writes five files without fsync. The audit will expect them.
-fn write_files(stage: &mut Fixture) -> Result<(), Violation> {
+fn write_files(stage: &mut Cluster) -> Result<(), Violation> {
     for name in ["a", "b", "c", "d", "e"] {
         stage.put(name)?;
         stage.expect_file(name, name.as_bytes());
@@ -24,11 +25,11 @@ fn write_files(stage: &mut Fixture) -> Result<(), Violation> {
     Ok(())
 }
 
-fn begin_sync(stage: &mut Fixture) -> u64 {
+fn begin_sync(stage: &mut Cluster) -> u64 {
     stage.world.with(WRITER, |at: &mut Platform, _| at.mount.begin_sync()).expect("it runs")
 }
 
-fn lose_power_and_audit(stage: &mut Fixture) -> Result<(), Violation> {
+fn lose_power_and_audit(stage: &mut Cluster) -> Result<(), Violation> {
     stage.world.lose_power();
     stage.boot()?;
     stage.audit()
@@ -57,7 +58,7 @@ pub const IN_OUTAGE: Script = Script { name: "syncfs in an outage", run: syncfs_
 
 fn syncfs_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
-        let mut stage = Fixture::new(&[])?;
+        let mut stage = Cluster::new(&[])?;
         stage.sync("first")?;
         stage.partition(SECOND * 20);
         if is_dirty {
@@ -84,7 +85,7 @@ fn idle_then_power_loss() -> Result<(), Violation> {
         stage.world.with(WRITER, |at: &mut Platform, _| at.mount.sync_when_idle());
         write_files(&mut stage)?;
         run(&mut stage.world, MILLI * 200)?;
-        let writes = |stage: &Fixture| {
+        let writes = |stage: &Cluster| {
             let counters = writer(&stage.world).counters();
             counters.journal.flushes + counters.transactions
         };
@@ -102,7 +103,7 @@ pub const UNMOUNT_IN_OUTAGE: Script =
 
 fn unmount_in_outage() -> Result<(), Violation> {
     for is_dirty in [false, true] {
-        let mut stage = Fixture::new(&[Fault::DiskLost])?;
+        let mut stage = Cluster::new(&[Fault::DiskLost])?;
         stage.sync("first")?;
         run(&mut stage.world, SECOND * 3)?;
         stage.stop_servers();

@@ -1,8 +1,8 @@
 //! The calls with which a script acts as an archive agent.
 
 use super::super::calls::{File, begin_with, call, create_named, outcome, write};
-use super::super::journals::stage::Fixture;
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::model::OpOutput;
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
@@ -50,7 +50,7 @@ pub(in super::super) fn write_op(File { ino, handle, .. }: File, at: WriteAt, da
     Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false }
 }
 
-impl Fixture {
+impl Cluster {
     /// Makes a call, which must end. A write writes ones.
     pub(in super::super) fn result(
         &mut self,

@@ -1,25 +1,24 @@
 //! Scripts in which the power fails or a mount dies around a seal.
 
 use super::super::calls::{File, begin, begin_with, call, change, fsync, outcome, write};
-use super::super::journals::stage::{Fixture, OTHER, WRITER};
+use super::super::journals::stage::{OTHER, WRITER};
 use super::super::settings::each_cut;
 use super::super::{Script, run};
 use super::agent::{BLOCK, blocks, content, read_op, write_op};
 use super::{ALL, resize};
 use crate::check::Violation;
-use crate::scenario::mount::{MountProgram, snapshot_volume};
+use crate::cluster::volume::snapshot_volume;
+use crate::cluster::{Builder, Cluster};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
-use crate::sim::world::World;
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::archive::{ArchiveOp, InodeStatRecord, STAT_SEALED};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::super_block::Super;
 use std::cell::Cell;
-use std::collections::BTreeMap;
 
 /// A file as a power cut leaves it.
 struct Left {
@@ -30,11 +29,9 @@ struct Left {
 
 /// Checks the volume in an image, and compares a file with its copy through a snapshot mount.
 fn left(image: DiskImage, volume: Super, ino: Ino, copy: &[u8]) -> Result<Left, Violation> {
-    let (snapshot, limits) = (snapshot_volume(&image, &volume), MountLimits::small());
-    let mut world = World::fault_free(48, image);
-    let host =
-        world.add_host("mount", MountProgram { snapshot, ..MountProgram::new(volume, limits) });
-    let mut stage = Fixture { world, volume, synced: BTreeMap::new() };
+    let snapshot = snapshot_volume(&image, &volume);
+    let mut stage = Builder::new(48).on((image, volume)).servers(0).build();
+    let host = stage.add_mount_with(|it| it.snapshot = snapshot);
     stage.audit_volume()?;
     stage.await_state(host, MountState::Mounted)?;
     let (stat, how) = (stage.stat(host, ino)?, OpenHow::new(OpenAccess::Read));
@@ -52,8 +49,8 @@ fn left(image: DiskImage, volume: Super, ino: Ino, copy: &[u8]) -> Result<Left, 
 }
 
 /// Starts with a committed file, whose mtime is not that of later writes.
-fn start(data: &[u8]) -> Result<(Fixture, File), Violation> {
-    let mut stage = Fixture::on_volume(false)?;
+fn start(data: &[u8]) -> Result<(Cluster, File), Violation> {
+    let mut stage = Cluster::on_volume(false)?;
     let file = stage.file_with(WRITER, "file", data)?;
     change(&mut stage.world, file, 5)?;
     run(&mut stage.world, SECOND * 2)?;
@@ -107,7 +104,7 @@ fn power_cuts() -> Result<(), Violation> {
 }
 
 /// Requires that a call waits, and then ends it with a signal.
-fn waits(stage: &mut Fixture, host: HostId, op: &Op) -> Result<(), Violation> {
+fn waits(stage: &mut Cluster, host: HostId, op: &Op) -> Result<(), Violation> {
     let id = begin_with(&mut stage.world, host, op.clone(), b"x");
     run(&mut stage.world, MILLI * 50)?;
     stage.world.with(host, |at: &mut Platform, now| at.interrupt(now, id));
@@ -123,7 +120,7 @@ pub const NO_SYNC: Script = Script { name: "an unsealing cannot be synced", run:
 fn no_sync() -> Result<(), Violation> {
     let limits = MountLimits { journal_blocks: 0, ..MountLimits::small() };
     for is_moved in [false, true] {
-        let mut stage = Fixture::with_limits(&[], limits)?;
+        let mut stage = Cluster::with_limits(&[], limits)?;
         let other = stage.file_with(WRITER, "other", &content(10))?;
         let file = stage.file_with(WRITER, "file", &content(20))?;
         stage.seal(WRITER, file.ino)?;
@@ -150,7 +147,7 @@ pub const TRUNCATED: Script = Script { name: "a sealed file is replaced", run: t
 
 fn truncated() -> Result<(), Violation> {
     let limits = MountLimits { journal_blocks: 0, ..MountLimits::small() };
-    let (mut stage, data) = (Fixture::with_limits(&[], limits)?, content(10));
+    let (mut stage, data) = (Cluster::with_limits(&[], limits)?, content(10));
     let unsealed = stage.file_with(WRITER, "unsealed", &data)?;
     let online = stage.file_with(WRITER, "online", &data)?;
     stage.seal(WRITER, online.ino)?;
@@ -172,7 +169,7 @@ fn truncated() -> Result<(), Violation> {
 pub const WRITER_DIES: Script = Script { name: "a mount dies before a seal", run: writer_dies };
 
 fn writer_dies() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::new(&[])?, content(10));
     let file = stage.file_with(WRITER, "file", &data)?;
     let sealed = stage.released(WRITER, "released", &data)?;
     stage.changes(WRITER, &sealed.release(ALL), 0)?;

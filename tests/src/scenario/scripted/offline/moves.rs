@@ -2,10 +2,11 @@
 
 use super::super::Script;
 use super::super::calls::{File, begin, call, end, write};
-use super::super::journals::stage::{Fixture, OTHER, WRITER};
+use super::super::journals::stage::{OTHER, WRITER};
 use super::agent::{BLOCK, blocks, content};
 use super::{ALL, resize};
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::{FallocateMode, Op, OpError};
 
@@ -18,7 +19,7 @@ fn move_op(source: File, range: ByteRange, target: File, block: u64) -> Op {
 pub const APPENDED: Script = Script { name: "blocks move behind a file's end", run: appended };
 
 fn appended() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, content(30));
+    let (mut stage, data) = (Cluster::new(&[])?, content(30));
     let theirs = stage.file_with(OTHER, "source", &content(10))?;
     let target @ File { ino, handle, .. } = stage.file_with(WRITER, "target", &content(20))?;
     let source = stage.open_at_once(WRITER, theirs.ino)?;
@@ -56,7 +57,7 @@ fn appended() -> Result<(), Violation> {
 pub const CROSSED: Script = Script { name: "moves cross each other", run: crossed };
 
 fn crossed() -> Result<(), Violation> {
-    let (mut stage, data) = (Fixture::new(&[])?, [7; 4 * BLOCK as usize]);
+    let (mut stage, data) = (Cluster::new(&[])?, [7; 4 * BLOCK as usize]);
     let (one, two) =
         (stage.file_with(WRITER, "one", &data)?, stage.file_with(OTHER, "two", &data)?);
     let mut calls = Vec::new();

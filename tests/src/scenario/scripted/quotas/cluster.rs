@@ -1,51 +1,30 @@
 //! The cluster of the scripts about quotas and tags, and the calls that they make on it.
 
 use super::super::calls::{File, begin_with, call, outcome};
-use super::super::journals::stage::{Fixture, WRITER, name};
+use super::super::journals::stage::WRITER;
 use super::super::run;
 use crate::check::Violation;
 use crate::check::image::amended;
-use crate::model::OpOutput;
+use crate::cluster::Cluster;
+use crate::cluster::volume::{formatted, formatted_with_quotas};
+use crate::model::{OpOutput, name};
 use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
-use crate::scenario::mount::{MountProgram, ServerProgram, formatted, formatted_with_quotas};
+use crate::scenario::scripted::journals::stage::pair;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::quota::{AccountRecord, NewLimitsRecord, ProgressRecord, QuotaOp};
 use outrider_core::client::op::{NewMode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::account::Account;
 use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use outrider_core::server::ServerLimits;
 use std::collections::BTreeMap;
-use std::ops::{Deref, DerefMut};
 use zerocopy::{FromBytes, IntoBytes};
 
 const SERVERS: u16 = WRITER.0;
-
-/// Two servers and some mounts.
-pub(in crate::scenario::scripted) struct Cluster {
-    stage: Fixture,
-    pub(in crate::scenario::scripted) mounts: Vec<HostId>,
-}
-
-impl Deref for Cluster {
-    type Target = Fixture;
-
-    fn deref(&self) -> &Fixture {
-        &self.stage
-    }
-}
-
-impl DerefMut for Cluster {
-    fn deref_mut(&mut self) -> &mut Fixture {
-        &mut self.stage
-    }
-}
 
 /// The operation that creates and opens a file.
 pub(in crate::scenario::scripted) fn create_op(dir: Ino, file: &str) -> Op {
@@ -56,42 +35,12 @@ pub(in crate::scenario::scripted) fn create_op(dir: Ino, file: &str) -> Op {
 
 impl Cluster {
     /// Starts all hosts, on a volume that has quotas or does not yet.
-    pub(in crate::scenario::scripted) fn start(
+    pub(in crate::scenario::scripted) fn for_quotas(
         mounts: u16,
         has_quotas: bool,
     ) -> Result<Cluster, Violation> {
-        let (image, volume) = if has_quotas { formatted_with_quotas } else { formatted }(SERVERS);
-        let mut world = World::fault_free(45, image);
-        for me in 0..SERVERS {
-            let program = ServerProgram::new(me, volume);
-            world.add_host(
-                "server",
-                ServerProgram { limits: ServerLimits::for_clients(16), ..program },
-            );
-        }
-        let stage = Fixture { world, volume, synced: BTreeMap::new() };
-        let mut cluster = Cluster { stage, mounts: Vec::new() };
-        (0..mounts).for_each(|_| _ = cluster.add_mount());
-        cluster.await_mounts()?;
-        Ok(cluster)
-    }
-
-    pub(in crate::scenario::scripted) fn add_mount(&mut self) -> HostId {
-        self.add_mount_with(MountLimits::small())
-    }
-
-    pub(in crate::scenario::scripted) fn add_mount_with(&mut self, limits: MountLimits) -> HostId {
-        let program = MountProgram::new(self.volume, limits);
-        let host = self.world.add_host("mount", program);
-        self.mounts.push(host);
-        host
-    }
-
-    /// Boots what is down, and waits for all mounts.
-    pub(in crate::scenario::scripted) fn await_mounts(&mut self) -> Result<(), Violation> {
-        self.world.hosts().for_each(|host| self.world.boot(host));
-        let mut mounts = self.mounts.clone().into_iter();
-        mounts.try_for_each(|host| self.await_state(host, MountState::Mounted))
+        let device = if has_quotas { formatted_with_quotas } else { formatted }(SERVERS);
+        pair(45).on(device).mounts(mounts).clients_max(16).start()
     }
 
     /// Asks the leader to enable quotas. Returns the host that waits for the answer.

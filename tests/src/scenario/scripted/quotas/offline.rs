@@ -1,13 +1,14 @@
 //! Scripts in which files are released and staged without room.
 
 use super::super::calls::call;
-use super::super::journals::stage::{OTHER, WRITER, name};
+use super::super::journals::stage::{OTHER, WRITER};
 use super::super::offline::agent::{blocks, content};
 use super::super::{Script, run};
-use super::cluster::Cluster;
 use super::{allocate, chown};
 use crate::check::Violation;
-use crate::scenario::mount::BLOCKS;
+use crate::cluster::Cluster;
+use crate::cluster::volume::BLOCKS;
+use crate::model::name;
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::archive::ByteRange;
@@ -20,7 +21,7 @@ use outrider_core::format::quota::Usage;
 pub const NO_ROOM: Script = Script { name: "a file is staged on a full volume", run: no_room };
 
 fn no_room() -> Result<(), Violation> {
-    let (mut cluster, data, user) = (Cluster::start(2, true)?, content(10), Account::user(7));
+    let (mut cluster, data, user) = (Cluster::for_quotas(2, true)?, content(10), Account::user(7));
     let file = cluster.file_with(WRITER, "file", &data)?;
     chown(&mut cluster, file, user.id)?;
     cluster.close_file(file)?;

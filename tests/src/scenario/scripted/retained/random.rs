@@ -7,14 +7,15 @@
 //! * Its files can be read a recovery window after its death, and written an I/O lifetime later.
 
 use super::super::calls::{File, begin, call, fsync, write};
-use super::super::journals::stage::{Fixture, OTHER, WRITER};
+use super::super::journals::stage::{OTHER, WRITER};
 use super::super::{Script, run};
 use super::{
     IDLE, LATE, LIFETIME, NEW, RECOVERY, THIRD, close, ends, open, overwrite, put, read,
     start_with, within,
 };
 use crate::check::Violation;
-use crate::scenario::mount::formatted;
+use crate::cluster::Cluster;
+use crate::cluster::volume::formatted;
 use crate::sim::platform::TIMING;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};
@@ -67,7 +68,7 @@ fn pick<T: Clone>(rng: &mut Rng, items: &[T]) -> T {
 }
 
 /// A mount creates, overwrites, extends or rewrites a file, and may sync it and leave it open.
-fn work(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
+fn work(stage: &mut Cluster, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
     let host = pick(rng, &HOSTS);
     let file = if rng.below(5) == 0 {
         create(stage, host, names)?
@@ -89,7 +90,7 @@ fn work(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(
 }
 
 /// Creates a file that survives a crash.
-fn create(stage: &mut Fixture, host: HostId, names: &mut Vec<String>) -> Result<File, Violation> {
+fn create(stage: &mut Cluster, host: HostId, names: &mut Vec<String>) -> Result<File, Violation> {
     let name = format!("new {}", names.len());
     let file = put(stage, host, &name)?;
     call(&mut stage.world, host, fsync(file))?;
@@ -102,7 +103,7 @@ fn truncate(File { ino, .. }: File) -> Op {
 }
 
 /// Begins to write the file's first block, with data or by zeroing a part of it.
-fn modify(stage: &mut Fixture, rng: &mut Rng, file: File, data: &[u8]) -> u64 {
+fn modify(stage: &mut Cluster, rng: &mut Rng, file: File, data: &[u8]) -> u64 {
     let (File { host, ino, handle }, mode) = (file, FallocateMode::PunchHole);
     match rng.below(3) {
         0 => begin(&mut stage.world, host, Op::Fallocate { ino, handle, at: 8, len: 8, mode }),
@@ -111,7 +112,7 @@ fn modify(stage: &mut Fixture, rng: &mut Rng, file: File, data: &[u8]) -> u64 {
 }
 
 /// A mount dies in its writes to some files, the newest among them, and another changes these.
-fn die(stage: &mut Fixture, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
+fn die(stage: &mut Cluster, rng: &mut Rng, names: &mut Vec<String>) -> Result<(), Violation> {
     let at = rng.below(3) as usize;
     let (victim, survivor) = (HOSTS[at], HOSTS[(at + 1) % 3]);
     if rng.below(2) == 0 {

@@ -9,12 +9,12 @@ use outrider_core::format::{Block, Ino};
 use outrider_core::lsm::picker::Policy;
 use outrider_core::server::{Server, ServerLimits};
 use outrider_tests::check::image::check;
+use outrider_tests::cluster::volume::{formatted, formatted_without_redundancy};
 use outrider_tests::crash::parts::{Part, Place, newest, parts};
-use outrider_tests::crash::volume::Cluster;
+use outrider_tests::crash::volume::MountedImage;
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Path, Step, Subject};
 use outrider_tests::model::walk::Walk;
-use outrider_tests::scenario::mount::{formatted, formatted_without_redundancy};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::time::SECOND;
@@ -39,18 +39,18 @@ pub(crate) struct Sample {
 }
 
 /// Mounts an image under a server that compacts early, into small runs.
-pub(crate) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<Cluster, String> {
+pub(crate) fn mount(image: DiskImage, volume: Super, power: u8) -> Result<MountedImage, String> {
     let compaction = Policy { level_0_runs: 4, level_0_blocks: 12, small_blocks: 2, fanout: 2 };
     // Runs with parity get an index only from nine item blocks on. The others are so short that
     // the manifest needs several nodes.
     let run_blocks = if volume.volume().is_redundant { 12 } else { 4 };
     let limits = ServerLimits { compaction, run_blocks, ..ServerLimits::for_clients(4) };
-    let cluster = Cluster::with_limits(image, volume, power, limits);
+    let cluster = MountedImage::with_limits(image, volume, power, limits);
     cluster.mount().map(|()| cluster)
 }
 
 /// Makes directories, whose numbers must be above `highest`, until there has been a compaction.
-pub(crate) fn write_and_compact(cluster: &Cluster, highest: Ino) -> Result<(), String> {
+pub(crate) fn write_and_compact(cluster: &MountedImage, highest: Ino) -> Result<(), String> {
     for number in 0..20 {
         let name = NameBuf::parse(format!("after-{number}").as_bytes()).unwrap();
         let op = Op::Mkdir { dir: ROOT, name, mode: NewMode { permissions: 0o755, umask: 0 } };
@@ -77,7 +77,7 @@ fn acl(users: u32) -> Vec<u8> {
 }
 
 struct History {
-    mount: Walk<Cluster>,
+    mount: Walk<MountedImage>,
     model: Walk,
     rng: Rng,
     /// The paths of the regular files.

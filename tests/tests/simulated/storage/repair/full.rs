@@ -5,11 +5,11 @@ use super::several_blocks::served;
 use outrider_core::client::op::FallocateMode;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_repair::Error;
-use outrider_tests::crash::volume::Cluster;
+use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};
+use outrider_tests::crash::volume::MountedImage;
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
-use outrider_tests::scenario::mount::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 
 const FILE_BLOCKS: u64 = 256;
@@ -17,7 +17,7 @@ const FILE_BLOCKS: u64 = 256;
 /// A volume without redundancy that is filled until ENOSPC, and the names of its files.
 fn filled() -> (DiskImage, Vec<&'static str>) {
     let (image, volume) = formatted_without_redundancy(1);
-    let (cluster, mut names) = (Cluster::new(image, volume, 1), Vec::new());
+    let (cluster, mut names) = (MountedImage::new(image, volume, 1), Vec::new());
     cluster.mount().unwrap();
     let mut walk = Walk::over(cluster.clone());
     let how =
@@ -52,7 +52,7 @@ pub(super) fn is_emptied_after_tune() -> Result<(), String> {
         disk = Disk::new(&image);
         disk.enable_redundancy().map_err(|error| error.to_string())?;
     }
-    let cluster = Cluster::new(disk.image.clone(), volume(&disk.image).unwrap(), 3);
+    let cluster = MountedImage::new(disk.image.clone(), volume(&disk.image).unwrap(), 3);
     cluster.mount()?;
     let mut walk = Walk::over(cluster.clone());
     for step in &unlinks {
