@@ -16,36 +16,32 @@
 
 mod faults;
 mod guide;
-pub(crate) mod launcher;
-pub(crate) mod mount;
-pub(crate) mod process;
-pub(crate) mod volume;
 
-use crate::guest::{MEMORY, Machine};
-use crate::image;
+use crate::guest::{Accel, Guest, MEMORY, Machine, Setup};
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, QEMU, Tools, build_program, free_ports, succeed};
+use crate::tools::{Failure, QEMU, Tools, build_program, succeed};
 use crate::wait::{POLL_INTERVAL, until};
+use crate::{image, trace};
 use faults::Faults;
 pub(crate) use faults::Plan;
 use guide::Guide;
-use launcher::{Endpoint, Launcher};
-use mount::Mount;
-use outrider_cluster::machine::Scratch;
+use outrider_cluster::image::{Image, Trace};
+use outrider_cluster::machine::{Scratch, free_addresses};
+use outrider_cluster::process::{Log, Process};
 use outrider_cluster::proxy::Proxy;
-use process::Process;
-use std::net::{Ipv4Addr, SocketAddr};
+use outrider_cluster::volume::Volume;
+use outrider_cluster::{Cluster, Node};
+use rustix::process::Signal;
+use std::fs::File;
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus};
 use std::thread;
 use std::time::{Duration, Instant};
-use volume::Volume;
 
-/// Timeout for the first server to listen.
-const LISTEN_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for a server to shut down cleanly.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a guest's first line of output. After it, the accelerator counts as broken.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the command to exit after SIGTERM.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest allowed pause of a guest's process: the leader's lease.
@@ -56,8 +52,6 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(200);
 const RESTART_DELAY: Duration = Duration::from_secs(1);
 /// The shell's exit status for an interrupted process.
 pub(crate) const INTERRUPTED: u8 = 130;
-/// QEMU's exit status after a clean shutdown of the image.
-pub(crate) const STATUS_STOPPED: i32 = 33;
 
 /// The kind of servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -191,149 +185,141 @@ pub(crate) fn run_with_faults(
         Kind::Hosted => None,
     };
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::new("cluster").map_err(Failure)?;
-    let path = options.volume.clone().unwrap_or_else(|| scratch.0.join("volume"));
-    let voters = options.slots + options.voting;
-    let volume = Volume::prepare(&outrider, &path, &options.size, voters)?;
-    let launcher = match image {
-        Some(image) => Launcher::guests(image, &volume, options, &scratch)?,
-        None => Launcher::Hosted,
+    let (volume, addresses) = prepare_volume(&outrider, options)?;
+    let mut cluster = Cluster::new(volume, options.slots, options.mounts, interrupt.clone());
+    if let Some(image) = image {
+        use_guests(&mut cluster, image, options)?;
+    }
+    for (mount, slot) in cluster.mounts.iter_mut().zip(options.slots.into()..addresses.len()) {
+        mount.options = vec!["-o".into(), format!("quorum_slot_nr={slot}")];
+    }
+    let faults = match plan {
+        Some(plan) => Some(Faults::new(plan, add_proxies(&mut cluster, &addresses)?)),
+        None => None,
     };
-    let (endpoints, proxies) = endpoints(&volume, options.slots, &scratch.0, plan.is_some())?;
-    let mut cluster = Cluster {
-        options,
-        outrider,
-        volume,
-        launcher,
-        interrupt,
-        servers: Vec::new(),
-        mounts: Vec::new(),
-        faults: plan.map(|plan| Faults::new(plan, proxies)),
-        watched: Instant::now(),
-    };
-    let outcome = cluster.start(endpoints, &scratch.0).and_then(|()| cluster.work());
-    let is_clean = cluster.tear_down();
-    let outcome = outcome.and_then(|status| cluster.verify().map(|()| status));
-    match outcome {
-        _ if cluster.interrupt.is_forced() => Ok(INTERRUPTED),
+    let watches = vec![Watch::default(); options.slots.into()];
+    let mut run = Run { options, outrider, cluster, watches, faults, watched: Instant::now() };
+    let outcome = run.cluster.start().and_then(|()| run.work());
+    let is_clean = run.tear_down();
+    match outcome.and_then(|status| run.verify().map(|()| status)) {
+        _ if interrupt.is_forced() => Ok(INTERRUPTED),
         Ok(0) if !is_clean => Err(Failure::new("the cluster did not shut down cleanly")),
-        Err(_) if cluster.interrupt.is_requested() => Ok(INTERRUPTED),
+        Err(_) if interrupt.is_requested() => Ok(INTERRUPTED),
         outcome => outcome,
     }
 }
 
-/// Chooses the servers' endpoints: behind proxies if `proxied`, and otherwise at the addresses in
-/// the volume's configuration.
-pub(crate) fn endpoints(
-    volume: &Volume,
-    slots: u8,
-    scratch: &Path,
-    proxied: bool,
-) -> Result<(Vec<Endpoint>, Vec<Proxy>), Failure> {
-    let ports = free_ports(slots.into())?;
-    let (mut endpoints, mut proxies) = (Vec::new(), Vec::new());
-    for (slot, port) in (0..slots).zip(ports) {
-        let mut at = volume.voters[usize::from(slot)];
-        if proxied {
-            let backend = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-            proxies.push(Proxy::new(at, backend)?);
-            at = backend;
-        }
-        endpoints.push(Endpoint { slot, at, control: scratch.join(format!("monitor{slot}")) });
+/// Creates the volume if it is missing. Returns it with the addresses of the slots to be used.
+fn prepare_volume(
+    outrider: &Path,
+    options: &Options,
+) -> Result<(Volume, Vec<SocketAddr>), Failure> {
+    let volume = Volume::new(outrider, Scratch::new("cluster").map_err(Failure)?);
+    let path = options.volume.clone().unwrap_or_else(|| volume.device());
+    let (volume, slots) = (volume.on(&path), options.slots + options.voting);
+    if !path.exists() {
+        print!("{}", volume.format(slots, &["-s", &options.size])?);
     }
-    Ok((endpoints, proxies))
+    let volume = volume.on(&path.canonicalize().map_err(|error| Failure::at(&path, error))?);
+    let local = |slot: u8| {
+        volume.address(slot)?.filter(|at| TcpListener::bind((at.ip(), 0)).is_ok()).ok_or_else(|| {
+            Failure(format!(
+                "{} has no local address in quorum slot {slot}; use fewer --slots, or create it \
+                 with outrider mkfs -Q {slot},ADDR,PORT",
+                path.display()
+            ))
+        })
+    };
+    let addresses = (0..slots).map(local).collect::<Result<_, _>>()?;
+    Ok((volume, addresses))
 }
 
-/// A server's slot and its current process.
-struct Server {
-    endpoint: Endpoint,
-    process: Option<Process>,
-    pid: u32,
+/// Makes the cluster's servers guests that run the image.
+pub(crate) fn use_guests(
+    cluster: &mut Cluster,
+    image: PathBuf,
+    options: &Options,
+) -> Result<(), Failure> {
+    let mut setup = Setup::new(options.machine, "");
+    setup.memory.clone_from(&options.memory);
+    setup.accel = match options.accel {
+        AccelChoice::Kvm => Accel::Kvm,
+        AccelChoice::Auto if has_kvm(&setup, &image) => Accel::Kvm,
+        AccelChoice::Tcg | AccelChoice::Auto => Accel::Tcg,
+    };
+    let trace = match options.trace.clone() {
+        Some(filter) => Some(Trace { filter, decoder: trace::build_decoder(true)? }),
+        None => None,
+    };
+    let image = Image::new(image, setup, trace, &cluster.volume)?;
+    for server in &mut cluster.servers {
+        (server.image, server.log) = (Some(image.clone()), Log::Decoded(trace::show_dump));
+    }
+    Ok(())
+}
+
+/// Whether a guest boots with KVM. The presence of `/dev/kvm` does not prove that.
+fn has_kvm(setup: &Setup, image: &Path) -> bool {
+    if File::options().read(true).write(true).open("/dev/kvm").is_err() {
+        return false;
+    }
+    // The image rejects this command line with a message.
+    let setup = Setup { accel: Accel::Kvm, append: "kvm".into(), quiet: true, ..setup.clone() };
+    let printed = Scratch::new("kvm").and_then(|scratch| {
+        let guest = Guest::start(&setup, image, &scratch.disk()?, &scratch, PROBE_TIMEOUT)?;
+        guest.wait()
+    });
+    let works = printed.is_ok_and(|ended| ended.lines.iter().any(|line| line.contains("'kvm'")));
+    eprintln!("xtask: guests run under {}", if works { "KVM" } else { "TCG; KVM does not work" });
+    works
+}
+
+/// Puts each server behind a proxy at its slot's address.
+fn add_proxies(cluster: &mut Cluster, addresses: &[SocketAddr]) -> Result<Vec<Proxy>, Failure> {
+    let add = |(server, at): (&mut Node, &SocketAddr)| {
+        Proxy::new(*at, *server.listen.insert(free_addresses(1)?[0]))
+    };
+    cluster.servers.iter_mut().zip(addresses).map(add).collect()
+}
+
+/// The supervision of one server.
+#[derive(Clone, Default)]
+struct Watch {
     stopped_since: Option<Instant>,
     restart_at: Option<Instant>,
 }
 
-/// The processes of a running cluster.
-struct Cluster<'a> {
+/// A cluster, and its supervision while the command runs.
+struct Run<'a> {
     options: &'a Options,
     outrider: PathBuf,
-    volume: Volume,
-    launcher: Launcher,
-    interrupt: Interrupt,
-    servers: Vec<Server>,
-    mounts: Vec<Mount>,
+    cluster: Cluster,
+    /// One for each server.
+    watches: Vec<Watch>,
     faults: Option<Faults>,
     watched: Instant,
 }
 
-impl Cluster<'_> {
-    fn start(&mut self, endpoints: Vec<Endpoint>, scratch: &Path) -> Result<(), Failure> {
-        for endpoint in endpoints {
-            let process = self.launcher.start(&self.outrider, &self.volume, &endpoint)?;
-            let pid = process.pid();
-            let process = Some(process);
-            self.servers.push(Server {
-                endpoint,
-                process,
-                pid,
-                stopped_since: None,
-                restart_at: None,
-            });
-        }
-        self.wait_for_leader()?;
-        let slots = u16::from(self.options.slots);
-        for number in 0..self.options.mounts {
-            let (name, dir) = (format!("mount {number}"), scratch.join(format!("mnt{number}")));
-            let slot = (number < self.options.voting.into()).then_some(slots + number);
-            let slot = slot.and_then(|slot| u8::try_from(slot).ok());
-            let options = slot.map(|slot| format!("quorum_slot_nr={slot}"));
-            let mount =
-                Mount::start(&name, &self.outrider, &self.volume.path, dir, options.as_deref())?;
-            self.mounts.push(mount);
-        }
-        let interrupt = self.interrupt.clone();
-        self.mounts.iter_mut().try_for_each(|mount| mount.wait(|| interrupt.is_requested()))
-    }
-
-    fn wait_for_leader(&mut self) -> Result<(), Failure> {
-        let outcome = until(LISTEN_TIMEOUT, || {
-            if self.interrupt.is_requested() {
-                return Some(Err(Failure::new("interrupted")));
-            }
-            for server in &mut self.servers {
-                let process = server.process.as_mut()?;
-                if let Some(status) = process.ended() {
-                    let what = format!("{} exited: {status}", process.name());
-                    return Some(Err(Failure(what)));
-                }
-            }
-            let mut processes = self.servers.iter().filter_map(|server| server.process.as_ref());
-            processes.any(Process::is_listening).then_some(Ok(()))
-        });
-        outcome.unwrap_or_else(|| {
-            Err(Failure(format!(
-                "no server listened within {LISTEN_TIMEOUT:?}; see the logs above"
-            )))
-        })
-    }
-
+impl Run<'_> {
     /// The usage hints for an interactive cluster.
-    fn guide(&self) -> Guide<'_> {
-        let others = self.servers.len() > 1 || self.options.voting > 0 || self.options.restart;
+    fn guide(&self) -> String {
+        let others =
+            self.cluster.servers.len() > 1 || self.options.voting > 0 || self.options.restart;
         Guide {
-            dirs: self.mounts.iter().map(|mount| mount.dir.as_path()).collect(),
+            dirs: self.cluster.mounts.iter().map(|mount| mount.at.as_path()).collect(),
             outrider: &self.outrider,
-            volume: &self.volume.path,
+            volume: &self.cluster.volume.device(),
             stays: self.options.volume.is_some(),
-            expendable: self.servers.first().filter(|_| others).map(|server| server.pid),
+            expendable: self.cluster.servers.first().filter(|_| others).and_then(Node::pid),
         }
+        .text()
     }
 
     /// Runs the command or waits for Ctrl-C, and returns the exit status.
     fn work(&mut self) -> Result<u8, Failure> {
         let Some(line) = &self.options.run else {
-            self.guide().text().lines().for_each(|line| eprintln!("xtask: {line}"));
-            while !self.interrupt.is_requested() {
+            self.guide().lines().for_each(|line| eprintln!("xtask: {line}"));
+            while !self.cluster.interrupt.is_requested() {
                 self.watch();
                 thread::sleep(POLL_INTERVAL);
             }
@@ -341,29 +327,29 @@ impl Cluster<'_> {
         };
         let mut command = Command::new("sh");
         command.arg("-c").arg(line);
-        for (number, mount) in self.mounts.iter().enumerate() {
-            command.env(format!("MNT{number}"), &mount.dir);
+        for (number, mount) in self.cluster.mounts.iter().enumerate() {
+            command.env(format!("MNT{number}"), &mount.at);
         }
-        if let Some(first) = self.mounts.first() {
-            command.env("MNT", &first.dir);
+        if let Some(first) = self.cluster.mounts.first() {
+            command.env("MNT", &first.at);
         }
-        for server in &self.servers {
-            command.env(format!("NODE{}", server.endpoint.slot), server.pid.to_string());
+        for (slot, pid) in self.cluster.servers.iter().filter_map(Node::pid).enumerate() {
+            command.env(format!("NODE{slot}"), pid.to_string());
         }
-        command.env("VOLUME", &self.volume.path).env("OUTRIDER", &self.outrider);
+        command.env("VOLUME", self.cluster.volume.device()).env("OUTRIDER", &self.outrider);
         let mut child =
             command.spawn().map_err(|error| Failure(format!("cannot run sh: {error}")))?;
         loop {
             if let Some(status) = child.try_wait().map_err(Failure::new)? {
                 return Ok(shell_status(status));
             }
-            if self.interrupt.is_requested() {
+            if self.cluster.interrupt.is_requested() {
                 end_command(child);
                 return Ok(INTERRUPTED);
             }
             self.watch();
             if let Some(faults) = &mut self.faults {
-                faults.tick(&mut self.servers, &self.mounts, self.launcher.is_guests());
+                faults.tick(&self.cluster);
             }
             thread::sleep(POLL_INTERVAL);
         }
@@ -375,45 +361,30 @@ impl Cluster<'_> {
             return;
         }
         self.watched = Instant::now();
-        for mount in &mut self.mounts {
-            if let Some((name, status)) = mount.lost() {
-                eprintln!("xtask: {name} exited: {status}");
+        for mount in &mut self.cluster.mounts {
+            if let Some(status) = mount.reap() {
+                eprintln!("xtask: {} exited: {status}", mount.name);
             }
         }
-        for index in 0..self.servers.len() {
+        for index in 0..self.cluster.servers.len() {
             self.watch_server(index);
         }
     }
 
     fn watch_server(&mut self, index: usize) {
-        let is_guest = self.launcher.is_guests();
-        let server = &mut self.servers[index];
-        if let Some(process) = &mut server.process {
-            if let Some(status) = process.ended() {
-                eprintln!("xtask: {} exited: {status}", process.name());
-                server.process = None;
-                server.restart_at = self.options.restart.then(|| Instant::now() + RESTART_DELAY);
-            } else if is_guest && process.is_stopped() {
-                let since = *server.stopped_since.get_or_insert_with(Instant::now);
-                if since.elapsed() >= PAUSE_MAX {
-                    eprintln!("xtask: {} was paused for a whole lease; killing it", process.name());
-                    process.kill();
-                }
-            } else {
-                server.stopped_since = None;
-            }
-        } else if server.restart_at.is_some_and(|at| at <= Instant::now()) {
-            let started = self.launcher.start(&self.outrider, &self.volume, &server.endpoint);
-            let server = &mut self.servers[index];
-            match started {
-                Ok(process) => {
-                    (server.process, server.restart_at) = (Some(process), None);
-                }
-                Err(failure) => {
-                    eprintln!("xtask: {failure}");
-                    server.restart_at = Some(Instant::now() + RESTART_DELAY);
-                }
-            }
+        let (server, watch) = (&mut self.cluster.servers[index], &mut self.watches[index]);
+        if let Some(status) = server.reap() {
+            eprintln!("xtask: {} exited: {status}", server.name);
+            watch.restart_at = self.options.restart.then(|| Instant::now() + RESTART_DELAY);
+        }
+        if server.image.is_none() || !server.process().is_some_and(Process::is_stopped) {
+            watch.stopped_since = None;
+        } else if watch.stopped_since.get_or_insert_with(Instant::now).elapsed() >= PAUSE_MAX {
+            eprintln!("xtask: {} was paused for a whole lease; killing it", server.name);
+            server.signal(Signal::KILL);
+        }
+        if watch.restart_at.is_some_and(|at| at <= Instant::now()) {
+            watch.restart_at = (!report(server.start())).then(|| Instant::now() + RESTART_DELAY);
         }
     }
 
@@ -421,69 +392,48 @@ impl Cluster<'_> {
     fn verify(&self) -> Result<(), Failure> {
         let Some(faults) = &self.faults else { return Ok(()) };
         println!("torture: {faults}");
-        succeed("outrider check", Command::new(&self.outrider).arg("check").arg(&self.volume.path))
+        succeed(
+            "outrider check",
+            Command::new(&self.outrider).arg("check").arg(self.cluster.volume.device()),
+        )
     }
 
     /// Whether there are mounts but no live server.
     fn has_no_server(&mut self) -> bool {
-        let has_died = |server: &mut Server| {
-            server.process.as_mut().is_none_or(|process| process.ended().is_some())
-        };
-        let has_server = self.mounts.iter().any(|mount| mount.has_server);
-        !self.mounts.is_empty() && !has_server && self.servers.iter_mut().all(has_died)
-    }
-
-    /// Restarts one server, because a mount needs a leader to unmount cleanly.
-    fn restart_one_server(&mut self) {
-        let Some(server) = self.servers.first_mut() else { return };
-        eprintln!("xtask: no server is running; starting one so that the mounts can unmount");
-        match self.launcher.start(&self.outrider, &self.volume, &server.endpoint) {
-            Ok(process) => server.process = Some(process),
-            Err(failure) => eprintln!("xtask: {failure}"),
-        }
+        let Cluster { servers, mounts, .. } = &mut self.cluster;
+        let has_died = |server: &mut Node| server.reap().is_some() || server.pid().is_none();
+        mounts.iter().any(|mount| mount.pid().is_some())
+            && !mounts.iter().any(Node::has_server)
+            && servers.iter_mut().all(has_died)
     }
 
     /// Stops all processes. Returns `false` if one had to be forced.
     fn tear_down(&mut self) -> bool {
-        let interrupt = self.interrupt.clone();
-        interrupt.begin_shutdown();
+        self.cluster.interrupt.begin_shutdown();
         if let Some(faults) = &mut self.faults {
-            faults.heal();
+            faults.heal(&self.cluster);
         }
         let has_no_server = self.has_no_server();
-        // The volume is temporary, so the mounts' unwritten changes do not matter.
-        let is_lost = has_no_server && self.options.volume.is_none() && interrupt.is_requested();
-        if has_no_server && !is_lost {
-            self.restart_one_server();
+        if has_no_server && self.options.volume.is_none() && self.cluster.interrupt.is_requested() {
+            // The volume is temporary, so the mounts' unwritten changes do not matter.
+            self.cluster.mounts.iter_mut().for_each(Node::kill);
+        } else if has_no_server && let Some(server) = self.cluster.servers.first_mut() {
+            eprintln!("xtask: no server is running; starting one so that the mounts can unmount");
+            report(server.start());
         }
-        let mut is_clean = true;
-        for mount in self.mounts.drain(..).rev() {
-            let ended = mount.end_unless(&|| is_lost || interrupt.is_forced());
-            is_clean &= ended || is_lost;
-        }
-        let expected = if self.launcher.is_guests() { STATUS_STOPPED } else { 0 };
-        for server in self.servers.drain(..) {
-            let Some(mut process) = server.process else { continue };
+        let mut is_clean = report(self.cluster.stop_mounts());
+        for server in &mut self.cluster.servers {
             // A server that died earlier is not a failure of the shutdown.
-            let died = process.ended().is_some();
-            let status = process.end_unless(STOP_TIMEOUT, &|| interrupt.is_forced());
-            if !died && status.is_none_or(|status| status.code() != Some(expected)) {
-                let status = status.map_or("unknown".into(), |status| status.to_string());
-                eprintln!(
-                    "xtask: server {} did not shut down cleanly: {status}",
-                    server.endpoint.slot
-                );
-                is_clean = false;
-            }
+            server.reap();
+            is_clean &= report(server.stop());
         }
         is_clean
     }
 }
 
-impl Drop for Cluster<'_> {
-    fn drop(&mut self) {
-        self.tear_down();
-    }
+/// Prints the failure, if any. Returns whether there was none.
+fn report(outcome: Result<(), Failure>) -> bool {
+    outcome.inspect_err(|failure| eprintln!("xtask: {failure}")).is_ok()
 }
 
 /// The exit status as a shell reports it.
@@ -496,7 +446,7 @@ fn shell_status(status: ExitStatus) -> u8 {
 fn end_command(mut child: Child) {
     if let Some(pid) = i32::try_from(child.id()).ok().and_then(rustix::process::Pid::from_raw) {
         // Fails only if the process has already exited.
-        let _ = rustix::process::kill_process(pid, rustix::process::Signal::TERM);
+        let _ = rustix::process::kill_process(pid, Signal::TERM);
     }
     if until(COMMAND_TIMEOUT, || child.try_wait().ok().flatten()).is_none() {
         // As above.

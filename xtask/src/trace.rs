@@ -14,8 +14,6 @@ use std::time::Duration;
 
 /// The decoder's package and program.
 pub(crate) const PACKAGE: &str = "outrider-trace";
-/// The lines of a crash dump on the console begin with this.
-pub(crate) const DUMP_PREFIX: &str = "trace: ";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -61,7 +59,7 @@ pub(crate) fn build_decoder(dev: bool) -> Result<PathBuf, Failure> {
 }
 
 /// The command that decodes a file.
-pub(crate) fn decode(decoder: &Path, image: &Path, file: &Path, is_stream: bool) -> Command {
+fn decode(decoder: &Path, image: &Path, file: &Path, is_stream: bool) -> Command {
     let mut command = Command::new(decoder);
     command.arg("--image").arg(image).args(is_stream.then_some("--stream")).arg(file);
     command

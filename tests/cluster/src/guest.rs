@@ -296,14 +296,16 @@ impl Drop for Guest {
     }
 }
 
-/// Sends commands to QEMU's monitor at this socket, and waits for the answer to each.
+/// Sends commands to QEMU's monitor at this socket, and waits for the answer to each. A command is
+/// a name, or a whole request in JSON.
 pub fn control(socket: &Path, commands: &[&str]) -> Result<(), String> {
     let fail = |error: std::io::Error| format!("QEMU's monitor: {error}");
     let mut stream = UnixStream::connect(socket).map_err(fail)?;
     stream.set_read_timeout(Some(Duration::from_secs(5))).map_err(fail)?;
     let mut answers = BufReader::new(stream.try_clone().map_err(fail)?).lines();
     for command in ["qmp_capabilities"].iter().chain(commands) {
-        writeln!(stream, "{{\"execute\": \"{command}\"}}").map_err(fail)?;
+        let request = command.parse().unwrap_or_else(|_| serde_json::json!({ "execute": command }));
+        writeln!(stream, "{request}").map_err(fail)?;
         loop {
             let answer =
                 answers.next().ok_or("QEMU's monitor closed the connection")?.map_err(fail)?;

@@ -1,21 +1,33 @@
 //! Real clusters on one machine: volumes, and the program as their servers and mounts.
 //!
+//! A test starts each process from a [`Volume`](volume::Volume), and owns it. A longer run has a
+//! [`Cluster`], whose [`Node`]s can fail and start again. A node is a process or a guest with the
+//! server [`image`], on this machine's network or on a [`host`] of its own.
+//!
 //! * Every wait has a timeout.
 //! * Dropping a value ends its processes, and removes its mounts and devices.
 //! * Functions that return no `Result` are for tests, and fail by panicking. See [`teardown`].
 
+mod cluster;
 pub mod guest;
+pub mod host;
+pub mod image;
 pub mod interrupt;
 pub mod loop_device;
 pub mod machine;
 pub mod namespace;
+mod node;
 pub mod process;
 pub mod proxy;
+mod slot_lock;
 pub mod teardown;
 pub mod volume;
 pub mod wait;
 
+pub use cluster::Cluster;
+pub use node::Node;
 use std::fmt::{self, Display};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// The reason why a task failed, in one line, with the remedy if there is one.
@@ -26,6 +38,11 @@ impl Failure {
     /// A failure with this message.
     pub fn new(message: impl Display) -> Failure {
         Failure(message.to_string())
+    }
+
+    /// An error of a file.
+    pub fn at(path: &Path, error: impl Display) -> Failure {
+        Failure(format!("{}: {error}", path.display()))
     }
 }
 

@@ -1,5 +1,6 @@
 //! Loop devices for tests.
 
+use crate::{Failure, output};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -15,14 +16,14 @@ impl LoopDevice {
 
     /// Like `over`, with options for losetup(8).
     pub fn with(file: &Path, options: &[&str]) -> Option<LoopDevice> {
+        let device = LoopDevice::attach(file, options);
+        device.inspect_err(|_| println!("skipped: needs losetup, and root")).ok()
+    }
+
+    pub(crate) fn attach(file: &Path, options: &[&str]) -> Result<LoopDevice, Failure> {
         let mut losetup = Command::new("losetup");
-        let made = losetup.args(["--find", "--show"]).args(options).arg(file).output();
-        let made = made.ok().filter(|made| made.status.success());
-        let Some(name) = made.and_then(|made| String::from_utf8(made.stdout).ok()) else {
-            println!("skipped: needs losetup, and root");
-            return None;
-        };
-        Some(LoopDevice(PathBuf::from(name.trim())))
+        let name = output("losetup", losetup.args(["--find", "--show"]).args(options).arg(file))?;
+        Ok(LoopDevice(name.trim().into()))
     }
 
     /// The device's path.

@@ -1,13 +1,16 @@
 //! This machine's ports, programs, processes, mounts and temporary directories.
 
 use crate::Failure;
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::Pid;
 use std::env;
 use std::fmt::Display;
 use std::fs::{self, File};
-use std::net::{Ipv4Addr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU16, Ordering};
 use tempfile::TempDir;
 
@@ -26,6 +29,12 @@ pub fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
         return Err(Failure::new("no free port"));
     }
     Ok(free)
+}
+
+/// Addresses with [`free_ports`].
+pub fn free_addresses(count: u8) -> Result<Vec<SocketAddr>, Failure> {
+    let ports = free_ports(count.into())?.into_iter();
+    Ok(ports.map(|port| (Ipv4Addr::LOCALHOST, port).into()).collect())
 }
 
 /// Searches `PATH` for the program.
@@ -49,6 +58,11 @@ pub(crate) fn process_file(pid: impl Display, name: &str) -> String {
 pub(crate) fn children(parent: Pid) -> impl Iterator<Item = Pid> {
     let line = format!("\nPPid:\t{parent}\n");
     processes().filter(move |pid| process_file(*pid, "status").contains(&line))
+}
+
+/// A process's descendants, followed by the process.
+pub(crate) fn family(pid: Pid) -> Vec<Pid> {
+    children(pid).flat_map(family).chain([pid]).collect()
 }
 
 /// A line of a mount table.
@@ -77,6 +91,20 @@ pub fn mounted_below(dir: &Path) -> bool {
     mounts_of("self").iter().any(|mount| mount.path.starts_with(dir))
 }
 
+/// Detaches the mount at `dir`, if there is one.
+pub(crate) fn detach(dir: &Path) {
+    if unmount(dir, UnmountFlags::DETACH) == Err(Errno::PERM) {
+        fusermount(dir, "-uz");
+    }
+}
+
+/// Unmounts without privileges. Returns whether that succeeded.
+pub(crate) fn fusermount(dir: &Path, option: &str) -> bool {
+    let mut command = Command::new("timeout");
+    command.args(["--signal=KILL", "30", "fusermount3", option]).arg(dir);
+    command.stdin(Stdio::null()).stderr(Stdio::null()).status().is_ok_and(|it| it.success())
+}
+
 /// A temporary directory. It is removed on drop, unless something is mounted below it.
 pub struct Scratch(pub PathBuf, TempDir);
 
@@ -95,7 +123,7 @@ impl Scratch {
     fn below(parent: &Path, name: &str) -> Result<Scratch, String> {
         let dir = TempDir::with_prefix_in(format!("outrider-{name}-"), parent)
             .map_err(|error| format!("cannot create a temporary directory: {error}"))?;
-        Ok(Scratch(dir.path().to_path_buf(), dir))
+        Ok(dir.into())
     }
 
     /// An empty disk of 64 MiB.
@@ -104,6 +132,12 @@ impl Scratch {
         let sized = File::create(&path).and_then(|file| file.set_len(64 << 20));
         sized.map_err(|error| format!("{}: {error}", path.display()))?;
         Ok(path)
+    }
+}
+
+impl From<TempDir> for Scratch {
+    fn from(dir: TempDir) -> Scratch {
+        Scratch(dir.path().to_path_buf(), dir)
     }
 }
 

@@ -1,16 +1,20 @@
 //! The `outrider` program as a child process, and polling helpers.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+mod supervised;
+
 use crate::machine::{children, free_ports, process_file};
 use crate::{teardown, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::OnceLock;
+use std::sync::atomic::AtomicU64;
 use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
+pub use supervised::{DUMP_PREFIX, Log};
 use tempfile::TempDir;
 
 /// The timeout of every wait, long enough for a loaded machine.
@@ -112,8 +116,10 @@ pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
 /// A child process, killed on drop.
 pub struct Process {
     child: Child,
-    /// The lines of its standard error.
+    /// The lines of its standard error, unless it has a [`Log`]. Closed at the end of its output.
     lines: Receiver<String>,
+    /// See [`Process::listening`].
+    listening: Arc<AtomicU64>,
 }
 
 impl Process {
@@ -129,7 +135,7 @@ impl Process {
                 let _ = sender.send(line.unwrap());
             }
         });
-        Process { child, lines }
+        Process { child, lines, listening: Arc::default() }
     }
 
     /// Waits for a line of standard error that contains `what`, and returns it.

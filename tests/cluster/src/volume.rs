@@ -1,12 +1,15 @@
-//! A test volume, with the program as its server and its mounts.
+//! A volume, and the servers and mounts that a test starts on it.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use super::process::{Process, memory_dir, program, unused_port};
+use super::process::{Process, memory_dir, program};
+use crate::machine::{Scratch, detach, free_addresses};
+use crate::{Failure, output};
+use serde_json::Value;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use tempfile::TempDir;
 
 /// A ready mount, killed and unmounted on drop.
 pub struct Mount {
@@ -31,22 +34,58 @@ impl Mount {
 impl Drop for Mount {
     fn drop(&mut self) {
         self.process.kill();
-        let mut umount = Command::new("umount");
-        let _ = umount.arg("-l").arg(&self.at).stderr(Stdio::null()).status();
+        detach(&self.at);
     }
 }
 
 /// A volume with servers in quorum slots 0, 1, ...
 pub struct Volume {
+    pub(crate) program: PathBuf,
+    device: PathBuf,
     /// A shell that becomes the next server, started while the previous one ran.
     ///
     /// A child closes its copies of the test's files in execve(2), and close(2) waits for a server
     /// once the mount's lease has expired. So a server forked then would wait for itself.
     next_server: Mutex<Option<Process>>,
-    dir: TempDir,
+    dir: Scratch,
 }
 
 impl Volume {
+    /// A volume of `program` in the file `volume` of `dir`, which is not created yet.
+    pub fn new(program: &Path, dir: Scratch) -> Volume {
+        let device = dir.0.join("volume");
+        Volume { program: program.into(), device, next_server: Mutex::default(), dir }
+    }
+
+    /// The same volume in another file, or on a block device.
+    pub fn on(self, device: &Path) -> Volume {
+        Volume { device: device.into(), ..self }
+    }
+
+    /// Runs [`mkfs`], with `slots` quorum slots at free local ports.
+    pub fn format(&self, slots: u8, options: &[&str]) -> Result<String, Failure> {
+        mkfs(&self.program, &self.device, &free_addresses(slots)?, options)
+    }
+
+    /// A section of `outrider print --json`.
+    pub fn print(&self, section: &str) -> Result<Value, Failure> {
+        let mut print = Command::new(&self.program);
+        print.args(["print", "--json"]).arg(&self.device).arg(section);
+        let printed = output("outrider print", &mut print)?.parse::<Value>();
+        Ok(printed.map_err(|error| Failure(format!("outrider print: {error}")))?[section].take())
+    }
+
+    /// The address of a quorum slot, if it has a numeric one.
+    pub fn address(&self, slot: u8) -> Result<Option<SocketAddr>, Failure> {
+        let voters = &self.print("super")?["voters"];
+        Ok(voters[slot.to_string()].as_str().and_then(|at| at.parse().ok()))
+    }
+
+    /// The directory of its mount points.
+    pub fn dir(&self) -> &Path {
+        &self.dir.0
+    }
+
     /// Creates a volume with one slot. `None` if this machine cannot mount.
     pub fn make(size: &str) -> Option<Volume> {
         Volume::of_voters(size, 1, 30_000)
@@ -59,34 +98,29 @@ impl Volume {
             println!("skipped: needs {}", if root { "/dev/fuse" } else { "root" });
             return None;
         }
-        Some(Volume { next_server: Mutex::default(), dir: memory_dir() })
+        Some(Volume::new(program(), memory_dir().into()))
     }
 
     /// Creates a volume with one slot and this client limit.
     pub fn make_for(size: &str, clients: u32) -> Option<Volume> {
-        Volume::with(size, 1, ["--clients", &clients.to_string()])
+        Volume::with(size, 1, &["--clients", &clients.to_string()])
     }
 
     /// Creates a volume with this many slots and this recovery window.
     pub fn of_voters(size: &str, voters: u8, recovery_ms: u32) -> Option<Volume> {
-        Volume::with(size, voters, ["--recovery-ms", &recovery_ms.to_string()])
+        Volume::with(size, voters, &["--recovery-ms", &recovery_ms.to_string()])
     }
 
-    fn with(size: &str, voters: u8, option: [&str; 2]) -> Option<Volume> {
+    /// Creates a volume with this many slots, and further options for mkfs.
+    pub fn with(size: &str, voters: u8, options: &[&str]) -> Option<Volume> {
         let volume = Volume::empty()?;
-        let mut mkfs = Command::new(program());
-        mkfs.args(["mkfs", "-s", size]).args(option);
-        for slot in 0..voters {
-            mkfs.arg("-Q").arg(format!("{slot},127.0.0.1,{}", unused_port()));
-        }
-        mkfs.arg(volume.device());
-        assert!(mkfs.stdout(Stdio::null()).status().unwrap().success());
+        volume.format(voters, &[&["-s", size], options].concat()).unwrap();
         Some(volume)
     }
 
-    /// The volume's file.
+    /// The volume's file or block device.
     pub fn device(&self) -> PathBuf {
-        self.dir.path().join("volume")
+        self.device.clone()
     }
 
     /// Starts a server that evicts an unresponsive client even without a conflict.
@@ -108,7 +142,7 @@ impl Volume {
     fn prepare_server(&self) -> Process {
         let script = r#"echo ready >&2; read -r words && exec "$0" server --slot 0 $words "$1""#;
         let mut sh = Command::new("sh");
-        sh.args(["-fc", script]).arg(program()).arg(self.device());
+        sh.args(["-fc", script]).arg(&self.program).arg(self.device());
         let mut shell = Process::start(sh.stdin(Stdio::piped()));
         shell.expect_line("ready");
         shell
@@ -122,7 +156,7 @@ impl Volume {
     /// Mounts with these options.
     pub fn mount_with(&self, name: &str, options: &str) -> (Mount, PathBuf) {
         let at = self.at(name);
-        let mut command = Command::new(program());
+        let mut command = Command::new(&self.program);
         command.args(["mount", "-f", "-o", options]).arg(self.device()).arg(&at);
         command.env("OUTRIDER_TEST_CPUS", cpus_of_test());
         let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
@@ -144,7 +178,7 @@ impl Volume {
 
     /// Creates a mount point.
     pub fn at(&self, name: &str) -> PathBuf {
-        let at = self.dir.path().join(name);
+        let at = self.dir().join(name);
         // stat(2) fails on a dead mount, so `create_dir_all` cannot tell that it is a directory.
         let made = fs::create_dir_all(&at).map_err(|error| error.kind());
         assert!(matches!(made, Ok(()) | Err(std::io::ErrorKind::AlreadyExists)), "{made:?}");
@@ -153,9 +187,24 @@ impl Volume {
 
     /// Asserts that `outrider check` finds the unused volume clean.
     pub fn check(&self) {
-        let output = Command::new(program()).arg("check").arg(self.device()).output().unwrap();
+        let output = Command::new(&self.program).arg("check").arg(self.device()).output().unwrap();
         assert!(output.status.success(), "{output:?}");
     }
+}
+
+/// Creates a volume whose quorum slots 0, 1, ... have these addresses. Returns what mkfs printed.
+pub fn mkfs(
+    program: &Path,
+    device: &Path,
+    slots: &[SocketAddr],
+    options: &[&str],
+) -> Result<String, Failure> {
+    let mut mkfs = Command::new(program);
+    mkfs.arg("mkfs").args(options);
+    for (slot, at) in slots.iter().enumerate() {
+        mkfs.arg("-Q").arg(format!("{slot},{},{}", at.ip(), at.port()));
+    }
+    output("outrider mkfs", mkfs.arg(device))
 }
 
 /// A mount has a second reader only with three CPUs. Half of the tests get each policy, by their

@@ -5,8 +5,9 @@
 
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
 use crate::image;
-use crate::tools::{Failure, QEMU, Tools, build_program, build_test_program, free_ports, output};
+use crate::tools::{Failure, QEMU, Tools, build_program, build_test_program, free_ports};
 use outrider_cluster::machine::Scratch;
+use outrider_cluster::volume::mkfs;
 use std::fs;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -72,9 +73,7 @@ impl Fixture {
         let (stub, volume) = (scratch.0.join("stub"), scratch.0.join("volume"));
         fs::write(&stub, stub_image()).map_err(|error| format!("{}: {error}", stub.display()))?;
         let port = free_ports(1)?[0];
-        let mut mkfs = Command::new(&outrider);
-        mkfs.args(["mkfs", "-s", "256M", "-Q", &format!("0,127.0.0.1,{port}")]).arg(&volume);
-        output("outrider mkfs", &mut mkfs)?;
+        mkfs(&outrider, &volume, &[([127, 0, 0, 1], port).into()], &["-s", "256M"])?;
         // No other host uses the volume.
         let host = "host=00112233445566778899aabbccddeeff alone";
         let append = format!("slot=0 ip=10.0.2.15/24 gw=10.0.2.2 listen={port} {host}");

@@ -9,18 +9,16 @@
 //! A stopped server is restarted at once. The next fault comes several leases later, each time at a
 //! different phase of the leader's lease renewal.
 
-use crate::cluster::launcher::{Endpoint, Launcher};
-use crate::cluster::mount::Mount;
-use crate::cluster::process::Process;
-use crate::cluster::volume::{self, Volume};
-use crate::cluster::{Options, STATUS_STOPPED, STOP_TIMEOUT, endpoints};
+use crate::cluster::{Options, use_guests};
 use crate::image;
 use crate::interrupt::Interrupt;
 use crate::tools::{FUSERMOUNT, Failure, QEMU, Tools, build_program};
 use outrider_cluster::machine::Scratch;
+use outrider_cluster::volume::Volume;
+use outrider_cluster::{Cluster, Node};
+use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::Write;
-use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -54,11 +52,9 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let image = if qemu { Some(image::build()?) } else { None };
     let outrider = build_program(true)?;
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::in_memory("failover").map_err(Failure)?;
     let mut report = vec![format!(
-        "failover: {SERVERS} {}, one mount, the volume in {}; a file written and synced",
+        "failover: {SERVERS} {}, one mount, the volume in memory; a file written and synced",
         if qemu { "guests" } else { "servers" },
-        scratch.0.display()
     )];
     // The times mean little on a busy machine.
     let load = || fs::read_to_string("/proc/loadavg").unwrap_or_default();
@@ -66,10 +62,15 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     // Emulated guests are too slow for the short lease.
     let settings = if qemu { &SETTINGS[..1] } else { &SETTINGS[..] };
     for setting in settings {
-        let dir = scratch.0.join(setting.name);
-        fs::create_dir(&dir).map_err(|error| Failure(format!("{}: {error}", dir.display())))?;
-        let mut fixture =
-            Fixture::new(setting, &outrider, &dir, image.as_deref(), &interrupt, &scratch)?;
+        let volume = Volume::new(&outrider, Scratch::in_memory("failover").map_err(Failure)?);
+        let lease_ms = setting.lease.as_millis().to_string();
+        volume.format(SERVERS, &["-s", "1G", "--lease-ms", &lease_ms])?;
+        let mut cluster = Cluster::new(volume, SERVERS, 1, interrupt.clone());
+        cluster.mounts[0].options = vec!["-o".into(), "nojournal".into()];
+        if let Some(image) = image.clone() {
+            use_guests(&mut cluster, image, &Options::for_command(String::new()))?;
+        }
+        let mut fixture = Fixture { cluster, lease: setting.lease, files: 0, died: 0 };
         measure(setting, &mut fixture, kills, &mut report)?;
     }
     report.push(format!("  load average after: {}", load().trim_end()));
@@ -122,9 +123,9 @@ fn measure(
     for round in 0..kills {
         fixture.settle(round)?;
         baseline.push(fixture.write()?);
-        killed.push(fixture.end_leader(Process::kill)?);
+        killed.push(fixture.end_leader(|leader| leader.signal(Signal::KILL))?);
         fixture.settle(round)?;
-        stopped.push(fixture.end_leader(Process::request_stop)?);
+        stopped.push(fixture.end_leader(Node::request_stop)?);
     }
     fixture.stop()?;
     let lease_ms = setting.lease.as_millis();
@@ -147,109 +148,40 @@ fn row(what: &str, mut times: Vec<Duration>, target: Option<Duration>) -> String
     format!("    {what:<26} p50 {middle:>5} ms, max {most:>5} ms{target}")
 }
 
-struct Server {
-    endpoint: Endpoint,
-    process: Process,
-}
-
-/// The cluster under test. Dropping it shuts its processes down, cleanly if possible.
+/// The cluster under test.
 struct Fixture {
-    outrider: PathBuf,
-    volume: Volume,
-    launcher: Launcher,
-    endpoints: Vec<Endpoint>,
-    dir: PathBuf,
+    cluster: Cluster,
     lease: Duration,
-    interrupt: Interrupt,
-    servers: Vec<Server>,
-    mount: Option<Mount>,
     files: u32,
-    mounts: u32,
     /// Servers that exited unasked: their watchdog killed them because they were not scheduled for
     /// a whole lease.
     died: u32,
 }
 
 impl Fixture {
-    /// Creates a volume in `dir`. The servers are guests if there is an `image`.
-    fn new(
-        setting: &Setting,
-        outrider: &Path,
-        dir: &Path,
-        image: Option<&Path>,
-        interrupt: &Interrupt,
-        scratch: &Scratch,
-    ) -> Result<Fixture, Failure> {
-        let path = dir.join("volume");
-        let lease_ms = setting.lease.as_millis().to_string();
-        volume::make(outrider, &path, "1G", SERVERS, &["--lease-ms", &lease_ms])?;
-        let volume = Volume::prepare(outrider, &path, "1G", SERVERS)?;
-        let launcher = match image {
-            Some(image) => {
-                let options = Options::for_command(String::new());
-                Launcher::guests(image.to_path_buf(), &volume, &options, scratch)?
-            }
-            None => Launcher::Hosted,
-        };
-        let (endpoints, _) = endpoints(&volume, SERVERS, dir, false)?;
-        Ok(Fixture {
-            outrider: outrider.to_path_buf(),
-            volume,
-            launcher,
-            endpoints,
-            dir: dir.to_path_buf(),
-            lease: setting.lease,
-            interrupt: interrupt.clone(),
-            servers: Vec::new(),
-            mount: None,
-            files: 0,
-            mounts: 0,
-            died: 0,
-        })
-    }
-
     /// Starts the servers and the mount together, and returns the time until the mount is usable.
     fn start(&mut self) -> Result<Duration, Failure> {
         let began = Instant::now();
-        for endpoint in self.endpoints.clone() {
-            let server = self.server(endpoint)?;
-            self.servers.push(server);
-        }
-        self.mounts += 1;
-        let dir = self.dir.join(format!("mnt{}", self.mounts));
-        let mount =
-            Mount::start("mount", &self.outrider, &self.volume.path, dir, Some("nojournal"))?;
-        let interrupt = self.interrupt.clone();
-        self.mount.insert(mount).wait(|| interrupt.is_requested())?;
+        self.cluster.servers.iter_mut().try_for_each(Node::start)?;
+        self.cluster.start_mounts()?;
         Ok(began.elapsed())
-    }
-
-    fn server(&self, endpoint: Endpoint) -> Result<Server, Failure> {
-        let process = self.launcher.start(&self.outrider, &self.volume, &endpoint)?;
-        Ok(Server { endpoint, process })
     }
 
     /// Shuts everything down cleanly.
     fn stop(&mut self) -> Result<(), Failure> {
-        let mut is_clean = self.mount.take().is_none_or(Mount::end);
-        let expected = if self.launcher.is_guests() { STATUS_STOPPED } else { 0 };
-        for mut server in self.servers.drain(..) {
-            if server.process.ended().is_some() {
-                self.died += 1;
-                continue;
-            }
-            let status = server.process.end(STOP_TIMEOUT).and_then(|status| status.code());
-            is_clean &= status == Some(expected);
-        }
-        if is_clean { Ok(()) } else { Err(Failure::new("the cluster did not shut down cleanly")) }
+        self.cluster.stop_mounts()?;
+        self.cluster.servers.iter_mut().try_for_each(|server| {
+            self.died += u32::from(server.reap().is_some());
+            server.stop()
+        })
     }
 
     /// Restarts dead servers, then waits for two leases and a varying fraction of a third.
     fn settle(&mut self, round: u32) -> Result<(), Failure> {
-        for at in 0..self.servers.len() {
-            if self.servers[at].process.ended().is_some() {
+        for server in &mut self.cluster.servers {
+            if server.reap().is_some() {
                 self.died += 1;
-                self.servers[at] = self.server(self.servers[at].endpoint.clone())?;
+                server.start()?;
             }
         }
         let part = self.lease * (round * 37 % 100) / 100;
@@ -259,12 +191,11 @@ impl Fixture {
 
     /// Writes and syncs a file, and returns the time that this took.
     fn write(&mut self) -> Result<Duration, Failure> {
-        if self.interrupt.is_requested() {
+        if self.cluster.interrupt.is_requested() {
             return Err(Failure::new("interrupted"));
         }
         self.files += 1;
-        let mount = self.mount.as_ref().ok_or_else(|| Failure::new("nothing is mounted"))?;
-        let path = mount.dir.join(format!("file{}", self.files));
+        let path = self.cluster.mounts[0].at.join(format!("file{}", self.files));
         let began = Instant::now();
         let written = File::create(&path).and_then(|mut file| {
             file.write_all(b"it is there")?;
@@ -276,30 +207,19 @@ impl Fixture {
 
     /// Stops the leader with `end` and restarts it. Writes files until one has been started after
     /// the leader's exit, and returns the longest time that one took.
-    fn end_leader(&mut self, end: impl FnOnce(&mut Process)) -> Result<Duration, Failure> {
+    fn end_leader(&mut self, end: impl FnOnce(&mut Node)) -> Result<Duration, Failure> {
         // Several leases have passed, so the last server that began to listen is the leader.
-        let by_time = |server: &Server| server.process.listening();
-        let leader = (0..self.servers.len()).max_by_key(|at| by_time(&self.servers[*at]));
-        let mut server = self.servers.remove(leader.ok_or_else(|| Failure::new("no servers"))?);
-        end(&mut server.process);
+        let leader = self.cluster.leader().ok_or_else(|| Failure::new("no leader"))?;
+        end(&mut self.cluster.servers[leader]);
         let mut longest = Duration::ZERO;
         loop {
-            let ended = server.process.ended().is_some();
+            let ended = self.cluster.servers[leader].reap().is_some();
             longest = longest.max(self.write()?);
             if ended {
                 break;
             }
         }
-        server.process.wait_or_kill(STOP_TIMEOUT);
-        let again = self.server(server.endpoint)?;
-        self.servers.push(again);
+        self.cluster.servers[leader].start()?;
         Ok(longest)
-    }
-}
-
-impl Drop for Fixture {
-    fn drop(&mut self) {
-        // This fails only after another failure, which has been reported.
-        let _ = self.stop();
     }
 }

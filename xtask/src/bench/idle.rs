@@ -7,23 +7,18 @@
 //!   mount should have none.
 //! * Nothing is asserted.
 
-use crate::cluster::launcher::Launcher;
-use crate::cluster::mount::Mount;
-use crate::cluster::process::Process;
-use crate::cluster::volume::{self, Volume};
-use crate::cluster::{STOP_TIMEOUT, endpoints};
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, Tools, build_program};
 use crate::wait::until;
 use outrider_cluster::machine::Scratch;
+use outrider_cluster::volume::Volume;
+use outrider_cluster::{Cluster, Node};
 use std::fs;
 use std::time::{Duration, Instant};
 
 const SERVERS: u8 = 3;
-const MOUNTS: u32 = 2;
+const MOUNTS: u16 = 2;
 const SECONDS: u64 = 30;
-/// Timeout for a leader to be elected.
-const TIMEOUT: Duration = Duration::from_secs(60);
 /// Delay before measuring, so that start-up work and its messages are over.
 const SETTLE_DELAY: Duration = Duration::from_secs(20);
 /// Targets for each node: percent of one core, and I/Os a second.
@@ -37,20 +32,13 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     tools.need_mounts()?;
     let outrider = build_program(true)?;
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::in_memory("idle").map_err(Failure)?;
-    let path = scratch.0.join("volume");
-    volume::make(&outrider, &path, "1G", SERVERS, &[])?;
-    let volume = Volume::prepare(&outrider, &path, "1G", SERVERS)?;
-    let (endpoints, _) = endpoints(&volume, SERVERS, &scratch.0, false)?;
-    let mut servers = Vec::new();
-    for endpoint in &endpoints {
-        servers.push(Launcher::Hosted.start(&outrider, &volume, endpoint)?);
-    }
-    let outcome = measure(&outrider, &volume, &scratch, &servers, seconds, &interrupt);
-    for server in servers {
-        server.end(STOP_TIMEOUT);
-    }
-    outcome?.iter().for_each(|line| println!("{line}"));
+    let volume = Volume::new(&outrider, Scratch::in_memory("idle").map_err(Failure)?);
+    volume.format(SERVERS, &["-s", "1G"])?;
+    let mut cluster = Cluster::new(volume, SERVERS, MOUNTS, interrupt);
+    cluster.start()?;
+    let report = measure(&cluster, seconds)?;
+    cluster.stop()?;
+    report.iter().for_each(|line| println!("{line}"));
     Ok(())
 }
 
@@ -65,49 +53,15 @@ fn parse(options: &[String]) -> Result<u64, Failure> {
     }
 }
 
-fn measure(
-    outrider: &std::path::Path,
-    volume: &Volume,
-    scratch: &Scratch,
-    servers: &[Process],
-    seconds: u64,
-    interrupt: &Interrupt,
-) -> Result<Vec<String>, Failure> {
-    let mut mounts = Vec::new();
-    for number in 0..MOUNTS {
-        let dir = scratch.0.join(format!("mnt{number}"));
-        let name = format!("mount {number}");
-        let mount = Mount::start(&name, outrider, &volume.path, dir, None)?;
-        mounts.push(mount);
-    }
-    let measured = mounts.iter_mut().try_for_each(|mount| mount.wait(|| interrupt.is_requested()));
-    let measured = measured.and_then(|()| measure_idle(servers, &mounts, seconds, interrupt));
-    let mut is_clean = true;
-    for mount in mounts {
-        is_clean &= mount.end();
-    }
-    match (measured, is_clean) {
-        (measured, true) | (measured @ Err(_), false) => measured,
-        (Ok(_), false) => Err(Failure::new("a mount did not shut down cleanly")),
-    }
-}
-
 /// Measures all nodes while they are idle.
-fn measure_idle(
-    servers: &[Process],
-    mounts: &[Mount],
-    seconds: u64,
-    interrupt: &Interrupt,
-) -> Result<Vec<String>, Failure> {
-    let leads = || servers.iter().any(Process::is_listening).then_some(());
-    until(TIMEOUT, leads).ok_or_else(|| Failure::new("no leader was elected"))?;
-    let leader = servers.iter().map(Process::listening).max();
+fn measure(cluster: &Cluster, seconds: u64) -> Result<Vec<String>, Failure> {
+    let Cluster { servers, mounts, interrupt, .. } = cluster;
     let mut nodes: Vec<(String, u32)> = Vec::new();
-    for server in servers {
-        let leads = if Some(server.listening()) == leader { "leader" } else { "standby" };
-        nodes.push((format!("{} ({leads})", server.name()), server.pid()));
+    for (index, server) in servers.iter().enumerate() {
+        let leads = if Some(index) == cluster.leader() { "leader" } else { "standby" };
+        nodes.extend(server.pid().map(|pid| (format!("{} ({leads})", server.name), pid)));
     }
-    let pids = mounts.iter().filter_map(Mount::pid).enumerate();
+    let pids = mounts.iter().filter_map(Node::pid).enumerate();
     nodes.extend(pids.map(|(number, pid)| (format!("mount {number}"), pid)));
     sleep(SETTLE_DELAY, interrupt)?;
     let sample = || nodes.iter().map(|(_, pid)| Usage::of(*pid)).collect::<Result<Vec<_>, _>>();

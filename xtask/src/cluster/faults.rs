@@ -6,12 +6,8 @@
 //! * Half of the faults are aimed at the leader, and the others at a random server.
 //! * The seed determines the choices, but not their timing.
 
-use super::Server;
-use super::launcher::Endpoint;
-use super::mount::Mount;
-use crate::guest;
-use crate::tools::Failure;
 use outrider_cluster::proxy::{LinkState, Proxy};
+use outrider_cluster::{Cluster, Failure, Node};
 use rustix::process::{Pid, Signal, kill_process};
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -40,9 +36,9 @@ enum Victim {
 /// A fault that has to be undone.
 #[derive(Debug)]
 enum ActiveFault {
-    /// A guest that is paused through its monitor.
-    Guest(Endpoint),
-    /// A process that is paused by SIGSTOP.
+    /// A pause of the server with this index.
+    Server(usize),
+    /// A mount or an embedded server that is paused by SIGSTOP.
     Process(u32),
     /// A partition at the proxy with this index.
     Partition(usize),
@@ -84,15 +80,16 @@ impl Faults {
     }
 
     /// Ends or injects a fault if one is due. Called regularly while the workload runs.
-    pub(super) fn tick(&mut self, servers: &mut [Server], mounts: &[Mount], guests: bool) {
+    pub(super) fn tick(&mut self, cluster: &Cluster) {
+        let Cluster { servers, mounts, .. } = cluster;
         let now = Instant::now();
         let end = *self.end.get_or_insert_with(|| now + self.plan.duration);
         if self.active.as_ref().is_some_and(|(_, until)| *until <= now) {
-            self.heal();
+            self.heal(cluster);
         }
         let voters = voters(servers, mounts);
         let running =
-            voters.len() == servers.len() + mounts.iter().filter(|m| m.has_server).count();
+            voters.len() == servers.len() + mounts.iter().filter(|m| m.has_server()).count();
         if !running || self.active.is_some() {
             self.last_disturbed = now;
         }
@@ -113,7 +110,11 @@ impl Faults {
         let part = u32::try_from(50 + self.draw(100)).unwrap_or(100);
         self.next = now + self.plan.every * part / 100;
         match (kind, victim) {
-            (0..4, _) => self.kill(victim, pid, servers),
+            (0..4, _) => {
+                eprintln!("xtask: killing {victim}");
+                signal(pid, Signal::KILL);
+                self.kills += 1;
+            }
             (4..6, Victim::Server(index)) if index < self.proxies.len() => {
                 let state = if kind == 4 { LinkState::Stalled } else { LinkState::Reset };
                 self.proxies[index].set_state(state);
@@ -123,7 +124,7 @@ impl Faults {
             }
             (10, _) => {
                 let at = self.draw(mounts.len() as u64) as usize;
-                let Some(pid) = mounts.get(at).and_then(Mount::pid) else { return };
+                let Some(pid) = mounts.get(at).and_then(Node::pid) else { return };
                 eprintln!("xtask: pausing mount {at} for {length:?}");
                 signal(pid, Signal::STOP);
                 self.active = Some((ActiveFault::Process(pid), now + length));
@@ -131,39 +132,24 @@ impl Faults {
             }
             _ => {
                 let active = match victim {
-                    Victim::Server(index) if guests => {
-                        ActiveFault::Guest(servers[index].endpoint.clone())
-                    }
-                    Victim::Server(_) | Victim::Mount(_) => ActiveFault::Process(pid),
+                    Victim::Server(index) => ActiveFault::Server(index),
+                    Victim::Mount(_) => ActiveFault::Process(pid),
                 };
                 eprintln!("xtask: pausing {victim} for {length:?}");
-                self.pauses += u32::from(set_paused(&active, true).is_ok());
+                self.pauses += u32::from(set_paused(cluster, &active, true).is_ok());
                 self.active = Some((active, now + length));
             }
         }
     }
 
-    fn kill(&mut self, victim: Victim, pid: u32, servers: &mut [Server]) {
-        eprintln!("xtask: killing {victim}");
-        self.kills += 1;
-        match victim {
-            Victim::Server(index) => {
-                if let Some(process) = &mut servers[index].process {
-                    process.kill();
-                }
-            }
-            Victim::Mount(_) => signal(pid, Signal::KILL),
-        }
-    }
-
     /// Ends the active fault.
-    pub(super) fn heal(&mut self) {
+    pub(super) fn heal(&mut self, cluster: &Cluster) {
         match self.active.take() {
             Some((ActiveFault::Partition(index), _)) => {
                 self.proxies[index].set_state(LinkState::Up);
             }
             // Its watchdog may have killed the process meanwhile.
-            Some((active, _)) => drop(set_paused(&active, false)),
+            Some((active, _)) => drop(set_paused(cluster, &active, false)),
             None => {}
         }
     }
@@ -198,15 +184,14 @@ impl fmt::Display for Faults {
     }
 }
 
-/// The running servers, each with its process id and
-/// [`Process::listening`](super::Process::listening).
-fn voters(servers: &[Server], mounts: &[Mount]) -> Vec<(Victim, u32, u64)> {
+/// The running servers, each with its process id and [`Node::listening`].
+fn voters(servers: &[Node], mounts: &[Node]) -> Vec<(Victim, u32, u64)> {
     let servers = servers.iter().enumerate().filter_map(|(index, server)| {
-        let process = server.process.as_ref()?;
-        Some((Victim::Server(index), process.pid(), process.listening()))
+        Some((Victim::Server(index), server.pid()?, server.listening()))
     });
     let mounts = mounts.iter().enumerate().filter_map(|(index, mount)| {
-        Some((Victim::Mount(index), mount.server()?, mount.listening()))
+        let pid = mount.process().filter(|_| mount.has_server())?.children_with("server").pop()?;
+        Some((Victim::Mount(index), pid.as_raw_pid().cast_unsigned(), mount.listening()))
     });
     servers.chain(mounts).collect()
 }
@@ -219,12 +204,9 @@ fn signal(pid: u32, signal: Signal) {
 }
 
 /// Pauses or resumes a guest or process.
-fn set_paused(active: &ActiveFault, pauses: bool) -> Result<(), Failure> {
+fn set_paused(cluster: &Cluster, active: &ActiveFault, pauses: bool) -> Result<(), Failure> {
     match active {
-        ActiveFault::Guest(endpoint) => {
-            let command = if pauses { "stop" } else { "cont" };
-            guest::control(&endpoint.control, &[command]).map_err(Failure)
-        }
+        ActiveFault::Server(index) => cluster.servers[*index].set_paused(pauses),
         ActiveFault::Process(pid) => {
             signal(*pid, if pauses { Signal::STOP } else { Signal::CONT });
             Ok(())

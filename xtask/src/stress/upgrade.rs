@@ -17,19 +17,18 @@
 //! * `outrider check` of both versions finds the volume consistent.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
-use crate::cluster::STOP_TIMEOUT;
-use crate::cluster::mount::Mount;
-use crate::cluster::process::{Process, StopMethod};
-use crate::cluster::volume::Volume;
 use crate::interrupt::Interrupt;
 use crate::tools::{
     Failure, Tools, build_program, build_test_program, cargo_build, output, root, succeed, target,
 };
 use outrider_cluster::machine::Scratch;
+use outrider_cluster::process::{Log, Process};
+use outrider_cluster::volume::Volume;
+use outrider_cluster::{Cluster, Node};
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitStatus};
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
@@ -70,30 +69,18 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     let new = build_program(options.dev)?;
     let torture = build_test_program("torture")?;
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::new("upgrade").map_err(Failure)?;
-    let volume = Volume::prepare(&old, &scratch.0.join("volume"), "1G", HOSTS)?;
-    let mut cluster = Cluster {
-        options,
-        torture,
-        interrupt,
-        scratch: &scratch.0,
-        volume,
-        servers: BTreeMap::new(),
-        mounts: BTreeMap::new(),
-        steps: 0,
-        seen: BTreeMap::new(),
-    };
-    for host in 0..HOSTS {
-        cluster.serve(host, &old)?;
-    }
-    for host in 0..HOSTS {
-        cluster.mount(host, &old)?;
-    }
+    let volume = Volume::new(&old, Scratch::new("upgrade").map_err(Failure)?);
+    volume.format(HOSTS, &["-s", "1G"])?;
+    let (device, hosts) = (volume.device(), usize::from(HOSTS));
+    let mut cluster = Cluster::new(volume, HOSTS, HOSTS.into(), interrupt);
+    cluster.mounts.iter_mut().try_for_each(|mount| install(mount, &old))?;
+    cluster.start()?;
+    let mut upgrade = Upgrade { options, torture, cluster, steps: 0, seen: BTreeMap::new() };
     let programs = [(&new, "the new program"), (&old, "the old program")];
     if can_reload(&old)? {
         for (program, name) in programs {
-            for host in 0..HOSTS {
-                cluster.step(
+            for host in 0..hosts {
+                upgrade.step(
                     &format!("mount {host} reloads {name}"),
                     Part::Reload(host),
                     program,
@@ -102,21 +89,21 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         }
     }
     for (program, name) in programs {
-        for host in 0..HOSTS {
-            cluster.step(&format!("server {host} runs {name}"), Part::Server(host), program)?;
+        for host in 0..hosts {
+            upgrade.step(&format!("server {host} runs {name}"), Part::Server(host), program)?;
         }
-        for host in 0..HOSTS {
-            cluster.step(&format!("mount {host} runs {name}"), Part::Mount(host), program)?;
+        for host in 0..hosts {
+            upgrade.step(&format!("mount {host} runs {name}"), Part::Mount(host), program)?;
         }
-        succeed("outrider check", Command::new(&new).arg("check").arg(&cluster.volume.path))?;
+        succeed("outrider check", Command::new(&new).arg("check").arg(&device))?;
     }
-    cluster.stop()?;
+    upgrade.cluster.stop()?;
     for program in [&new, &old] {
-        succeed("outrider check", Command::new(program).arg("check").arg(&cluster.volume.path))?;
+        succeed("outrider check", Command::new(program).arg("check").arg(&device))?;
     }
     println!(
         "upgrade: {} acknowledged files are intact after the upgrade and the downgrade",
-        cluster.seen.len()
+        upgrade.seen.len()
     );
     Ok(())
 }
@@ -160,75 +147,31 @@ fn can_reload(program: &Path) -> Result<bool, Failure> {
 /// The node to replace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
-    Server(u8),
-    Mount(u8),
+    Server(usize),
+    Mount(usize),
     /// The program of a mount, which stays mounted.
-    Reload(u8),
+    Reload(usize),
 }
 
-/// The running servers and mounts, by host.
-struct Cluster<'a> {
+/// The cluster, and what the steps so far have written.
+struct Upgrade<'a> {
     options: &'a Options,
     torture: PathBuf,
-    interrupt: Interrupt,
-    scratch: &'a Path,
-    volume: Volume,
-    servers: BTreeMap<u8, Process>,
-    mounts: BTreeMap<u8, Mount>,
+    cluster: Cluster,
     steps: u32,
     /// The contents of the files of finished steps, by their paths in a mount.
     seen: BTreeMap<PathBuf, Vec<u8>>,
 }
 
-impl Cluster<'_> {
-    fn serve(&mut self, host: u8, program: &Path) -> Result<(), Failure> {
-        let mut command = Command::new(program);
-        command.args(["server", "--slot", &host.to_string()]).arg(&self.volume.path);
-        let name = format!("server {host}");
-        let server = Process::start(&name, &command, StopMethod::Signal)?;
-        self.servers.insert(host, server);
-        Ok(())
-    }
-
-    /// Replaces the file from which a host's mount is started, as a package does. Returns its path.
-    fn install(&self, host: u8, program: &Path) -> Result<PathBuf, Failure> {
-        let dir = self.scratch.join(format!("bin{host}"));
-        let (copy, installed) = (dir.join("outrider.new"), dir.join("outrider"));
-        fs::create_dir_all(&dir)
-            .and_then(|()| fs::copy(program, &copy))
-            .and_then(|_| fs::rename(&copy, &installed))
-            .map_err(|error| failed(&installed, &error))?;
-        Ok(installed)
-    }
-
-    fn reload(&self, host: u8, program: &Path) -> Result<(), Failure> {
-        let (installed, mount) = (self.install(host, program)?, &self.mounts[&host]);
-        succeed("outrider reload", Command::new(&installed).arg("reload").arg(&mount.dir))?;
-        // The link of a replaced file ends with " (deleted)".
-        let running = mount.pid().and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
-        match running.is_some() && running == installed.canonicalize().ok() {
-            true => Ok(()),
-            false => Err(Failure(format!("mount {host} runs {running:?} after its reload"))),
-        }
-    }
-
-    fn mount(&mut self, host: u8, program: &Path) -> Result<(), Failure> {
-        let name = format!("mount {host}");
-        let dir = self.scratch.join(format!("host{host}-{}", self.steps));
-        let installed = self.install(host, program)?;
-        let mut mount = Mount::start(&name, &installed, &self.volume.path, dir, None)?;
-        let ready = mount.wait(|| self.interrupt.is_requested());
-        self.mounts.insert(host, mount);
-        ready
-    }
-
+impl Upgrade<'_> {
     /// Replaces one node under load, then verifies all files.
     fn step(&mut self, what: &str, part: Part, program: &Path) -> Result<(), Failure> {
         self.steps += 1;
         eprintln!("xtask: {what}");
         let dir = format!("step{}", self.steps);
-        let others = self.mounts.iter().filter(|(host, _)| part != Part::Mount(**host));
-        let places: Vec<PathBuf> = others.map(|(_, mount)| mount.dir.join(&dir)).collect();
+        let others =
+            self.cluster.mounts.iter().enumerate().filter(|(host, _)| part != Part::Mount(*host));
+        let places: Vec<PathBuf> = others.map(|(_, mount)| mount.at.join(&dir)).collect();
         let first = places.first().expect("there are other mounts");
         fs::create_dir(first).map_err(|error| failed(first, &error))?;
         let work = self.work(&places)?;
@@ -238,38 +181,34 @@ impl Cluster<'_> {
             Ok(()) => Duration::from_secs(self.options.seconds.into()) + WORK_TIMEOUT,
             Err(_) => Duration::ZERO,
         };
-        let ended = work.wait_or_kill(timeout);
+        let ended = work.wait_or_kill(timeout, || false);
         replaced?;
-        if self.interrupt.is_requested() {
+        if self.cluster.interrupt.is_requested() {
             return Err(Failure::new("interrupted"));
         }
-        expect_success("the workload", ended)?;
-        self.verify(&dir)
+        match ended {
+            Some(status) if status.success() => self.verify(&dir),
+            Some(status) => Err(Failure(format!("the workload exited: {status}"))),
+            None => Err(Failure::new("the workload did not exit in time")),
+        }
     }
 
     fn replace(&mut self, part: Part, program: &Path) -> Result<(), Failure> {
         match part {
             Part::Server(host) => {
-                self.stop_server(host)?;
-                self.serve(host, program)
+                let server = &mut self.cluster.servers[host];
+                server.stop()?;
+                server.program = program.into();
+                server.start()
             }
             Part::Mount(host) => {
-                self.unmount(host)?;
-                self.mount(host, program)
+                let mount = &mut self.cluster.mounts[host];
+                mount.stop()?;
+                install(mount, program)?;
+                mount.start()?;
+                mount.wait_mounted()
             }
-            Part::Reload(host) => self.reload(host, program),
-        }
-    }
-
-    fn stop_server(&mut self, host: u8) -> Result<(), Failure> {
-        let ended = self.servers.remove(&host).and_then(|server| server.end(STOP_TIMEOUT));
-        expect_success(&format!("server {host}"), ended)
-    }
-
-    fn unmount(&mut self, host: u8) -> Result<(), Failure> {
-        match self.mounts.remove(&host).is_none_or(Mount::end) {
-            true => Ok(()),
-            false => Err(Failure(format!("mount {host} did not unmount cleanly"))),
+            Part::Reload(host) => reload(&mut self.cluster.mounts[host], program),
         }
     }
 
@@ -283,52 +222,49 @@ impl Cluster<'_> {
         command.arg(&self.torture).arg("--source").arg(root().join("core/src"));
         command.args(["--seconds", &seconds.to_string()]);
         command.args(["--seed", &(seed + u64::from(self.steps)).to_string()]);
-        Process::start("work", &command, StopMethod::Signal)
+        Process::supervise("work", &command, &Log::Printed)
     }
 
     /// Verifies the recorded files through every mount, and records those in `dir`.
     fn verify(&mut self, dir: &str) -> Result<(), Failure> {
-        for mount in self.mounts.values() {
+        for mount in &self.cluster.mounts {
             let mut found = BTreeMap::new();
-            read(&mount.dir, Path::new(""), &mut found)?;
+            read(&mount.at, Path::new(""), &mut found)?;
             if let Some((path, _)) =
                 self.seen.iter().find(|(path, text)| found.get(*path) != Some(text))
             {
-                let path = mount.dir.join(path);
+                let path = mount.at.join(path);
                 return Err(Failure(format!("{} has changed or is missing", path.display())));
             }
             found.retain(|path, _| path.starts_with(dir));
             if found.is_empty() {
-                return Err(Failure(format!("{}/{dir} is empty", mount.dir.display())));
+                return Err(Failure(format!("{}/{dir} is empty", mount.at.display())));
             }
             self.seen.append(&mut found);
         }
         Ok(())
     }
-
-    /// Unmounts all mounts, then stops all servers. A failure does not stop the remaining steps.
-    fn stop(&mut self) -> Result<(), Failure> {
-        let mounts: Vec<u8> = self.mounts.keys().copied().collect();
-        let left = mounts.into_iter().map(|host| self.unmount(host)).fold(Ok(()), Result::and);
-        let servers: Vec<u8> = self.servers.keys().copied().collect();
-        let stopped = servers.into_iter().map(|host| self.stop_server(host));
-        stopped.fold(left, Result::and)
-    }
 }
 
-impl Drop for Cluster<'_> {
-    fn drop(&mut self) {
-        if let Err(failure) = self.stop() {
-            eprintln!("xtask: {failure}");
-        }
-    }
+/// Replaces the file from which a mount is started, as a package does.
+fn install(mount: &mut Node, program: &Path) -> Result<(), Failure> {
+    let dir = mount.at.with_extension("bin");
+    let copy = dir.join("outrider.new");
+    mount.program = dir.join("outrider");
+    fs::create_dir_all(&dir)
+        .and_then(|()| fs::copy(program, &copy))
+        .and_then(|_| fs::rename(&copy, &mount.program))
+        .map_err(|error| failed(&mount.program, &error))
 }
 
-fn expect_success(what: &str, ended: Option<ExitStatus>) -> Result<(), Failure> {
-    match ended {
-        Some(status) if status.success() => Ok(()),
-        Some(status) => Err(Failure(format!("{what} exited: {status}"))),
-        None => Err(Failure(format!("{what} did not exit in time"))),
+fn reload(mount: &mut Node, program: &Path) -> Result<(), Failure> {
+    install(mount, program)?;
+    succeed("outrider reload", Command::new(&mount.program).arg("reload").arg(&mount.at))?;
+    // The link of a replaced file ends with " (deleted)".
+    let running = mount.pid().and_then(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+    match running.is_some() && running == mount.program.canonicalize().ok() {
+        true => Ok(()),
+        false => Err(Failure(format!("{} runs {running:?} after its reload", mount.name))),
     }
 }
 

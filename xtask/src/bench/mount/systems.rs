@@ -5,14 +5,15 @@
 
 use super::cpu::CpuUsage;
 use super::profile::Profile;
-use crate::cluster::launcher::Launcher;
-use crate::cluster::mount::Mount;
-use crate::cluster::process::{Process, StopMethod};
-use crate::cluster::volume::{self, Volume};
-use crate::cluster::{STOP_TIMEOUT, endpoints};
+use crate::interrupt::Interrupt;
 use crate::tools::{Failure, mounted_below, output, succeed};
 use crate::wait::until;
+use outrider_cluster::machine::Scratch;
+use outrider_cluster::process::{Log, Process};
+use outrider_cluster::volume::Volume;
+use outrider_cluster::{Cluster, Node};
 use rustix::fs::syncfs;
+use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -21,8 +22,8 @@ use std::time::Duration;
 
 /// Size of a backing file, in MiB.
 const DISK_MIB: usize = 1024;
-const MOUNTS: usize = 4;
-/// Timeout for a file system to be mounted.
+const MOUNTS: u16 = 4;
+/// Timeout for a file system to be mounted or unmounted.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A mounted file system.
@@ -36,7 +37,7 @@ pub(super) struct System {
 }
 
 enum Kind {
-    Outrider { program: PathBuf, volume: PathBuf, server: Option<Process>, mounts: Vec<Mount> },
+    Outrider(Cluster),
     Passthrough { program: PathBuf, process: Option<Process>, disk: Disk },
     Ext4 { disk: Disk },
 }
@@ -44,25 +45,13 @@ enum Kind {
 impl System {
     /// An Outrider volume with one server and four mounts, all run by `program`.
     pub(super) fn outrider(name: &str, program: &Path, dir: &Path) -> Result<System, Failure> {
-        let path = fill(dir)?;
-        volume::make(program, &path, &format!("{DISK_MIB}M"), 1, &[])?;
-        let volume = Volume::prepare(program, &path, "", 1)?;
-        let (endpoints, _) = endpoints(&volume, 1, dir, false)?;
-        let server = Launcher::Hosted.start(program, &volume, &endpoints[0])?;
-        let dirs = (0..MOUNTS).map(|number| dir.join(format!("mnt{number}"))).collect();
-        let mut system = System {
-            name: name.to_owned(),
-            dirs,
-            below: None,
-            kind: Kind::Outrider {
-                program: program.to_path_buf(),
-                volume: volume.path,
-                server: Some(server),
-                mounts: Vec::new(),
-            },
-        };
-        system.mount()?;
-        Ok(system)
+        let volume = Volume::new(program, Scratch::new("bench").map_err(Failure)?).on(&fill(dir)?);
+        volume.format(1, &["-s", &format!("{DISK_MIB}M")])?;
+        let mut cluster = Cluster::new(volume, 1, MOUNTS, Interrupt::default());
+        cluster.mounts.iter_mut().for_each(|mount| mount.name = name.to_owned());
+        cluster.start()?;
+        let dirs = cluster.mounts.iter().map(|mount| mount.at.clone()).collect();
+        Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Outrider(cluster) })
     }
 
     /// ext4 with default options.
@@ -89,9 +78,9 @@ impl System {
     /// Remounts the file system, which empties its caches.
     pub(super) fn remount(&mut self) -> Result<(), Failure> {
         match &mut self.kind {
-            Kind::Outrider { mounts, .. } => end(mounts),
+            Kind::Outrider(cluster) => cluster.stop_mounts()?,
             Kind::Passthrough { process, disk, .. } => {
-                process.take().map(|process| process.end(STOP_TIMEOUT));
+                end(process);
                 disk.unmount()?;
                 disk.mount()?;
             }
@@ -106,19 +95,12 @@ impl System {
     /// Mounts its directories.
     fn mount(&mut self) -> Result<(), Failure> {
         match &mut self.kind {
-            Kind::Outrider { program, volume, mounts, .. } => {
-                for dir in &self.dirs {
-                    // `Mount::start` creates the directory.
-                    let _ = fs::remove_dir(dir);
-                    mounts.push(Mount::start(&self.name, program, volume, dir.clone(), None)?);
-                }
-                mounts.iter_mut().try_for_each(|mount| mount.wait(|| false))
-            }
+            Kind::Outrider(cluster) => cluster.start_mounts(),
             Kind::Passthrough { program, process, disk } => {
                 let dir = &self.dirs[0];
                 let mut command = Command::new(program);
                 command.arg("--foreground").arg(&disk.dir).arg(dir);
-                let started = Process::start(&self.name, &command, StopMethod::Signal)?;
+                let started = Process::supervise(&self.name, &command, &Log::Printed)?;
                 *process = Some(started);
                 until(TIMEOUT, || mounted_below(dir).then_some(()))
                     .ok_or_else(|| Failure(format!("{} was not mounted in time", self.name)))
@@ -130,11 +112,10 @@ impl System {
     /// The CPU usage of its serving processes so far.
     pub(super) fn cpu(&self) -> io::Result<CpuUsage> {
         let pids: Vec<u32> = match &self.kind {
-            Kind::Outrider { server, mounts, .. } => {
-                let server = server.as_ref().map(Process::pid);
-                mounts.iter().filter_map(Mount::pid).chain(server).collect()
+            Kind::Outrider(Cluster { servers, mounts, .. }) => {
+                mounts.iter().chain(servers).filter_map(Node::pid).collect()
             }
-            Kind::Passthrough { process, .. } => process.iter().map(Process::pid).collect(),
+            Kind::Passthrough { process, .. } => process.iter().map(Process::id).collect(),
             Kind::Ext4 { .. } => Vec::new(),
         };
         let mut cpu = pids.into_iter().map(CpuUsage::by_process);
@@ -143,11 +124,11 @@ impl System {
 
     /// The totals for a profile. They are zero unless it is an Outrider volume.
     pub(super) fn profile(&self) -> io::Result<Profile> {
-        let Kind::Outrider { server, mounts, .. } = &self.kind else {
+        let Kind::Outrider(Cluster { servers, mounts, .. }) = &self.kind else {
             return Ok(Profile::default());
         };
-        let running = mounts.iter().filter_map(|mount| Some((mount.dir.as_path(), mount.pid()?)));
-        Profile::read(&running.collect::<Vec<_>>(), server.as_ref().map(Process::pid))
+        let running = mounts.iter().filter_map(|mount| Some((mount.at.as_path(), mount.pid()?)));
+        Profile::read(&running.collect::<Vec<_>>(), servers[0].pid())
     }
 
     /// Writes back all dirty data.
@@ -163,25 +144,17 @@ impl System {
 
 impl Drop for System {
     fn drop(&mut self) {
-        match &mut self.kind {
-            Kind::Outrider { server, mounts, .. } => {
-                end(mounts);
-                server.take().map(|server| server.end(STOP_TIMEOUT));
-            }
-            Kind::Passthrough { process, .. } => {
-                process.take().map(|process| process.end(STOP_TIMEOUT));
-            }
-            // Dropping the disk unmounts it.
-            Kind::Ext4 { .. } => {}
+        if let Kind::Passthrough { process, .. } = &mut self.kind {
+            end(process);
         }
     }
 }
 
-fn end(mounts: &mut Vec<Mount>) {
-    for mount in mounts.drain(..) {
-        if !mount.end() {
-            eprintln!("xtask: a mount did not shut down cleanly");
-        }
+/// Makes a passthrough file system unmount itself.
+fn end(process: &mut Option<Process>) {
+    if let Some(process) = process.take() {
+        process.signal(Signal::TERM);
+        process.wait_or_kill(TIMEOUT, || false);
     }
 }
 

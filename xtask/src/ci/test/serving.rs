@@ -3,6 +3,7 @@
 use super::{ADDRESSES, Bench, GUEST_TIMEOUT, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
 use crate::tools::{build_program, build_test_program, output, root};
+use outrider_cluster::volume::mkfs;
 use std::env;
 use std::path::PathBuf;
 use std::process::Command;
@@ -27,9 +28,7 @@ impl Fixture {
         let visit = build_test_program("visit")?;
         let volume = bench.scratch.0.join("volume");
         let port = free_port()?;
-        let mut mkfs = Command::new(&outrider);
-        mkfs.args(["mkfs", "-s", "256M", "-Q", &format!("0,127.0.0.1,{port}")]).arg(&volume);
-        output("outrider mkfs", &mut mkfs)?;
+        mkfs(&outrider, &volume, &[([127, 0, 0, 1], port).into()], &["-s", "256M"])?;
         Ok(Fixture { outrider, visit, volume, port })
     }
 

@@ -1,0 +1,101 @@
+//! Hosts on one machine: each has a network namespace, and a loop device as its path to the volume.
+//!
+//! A namespace has no name and no route out. It ends with its value and its last process.
+
+use crate::loop_device::LoopDevice;
+use crate::{Failure, Node, output};
+use std::ffi::OsStr;
+use std::fs::File;
+use std::net::SocketAddr;
+use std::os::fd::AsRawFd;
+use std::process::Command;
+use std::sync::Arc;
+use std::thread;
+
+/// The network between hosts.
+pub struct Switch {
+    network: Arc<Network>,
+    hosts: u8,
+}
+
+/// The host of one node.
+pub struct Host {
+    /// The address for its server.
+    pub address: SocketAddr,
+    network: Network,
+    switch: Arc<Network>,
+    port: String,
+    _device: LoopDevice,
+}
+
+impl Switch {
+    /// A switch without hosts. Needs root.
+    pub fn new() -> Result<Switch, Failure> {
+        let network = Arc::new(Network::new()?);
+        network.ip("link add bridge0 up type bridge")?;
+        Ok(Switch { network, hosts: 0 })
+    }
+
+    /// Moves a node that is not running to a new host.
+    pub fn connect(&mut self, node: &mut Node) -> Result<(), Failure> {
+        self.hosts += 1;
+        let address = SocketAddr::from(([10, 77, 0, self.hosts], 7000));
+        let (network, port) = (Network::new()?, format!("port{}", self.hosts));
+        let peer = format!("peer eth0 netns {}", network.path());
+        self.network.ip(&format!("link add {port} master bridge0 up type veth {peer}"))?;
+        network.ip(&format!("address add {}/24 dev eth0", address.ip()))?;
+        network.ip("link set eth0 up")?;
+        let device = LoopDevice::attach(&node.device, &["--direct-io=on"])?;
+        node.device.clone_from(&device.0);
+        let switch = Arc::clone(&self.network);
+        node.host = Some(Host { address, network, switch, port, _device: device });
+        Ok(())
+    }
+}
+
+impl Host {
+    /// A command that runs on this host.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        self.network.command(program)
+    }
+
+    /// Disconnects or reconnects its network.
+    pub fn plug(&self, is_plugged: bool) -> Result<(), Failure> {
+        self.switch.ip(&format!(
+            "link set {} {}",
+            self.port,
+            if is_plugged { "up" } else { "down" }
+        ))
+    }
+}
+
+/// A network namespace.
+struct Network(File);
+
+impl Network {
+    fn new() -> Result<Network, Failure> {
+        let creator = thread::spawn(|| {
+            #[expect(deprecated, reason = "only unsharing the descriptor table is unsound")]
+            rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET)?;
+            File::open("/proc/thread-self/ns/net").map(Network)
+        });
+        let network = creator.join().expect("the thread does not panic");
+        let network = network.map_err(|error| Failure(format!("no network namespace: {error}")))?;
+        network.ip("link set lo up")?;
+        Ok(network)
+    }
+
+    fn path(&self) -> String {
+        format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
+    }
+
+    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+        let mut nsenter = Command::new("nsenter");
+        nsenter.arg(format!("--net={}", self.path())).arg(program);
+        nsenter
+    }
+
+    fn ip(&self, words: &str) -> Result<(), Failure> {
+        output(&format!("ip {words}"), self.command("ip").args(words.split(' '))).map(drop)
+    }
+}
