@@ -75,7 +75,6 @@ use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, is_active};
 use crate::node::More;
-use core::cmp::Reverse;
 use deferred_frees::{DeferredFrees, PinnedRange};
 use fenced::FencedLeaders;
 use finalize::{
@@ -726,10 +725,8 @@ impl<'m> Store<'m> {
     fn on_ring_read(&mut self, number: usize, buffer: &'m mut Block, result: BlockResult) {
         let found = self.scan.on_read(&self.volume, number, buffer, result);
         self.return_ring_buffer(buffer);
-        // Of two copies the first ring's wins, whichever read completes first.
-        let order = |root: &Root| (root.rank(), Reverse(root.blkno()));
-        if found.as_ref().map(order) > self.root.as_ref().map(order) {
-            self.root = found;
+        if let Some(root) = &found {
+            root.keep_if_newest(&mut self.root);
         }
         let is_read = self.scan.is_submitted() && self.has_all_buffers();
         if self.front == Front::Loading && is_read && !self.scan.repeat() {

@@ -45,9 +45,7 @@ impl Rings {
     /// Verifies a ring block.
     pub(super) fn verify(&mut self, volume: &Super, blkno: BlockNo, block: &Block) -> Contents {
         let Some(root) = Root::open_or_blank(block, volume, blkno)? else { return Ok(None) };
-        if Some(root.rank()) > self.newest.as_ref().map(Root::rank) {
-            self.newest = Some(root);
-        }
+        root.keep_if_newest(&mut self.newest);
         Ok(Some(root.rank()))
     }
 

@@ -85,9 +85,9 @@ fn newest_root(
     let copies = |blkno| [Some(blkno), volume.other_root_copy(blkno)];
     let roots = rounds.flat_map(pair).flat_map(copies).flatten().filter_map(|blkno| {
         let root = read(blkno, block).then(|| Root::open_copy(block, volume, blkno))?.ok()?;
-        Some((root.rank(), root.settings()))
+        Some((root.fields().precedence(), (root.rank(), root.settings())))
     });
-    roots.max_by_key(|(rank, _)| *rank)
+    roots.max_by(|a, b| a.0.cmp(&b.0)).map(|(_, found)| found)
 }
 
 /// Whether the last of `blocks` blocks is a spare super block of this volume.

@@ -26,6 +26,7 @@ use super::{Block, BlockNo, ClientId, CommitNo, Term};
 use crate::error::Corruption;
 use crate::mutant::{Mutant, is_active};
 use crate::record;
+use core::cmp::Reverse;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
@@ -217,6 +218,13 @@ impl Root {
         (self.term(), self.commit())
     }
 
+    /// Replaces the newest root of a search, if this one has [precedence](RootBlock::precedence).
+    pub fn keep_if_newest(&self, newest: &mut Option<Root>) {
+        if newest.as_ref().is_none_or(|it| it.fields.precedence() < self.fields.precedence()) {
+            *newest = Some(*self);
+        }
+    }
+
     /// ID of the next new client.
     #[must_use]
     pub fn next_client(&self) -> ClientId {
@@ -245,6 +253,13 @@ impl RootBlock {
     #[must_use]
     pub fn empty() -> RootBlock {
         RootBlock::new_zeroed()
+    }
+
+    /// The key by which every search selects the newest root: the highest [rank](Root::rank), and
+    /// of two copies that of the first ring, in whichever order they are read.
+    #[must_use]
+    pub fn precedence(&self) -> impl Ord + use<> {
+        (Term::from(self.term), self.header.seq.get(), Reverse(self.header.blkno.get()))
     }
 
     fn check(&self, volume: &Volume, blocks: u64) -> Result<(), Corruption> {
@@ -355,6 +370,24 @@ mod tests {
     fn terms_rank_before_commits() {
         assert!((Term::new(2, 0), CommitNo(1)) > (Term::new(1, 6), CommitNo(99)));
         assert!((Term::new(2, 1), CommitNo(1)) > (Term::new(2, 0), CommitNo(2)));
+    }
+
+    #[test]
+    fn newest_root_does_not_depend_on_the_order_of_reads() {
+        let root = |(round, commit, blkno): (u64, u64, u64)| {
+            let mut fields = RootBlock::empty();
+            fields.term = Term::new(round, 0).into();
+            (fields.header.seq, fields.header.blkno) = (commit.into(), blkno.into());
+            Root { fields, is_mirrored: true }
+        };
+        let expected = root((2, 5, 40));
+        for other in [(1, 9, 38), (2, 4, 39), (2, 5, 900)].map(root) {
+            for roots in [[&expected, &other], [&other, &expected]] {
+                let mut newest = None;
+                roots.iter().for_each(|root| root.keep_if_newest(&mut newest));
+                assert_eq!(newest, Some(expected));
+            }
+        }
     }
 
     #[test]

@@ -206,9 +206,7 @@ impl Fixed {
                 (positions[at].0, has_root[at]) = (true, true);
                 self.commit_max = self.commit_max.max(root.commit().0);
                 self.round_max = self.round_max.max(root.term().round());
-                if self.root.is_none_or(|newest| newest.rank() < root.rank()) {
-                    self.root = Some(root);
-                }
+                root.keep_if_newest(&mut self.root);
             }
         }
         let lost = (0..).zip(positions).filter(|(_, copies)| *copies == (false, true));

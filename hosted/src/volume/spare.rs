@@ -125,7 +125,7 @@ fn named_by_root(fixed: &[Metadata]) -> Option<BlockNo> {
 fn newest_root(fixed: &[Metadata]) -> Option<&RootBlock> {
     let roots = fixed.iter().filter(|of| of.expected.magic == Magic::Root);
     let roots = roots.filter_map(|of| RootBlock::ref_from_bytes(&of.block.0).ok());
-    roots.max_by_key(|root| (root.term.get(), root.header.seq.get()))
+    roots.max_by_key(|root| root.precedence())
 }
 
 /// The last free block according to the newest root.
