@@ -6,7 +6,6 @@ pub mod io_timeout;
 pub mod memory;
 pub mod net;
 pub mod node;
-pub mod overlay;
 pub mod pause;
 pub(crate) mod read_ring;
 pub mod reservation;

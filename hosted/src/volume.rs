@@ -15,7 +15,6 @@ pub(crate) mod reader;
 pub(crate) mod repair;
 pub(crate) mod rereads;
 pub(crate) mod reservation;
-pub(crate) mod run_cursor;
 pub(crate) mod search;
 pub(crate) mod servers;
 pub(crate) mod signature;

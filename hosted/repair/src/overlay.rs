@@ -6,23 +6,32 @@
 //! ```
 //!
 //! Reads through a [`View`] see the repaired volume while the device is unchanged. That serves the
-//! final check, a dry run and salvage. Once it has the old contents, the file is an undo file.
+//! final check and a dry run. Salvage reads the same file as a [`SharedOverlay`]. Once it has the
+//! old contents, the file is an undo file.
 //!
 //! # Invariants
 //!
 //! * The header is written last, after a flush. It has the checksum of the table, which has the
 //!   checksum of every other block. A file that was torn or altered is therefore never used.
 //! * A block of the device appears at most once.
+//! * A read never asks the device for a block of the overlay, which may be unreadable there.
 
 use crate::context::Disk;
 use crate::device::{Device, REQUEST_BLOCKS, read_each, read_one};
 use crate::error::Error;
 use crate::options::{Meter, Phase};
+use crate::retry::Kept;
 use outrider_core::crc32c::crc32c;
+use outrider_core::format::layout::QUORUM_BLKNO;
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo, Term};
 use outrider_core::mutant::{Mutant, is_active};
 use outrider_hal::IoError;
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -107,6 +116,26 @@ struct Entry {
     crc: [U32; 2],
     stage: u8,
     reserved: [u8; 31],
+}
+
+impl Entry {
+    fn matches(&self, version: Version, bytes: &[u8]) -> bool {
+        crc32c(bytes) == self.crc[version as usize].get()
+    }
+}
+
+/// The first part of a read: one block of the overlay with its entry, or the number of blocks that
+/// come from the device.
+fn first_part(
+    entries: &BTreeMap<BlockNo, Entry>,
+    start: BlockNo,
+    blocks: usize,
+) -> (usize, Option<Entry>) {
+    match entries.range(start..start.plus(blocks as u64)).next() {
+        Some((at, entry)) if *at == start => (1, Some(*entry)),
+        Some((at, _)) => ((at.0 - start.0) as usize, None),
+        None => (blocks, None),
+    }
 }
 
 /// The blocks that a repair writes, in a file or another store.
@@ -203,7 +232,7 @@ impl<'s> Overlay<'s> {
         let Some(entry) = self.entries.get(&blkno) else { return Ok(false) };
         let at = BlockNo(entry.at[version as usize].get());
         self.store.read(at, std::slice::from_mut(block)).map_err(Error::Overlay)?;
-        match crc32c(&block.0) == entry.crc[version as usize].get() {
+        match entry.matches(version, &block.0) {
             true => Ok(true),
             false => Err(Error::BadUndoFile),
         }
@@ -212,6 +241,19 @@ impl<'s> Overlay<'s> {
     /// The device as it will be once the overlay is applied. It cannot be written.
     pub fn over<'v>(&'v mut self, device: &'v mut dyn Device) -> View<'v, 's> {
         View { overlay: self, device }
+    }
+
+    /// Turns the result of [`salvage`](crate::salvage) into the overlay of a mount. `store` is a
+    /// second descriptor of this overlay's file. The quorum blocks are left to the device, where
+    /// they show a server that starts.
+    pub fn share(mut self, store: File, kept: &Kept) -> Result<SharedOverlay, Error> {
+        for (blkno, block) in kept {
+            if !self.entries.contains_key(blkno) {
+                self.write(Stage::Data, *blkno, std::slice::from_ref(block))?;
+            }
+        }
+        Slot::ALL.iter().for_each(|slot| self.remove(slot.blkno(QUORUM_BLKNO)));
+        Ok(SharedOverlay { store, entries: self.entries })
     }
 
     pub(crate) fn has_old(&self) -> bool {
@@ -358,14 +400,14 @@ impl Device for View<'_, '_> {
     }
 
     fn read(&mut self, mut start: BlockNo, mut blocks: &mut [Block]) -> Result<(), IoError> {
-        // The device is not asked for the overlay's blocks, which may be unreadable there.
         while !blocks.is_empty() {
-            let mut overlaid = self.overlay.entries.range(start..start.plus(blocks.len() as u64));
-            let before = overlaid.next().map_or(blocks.len(), |(at, _)| (at.0 - start.0) as usize);
-            let (part, rest) = blocks.split_at_mut(before.max(1));
-            match before {
-                0 => _ = self.overlay.read(start, &mut part[0]).map_err(|_| IoError::Device)?,
-                _ => self.device.read(start, part)?,
+            let (count, entry) = first_part(&self.overlay.entries, start, blocks.len());
+            let (part, rest) = blocks.split_at_mut(count);
+            match entry {
+                Some(_) => {
+                    _ = self.overlay.read(start, &mut part[0]).map_err(|_| IoError::Device)?;
+                }
+                None => self.device.read(start, part)?,
             }
             (start, blocks) = (start.plus(part.len() as u64), rest);
         }
@@ -378,5 +420,83 @@ impl Device for View<'_, '_> {
 
     fn flush(&mut self) -> Result<(), IoError> {
         Ok(())
+    }
+}
+
+/// A complete [`Overlay`] in a file, which the threads of a mount read at the same time.
+#[derive(Debug)]
+pub struct SharedOverlay {
+    store: File,
+    entries: BTreeMap<BlockNo, Entry>,
+}
+
+impl SharedOverlay {
+    /// Whether any of these blocks is replaced.
+    #[must_use]
+    pub fn overlaps(&self, blknos: Range<u64>) -> bool {
+        let blknos = BlockNo(blknos.start)..BlockNo(blknos.end);
+        !blknos.is_empty() && self.entries.range(blknos).next().is_some()
+    }
+
+    /// Reads a replaced block. Returns `None` for any other.
+    pub fn read_block(&self, blkno: BlockNo, block: &mut Block) -> Option<io::Result<()>> {
+        self.entries.get(&blkno).map(|entry| self.read_entry(entry, &mut block.0))
+    }
+
+    /// Reads whole blocks from `start` on: replaced ones from the store, the rest from `device`.
+    pub fn read(&self, device: &File, mut start: BlockNo, mut bytes: &mut [u8]) -> io::Result<()> {
+        while bytes.len() >= BLOCK_BYTES {
+            let (count, entry) = first_part(&self.entries, start, bytes.len() / BLOCK_BYTES);
+            let (part, rest) = bytes.split_at_mut(count * BLOCK_BYTES);
+            match entry {
+                Some(entry) => self.read_entry(&entry, part)?,
+                None => device.read_exact_at(part, start.0 * BLOCK_BYTES as u64)?,
+            }
+            (start, bytes) = (start.plus(count as u64), rest);
+        }
+        device.read_exact_at(bytes, start.0 * BLOCK_BYTES as u64)
+    }
+
+    fn read_entry(&self, entry: &Entry, bytes: &mut [u8]) -> io::Result<()> {
+        let at = entry.at[Version::New as usize].get();
+        self.store.read_exact_at(bytes, at * BLOCK_BYTES as u64)?;
+        match entry.matches(Version::New, bytes) {
+            true => Ok(()),
+            false => Err(io::Error::other("the temporary file of the salvage is corrupt")),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Write;
+
+    #[test]
+    fn every_range_has_the_replaced_blocks_and_the_others() {
+        // The device ends before the last replaced block.
+        let mut device = tempfile::tempfile().unwrap();
+        (0..6).for_each(|blkno| device.write_all(&[blkno; BLOCK_BYTES]).unwrap());
+        let file = tempfile::tempfile().unwrap();
+        let mut store = file.try_clone().unwrap();
+        let mut overlay = Overlay::new(&mut store);
+        let block = |byte| Block([byte; BLOCK_BYTES]);
+        for (blkno, byte) in [(3, 99), (6, 16), (0, 10), (3, 13), (QUORUM_BLKNO.0, 99)] {
+            overlay.write(Stage::Data, BlockNo(blkno), &[block(byte)]).unwrap();
+        }
+        let kept = [(3, 98), (4, 14)].map(|(blkno, byte)| (BlockNo(blkno), Box::new(block(byte))));
+        let overlay = overlay.share(file, &kept.into()).unwrap();
+        assert!(overlay.read_block(QUORUM_BLKNO, &mut block(0)).is_none());
+        let all = [10, 1, 2, 13, 14, 5, 16];
+        for (first, end) in (0..7).flat_map(|first| (first..=7).map(move |end| (first, end))) {
+            let mut bytes = vec![0xff; (end - first) * BLOCK_BYTES];
+            overlay.read(&device, BlockNo(first as u64), &mut bytes).unwrap();
+            let expected = all[first..end].iter().flat_map(|byte| [*byte; BLOCK_BYTES]);
+            assert!(bytes.into_iter().eq(expected), "{first}..{end}");
+            let is_replaced = all[first..end].iter().any(|byte| *byte >= 10);
+            assert_eq!(overlay.overlaps(first as u64..end as u64), is_replaced);
+        }
+        store.write_all_at(&[0], 2 * BLOCK_BYTES as u64).unwrap();
+        assert!(overlay.read_block(BlockNo(6), &mut block(0)).unwrap().is_err(), "altered");
     }
 }

@@ -12,6 +12,7 @@ use crate::context::Context;
 use crate::device::{UNREADABLE, read_each, read_one};
 use crate::error::Error;
 use crate::report::NoteKind;
+use crate::run_reader::{ItemBlock, RunReader};
 use outrider_core::format::block::Volume;
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::parity;
@@ -21,6 +22,7 @@ use outrider_core::format::run::{
     Filter, FilterKey, INDEX_KEYS, Index, Items, RunBlock, Value, filter_block, parse_item,
 };
 use outrider_core::format::{Block, BlockNo};
+use std::convert::Infallible;
 use zerocopy::FromBytes;
 
 /// A key with its value, or with `None` for a tombstone.
@@ -112,7 +114,11 @@ impl Run {
             seq_max: 0,
         };
         let volume = cx.volume.volume();
-        let ranges = run.verify_item_blocks(&mut blocks, &volume);
+        let ranges = run.verify_item_blocks(&blocks, &volume);
+        run.verify_parity(&blocks, &volume);
+        if let Some((blkno, block)) = &run.recovered {
+            blocks[(blkno.0 - entry.blkno.get()) as usize].clone_from(block);
+        }
         let firsts = run.verify_index(&blocks, &volume, &ranges);
         run.find_holes(&ranges, &firsts);
         run.verify_items(&blocks, cx);
@@ -137,45 +143,48 @@ impl Run {
     }
 
     /// Returns the first and last key of each item block that is readable or can be computed.
-    fn verify_item_blocks(
-        &mut self,
-        blocks: &mut [Block],
-        volume: &Volume,
-    ) -> Vec<Option<KeyRange>> {
-        let all = 0..self.entry.item_blocks.get();
-        let is_lost =
-            |at: &u16| Items::open(&blocks[usize::from(*at)], volume, &self.at(*at)).is_err();
-        let mut lost: Vec<u16> = all.clone().filter(is_lost).collect();
-        lost.iter().for_each(|at| self.set_bad(*at));
-        if let Some(stripe) = self.entry.stripe() {
-            let mut sum = Box::new(blocks[usize::from(stripe.parity_index)].clone());
-            let is_valid = parity::verify(&sum, volume, &stripe).is_ok();
-            for at in all.clone().filter(|at| !lost.contains(at)) {
-                parity::accumulate(&mut sum, &blocks[usize::from(at)]);
-            }
-            if !is_valid || lost.is_empty() && !parity::is_zero(&sum) {
-                self.set_bad(stripe.parity_index);
-            } else if let [at] = lost[..]
-                && parity::reconstruct(&mut sum, volume, &self.at(at)).is_ok()
-            {
-                blocks[usize::from(at)].clone_from(&sum);
-                self.recovered = Some((self.at(at).blkno, sum));
-                lost.clear();
-            }
-        }
-        let mut last: Option<Key> = None;
-        let mut ranges = vec![None; all.len()];
-        for at in all.filter(|at| !lost.contains(at)) {
-            let items = Items::opened(&blocks[usize::from(at)]);
-            let [first, end] = [0, items.count() - 1].map(|nth| Key::from(*items.get(nth).0));
-            if last.is_some_and(|last| last >= first) {
-                self.set_bad(at);
-                continue;
-            }
-            (ranges[usize::from(at)], last) = (KeyRange::new(first, end), Some(end));
-            self.blocks.push(at);
+    fn verify_item_blocks(&mut self, blocks: &[Block], volume: &Volume) -> Vec<Option<KeyRange>> {
+        let start = self.entry.blkno.get();
+        let read = |at: BlockNo| Ok(Box::new(blocks[(at.0 - start) as usize].clone()));
+        let (mut reader, mut ranges) = (RunReader::new(*volume, &self.entry), Vec::new());
+        while let Some((at, found)) = reader.next_block::<Infallible>(&read) {
+            let block = match found {
+                ItemBlock::Intact(block) => block,
+                ItemBlock::Rebuilt(block, _) => {
+                    self.bad.push(at.blkno);
+                    self.recovered = Some((at.blkno, block.clone()));
+                    block
+                }
+                ItemBlock::Lost(_) => {
+                    self.bad.push(at.blkno);
+                    ranges.push(None);
+                    continue;
+                }
+            };
+            let items = Items::opened(&block);
+            let [first, last] = [0, items.count() - 1].map(|nth| Key::from(*items.get(nth).0));
+            ranges.push(KeyRange::new(first, last));
+            self.blocks.push(at.index as u16);
         }
         ranges
+    }
+
+    /// Verifies the parity block and, if all item blocks verify, that it is their sum.
+    fn verify_parity(&mut self, blocks: &[Block], volume: &Volume) {
+        let Some(stripe) = self.entry.stripe() else { return };
+        let mut sum = Box::new(blocks[usize::from(stripe.parity_index)].clone());
+        let is_valid = parity::verify(&sum, volume, &stripe).is_ok();
+        let is_complete = (0..stripe.item_blocks).zip(blocks).all(|(nth, block)| {
+            let at = stripe.items(nth);
+            !self.bad.contains(&at.blkno) || Items::open(block, volume, &at).is_ok()
+        });
+        let is_sum = |sum: &mut Block| {
+            blocks[..stripe.item_blocks.into()].iter().for_each(|it| parity::accumulate(sum, it));
+            parity::is_zero(sum)
+        };
+        if !is_valid || is_complete && !is_sum(&mut sum) {
+            self.set_bad(stripe.parity_index);
+        }
     }
 
     /// Returns the first key of each item block, where the block or the index tells it.

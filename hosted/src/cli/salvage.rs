@@ -20,15 +20,11 @@ use crate::volume::exclusive::acquire::hold;
 use crate::volume::repair::{self, Target, explain, scratch_file};
 use crate::volume::search::locate_volume;
 use clap::Args;
-use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::Slot;
-use outrider_hal::{Block, BlockNo};
 use outrider_hosted::fuse;
 use outrider_hosted::mount::MountOptions;
-use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log;
-use std::collections::BTreeSet;
+use outrider_repair::{Overlay, SharedOverlay};
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -93,10 +89,13 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 
 /// Plans the repair, prints its report, and returns the blocks that it would write, with those
 /// of weak sectors.
-fn plan(options: &Options, target: &mut Target) -> Result<Overlay, Failure> {
+fn plan(options: &Options, target: &mut Target) -> Result<SharedOverlay, Failure> {
     let failed = |error| explain(&options.device, &error);
     let (mut store, inputs) = (scratch_file()?, repair::options()?);
-    let mut planned = outrider_repair::Overlay::new(&mut store);
+    let shared = store
+        .try_clone()
+        .map_err(|error| Failure::new(format!("cannot use a temporary file: {error}")))?;
+    let mut planned = Overlay::new(&mut store);
     let done = Progress::during(|progress| {
         outrider_repair::salvage(&mut target.device, &mut planned, &inputs, progress)
     });
@@ -104,20 +103,7 @@ fn plan(options: &Options, target: &mut Target) -> Result<Overlay, Failure> {
     let blocks = planned.len();
     let plan = Plan { device: &options.device, report, blocks, is_dry_run: true, undo: None };
     output::put(plan.render(options.json).as_bytes())?;
-
-    let is_quorum = |blkno| Slot::ALL.iter().any(|slot| slot.blkno(QUORUM_BLKNO) == blkno);
-    let blknos = planned.blocks().chain(kept.keys().copied());
-    let blknos: BTreeSet<BlockNo> = blknos.filter(|blkno| !is_quorum(*blkno)).collect();
-    let (mut overlay, mut block) = (Overlay::new(scratch_file()?), Box::new(Block::ZERO));
-    for blkno in blknos {
-        let is_planned = planned.read(blkno, &mut block).map_err(failed)?;
-        overlay.insert(blkno, if is_planned { &block } else { &kept[&blkno] }).map_err(
-            |error| {
-                Failure::new(format!("cannot write a temporary file: {error}; make room in TMPDIR"))
-            },
-        )?;
-    }
-    Ok(overlay)
+    planned.share(shared, kept).map_err(failed)
 }
 
 /// The command line of the background process. The log filter is passed in the environment.

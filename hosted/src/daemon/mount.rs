@@ -57,7 +57,6 @@ use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::{Dispatcher, MountNode, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
-use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
@@ -67,6 +66,7 @@ use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log::{self, warn};
 use outrider_hosted::sys::priority;
 use outrider_hosted::sys::signals::Signals;
+use outrider_repair::SharedOverlay;
 use reload::Reloader;
 use status::Shared;
 use std::io;
@@ -90,7 +90,7 @@ pub(crate) struct Config<'a> {
     pub(crate) options: &'a MountOptions,
     pub(crate) volume: &'a Super,
     /// For a snapshot mount: the blocks of a planned repair, which replace the device's.
-    pub(crate) overlay: Option<&'a Arc<Overlay>>,
+    pub(crate) overlay: Option<&'a Arc<SharedOverlay>>,
     /// The process was started by [`background::spawn`], and logs to the system log.
     pub(crate) background: bool,
 }

@@ -15,8 +15,8 @@ use crate::volume::reader::Volume;
 use outrider_core::client::mount::SnapshotVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
-use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::sys::log;
+use outrider_repair::SharedOverlay;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub(crate) fn read(
     path: &Path,
     found: &Super,
-    overlay: Option<&Arc<Overlay>>,
+    overlay: Option<&Arc<SharedOverlay>>,
 ) -> Result<SnapshotVolume<'static>, Failure> {
     let device = DeviceReader::open_with_retries(path)?.with_overlay(overlay.cloned());
     let volume = Volume { device, super_block: *found };

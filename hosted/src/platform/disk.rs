@@ -23,13 +23,13 @@
 //!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
 //!   io_uring.
 
-use crate::platform::overlay::Overlay;
 use crate::platform::read_ring::ReadRing;
 use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
 use neighbours::{Requests, take_adjacent};
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
+use outrider_repair::SharedOverlay;
 use rustix::fs::OFlags;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
@@ -74,7 +74,7 @@ pub struct FileDevice {
     ready: VecDeque<Completion<'static>>,
     /// Requests that are accepted and not yet returned by `poll`.
     outstanding: usize,
-    overlay: Option<Arc<Overlay>>,
+    overlay: Option<Arc<SharedOverlay>>,
 }
 
 /// Opens a file for block I/O, with O_DIRECT if its file system supports that.
@@ -124,7 +124,7 @@ impl FileDevice {
     /// Reads the overlay's blocks from it, as they are submitted. That can block, so this is only
     /// for a node without a lease.
     #[must_use]
-    pub fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> FileDevice {
+    pub fn with_overlay(self, overlay: Option<Arc<SharedOverlay>>) -> FileDevice {
         FileDevice { overlay, ..self }
     }
 

@@ -31,10 +31,10 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockDevice, BlockNo, BlockRequest, Clock
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::disk::{Access, FileDevice, count_blocks, open_file};
 use outrider_hosted::platform::memory::region;
-use outrider_hosted::platform::overlay::Overlay;
 use outrider_hosted::platform::wait::{Waker, wait};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
+use outrider_repair::SharedOverlay;
 use rustix::fs::ioctl_blksszget;
 use rustix::io::preadv;
 use rustix::process::geteuid;
@@ -67,7 +67,7 @@ pub(crate) struct DeviceReader {
     path: PathBuf,
     name: String,
     slowest_read: Cell<Duration>,
-    overlay: Option<Arc<Overlay>>,
+    overlay: Option<Arc<SharedOverlay>>,
     rereads: Option<Rereads>,
     /// The blocks for which a read has failed for good, even if a later one succeeded.
     unreadable: RefCell<BTreeSet<BlockNo>>,
@@ -152,7 +152,7 @@ impl DeviceReader {
     }
 
     /// Reads the overlay's blocks from it.
-    pub(crate) fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> DeviceReader {
+    pub(crate) fn with_overlay(self, overlay: Option<Arc<SharedOverlay>>) -> DeviceReader {
         DeviceReader { overlay, ..self }
     }
 

@@ -96,7 +96,7 @@ impl Volume {
     /// The newest valid root.
     pub(crate) fn newest_root(&self) -> Result<Root, Failure> {
         let roots = self.ring()?.into_iter().filter_map(|(_, root)| root.ok().flatten());
-        roots.max_by_key(Root::rank).ok_or_else(|| {
+        roots.max_by_key(|root| root.fields().precedence()).ok_or_else(|| {
             let name = self.device.name();
             Failure::new(format!("{name} has no valid root; run outrider check"))
         })
@@ -197,12 +197,76 @@ impl Volume {
         })?;
         Ok(blocks)
     }
-
-    /// Reads a block of a run, unverified.
-    pub(crate) fn block(&self, run: &Run, index: u32) -> Result<Box<Block>, Failure> {
-        self.device.read(run.entry.extent().start().plus(index.into()))
-    }
 }
 
 /// A block of the root ring and its contents: blank, a root, or corrupt.
 pub(crate) type RingBlock = (BlockNo, Result<Option<Root>, Corruption>);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use outrider_core::format::block::{self, Magic};
+    use outrider_core::format::btree::{BlockRef, NodeHeader, NodeItemHeader, SLOTS_AT, TreeRoot};
+    use outrider_core::format::root::RootBlock;
+    use outrider_core::format::super_block::{ClusterLimits, Identity};
+    use outrider_core::format::{BLOCK_BYTES, CommitNo};
+    use outrider_hal::Endpoint;
+    use std::net::Ipv6Addr;
+    use std::os::unix::fs::FileExt;
+    use std::path::Path;
+    use zerocopy::IntoBytes;
+
+    /// An unsealed node of the manifest. Without children, it is an empty leaf.
+    fn node(children: &[u64]) -> Block {
+        let (mut block, mut heap) = (Block::ZERO, BLOCK_BYTES);
+        for (slot, child) in children.iter().enumerate() {
+            let (key, child) = (vec![1; slot], BlockRef::new(BlockNo(*child), 1));
+            let value_bytes = (size_of::<BlockRef>() as u16).into();
+            let header = NodeItemHeader { key_bytes: slot as u8, reserved: 0, value_bytes };
+            let item = [header.as_bytes(), &key, child.as_bytes()].concat();
+            heap -= item.len();
+            block.0[heap..][..item.len()].copy_from_slice(&item);
+            block.0[SLOTS_AT + 2 * slot..][..2].copy_from_slice(&(heap as u16).to_le_bytes());
+        }
+        let (header, _) = NodeHeader::mut_from_prefix(&mut block.0).unwrap();
+        (header.kind, header.level) = (Tree::Manifest as u8, u8::from(!children.is_empty()));
+        (header.count, header.heap) = ((children.len() as u16).into(), (heap as u16).into());
+        block
+    }
+
+    /// Counts the runs of a manifest whose top node has these of the empty leaves 1001 and 1002.
+    fn count_runs(leaves: &[u64]) -> Result<usize, String> {
+        let identity = Identity {
+            fsid: 1,
+            uuid: [1; 16],
+            label: [0; 64],
+            blocks: 1 << 20,
+            crc_seed: 1,
+            name_key: [0; 16],
+            cluster_key: [0; 32],
+            voters: [Some(Endpoint { addr: Ipv6Addr::LOCALHOST, port: 1 }); 7],
+            limits: ClusterLimits::standard(),
+        };
+        let (super_block, file) = (Super::new(&identity).unwrap(), tempfile::tempfile().unwrap());
+        let write = |blkno, block: &Block| file.write_all_at(&block.0, blkno * BLOCK_BYTES as u64);
+        for (blkno, mut block) in [(1000, node(leaves)), (1001, node(&[])), (1002, node(&[]))] {
+            block::seal(&mut block, &super_block.volume(), Magic::Btree, BlockNo(blkno), 1);
+            write(blkno, &block).unwrap();
+        }
+        let (mut root, mut block) = (RootBlock::empty(), Block::ZERO);
+        root.manifest =
+            TreeRoot { node: BlockRef::new(BlockNo(1000), 1), height: 2, ..TreeRoot::EMPTY };
+        let blkno = Root::seal(&root, &super_block.volume(), CommitNo(1), &mut block);
+        write(blkno.0, &block).unwrap();
+        let device = DeviceReader::from_file(file, Path::new("image"));
+        let runs = device.and_then(|device| Volume { device, super_block }.runs());
+        runs.map(|runs| runs.len()).map_err(|failure| failure.what)
+    }
+
+    #[test]
+    fn node_that_is_reached_twice_is_corrupt() {
+        assert_eq!(count_runs(&[1001, 1002]), Ok(0));
+        let what = count_runs(&[1001, 1001]).unwrap_err();
+        assert!(what.starts_with("block 1001 of image is corrupt"), "{what}");
+    }
+}

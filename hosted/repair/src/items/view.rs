@@ -9,13 +9,12 @@
 use super::holes::{Holes, between};
 use super::input::{ItemBlocks, Source, check_limit};
 use crate::error::Error;
+use crate::merge::{Chains, Merge};
 use outrider_core::format::Block;
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::run::{Items, Value};
 use outrider_core::mutant::{self, Mutant};
-use std::cmp::Reverse;
-use std::collections::binary_heap::PeekMut;
-use std::collections::{BTreeMap, BinaryHeap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 
 /// The number of item blocks that are cached.
@@ -76,7 +75,7 @@ pub(super) struct View<'a> {
     pub(super) holes: Holes<'a>,
     reader: &'a mut dyn ItemBlocks,
     sources: &'a [Source],
-    /// The sources of each age, in key order. Each chain needs one cursor.
+    /// The sources of each age, in key order. The newest chain is the first.
     chains: Vec<Vec<usize>>,
     cache: HashMap<(usize, usize), Rc<Block>>,
     /// The keys of `cache`, oldest first.
@@ -132,16 +131,13 @@ impl<'a> View<'a> {
     /// Starts a scan. It sees the corrections that are made ahead of it meanwhile.
     pub(super) fn scan(&mut self, range: KeyRange) -> Result<Scan, Error> {
         let (from, last) = (Some(range.first()), range.last());
-        let mut scan = Scan { from, last, cursors: Vec::new(), heap: BinaryHeap::new() };
+        let mut merge = Merge::new(range.first()..=last);
         for chain in 0..self.chains.len() {
-            let Some(mut cursor) = Cursor::seek(self, chain, range)? else { continue };
-            if let Some(key) = cursor.settle(self, last)? {
-                let age = self.sources[self.chains[chain][0]].age;
-                scan.heap.push(Reverse((key, age, scan.cursors.len())));
-                scan.cursors.push(cursor);
+            if let Some(position) = Position::seek(self, chain, range)? {
+                merge.add(position, self)?;
             }
         }
-        Ok(scan)
+        Ok(Scan { from, last, merge })
     }
 
     /// The live items in a range that is known to be small.
@@ -194,19 +190,19 @@ impl<'a> View<'a> {
 }
 
 /// A position in a chain of sources.
-struct Cursor {
+struct Position {
     chain: usize,
     /// The source's position in the chain.
     link: usize,
-    /// The block's position among the source's usable blocks.
+    /// The next block's position among the source's usable blocks.
     at: usize,
-    block: Rc<Block>,
-    item: u16,
+    /// The last key of the scan.
+    last: Key,
 }
 
-impl Cursor {
-    /// A cursor before the chain's first item in the range, unless the chain lies outside of it.
-    fn seek(view: &mut View<'_>, chain: usize, range: KeyRange) -> Result<Option<Cursor>, Error> {
+impl Position {
+    /// A position before the chain's first item in the range, unless the chain lies outside of it.
+    fn seek(view: &mut View<'_>, chain: usize, range: KeyRange) -> Result<Option<Self>, Error> {
         let (sources, links) = (view.sources, &view.chains[chain]);
         let link = links.partition_point(|at| sources[*at].range.last() < range.first());
         let source = links.get(link).filter(|at| sources[**at].range.overlaps(&range));
@@ -221,65 +217,46 @@ impl Cursor {
                 false => end = middle,
             }
         }
-        let block = view.block(source, at)?;
-        let item = Items::opened(&block).position(&first);
-        Ok(Some(Cursor { chain, link, at, block, item }))
-    }
-
-    /// Moves to the first usable item from here on, and returns its key unless it is past `last`.
-    fn settle(&mut self, view: &mut View<'_>, last: Key) -> Result<Option<Key>, Error> {
-        loop {
-            let mut source = view.chains[self.chain][self.link];
-            let items = Items::opened(&self.block);
-            if self.item < items.count() {
-                let key = Key::from(*items.get(self.item).0);
-                if key > last {
-                    return Ok(None);
-                }
-                if !view.holes.is_in(source, &key) {
-                    return Ok(Some(key));
-                }
-                self.item += 1;
-                continue;
-            }
-            (self.at, self.item) = (self.at + 1, 0);
-            if self.at == view.sources[source].blocks.len() {
-                (self.link, self.at) = (self.link + 1, 0);
-                match view.chains[self.chain].get(self.link) {
-                    Some(next) if view.sources[*next].range.first() <= last => source = *next,
-                    Some(_) | None => return Ok(None),
-                }
-            }
-            self.block = view.block(source, self.at)?;
-        }
-    }
-
-    fn version(&self) -> Version {
-        let stored = match Items::opened(&self.block).get(self.item).1 {
-            Value::Bytes(_) => Stored::InBlock(Rc::clone(&self.block), self.item),
-            Value::Tombstone => Stored::Tombstone,
-        };
-        Version { stored, is_certain: true }
+        Ok(Some(Position { chain, link, at, last: range.last() }))
     }
 }
 
-/// A cursor's key, its age, and its index.
-type Head = (Key, (u8, u64), usize);
+impl Chains<Position> for View<'_> {
+    type Error = Error;
+
+    fn next_block(&mut self, position: &mut Position) -> Result<Option<Rc<Block>>, Error> {
+        let Position { chain, link, at, last } = position;
+        let mut source = self.chains[*chain][*link];
+        if *at == self.sources[source].blocks.len() {
+            match self.chains[*chain].get(*link + 1) {
+                Some(next) if self.sources[*next].range.first() <= *last => source = *next,
+                Some(_) | None => return Ok(None),
+            }
+            (*link, *at) = (*link + 1, 0);
+        }
+        let block = self.block(source, *at)?;
+        *at += 1;
+        Ok(Some(block))
+    }
+
+    fn is_ignored(&self, position: &Position, key: &Key) -> bool {
+        self.holes.is_in(self.chains[position.chain][position.link], key)
+    }
+}
 
 /// A scan of a key range.
 pub(super) struct Scan {
     /// The lowest key that has not been passed.
     from: Option<Key>,
     last: Key,
-    cursors: Vec<Cursor>,
-    heap: BinaryHeap<Reverse<Head>>,
+    merge: Merge<Position>,
 }
 
 impl Scan {
     /// The next item, which may be a tombstone.
     pub(super) fn next(&mut self, view: &mut View<'_>) -> Result<Option<Item>, Error> {
         while let Some(from) = self.from {
-            let in_runs = self.heap.peek().map(|head| head.0.0);
+            let in_runs = self.merge.peek(view)?;
             let correction = view.corrections.range(from..=self.last).next();
             let correction = correction
                 .filter(|(key, _)| in_runs.is_none_or(|in_runs| **key <= in_runs))
@@ -308,21 +285,16 @@ impl Scan {
 
     /// Passes all versions of the runs' next key, and returns the newest.
     fn pop(&mut self, view: &mut View<'_>) -> Result<Option<Version>, Error> {
-        let Some(&Reverse((key, age, newest))) = self.heap.peek() else { return Ok(None) };
-        let mut version = self.cursors[newest].version();
-        while let Some(mut head) = self.heap.peek_mut()
-            && head.0.0 == key
-        {
-            let cursor = &mut self.cursors[head.0.2];
-            cursor.item += 1;
-            match cursor.settle(view, self.last)? {
-                Some(next) => head.0.0 = next,
-                None => drop(PeekMut::pop(head)),
-            }
-        }
-        version.is_certain = !view.holes.is_uncertain(&key, Some(age))
-            || version.is_tombstone() && is_never_reused(&key);
-        Ok(Some(version))
+        let Some((key, newest)) = self.merge.pop(view)? else { return Ok(None) };
+        let stored = match newest.value() {
+            Value::Bytes(_) => Stored::InBlock(Rc::clone(&newest.block), newest.item),
+            Value::Tombstone => Stored::Tombstone,
+        };
+        let Position { chain, link, .. } = newest.chain;
+        let age = view.sources[view.chains[chain][link]].age;
+        let is_certain = !view.holes.is_uncertain(&key, Some(age))
+            || matches!(stored, Stored::Tombstone) && is_never_reused(&key);
+        Ok(Some(Version { stored, is_certain }))
     }
 }
 

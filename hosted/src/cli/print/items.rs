@@ -10,17 +10,45 @@ use crate::failure::Failure;
 use crate::volume::device::corruption_name;
 use crate::volume::journals;
 use crate::volume::reader::Volume;
-use crate::volume::run_cursor::RunCursor;
 use outrider_core::error::Corruption;
+use outrider_core::format::Block;
 use outrider_core::format::account::QuotaKey;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
 use outrider_core::format::quota::{Limits, Usage};
-use outrider_core::format::run::Value as Stored;
+use outrider_core::format::run::{Items, Value as Stored};
 use outrider_core::format::tag_key::TagKey;
 use outrider_core::format::tags::Total;
 use outrider_hosted::sys::escape::plain;
+use outrider_repair::merge::{Chains, Merge};
+use outrider_repair::run_reader::{Fault, ItemBlock, RunReader};
 use serde_json::{Map, Value, json};
+use std::rc::Rc;
+
+/// The item blocks of a volume's runs. A lost block is an error.
+struct Blocks<'v>(&'v Volume);
+
+impl Chains<RunReader> for Blocks<'_> {
+    type Error = Failure;
+
+    fn next_block(&mut self, run: &mut RunReader) -> Result<Option<Rc<Block>>, Failure> {
+        let Some((at, found)) = run.next_block(&|blkno| self.0.device.read(blkno)) else {
+            return Ok(None);
+        };
+        let failure = |fault| match fault {
+            Fault::Unreadable(failure) => failure,
+            Fault::Corrupt(what) => self.0.corrupt(at.blkno, what),
+        };
+        match found {
+            ItemBlock::Intact(block) => Ok(Some(block.into())),
+            ItemBlock::Rebuilt(block, fault) => {
+                eprintln!("outrider: {}; using the run's parity block", failure(fault).what);
+                Ok(Some(block.into()))
+            }
+            ItemBlock::Lost(fault) => Err(failure(fault)),
+        }
+    }
+}
 
 /// Prints all items with keys in `from..=to`.
 pub(in crate::cli) fn print(
@@ -34,40 +62,23 @@ pub(in crate::cli) fn print(
     runs.retain(|run| run.entry.range().is_some_and(|range| range.0 <= last && first <= range.1));
     // Newest first: lower levels, and within level 0 higher orders.
     runs.sort_by_key(|run| (run.key.level, std::cmp::Reverse(run.key.order.get())));
-    let mut readers: Vec<RunCursor<'_>> =
-        runs.iter().map(|run| RunCursor::new(volume, run)).collect();
     let mut separator = "";
     if json {
         output::put(b"{\n  \"items\": [")?;
     }
-    loop {
-        let mut least: Option<KeyBytes> = None;
-        for reader in &mut readers {
-            while reader.fill()? && reader.get().is_some_and(|(key, _)| *key < first) {
-                reader.advance();
-            }
-            if let Some((key, _)) = reader.get() {
-                least = Some(least.map_or(*key, |least| least.min(*key)));
-            }
-        }
-        let Some(key) = least.filter(|key| *key <= last) else { break };
-        let mut newest = true;
-        for reader in &mut readers {
-            let Some((_, stored)) = reader.get().filter(|(found, _)| **found == key) else {
-                continue;
-            };
-            if let (true, Stored::Bytes(_)) = (newest, &stored) {
-                let value = show(&key.into(), &stored);
-                let text = match json {
-                    true => format!("{separator}\n    {value}"),
-                    false => format!("{}\n", plain(line(&value))),
-                };
-                separator = ",";
-                output::put(text.as_bytes())?;
-            }
-            newest = false;
-            reader.advance();
-        }
+    let (mut merge, mut blocks) = (Merge::new(from..=to), Blocks(volume));
+    for run in &runs {
+        merge.add(RunReader::new(volume.super_block.volume(), &run.entry), &mut blocks)?;
+    }
+    while let Some((key, newest)) = merge.pop(&mut blocks)? {
+        let stored @ Stored::Bytes(_) = newest.value() else { continue };
+        let value = show(&key, &stored);
+        let text = match json {
+            true => format!("{separator}\n    {value}"),
+            false => format!("{}\n", plain(line(&value))),
+        };
+        separator = ",";
+        output::put(text.as_bytes())?;
     }
     if json { output::put(b"\n  ]\n}\n") } else { Ok(()) }
 }
@@ -90,14 +101,15 @@ pub(in crate::cli) fn segment(volume: &Volume, number: &str) -> Result<Value, Fa
         return Err(Failure::new(what));
     };
     let mut value = run.show();
-    let (mut items, mut reader) = (Vec::new(), RunCursor::new(volume, run));
-    while reader.fill()? {
-        if let Some((key, stored)) = reader.get() {
-            items.push(show(&(*key).into(), &stored));
+    let mut reader = RunReader::new(volume.super_block.volume(), &run.entry);
+    let mut contents = Vec::new();
+    while let Some(block) = Blocks(volume).next_block(&mut reader)? {
+        let items = Items::opened(&block);
+        for (key, stored) in (0..items.count()).map(|nth| items.get(nth)) {
+            contents.push(show(&(*key).into(), &stored));
         }
-        reader.advance();
     }
-    value["contents"] = items.into();
+    value["contents"] = contents.into();
     Ok(value)
 }
 

@@ -10,13 +10,13 @@
 use super::cache::{Area, CHUNK_BLOCKS, DataCache};
 use crate::fuse::Buffer;
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
-use crate::platform::overlay::Overlay;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
 use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
+use outrider_repair::SharedOverlay;
 use rustix::io::{preadv, pwritev};
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -42,7 +42,7 @@ pub struct DataDevice {
     pub(in crate::mount) cache: DataCache,
     /// Writes that were acknowledged but have not reached the device.
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
-    overlay: Option<Arc<Overlay>>,
+    overlay: Option<Arc<SharedOverlay>>,
     barrier: Arc<WriteBarrier>,
 }
 
@@ -91,7 +91,7 @@ impl DataDevice {
 
     /// Reads the overlay's blocks from it. Only for a read-only mount.
     #[must_use]
-    pub fn with_overlay(self, overlay: Option<Arc<Overlay>>) -> DataDevice {
+    pub fn with_overlay(self, overlay: Option<Arc<SharedOverlay>>) -> DataDevice {
         DataDevice { overlay, ..self }
     }
 
