@@ -4,6 +4,7 @@
 //! The report is a memfd. A process that opened it while the mount was running can read it even
 //! after the mount was killed, and no file is left behind.
 
+use outrider_hosted::sys::control::open_memfd;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::procfs::{Process, memfd_target};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -53,7 +54,7 @@ impl ExitReport {
     pub(crate) fn of(process: Pid) -> Option<ExitReport> {
         let process = Process::listed(process.as_raw_pid().cast_unsigned());
         let (path, _) = process.descriptors().find(|(_, target)| *target == memfd_target(NAME))?;
-        File::open(path).ok().map(ExitReport)
+        open_memfd(&path, NAME).ok().map(ExitReport)
     }
 
     /// Reads the last line, if there is one.

@@ -8,6 +8,9 @@
 //! | a number | [`reload`] | appended to a memfd that passes to each new program |
 //! | any other | a new [`log_filter`] | replaces the daemon's description |
 //!
+//! Two more memfds take no requests: the marker of a mount, which is closed at its last unmount,
+//! and the exit report, which is read after the exit. Commands open all with [`open_memfd`].
+//!
 //! Requests about files go through the mount instead: see [`outrider_api`].
 //!
 //! # Invariants
@@ -79,8 +82,8 @@ struct Remote {
 impl Remote {
     /// `None` if the process has no memfd of this name, or this user may not open it.
     fn open(pid: u32, name: &str) -> Option<Remote> {
-        let (process, is_memfd) = (Process::listed(pid), |link: &Path| link == memfd_target(name));
-        let memfd = open_checked(&process.memfd(name)?, OFlags::RDONLY, is_memfd).ok()?;
+        let process = Process::listed(pid);
+        let memfd = open_memfd(&process.memfd(name)?, name).ok()?;
         Some(Remote { process, memfd })
     }
 
@@ -98,6 +101,15 @@ impl Remote {
         let pipe = self.process.path(&format!("fd/{pipe}"));
         open_checked(&pipe, OFlags::WRONLY, is_pipe)?.write_all(format!("{request}\n").as_bytes())
     }
+}
+
+/// Opens a link in `/proc/PID/fd` for reading.
+///
+/// # Errors
+///
+/// If it is not a memfd of this name, or this user may not open it.
+pub fn open_memfd(link: &Path, name: &str) -> io::Result<File> {
+    open_checked(link, OFlags::RDONLY, |target| target == memfd_target(name))
 }
 
 /// Opens another process's descriptor if its link passes the check. `O_PATH` pins the file first,

@@ -8,6 +8,7 @@
 //! then does not hold that process's umount(2) call, in which no signal would reach it.
 
 use super::{MountEntry, mounts_of};
+use crate::sys::control::open_memfd;
 use crate::sys::procfs::{DESCRIPTORS_MAX, Process, is_own_namespace, memfd_target};
 use rustix::fs::{FlockOperation, MemfdFlags, flock, memfd_create};
 use rustix::process::Pid;
@@ -68,7 +69,7 @@ impl FoundMarker {
         });
         // Device numbers are reused, and an earlier daemon may not have noticed its unmount yet.
         let (_, pid, link) = candidates.max()?;
-        let file = File::open(&link).ok()?;
+        let file = open_memfd(&link, &name).ok()?;
         flock(&file, FlockOperation::NonBlockingLockShared).ok()?;
         Some(FoundMarker { pid: Pid::from_raw(pid.try_into().ok()?)?, link, name, _locked: file })
     }
