@@ -337,7 +337,11 @@ impl<'m> Planner<'m> {
     /// Called when a compaction has changed the manifest.
     pub(in crate::server) fn on_changed(&mut self) {
         self.counters.merges += 1;
-        // A compaction that failed for lack of space may fit now.
+        self.on_space_gained();
+    }
+
+    /// Called when a compaction that failed for lack of space may fit.
+    pub(in crate::server) fn on_space_gained(&mut self) {
         self.is_failing &= !core::mem::take(&mut self.lacked_space);
         self.recheck();
     }

@@ -118,8 +118,7 @@ impl Server<'_> {
             (config.volume.blocks(), matches!(self.phase, Phase::TakingOver(_)));
         self.settings.on_confirmed(is_first, store, &mut config.volume, voter, log);
         if config.volume.blocks() > blocks {
-            // A compaction that lacked space may now have it.
-            self.compactions.planner.on_changed();
+            self.compactions.planner.on_space_gained();
         }
         self.transfers.renew_retries();
         log.counters.commits += 1;
