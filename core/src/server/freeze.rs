@@ -34,10 +34,11 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
+use crate::net::ServerSessions;
 use crate::node::Next;
 use crate::quorum::CheckToken;
 use core::time::Duration;
-use outrider_hal::Instant;
+use outrider_hal::{Instant, StreamId};
 
 /// The longest that a thaw waits for the clients' confirmations.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
@@ -328,4 +329,9 @@ fn release_clients(members: &mut Members<'_>) {
             other => other,
         };
     }
+}
+
+/// Whether the client that greets on this connection can take part in a freeze.
+pub(super) fn can_freeze(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
+    sessions.knows(stream, Kind::Quiesce) == Some(true)
 }

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * A leader without [`FEATURE_BAD_BLOCKS`] is sent none of these requests.
+//! * A leader that keeps no list of bad blocks is sent none of these requests.
 //! * The number of requests and the time for each are bounded, whatever the leader answers.
 //! * A scrub is not recorded if the leader refutes one of its losses. Otherwise a failing path on
 //!   one host would mark a healthy volume for repair.
@@ -12,11 +12,10 @@ use crate::volume::device::DeviceReader;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::greeting::FEATURE_BAD_BLOCKS;
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer, Verdict,
 };
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
 use std::time::Duration;
@@ -40,7 +39,7 @@ impl BadBlockList {
     /// Fetches the list; `None` if the leader is too old to keep one. The connection must have
     /// completed a request before, so that the leader's protocol features are known.
     pub(crate) fn query(connection: &mut AdminConnection<'_>) -> Result<Option<Self>, String> {
-        if !connection.has(FEATURE_BAD_BLOCKS) {
+        if !connection.knows(Kind::ListBadBlocks) {
             return Ok(None);
         }
         let mut blocks = Vec::<BadBlock>::new();
@@ -75,7 +74,7 @@ fn with_leader<T>(
     let mut memory = ScratchRegion::default();
     let mut connection = AdminConnection::connect(&mut memory, volume, &leader)?;
     connection.space()?;
-    match connection.has(FEATURE_BAD_BLOCKS) {
+    match connection.knows(Kind::ListBadBlocks) {
         true => with(&mut connection),
         false => Err("its version keeps no list of bad blocks".to_owned()),
     }

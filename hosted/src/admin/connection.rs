@@ -14,9 +14,9 @@ use outrider_core::arena::Arena;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{ClientRequest, Outcome, ServerAnswer, Statfs};
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::net::{
     BufferLimits, ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey,
     End, Incoming, SessionLimits, Timing,
@@ -189,11 +189,11 @@ fn cluster(volume: &Super) -> Cluster {
     Cluster::new(volume.fsid(), ClusterKey(volume.fields().cluster_key))
 }
 
-/// Whether a server, which need not lead, supports these protocol features. The first two records
+/// Whether a server, which need not lead, knows requests of this kind. The first two records
 /// of a greeting show that.
-pub(crate) fn supports(volume: &Super, server: Endpoint, features: u64) -> Result<bool, String> {
+pub(crate) fn knows(volume: &Super, server: Endpoint, kind: Kind) -> Result<bool, String> {
     let mut memory = ScratchRegion::default();
-    let cluster = Cluster { features_required: features, ..cluster(volume) };
+    let cluster = Cluster { features_required: kind.feature(), ..cluster(volume) };
     let mut connection = AdminConnection::open(&mut memory, cluster, server)?;
     let until = BootClock.now().plus(LEADER_TIMEOUT);
     while !connection.session.is_up() {
@@ -322,9 +322,9 @@ impl<'m> AdminConnection<'m> {
         answer.map_err(|error| format!("request rejected ({error:?})"))
     }
 
-    /// Whether the leader supports these protocol features.
-    pub(crate) fn has(&self, features: u64) -> bool {
-        self.session.has_features(features)
+    /// Whether the leader knows requests of this kind.
+    pub(crate) fn knows(&self, kind: Kind) -> bool {
+        self.session.has_features(kind.feature())
     }
 
     /// Requests the volume's space usage.

@@ -8,7 +8,7 @@ use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use outrider_core::format::ClientId;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_HEALTH};
+use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, ClientStatusRecord, Health, LockWaitRecord, ServerAnswer, Statfs,
     Status,
@@ -73,7 +73,7 @@ impl LeaderStatus {
             ServerAnswer::Health(health) => Some(*health),
             _ => None,
         };
-        let has_health = connection.has(FEATURE_HEALTH);
+        let has_health = connection.knows(Kind::Health);
         let health = has_health.then(|| connection.request(&ClientRequest::Health, take));
         let health = health.transpose()?;
         Ok(LeaderStatus { status, space, clients, waits, client_infos, bad_blocks, health })
@@ -103,7 +103,7 @@ pub(crate) fn client_infos(
     connection: &mut AdminConnection<'_>,
 ) -> Result<Vec<ClientInfo>, String> {
     let mut client_infos = Vec::<ClientInfo>::new();
-    while connection.has(FEATURE_CLIENT_INFO) {
+    while connection.knows(Kind::ListClientInfo) {
         let from = client_infos.last().map_or(0, |last| last.client.get().saturating_add(1));
         let request = ClientRequest::ListClientInfo(ClientId(from));
         let more = connection.request(&request, |answer| match answer {

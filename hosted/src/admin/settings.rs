@@ -21,11 +21,10 @@ use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, SlotRecord, State, parse};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::greeting::FEATURE_SETTINGS;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, NodeId, OBSTACLES_MAX, Obstacle, Reason, ServerAnswer,
 };
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::quorum::Leader;
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -160,7 +159,7 @@ impl Change<'_> {
                 continue;
             }
             let at = server.at;
-            let knows = connection::supports(self.volume, at, FEATURE_SETTINGS).map_err(|why| {
+            let knows = connection::knows(self.volume, at, Kind::Configure).map_err(|why| {
                 let server = self.server(server.slot);
                 Failure::new(format!(
                     "the version of {server} is unknown: {why}; make it reachable or stop it, then \
@@ -222,7 +221,7 @@ fn leader_slot(leader: &Leader) -> Slot {
 fn current_settings(connection: &mut AdminConnection<'_>) -> Result<Option<Settings>, String> {
     // The first request completes the greeting.
     connection.space()?;
-    if !connection.has(FEATURE_SETTINGS) {
+    if !connection.knows(Kind::GetSettings) {
         return Ok(None);
     }
     connection.request(&ClientRequest::GetSettings, |answer| match answer {

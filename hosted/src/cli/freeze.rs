@@ -25,7 +25,7 @@ use crate::volume::device::DeviceReader;
 use crate::volume::page_cache;
 use clap::Args;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::greeting::FEATURE_FREEZE;
+use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult, ServerAnswer,
 };
@@ -157,7 +157,7 @@ impl Served {
         let mut connection = connected.map_err(Setback::Retry)?;
         // The leader's features are known after the first answer.
         connection.space().map_err(Setback::Retry)?;
-        if !connection.has(FEATURE_FREEZE) {
+        if !connection.knows(Kind::Freeze) {
             let name = self.reader.name();
             let what = format!("the leader of {name} cannot freeze a volume, and needs an upgrade");
             return Err(Failure::new(what).into());

@@ -19,7 +19,7 @@ use clap::{Args, Subcommand};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::greeting::FEATURE_SETTINGS;
+use outrider_core::format::wire::Kind;
 use outrider_core::quorum::{ManualFence, Refusal, Slots};
 use outrider_core::server::ServerEvent;
 use outrider_hosted::platform::clock::Polling;
@@ -216,7 +216,7 @@ impl Servers {
             let is_running = self.state(slot)? == SlotState::Running;
             let why = match QuorumBlocks::read(reader)?.address(volume, slot).filter(|_| is_running)
             {
-                Some(at) => match connection::supports(volume, at.endpoint, FEATURE_SETTINGS) {
+                Some(at) => match connection::knows(volume, at.endpoint, Kind::Configure) {
                     Ok(_) => return Ok(()),
                     Err(why) => format!(
                         "the server of slot {slot} is not responding at {at}: {why}; restart it \

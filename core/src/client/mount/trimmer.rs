@@ -34,7 +34,6 @@ use super::space::FREEING_MAX;
 use crate::client::op::{OpError, Reply, RequestId};
 use crate::format::BLOCK_BYTES;
 use crate::format::extent::Extent;
-use crate::format::wire::greeting::FEATURE_TRIM;
 use crate::format::wire::message::{ClientRequest, TRIM_EXTENTS_MAX, TrimLoan, TrimRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
@@ -314,7 +313,7 @@ impl Trimmer {
         if now < self.retry_at {
             return Next::At(self.retry_at);
         }
-        if !link.has_features(FEATURE_TRIM) {
+        if !link.has_features(Kind::Trim.feature()) {
             // Such a leader cannot serve a volume that allows trim loans.
             self.may_hold = false;
             self.fail(now, OpError::NotSupported);

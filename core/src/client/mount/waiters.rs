@@ -27,7 +27,6 @@ use crate::client::op::query::Query;
 use crate::client::op::{Op, OpError, Reply, RequestId};
 use crate::format::ClientId;
 use crate::format::wire::Kind;
-use crate::format::wire::greeting::FEATURE_WATCH;
 use crate::format::wire::message::{
     ClientRequest, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
@@ -242,7 +241,7 @@ impl<'m> Waiters<'m> {
 
     /// Starts or ends the watch, and reports the files that this mount has staged.
     pub(super) fn send_watch(&mut self, mount: Conditions, slots: &Slots<'_>, link: &mut Link<'_>) {
-        if !link.has_features(FEATURE_WATCH) {
+        if !link.has_features(Kind::WatchWaiters.feature()) {
             return;
         }
         let (may_watch, can_report) = (may_watch(mount), can_report(link));

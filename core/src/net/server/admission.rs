@@ -6,8 +6,8 @@ use super::ServerSessions;
 use super::connection::{Phase, Slot};
 use super::member::{Member, Occupant, SessionId};
 use crate::format::ClientId;
-use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{Admission, Greeting, Role};
+use crate::format::wire::{ErrorCode, Kind};
 use crate::net::End;
 use crate::net::greeting::Responder;
 use outrider_hal::{Instant, StreamId};
@@ -33,11 +33,11 @@ impl ServerSessions<'_> {
         }
     }
 
-    /// Returns true if all of `features` were negotiated with a peer that is waiting for admission.
+    /// Whether a peer knows requests of this kind. `None` unless it is waiting for admission.
     #[must_use]
-    pub fn has_features(&self, stream: StreamId, features: u64) -> bool {
-        let responder = self.waiting(stream).map(|(_, responder)| responder);
-        responder.is_some_and(|responder| responder.features() & features == features)
+    pub fn knows(&self, stream: StreamId, kind: Kind) -> Option<bool> {
+        let (_, responder) = self.waiting(stream)?;
+        Some(responder.features() & kind.feature() == kind.feature())
     }
 
     /// Admits an admin connection, which requests reports or a pin.

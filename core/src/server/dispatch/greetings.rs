@@ -1,14 +1,14 @@
 //! Greetings: which connections are admitted, and as which client.
 
 use crate::format::ClientId;
-use crate::format::wire::ErrorCode;
-use crate::format::wire::greeting::{
-    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_SETTINGS, Greeting, Role,
-};
+use crate::format::wire::greeting::{Greeting, Role};
+use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant::{Mutant, is_active};
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
+use crate::server::freeze::can_freeze;
 use crate::server::request::table::{Stage, Work};
+use crate::server::settings::SettingsState;
 use outrider_hal::{Instant, StreamId};
 
 impl Server<'_> {
@@ -113,19 +113,14 @@ impl Server<'_> {
 
     /// Admits a client to the lock server and its session, or refuses it with a reason.
     pub(super) fn admit(&mut self, now: Instant, stream: StreamId, client: ClientId) {
-        // A connection that has ended shows nothing.
-        if self.clients.sessions.has_features(stream, 0)
-            && let Some(member) = self.clients.members.find(client)
-        {
-            member.notices.on_greeted(self.clients.sessions.has_features(stream, FEATURE_SETTINGS));
-        }
+        SettingsState::on_greeted(stream, client, &mut self.clients);
         if self.settings.is_too_old(stream, &self.config.volume, &self.clients) {
             return self.clients.sessions.refuse(now, stream, ErrorCode::BadFeature);
         }
         if let Some(member) = self.clients.members.find(client) {
             member.owes_file_locks &=
-                self.clients.sessions.has_features(stream, FEATURE_FILE_LOCKS);
-            member.can_freeze = self.clients.sessions.has_features(stream, FEATURE_FREEZE);
+                self.clients.sessions.knows(stream, Kind::FileLocks) == Some(true);
+            member.can_freeze = can_freeze(stream, &self.clients.sessions);
         }
         match self.locks.on_greeting(client) {
             Ok(()) => {

@@ -7,13 +7,28 @@
 //! * A client has at most one unanswered notice. It gets the newest after it has answered.
 
 use super::SettingsState;
+use crate::format::ClientId;
 use crate::format::super_block::Super;
-use crate::format::wire::greeting::FEATURE_SETTINGS;
+use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerRequest, SettingsNotice};
 use crate::server::clients::Clients;
 use outrider_hal::StreamId;
 
 impl SettingsState<'_> {
+    /// Records whether the client that greets on this connection understands notices.
+    pub(in crate::server) fn on_greeted(
+        stream: StreamId,
+        client: ClientId,
+        clients: &mut Clients<'_>,
+    ) {
+        // A connection that has ended shows nothing.
+        if let Some(knows) = clients.sessions.knows(stream, Kind::SettingsNotify)
+            && let Some(member) = clients.members.find(client)
+        {
+            member.notices.on_greeted(knows);
+        }
+    }
+
     /// Whether the client that greets on this connection is too old for the volume.
     pub(in crate::server) fn is_too_old(
         &self,
@@ -23,7 +38,7 @@ impl SettingsState<'_> {
     ) -> bool {
         let is_required = volume.settings().sequence > 0
             || self.change.is_some_and(|it| it.stage != super::Stage::Asking);
-        is_required && !clients.sessions.has_features(stream, FEATURE_SETTINGS)
+        is_required && clients.sessions.knows(stream, Kind::SettingsNotify) != Some(true)
     }
 
     /// Sends the current notice to each client that lacks it and can take it.

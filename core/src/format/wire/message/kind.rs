@@ -69,7 +69,7 @@ impl Properties {
     }
 
     /// Only a peer that has greeted with this feature knows the request. A mount's link sends it to
-    /// no other; the server and the commands must test the feature themselves.
+    /// no other; the server and the commands first ask whether the peer knows the kind.
     pub(super) const fn requires(self, feature: u64) -> Properties {
         Properties { feature, ..self }
     }
