@@ -18,6 +18,7 @@
 //! * The new mount inherits the lease, and so knows when the kernel's caches lose their cover. It
 //!   executes nothing until a leader has admitted it.
 
+use super::engine::Engine;
 use super::{Lifecycle, Mount};
 use crate::format::export::{ImportError, Record, Sink};
 use crate::node::Next;
@@ -105,22 +106,74 @@ impl Mount<'_> {
     /// Passes the state to `sink`, or nothing if there is an obstacle.
     pub fn export(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
         self.export_obstacle().map_or(Ok(()), Err)?;
+        // A new part does not compile until it is exported or left out here.
+        let Mount {
+            engine,
+            link,
+            declarations,
+            retries,
+            // These start again in the new mount.
+            membership: _,
+            commit: _,
+            syncs: _,
+            revokes: _,
+            space: _,
+            statfs: _,
+            scans: _,
+            quotas: _,
+            compaction: _,
+            freeze: _,
+            notices: _,
+            reservation: _,
+            bad_blocks: _,
+            orphans: _,
+            trimmer: _,
+            waiters: _,
+            snapshot: _,
+            actions: _,
+            flushes: _,
+            allocating: _,
+            reload: _,
+            trace: _,
+            fast_streak: _,
+            next: _,
+        } = self;
+        let Engine {
+            config,
+            fs,
+            locks,
+            file_locks,
+            loans,
+            transactions,
+            journal,
+            compactor,
+            counters,
+            // So do these.
+            slots: _,
+            items: _,
+            root: _,
+            space: _,
+            reader: _,
+            zeroing: _,
+            has_write_behind: _,
+            tracer: _,
+        } = engine;
         sink(Record::Client {
-            fsid: self.engine.config.volume.fsid(),
+            fsid: config.volume.fsid(),
             nonce: self.nonce_words(),
-            lease_end: self.link.lease.until(),
-            transaction: self.engine.transactions.number(),
-            flushes_failed: self.engine.counters.flushes_failed,
-            compacts: self.engine.compactor.is_announced(),
+            lease_end: link.lease.until(),
+            transaction: transactions.number(),
+            flushes_failed: counters.flushes_failed,
+            compacts: compactor.is_announced(),
         });
-        self.link.leader.session.export(sink);
-        self.engine.locks.export(sink);
-        self.engine.loans.export(sink);
-        self.engine.journal.export(sink);
-        self.engine.fs.export(sink);
-        self.declarations.export(&self.engine, sink);
-        self.engine.file_locks.export(sink);
-        self.retries.export(sink);
+        link.leader.session.export(sink);
+        locks.export(sink);
+        loans.export(sink);
+        journal.export(sink);
+        fs.export(sink);
+        declarations.export(engine, sink);
+        file_locks.export(sink);
+        retries.export(sink);
         Ok(())
     }
 

@@ -14,7 +14,23 @@ use crate::mutant::{Mutant, is_active};
 impl Fs<'_> {
     /// Exports the tables. No task is in progress.
     pub fn export(&self, sink: &mut Sink<'_>) {
-        let table = &self.table;
+        let Fs {
+            table,
+            prealloc,
+            // Exported with the mount's declarations.
+            declared: _,
+            retained: _,
+            // These start again in the new mount.
+            secret: _,
+            acls: _,
+            evidence: _,
+            last_reads: _,
+            walks: _,
+            changes: _,
+            accounts: _,
+            pending: _,
+            needed_for_data: _,
+        } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });
         // Handles come first: open inodes do not count against the limit on inodes.
         for (id, it) in (0..).zip(table.handles.iter()).filter(|(_, it)| it.ino != Ino(0)) {
@@ -52,7 +68,7 @@ impl Fs<'_> {
                 });
             }
         }
-        self.prealloc.files().iter().for_each(|&ino| sink(Record::Preallocated { ino }));
+        prealloc.files().iter().for_each(|&ino| sink(Record::Preallocated { ino }));
     }
 
     /// Imports one of the records that [`export`](Self::export) makes.
