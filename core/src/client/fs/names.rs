@@ -20,8 +20,7 @@ use crate::client::op::{
 };
 use crate::format::Ino;
 use crate::format::item::{
-    Dirent, FileKind, Inode, LINKS_MAX, Name, Protection, parse_symlink_part, symlink_part,
-    symlink_parts,
+    Dirent, FileKind, Inode, LINKS_MAX, Name, parse_symlink_part, symlink_part, symlink_parts,
 };
 use crate::format::key::{FIRST_POS, Key, LAST_POS, name_hash};
 use crate::lock::Mode;
@@ -330,33 +329,14 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// A new inode with the caller as owner and the current time.
     pub(super) fn blank(&self, kind: FileKind) -> Inode {
-        let now = self.now;
         Inode {
-            kind,
             permissions: 0,
-            truncating: false,
-            preallocated: false,
-            protection: Protection::NONE,
-            sealed: false,
-            counted: false,
-            project: 0,
-            unwritten_blocks: 0,
-            size: 0,
             meta_seq: self.cx.feed_seq,
             data_seq: self.cx.feed_seq,
-            data_version: 0,
-            online_blocks: 0,
-            offline_blocks: 0,
-            next_readdir_pos: if kind == FileKind::Directory { FIRST_POS } else { 0 },
-            next_xattr_id: 0,
             nlink: 0,
             uid: self.caller.uid,
             gid: self.caller.gid,
-            rdev: 0,
-            atime: now,
-            ctime: now,
-            mtime: now,
-            crtime: now,
+            ..Inode::empty(kind, self.now)
         }
     }
 
