@@ -69,6 +69,7 @@ pub const ALL: &[Scenario] = &[
     register::SCENARIO,
     copies::SCENARIO,
     coherence::SCENARIO,
+    coherence::UNDER_FAULTS,
     coherence::listings::SCENARIO,
     coherence::rejoin::SCENARIO,
     full::SCENARIO,

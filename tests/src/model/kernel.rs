@@ -7,9 +7,9 @@
 //!      +----------------------------------------------------------- in flight
 //! ```
 //!
-//! Dentries and attributes are cached until their TTL expires or they are invalidated (see
-//! `cache`). An expired dentry is revalidated at each use, and only saves taking the directory's
-//! lock. File data is not cached.
+//! It caches dentries, attributes and ACLs (`cache`), pages (`pages`) and listings (`listing`).
+//! The mount's real coherence code runs between it and the client (`front_end`), and a
+//! [`Host`](host::Host) connects both to a simulated machine.
 //!
 //! # Invariants
 //!
@@ -17,6 +17,7 @@
 //!   returns them all in a FORGET when it evicts the inode, some time after its last use.
 //! * A process waits for a request that the mount has read, regardless of signals. The first signal
 //!   sends an INTERRUPT. A request that is still queued is dropped if the process is killed.
+//! * A process applies a reply when it next runs, which can be after a stall. A TTL starts then.
 //! * Locks are held as in Linux. A directory's lock is held while a name in it is first looked up,
 //!   created, renamed or removed, and while it is listed. A file's lock is held while it is
 //!   written, resized or synced.
@@ -25,27 +26,36 @@
 //!   parent. A process that holds two directory locks has therefore locked the ancestor first.
 
 use crate::model::{OpOutput, User};
-use crate::sim::platform::{Call, Platform, REQUEST_BUFFER_BYTES};
+use crate::sim::platform::{Call, REQUEST_BUFFER_BYTES};
 use crate::sim::rng::{Chance, Rng};
-use cache::{KernelCache, ReplyCacheInfo};
+use crate::sim::time::{MICRO, MILLI};
+use cache::{CachedInode, KernelCache, ReplyCacheInfo};
 use history::{History, Ticket};
 use instance::MountInstance;
+use listing::Listing;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::{Attr, NameBuf, Op, OpError};
+use outrider_core::client::op::{Attr, NameBuf, Op, OpError, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
 use outrider_hal::Instant;
+use pages::PageCache;
 use sema::{RwMode, RwSem};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
+use std::time::Duration;
 use threads::{Progress, until};
 
 mod cache;
 pub mod calls;
+mod front_end;
 pub mod history;
+pub mod host;
 pub mod instance;
 pub mod linearizability;
+mod listing;
+mod notifications;
+pub mod pages;
 pub mod sema;
 #[cfg(test)]
 mod tests;
@@ -53,6 +63,24 @@ pub mod threads;
 
 /// Maximum size of one READ or WRITE, as a mount's `max_pages` would set it.
 pub const IO_BYTES: u32 = 8 << 10;
+
+/// The longest stall of a thread: below the delay that the mount allows for.
+const STALL_MAX: Duration = Duration::from_millis(120);
+
+/// How a host's threads are delayed, and how its kernel differs from others.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Behaviour {
+    /// A thread stalls before it applies a reply.
+    pub stalls: Chance,
+    /// The mount's threads stall too, between the client's reply and writing it.
+    pub is_mount_slow: bool,
+    /// The mount invalidates the caches only at a rejoin, and not when its lease expires.
+    pub ignores_lease: bool,
+    /// Memory is reclaimed in a tick.
+    pub reclaim: Chance,
+    /// OPENDIR never drops pages, as in Linux 6.9 to 6.12.9.
+    pub opendir_keeps_pages: bool,
+}
 
 /// The error of a system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,8 +110,8 @@ pub struct Pid(pub u32);
 enum Stage {
     /// The mount has not read the request.
     Queued,
-    /// The mount has the request, under this call id.
-    InFlight(u64),
+    /// The mount has the request.
+    InFlight,
     Answered(Result<OpOutput, OpError>),
     /// The connection was aborted.
     Aborted,
@@ -111,6 +139,11 @@ struct ProcessState {
     round: Option<u32>,
     /// Its call is being repeated after ESTALE.
     retrying: bool,
+    /// `/proc` would prove that it has left its last call.
+    is_idle: bool,
+    /// `/proc` would show it with a locked file open.
+    has_lock_file: bool,
+    last_reply: ReplyCacheInfo,
 }
 
 /// An inode in the kernel's inode cache.
@@ -125,6 +158,8 @@ struct Inode {
     /// A directory's parent, from its lookup until it is unused: `d_parent` of its only dentry.
     /// `None` for other inodes.
     parent: Option<Ino>,
+    cached: CachedInode,
+    listing: Listing,
 }
 
 /// Kernel model statistics.
@@ -140,20 +175,16 @@ pub struct Counts {
     pub dropped: u64,
     /// Lookups returned in FORGETs.
     pub forgotten: u64,
-    /// Lookups and getattrs served from the cache.
+    /// Calls served from a cache.
     pub cache_hits: u64,
-}
-
-impl Counts {
-    /// Adds another kernel's statistics.
-    pub fn add(&mut self, other: &Counts) {
-        self.requests += other.requests;
-        self.interrupts += other.interrupts;
-        self.aborted += other.aborted;
-        self.dropped += other.dropped;
-        self.forgotten += other.forgotten;
-        self.cache_hits += other.cache_hits;
-    }
+    /// Those among them that were served from a cached listing.
+    pub listing_hits: u64,
+    /// Replies that were applied after a stall.
+    pub stalls: u64,
+    /// Invalidations that the client has asked for.
+    pub invalidations: u64,
+    /// Reloads at which the records of the caches were exported and imported.
+    pub exports: u64,
 }
 
 /// One kernel's state for one mount.
@@ -166,12 +197,13 @@ struct State {
     requests: BTreeMap<u64, Request>,
     queue: VecDeque<u64>,
     forgets: VecDeque<(Ino, u64)>,
-    /// FORGETs in flight. No process waits for them.
-    forgets_in_flight: Vec<u64>,
     interrupts: VecDeque<u64>,
     inodes: BTreeMap<Ino, Inode>,
     names: BTreeMap<(Ino, NameBuf), Ino>,
     cache: KernelCache,
+    pages: PageCache,
+    behaviour: Behaviour,
+    now: Instant,
     /// Names that are being looked up for the first time.
     in_lookup: BTreeSet<(Ino, NameBuf)>,
     /// Held across renames from one directory to another.
@@ -184,7 +216,7 @@ struct State {
     /// Whether a successful reply proves that the lease is valid.
     replies_prove_lease: bool,
     ticks: u64,
-    counts: Counts,
+    counts: Rc<RefCell<Counts>>,
 }
 
 /// A kernel's side of one mount.
@@ -213,7 +245,7 @@ impl Drop for LockGuard {
 
 /// A reference that keeps an inode in use.
 #[must_use]
-struct Pin {
+pub struct Pin {
     kernel: Kernel,
     ino: Ino,
 }
@@ -353,18 +385,20 @@ impl State {
         }
     }
 
-    fn complete(&mut self, id: u64, result: Result<OpOutput, OpError>) {
-        let Some(request) = self.requests.get(&id) else { return };
-        let (op, children) = (request.call.op.clone(), request.children.clone());
-        self.note_changes(&op, &children, &result);
-        let request = self.requests.get_mut(&id).expect("the request exists");
-        self.counts.requests += 1;
-        self.counts.aborted += u64::from(result == Err(OpError::Interrupted));
-        let good = !matches!(result, Err(OpError::Io | OpError::Interrupted));
-        if good && self.replies_prove_lease {
+    /// Called for a reply that the client has made since the last exchange, and so under its lease.
+    fn prove_lease(&mut self) {
+        if self.replies_prove_lease && !self.aborted {
             self.lease_valid_at = self.exchanged;
             self.history.borrow_mut().lease_valid(self.instance, self.lease_valid_at);
         }
+    }
+
+    fn complete(&mut self, id: u64, result: Result<OpOutput, OpError>) {
+        self.note_changes(id, &result);
+        let request = self.requests.get_mut(&id).expect("the request exists");
+        request.cache_info.written = self.now;
+        self.counts.borrow_mut().requests += 1;
+        self.counts.borrow_mut().aborted += u64::from(result == Err(OpError::Interrupted));
         if let Some(ticket) = request.ticket.take() {
             self.history.borrow_mut().end(ticket, Some(&result));
         }
@@ -379,7 +413,13 @@ impl State {
 impl Kernel {
     /// A kernel that has just mounted.
     #[must_use]
-    pub fn new(instance: MountInstance, history: Rc<RefCell<History>>, rng: Rng) -> Kernel {
+    pub fn new(
+        instance: MountInstance,
+        history: Rc<RefCell<History>>,
+        counts: Rc<RefCell<Counts>>,
+        behaviour: Behaviour,
+        rng: Rng,
+    ) -> Kernel {
         let lease_valid_at = history.borrow_mut().moment();
         let root = Inode { pins: 1, ..Inode::default() };
         Kernel(Rc::new(RefCell::new(State {
@@ -391,11 +431,13 @@ impl Kernel {
             requests: BTreeMap::new(),
             queue: VecDeque::new(),
             forgets: VecDeque::new(),
-            forgets_in_flight: Vec::new(),
             interrupts: VecDeque::new(),
             inodes: BTreeMap::from([(ROOT, root)]),
             names: BTreeMap::new(),
             cache: KernelCache::default(),
+            pages: PageCache::default(),
+            behaviour,
+            now: Instant(0),
             in_lookup: BTreeSet::new(),
             rename: RwSem::default(),
             processes: BTreeMap::new(),
@@ -404,7 +446,7 @@ impl Kernel {
             lease_valid_at,
             replies_prove_lease: true,
             ticks: 0,
-            counts: Counts::default(),
+            counts,
         })))
     }
 
@@ -426,19 +468,12 @@ impl Kernel {
         self.0.borrow().lease_valid_at
     }
 
-    /// Returns the statistics and resets them.
-    #[must_use]
-    pub fn take_counts(&self) -> Counts {
-        std::mem::take(&mut self.0.borrow_mut().counts)
-    }
-
     /// Whether no request is pending and all lookups have been forgotten.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let state = self.0.borrow();
         state.requests.is_empty()
             && state.forgets.is_empty()
-            && state.forgets_in_flight.is_empty()
             && state.inodes.keys().all(|ino| *ino == ROOT)
     }
 
@@ -462,12 +497,53 @@ impl Kernel {
         format!("{requests:?}, {lookups} lookups, {forgets} forgets, locks {locks:?}")
     }
 
-    /// Advances time by one tick.
-    pub fn tick(&self) {
+    /// The time of the last tick.
+    #[must_use]
+    pub fn now(&self) -> Instant {
+        self.0.borrow().now
+    }
+
+    /// Pauses the calling thread.
+    pub async fn sleep(&self, duration: Duration) {
+        let end = self.now().plus(duration);
+        until(|| (self.now() >= end).then_some(())).await;
+    }
+
+    fn draw_stall(&self) -> Option<Duration> {
+        let State { rng, behaviour, .. } = &mut *self.0.borrow_mut();
+        rng.chance(behaviour.stalls).then(|| match rng.below(2) {
+            0 => rng.span(MILLI, STALL_MAX),
+            _ => rng.span(MICRO, 5 * MILLI),
+        })
+    }
+
+    /// Sometimes takes the calling thread off the processor.
+    async fn preempt(&self) {
+        if let Some(stall) = self.draw_stall() {
+            self.0.borrow().counts.borrow_mut().stalls += 1;
+            let end = self.now().plus(stall);
+            until(|| (self.now() >= end || self.0.borrow().aborted).then_some(())).await;
+        }
+    }
+
+    /// Reclaims an entry, and an inode if it is unused.
+    pub fn reclaim(&self, (dir, name): &(Ino, NameBuf), ino: Ino) {
         let mut state = self.0.borrow_mut();
+        let key = (*dir, name.clone());
+        let is_locked = state.inodes.get(dir).is_some_and(|dir| !dir.sema.is_idle());
+        if !is_locked && state.cache.reclaim(&key) {
+            state.drop_name(*dir, name);
+        }
+        state.evict(ino);
+    }
+
+    /// Advances time by one tick.
+    pub fn tick(&self, now: Instant) {
+        let state = &mut *self.0.borrow_mut();
+        state.now = now;
         state.ticks += 1;
         state.progress.note();
-        if state.rng.chance(Chance(20_000)) {
+        if state.rng.chance(state.behaviour.reclaim) {
             state.shrink(Chance(200_000));
         }
     }
@@ -492,17 +568,6 @@ impl Kernel {
         state.shrink(Chance::ALWAYS);
     }
 
-    /// Whether the mount waits for an invalidation, after the connection was aborted.
-    #[must_use]
-    pub fn has_failed_invalidations(&self, platform: &Platform) -> bool {
-        self.0.borrow().has_failed_invalidations() || !platform.invalidations.is_empty()
-    }
-
-    /// Completes those invalidations, if every TTL has expired.
-    pub fn end_failed_invalidations(&self, platform: &mut Platform, now: Instant) {
-        self.0.borrow_mut().end_failed_invalidations(platform, now);
-    }
-
     /// Aborts the connection: every call fails.
     pub fn abort(&self) {
         let mut guard = self.0.borrow_mut();
@@ -511,10 +576,9 @@ impl Kernel {
         state.queue.clear();
         state.forgets.clear();
         state.interrupts.clear();
-        state.cancel_invalidations();
         for request in state.requests.values_mut() {
             match request.stage {
-                Stage::Queued | Stage::InFlight(_) => request.stage = Stage::Aborted,
+                Stage::Queued | Stage::InFlight => request.stage = Stage::Aborted,
                 Stage::Answered(_) | Stage::Aborted => {}
             }
             if let Some(ticket) = request.ticket.take() {
@@ -540,84 +604,10 @@ impl Kernel {
             }
             let first = !std::mem::replace(&mut request.interrupted, true);
             match request.stage {
-                Stage::InFlight(_) if first => state.interrupts.push_back(*id),
+                Stage::InFlight if first => state.interrupts.push_back(*id),
                 // A queued request gets its INTERRUPT once the mount has read it.
-                Stage::Queued | Stage::InFlight(_) | Stage::Answered(_) | Stage::Aborted => {}
+                Stage::Queued | Stage::InFlight | Stage::Answered(_) | Stage::Aborted => {}
             }
-        }
-    }
-
-    /// Whether [`exchange`](Self::exchange) has work. If not, records the current logical time: a
-    /// later reply proves that the mount had its lease now.
-    #[must_use]
-    pub fn has_work(&self, platform: &Platform) -> bool {
-        let mut guard = self.0.borrow_mut();
-        let state = &mut *guard;
-        let ended = |request: &Request| match request.stage {
-            Stage::InFlight(call) => platform.has_ended(call),
-            Stage::Queued | Stage::Answered(_) | Stage::Aborted => false,
-        };
-        let has_work = !state.queue.is_empty()
-            || !platform.invalidations.is_empty()
-            || state.cache.is_invalidating()
-            || !state.forgets.is_empty()
-            || !state.interrupts.is_empty()
-            || state.forgets_in_flight.iter().any(|call| platform.has_ended(*call))
-            || state.requests.values().any(ended);
-        if !has_work {
-            state.exchanged = state.history.borrow_mut().moment();
-        }
-        has_work
-    }
-
-    /// Collects the mount's replies, and passes it a random number of queued requests.
-    pub fn exchange(&self, platform: &mut Platform, now: Instant) {
-        let mut guard = self.0.borrow_mut();
-        let state = &mut *guard;
-        if state.aborted {
-            return;
-        }
-        let in_flight: Vec<(u64, u64)> = state
-            .requests
-            .iter()
-            .filter_map(|(id, request)| match request.stage {
-                Stage::InFlight(call) => Some((*id, call)),
-                Stage::Queued | Stage::Answered(_) | Stage::Aborted => None,
-            })
-            .collect();
-        for (id, call) in in_flight {
-            let ttl = platform.reply_ttl(call);
-            if let Some(result) = platform.take(call) {
-                state.requests.entry(id).and_modify(|request| request.cache_info.ttl = ttl);
-                state.complete(id, result);
-            }
-        }
-        state.drive_invalidations(platform, now);
-        state.exchanged = state.history.borrow_mut().moment();
-        state.forgets_in_flight.retain(|call| platform.take(*call).is_none());
-        while let Some(id) = state.interrupts.pop_front() {
-            if let Some(Request { stage: Stage::InFlight(call), .. }) = state.requests.get(&id) {
-                state.counts.interrupts += 1;
-                platform.interrupt(now, *call);
-            }
-        }
-        while !state.queue.is_empty() && state.rng.chance(Chance(800_000)) {
-            let Some(id) = state.queue.pop_front() else { break };
-            let Some(request) = state.requests.get_mut(&id) else { continue };
-            let call =
-                platform.call_checked(request.call.clone(), request.pid.map_or(0, |pid| pid.0));
-            request.stage = Stage::InFlight(call);
-            if request.interrupted {
-                state.interrupts.push_back(id);
-            }
-        }
-        while !state.forgets.is_empty() && state.rng.chance(Chance(500_000)) {
-            let Some((ino, lookups)) = state.forgets.pop_front() else { break };
-            state.counts.forgotten += lookups;
-            let now = state.history.borrow_mut().time();
-            let op = Op::Forget { ino, lookups };
-            let call = Call { user: User::ROOT, now, op, data: Vec::new() };
-            state.forgets_in_flight.push(platform.call(call));
         }
     }
 
@@ -650,8 +640,7 @@ impl Kernel {
         // A pending signal interrupts every request until the system call returns.
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);
         let interrupted = signal.is_some() && !is_forced(&call.op);
-        let cache_info =
-            ReplyCacheInfo { changes_at_send: state.cache.changes(), ..ReplyCacheInfo::default() };
+        let cache_info = state.cache.on_request();
         let children = Vec::new();
         let request = Request { call, pid, stage, interrupted, ticket, cache_info, children };
         state.requests.insert(id, request);
@@ -672,7 +661,7 @@ impl Kernel {
                 Stage::Aborted => Err(Failure::NotConnected),
                 Stage::Queued if killed && !is_forced(&request.call.op) => {
                     // The mount never saw the request, so it had no effect.
-                    state.counts.dropped += 1;
+                    state.counts.borrow_mut().dropped += 1;
                     state.queue.retain(|queued| *queued != id);
                     if let Some(ticket) = request.ticket.take() {
                         let never = Err(OpError::Interrupted);
@@ -680,10 +669,10 @@ impl Kernel {
                     }
                     Err(Failure::Interrupted)
                 }
-                Stage::Queued | Stage::InFlight(_) => return None,
+                Stage::Queued | Stage::InFlight => return None,
             };
             let request = state.requests.remove(&id)?;
-            state.cache.set_last_reply(pid, request.cache_info);
+            state.processes.entry(pid).and_modify(|it| it.last_reply = request.cache_info);
             Some(result)
         })
         .await
@@ -715,13 +704,20 @@ impl Kernel {
         LockGuard { kernel: self.clone(), ino, hold }
     }
 
-    fn pin(&self, ino: Ino) -> Pin {
+    /// Takes a reference to an inode, as a descriptor with `O_PATH` does.
+    pub fn pin(&self, ino: Ino) -> Pin {
         self.0.borrow_mut().inode(ino).pins += 1;
         Pin { kernel: self.clone(), ino }
     }
 }
 
-/// Whether a request ignores signals. The close of a file must not be lost.
+/// Whether a request ignores signals. The close of a file or a dirty page must not be lost.
 fn is_forced(op: &Op) -> bool {
-    matches!(op, Op::Flush { .. } | Op::Release { .. } | Op::Releasedir { .. })
+    matches!(
+        op,
+        Op::Flush { .. }
+            | Op::Release { .. }
+            | Op::Releasedir { .. }
+            | Op::Write { at: WriteAt::Mapped(_), .. }
+    )
 }

@@ -81,7 +81,7 @@ fn world(seed: u64) -> World {
     let (mut world, log) = server::populate(Builder::new(seed).injector(|_| injector), &setting);
     let seen = Rc::new(RefCell::new(FaultCounts::default()));
     world.add_checker(FaultReport(Rc::clone(&seen)));
-    world.set_workload(ChaosWorkload::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));
+    world.add_workload(ChaosWorkload::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));
     world
 }
 

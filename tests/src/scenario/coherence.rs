@@ -1,36 +1,33 @@
-//! Kernel cache coherence: the mount's real [coherence module](outrider_hosted::mount::coherence)
-//! between real clients and a model of each host's kernel caches.
-//!
-//! Threads on three hosts look up, list, link, rename, change owners and ACLs, and map and write
-//! pages of the same files. A thread can stall between receiving a reply and applying it.
+//! Kernel cache coherence: threads on three hosts look up, list, link, rename, change owners and
+//! ACLs, and map and write pages of the same files. A thread can stall between receiving a reply
+//! and applying it.
 //!
 //! # Invariants
 //!
-//! * An entry, attribute, ACL or page that a kernel would use is covered by a lock that its mount
-//!   holds, and a dirty page by a write lock.
-//! * A call sees every change that had finished, on any host, when the call began.
-//! * Every call and every invalidation ends.
+//! * What a kernel would use is [covered by a lock](crate::model::kernel::host).
+//! * A call sees every change that had finished, on any host, when the call began. Under faults,
+//!   that holds between the events that can lose a change.
+//! * Without faults no call fails. Every call and every invalidation ends.
 
-use super::Scenario;
-use crate::check::{Checker, Violation};
-use crate::cluster::Builder;
-use crate::cluster::programs::MountProgram;
-use crate::model::kernel::threads::{Progress, Threads};
-use crate::scenario::features;
+use super::mount::reloads::{self, Reloads};
+use super::{Scenario, features};
+use crate::check::Violation;
+use crate::check::volume::VolumeChecker;
+use crate::model::kernel::host::{CACHE_HITS, INVALIDATIONS, STALLS};
 use crate::sim::faults::FaultSet;
-use crate::sim::platform::Platform;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MICRO, MINUTE, SECOND};
-use crate::sim::trace::HostId;
-use crate::sim::world::{Workload, World};
-use host::Host;
-use std::cell::RefCell;
-use std::collections::BTreeMap;
-use std::rc::Rc;
+use crate::sim::rng::{Chance, Rng};
+use crate::sim::time::{MILLI, MINUTE, SECOND};
+use crate::sim::world::World;
+use calls::Plan;
+use files::Files;
+use hosts::{CHECKED, Hosts};
+use outrider_core::client::mount::MountLimits;
+use outrider_hosted::mount::rejoin::RejoinPolicy;
 use std::time::Duration;
 
 mod calls;
-mod host;
+mod files;
+mod hosts;
 pub mod listings;
 pub mod rejoin;
 pub(super) mod sizes;
@@ -38,19 +35,14 @@ pub(super) mod sizes;
 const HOSTS: u16 = 3;
 /// How long threads start new calls.
 const BUSY: Duration = Duration::from_secs(8);
-const TICK: Duration = MICRO.saturating_mul(250);
 /// The seeds of [`first_seeds`].
 const FIRST_SEEDS: u64 = if cfg!(outrider_mutants) { 64 } else { 8 };
-
-const CACHE_HITS: &str = "calls served by a kernel cache";
-const STALLS: &str = "replies applied late";
-const INVALIDATIONS: &str = "kernel caches recalled";
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "coherence",
     required_faults: || FaultSet::NONE,
-    required_work: &[CACHE_HITS, STALLS, INVALIDATIONS],
+    required_work: &[CACHE_HITS, STALLS, INVALIDATIONS, CHECKED],
     goals: &[(STALLS, 100_000), (INVALIDATIONS, 100_000)],
     fault_goal: None,
     world,
@@ -58,26 +50,15 @@ pub const SCENARIO: Scenario = Scenario {
     settles_within: MINUTE,
 };
 
-/// State shared by the threads of all hosts and the checker.
-#[derive(Default)]
-struct Log {
-    violation: Option<String>,
-    work: BTreeMap<&'static str, u64>,
-    /// Threads and invalidation tasks that have not ended.
-    running: usize,
-    /// Set by the first thread when it has made the files.
-    files: Option<Rc<calls::Files>>,
-}
-
-impl Log {
-    fn count(&mut self, what: &'static str) {
-        *self.work.entry(what).or_default() += 1;
-    }
-
-    fn fail(&mut self, what: String) {
-        self.violation.get_or_insert(what);
-    }
-}
+/// The same threads and those of `listings`, under faults, and with reloads or rejoins.
+pub const UNDER_FAULTS: Scenario = Scenario {
+    name: "caches",
+    required_faults: FaultSet::harmless,
+    world: world_with_faults,
+    faulty: SECOND.saturating_mul(30),
+    settles_within: MINUTE.saturating_mul(4),
+    ..SCENARIO
+};
 
 /// Runs the scenario for a few seeds.
 pub(super) fn first_seeds() -> Result<(), Violation> {
@@ -86,101 +67,32 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 }
 
 fn world(seed: u64) -> World {
-    let mut rng = Rng::new(seed).fork("coherence");
-    let plan = calls::Plan::draw(seed, &mut rng);
-    let features = features::draw(seed) | plan.features();
-    world_of((seed, rng), features, HOSTS, plan.is_mount_slow, |hosts, rng, threads| {
-        calls::spawn(hosts, plan, rng, threads);
-    })
+    let plan = Plan::draw(seed);
+    let (cluster, files) = Files::make(seed, 1, features::draw(seed) | plan.features());
+    let mut hosts = Hosts::new(seed, BUSY, plan.programs(files));
+    hosts.behaviour.is_mount_slow = plan.is_mount_slow;
+    hosts.run_on(cluster.mounts(HOSTS).build())
 }
 
-/// A world with this many hosts, whose threads `spawn` starts.
-fn world_of(
-    (seed, mut rng): (u64, Rng),
-    features: u64,
-    count: u16,
-    is_mount_slow: bool,
-    spawn: impl FnOnce(&[Rc<Host>], &mut Rng, &mut Threads),
-) -> World {
-    let cluster = Builder::new(seed).mounts(count).features(features).boot_ids();
-    let mut world = cluster.each_mount(MountProgram::cache_metadata).build().world;
-    let log = Rc::new(RefCell::new(Log { running: 1, ..Log::default() }));
-    let moves = Progress::default();
-    let mut threads = Threads::default();
-    let new_host = |index| {
-        let rng = Rng::new(rng.number());
-        Host::new(HostId(1 + index), is_mount_slow, rng, Rc::clone(&log), moves.clone())
-    };
-    let hosts: Vec<_> = (0..count).map(new_host).collect();
-    spawn(&hosts, &mut rng, &mut threads);
-    world.add_checker(Caches { hosts: hosts.clone(), log: Rc::clone(&log) });
-    world.set_workload(Hosts { hosts, threads, moves, log });
-    world
-}
-
-/// Moves requests and replies between kernels and mounts, and runs the threads.
-struct Hosts {
-    hosts: Vec<Rc<Host>>,
-    threads: Threads,
-    moves: Progress,
-    log: Rc<RefCell<Log>>,
-}
-
-impl Workload for Hosts {
-    fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        for host in &self.hosts {
-            host.set_clock(world.clock(host.id));
-        }
-        self.threads.run(&self.moves);
-        for host in &self.hosts {
-            if world.guest(host.id).is_some_and(|platform| host.has_work(platform)) {
-                world.with(host.id, |platform: &mut Platform, now| host.exchange(platform, now));
-            }
-            for task in host.take_tasks() {
-                self.threads.spawn(Rc::clone(host).run_task(task));
-            }
-        }
-        self.log.borrow_mut().running = self.threads.count();
-        Some(TICK)
+fn world_with_faults(seed: u64) -> World {
+    let (plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("caches"));
+    let (cluster, files) = Files::make(seed, 2, features::draw(seed) | plan.features());
+    let rejoins = rng.chance(Chance::EVEN).then_some((RejoinPolicy::Auto, 2));
+    let mut limits = MountLimits::small();
+    let cluster = cluster.each_mount(|it| (it.rejoins, limits) = (rejoins, it.limits));
+    let mut cluster = cluster.mounts(HOSTS).random_faults(FaultSet::harmless()).build();
+    if rejoins.is_none() {
+        let count = reloads::Count::default();
+        cluster.world.add_checker(count.clone());
+        cluster.world.add_workload(Reloads::new(&cluster.mounts, limits, rng, count));
     }
-}
-
-/// Checks the scenario's invariants.
-struct Caches {
-    hosts: Vec<Rc<Host>>,
-    log: Rc<RefCell<Log>>,
-}
-
-impl Checker for Caches {
-    fn name(&self) -> &'static str {
-        "coherence"
-    }
-
-    fn after_step(&mut self, world: &World, stepped: HostId) -> Result<(), String> {
-        if let Some(host) = self.hosts.iter().find(|host| host.id == stepped)
-            && let Some(platform) = world.guest::<Platform>(stepped)
-        {
-            host.check_caches(platform).map_err(|what| format!("{stepped}: {what}"))?;
-        }
-        self.log.borrow_mut().violation.take().map_or(Ok(()), Err)
-    }
-
-    fn at_rest(&mut self, _: &World) -> Result<(), String> {
-        self.log.borrow_mut().violation.take().map_or(Ok(()), Err)
-    }
-
-    fn unsettled(&self, world: &World) -> Option<String> {
-        let waiting = || self.hosts.iter().map(|host| host.describe()).collect::<Vec<_>>();
-        (!self.is_settled(world)).then(|| format!("threads wait for {:?}", waiting()))
-    }
-
-    fn is_settled(&self, _: &World) -> bool {
-        self.log.borrow().running == 0
-    }
-
-    fn stats(&self) -> Vec<(&'static str, u64)> {
-        let log = self.log.borrow();
-        let count = |what| (what, log.work.get(what).copied().unwrap_or(0));
-        [CACHE_HITS, STALLS, INVALIDATIONS].map(count).to_vec()
-    }
+    cluster.world.add_checker(VolumeChecker::new(cluster.volume));
+    let (calls, listings) = (plan.programs(files.clone()), listings::programs(seed, &files));
+    let mut hosts = Hosts::new(seed, 2 * SECOND, move |boot| {
+        calls(boot);
+        listings(boot);
+    });
+    (hosts.has_faults, hosts.tick, hosts.behaviour.is_mount_slow) =
+        (true, MILLI, plan.is_mount_slow);
+    hosts.run_on(cluster)
 }

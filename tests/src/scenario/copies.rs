@@ -72,7 +72,7 @@ fn world(seed: u64) -> World {
     let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, volume) };
     let server = world.add_host("server of the copy", serving);
     [stray, server].into_iter().for_each(|host| world.attach(host, copy));
-    world.set_workload(Operator);
+    world.add_workload(Operator);
     world.add_checker(Copies::default());
     world.add_checker(VolumeChecker::new(volume));
     world

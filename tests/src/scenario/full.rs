@@ -153,7 +153,7 @@ pub fn world(seed: u64, plan: Plan) -> World {
     let reserve_min = RESERVE_MIN * volume.volume().node_blocks();
     let run =
         Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor, reserve_min };
-    world.set_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
+    world.add_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
     world.add_checker(VolumeChecker::new(volume));
     world

@@ -8,15 +8,15 @@ use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, E
 use crate::check::feed::{self, FeedChecker};
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
-use crate::cluster::volume::{BLOCKS, formatted, formatted_as};
+use crate::cluster::volume::{BLOCKS, formatted_as};
 use crate::cluster::{Builder, Cluster};
 use crate::scenario::reservations::{Keepers, host_id, reserved};
 use crate::scenario::{Scenario, features};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform;
 use crate::sim::rng::Rng;
-use crate::sim::time::{MINUTE, Time};
-use crate::sim::world::{Workload, World};
+use crate::sim::time::MINUTE;
+use crate::sim::world::World;
 use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
 use freezes::Freezes;
 use links::Links;
@@ -78,30 +78,25 @@ fn world(seed: u64) -> World {
         ))),
         _ => cluster.features(features::draw(seed)),
     };
-    populate(cluster, seed, false, None).world
+    populate(cluster, seed, false).world
 }
 
 /// The same hosts without faults.
 #[must_use]
 pub fn without_faults(seed: u64) -> World {
-    populate(Builder::new(seed), seed, true, None).world
+    populate(Builder::new(seed), seed, true).world
 }
 
 /// The same hosts without faults, with freezes at random times.
 #[must_use]
 pub fn with_freezes(seed: u64) -> World {
-    let device = formatted(SERVERS);
-    let freezes = Box::new(Freezes::new(device.1, Rng::new(seed).fork("freeze times")));
-    populate(Builder::new(seed).on(device), seed, true, Some(freezes)).world
+    let Cluster { mut world, volume, .. } = populate(Builder::new(seed), seed, true);
+    world.add_workload(Freezes::new(volume, Rng::new(seed).fork("freeze times")));
+    world
 }
 
-/// Adds the hosts, the checkers and the workloads, and `extra` beside them.
-fn populate(
-    cluster: Builder<'_>,
-    seed: u64,
-    strict: bool,
-    extra: Option<Box<dyn Workload>>,
-) -> Cluster {
+/// Adds the hosts, the checkers and the workloads.
+fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
     let recalls = !strict && Rng::new(seed).fork("space").below(2) == 0;
     let courtesy = [0, 25, 120][Rng::new(seed).fork("courtesy").below(3) as usize];
     let courtesy = Duration::from_secs(courtesy);
@@ -135,7 +130,8 @@ fn populate(
     let rng = Rng::new(seed).fork("users");
     let feed_log = Rc::new(RefCell::new(feed::Log::default()));
     let users = Users::new(mounts.iter().copied(), rng, Rc::clone(&log));
-    let users = Readers::beside(users, &mounts, Rc::clone(&feed_log));
+    world.add_workload(users);
+    world.add_workload(Readers::new(&mounts, Rc::clone(&feed_log)));
     world.add_checker(MountChecker::new(log));
     world.add_checker(CompactionChecker::default());
     world.add_checker(FeedChecker::new(feed_log));
@@ -149,54 +145,25 @@ fn populate(
     let reloading = if Rng::new(seed).fork("reloads").below(2) == 0 { &mounts[..] } else { &[] };
     let reloads = Reloads::new(reloading, limits, Rng::new(seed).fork("reload times"), reloaded);
     let applications =
-        Applications::new(&volume, mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
+        Applications::new(world, &volume, mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
-    let mut workloads =
-        Workloads::new(vec![Box::new(users), Box::new(applications), Box::new(reloads)]);
+    world.add_workload(applications);
+    world.add_workload(reloads);
     if !strict && !is_reserved && Rng::new(seed).fork("freezes").below(3) == 0 {
         let freezes = Freezes::new(volume, Rng::new(seed).fork("freeze times"));
-        workloads.members.push((Box::new(freezes), Time(0)));
+        world.add_workload(freezes);
     }
     if !strict && Rng::new(seed).fork("links").below(3) == 0 {
         let links = Links { servers: SERVERS, rng: Rng::new(seed).fork("link reports") };
-        workloads.members.push((Box::new(links), Time(0)));
+        world.add_workload(links);
     }
     if is_reserved {
         let faults = Some(Rng::new(seed).fork("reservations"));
         let keepers = Keepers::new(world, SERVERS, MOUNTS, faults);
-        workloads.members.push((Box::new(keepers), Time(0)));
+        world.add_workload(keepers);
     }
-    let mut workloads = workloads;
-    workloads.members.extend(extra.map(|extra| (extra, Time(0))));
-    match strict {
-        true => world.set_workload(workloads),
-        false => {
-            let rng = Rng::new(seed).fork("vanishing");
-            world.set_workload(CompactionCrashes::beside(workloads, rng));
-        }
+    if !strict {
+        world.add_workload(CompactionCrashes::new(Rng::new(seed).fork("vanishing")));
     }
     cluster
-}
-
-/// Several workloads on one world.
-struct Workloads {
-    members: Vec<(Box<dyn Workload>, Time)>,
-}
-
-impl Workloads {
-    fn new(members: Vec<Box<dyn Workload>>) -> Workloads {
-        Workloads { members: members.into_iter().map(|member| (member, Time(0))).collect() }
-    }
-}
-
-impl Workload for Workloads {
-    fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        let now = world.now();
-        let due = self.members.iter_mut().filter(|(_, at)| *at <= now);
-        for (member, at) in due {
-            *at = member.tick(world).map_or(Time(u64::MAX), |after| now.plus(after));
-        }
-        let next = self.members.iter().map(|(_, at)| *at).min()?;
-        Some(next.since(now))
-    }
 }

@@ -84,7 +84,7 @@ pub fn run(seed: u64, end: End) -> Result<FailoverTimes, Violation> {
     let mut world = Builder::new(seed).servers(SERVERS).mounts(MOUNTS).boot_ids().build().world;
     let log = Rc::new(RefCell::new(Log::default()));
     let users = mounts().map(User::new).collect();
-    world.set_workload(Users { users, log: Rc::clone(&log) });
+    world.add_workload(Users { users, log: Rc::clone(&log) });
     wait_until(&mut world, "all work", |world| {
         leader(world).is_some() && log.borrow().last.len() == usize::from(MOUNTS)
     })?;

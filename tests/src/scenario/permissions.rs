@@ -48,9 +48,15 @@ fn world(seed: u64) -> World {
     };
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
-    let applications =
-        Applications::new(&volume, hosts.into_iter(), rng, Disruptions::SIGNALS, seen.clone());
-    world.set_workload(applications.with_users(&visibilities));
+    let applications = Applications::new(
+        &mut world,
+        &volume,
+        hosts.into_iter(),
+        rng,
+        Disruptions::SIGNALS,
+        seen.clone(),
+    );
+    world.add_workload(applications.with_users(&visibilities));
     world.add_checker(Linearizable::new(seen, true));
     world
 }

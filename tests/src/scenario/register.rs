@@ -83,7 +83,7 @@ fn populate(cluster: Builder<'_>, seed: u64) -> World {
         watching.chain([User::new(*host, None)])
     });
     let rng = Rng::new(seed).fork("users");
-    world.set_workload(Users { users: users.collect(), rng, log: Rc::clone(&log) });
+    world.add_workload(Users { users: users.collect(), rng, log: Rc::clone(&log) });
     world.add_checker(Registers {
         log,
         evictions: BTreeMap::new(),

@@ -132,6 +132,10 @@ pub struct Platform {
     reply_ttl: BTreeMap<u64, ReplyTtl>,
     /// Pending kernel cache invalidations.
     pub invalidations: VecDeque<Invalidation>,
+    /// The kernel must drop its clean pages. The front end resets this.
+    pub has_stale_pages: bool,
+    /// The mount has taken over from another process. The front end resets this.
+    pub is_reloaded: bool,
     actions: VecDeque<Action<'static>>,
     write_behind: WriteBehind,
     /// The scripted fault of file data writes.
@@ -192,6 +196,8 @@ impl Platform {
             done: BTreeMap::new(),
             reply_ttl: BTreeMap::new(),
             invalidations: VecDeque::new(),
+            has_stale_pages: false,
+            is_reloaded: false,
             actions: VecDeque::new(),
             write_behind: WriteBehind::default(),
             write_fault: None,
@@ -433,6 +439,7 @@ impl Platform {
             }
         }
         self.take_invalidations();
+        self.has_stale_pages |= self.mount.poll_stale_pages();
         any
     }
 

@@ -54,7 +54,7 @@ enum WorldEvent {
     Repair { host: HostId, boots: u32 },
     Reconnect { host: HostId },
     FaultTick,
-    Workload,
+    Workload(usize),
 }
 
 #[derive(Debug, Hash)]
@@ -112,7 +112,8 @@ pub struct World {
     copy: Option<(BlockNo, u64)>,
     plans_ever: u64,
     checkers: Vec<Box<dyn Checker>>,
-    workload: Option<Box<dyn Workload>>,
+    /// Each is `None` during its tick.
+    workloads: Vec<Option<Box<dyn Workload>>>,
     violation: Option<Violation>,
     settle_turns_max: u64,
     stats: WorldStats,
@@ -149,7 +150,7 @@ impl World {
             copy: None,
             plans_ever: 0,
             checkers: Vec::new(),
-            workload: None,
+            workloads: Vec::new(),
             violation: None,
             settle_turns_max: SETTLE_TURNS_MAX,
             stats: WorldStats::default(),
@@ -171,10 +172,10 @@ impl World {
         self.checkers.push(Box::new(checker));
     }
 
-    /// Sets the workload, which is called from now on.
-    pub fn set_workload(&mut self, workload: impl Workload + 'static) {
-        self.workload = Some(Box::new(workload));
-        self.agenda.push(self.now, WorldEvent::Workload);
+    /// Adds a workload, which is called from now on.
+    pub fn add_workload(&mut self, workload: impl Workload + 'static) {
+        self.agenda.push(self.now, WorldEvent::Workload(self.workloads.len()));
+        self.workloads.push(Some(Box::new(workload)));
     }
 
     /// Sets how many turns the world may take to settle.
@@ -588,12 +589,12 @@ impl World {
             }
             WorldEvent::Reconnect { host } => self.update_impaired(host),
             WorldEvent::FaultTick => self.on_fault_tick(),
-            WorldEvent::Workload => {
-                if let Some(mut workload) = self.workload.take() {
+            WorldEvent::Workload(at) => {
+                if let Some(mut workload) = self.workloads[at].take() {
                     let again = workload.tick(self);
-                    self.workload = Some(workload);
+                    self.workloads[at] = Some(workload);
                     if let Some(after) = again {
-                        self.agenda.push(self.now.plus(after), WorldEvent::Workload);
+                        self.agenda.push(self.now.plus(after), WorldEvent::Workload(at));
                     }
                 }
             }

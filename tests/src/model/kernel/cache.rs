@@ -1,29 +1,34 @@
-//! The kernel's dentry and attribute caches: TTLs and invalidation.
+//! The kernel's caches of dentries, attributes and ACLs.
 //!
 //! # Invariants
 //!
 //! * A cache hit is recorded in the history like a request. It begins and ends at once.
 //! * A local change drops the inode's cached attributes. Replies to requests sent before the change
 //!   are not cached.
+//! * Attributes are also discarded if the inode's version has changed since the request was sent,
+//!   or while a truncation is in flight. An inode that is not cached has no version, and the
+//!   replies to LINK and SETATTR are never discarded.
 //! * A removal or rename changes the inodes that its process has looked up, even if their dentries
 //!   were dropped since. In Linux, the call holds references to those dentries.
-//! * A renamed dentry keeps its expiry time.
-//! * Invalidating a directory's dentries takes its lock exclusively, as a change of names does. It
-//!   begins only after every earlier reply has been applied by its process.
+//! * A renamed dentry keeps its expiry time, and a revalidation renews it wherever it has moved.
+//! * An ACL has no TTL. It is dropped by an invalidation, before GETATTR and by a revalidation, but
+//!   not when a new name leads to the inode.
 
-use super::sema::RwMode;
-use super::{Kernel, Pid, Stage, State};
+use super::{Inode, Kernel, Pid, STALL_MAX, State};
 use crate::model::OpOutput;
-use crate::sim::platform::Platform;
 use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::Mount;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
 use outrider_core::format::Ino;
-use outrider_core::lock::client::kernel_cache::{Invalidation, cache_lifetime};
+use outrider_core::lock::LockName;
 use outrider_hal::Instant;
+use outrider_hosted::fuse::Caching;
+use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::rc::Rc;
 use std::time::Duration;
 
-/// The kernel rounds a nonzero attribute TTL up by at most this much.
+/// The kernel rounds a nonzero TTL up by at most this much.
 const TTL_ROUNDING: Duration = Duration::from_millis(8);
 
 /// A name in a directory.
@@ -33,63 +38,71 @@ pub(super) type DentryKey = (Ino, NameBuf);
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct ReplyCacheInfo {
     pub(super) ttl: ReplyTtl,
-    /// The value of the local change counter when the request was sent.
-    pub(super) changes_at_send: u64,
+    /// Its use of the page cache, if it opens or lists.
+    pub(super) caching: Option<Caching>,
+    /// When the mount wrote it.
+    pub(super) written: Instant,
+    /// The newest version that it is known to include.
+    version: u64,
+    is_never_discarded: bool,
 }
 
-#[derive(Debug, Clone, Copy)]
-struct Dentry {
+#[derive(Debug)]
+pub(super) struct Dentry {
     /// `None` for a negative dentry.
     ino: Option<Ino>,
+    pub(super) until: Cell<Instant>,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) enum Acl {
+    #[default]
+    NotCached,
+    /// This process is reading it, and caches it unless this mark is removed meanwhile.
+    Requested(Pid),
+    Cached(Vec<u8>),
+}
+
+/// What is cached of one inode.
+#[derive(Debug, Default)]
+pub(super) struct CachedInode {
+    /// The last attributes that were applied, however old.
+    pub(super) attr: Option<Attr>,
     until: Instant,
+    version: u64,
+    pub(super) acl: Acl,
+    /// The size that a truncation in flight asks for.
+    pub(super) resizing_to: Option<u64>,
 }
 
-/// An invalidation in progress.
-#[derive(Debug)]
-struct PendingInvalidation {
-    invalidation: Invalidation,
-    /// Requests whose replies have arrived but have not been applied.
-    unapplied: Vec<u64>,
-    /// Directories whose dentries remain to be invalidated.
-    dirs: Vec<Ino>,
-    /// The ticket for the lock of the last directory in `dirs`.
-    ticket: Option<u64>,
-}
-
-/// The cached dentries and attributes.
+/// The expiry times of dentries, and the versions of attributes.
 #[derive(Debug, Default)]
 pub(super) struct KernelCache {
-    now: Instant,
-    names: BTreeMap<DentryKey, Dentry>,
-    attributes: BTreeMap<Ino, (Attr, Instant)>,
-    /// The local change counter, and its value at each inode's last change.
-    changes: u64,
+    names: BTreeMap<DentryKey, Rc<Dentry>>,
+    version: u64,
+    /// The version of each inode's last local change.
     changed: BTreeMap<Ino, u64>,
-    invalidations: Vec<PendingInvalidation>,
-    /// The invalidations that were in progress when the connection was aborted.
-    failed: Vec<Invalidation>,
-    /// The last reply that each process received.
-    last_reply: BTreeMap<Pid, ReplyCacheInfo>,
 }
 
 impl KernelCache {
-    pub(super) fn changes(&self) -> u64 {
-        self.changes
+    pub(super) fn on_request(&self) -> ReplyCacheInfo {
+        ReplyCacheInfo { version: self.version, ..ReplyCacheInfo::default() }
     }
 
-    pub(super) fn set_last_reply(&mut self, pid: Pid, info: ReplyCacheInfo) {
-        self.last_reply.insert(pid, info);
+    /// The dentry of this name, if it leads to this inode.
+    pub(super) fn dentry(&self, key: &DentryKey, ino: Option<Ino>) -> Option<Rc<Dentry>> {
+        self.names.get(key).filter(|dentry| dentry.ino == ino).cloned()
     }
 
-    fn change(&mut self, ino: Ino) {
-        self.changes += 1;
-        self.changed.insert(ino, self.changes);
-        self.attributes.remove(&ino);
+    /// Expires a dentry. Returns whether there is one.
+    pub(super) fn expire(&self, key: &DentryKey) -> bool {
+        self.names.get(key).map(|dentry| dentry.until.take()).is_some()
     }
 
-    fn attributes(&self, ino: Ino) -> Option<Attr> {
-        let (attr, until) = self.attributes.get(&ino)?;
-        (*until > self.now).then_some(*attr)
+    /// Drops a dentry, unless it is being revalidated. Returns whether it did.
+    pub(super) fn reclaim(&mut self, key: &DentryKey) -> bool {
+        self.names.get(key).is_some_and(|dentry| Rc::strong_count(dentry) == 1)
+            && self.names.remove(key).is_some()
     }
 
     /// Drops the negative dentries of a directory that leaves the inode cache.
@@ -97,44 +110,80 @@ impl KernelCache {
         self.names.retain(|(parent, _), _| *parent != dir);
     }
 
-    pub(super) fn is_invalidating(&self) -> bool {
-        !self.invalidations.is_empty()
+    fn is_changed_since(&self, ino: Ino, reply: &ReplyCacheInfo) -> bool {
+        self.changed.get(&ino).is_some_and(|change| *change > reply.version)
     }
 }
 
 impl State {
-    /// The cached result of a lookup, if it is valid.
-    fn cached_lookup(&self, place: &DentryKey) -> Option<Option<Attr>> {
-        let name = self.cache.names.get(place).filter(|name| name.until > self.cache.now)?;
-        if self.names.get(place).copied() != name.ino {
-            return None;
-        }
-        match name.ino {
-            Some(ino) => self.cache.attributes(ino).map(Some),
-            None => Some(None),
+    /// When a TTL of this reply ends. The mount assumes that a reply is applied soon, so one whose
+    /// host was paused meanwhile is not cached.
+    pub(super) fn expiry(&self, reply: &ReplyCacheInfo, ttl: Duration) -> Instant {
+        match ttl.is_zero() || self.now.since(reply.written) > 3 * STALL_MAX {
+            true => Instant(0),
+            false => self.now.plus(ttl + TTL_ROUNDING),
         }
     }
 
-    /// Caches the result of a process's lookup for the TTL of its reply.
-    pub(super) fn cache_name(&mut self, pid: Pid, place: &DentryKey, attr: Option<&Attr>) {
-        let ReplyCacheInfo { ttl, .. } =
-            self.cache.last_reply.get(&pid).copied().unwrap_or_default();
-        let until = self.cache.now.plus(ttl.names);
-        let name = Dentry { ino: attr.map(|attr| attr.ino), until };
-        self.cache.names.insert(place.clone(), name);
-        attr.into_iter().for_each(|attr| self.cache_attributes(pid, attr));
+    /// Caches the result of a lookup for the TTL of its reply.
+    pub(super) fn cache_name(&mut self, reply: &ReplyCacheInfo, key: DentryKey, ino: Option<Ino>) {
+        let until = self.expiry(reply, reply.ttl.names);
+        match self.cache.dentry(&key, ino) {
+            Some(dentry) => dentry.until.set(until),
+            None => {
+                drop(self.cache.names.insert(key, Rc::new(Dentry { ino, until: until.into() })));
+            }
+        }
     }
 
-    pub(super) fn cache_attributes(&mut self, pid: Pid, attr: &Attr) {
-        let cache = &mut self.cache;
-        let ReplyCacheInfo { ttl, changes_at_send } =
-            cache.last_reply.get(&pid).copied().unwrap_or_default();
-        cache.attributes.remove(&attr.ino);
-        if cache.changed.get(&attr.ino).is_none_or(|change| *change <= changes_at_send) {
-            let holds = ttl.for_attr(attr);
-            let ticks = if holds.is_zero() { Duration::ZERO } else { TTL_ROUNDING };
-            cache.attributes.insert(attr.ino, (*attr, cache.now.plus(holds + ticks)));
+    /// Applies the attributes of a reply. Returns whether they have a new `mtime`.
+    pub(super) fn cache_attributes(&mut self, reply: &ReplyCacheInfo, attr: &Attr) -> bool {
+        self.cache.version += 1;
+        let (version, is_outdated) =
+            (self.cache.version, self.cache.is_changed_since(attr.ino, reply));
+        let until = self.expiry(reply, reply.ttl.for_attr(attr));
+        let cached = &mut self.inode(attr.ino).cached;
+        let old = *cached.attr.get_or_insert(*attr);
+        let is_discarded =
+            is_outdated || cached.version > reply.version || cached.resizing_to.is_some();
+        if is_discarded && !reply.is_never_discarded {
+            return false;
         }
+        (cached.attr, cached.version) = (Some(*attr), version);
+        cached.until = if is_outdated { Instant(0) } else { until };
+        old.mtime != attr.mtime
+    }
+
+    /// Invalidates the attributes and the ACL of an inode. Returns whether it is cached.
+    pub(super) fn invalidate(&mut self, ino: Ino) -> bool {
+        let Some(Inode { cached, .. }) = self.inodes.get_mut(&ino) else { return false };
+        self.cache.version += 1;
+        (cached.version, cached.until, cached.acl) =
+            (self.cache.version, Instant(0), Acl::NotCached);
+        true
+    }
+
+    /// Checks that the mount's locks cover everything that the kernel would use.
+    pub(super) fn check_caches(&self, now: Instant, mount: &Mount<'_>) -> Result<(), String> {
+        for (key, dentry) in self.cache.names.iter().filter(|(_, it)| it.until.get() > now) {
+            if !mount.lock_mode(key.0).reads() && self.names.get(key).copied() == dentry.ino {
+                return Err(format!("the entry {key:?} is cached without its lock"));
+            }
+        }
+        for (ino, Inode { cached, listing, .. }) in &self.inodes {
+            if cached.until > now && !mount.lock_mode(*ino).reads() {
+                return Err(format!("attributes of {ino:?} are cached without their lock"));
+            }
+            if matches!(cached.acl, Acl::Cached(_)) && !mount.lock_mode(*ino).reads() {
+                return Err(format!("the ACL of {ino:?} is cached without its lock"));
+            }
+            if listing.is_usable()
+                && !mount.locks().any(|it| it.name == LockName::inode(*ino) && it.mode.reads())
+            {
+                return Err(format!("the listing of {ino:?} is cached without its lock"));
+            }
+        }
+        self.pages.check(mount)
     }
 
     /// Updates cached dentries after a request changed names. The calling process caches the reply
@@ -164,13 +213,11 @@ impl State {
         names.extend(other.filter(|_| exchange).map(|name| (from.clone(), name)));
     }
 
-    /// Drops the cached attributes and dentries that a completed request may have changed.
-    pub(super) fn note_changes(
-        &mut self,
-        op: &Op,
-        children: &[Ino],
-        result: &Result<OpOutput, OpError>,
-    ) {
+    /// Drops what a completed request may have changed.
+    pub(super) fn note_changes(&mut self, id: u64, result: &Result<OpOutput, OpError>) {
+        let request = &self.requests[&id];
+        let (op, children, mut reply) =
+            (&request.call.op.clone(), request.children.clone(), request.cache_info);
         let changed = match op {
             Op::Write { ino, .. }
             | Op::Fallocate { ino, .. }
@@ -195,136 +242,65 @@ impl State {
             Op::Rename { dir, to_dir, .. } => [Some(*dir), Some(*to_dir)],
             _ => [None; 2],
         };
-        changed.iter().flatten().chain(children).for_each(|ino| self.cache.change(*ino));
+        self.cache.version += 1;
+        if let Op::Setattr { ino, .. } | Op::Link { ino, .. } = op {
+            // The reply includes its own change.
+            reply.is_never_discarded = true;
+            if !self.cache.is_changed_since(*ino, &reply) {
+                reply.version = self.cache.version;
+            }
+            self.requests.entry(id).and_modify(|request| request.cache_info = reply);
+        }
+        for ino in changed.into_iter().flatten().chain(children) {
+            self.cache.changed.insert(ino, self.cache.version);
+            self.inodes.entry(ino).and_modify(|inode| inode.cached.until = Instant(0));
+        }
+        if let Op::Setattr { ino, .. } | Op::Setxattr { ino, .. } | Op::Removexattr { ino, .. } = op
+        {
+            self.inodes.entry(*ino).and_modify(|inode| inode.cached.acl = Acl::NotCached);
+        }
         if result.is_ok() {
             self.change_names(op);
-        }
-    }
-
-    /// Advances the pending invalidations.
-    pub(super) fn drive_invalidations(&mut self, platform: &mut Platform, now: Instant) {
-        while let Some(invalidation) = platform.invalidations.pop_front() {
-            let is_applied = |stage: &Stage| !matches!(stage, Stage::Answered(_));
-            let unapplied = self.requests.iter().filter(|(_, request)| !is_applied(&request.stage));
-            let unapplied = unapplied.map(|(id, _)| *id).collect();
-            self.cache.invalidations.push(PendingInvalidation {
-                invalidation,
-                unapplied,
-                dirs: Vec::new(),
-                ticket: None,
-            });
-        }
-        for mut pending in std::mem::take(&mut self.cache.invalidations) {
-            if self.try_invalidate(&mut pending) {
-                platform.mount.invalidated(now, &pending.invalidation);
-                continue;
-            }
-            if pending.invalidation.includes_entries && pending.unapplied.is_empty() {
-                platform.mount.replies_applied(now, &pending.invalidation);
-            }
-            self.cache.invalidations.push(pending);
-        }
-    }
-
-    /// Makes all invalidations fail, because the connection was aborted.
-    pub(super) fn cancel_invalidations(&mut self) {
-        for PendingInvalidation { invalidation, dirs, ticket, .. } in
-            std::mem::take(&mut self.cache.invalidations)
-        {
-            self.cache.failed.push(invalidation);
-            if let (Some(dir), Some(ticket)) = (dirs.last(), ticket) {
-                self.inode(*dir).sema.cancel(ticket);
+            for dir in op.changed_dirs().into_iter().flatten() {
+                self.inodes.entry(dir).and_modify(|inode| inode.listing.note_change());
             }
         }
-    }
-
-    /// Completes the invalidations of an aborted connection once every TTL has expired, as a mount
-    /// does when its notifications fail.
-    pub(super) fn end_failed_invalidations(&mut self, platform: &mut Platform, now: Instant) {
-        if now >= self.cache.now.plus(cache_lifetime(platform.mount.config().timing.lease)) {
-            self.cache.failed.extend(platform.invalidations.drain(..));
-            self.cache.failed.drain(..).for_each(|it| platform.mount.invalidated(now, &it));
-        }
-    }
-
-    /// Whether an invalidation has failed, and is not complete.
-    pub(super) fn has_failed_invalidations(&self) -> bool {
-        !self.cache.failed.is_empty()
-    }
-
-    fn dirs_under(&self, invalidation: &Invalidation) -> Vec<Ino> {
-        let mut dirs: Vec<Ino> = self.cache.names.keys().map(|(dir, _)| *dir).collect();
-        dirs.dedup();
-        dirs.retain(|dir| invalidation.covers(*dir) && (*dir == ROOT || self.has_inode(*dir)));
-        dirs
-    }
-
-    fn has_inode(&self, ino: Ino) -> bool {
-        self.inodes.contains_key(&ino)
-    }
-
-    /// Invalidates as much as possible without blocking. Returns whether the invalidation is
-    /// complete.
-    fn try_invalidate(&mut self, pending: &mut PendingInvalidation) -> bool {
-        pending.unapplied.retain(|id| self.requests.contains_key(id));
-        if !pending.unapplied.is_empty() {
-            return false;
-        }
-        if pending.ticket.is_none() && pending.invalidation.includes_entries {
-            pending.dirs = self.dirs_under(&pending.invalidation);
-        }
-        while let Some(dir) = pending.dirs.last().copied() {
-            let ticket = pending.ticket.unwrap_or_else(|| {
-                self.ids += 1;
-                let ticket = self.ids;
-                self.inode(dir).sema.enqueue(ticket, RwMode::Exclusive);
-                ticket
-            });
-            pending.ticket = Some(ticket);
-            if !self.inode(dir).sema.try_acquire(ticket) {
-                return false;
-            }
-            self.cache.names.retain(|(at, _), _| *at != dir);
-            self.inode(dir).sema.release(RwMode::Exclusive);
-            self.progress.note();
-            pending.ticket = None;
-            pending.dirs.pop();
-        }
-        self.cache.attributes.retain(|ino, _| !pending.invalidation.covers(*ino));
-        true
     }
 }
 
 impl Kernel {
-    /// Sets the kernel's clock.
-    pub fn set_clock(&self, now: Instant) {
-        self.0.borrow_mut().cache.now = now;
-    }
-
-    /// Serves a lookup from the cache, if the dentry and the attributes are valid.
+    /// Serves a lookup from the cache, if the dentry is valid. In a round the attributes must be
+    /// valid too, because the history has them.
     pub(super) fn lookup_cached(
         &self,
         round: Option<u32>,
-        place: &DentryKey,
+        key: &DentryKey,
     ) -> Option<Option<Attr>> {
-        let found = self.0.borrow().cached_lookup(place)?;
+        let state = self.0.borrow();
+        let ino = state.names.get(key).copied();
+        state.cache.dentry(key, ino).filter(|dentry| dentry.until.get() > state.now)?;
+        let found = match ino.map(|ino| &state.inodes[&ino].cached) {
+            Some(it) => Some(it.attr.filter(|_| round.is_none() || it.until > state.now)?),
+            None => None,
+        };
+        drop(state);
         let result = found.map(|attr| Reply::Entry(attr).into()).ok_or(OpError::NotFound);
-        let (dir, name) = place.clone();
-        let round = round.filter(|_| dir != ROOT);
-        self.record_cache_hit(round, &Op::Lookup { dir, name }, &result);
+        let (dir, name) = key.clone();
+        self.record_cache_hit(round.filter(|_| dir != ROOT), &Op::Lookup { dir, name }, &result);
         Some(found)
     }
 
     /// Serves a getattr from the cache, if the attributes are valid.
     pub(super) fn getattr_cached(&self, round: Option<u32>, ino: Ino) -> Option<Attr> {
-        let attr = self.0.borrow().cache.attributes(ino)?;
+        let is_valid = |inode: &&Inode| inode.cached.until > self.now();
+        let attr = self.0.borrow().inodes.get(&ino).filter(is_valid)?.cached.attr?;
         self.record_cache_hit(round, &Op::Getattr { ino }, &Ok(Reply::Attr(attr).into()));
         Some(attr)
     }
 
     fn record_cache_hit(&self, round: Option<u32>, op: &Op, result: &Result<OpOutput, OpError>) {
         let state = &mut *self.0.borrow_mut();
-        state.counts.cache_hits += 1;
+        state.counts.borrow_mut().cache_hits += 1;
         let mut history = state.history.borrow_mut();
         let now = history.time();
         let ticket =

@@ -12,23 +12,37 @@
 //!
 //! Symlinks inside a path are not followed.
 
+mod attributes;
+mod directories;
 mod permissions;
 
+pub use directories::OpenDir;
+
+use super::cache::{Acl, ReplyCacheInfo};
+use super::pages::page_bytes;
 use super::sema::RwMode;
 use super::threads::until;
 use super::{Failure, IO_BYTES, Kernel, LockGuard, Pid, Pin, Signal};
 use crate::model::{OpOutput, User};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
-    Attr, EntryReader, FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow,
-    RenameMode, Reply, SetAttr, WriteAt,
+    Attr, FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, RenameMode,
+    Reply, WriteAt,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
+use outrider_hosted::fuse::Caching;
 use permissions::{READ, SEARCH, WRITE};
+use std::cell::RefMut;
 
 /// A path: its components from the root.
 pub type Path = Vec<NameBuf>;
+
+/// Parses a path whose names are separated by slashes.
+#[must_use]
+pub fn path(text: &str) -> Path {
+    text.split('/').map(crate::model::name).collect()
+}
 
 type Result<T> = std::result::Result<T, Failure>;
 
@@ -43,6 +57,8 @@ pub struct OpenFlags {
     pub truncate: bool,
     /// `O_APPEND`.
     pub append: bool,
+    /// The access mode, unless it is `O_RDWR`.
+    pub access: Option<OpenAccess>,
 }
 
 /// An open file.
@@ -51,6 +67,14 @@ pub struct File {
     pin: Pin,
     handle: Handle,
     append: bool,
+}
+
+impl File {
+    /// The page at this offset, for a fault.
+    #[must_use]
+    pub fn page(&self, at: u64) -> (Ino, Handle, u64) {
+        (self.pin.ino, self.handle, at)
+    }
 }
 
 /// A process, or a thread of one: it makes one call at a time.
@@ -98,20 +122,35 @@ impl Process {
         &self.user
     }
 
-    /// Changes whether the call is being repeated (`LOOKUP_REVAL`).
-    fn set_retrying(&self, retrying: bool) {
-        let mut state = self.kernel.0.borrow_mut();
-        state.processes.entry(self.pid).and_modify(|process| process.retrying = retrying);
-    }
-
-    fn is_retrying(&self) -> bool {
-        self.kernel.0.borrow().processes.get(&self.pid).is_some_and(|process| process.retrying)
-    }
-
     /// The mount's kernel.
     #[must_use]
     pub fn kernel(&self) -> &Kernel {
         &self.kernel
+    }
+
+    /// Its id.
+    #[must_use]
+    pub fn pid(&self) -> Pid {
+        self.pid
+    }
+
+    fn state(&self) -> RefMut<'_, super::ProcessState> {
+        RefMut::map(self.kernel.0.borrow_mut(), |state| {
+            state.processes.entry(self.pid).or_default()
+        })
+    }
+
+    /// Sets whether `/proc` would show it with a locked file open.
+    pub fn set_has_lock_file(&self, has_one: bool) {
+        self.state().has_lock_file = has_one;
+    }
+
+    /// Waits for something outside the mount, where `/proc` can show that.
+    pub async fn idle<T>(&self, wait: impl Future<Output = T>) -> T {
+        self.state().is_idle = true;
+        let output = wait.await;
+        self.state().is_idle = false;
+        output
     }
 
     /// The process ends; its files are closed.
@@ -149,10 +188,10 @@ impl Process {
     /// Waits for a while.
     pub async fn sleep(&self, ticks: u64) {
         let end = self.kernel.0.borrow().ticks + ticks;
-        until(|| {
+        self.idle(until(|| {
             let state = self.kernel.0.borrow();
             (state.ticks >= end || state.aborted).then_some(())
-        })
+        }))
         .await;
     }
 
@@ -174,14 +213,30 @@ impl Process {
 
     async fn request_with(&self, op: Op, data: Vec<u8>) -> Result<OpOutput> {
         let id = self.send(op, data)?;
-        self.kernel.answer(self.pid, id).await
+        self.answer(id).await
     }
 
     /// Requests a removal or a rename, which changes these `children` of its directories.
     async fn request_on(&self, op: Op, children: Vec<Ino>) -> Result<OpOutput> {
         let id = self.send(op, Vec::new())?;
         self.kernel.0.borrow_mut().requests.entry(id).and_modify(|sent| sent.children = children);
-        self.kernel.answer(self.pid, id).await
+        self.answer(id).await
+    }
+
+    /// Waits for a reply, and until the thread runs again.
+    async fn answer(&self, id: u64) -> Result<OpOutput> {
+        let result = self.kernel.answer(self.pid, id).await;
+        self.kernel.preempt().await;
+        result
+    }
+
+    fn last_reply(&self) -> ReplyCacheInfo {
+        self.state().last_reply
+    }
+
+    /// Resolves a name in a directory that is in use.
+    pub async fn lookup_in(&self, dir: &Pin, name: &NameBuf) -> Result<Option<Ino>> {
+        Ok(self.lookup(dir, name, false).await?.map(|(pin, _)| pin.ino))
     }
 
     async fn lock(&self, pin: &Pin, hold: RwMode) -> LockGuard {
@@ -193,17 +248,21 @@ impl Process {
         let key = (dir.ino, name.clone());
         let op = Op::Lookup { dir: dir.ino, name: name.clone() };
         let mut held = None;
+        let is_retrying = self.state().retrying;
         loop {
-            if !self.is_retrying()
-                && let Some(found) = self.kernel.lookup_cached(self.round(), &key)
-            {
+            if !is_retrying && let Some(found) = self.kernel.lookup_cached(self.round(), &key) {
                 return Ok(found.map(|attr| (self.kernel.pin(attr.ino), attr)));
             }
             let known = self.kernel.0.borrow().names.get(&key).copied();
             if let Some(ino) = known {
                 let pin = self.kernel.pin(ino);
+                let dentry = self.kernel.0.borrow().cache.dentry(&key, known);
                 if let Some(attr) = self.revalidate(&pin, op.clone()).await? {
-                    self.kernel.0.borrow_mut().cache_name(self.pid, &key, Some(&attr));
+                    let reply = self.last_reply();
+                    self.cached(&pin).acl = Acl::NotCached;
+                    self.apply(&reply, &attr).await;
+                    let until = self.kernel.0.borrow().expiry(&reply, reply.ttl.names);
+                    dentry.into_iter().for_each(|dentry| dentry.until.set(until));
                     return Ok(Some((pin, attr)));
                 }
                 // Drop the dentry only if it still refers to that inode.
@@ -224,18 +283,19 @@ impl Process {
             }
             self.kernel.0.borrow_mut().in_lookup.insert(key.clone());
             let found = self.request(op).await;
-            let mut state = self.kernel.0.borrow_mut();
-            state.in_lookup.remove(&key);
-            state.progress.note();
-            drop(state);
-            return match found {
-                Ok(done) => self.instantiate(dir, name, &entry(&done)).map(Some),
+            let reply = self.last_reply();
+            let found = match found {
+                Ok(done) => self.instantiate(dir, name, &entry(&done), reply).await.map(Some),
                 Err(Failure::Op(OpError::NotFound)) => {
-                    self.kernel.0.borrow_mut().cache_name(self.pid, &key, None);
+                    self.kernel.0.borrow_mut().cache_name(&reply, key.clone(), None);
                     Ok(None)
                 }
                 Err(failure) => Err(failure),
             };
+            let mut state = self.kernel.0.borrow_mut();
+            state.in_lookup.remove(&key);
+            state.progress.note();
+            return found;
         }
     }
 
@@ -262,7 +322,15 @@ impl Process {
     }
 
     /// Instantiates a dentry from a reply, and counts the lookup.
-    fn instantiate(&self, dir: &Pin, name: &NameBuf, attr: &Attr) -> Result<(Pin, Attr)> {
+    async fn instantiate(
+        &self,
+        dir: &Pin,
+        name: &NameBuf,
+        attr: &Attr,
+        reply: ReplyCacheInfo,
+    ) -> Result<(Pin, Attr)> {
+        let pin = self.kernel.pin(attr.ino);
+        self.apply(&reply, attr).await;
         let mut state = self.kernel.0.borrow_mut();
         state.count_lookup(attr);
         if attr.kind == FileKind::Directory {
@@ -272,9 +340,8 @@ impl Process {
             state.drop_name(dir.ino, name);
             state.add_name(dir.ino, name, attr.ino, attr.kind);
         }
-        state.cache_name(self.pid, &(dir.ino, name.clone()), Some(attr));
-        drop(state);
-        Ok((self.kernel.pin(attr.ino), *attr))
+        state.cache_name(&reply, (dir.ino, name.clone()), Some(attr.ino));
+        Ok((pin, *attr))
     }
 
     async fn walk(&self, path: &[NameBuf]) -> Result<(Pin, FileKind)> {
@@ -295,7 +362,13 @@ impl Process {
     async fn parent<'p>(&self, path: &'p Path) -> Result<(Pin, &'p NameBuf)> {
         let (name, directories) = path.split_last().expect("a path has names");
         match self.walk(directories).await? {
-            (dir, FileKind::Directory) => self.may(&dir, SEARCH).await.map(|()| (dir, name)),
+            (dir, FileKind::Directory) => {
+                // Linux does this for root too. After ESTALE the mount relies on that.
+                if self.state().retrying {
+                    self.getattr(&dir).await?;
+                }
+                self.may(&dir, SEARCH).await.map(|()| (dir, name))
+            }
             _ => failed(OpError::NotDirectory),
         }
     }
@@ -303,9 +376,9 @@ impl Process {
     async fn retried<T>(&self, call: impl AsyncFn() -> Result<T>) -> Result<T> {
         match call().await {
             Err(Failure::Op(OpError::Stale)) => {
-                self.set_retrying(true);
+                self.state().retrying = true;
                 let result = call().await;
-                self.set_retrying(false);
+                self.state().retrying = false;
                 result
             }
             result => result,
@@ -338,7 +411,7 @@ impl Process {
         }
         self.may_create(&dir).await?;
         let done = self.request_with(op(dir.ino, name.clone()), data.to_vec()).await?;
-        self.instantiate(&dir, name, &entry(&done)).map(|(_, attr)| attr)
+        self.instantiate(&dir, name, &entry(&done), self.last_reply()).await.map(|(_, attr)| attr)
     }
 
     /// Creates a hard link.
@@ -357,7 +430,7 @@ impl Process {
             let _inode = self.lock(&pin, RwMode::Exclusive).await;
             let op = Op::Link { ino: pin.ino, dir: dir.ino, name: name.clone() };
             let done = self.request(op).await?;
-            self.instantiate(&dir, name, &entry(&done)).map(|_| ())
+            self.instantiate(&dir, name, &entry(&done), self.last_reply()).await.map(|_| ())
         })
         .await
     }
@@ -407,7 +480,7 @@ impl Process {
         let Reply::Created(attr, handle) = self.request(op).await?.reply else {
             panic!("not created");
         };
-        let (pin, _) = self.instantiate(dir, name, &attr)?;
+        let (pin, _) = self.instantiate(dir, name, &attr, self.last_reply()).await?;
         Ok(File { pin, handle, append: flags.append })
     }
 
@@ -415,6 +488,9 @@ impl Process {
         self.may(&pin, READ | WRITE).await?;
         let done = self.request(Op::Open { ino: pin.ino, how: how(flags) }).await?;
         let Reply::Opened(handle) = done.reply else { panic!("not opened") };
+        if !keeps_pages(self.last_reply()) {
+            self.kernel.drop_pages(self.pid, pin.ino, 0..u64::MAX).await;
+        }
         Ok(File { pin, handle, append: flags.append })
     }
 
@@ -472,6 +548,8 @@ impl Process {
     pub async fn write(&self, file: &File, at: u64, data: &[u8]) -> Result<usize> {
         let (ino, handle) = (file.pin.ino, file.handle);
         let _held = self.lock(&file.pin, RwMode::Exclusive).await;
+        self.kernel.drop_pages(self.pid, ino, at - at % page_bytes()..at + data.len() as u64).await;
+        self.kernel.preempt().await;
         let mut written = 0;
         for piece in data.chunks(IO_BYTES as usize) {
             let at = if file.append { WriteAt::End } else { WriteAt::Offset(at + written as u64) };
@@ -504,14 +582,6 @@ impl Process {
         self.request(Op::Fsync { ino, handle, data_only: false }).await.map(|_| ())
     }
 
-    /// Truncates or extends an open file.
-    pub async fn ftruncate(&self, file: &File, size: u64) -> Result<()> {
-        let _held = self.lock(&file.pin, RwMode::Exclusive).await;
-        let set = SetAttr { size: Some(size), ..SetAttr::default() };
-        let op = Op::Setattr { ino: file.pin.ino, handle: Some(file.handle), set };
-        self.request(op).await.map(|_| ())
-    }
-
     /// Preallocates, punches or zeroes a range of an open file.
     pub async fn fallocate(
         &self,
@@ -523,63 +593,6 @@ impl Process {
         let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         let (ino, handle) = (file.pin.ino, file.handle);
         self.request(Op::Fallocate { ino, handle, at, len, mode }).await.map(|_| ())
-    }
-
-    /// An open file's attributes.
-    pub async fn fstat(&self, file: &File) -> Result<()> {
-        self.getattr(&file.pin).await.map(drop)
-    }
-
-    pub(super) async fn getattr(&self, pin: &Pin) -> Result<Attr> {
-        if let Some(attr) = self.kernel.getattr_cached(self.round(), pin.ino) {
-            return Ok(attr);
-        }
-        let Reply::Attr(attr) = self.request(Op::Getattr { ino: pin.ino }).await?.reply else {
-            panic!("no attributes");
-        };
-        self.kernel.0.borrow_mut().cache_attributes(self.pid, &attr);
-        Ok(attr)
-    }
-
-    /// Attributes.
-    pub async fn stat(&self, path: &Path) -> Result<()> {
-        self.retried(async || {
-            let (pin, _) = self.walk(path).await?;
-            self.getattr(&pin).await.map(drop)
-        })
-        .await
-    }
-
-    /// Changes permissions.
-    pub async fn chmod(&self, path: &Path, permissions: u16) -> Result<()> {
-        self.setattr(path, SetAttr { permissions: Some(permissions), ..SetAttr::default() }).await
-    }
-
-    /// Changes attributes. Whether the caller owns the inode is left to the mount, as it is by a
-    /// kernel whose cached owner is out of date.
-    pub async fn setattr(&self, path: &Path, set: SetAttr) -> Result<()> {
-        self.retried(async || {
-            let (pin, _) = self.walk(path).await?;
-            let _held = self.lock(&pin, RwMode::Exclusive).await;
-            self.request(Op::Setattr { ino: pin.ino, handle: None, set }).await.map(|_| ())
-        })
-        .await
-    }
-
-    /// Reads or changes extended attributes. Only a change takes the inode's lock.
-    pub async fn xattr(&self, path: &Path, op: impl Fn(Ino) -> Op, value: &[u8]) -> Result<()> {
-        self.retried(async || {
-            let (pin, _) = self.walk(path).await?;
-            let op = op(pin.ino);
-            let _held = match op {
-                Op::Setxattr { .. } | Op::Removexattr { .. } => {
-                    Some(self.lock(&pin, RwMode::Exclusive).await)
-                }
-                _ => None,
-            };
-            self.request_with(op, value.to_vec()).await.map(|_| ())
-        })
-        .await
     }
 
     /// A symlink's target.
@@ -716,52 +729,16 @@ impl Process {
         }
         held
     }
+}
 
-    /// Lists a directory.
-    pub async fn list(&self, path: &Path) -> Result<usize> {
-        self.retried(async || {
-            let (dir, kind) = self.walk(path).await?;
-            if kind != FileKind::Directory {
-                return failed(OpError::NotDirectory);
-            }
-            self.may(&dir, READ).await?;
-            let Reply::Opened(handle) = self.request(Op::Opendir { ino: dir.ino }).await?.reply
-            else {
-                panic!("not opened");
-            };
-            let listed = self.list_open(&dir, handle).await;
-            self.release(Op::Releasedir { ino: dir.ino, handle });
-            listed
-        })
-        .await
-    }
-
-    async fn list_open(&self, dir: &Pin, handle: Handle) -> Result<usize> {
-        let (mut from, mut count) = (0, 0);
-        loop {
-            let _held = self.lock(dir, RwMode::Shared).await;
-            let op = Op::Readdir { ino: dir.ino, handle, from, plus: true, rewound: false };
-            let list = self.request(op).await?.data;
-            let Some(last) = EntryReader::new(&list).last() else { return Ok(count) };
-            from = last.next;
-            for listed in EntryReader::new(&list).filter(|at| !matches!(at.name, b"." | b"..")) {
-                count += 1;
-                let name = NameBuf::parse(listed.name).expect("listed names are valid");
-                let attr = listed.attr.expect("readdirplus returns attributes");
-                if self.kernel.0.borrow().in_lookup.contains(&(dir.ino, name.clone())) {
-                    self.kernel.0.borrow_mut().forgets.push_back((attr.ino, 1));
-                } else {
-                    // An entry that has moved meanwhile is not cached.
-                    let _ = self.instantiate(dir, &name, &attr);
-                }
-            }
-        }
-    }
+/// Whether the reply to an open lets the kernel keep the inode's pages.
+fn keeps_pages(reply: ReplyCacheInfo) -> bool {
+    matches!(reply.caching, Some(Caching::Bypass | Caching::ReadThrough))
 }
 
 fn how(flags: OpenFlags) -> OpenHow {
     OpenHow {
-        access: OpenAccess::ReadWrite,
+        access: flags.access.unwrap_or(OpenAccess::ReadWrite),
         truncate: flags.truncate,
         clear_setid: false,
         nonblocking: false,

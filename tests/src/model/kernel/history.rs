@@ -180,6 +180,13 @@ impl History {
         Some(ticket)
     }
 
+    /// Records that the mount's front end has changed the flags of an operation.
+    pub fn amend(&mut self, ticket: Ticket, op: &Op) {
+        if let Some(round) = self.rounds.get_mut(&ticket.round) {
+            round.operations[ticket.at].op = op.clone();
+        }
+    }
+
     /// Ends an operation, with its result if that is known.
     pub fn end(&mut self, ticket: Ticket, result: Option<&Result<OpOutput, OpError>>) {
         let ended = self.moment();

@@ -1,11 +1,12 @@
 //! Tests of the kernel model, on a model mount whose replies the test schedules. Every
 //! call must complete under any interleaving, and leave no outdated attributes in the cache.
 
-use super::calls::{OpenFlags, Path, Process};
+use super::calls::{OpenFlags, Path, Process, path};
 use super::history::History;
 use super::instance::MountInstance;
 use super::threads::Threads;
 use super::{Failure, Kernel, Pid, Request, Stage};
+use crate::model::kernel::Behaviour;
 use crate::model::{Model, ModelRequest, OpOutput, ROOT, User};
 use crate::sim::platform::REQUEST_BUFFER_BYTES;
 use crate::sim::rng::{Chance, Rng};
@@ -13,17 +14,12 @@ use crate::sim::trace::HostId;
 use outrider_core::client::op::{NameBuf, NewMode, Op, OpError, RenameMode, Reply};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
+use outrider_hal::Instant;
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
 const NOW: Time = Time { sec: 1, nsec: 0 };
-
-/// Parses a slash-separated path.
-fn path(text: &str) -> Path {
-    let names = text.split('/').map(|name| NameBuf::parse(name.as_bytes()).unwrap());
-    names.collect()
-}
 
 struct Fixture {
     kernel: Kernel,
@@ -37,7 +33,13 @@ impl Fixture {
         let history = Rc::new(RefCell::new(History::default()));
         let instance = MountInstance { host: HostId(0), number: 1 };
         Fixture {
-            kernel: Kernel::new(instance, history, Rng::new(seed)),
+            kernel: Kernel::new(
+                instance,
+                history,
+                Rc::default(),
+                Behaviour { reclaim: Chance(20_000), ..Behaviour::default() },
+                Rng::new(seed),
+            ),
             threads: Threads::default(),
             model: Model::new(0o755, NOW),
             pids: 0,
@@ -55,7 +57,7 @@ impl Fixture {
     }
 
     fn run(&mut self) {
-        self.kernel.tick();
+        self.kernel.tick(Instant(0));
         self.threads.run(&self.kernel.progress());
     }
 
@@ -293,7 +295,7 @@ async fn make_calls(process: Process, mut rng: Rng) {
             8..12 => process.rename(&from, &to, RenameMode::Replace).await,
             12..15 => process.rename(&from, &to, RenameMode::Exchange).await,
             15 => process.stat(&from).await,
-            16..18 => process.list(&from).await.map(|_| ()),
+            16..18 => process.list(&from).await,
             _ => create(&process, &from).await,
         };
     }

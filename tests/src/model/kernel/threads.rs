@@ -19,6 +19,14 @@ impl Progress {
     pub fn note(&self) {
         self.0.set(self.0.get() + 1);
     }
+
+    /// Repeats `run` until it makes no progress.
+    pub fn repeat(&self, mut run: impl FnMut()) {
+        let mut before = None;
+        while before.replace(self.0.get()) != Some(self.0.get()) {
+            run();
+        }
+    }
 }
 
 /// The threads.
@@ -36,13 +44,7 @@ impl Threads {
     /// Runs all threads until each has blocked or exited.
     pub fn run(&mut self, moves: &Progress) {
         let mut context = Context::from_waker(Waker::noop());
-        loop {
-            let before = moves.0.get();
-            self.all.retain_mut(|thread| thread.as_mut().poll(&mut context).is_pending());
-            if moves.0.get() == before {
-                return;
-            }
-        }
+        moves.repeat(|| self.all.retain_mut(|it| it.as_mut().poll(&mut context).is_pending()));
     }
 
     /// Number of threads that have not exited.

@@ -1,32 +1,34 @@
 //! The threads of the coherence scenario, and the checks on their results.
 //!
-//! Each value is a counter that one thread increments. A reader must see at least the value whose
+//! Each value is a counter that one thread raises. A reader must see at least the value whose
 //! change had finished when its call began.
 
-use super::BUSY;
-use super::host::Host;
-use super::host::vfs::{Place, acl_name, page_bytes};
-use crate::model::kernel::threads::{Threads, until};
+use super::HOSTS;
+use super::files::{Files, NAME, Own};
+use super::hosts::{Boot, Thread};
+use crate::model::kernel::calls::{File, OpenFlags, path};
+use crate::model::kernel::pages::page_bytes;
+use crate::model::kernel::{Failure, Pin};
 use crate::model::name;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI};
-use outrider_core::client::fs::ROOT;
+use outrider_core::client::acl::AclKind;
 use outrider_core::client::op::{
-    Handle, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr, WriteAt,
-    XattrMode,
+    Op, OpError, OpenAccess, RenameMode, SetAttr, XattrMode, XattrNameBuf,
 };
-use outrider_core::format::Ino;
 use outrider_core::format::features::INCOMPAT_ACLS;
-use outrider_hosted::mount::coherence::Kernel;
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 const THREADS_PER_HOST: u32 = 3;
 /// Pages of the mapped file.
 const PAGES: u64 = 2;
-/// The names that come and go in each directory.
+/// Two directories, and the names that come and go in each.
+const DIRS: [&str; 2] = ["one", "two"];
 const NAMES: [&str; 2] = ["a", "b"];
+/// The directories of the files that these names lead to.
+const LINKED: [&str; 2] = ["first", "second"];
 /// Offset of the named user's id in the bytes of [`acl`].
 const ACL_USER_AT: usize = 16;
 
@@ -48,17 +50,43 @@ pub(super) struct Plan {
     pub(super) is_mount_slow: bool,
     /// One call in this many is a change.
     change_every: u64,
+    /// The thread that raises the owner and the ACL's user.
+    changer: u32,
+    /// A bit for each host that maps the file writable.
+    stores: u64,
 }
 
 impl Plan {
-    pub(super) fn draw(seed: u64, rng: &mut Rng) -> Plan {
-        let focus = FOCUSES[(seed % 4) as usize];
-        Plan { focus, is_mount_slow: seed / 4 % 2 == 1, change_every: rng.within(6..=20) }
+    pub(super) fn draw(seed: u64) -> Plan {
+        let mut rng = Rng::new(seed).fork("coherence");
+        Plan {
+            focus: FOCUSES[(seed % 4) as usize],
+            is_mount_slow: seed / 4 % 2 == 1,
+            change_every: rng.within(6..=20),
+            changer: 1 + rng.below(u64::from(HOSTS) * u64::from(THREADS_PER_HOST)) as u32,
+            stores: rng.number() | 1,
+        }
     }
 
     /// The features that its calls need.
     pub(super) fn features(&self) -> u64 {
         if matches!(self.focus, Focus::Acl) { INCOMPAT_ACLS } else { 0 }
+    }
+
+    /// What starts the threads of a host.
+    pub(super) fn programs(self, files: Files) -> impl Fn(&mut Boot) {
+        let shared =
+            Rc::new(Shared { plan: self, files, last: Cell::new(0), finished: RefCell::default() });
+        move |boot| {
+            let (first, stores) =
+                (boot.index as u32 * THREADS_PER_HOST, self.stores >> boot.index & 1 == 1);
+            for id in first + 1..=first + THREADS_PER_HOST {
+                let shared = Rc::clone(&shared);
+                boot.spawn(id, async move |thread| {
+                    Caller { thread, shared, id, stores }.run().await;
+                });
+            }
+        }
     }
 }
 
@@ -70,71 +98,21 @@ enum Counter {
     Word(u64),
 }
 
-/// The files that all hosts use. Each is in a directory of its own, and so under its own lock.
-pub(super) struct Files {
-    /// Two directories under different locks, in which names come and go.
-    dirs: [Ino; 2],
-    /// The files that these names lead to.
-    linked: [Ino; 2],
-    owned: (Place, Ino),
-    with_acl: (Place, Ino),
-    mapped: (Place, Ino),
-    finished: RefCell<BTreeMap<Counter, u32>>,
+/// What the threads of all hosts share.
+struct Shared {
+    plan: Plan,
+    files: Files,
+    /// The last value that any counter was given.
+    last: Cell<u32>,
+    /// The last finished change of each counter.
+    finished: RefCell<BTreeMap<Counter, Change>>,
 }
 
-/// Starts the threads of all hosts.
-pub(super) fn spawn(hosts: &[Rc<Host>], plan: Plan, rng: &mut Rng, threads: &mut Threads) {
-    let first = Rc::clone(&hosts[0]);
-    threads.spawn(async move {
-        let files = make_files(&first).await;
-        first.log.borrow_mut().files = Some(Rc::new(files));
-    });
-    let total = hosts.len() as u64 * u64::from(THREADS_PER_HOST);
-    let changer = 1 + rng.below(total) as u32;
-    for (index, host) in (0..).zip(hosts) {
-        // The first host always maps the file writable.
-        let stores = index == 0 || rng.below(2) == 0;
-        for id in (1..=THREADS_PER_HOST).map(|id| index * THREADS_PER_HOST + id) {
-            let (host, rng) = (Rc::clone(host), Rng::new(rng.number()));
-            threads.spawn(async move {
-                let files = until(|| host.log.borrow().files.clone()).await;
-                let is_changer = id == changer;
-                Thread { host, files, id, plan, rng, is_changer, stores }.run().await;
-            });
-        }
-    }
-}
-
-/// Sends a request whose reply the kernel does not cache.
-pub(super) async fn uncached(host: &Host, op: Op) -> Reply {
-    host.request(0, op, Vec::new()).await.0.expect("it succeeds").reply
-}
-
-async fn make_files(host: &Host) -> Files {
-    let mode = NewMode { permissions: 0o755, umask: 0 };
-    let make = async |op| match uncached(host, op).await {
-        Reply::Entry(attr) => attr.ino,
-        reply => panic!("{reply:?}"),
-    };
-    let mkdir = async |dir, text| make(Op::Mkdir { dir, name: name(text), mode }).await;
-    let in_own_dir = async |text| {
-        let (dir, node) = (mkdir(ROOT, text).await, NewNode::Regular);
-        ((dir, name("file")), make(Op::Mknod { dir, name: name("file"), mode, node }).await)
-    };
-    let files = Files {
-        dirs: [
-            mkdir(mkdir(ROOT, "one").await, "d").await,
-            mkdir(mkdir(ROOT, "two").await, "d").await,
-        ],
-        linked: [in_own_dir("first").await.1, in_own_dir("second").await.1],
-        owned: in_own_dir("owned").await,
-        with_acl: in_own_dir("acl").await,
-        mapped: in_own_dir("mapped").await,
-        finished: RefCell::default(),
-    };
-    let set = SetAttr { size: Some(PAGES * page_bytes()), ..SetAttr::default() };
-    uncached(host, Op::Setattr { ino: files.mapped.1, handle: None, set }).await;
-    files
+#[derive(Clone, Copy)]
+struct Change {
+    value: u32,
+    /// The epoch in which it began.
+    epoch: u64,
 }
 
 /// An access ACL with one named user, in the format of its extended attribute.
@@ -148,184 +126,196 @@ fn acl(user: u32) -> Vec<u8> {
         .concat()
 }
 
-fn word(bytes: &[u8], at: usize) -> u32 {
+pub(super) fn word(bytes: &[u8], at: usize) -> u32 {
     bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |word| u32::from_le_bytes(*word))
 }
 
-struct Thread {
-    host: Rc<Host>,
-    files: Rc<Files>,
+type Called = Result<(), Failure>;
+
+struct Caller {
+    thread: Thread,
+    shared: Rc<Shared>,
     id: u32,
-    plan: Plan,
-    rng: Rng,
-    /// It is the one that raises the owner and the ACL's user.
-    is_changer: bool,
     /// Its host maps the file writable.
     stores: bool,
 }
 
-/// A thread's open files.
-struct Handles {
-    dirs: [Handle; 2],
-    mapping: Handle,
-    writer: Handle,
-}
-
-impl Thread {
+impl Caller {
+    /// Makes calls. After an error it opens its files again.
     async fn run(mut self) {
-        let handles = self.open_files().await;
-        let end = self.host.now().plus(BUSY);
-        while self.host.now() < end {
-            let changes = self.rng.below(self.plan.change_every) == 0;
-            match self.plan.focus {
-                Focus::Names if changes && self.rng.below(3) == 0 => self.change_names().await,
-                Focus::Names => self.read_names(&handles).await,
-                Focus::Owner => self.use_owner(changes).await,
-                Focus::Acl => self.use_acl(changes).await,
-                Focus::Pages => self.use_pages(changes, &handles).await,
+        let log = Rc::clone(&self.thread.log);
+        while log.goes_on() {
+            let mut open = Vec::new();
+            log.ok(self.use_files(&mut open).await);
+            for file in open {
+                let Thread { kernel, process, .. } = &self.thread;
+                kernel.drop_pages(process.pid(), file.page(0).0, 0..u64::MAX).await;
+                log.ok(process.close(file).await);
             }
-            self.pause().await;
+            self.thread.pause(500 * MILLI).await;
         }
     }
 
-    async fn open_files(&self) -> Handles {
-        let open = async |op| match uncached(&self.host, op).await {
-            Reply::Opened(handle) => handle,
-            reply => panic!("{reply:?}"),
-        };
-        let file = |access| {
-            let how = OpenHow::new(access);
-            Op::Open { ino: self.files.mapped.1, how }
-        };
-        let [one, two] = self.files.dirs.map(|ino| Op::Opendir { ino });
-        Handles {
-            dirs: [open(one).await, open(two).await],
-            mapping: open(file(if self.stores { OpenAccess::ReadWrite } else { OpenAccess::Read }))
-                .await,
-            writer: open(file(OpenAccess::Write)).await,
+    async fn use_files(&mut self, open: &mut Vec<File>) -> Called {
+        let plan = self.shared.plan;
+        let _in_use =
+            ["owned", "acl"].map(|dir| self.thread.kernel.pin(self.shared.files.of(dir).ino));
+        if let Focus::Pages = plan.focus {
+            for access in [(!self.stores).then_some(OpenAccess::Read), Some(OpenAccess::Write)] {
+                let flags = OpenFlags { access, ..OpenFlags::default() };
+                open.push(self.thread.process.open(&path("mapped/file"), flags).await?);
+            }
         }
-    }
-
-    /// Between two calls a thread goes straight on, sleeps, or computes. Only sleep can be proven.
-    async fn pause(&mut self) {
-        let (is_idle, longest) = match self.rng.below(16) {
-            0 => (false, 100 * MILLI),
-            1..=7 => (false, MILLI),
-            _ => (true, 150 * MILLI),
-        };
-        self.host.idle.borrow_mut().extend(is_idle.then_some(self.id));
-        self.host.sleep(self.rng.span(MICRO, longest)).await;
-        self.host.idle.borrow_mut().remove(&self.id);
-    }
-
-    fn finished(&self, counter: Counter) -> u32 {
-        self.files.finished.borrow().get(&counter).copied().unwrap_or(0)
-    }
-
-    fn finish(&self, counter: Counter, value: u32) {
-        self.files.finished.borrow_mut().insert(counter, value);
-    }
-
-    fn require(&self, counter: Counter, seen: u32, least: u32) {
-        if seen < least {
-            let what = format!("thread {} sees {counter:?} at {seen}, after {least}", self.id);
-            self.host.log.borrow_mut().fail(what);
+        while self.thread.log.goes_on() {
+            let changes = self.below(plan.change_every) == 0;
+            let raises = self.id == plan.changer && (changes || self.below(4) == 0);
+            match plan.focus {
+                Focus::Names if changes && self.below(3) == 0 => self.change_names().await?,
+                Focus::Names => self.read_names().await?,
+                Focus::Owner => self.use_owner(raises).await?,
+                Focus::Acl => self.use_acl(raises).await?,
+                Focus::Pages => self.use_pages(changes, &open[0], &open[1]).await?,
+            }
+            // Between two calls a thread goes straight on, computes or sleeps.
+            match self.below(16) {
+                0 => self.thread.kernel.sleep(self.thread.rng.span(MICRO, 100 * MILLI)).await,
+                1..=7 => self.thread.kernel.sleep(self.thread.rng.span(MICRO, MILLI)).await,
+                _ => self.thread.pause(150 * MILLI).await,
+            }
         }
+        Ok(())
     }
 
-    fn draw_place(&mut self) -> Place {
-        (self.files.dirs[self.rng.below(2) as usize], name(NAMES[self.rng.below(2) as usize]))
+    fn below(&mut self, bound: u64) -> u64 {
+        self.thread.rng.below(bound)
     }
 
-    async fn read_names(&mut self, handles: &Handles) {
-        let (place, which) = (self.draw_place(), self.rng.below(2) as usize);
-        match self.rng.below(12) {
-            0 => self.host.list(self.id, self.files.dirs[which], handles.dirs[which]).await,
+    fn either(&mut self, two: [&'static str; 2]) -> &'static str {
+        two[self.below(2) as usize]
+    }
+
+    /// Gives a counter a new value with `call`.
+    async fn raise(&self, counter: Counter, call: impl AsyncFnOnce(u32) -> Called) -> Called {
+        self.shared.last.update(|last| last + 1);
+        let change = Change { value: self.shared.last.get(), epoch: self.thread.log.epoch() };
+        call(change.value).await?;
+        self.shared.finished.borrow_mut().insert(counter, change);
+        Ok(())
+    }
+
+    fn finished(&self, counter: Counter) -> Option<Change> {
+        self.shared.finished.borrow().get(&counter).copied()
+    }
+
+    fn require(&self, counter: Counter, seen: u32, least: Option<Change>) {
+        let Some(Change { value, epoch }) = least else { return };
+        let what = || format!("thread {} sees {counter:?} at {seen}, after {value}", self.id);
+        self.thread.log.require(epoch, seen >= value, what);
+    }
+
+    async fn read_names(&mut self) -> Called {
+        let (parent, text, linked) = (self.either(DIRS), self.either(NAMES), self.either(LINKED));
+        let (dir, call) = (self.shared.files.of(parent).dir, self.below(12));
+        let Thread { kernel, process, .. } = &self.thread;
+        match call {
+            0 => process.list(&path(parent)).await?,
             1 => {
-                let mut caches = self.host.caches.borrow_mut();
-                caches.reclaim_entry(&place);
-                caches.reclaim_inode(self.files.linked[which]);
+                let linked = self.shared.files.of(linked);
+                kernel.reclaim(&(linked.dir, name(NAME)), linked.ino);
+                kernel.reclaim(&(dir, name(text)), linked.ino);
             }
-            _ => drop(self.host.lookup(self.id, &place).await),
+            _ => drop(process.lookup_in(&kernel.pin(dir), &name(text)).await?),
         }
+        Ok(())
     }
 
-    async fn change_names(&mut self) {
-        let ((dir, name), (to_dir, to_name)) = (self.draw_place(), self.draw_place());
-        let op = match self.host.lookup(self.id, &(dir, name.clone())).await {
-            None => Op::Link { ino: self.files.linked[self.rng.below(2) as usize], dir, name },
-            Some(_) if self.rng.below(3) == 0 => Op::Unlink { dir, name },
-            Some(_) => Op::Rename { dir, name, to_dir, to_name, mode: RenameMode::NoReplace },
+    async fn change_names(&mut self) -> Called {
+        let [from, to] = [(); 2].map(|()| vec![name(self.either(DIRS)), name(self.either(NAMES))]);
+        let (linked, removes) = (vec![name(self.either(LINKED)), name(NAME)], self.below(3) == 0);
+        let process = &self.thread.process;
+        let result = match process.stat(&from).await {
+            Err(Failure::Op(OpError::NotFound)) => process.link(&linked, &from).await,
+            Ok(()) if removes => process.remove(&from, false).await,
+            Ok(()) => process.rename(&from, &to, RenameMode::NoReplace).await,
+            Err(failure) => Err(failure),
         };
-        self.host.change_names(self.id, op).await;
+        match result {
+            // Another thread was faster.
+            Err(Failure::Op(OpError::NotFound | OpError::Exists | OpError::Stale)) => Ok(()),
+            result => result,
+        }
     }
 
     /// Walks to a file, through a new entry or a cached one, or uses an open descriptor.
-    async fn walk(&mut self, place: &Place) {
-        match self.rng.below(4) {
-            0 => self.host.caches.borrow_mut().reclaim_entry(place),
-            1 => return,
-            _ => {}
+    async fn walk(&mut self, parent: &str) -> Result<Pin, Failure> {
+        let (Own { dir, ino }, way) = (self.shared.files.of(parent), self.below(4));
+        let Thread { kernel, process, .. } = &self.thread;
+        if way == 0 {
+            kernel.reclaim(&(dir, name(NAME)), ino);
         }
-        self.host.lookup(self.id, place).await;
+        if way != 1 {
+            process.lookup_in(&kernel.pin(dir), &name(NAME)).await?;
+        }
+        Ok(kernel.pin(ino))
     }
 
-    async fn use_owner(&mut self, changes: bool) {
-        let ((place, ino), least) = (self.files.owned.clone(), self.finished(Counter::Owner));
-        self.walk(&place).await;
-        let attr = self.host.attributes(self.id, ino).await;
+    async fn use_owner(&mut self, raises: bool) -> Called {
+        let (least, file) = (self.finished(Counter::Owner), self.walk("owned").await?);
+        let process = &self.thread.process;
+        let attr = process.inode_attributes(&file).await?;
         // A reply that the mount writes after an invalidation can make Linux discard a newer one.
-        if !self.plan.is_mount_slow {
-            self.require(Counter::Owner, attr.uid, least);
-        }
-        if self.is_changer && (changes || self.rng.below(4) == 0) {
-            let set = SetAttr { uid: Some(least + 1), ..SetAttr::default() };
-            let op = Op::Setattr { ino, handle: None, set };
-            self.host.change(self.id, ino, op, Vec::new()).await;
-            self.finish(Counter::Owner, least + 1);
-        }
+        self.require(Counter::Owner, attr.uid, least.filter(|_| !self.shared.plan.is_mount_slow));
+        let chown = async |uid| {
+            process
+                .setattr(&path("owned/file"), SetAttr { uid: Some(uid), ..SetAttr::default() })
+                .await
+        };
+        if raises { self.raise(Counter::Owner, chown).await } else { Ok(()) }
     }
 
-    async fn use_acl(&mut self, changes: bool) {
-        let ((place, ino), least) = (self.files.with_acl.clone(), self.finished(Counter::AclUser));
-        self.walk(&place).await;
+    async fn use_acl(&mut self, raises: bool) -> Called {
+        let (least, file) = (self.finished(Counter::AclUser), self.walk("acl").await?);
         // fgetxattr(2) reads the cached ACL without refreshing the attributes.
-        if self.rng.below(2) == 0 || !self.host.caches.borrow().has_inode(ino) {
-            self.host.attributes(self.id, ino).await;
+        if self.below(2) == 0 {
+            self.thread.process.getattr(&file).await?;
         }
-        let bytes = self.host.acl(self.id, ino).await;
-        self.require(Counter::AclUser, word(&bytes, ACL_USER_AT), least);
-        if self.is_changer && (changes || self.rng.below(4) == 0) {
-            let op = Op::Setxattr { ino, name: acl_name(), mode: XattrMode::Any };
-            self.host.change(self.id, ino, op, acl(least + 1)).await;
-            self.finish(Counter::AclUser, least + 1);
-        }
+        let process = &self.thread.process;
+        self.require(Counter::AclUser, word(&process.acl(&file).await?, ACL_USER_AT), least);
+        let name = XattrNameBuf::parse(AclKind::Access.name().bytes()).expect("a name");
+        let op = |ino| Op::Setxattr { ino, name: name.clone(), mode: XattrMode::Any };
+        let set = async |user| process.xattr(&path("acl/file"), op, &acl(user)).await;
+        if raises { self.raise(Counter::AclUser, set).await } else { Ok(()) }
     }
 
-    async fn use_pages(&mut self, changes: bool, handles: &Handles) {
-        let ((place, ino), at) = (self.files.mapped.clone(), self.rng.below(PAGES) * page_bytes());
-        let (page, own) = ((ino, handles.mapping, at), 4 * self.id as usize);
-        let counter = Counter::Word(at + own as u64);
-        let value = self.finished(counter) + 1;
-        self.walk(&place).await;
-        if !changes {
-            let least = self.files.finished.borrow().clone();
-            let data = self.host.touch_page(self.id, page, None).await;
-            for (counter, least) in least.range(Counter::Word(at)..Counter::Word(at + page_bytes()))
-            {
-                let Counter::Word(offset) = counter else { continue };
-                self.require(*counter, word(&data, (offset - at) as usize), *least);
-            }
-        } else if self.stores && self.rng.below(3) > 0 {
-            self.host.touch_page(self.id, page, Some((own, &value.to_le_bytes()))).await;
-            self.finish(counter, value);
-        } else {
-            self.host.drop_pages(self.id, ino, at..at + page_bytes()).await;
-            self.host.preempt().await;
-            let (handle, at) = (handles.writer, WriteAt::Offset(at + own as u64));
-            let op = Op::Write { ino, handle, at, len: 4, clear_setid: false, sync: false };
-            self.host.change(self.id, ino, op, value.to_le_bytes().to_vec()).await;
-            self.finish(counter, value);
+    async fn use_pages(&mut self, changes: bool, mapping: &File, writer: &File) -> Called {
+        let (at, own) = (self.below(PAGES) * page_bytes(), 4 * u64::from(self.id));
+        let (stores, _file) = (self.stores && self.below(3) > 0, self.walk("mapped").await?);
+        let Thread { kernel, process, .. } = &self.thread;
+        if changes {
+            let write = async |value: u32| {
+                let bytes = &value.to_le_bytes()[..];
+                match stores {
+                    true => drop(
+                        kernel
+                            .touch_page(
+                                process.pid(),
+                                mapping.page(at),
+                                Some((own as usize, bytes)),
+                            )
+                            .await?,
+                    ),
+                    false => drop(process.write(writer, at + own, bytes).await?),
+                }
+                Ok(())
+            };
+            return self.raise(Counter::Word(at + own), write).await;
         }
+        let least = self.shared.finished.borrow().clone();
+        let data = kernel.touch_page(process.pid(), mapping.page(at), None).await?;
+        for (counter, least) in least.range(Counter::Word(at)..Counter::Word(at + page_bytes())) {
+            let Counter::Word(offset) = counter else { continue };
+            self.require(*counter, word(&data, (offset - at) as usize), Some(*least));
+        }
+        Ok(())
     }
 }

@@ -6,179 +6,172 @@
 //! * A listing has each name that was created before it began, unless its removal has begun.
 //! * It has no name that was removed before it began, and none twice.
 
-use super::calls::uncached;
-use super::host::Host;
-use super::host::readdir::{Listing, OpenDir};
-use super::{CACHE_HITS, INVALIDATIONS, STALLS, world_of};
-use crate::model::kernel::threads::{Threads, until};
-use crate::model::name;
+use super::files::Files;
+use super::hosts::{Boot, CHECKED, Hosts, Thread};
+use crate::model::kernel::calls::{OpenDir, path};
+use crate::model::kernel::host::{INVALIDATIONS, LISTING_HITS, STALLS};
+use crate::model::kernel::{Failure, Pin};
 use crate::scenario::{Scenario, features};
-use crate::sim::rng::Rng;
-use crate::sim::time::{MICRO, MILLI, SECOND};
+use crate::sim::time::{MILLI, SECOND};
 use crate::sim::world::World;
-use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::{NewMode, NewNode, Op, Reply};
-use outrider_core::format::Ino;
+use outrider_core::client::op::OpError;
 use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
-use outrider_hosted::mount::coherence::Kernel;
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// How long threads start new calls.
 const BUSY: Duration = SECOND.saturating_mul(6);
 /// The most names in the directory.
-const NAMES_MAX: usize = 5;
+const NAMES_MAX: u64 = 5;
+/// Entries in the buffer of a call.
+const BUFFER_ENTRIES: usize = 3;
+/// The id of the thread that changes the directory. Those that list it follow.
+const CHANGER: u32 = 101;
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "listings",
-    required_work: &[CACHE_HITS, STALLS, INVALIDATIONS],
+    required_work: &[LISTING_HITS, STALLS, INVALIDATIONS, CHECKED],
     world,
     ..super::SCENARIO
 };
 
-/// The state of the directory.
+/// The state of the directory. Each name has the epoch in which its last change began.
 #[derive(Default)]
 struct Names {
-    /// The directory, and the file that its names lead to.
-    inodes: Cell<Option<(Ino, Ino)>>,
+    created: Cell<u32>,
     /// Names that were created, and whose removal has not begun.
-    present: RefCell<BTreeSet<String>>,
-    removed: RefCell<BTreeSet<String>>,
+    present: RefCell<BTreeMap<String, u64>>,
+    removed: RefCell<BTreeMap<String, u64>>,
 }
 
 fn world(seed: u64) -> World {
-    let rng = Rng::new(seed).fork("listings");
-    world_of((seed, rng), features::draw(seed), 2, seed % 4 == 3, |hosts, rng, threads| {
-        spawn(hosts, seed, rng, threads);
-    })
+    let (cluster, files) = Files::make(seed, 1, features::draw(seed));
+    let mut hosts = Hosts::new(seed, BUSY, programs(seed, &files));
+    hosts.behaviour.is_mount_slow = seed % 4 == 3;
+    hosts.behaviour.opendir_keeps_pages = seed % 8 >= 4;
+    hosts.run_on(cluster.mounts(2).build())
 }
 
-fn spawn(hosts: &[Rc<Host>], seed: u64, rng: &mut Rng, threads: &mut Threads) {
-    hosts[0].opendir_keeps_pages.set(seed % 8 >= 4);
-    let names = Rc::new(Names::default());
-    let (host, made) = (Rc::clone(&hosts[0]), Rc::clone(&names));
-    threads.spawn(async move {
-        let make = async |op| match uncached(&host, op).await {
-            Reply::Entry(attr) => attr.ino,
-            reply => panic!("{reply:?}"),
+/// What starts the threads. The first host lists. In a third of the seeds it makes the changes.
+pub(super) fn programs(seed: u64, files: &Files) -> impl Fn(&mut Boot) + use<> {
+    let (names, dir, is_patient) =
+        (Rc::new(Names::default()), files.of("listed").dir, seed % 4 == 1);
+    move |boot| {
+        let changer = (boot.index == usize::from(!seed.is_multiple_of(3))).then_some(CHANGER);
+        let listers = if boot.index > 0 {
+            0
+        } else if is_patient {
+            1
+        } else {
+            3
         };
-        let mode = NewMode { permissions: 0o755, umask: 0 };
-        let dir = make(Op::Mkdir { dir: ROOT, name: name("dir"), mode }).await;
-        let file = make(Op::Mknod { dir, name: name("file"), mode, node: NewNode::Regular }).await;
-        made.inodes.set(Some((dir, file)));
-    });
-    // The first host lists. In a third of the seeds it also makes the changes.
-    let changer = &hosts[usize::from(!seed.is_multiple_of(3))];
-    let is_patient = seed % 4 == 1;
-    let ids = 1..=if is_patient { 2 } else { 4 };
-    for (id, host) in ids.zip([changer, &hosts[0], &hosts[0], &hosts[0]]) {
-        let (host, names, rng) = (Rc::clone(host), Rc::clone(&names), Rng::new(rng.number()));
-        threads.spawn(async move {
-            let (dir, file) = until(|| names.inodes.get()).await;
-            let end = host.now().plus(BUSY);
-            let mut thread =
-                Thread { host, names, id, rng, dir, file, created: 0, open: None, is_patient };
-            while thread.host.now() < end {
-                if id == 1 { thread.change().await } else { thread.list().await }
-            }
-        });
+        for id in changer.into_iter().chain(CHANGER + 1..=CHANGER + listers) {
+            let names = Rc::clone(&names);
+            boot.spawn(id, async move |thread: Thread| {
+                let (dir, log) = (thread.kernel.pin(dir), Rc::clone(&thread.log));
+                let mut caller = Caller { thread, names, id, dir, open: None, is_patient };
+                while log.goes_on() {
+                    log.ok(if id == CHANGER { caller.change().await } else { caller.list().await });
+                }
+            });
+        }
     }
 }
 
-struct Thread {
-    host: Rc<Host>,
+struct Caller {
+    thread: Thread,
     names: Rc<Names>,
     id: u32,
-    rng: Rng,
-    dir: Ino,
-    file: Ino,
-    created: u32,
+    dir: Pin,
     open: Option<OpenDir>,
     /// It is the only one that lists, and takes the lock so early that no TTL is brief.
     is_patient: bool,
 }
 
-impl Thread {
-    async fn pause(&mut self, longest: Duration) {
-        self.host.idle.borrow_mut().insert(self.id);
-        self.host.sleep(self.rng.span(MICRO, longest)).await;
-        self.host.idle.borrow_mut().remove(&self.id);
-    }
-
-    async fn change(&mut self) {
-        self.pause(500 * MILLI).await;
-        let (dir, count) = (self.dir, self.names.present.borrow().len());
-        if count > self.rng.below(NAMES_MAX as u64) as usize + 1 {
-            let text = self.names.present.borrow_mut().pop_first().expect("there are names");
-            if self.host.change_names(self.id, Op::Unlink { dir, name: name(&text) }).await {
-                self.names.removed.borrow_mut().insert(text);
+impl Caller {
+    async fn change(&mut self) -> Result<(), Failure> {
+        self.thread.pause(500 * MILLI).await;
+        let (Thread { process, log, rng, .. }, names) = (&mut self.thread, &self.names);
+        let (epoch, listed) = (log.epoch(), |text: &str| path(&format!("listed/{text}")));
+        let result = if names.present.borrow().len() as u64 > rng.below(NAMES_MAX) + 1 {
+            let (text, created) = names.present.borrow_mut().pop_first().expect("there are names");
+            match process.remove(&listed(&text), false).await {
+                Err(Failure::Op(OpError::NotFound)) if created != log.epoch() => Ok(None),
+                result => result.map(|()| names.removed.borrow_mut().insert(text, epoch)),
             }
         } else {
-            self.created += 1;
-            let text = self.created.to_string();
-            let op = Op::Link { ino: self.file, dir, name: name(&text) };
-            if self.host.change_names(self.id, op).await {
-                self.names.present.borrow_mut().insert(text);
-            }
+            names.created.update(|count| count + 1);
+            let text = names.created.get().to_string();
+            let linked = process.link(&listed("file"), &listed(&text)).await;
+            linked.map(|()| names.present.borrow_mut().insert(text, epoch))
+        };
+        match result {
+            Ok(_) | Err(Failure::Op(OpError::Stale)) => Ok(()),
+            Err(failure) => Err(failure),
         }
     }
 
-    /// Lists through a new handle or a rewound one. The second thread rarely closes its handle.
-    async fn list(&mut self) {
-        self.pause(150 * MILLI).await;
+    /// Lists through a new handle or a rewound one. The first thread rarely closes its handle.
+    async fn list(&mut self) -> Result<(), Failure> {
+        self.thread.pause(150 * MILLI).await;
+        let process = self.thread.process.clone();
         if self.is_patient {
-            let dir = self.host.opendir(self.id, self.dir).await;
-            self.host.closedir(self.id, dir).await;
-            self.host.sleep(HOLD_TIME_MIN).await;
+            process.closedir(process.opendir(&self.dir).await?);
+            self.thread.kernel.sleep(HOLD_TIME_MIN).await;
         }
         let mut dir = match self.open.take() {
             Some(dir) => dir,
-            None => self.host.opendir(self.id, self.dir).await,
+            None => process.opendir(&self.dir).await?,
         };
-        if self.rng.below(4) > 0 {
-            self.check_listing(&mut dir).await;
-        }
-        let eighths_kept = match self.id {
-            2 if self.is_patient => 4,
-            2 => 7,
+        let result =
+            if self.thread.rng.below(4) > 0 { self.check_listing(&mut dir).await } else { Ok(()) };
+        let eighths_kept = match self.id - CHANGER {
+            1 if self.is_patient => 4,
+            1 => 7,
             _ => 2,
         };
-        if self.rng.below(8) < eighths_kept {
+        if self.thread.rng.below(8) < eighths_kept {
             self.open = Some(dir);
         } else {
-            self.host.closedir(self.id, dir).await;
+            process.closedir(dir);
             // Pages that were dropped before they were complete may stay so until then.
-            self.host.with_listing(self.dir, Listing::reclaim_if_partial);
+            process.reclaim_partial_listing(&self.dir);
         }
+        result
     }
 
-    async fn check_listing(&mut self, dir: &mut OpenDir) {
-        let (present, removed) =
+    async fn check_listing(&mut self, dir: &mut OpenDir) -> Result<(), Failure> {
+        let (mut present, removed) =
             (self.names.present.borrow().clone(), self.names.removed.borrow().clone());
         let mut seen = Vec::new();
         dir.pos = 0;
         loop {
-            let names = self.host.getdents(self.id, dir).await;
+            let names = self.thread.process.getdents(dir, BUFFER_ENTRIES).await?;
             if names.is_empty() {
                 break;
             }
             seen.extend(names.iter().map(|name| String::from_utf8_lossy(name).into_owned()));
-            match self.rng.below(24) {
-                0 => self.pause(200 * MILLI).await,
-                // As under memory pressure.
-                1 => self.host.with_listing(self.dir, Listing::drop_pages),
+            match self.thread.rng.below(24) {
+                0 => self.thread.pause(200 * MILLI).await,
+                1 => self.thread.process.reclaim_pages(&self.dir),
                 _ => {}
             }
         }
-        let count = |name: &String| seen.iter().filter(|other| *other == name).count();
-        let still = self.names.present.borrow();
-        let missing = present.intersection(&still).find(|name| count(name) != 1);
-        if let Some(name) = missing.or(removed.iter().find(|name| count(name) != 0)) {
-            let what = format!("thread {} lists {seen:?}, which is wrong about {name}", self.id);
-            self.host.log.borrow_mut().fail(what);
+        present.retain(|name, _| self.names.present.borrow().contains_key(name));
+        for (names, times) in [(present, 1), (removed, 0)] {
+            for (name, epoch) in names {
+                let what =
+                    || format!("thread {} lists {seen:?}, which is wrong about {name}", self.id);
+                self.thread.log.require(
+                    epoch,
+                    seen.iter().filter(|it| **it == name).count() == times,
+                    what,
+                );
+            }
         }
+        Ok(())
     }
 }

@@ -4,18 +4,15 @@
 //! the other host. A second thread there truncates it to a large odd size. So each answer must be
 //! odd, or the even size that was just set.
 
-use super::calls::uncached;
-use super::host::Host;
-use super::{BUSY, SCENARIO, world_of};
+use super::files::Files;
+use super::hosts::{Hosts, Thread};
+use super::{BUSY, SCENARIO};
 use crate::check::Violation;
-use crate::model::kernel::threads::{Threads, until};
-use crate::model::name;
-use crate::sim::rng::Rng;
-use crate::sim::time::{MICRO, MILLI};
-use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::{NewMode, NewNode, Op, Reply};
+use crate::model::kernel::calls::{OpenFlags, Process, path};
+use crate::model::kernel::threads::until;
+use crate::model::kernel::{Failure, Pid};
+use crate::sim::time::MILLI;
 use outrider_core::format::Ino;
-use outrider_hosted::mount::coherence::Kernel;
 use std::cell::Cell;
 use std::rc::Rc;
 
@@ -26,66 +23,55 @@ const RAISER: u32 = 2;
 const READER: u32 = 4;
 const RESIZER: u32 = 5;
 
-/// What the threads share.
-#[derive(Default)]
-struct File {
-    ino: Cell<Option<Ino>>,
-    /// The second host is in a truncation, and the number of those that it has begun.
-    is_resizing: Cell<bool>,
-    resizes: Cell<u64>,
-}
+/// The truncations of the second host: whether it is in one, and how many it has begun.
+type Resizes = Cell<(bool, u64)>;
 
 /// Runs a few seeds.
 pub(in crate::scenario) fn first_seeds() -> Result<(), Violation> {
     (0..SEEDS).try_for_each(|seed| {
-        let mut world = world_of((seed, Rng::new(seed).fork("sizes")), 0, 2, false, spawn);
-        SCENARIO.run(&mut world).violation.map_or(Ok(()), Err)
+        let (cluster, files) = Files::make(seed, 1, 0);
+        let (ino, resizes) = (files.of("one").ino, Rc::<Resizes>::default());
+        let hosts = Hosts::new(seed, BUSY, move |boot| {
+            let resizes = Rc::clone(&resizes);
+            match boot.index {
+                0 => boot.spawn(RAISER, async move |thread| {
+                    raise(thread, ino, &resizes).await.expect("nothing fails");
+                }),
+                _ => boot.spawn(RESIZER, async move |thread| {
+                    resize(thread, &resizes).await.expect("nothing fails");
+                }),
+            }
+        });
+        SCENARIO.run(&mut hosts.run_on(cluster.mounts(2).build())).violation.map_or(Ok(()), Err)
     })
 }
 
-fn spawn(hosts: &[Rc<Host>], rng: &mut Rng, threads: &mut Threads) {
-    let file = Rc::new(File::default());
-    let both = [Rc::clone(&hosts[0]), Rc::clone(&hosts[1])];
-    threads.spawn(raise(both, Rc::clone(&file), Rng::new(rng.number())));
-    threads.spawn(resize(Rc::clone(&hosts[1]), file, Rng::new(rng.number())));
-}
-
-async fn raise([here, there]: [Rc<Host>; 2], file: Rc<File>, mut rng: Rng) {
-    let (mode, node) = (NewMode { permissions: 0o644, umask: 0 }, NewNode::Regular);
-    let made = uncached(&here, Op::Mknod { dir: ROOT, name: name("file"), mode, node }).await;
-    let Reply::Entry(attr) = made else { panic!("{made:?}") };
-    let (ino, end) = (attr.ino, here.now().plus(BUSY));
-    file.ino.set(Some(ino));
-    here.attributes(RAISER, ino).await;
-    for size in (2..).step_by(2).take_while(|_| here.now() < end) {
-        there.idle.borrow_mut().insert(READER);
-        here.idle.borrow_mut().remove(&RAISER);
-        here.truncate(RAISER, ino, size).await;
-        here.idle.borrow_mut().insert(RAISER);
-        here.sleep(rng.span(MICRO, MILLI)).await;
-        there.idle.borrow_mut().remove(&READER);
-        let (was_resizing, resizes) = (file.is_resizing.get(), file.resizes.get());
-        let seen = there.size(READER, ino).await;
+async fn raise(mut thread: Thread, ino: Ino, resizes: &Resizes) -> Result<(), Failure> {
+    let file = thread.process.open(&path("one/file"), OpenFlags::default()).await?;
+    let (there, log) = (until(|| thread.log.kernel(1)).await, Rc::clone(&thread.log));
+    let (reader, pin) = (Process::new(&there, Pid(READER)), there.pin(ino));
+    for size in (2..).step_by(2).take_while(|_| log.goes_on()) {
+        reader.idle(thread.process.ftruncate(&file, size)).await?;
+        reader.idle(thread.pause(MILLI)).await;
+        let (was_resizing, begun) = resizes.get();
+        let seen = thread.process.idle(reader.getattr(&pin)).await?.size;
         // The mount cannot hold a reply for a truncation that begins after it is written.
-        let is_known = was_resizing || file.resizes.get() == resizes;
+        let is_known = was_resizing || resizes.get().1 == begun;
         if is_known && ![size, ODD_SIZE].contains(&seen) {
-            there.log.borrow_mut().fail(format!("stat shows {seen} after a truncation to {size}"));
+            log.fail(format!("stat shows {seen} after a truncation to {size}"));
         }
     }
-    there.idle.borrow_mut().insert(READER);
+    reader.exit();
+    Ok(())
 }
 
-async fn resize(host: Rc<Host>, file: Rc<File>, mut rng: Rng) {
-    let ino = until(|| file.ino.get()).await;
-    let end = host.now().plus(BUSY);
-    host.attributes(RESIZER, ino).await;
-    while host.now() < end {
-        file.resizes.update(|count| count + 1);
-        file.is_resizing.set(true);
-        host.truncate(RESIZER, ino, ODD_SIZE).await;
-        file.is_resizing.set(false);
-        host.idle.borrow_mut().insert(RESIZER);
-        host.sleep(rng.span(MICRO, 2 * MILLI)).await;
-        host.idle.borrow_mut().remove(&RESIZER);
+async fn resize(mut thread: Thread, resizes: &Resizes) -> Result<(), Failure> {
+    let file = thread.process.open(&path("one/file"), OpenFlags::default()).await?;
+    while thread.log.goes_on() {
+        resizes.update(|(_, begun)| (true, begun + 1));
+        thread.process.ftruncate(&file, ODD_SIZE).await?;
+        resizes.update(|(_, begun)| (false, begun));
+        thread.pause(2 * MILLI).await;
     }
+    Ok(())
 }

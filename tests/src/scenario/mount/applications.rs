@@ -11,11 +11,11 @@
 
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
+use crate::cluster::state;
 use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
 use crate::model::kernel::history::History;
-use crate::model::kernel::instance::MountInstance;
-use crate::model::kernel::threads::Threads;
-use crate::model::kernel::{Counts, Failure, Kernel, Pid, Signal};
+use crate::model::kernel::host::{Host, Kernels};
+use crate::model::kernel::{Behaviour, Failure, Pid, Signal};
 use crate::model::name;
 use crate::sim::platform::{Platform, Visibility};
 use crate::sim::rng::{Chance, Rng};
@@ -39,6 +39,8 @@ const PROCESSES: usize = 4;
 const FILES: usize = 3;
 /// Calls of the processes of each mount that must succeed once faults have stopped.
 const GOAL: u64 = 60;
+/// The host of an evicted mount reboots in a tick.
+const REBOOT: Chance = Chance(10_000);
 /// How long a tick is.
 const TICK: Duration = MICRO.saturating_mul(500);
 
@@ -76,7 +78,6 @@ pub struct ApplicationLog {
     failed: BTreeMap<OpError, u64>,
     kills: u64,
     cuts: u64,
-    counts: Counts,
 }
 
 impl ApplicationLog {
@@ -97,9 +98,7 @@ impl ApplicationLog {
 /// A machine with a mount and its processes.
 struct ApplicationHost {
     host: HostId,
-    boots: u32,
     mounted: Option<Mounted>,
-    lives: u32,
     visibility: Visibility,
 }
 
@@ -113,8 +112,7 @@ enum Calls {
 }
 
 struct Mounted {
-    kernel: Kernel,
-    threads: Threads,
+    host: Host,
     processes: Vec<Process>,
     /// Whether its connection was aborted.
     cut: bool,
@@ -126,6 +124,8 @@ struct Mounted {
 
 /// All applications.
 pub struct Applications {
+    kernels: Kernels,
+    behaviour: Behaviour,
     has_tags: bool,
     app_hosts: Vec<ApplicationHost>,
     rng: Rng,
@@ -139,20 +139,25 @@ impl Applications {
     /// Applications on these machines, which mount this volume.
     #[must_use]
     pub fn new(
+        world: &mut World,
         volume: &Super,
         hosts: impl Iterator<Item = HostId>,
         rng: Rng,
         disruptions: Disruptions,
         seen: Rc<RefCell<ApplicationLog>>,
     ) -> Applications {
-        let app_host = |host| ApplicationHost {
-            host,
-            boots: 0,
-            mounted: None,
-            lives: 0,
-            visibility: Visibility::Full,
+        let app_host = |host| ApplicationHost { host, mounted: None, visibility: Visibility::Full };
+        let kernels = Kernels::new(world, Rc::clone(&seen.borrow().history));
+        let mut draws = rng.fork("behaviour");
+        let behaviour = Behaviour {
+            stalls: [Chance::NEVER, Chance(30_000)][draws.below(2) as usize],
+            reclaim: Chance(20_000),
+            opendir_keeps_pages: draws.chance(Chance::EVEN),
+            ..Behaviour::default()
         };
         Applications {
+            kernels,
+            behaviour,
             has_tags: volume.has_archive(),
             app_hosts: hosts.map(app_host).collect(),
             rng,
@@ -178,20 +183,20 @@ impl Applications {
     }
 
     fn drive(&mut self, world: &mut World, at: usize) {
-        let (host, boots) = (self.app_hosts[at].host, self.app_hosts[at].boots);
-        let alive = world.guest::<Platform>(host).is_some();
-        if !alive || world.boots(host) != boots {
+        let host = self.app_hosts[at].host;
+        if self.app_hosts[at].mounted.as_ref().is_some_and(|it| it.host.has_crashed(world)) {
             self.end(at, false);
-            self.app_hosts[at].boots = world.boots(host);
         }
-        if !alive || !world.is_running(host) {
+        if !world.is_running(host) {
             return;
         }
-        let state = world.guest::<Platform>(host).map(|at| at.mount.state());
-        if let Some(Mounted { kernel, cut: true, .. }) = &self.app_hosts[at].mounted {
-            if world.guest(host).is_some_and(|platform| kernel.has_failed_invalidations(platform)) {
-                world.with(host, |platform, now| kernel.end_failed_invalidations(platform, now));
-            }
+        let state = state(world, host);
+        if state == Some(MountState::Evicted) && self.rng.chance(REBOOT) {
+            world.crash(host);
+            return world.boot(host);
+        }
+        if let Some(mounted @ Mounted { cut: true, .. }) = &mut self.app_hosts[at].mounted {
+            mounted.host.tick(world);
             if state == Some(MountState::Left) {
                 self.end(at, true);
                 world.crash(host);
@@ -199,25 +204,21 @@ impl Applications {
             }
             return;
         }
-        self.begin(at);
+        self.begin(world, at);
         self.disrupt(world, at);
         self.advance(world, at);
     }
 
     /// Mounts if necessary, and replaces processes that have exited.
-    fn begin(&mut self, at: usize) {
+    fn begin(&mut self, world: &mut World, at: usize) {
         let app_host = &mut self.app_hosts[at];
-        let seen = Rc::clone(&self.seen);
         let mounted = app_host.mounted.get_or_insert_with(|| {
-            app_host.lives += 1;
-            let life = MountInstance { host: app_host.host, number: app_host.lives };
+            world.with(app_host.host, |at: &mut Platform, _| at.visibility = app_host.visibility);
             let rng = Rng::new(self.rng.number());
-            let kernel = Kernel::new(life, Rc::clone(&seen.borrow().history), rng);
-            let (threads, processes) = (Threads::default(), Vec::new());
+            let host = self.kernels.boot(world, app_host.host, self.behaviour, rng);
             Mounted {
-                kernel,
-                threads,
-                processes,
+                host,
+                processes: Vec::new(),
                 cut: false,
                 clock: None,
                 clock_frozen_until: None,
@@ -227,7 +228,7 @@ impl Applications {
         mounted.processes.retain(|process| !process.has_ended());
         while mounted.processes.len() < PROCESSES && !enough {
             self.pids += 1;
-            let process = Process::new(&mounted.kernel, Pid(self.pids));
+            let process = Process::new(&mounted.host.kernel, Pid(self.pids));
             mounted.processes.push(process.clone());
             let rng = Rng::new(self.rng.number());
             let application = Application {
@@ -238,7 +239,7 @@ impl Applications {
                 seen: Rc::clone(&self.seen),
                 files: RefCell::new(Vec::new()),
             };
-            mounted.threads.spawn(application.run());
+            mounted.host.threads.spawn(application.run());
         }
     }
 
@@ -259,8 +260,7 @@ impl Applications {
         if !calm && self.rng.chance(cut) {
             self.seen.borrow_mut().cuts += 1;
             mounted.cut = true;
-            mounted.kernel.abort();
-            mounted.threads.run(&mounted.kernel.progress());
+            mounted.host.abort();
             world.with(app_host.host, |platform: &mut Platform, now| platform.mount.leave(now));
         }
     }
@@ -271,7 +271,7 @@ impl Applications {
         let Some(mounted) = app_host.mounted.as_mut().filter(|mounted| !mounted.cut) else {
             return;
         };
-        let kernel = mounted.kernel.clone();
+        let kernel = mounted.host.kernel.clone();
         if world.guest(app_host.host).is_some_and(|at: &Platform| at.has_lost_overwrite) {
             world.with(app_host.host, |at: &mut Platform, _| at.has_lost_overwrite = false);
             // Like a crash, the loss undoes an acknowledged change.
@@ -291,25 +291,16 @@ impl Applications {
             mount.is_none_or(asked_before)
         });
         kernel.set_replies_prove_lease(mounted.clock_frozen_until.is_none());
-        kernel.set_clock(clock.1);
-        kernel.tick();
-        if world.guest(app_host.host).is_some_and(|platform| kernel.has_work(platform)) {
-            world.with(app_host.host, |platform: &mut Platform, now| {
-                platform.visibility = app_host.visibility;
-                kernel.exchange(platform, now);
-            });
-        }
-        mounted.threads.run(&kernel.progress());
+        mounted.host.tick(world);
         let mut seen = self.seen.borrow_mut();
         // A mount evicted before faults stopped finds out later, and fails calls until it exits.
         let state = world.guest(app_host.host).map(|platform: &Platform| platform.mount.state());
         let broken = seen.broken.take().filter(|_| state != Some(MountState::Evicted));
         seen.violation = seen.violation.take().or(broken);
-        seen.counts.add(&kernel.take_counts());
-        if seen.has_done_enough(app_host.host) && mounted.threads.count() == 0 {
+        if seen.has_done_enough(app_host.host) && mounted.host.threads.count() == 0 {
             kernel.shrink_all();
         }
-        let rests = mounted.threads.count() == 0 && kernel.is_idle();
+        let rests = mounted.host.is_idle() && kernel.is_idle();
         match seen.calls_when_faults_stopped.is_some() && !rests {
             true => drop(seen.busy.insert(app_host.host, kernel.describe())),
             false => drop(seen.busy.remove(&app_host.host)),
@@ -319,14 +310,13 @@ impl Applications {
     /// Records the end of a mount: a clean unmount if `left`, otherwise a crash.
     fn end(&mut self, at: usize, left: bool) {
         let Some(mut mounted) = self.app_hosts[at].mounted.take() else { return };
-        mounted.kernel.abort();
-        mounted.threads.run(&mounted.kernel.progress());
-        assert_eq!(mounted.threads.count(), 0, "processes outlived their mount");
+        mounted.host.abort();
+        assert_eq!(mounted.host.threads.count(), 0, "processes outlived their mount");
         let seen = self.seen.borrow();
-        let life = mounted.kernel.mount_id();
+        let life = mounted.host.kernel.mount_id();
         match left {
             true => seen.history.borrow_mut().unmounted(life),
-            false => seen.history.borrow_mut().died(life, mounted.kernel.lease_valid_at()),
+            false => seen.history.borrow_mut().died(life, mounted.host.kernel.lease_valid_at()),
         }
     }
 }
@@ -452,10 +442,10 @@ impl Application {
                 self.process.rename(&path, &self.path(round), mode).await
             }
             43..50 => self.process.stat(&path).await,
-            50..55 => self.process.list(&path).await.map(|_| ()),
+            50..55 => self.process.list(&path).await,
             55..57 => {
                 let root = root_of(round);
-                self.process.list(&root).await.map(|_| ())
+                self.process.list(&root).await
             }
             57..60 => {
                 let permissions = 0o600 + self.below(0o200) as u16;
@@ -507,6 +497,7 @@ impl Application {
             exclusive: self.below(3) == 0,
             truncate: self.below(5) == 0,
             append: self.below(3) == 0,
+            access: None,
         };
         let file = self.process.open(path, flags).await?;
         self.files.borrow_mut().push((round, file));
@@ -647,11 +638,6 @@ impl Checker for Linearizable {
             ("rounds undecided", checked.undecided),
             ("operations compared", checked.operations),
             ("operations at the same time", checked.overlaps),
-            ("requests signalled", seen.counts.interrupts),
-            ("requests aborted by a signal", seen.counts.aborted),
-            ("requests never read", seen.counts.dropped),
-            ("lookups forgotten", seen.counts.forgotten),
-            ("kernel cache hits", seen.counts.cache_hits),
         ]
     }
 }

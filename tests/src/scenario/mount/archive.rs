@@ -18,7 +18,7 @@ pub use programs::{RELEASED, STAGED, WAITED};
 
 use super::freezes::Freezes;
 use super::reloads::{self, Reloads};
-use super::{MOUNTS, SERVERS, Workloads};
+use super::{MOUNTS, SERVERS};
 use crate::check::Checker;
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
@@ -84,14 +84,12 @@ fn world(seed: u64) -> World {
         .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
         .build();
     let (judge, reloaded) = (Judge::default(), reloads::Count::default());
-    let mut workloads: Vec<Box<dyn Workload>> =
-        vec![Box::new(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()))];
+    world.add_workload(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()));
     if rng.fork("freezes").below(3) == 0 {
-        workloads.push(Box::new(Freezes::new(volume, rng.fork("freeze times"))));
+        world.add_workload(Freezes::new(volume, rng.fork("freeze times")));
     }
     let (model, processes) = (Rc::clone(&judge.0), BTreeMap::new());
-    workloads.push(Box::new(Hosts { hosts, processes, model, rng: rng.fork("programs") }));
-    world.set_workload(Workloads::new(workloads));
+    world.add_workload(Hosts { hosts, processes, model, rng: rng.fork("programs") });
     world.add_checker(judge);
     world.add_checker(reloaded);
     world.add_checker(LateWriteChecker);

@@ -43,7 +43,8 @@ fn world(seed: u64) -> World {
     let done = Rc::new(Cell::new(0));
     let grower = Grower { sizes, done: Rc::clone(&done), due: Time(0).plus(SECOND * 2), rng };
     let cluster = Builder::new(seed).on((image, volume)).random_faults(required_faults());
-    let mut world = populate(cluster, seed, false, Some(Box::new(grower))).world;
+    let mut world = populate(cluster, seed, false).world;
+    world.add_workload(grower);
     assert_eq!(world.add_host("operator", ConfigurerProgram(volume)), OPERATOR);
     world.hosts().for_each(|host| world.show_blocks(host, BLOCKS));
     world.add_checker(SettingsChecker::new(volume, sizes));

@@ -35,18 +35,15 @@ struct Reader {
     next: Moment,
 }
 
-/// All readers, wrapped around another workload.
-pub struct Readers<W> {
-    others: W,
-    /// The other workload's next tick.
-    next: Option<Moment>,
+/// All readers.
+pub struct Readers {
     readers: Vec<Reader>,
     log: Rc<RefCell<Log>>,
 }
 
-impl<W: Workload> Readers<W> {
-    /// Adds a reader on each of these mounts to the workload `others`.
-    pub fn beside(others: W, mounts: &[HostId], log: Rc<RefCell<Log>>) -> Readers<W> {
+impl Readers {
+    /// A reader on each of these mounts.
+    pub fn new(mounts: &[HostId], log: Rc<RefCell<Log>>) -> Readers {
         let reader = |host: &HostId| Reader {
             host: *host,
             boots: 0,
@@ -57,7 +54,7 @@ impl<W: Workload> Readers<W> {
             next: Moment(0),
         };
         let readers = mounts.iter().map(reader).collect();
-        Readers { others, next: Some(Moment(0)), readers, log }
+        Readers { readers, log }
     }
 }
 
@@ -115,16 +112,9 @@ impl Reader {
     }
 }
 
-impl<W: Workload> Workload for Readers<W> {
+impl Workload for Readers {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        let now = world.now();
-        if self.next.is_some_and(|next| next <= now) {
-            self.next = self.others.tick(world).map(|pause| now.plus(pause));
-        }
-        for reader in &mut self.readers {
-            reader.drive(world, &self.log);
-        }
-        let next = self.next.map_or(PAUSE, |next| next.since(now));
-        Some(next.min(PAUSE))
+        self.readers.iter_mut().for_each(|reader| reader.drive(world, &self.log));
+        Some(MILLI)
     }
 }

@@ -32,7 +32,7 @@ pub fn try_reload(world: &mut World, host: HostId, limits: MountLimits, holds_ca
 }
 
 /// The workload.
-pub(super) struct Reloads {
+pub(in crate::scenario) struct Reloads {
     hosts: Vec<HostId>,
     limits: MountLimits,
     rng: Rng,
@@ -43,10 +43,15 @@ pub(super) struct Reloads {
 
 /// The number of reloads, for the statistics.
 #[derive(Clone, Default)]
-pub(super) struct Count(Rc<Cell<u64>>);
+pub(in crate::scenario) struct Count(Rc<Cell<u64>>);
 
 impl Reloads {
-    pub(super) fn new(hosts: &[HostId], limits: MountLimits, rng: Rng, done: Count) -> Reloads {
+    pub(in crate::scenario) fn new(
+        hosts: &[HostId],
+        limits: MountLimits,
+        rng: Rng,
+        done: Count,
+    ) -> Reloads {
         Reloads { hosts: hosts.to_vec(), limits, rng, attempt: None, done }
     }
 }

@@ -27,9 +27,9 @@ pub const SCENARIO: Scenario = Scenario {
 fn world(seed: u64) -> World {
     // No other volume can be trimmed.
     let cluster = Builder::new(seed).features(features::draw(seed) | INCOMPAT_SETTINGS);
-    let trims = Box::new(Trims(Rng::new(seed).fork("trims")));
     let Cluster { mut world, volume, .. } =
-        populate(cluster.random_faults(required_faults()), seed, false, Some(trims));
+        populate(cluster.random_faults(required_faults()), seed, false);
+    world.add_workload(Trims(Rng::new(seed).fork("trims")));
     world.add_checker(DiscardChecker::new(volume));
     world
 }

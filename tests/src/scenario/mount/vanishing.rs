@@ -18,19 +18,15 @@ const UNTIL: Duration = SECOND.saturating_mul(45);
 /// Poll interval, shorter than a compaction.
 const EVERY: Duration = Duration::from_micros(250);
 
-/// Injects the crashes, wrapped around another workload.
-pub(super) struct CompactionCrashes<W> {
-    others: W,
-    /// The other workload's next tick.
-    next: Option<Time>,
+/// Injects the crashes.
+pub(super) struct CompactionCrashes {
     rng: Rng,
     left: u32,
 }
 
-impl<W: Workload> CompactionCrashes<W> {
-    /// Wraps the workload `others`.
-    pub(super) fn beside(others: W, rng: Rng) -> CompactionCrashes<W> {
-        CompactionCrashes { others, next: Some(Time(0)), rng, left: TIMES }
+impl CompactionCrashes {
+    pub(super) fn new(rng: Rng) -> CompactionCrashes {
+        CompactionCrashes { rng, left: TIMES }
     }
 }
 
@@ -46,7 +42,7 @@ fn leads(world: &World, host: HostId) -> bool {
     world.guest::<Server<'static>>(host).is_some_and(|server| server.serving().is_some())
 }
 
-impl<W: Workload> CompactionCrashes<W> {
+impl CompactionCrashes {
     fn maybe_crash(&mut self, world: &mut World) {
         let Some(merging) = world.hosts().find(|host| merges(world, *host)) else { return };
         if self.rng.below(8) > 0 {
@@ -60,17 +56,9 @@ impl<W: Workload> CompactionCrashes<W> {
     }
 }
 
-impl<W: Workload> Workload for CompactionCrashes<W> {
+impl Workload for CompactionCrashes {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        let now = world.now();
-        let polls = self.left > 0 && now < Time(0).plus(UNTIL);
-        if polls {
-            self.maybe_crash(world);
-        }
-        if self.next.is_some_and(|at| at <= now) {
-            self.next = self.others.tick(world).map(|after| now.plus(after));
-        }
-        let theirs = self.next.map(|at| at.since(now));
-        theirs.map(|theirs| if polls { theirs.min(EVERY) } else { theirs })
+        self.maybe_crash(world);
+        (self.left > 0 && world.now() < Time(0).plus(UNTIL)).then_some(EVERY)
     }
 }

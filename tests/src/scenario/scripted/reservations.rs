@@ -44,7 +44,7 @@ fn start_with(
     }
     let mut keepers = Keepers::new(&mut stage.world, 2, mounts, None);
     device(&stage.world, |device| prepare(&mut keepers, device));
-    stage.world.set_workload(keepers);
+    stage.world.add_workload(keepers);
     stage.boot()?;
     let first = stage.leader();
     if first != leads {

@@ -88,7 +88,7 @@ fn start_with(
         .each_mount(|it| it.io_lifetime = io_lifetime)
         .build();
     stage.world.add_checker(LateWriteChecker);
-    stage.world.set_workload(Kernels);
+    stage.world.add_workload(Kernels);
     stage.boot()?;
     Ok(stage)
 }

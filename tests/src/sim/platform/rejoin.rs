@@ -38,6 +38,12 @@ impl Platform {
         Ok(())
     }
 
+    /// Whether the mount rejoins after its next eviction.
+    #[must_use]
+    pub fn has_rejoins_left(&self) -> bool {
+        !self.next_mounts.is_empty()
+    }
+
     /// Whether an invalidation is the current core's.
     #[must_use]
     pub fn is_current(&self, invalidation: &Invalidation) -> bool {
@@ -79,7 +85,7 @@ impl Platform {
     /// Whether the core is evicted, and the next step replaces it.
     pub(super) fn can_rejoin(&self) -> bool {
         let is_ready = self.rejoin.as_ref().is_some_and(|rejoin| rejoin.is_ready(&self.mount));
-        is_ready && self.block_requests == 0 && self.blocked.is_empty()
+        is_ready && self.has_rejoins_left() && self.block_requests == 0 && self.blocked.is_empty()
     }
 
     /// Replaces an evicted core as soon as that is possible.
@@ -87,7 +93,7 @@ impl Platform {
         let can_rejoin = self.can_rejoin();
         let Some(rejoin) = &mut self.rejoin else { return };
         if can_rejoin {
-            let new = self.next_mounts.pop().expect("the scenario limits the evictions");
+            let new = self.next_mounts.pop().expect("one is left");
             rejoin.replace(&mut self.mount, new, now);
             // Reads start again.
             self.running.values_mut().for_each(|running| running.read.clear());

@@ -117,6 +117,7 @@ impl Program for Successor {
         (new.reply_ttl, new.invalidations) = (kept.reply_ttl, kept.invalidations);
         (new.threads, new.ids) = (kept.threads, kept.ids);
         (new.visibility, new.protected_regular) = (kept.visibility, kept.protected_regular);
+        new.is_reloaded = true;
         Box::new(new)
     }
 }

@@ -307,7 +307,7 @@ impl Workload for Nudging {
 fn a_workload_reaches_the_nodes() {
     let mut world = faulty_world(Misbehaviour::Hangs);
     world.run_until(2 * SECOND, |_| false).unwrap();
-    world.set_workload(Nudging(3));
+    world.add_workload(Nudging(3));
     world.run_until(10 * SECOND, |_| false).unwrap();
     assert_eq!(world.guest::<FaultyNode>(HostId(0)).unwrap().ticks, 50 + 3);
 }

@@ -4,34 +4,26 @@
 //! does that ignores errors, and then opens it again.
 
 use super::{BUSY, Machine};
-use crate::model::kernel::threads::{Threads, until};
+use crate::model::kernel::calls::Process;
+use crate::model::kernel::pages::{POISON, page_bytes};
+use crate::model::kernel::{Failure, Kernel, Pid};
 use crate::model::{OpOutput, name};
-use crate::scenario::coherence::host::vfs::{POISON, page_bytes};
+use crate::scenario::coherence::calls::word;
+use crate::scenario::coherence::files::{self, NAME, Own};
+use crate::scenario::coherence::hosts::{Boot, Thread};
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
-use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
-    Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
+    Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use outrider_core::format::{ClientId, Ino};
 use outrider_hal::Instant;
-use outrider_hosted::mount::coherence::Kernel;
 use outrider_hosted::mount::rejoin::RejoinPolicy;
-use std::cell::{Cell, OnceCell};
+use std::cell::Cell;
 use std::rc::Rc;
-
-/// The one name in each file's directory.
-const NAME: &str = "file";
-
-/// A file in a directory of its own, and so under its own lock.
-#[derive(Debug, Clone, Copy)]
-struct Own {
-    dir: Ino,
-    ino: Ino,
-}
 
 /// The files. Of each pair, a host writes one.
 struct Files {
@@ -56,65 +48,30 @@ enum Role {
 const ROLES: [Role; 6] =
     [Role::Reader, Role::Writer, Role::Logger, Role::Mapper, Role::Mapper, Role::Locker];
 
-/// Starts the programs of both hosts.
-pub(super) fn spawn(machines: &[Rc<Machine>; 2], rng: &mut Rng, threads: &mut Threads) {
-    let made = Rc::new(OnceCell::new());
-    let (first, files) = (Rc::clone(&machines[0]), Rc::clone(&made));
-    threads.spawn(async move {
-        let made = Rc::new(make_files(&first).await);
-        files.get_or_init(|| made);
+/// What starts the programs of a host.
+pub(super) fn all(machines: [Rc<Machine>; 2], made: &files::Files) -> impl Fn(&mut Boot) + use<> {
+    let pair = |dir: &str| [0, 1].map(|side| made.of(&format!("{dir}{side}")));
+    let files = Rc::new(Files {
+        counters: pair("counter"),
+        synced: Default::default(),
+        logs: pair("log"),
+        mapped: pair("mapped"),
+        lock: made.of("lock"),
+        guarded: made.of("guarded"),
     });
-    for (side, machine) in machines.iter().enumerate() {
+    move |boot| {
         for (id, role) in (1..).zip(ROLES) {
-            let (machine, made, rng) = (Rc::clone(machine), Rc::clone(&made), rng.number());
-            threads.spawn(async move {
-                let files = until(|| made.get().cloned()).await;
-                let end = machine.host.now().plus(BUSY);
-                let mut program = Program { machine, files, side, id, rng: Rng::new(rng), end };
+            let (side, files) = (boot.index, Rc::clone(&files));
+            let machine = Rc::clone(&machines[side]);
+            boot.spawn(id, async move |Thread { process, kernel, log, rng }| {
+                let (id, end) = (Pid(id), kernel.now().plus(BUSY));
+                let mut program = Program { machine, process, kernel, files, side, id, rng, end };
                 if let Err(what) = program.run(role).await {
-                    let host = &program.machine.host;
-                    host.log.borrow_mut().fail(format!("{}: the {role:?}: {what}", host.id));
+                    log.fail(format!("{}: the {role:?}: {what}", program.machine.host));
                 }
             });
         }
     }
-}
-
-async fn make_files(machine: &Machine) -> Files {
-    let call = async |op| machine.host.request(0, op, Vec::new()).await.0.expect("no outage").reply;
-    let make = async |op| match call(op).await {
-        Reply::Entry(attr) => attr.ino,
-        reply => panic!("{reply:?}"),
-    };
-    let (mode, node) = (NewMode { permissions: 0o755, umask: 0 }, NewNode::Regular);
-    let file = async |text| {
-        let dir = make(Op::Mkdir { dir: ROOT, name: name(text), mode }).await;
-        let ino = make(Op::Mknod { dir, name: name(NAME), mode, node }).await;
-        let set = SetAttr { size: Some(page_bytes()), ..SetAttr::default() };
-        call(Op::Setattr { ino, handle: None, set }).await;
-        Own { dir, ino }
-    };
-    let files = Files {
-        counters: [file("counter0").await, file("counter1").await],
-        synced: Default::default(),
-        logs: [file("log0").await, file("log1").await],
-        mapped: [file("mapped0").await, file("mapped1").await],
-        lock: file("lock").await,
-        guarded: file("guarded").await,
-    };
-    // A record that extends its file is lost with the size.
-    for Own { ino, .. } in files.logs {
-        let set = SetAttr { size: Some(0), ..SetAttr::default() };
-        call(Op::Setattr { ino, handle: None, set }).await;
-    }
-    let Reply::Opened(handle) = call(Op::Opendir { ino: ROOT }).await else { panic!("no handle") };
-    call(Op::Fsync { ino: ROOT, handle, data_only: false }).await;
-    call(Op::Releasedir { ino: ROOT, handle }).await;
-    files
-}
-
-fn word(bytes: &[u8], at: usize) -> u32 {
-    bytes.get(at..).and_then(|rest| rest.first_chunk()).map_or(0, |word| u32::from_le_bytes(*word))
 }
 
 /// An open file.
@@ -133,7 +90,9 @@ struct Program {
     files: Rc<Files>,
     /// Which of each pair of files its host writes.
     side: usize,
-    id: u32,
+    id: Pid,
+    process: Process,
+    kernel: Kernel,
     rng: Rng,
     end: Instant,
 }
@@ -151,15 +110,15 @@ impl Program {
 
     /// Sleeps for up to this long. Returns whether the program goes on.
     async fn pause(&mut self, longest_ms: u32) -> bool {
-        let host = &self.machine.host;
-        host.idle.borrow_mut().insert(self.id);
-        host.sleep(self.rng.span(MILLI, longest_ms * MILLI)).await;
-        host.idle.borrow_mut().remove(&self.id);
-        host.now() < self.end
+        self.process.idle(self.kernel.sleep(self.rng.span(MILLI, longest_ms * MILLI))).await;
+        self.kernel.now() < self.end
     }
 
     async fn call(&self, op: Op, data: &[u8]) -> Result<OpOutput, OpError> {
-        self.machine.host.request(self.id, op, data.to_vec()).await.0
+        self.kernel.request(self.id, op, data.to_vec()).await.map_err(|failure| match failure {
+            Failure::Op(error) => error,
+            Failure::Interrupted | Failure::NotConnected => unreachable!("{failure:?}"),
+        })
     }
 
     /// A call that nothing may fail.
@@ -221,7 +180,7 @@ impl Program {
 
     /// Reads the other host's counter, and this host's mapped file, through files that stay open.
     async fn read(&mut self) -> Checked {
-        let (host, files) = (Rc::clone(&self.machine.host), Rc::clone(&self.files));
+        let (kernel, files) = (self.kernel.clone(), Rc::clone(&self.files));
         let Own { dir, ino } = files.counters[1 - self.side];
         let counter = self.open_to_read(ino).await?;
         let mapped = self.open_to_read(files.mapped[self.side].ino).await?;
@@ -229,7 +188,7 @@ impl Program {
             return Err("opendir gives no handle".to_owned());
         };
         let touch = async |id, file: Descriptor| {
-            let page = host.try_touch_page(id, (file.ino, file.handle, 0), None).await;
+            let page = kernel.touch_page(id, (file.ino, file.handle, 0), None).await;
             page.map_err(|error| format!("a page fault fails with {error:?}"))
         };
         while self.pause(150).await {
@@ -238,10 +197,11 @@ impl Program {
             let least = files.synced[1 - self.side].get();
             let seen = match self.rng.below(6) {
                 0 => {
-                    if host.lookup(self.id, &(dir, name(NAME))).await != Some(ino) {
+                    if self.process.lookup_in(&kernel.pin(dir), &name(NAME)).await != Ok(Some(ino))
+                    {
                         return Err("a lookup fails".to_owned());
                     }
-                    host.acl(self.id, ino).await;
+                    self.process.acl(&kernel.pin(ino)).await.map_err(|it| format!("{it:?}"))?;
                     continue;
                 }
                 1 => {
@@ -328,26 +288,26 @@ impl Program {
 
     /// Stores into a shared mapping: after an eviction, bytes that must never be written back.
     async fn map(&mut self) -> Checked {
-        let (host, ino) = (Rc::clone(&self.machine.host), self.files.mapped[self.side].ino);
+        let (kernel, ino) = (self.kernel.clone(), self.files.mapped[self.side].ino);
         while self.pause(300).await {
             let Some(file) = self.open(ino, OpenAccess::ReadWrite).await? else { continue };
-            host.drop_pages(self.id, ino, 0..u64::MAX).await;
-            host.caches.borrow_mut().map(ino, file.handle);
+            kernel.drop_pages(self.id, ino, 0..u64::MAX).await;
+            kernel.map(ino, file.handle);
             let mut errors = self.rng.within(1..=30);
             while errors > 0 && self.pause(300).await {
                 let is_old = self.is_old(file);
                 let store = if is_old { (0, POISON) } else { (POISON.len(), &b"data"[..]) };
-                let stored = host.try_touch_page(self.id, (ino, file.handle, 0), Some(store)).await;
+                let stored = kernel.touch_page(self.id, (ino, file.handle, 0), Some(store)).await;
                 if stored.is_err() && self.machine.evictions() == file.evictions[0] {
                     return Err("a page fault fails without an eviction".to_owned());
                 }
                 errors -= u64::from(is_old || stored.is_err());
                 if self.rng.below(8) == 0 {
-                    host.drop_pages(self.id, ino, 0..u64::MAX).await;
+                    kernel.drop_pages(self.id, ino, 0..u64::MAX).await;
                 }
             }
-            host.drop_pages(self.id, ino, 0..u64::MAX).await;
-            host.caches.borrow_mut().unmap(ino, file.handle);
+            kernel.drop_pages(self.id, ino, 0..u64::MAX).await;
+            kernel.unmap(ino, file.handle);
             self.close(file).await?;
         }
         Ok(())
@@ -358,13 +318,13 @@ impl Program {
         let (ino, guarded) = (self.files.lock.ino, self.files.guarded.ino);
         while self.pause(100).await {
             let file = self.open_to_read(ino).await?;
-            self.machine.lock_holders.borrow_mut().insert(self.id);
+            self.process.set_has_lock_file(true);
             let lock = FileLock {
                 file: File { ino, family: Family::Flock },
                 owner: Owner { client: ClientId(0), id: file.handle.0 },
                 kind: if self.rng.below(4) == 0 { Kind::Exclusive } else { Kind::Shared },
                 span: Span::ALL,
-                pid: self.id,
+                pid: self.id.0,
                 handle: file.handle.0,
             };
             let locked = self.machine.lock(LockCommand::Wait, lock).await;
@@ -385,7 +345,7 @@ impl Program {
                 self.unless_lost(held, op, &[]).await?;
             }
             self.close(file).await?;
-            self.machine.lock_holders.borrow_mut().remove(&self.id);
+            self.process.set_has_lock_file(false);
         }
         Ok(())
     }

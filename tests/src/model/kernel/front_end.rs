@@ -1,0 +1,296 @@
+//! The mount's side of the FUSE connection. As the dispatcher of `outrider mount` does, it passes
+//! requests and replies through the real [`Coherence`], and performs that module's actions.
+
+use super::threads::Threads;
+use super::{Kernel, Pid, Stage};
+use crate::model::{OpOutput, User};
+use crate::sim::platform::{Call, Platform, Visibility};
+use crate::sim::rng::Chance;
+use outrider_core::client::mount::MountState;
+use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
+use outrider_hal::Instant;
+use outrider_hosted::fuse::Caching;
+use outrider_hosted::mount::coherence::{Action, Coherence, Outcome, PagePolicy, Tracked};
+use outrider_hosted::mount::rejoin::Task;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+const POLICY: PagePolicy = PagePolicy { most: Caching::ReadThrough, caches_mutable_files: false };
+
+/// A request that the mount has read.
+struct InFlight {
+    call: Call,
+    tracked: Tracked,
+    is_interrupted: bool,
+    /// Its number in the platform, while the client has it.
+    submitted: Option<u64>,
+    /// The client's reply, and when the mount gets round to writing it.
+    finished: Option<(Result<OpOutput, OpError>, ReplyTtl, Instant)>,
+    /// A task of the coherence code holds the reply back.
+    is_delayed: Rc<Cell<bool>>,
+}
+
+impl InFlight {
+    fn is_due(&self, now: Instant) -> bool {
+        self.finished.as_ref().is_some_and(|(.., at)| *at <= now) && !self.is_delayed.get()
+    }
+}
+
+pub(super) struct FrontEnd {
+    kernel: Kernel,
+    coherence: Rc<Coherence>,
+    in_flight: BTreeMap<u64, InFlight>,
+    /// The platform's numbers of the FORGETs in flight.
+    forgets: Vec<u64>,
+    actions: Rc<RefCell<VecDeque<Action>>>,
+    /// The mount's threads that can block in the kernel.
+    tasks: Threads,
+    /// The client's state at the last exchange.
+    state: MountState,
+}
+
+impl FrontEnd {
+    pub(super) fn new(kernel: Kernel) -> FrontEnd {
+        let (coherence, in_flight, forgets, actions, tasks) = Default::default();
+        FrontEnd {
+            kernel,
+            coherence,
+            in_flight,
+            forgets,
+            actions,
+            tasks,
+            state: MountState::Joining,
+        }
+    }
+
+    /// Whether no request or task is in progress.
+    pub(super) fn is_idle(&self) -> bool {
+        self.in_flight.is_empty()
+            && self.forgets.is_empty()
+            && self.tasks.count() == 0
+            && self.actions.borrow().is_empty()
+    }
+
+    pub(super) fn run_tasks(&mut self) {
+        self.tasks.run(&self.kernel.progress());
+    }
+
+    /// Whether [`exchange`](Self::exchange) has work.
+    pub(super) fn has_work(&self, platform: &Platform) -> bool {
+        let kernel = self.kernel.0.borrow();
+        let submitted = self.in_flight.values().filter_map(|request| request.submitted);
+        !kernel.queue.is_empty()
+            || !kernel.forgets.is_empty()
+            || !kernel.interrupts.is_empty()
+            || !platform.invalidations.is_empty()
+            || !platform.rejoin_tasks.is_empty()
+            || platform.has_stale_pages
+            || platform.is_reloaded
+            || platform.mount.state() != self.state
+            || !self.actions.borrow().is_empty()
+            || self.in_flight.values().any(|request| request.is_due(kernel.now))
+            || submitted.chain(self.forgets.iter().copied()).any(|call| platform.has_ended(call))
+    }
+
+    /// Writes the client's replies, starts invalidations, and reads some of the queued requests.
+    pub(super) fn exchange(&mut self, platform: &mut Platform, now: Instant) {
+        self.collect_replies(platform, now);
+        self.follow_client(platform);
+        self.write_replies(now);
+        self.follow_rejoin(platform);
+        if std::mem::take(&mut platform.is_reloaded) && self.is_idle() {
+            self.reload(now);
+        }
+        self.read_interrupts(platform, now);
+        if !platform.holds_calls {
+            while self.read_request(platform).is_some() {}
+            self.read_forgets(platform);
+        }
+        self.actions.take().into_iter().for_each(|action| self.perform(platform, now, action));
+    }
+
+    fn defer(&self, actions: impl IntoIterator<Item = Action>) {
+        self.actions.borrow_mut().extend(actions);
+    }
+
+    fn collect_replies(&mut self, platform: &mut Platform, now: Instant) {
+        self.forgets.retain(|call| platform.take(*call).is_none());
+        for (id, request) in &mut self.in_flight {
+            let Some(call) = request.submitted.take_if(|call| platform.has_ended(*call)) else {
+                continue;
+            };
+            let (ttl, result) =
+                (platform.reply_ttl(call), platform.take(call).expect("it has ended"));
+            if !matches!(result, Err(OpError::Io | OpError::Interrupted)) {
+                self.kernel.0.borrow_mut().prove_lease();
+            }
+            if result.is_ok() {
+                // The real front end registers the transfer earlier, but also before any
+                // invalidation.
+                self.coherence.begin_transfer(RequestId(*id), &request.tracked);
+                if let Some(delay) = self.coherence.delay(&self.kernel, &request.tracked, &ttl) {
+                    let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
+                    let is_delayed = Rc::clone(&request.is_delayed);
+                    is_delayed.set(true);
+                    self.tasks.spawn(async move {
+                        coherence.await_delay(&kernel, delay).await;
+                        is_delayed.set(false);
+                    });
+                }
+            }
+            let is_slow = self.kernel.0.borrow().behaviour.is_mount_slow;
+            let stall = if is_slow { self.kernel.draw_stall() } else { None };
+            request.finished = Some((result, ttl, now.plus(stall.unwrap_or_default())));
+        }
+    }
+
+    /// Starts the invalidations that the client asks for, or that the end of its lease requires.
+    fn follow_client(&mut self, platform: &mut Platform) {
+        let (state, kernel) = (platform.mount.state(), self.kernel.0.borrow());
+        if std::mem::replace(&mut self.state, state) != state
+            && matches!(state, MountState::Suspended | MountState::Evicted)
+            && !kernel.behaviour.ignores_lease
+        {
+            self.defer(self.coherence.lose_lease(state == MountState::Evicted));
+        }
+        for invalidation in platform.invalidations.drain(..) {
+            kernel.counts.borrow_mut().invalidations += 1;
+            self.defer(self.coherence.start_invalidation(invalidation));
+        }
+        if std::mem::take(&mut platform.has_stale_pages) {
+            self.defer(self.coherence.drop_clean_pages());
+        }
+    }
+
+    fn follow_rejoin(&self, platform: &mut Platform) {
+        while let Some(task) = platform.rejoin_tasks.pop_front() {
+            match task {
+                Task::InvalidateAll { held, number } => {
+                    let is_held = |call| held.contains(&RequestId(call));
+                    let held =
+                        self.in_flight.iter().filter(|(_, it)| it.submitted.is_some_and(is_held));
+                    let held: Vec<RequestId> = held.map(|(id, _)| RequestId(*id)).collect();
+                    self.defer([self.coherence.invalidate_all(&held, number)]);
+                }
+                Task::Retry(_) => unreachable!("no request waits for offline data"),
+                Task::Inquire(inquiry) => {
+                    let processes = &self.kernel.0.borrow().processes;
+                    let is_holder =
+                        processes.get(&Pid(inquiry.thread)).is_some_and(|it| it.has_lock_file);
+                    platform.rejoin.as_mut().expect("it rejoins").resolve(&inquiry, is_holder);
+                }
+            }
+        }
+    }
+
+    /// Replaces the coherence code by one that has only the exported records.
+    fn reload(&mut self, now: Instant) {
+        let mut records = Vec::new();
+        std::mem::take(&mut self.coherence).export(now, &mut records);
+        records.iter().for_each(|record| self.coherence.import(record));
+        self.kernel.0.borrow().counts.borrow_mut().exports += 1;
+    }
+
+    fn write_replies(&mut self, now: Instant) {
+        for (id, request) in self.in_flight.extract_if(.., |_, request| request.is_due(now)) {
+            let (done, ttl, _) = request.finished.expect("it has finished");
+            let result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
+            let listing = done.as_ref().map_or(&[][..], |done| &done.data);
+            let write = |ttl: &ReplyTtl, caching| {
+                let kernel = &mut *self.kernel.0.borrow_mut();
+                if let Some(sent) = kernel.requests.get_mut(&id).filter(|_| !kernel.aborted) {
+                    (sent.cache_info.ttl, sent.cache_info.caching) = (*ttl, caching);
+                    kernel.complete(id, done.clone());
+                }
+            };
+            let (request, outcome) =
+                ((RequestId(id), &request.tracked), Outcome { result: &result, listing, ttl });
+            let actions = self.coherence.reply(&self.kernel, POLICY, request, outcome, write);
+            self.actions.borrow_mut().extend(actions);
+        }
+    }
+
+    fn read_interrupts(&mut self, platform: &mut Platform, now: Instant) {
+        let kernel = &mut *self.kernel.0.borrow_mut();
+        for id in kernel.interrupts.drain(..) {
+            let Some(request) = self.in_flight.get_mut(&id).filter(|it| it.finished.is_none())
+            else {
+                continue;
+            };
+            kernel.counts.borrow_mut().interrupts += 1;
+            match request.submitted {
+                Some(call) => platform.interrupt(now, call),
+                None if self.coherence.withdraw(RequestId(id), &request.tracked) => {
+                    request.finished = Some((Err(OpError::Interrupted), ReplyTtl::default(), now));
+                }
+                None => request.is_interrupted = true,
+            }
+        }
+    }
+
+    /// Reads the next request, most of the time.
+    fn read_request(&mut self, platform: &Platform) -> Option<()> {
+        let (id, call, pid) = {
+            let kernel = &mut *self.kernel.0.borrow_mut();
+            let id = kernel.queue.pop_front_if(|_| kernel.rng.chance(Chance(800_000)))?;
+            let sent = kernel.requests.get_mut(&id)?;
+            sent.stage = Stage::InFlight;
+            kernel.interrupts.extend(sent.interrupted.then_some(id));
+            (id, sent.call.clone(), sent.pid)
+        };
+        let thread =
+            pid.filter(|_| platform.visibility != Visibility::NoThread).map_or(0, |it| it.0);
+        let caller = Caller::checked(call.user.uid, call.user.gid, thread);
+        let request = Request { caller, now: call.now, op: call.op.clone(), buffer: None };
+        let tracked = self.coherence.begin(RequestId(id), &request, false);
+        let (is_interrupted, submitted, finished, is_delayed) = Default::default();
+        self.in_flight.insert(
+            id,
+            InFlight { call, tracked, is_interrupted, submitted, finished, is_delayed },
+        );
+        self.defer(self.coherence.enqueue(&self.kernel, RequestId(id), request));
+        Some(())
+    }
+
+    fn read_forgets(&mut self, platform: &mut Platform) {
+        let kernel = &mut *self.kernel.0.borrow_mut();
+        while let Some((ino, lookups)) =
+            kernel.forgets.pop_front_if(|_| kernel.rng.chance(Chance::EVEN))
+        {
+            kernel.counts.borrow_mut().forgotten += lookups;
+            let (now, op) = (kernel.history.borrow_mut().time(), Op::Forget { ino, lookups });
+            self.forgets.push(platform.call(Call { user: User::ROOT, now, op, data: Vec::new() }));
+        }
+    }
+
+    fn perform(&mut self, platform: &mut Platform, now: Instant, action: Action) {
+        match action {
+            Action::Submit(RequestId(id), Request { caller, op, .. }) => {
+                let kernel = &mut *self.kernel.0.borrow_mut();
+                if let Some(ticket) = kernel.requests.get(&id).and_then(|sent| sent.ticket) {
+                    kernel.history.borrow_mut().amend(ticket, &op);
+                }
+                let request = self.in_flight.get_mut(&id).expect("it is in flight");
+                request.submitted =
+                    Some(platform.call_checked(Call { op, ..request.call.clone() }, caller.pid));
+                kernel.interrupts.extend(request.is_interrupted.then_some(id));
+            }
+            Action::Run(task) => {
+                let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
+                let actions = Rc::clone(&self.actions);
+                self.tasks.spawn(async move {
+                    coherence
+                        .run(&kernel, task, |action| actions.borrow_mut().push_back(action))
+                        .await;
+                });
+            }
+            Action::RepliesApplied(it) | Action::Invalidated(it) if !platform.is_current(&it) => {}
+            Action::RepliesApplied(it) => platform.mount.replies_applied(now, &it),
+            Action::Invalidated(it) => platform.mount.invalidated(now, &it),
+            Action::AllInvalidated => {
+                platform.rejoin.as_mut().expect("it rejoins").all_invalidated();
+            }
+        }
+    }
+}

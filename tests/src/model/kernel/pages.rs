@@ -1,0 +1,152 @@
+//! The page cache of mapped files.
+//!
+//! # Invariants
+//!
+//! * A page is locked while it is read or written back.
+//! * A page is written back through the handle of its file's newest writable mapping.
+
+use super::{Failure, Kernel, Pid};
+use crate::model::kernel::threads::until;
+use crate::model::{OpOutput, User};
+use outrider_core::client::mount::Mount;
+use outrider_core::client::op::{Handle, Op, WriteAt};
+use outrider_core::format::Ino;
+use std::cell::RefMut;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+/// The first bytes of a page that must not be written back.
+pub const POISON: &[u8] = b"lost";
+
+/// The size of a page.
+#[must_use]
+pub fn page_bytes() -> u64 {
+    rustix::param::page_size() as u64
+}
+
+#[derive(Debug)]
+struct Page {
+    /// Empty while it is read.
+    data: Vec<u8>,
+    is_locked: bool,
+    /// The handle through which it was modified.
+    dirtied_by: Option<Handle>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct PageCache {
+    /// By inode and offset.
+    pages: BTreeMap<(Ino, u64), Page>,
+    /// The writable mappings that are known, oldest first.
+    mappings: Vec<(Ino, Handle)>,
+    has_failed_write: bool,
+    has_written_poison: bool,
+}
+
+impl PageCache {
+    /// Checks that each page is covered by a lock, and a dirty one by a write lock.
+    pub(super) fn check(&self, mount: &Mount<'_>) -> Result<(), String> {
+        if self.has_written_poison {
+            return Err("a lost mapping's page is written".to_owned());
+        }
+        for ((ino, _), page) in self.pages.iter().filter(|(_, page)| !page.data.is_empty()) {
+            let mode = mount.lock_mode(*ino);
+            if !mode.reads() || page.dirtied_by.is_some() && !mode.writes() {
+                return Err(format!("a page of {ino:?} is cached or dirty without its lock"));
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Kernel {
+    fn page_cache(&self) -> RefMut<'_, PageCache> {
+        RefMut::map(self.0.borrow_mut(), |state| &mut state.pages)
+    }
+
+    /// Records a writable mapping.
+    pub fn map(&self, ino: Ino, handle: Handle) {
+        self.page_cache().mappings.push((ino, handle));
+    }
+
+    /// Ends a writable mapping.
+    pub fn unmap(&self, ino: Ino, handle: Handle) {
+        self.page_cache().mappings.retain(|mapping| *mapping != (ino, handle));
+    }
+
+    /// Whether a write-back has failed since the last call.
+    #[must_use]
+    pub fn take_write_error(&self) -> bool {
+        std::mem::take(&mut self.page_cache().has_failed_write)
+    }
+
+    /// Sends a request as root. Its reply is not cached, and is part of no history.
+    pub async fn request(&self, pid: Pid, op: Op, data: Vec<u8>) -> Result<OpOutput, Failure> {
+        let id =
+            self.send((Some(pid), &User::ROOT), None, op, data).ok_or(Failure::NotConnected)?;
+        self.answer(pid, id).await
+    }
+
+    /// Touches the mapped page at this offset, after a fault if it is not cached. `store` gives the
+    /// bytes to put at an offset within it. Returns the page; an error is a SIGBUS.
+    pub async fn touch_page(
+        &self,
+        pid: Pid,
+        (ino, handle, at): (Ino, Handle, u64),
+        store: Option<(usize, &[u8])>,
+    ) -> Result<Vec<u8>, Failure> {
+        let key = (ino, at);
+        until(|| self.page_cache().pages.get(&key).is_none_or(|it| !it.is_locked).then_some(()))
+            .await;
+        if self.page_cache().pages.contains_key(&key) {
+            self.0.borrow().counts.borrow_mut().cache_hits += 1;
+        } else {
+            let page = |data, is_locked| Page { data, is_locked, dirtied_by: None };
+            self.page_cache().pages.insert(key, page(Vec::new(), true));
+            let op = Op::ReadPages { ino, handle, at, len: page_bytes() as u32, stores: false };
+            let read = self.request(pid, op, Vec::new()).await;
+            self.page_cache().pages.remove(&key);
+            self.progress().note();
+            self.page_cache().pages.insert(key, page(read?.data, false));
+        }
+        let mut cache = self.page_cache();
+        let page = cache.pages.get_mut(&key).expect("it is cached");
+        if let Some((offset, bytes)) = store {
+            page.data[offset..][..bytes.len()].copy_from_slice(bytes);
+            page.dirtied_by = Some(handle);
+        }
+        Ok(page.data.clone())
+    }
+
+    /// Drops the pages of a range in ascending order, after writing back the dirty ones.
+    pub async fn drop_pages(&self, pid: Pid, ino: Ino, mut bytes: Range<u64>) {
+        while !bytes.is_empty() {
+            let keys = (ino, bytes.start)..(ino, bytes.end);
+            let Some(key) = self.page_cache().pages.range(keys).next().map(|(key, _)| *key) else {
+                return;
+            };
+            let dirty = until(|| match self.page_cache().pages.get_mut(&key) {
+                Some(Page { is_locked: true, .. }) => None,
+                Some(page) => {
+                    page.is_locked = true;
+                    Some(page.dirtied_by.map(|handle| (handle, page.data.clone())))
+                }
+                None => Some(None),
+            });
+            if let Some((handle, data)) = dirty.await {
+                let newest = self.page_cache().mappings.iter().rfind(|at| at.0 == ino).copied();
+                let handle = newest.map_or(handle, |(_, handle)| handle);
+                let is_poisoned = data.starts_with(POISON);
+                let (at, len) = (WriteAt::Mapped(key.1), data.len() as u32);
+                let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+                match self.request(pid, op, data).await {
+                    Ok(_) => self.page_cache().has_written_poison |= is_poisoned,
+                    Err(_) => self.page_cache().has_failed_write = true,
+                }
+            }
+            self.page_cache().pages.remove(&key);
+            self.progress().note();
+            bytes.start = key.1 + 1;
+        }
+    }
+}
