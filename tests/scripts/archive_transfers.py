@@ -95,7 +95,7 @@ def objects():
         fail(["GET", "PUT"], (403, "InvalidObjectState"))
         agent = site.agent(mount, *FAST, *RELEASE_ALL)
         until("the other file is released", lambda: is_offline(mount.at / "second"))
-        assert "copies are bad" in site.archive("sync", "--timeout=2m", mount.at, codes=(1,))
+        assert "its copy is bad" in site.archive("sync", "--timeout=2m", mount.at, codes=(1,))
         assert not is_offline(odd) and site.status(mount)["failing_files"] == 1
         fail([], None)
         site.sync(mount)
