@@ -8,7 +8,7 @@ use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 
 /// A ready mount, killed and unmounted on drop.
@@ -20,6 +20,13 @@ pub struct Mount {
 }
 
 impl Mount {
+    /// Starts a command that mounts at `at` in the foreground, and waits until it has.
+    pub fn start(command: &mut Command, at: &Path) -> Mount {
+        let mut mount = Mount { process: Process::start(command), at: at.into() };
+        mount.process.expect_line("is mounted at");
+        mount
+    }
+
     /// Kills its process for good.
     pub fn kill(mut self) {
         self.process.kill();
@@ -91,6 +98,13 @@ impl Volume {
         Volume::of_voters(size, 1, 30_000)
     }
 
+    /// Creates the smallest volume, for a test that mounts nothing and needs no privileges.
+    pub fn unprivileged(voters: u8) -> Volume {
+        let volume = Volume::new(program(), memory_dir().into());
+        volume.format(voters, &["-s", "64M"]).unwrap();
+        volume
+    }
+
     /// A directory for a volume, without the volume. `None` if this machine cannot mount.
     pub fn empty() -> Option<Volume> {
         let root = rustix::process::geteuid().is_root();
@@ -121,6 +135,56 @@ impl Volume {
     /// The volume's file or block device.
     pub fn device(&self) -> PathBuf {
         self.device.clone()
+    }
+
+    /// The program with these arguments, in the directory that has `volume` and the mount points.
+    pub fn command(&self, args: &[&str]) -> Command {
+        let mut command = Command::new(&self.program);
+        command.args(args).current_dir(self.dir());
+        command
+    }
+
+    /// Runs that command.
+    pub fn outrider(&self, args: &[&str]) -> Output {
+        self.command(args).output().unwrap()
+    }
+
+    /// Asserts that the command succeeds.
+    pub fn succeeds(&self, args: &[&str]) {
+        let output = self.outrider(args);
+        assert!(output.status.success(), "{args:?}: {output:?}");
+    }
+
+    /// Asserts that the command fails with one line that contains `expected`. Returns its code.
+    pub fn fails(&self, args: &[&str], expected: &str) -> i32 {
+        let Output { status, stderr, .. } = self.outrider(args);
+        let printed = String::from_utf8(stderr).unwrap();
+        assert!(!status.success() && printed.lines().count() == 1, "{args:?}: {status}: {printed}");
+        assert!(
+            printed.starts_with("outrider: ") && printed.contains(expected),
+            "{args:?}: {printed}"
+        );
+        status.code().unwrap()
+    }
+
+    /// The same, and asserts that it writes nothing.
+    pub fn refuses(&self, args: &[&str], expected: &str) -> i32 {
+        let before = fs::read(&self.device).unwrap();
+        let code = self.fails(args, expected);
+        assert!(fs::read(&self.device).unwrap() == before, "{args:?} wrote");
+        code
+    }
+
+    /// Starts the server of a slot, without waiting for it.
+    pub fn start_server(&self, slot: u8) -> Process {
+        Process::start(self.command(&["server", "--slot", &slot.to_string()]).arg(&self.device))
+    }
+
+    /// The same, and waits until it leads.
+    pub fn serve_slot(&self, slot: u8) -> Process {
+        let mut server = self.start_server(slot);
+        server.expect_line("listens at");
+        server
     }
 
     /// Starts a server that evicts an unresponsive client even without a conflict.
@@ -159,9 +223,7 @@ impl Volume {
         let mut command = Command::new(&self.program);
         command.args(["mount", "-f", "-o", options]).arg(self.device()).arg(&at);
         command.env("OUTRIDER_TEST_CPUS", cpus_of_test());
-        let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-        mount.process.expect_line("is mounted at");
-        (mount, at)
+        (Mount::start(&mut command, &at), at)
     }
 
     /// Runs `work` on two mounts of a new volume, then checks the volume.
