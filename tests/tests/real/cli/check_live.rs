@@ -6,13 +6,14 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{Process, memory_dir, program, until, unused_port};
+use crate::process::{program, until};
+use crate::volume::Volume;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::io::Write;
 use std::os::unix::fs::{FileExt, symlink};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -23,55 +24,6 @@ const ROUNDS: u32 = 24;
 const MIDWAY: u64 = 600_000;
 /// Longer than a pin lasts without renewal.
 const LONGER_THAN_PINS: Duration = Duration::from_secs(17);
-
-/// A mount, killed and unmounted on drop.
-struct Mount {
-    process: Process,
-    at: PathBuf,
-}
-
-impl Mount {
-    fn start(device: &Path, at: PathBuf) -> Mount {
-        fs::create_dir_all(&at).unwrap();
-        let mut command = Command::new(program());
-        command.args(["mount", "-f"]).arg(device).arg(&at);
-        let mut mount = Mount { process: Process::start(&mut command), at };
-        mount.process.expect_line("is mounted at");
-        mount
-    }
-}
-
-impl Drop for Mount {
-    fn drop(&mut self) {
-        self.process.kill();
-        let mut umount = Command::new("umount");
-        let _ = umount.arg("-l").arg(&self.at).stderr(Stdio::null()).status();
-    }
-}
-
-/// Whether this machine can mount. Prints a skip note if not.
-fn has_mounts() -> bool {
-    let has = rustix::process::geteuid().is_root() && Path::new("/dev/fuse").exists();
-    if !has {
-        println!("skipped: needs root and /dev/fuse");
-    }
-    has
-}
-
-/// Creates a volume with this many quorum slots.
-fn make(device: &Path, voters: u16) {
-    let mut mkfs = Command::new(program());
-    mkfs.args(["mkfs", "-s", "256M"]);
-    for slot in 0..voters {
-        mkfs.args(["-Q", &format!("{slot},127.0.0.1,{}", unused_port())]);
-    }
-    assert!(mkfs.arg(device).stdout(Stdio::null()).status().unwrap().success());
-}
-
-fn serve(device: &Path, slot: &str) -> Process {
-    let mut server = Command::new(program());
-    Process::start(server.args(["server", "--slot", slot]).arg(device))
-}
 
 fn check(device: &Path) -> Output {
     Command::new(program()).args(["check", "--json"]).arg(device).output().unwrap()
@@ -181,15 +133,9 @@ fn inodes(top: &Path) -> std::collections::BTreeSet<u64> {
 
 #[test]
 fn volume_in_use_is_consistent_at_first_attempt() {
-    if !has_mounts() {
-        return;
-    }
-    let dir = memory_dir();
-    let device = dir.path().join("volume");
-    make(&device, 1);
-    let mut server = serve(&device, "0");
-    server.expect_line("listens at");
-    let mounts = ["one", "two"].map(|name| Mount::start(&device, dir.path().join(name)));
+    let Some(volume) = Volume::with("256M", 1, &[]) else { return };
+    let (device, mut server) = (volume.device(), volume.serve_slot(0));
+    let mounts = ["one", "two"].map(|name| volume.mount(name).0);
     let done = AtomicBool::new(false);
     let checked = thread::scope(|scope| {
         let watching = scope.spawn(|| {
@@ -237,16 +183,10 @@ fn volume_in_use_is_consistent_at_first_attempt() {
 
 #[test]
 fn a_check_outlives_its_pin_and_its_leader() {
-    if !has_mounts() {
-        return;
-    }
-    let dir = memory_dir();
-    let device = dir.path().join("volume");
-    make(&device, 2);
-    let mut leader = serve(&device, "0");
-    leader.expect_line("listens at");
-    let mut next = serve(&device, "1");
-    let mut mount = Mount::start(&device, dir.path().join("one"));
+    let Some(volume) = Volume::with("256M", 2, &[]) else { return };
+    let (device, mut leader) = (volume.device(), volume.serve_slot(0));
+    let mut next = volume.start_server(1);
+    let mut mount = volume.mount("one").0;
     let top = mount.at.join("a");
     fs::create_dir(&top).unwrap();
     let mut rounds = 0..;

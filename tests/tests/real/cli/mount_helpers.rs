@@ -246,8 +246,7 @@ fn umount_waits_for_a_daemon_in_another_pid_namespace() {
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork", "--kill-child"]).arg(program());
     command.args(["mount", "-f", "-o", "nofuseblk,nojournal"]).arg(volume.device()).arg(&at);
-    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.expect_line("is mounted at");
+    let mount = Mount::start(&mut command, &at);
     fs::write(at.join("file"), "old").unwrap();
     assert!(umount(&at).wait().success());
     // The daemon has left, so killing its namespace loses nothing.

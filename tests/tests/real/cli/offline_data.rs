@@ -281,8 +281,7 @@ fcntl.ioctl(target, 0x4030e80d, struct.pack("6Q", source.fileno(), 0, 5, 0, 0, 0
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork", "--kill-child"]).arg(program());
     command.args(["mount", "-f"]).arg(volume.device()).arg(&hidden);
-    let mut mount = Mount { process: Process::start(&mut command), at: hidden.clone() };
-    mount.process.expect_line("is mounted at");
+    let _mount = Mount::start(&mut command, &hidden);
     sh(&hidden, "$O seal d/f");
     for caller in callers {
         assert_fails(&hidden, &format!("{caller} $O seal d/f"), "not permitted");

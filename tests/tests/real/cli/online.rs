@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, program, until, unused_port};
+use crate::process::{program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use serde_json::Value;
 use std::fs::{self, File};
@@ -138,8 +138,7 @@ fn host_without_rescan_is_named() {
     let mut server = volume.serve();
     let (at, mut command) = (volume.at("stale"), Command::new(program()));
     command.args(["mount", "-f", device.name()]).arg(&at);
-    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.expect_line("is mounted at");
+    let mount = Mount::start(&mut command, &at);
     grow_device(&volume, 128 * MIB);
     let refusal = outrider(&volume.device(), &["resize", "PATH"], 1);
     for part in ["client 1", "sees only 64 MiB", "losetup -c"] {

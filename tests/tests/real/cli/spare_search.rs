@@ -5,7 +5,7 @@
 
 use crate::faulty_device::{Fault, FaultyDevice, Request};
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, program, unused_port};
+use crate::process::{program, unused_port};
 use crate::volume::{Mount, Volume};
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -85,8 +85,7 @@ fn volume_is_found_salvaged_and_repaired() {
         let (at, mut salvage) = (volume.at("saved"), Command::new(program()));
         salvage.args(["salvage", "-f"]).arg(volume.device()).arg(&at);
         salvage.stdout(Stdio::null());
-        let mut mount = Mount { process: Process::start(&mut salvage), at };
-        mount.process.expect_line("is mounted at");
+        let mount = Mount::start(&mut salvage, &at);
         assert_eq!(fs::read(mount.at.join("file")).unwrap(), b"data");
         mount.stop();
         assert_repairable(&volume, bytes, b"data");

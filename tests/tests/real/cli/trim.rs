@@ -56,8 +56,7 @@ fn fstrim_discards_a_block_device_as_its_timer_does() {
     let mut server = volume.serve();
     let (at, mut command) = (volume.at("loop"), Command::new(program()));
     command.args(["mount", "-f", device.name()]).arg(&at);
-    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.expect_line("is mounted at");
+    let mount = Mount::start(&mut command, &at);
     fill(&at.join("gone"), 48);
     fs::remove_file(at.join("gone")).unwrap();
     let (table, mounts) =

@@ -79,8 +79,7 @@ impl Installed {
     fn mount(&self, volume: &Volume, options: &str) -> (Mount, PathBuf) {
         let (mut command, at) = (Command::new(&self.path), volume.at("reloaded"));
         command.args(["mount", "-f", "-o", options]).arg(volume.device()).arg(&at);
-        let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-        mount.process.expect_line("is mounted at");
+        let mount = Mount::start(&mut command, &at);
         (mount, at)
     }
 }

@@ -5,7 +5,7 @@
 
 use super::reload::wait_for_lock;
 use crate::namespace::Namespace;
-use crate::process::{Process, is_linux_at_least, program, until};
+use crate::process::{is_linux_at_least, program, until};
 use crate::volume::{Mount, Volume};
 use outrider_hosted::mount::PID_XATTR;
 use rustix::io::Errno;
@@ -47,8 +47,7 @@ fn survives_a_crash(has_resend: bool) {
     let mut command = Command::new(program());
     command.args(["mount", "-f", "-o", "rw"]).arg(volume.device()).arg(&at);
     command.envs((!has_resend).then_some(("OUTRIDER_TEST_NO_RESEND", "1")));
-    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.expect_line("is mounted at");
+    let mut mount = Mount::start(&mut command, &at);
     for name in ["read", "locked", "written", "closed"] {
         fs::write(at.join(name), name).unwrap();
     }

@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{Process, program};
+use crate::process::program;
 use crate::volume::{Mount, Volume};
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
@@ -20,9 +20,7 @@ fn mount(volume: &Volume) -> Mount {
     let mut command = Command::new("sh");
     command.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(program());
     command.args(["mount", "-f"]).arg(volume.device()).arg(&at);
-    let mut mount = Mount { process: Process::start(&mut command), at };
-    mount.process.expect_line("is mounted at");
-    mount
+    Mount::start(&mut command, &at)
 }
 
 fn fail_writes(mount: &Mount, is_failing: bool) {

@@ -29,8 +29,7 @@ fn handled_signal_does_not_fail_a_request_from_outside_the_namespace() {
     let mut command = Command::new("unshare");
     command.args(["--pid", "--fork", "--kill-child"]).arg(program());
     command.args(["mount", "-f"]).arg(volume.device()).arg(&at);
-    let mut mount = Mount { process: Process::start(&mut command), at: at.clone() };
-    mount.process.expect_line("is mounted at");
+    let mount = Mount::start(&mut command, &at);
     fs::write(at.join("file"), "").unwrap();
     let mut command = Command::new("python3");
     command.args(["-c", CHMOD_UNDER_TIMER]).arg(at.join("file")).stdin(Stdio::piped());
