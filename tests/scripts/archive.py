@@ -73,34 +73,23 @@ def free_port():
 
 
 class Service:
-    """A process that can be killed and started again, or a mount."""
+    """A process that can be killed and started again."""
 
-    def __init__(self, site, name, words, at=None):
-        self.site, self.name, self.words, self.at = site, name, words, at
+    def __init__(self, site, name, words):
+        self.site, self.words = site, words
         self.log, self.process = site.dir / f"{name}.log", None
         site.callback(self.end)
         self.start()
-
-    def is_mounted(self):
-        return f" {self.at} " in Path("/proc/mounts").read_text()
 
     def start(self):
         with self.log.open("ab") as log:
             words = [str(word) for word in self.words]
             self.process = subprocess.Popen(words, stdout=log, stderr=log, env=self.site.env)
-        if self.at:
-            until(f"{self.at} is mounted", self.is_mounted)
 
     def end(self, number=signal.SIGKILL):
         if self.process.poll() is None:
-            if number == signal.SIGKILL:
-                # A watchdog that has been signalled reports the exit, and restarts nothing.
-                send(family(self.process.pid)[:-1], signal.SIGTERM)
             self.process.send_signal(number)
             self.process.wait(90)
-        if self.at and self.is_mounted():
-            words = ["umount", "--lazy", "--internal-only", "--no-canonicalize", self.at]
-            subprocess.run(words, capture_output=True, timeout=60)
 
 
 class Site(contextlib.ExitStack):
@@ -159,16 +148,13 @@ class Site(contextlib.ExitStack):
 
     def volume(self, name, mib, mounts=1, servers=1):
         """Creates a volume. Returns its mounts and its servers."""
-        device = self.dir / name
-        voters = [f"-Q{slot},127.0.0.1,{free_port()}" for slot in range(servers)]
-        run(OUTRIDER, "mkfs", "-s", f"{mib}M", "--recovery-ms", 11000, *voters, device)
-        words = [OUTRIDER, "server", device, "--slot"]
-        voters = [Service(self, f"{name}-server{slot}", [*words, slot])
-                  for slot in range(servers)]
-        mounted = []
-        for at in (self.dir / f"{name}-mount{number}" for number in range(mounts)):
-            at.mkdir()
-            mounted.append(Service(self, at.name, [OUTRIDER, "mount", "-f", device, at], at))
+        volume = self.enter_context(hosts.Volume(self.dir / name))
+        volume.push(volume.tell_failure)
+        voters = [hosts.Host(volume, slot) for slot in range(servers)]
+        mounted = [hosts.Host(volume) for _ in range(mounts)]
+        volume.request("mkfs", OUTRIDER, "-s", f"{mib}M", "--recovery-ms", 11000)
+        for host in voters + mounted:
+            host.start()
         return mounted, voters
 
     def check(self, name, services):
@@ -179,7 +165,7 @@ class Site(contextlib.ExitStack):
 
     def agent(self, mount, *options):
         words = [OUTRIDER, "archive", "run", *options, mount.at, self.target]
-        return Service(self, f"{mount.name}-agent", words)
+        return Service(self, f"{Path(mount.device).name}-{mount.at.name}-agent", words)
 
     def archive(self, *words, codes=(0,)):
         """Runs a command. Returns its JSON if it has any, else its standard error."""
@@ -415,9 +401,8 @@ def obstacles():
         site.sync(mount)
         agent.end()
 
-        words = [OUTRIDER, "mount", "-f", "-o", "ro", site.dir / "old", site.dir / "ro"]
-        words[-1].mkdir()
-        read_only = Service(site, "ro", words, words[-1])
+        read_only = hosts.Host(mount.volume, None, "-o", "ro")
+        read_only.start()
         done = subprocess.run([OUTRIDER, "archive", "run", read_only.at, site.target],
                               env=site.env, text=True, capture_output=True, timeout=60)
         assert done.returncode == 1 and "the mount is read-only" in done.stderr, done

@@ -48,7 +48,7 @@ def paths():
             os.lchown(link, uid, uid)
             for to in (link, link / "outside"):
                 assert "symlink" in site.archive("restore", home / "file", "--to", to, codes=(1,))
-        through = link / mount.at.name / "home/file"
+        through = link / os.path.relpath(mount.at, site.dir) / "home/file"
         assert "symlink" in site.archive("restore", through, "--to", outside, codes=(1,))
         assert not os.listdir(outside) and not (site.dir / "file").exists()
         os.lchown(link, 0, 0)

@@ -1,7 +1,7 @@
-"""Hosts on one machine: each has a network namespace, and a loop device as its path to one disk.
+"""Volumes, servers and mounts for scripts that run as root. The program `hosts` starts them.
 
-For scripts that run as root. The program is $OUTRIDER, or `outrider`. All resources are released
-when the cluster's `with` block ends.
+That is $HOSTS, or else cargo builds it from tests/cluster. The nodes run $OUTRIDER, or `outrider`.
+All resources are released when a `with` block ends.
 """
 
 import contextlib
@@ -12,12 +12,14 @@ import signal
 import struct
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 from typing import Any, Callable, Optional, Sequence
 
 OUTRIDER = os.environ.get("OUTRIDER", "outrider")
+MANIFEST = Path(__file__).resolve().parents[2] / "Cargo.toml"
+CARGO_RUN = ["cargo", "run", "--quiet", f"--manifest-path={MANIFEST}", "--bin=hosts", "--"]
+HOSTS = [os.environ["HOSTS"]] if "HOSTS" in os.environ else CARGO_RUN
 LOOP_SET_STATUS64, LOOP_GET_STATUS64, SIZE_LIMIT_AT = 0x4C04, 0x4C05, 32
 
 
@@ -58,24 +60,19 @@ def send(pids: list[int], number: int) -> None:
 class Host:
     """A machine that runs the server of a slot, or a mount."""
 
-    def __init__(self, cluster: "Cluster", number: int, slot: Optional[int]) -> None:
-        self.slot, self.options = slot, "rw"
-        self.server_options: list[str] = []
-        self.at, self.log = cluster.dir / f"mnt{number}", cluster.dir / f"log{number}"
-        self.at.mkdir()
-        self.switch, self.port = cluster.net, f"port{number}"
-        self.net = cluster.namespace(str(number))
-        run("ip", "-n", self.switch, "link", "add", self.port, "master", "bridge0", "up",
-            "type", "veth", "peer", "eth0", "netns", self.net)
-        run("ip", "-n", self.net, "address", "add", f"10.77.0.{number + 1}/24", "dev", "eth0")
-        run("ip", "-n", self.net, "link", "set", "eth0", "up")
-        self.device = cluster.loop(cluster.disk)
-        self.process: Optional[subprocess.Popen[bytes]] = None
-        cluster.callback(self.lose_power)
+    def __init__(self, volume: "Volume", slot: Optional[int] = None, *options: str) -> None:
+        node = volume.request("add", *([] if slot is None else [slot]))
+        self.volume, self.slot, self.options = volume, slot, list(options)
+        self.at, self.log, self.device = Path(node["at"]), Path(node["log"]), node["device"]
+        self.name, self.address, self.program = node["name"], node["address"], node["command"]
+
+    def request(self, *words: object) -> Any:
+        """Has `hosts` act on its node."""
+        return self.volume.request(self.name, *words)
 
     def command(self, *words: object) -> list[str]:
         """The program's command line on this host."""
-        return ["nsenter", f"--net=/run/netns/{self.net}", OUTRIDER, *map(str, words)]
+        return [*self.program, *map(str, words)]
 
     def ask(self, *words: object) -> Any:
         """The JSON output of a command of the program."""
@@ -84,45 +81,25 @@ class Host:
     def start(self) -> None:
         """Starts or restarts its node. Waits until a mount is ready."""
         self.lose_power()
+        self.request("start", *self.options)
         if self.slot is None:
-            words = self.command("mount", "-f", "-o", self.options, self.device, self.at)
-        else:
-            words = self.command("server", "--slot", self.slot, *self.server_options, self.device)
-        with self.log.open("ab") as log:
-            self.process = subprocess.Popen(words, stderr=log)
-        if self.slot is None:
-            until(f"{self.at} is mounted", self.is_mounted)
-
-    def is_mounted(self) -> bool:
-        """Whether the kernel has a mount there, alive or not."""
-        return f" {self.at} " in Path("/proc/mounts").read_text()
+            self.request("wait-mounted")
 
     def pids(self) -> list[int]:
         """Its processes, watchdog first; none if the node has exited."""
-        is_running = self.process is not None and self.process.poll() is None
-        return family(self.process.pid) if self.process and is_running else []
+        return self.request("pids")
 
-    def end(self, number: int) -> None:
+    def end(self, number: int = signal.SIGKILL) -> None:
         """Ends only the node's process, so that the watchdog sees it exit."""
-        if self.process:
-            if number == signal.SIGKILL:
-                # A watchdog that has been signalled reports the exit, and starts no other process.
-                send(self.pids()[:-1], signal.SIGTERM)
-            self.process.send_signal(number)
-            self.process.wait(90)
+        self.request("kill" if number == signal.SIGKILL else "terminate")
 
     def lose_power(self) -> None:
         """Kills all its processes, so that the exit is not reported."""
-        pids = self.pids()
-        send(pids, signal.SIGSTOP)
-        send(pids, signal.SIGKILL)
-        self.end(signal.SIGKILL)
-        if self.is_mounted():
-            run("umount", "--lazy", "--internal-only", "--no-canonicalize", self.at)
+        self.request("lose-power")
 
     def plug_network(self, is_plugged: bool) -> None:
         """Disconnects or reconnects its network."""
-        run("ip", "-n", self.switch, "link", "set", self.port, "up" if is_plugged else "down")
+        self.request("plug" if is_plugged else "unplug")
 
     def plug_device(self, is_plugged: bool) -> None:
         """Makes all its reads and writes fail, or work again."""
@@ -133,41 +110,58 @@ class Host:
             fcntl.ioctl(device, LOOP_SET_STATUS64, status)
 
 
-class Cluster(contextlib.ExitStack):
-    """A new volume of so many MiB with its hosts, all started."""
+class Volume(contextlib.ExitStack):
+    """The nodes of the volume on a device, or in the file `volume` of `dir`."""
+
+    def __init__(self, *device: Path) -> None:
+        super().__init__()
+        # In a session of its own, it outlives Ctrl-C and cleans up.
+        self.hosts = subprocess.Popen([*HOSTS, OUTRIDER, *device], stdin=subprocess.PIPE,
+                                      stdout=subprocess.PIPE, text=True, start_new_session=True)
+        self.callback(self.hosts.communicate, "\n", 150)
+        self.dir = Path(self.request("dir"))
+
+    def request(self, *words: object) -> Any:
+        """The reply of `hosts` to a request, which must succeed."""
+        print(json.dumps([str(word) for word in words]), file=self.hosts.stdin, flush=True)
+        reply = json.loads(self.hosts.stdout.readline())
+        if "error" in reply:
+            raise RuntimeError(reply["error"])
+        return reply["ok"]
+
+    def tell_failure(self, failure: object, *_: object) -> None:
+        """Prints the end of each log after a failure."""
+        for log in sorted(self.dir.glob("*log*")) if failure else []:
+            print(log.name, *log.read_text().splitlines()[-12:], sep="\n  ", file=sys.stderr)
+
+
+class Cluster(Volume):
+    """A new volume of so many MiB, whose nodes run in network namespaces and on loop devices."""
 
     def __init__(
         self,
         servers: int,
         mounts: int,
         mib: int,
-        mkfs: Sequence[str] = (OUTRIDER, "mkfs"),
+        mkfs: Sequence[str] = (OUTRIDER,),
         server: type[Host] = Host,
     ) -> None:
         super().__init__()
         signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
         try:
-            self.dir = Path(self.enter_context(tempfile.TemporaryDirectory(prefix="outrider-")))
             self.dir.chmod(0o755)
             self.push(self.tell_failure)
-            self.disk = self.file("disk", mib)
-            voters = [f"-Q{slot},10.77.0.{slot + 1},7000" for slot in range(servers)]
-            run(*mkfs, "--recovery-ms", 11000, *voters, self.disk)
+            self.disk = self.file("volume", mib)
+            self.request("switch")
+            self.servers = [server(self, slot) for slot in range(servers)]
+            self.mounts = [Host(self) for _ in range(mounts)]
+            self.request("mkfs", *mkfs, "--recovery-ms", 11000)
             run(OUTRIDER, "tune", "--io-lifetime-ms", 3000, self.disk)
-            self.net = self.namespace("switch")
-            run("ip", "-n", self.net, "link", "add", "bridge0", "up", "type", "bridge")
-            self.servers = [server(self, slot, slot) for slot in range(servers)]
-            self.mounts = [Host(self, servers + at, None) for at in range(mounts)]
             for host in self.servers + self.mounts:
                 host.start()
         except BaseException:
             self.__exit__(*sys.exc_info())
             raise
-
-    def tell_failure(self, failure: object, *_: object) -> None:
-        """Prints the end of each log after a failure."""
-        for log in sorted(self.dir.glob("log*")) if failure else []:
-            print(log.name, *log.read_text().splitlines()[-12:], sep="\n  ", file=sys.stderr)
 
     def file(self, name: str, mib: int) -> Path:
         """A fully written file, so that no later write has to allocate."""
@@ -180,14 +174,6 @@ class Cluster(contextlib.ExitStack):
         device = run("losetup", "--find", "--show", "--direct-io=on", file)
         self.callback(run, "losetup", "--detach", device)
         return device
-
-    def namespace(self, name: str) -> str:
-        """A network namespace."""
-        name = f"{self.dir.name}-{name}"
-        run("ip", "netns", "add", name)
-        self.callback(run, "ip", "netns", "delete", name)
-        run("ip", "-n", name, "link", "set", "lo", "up")
-        return name
 
     def said(self, words: str) -> list[str]:
         """The lines of the servers' logs that contain these words."""

@@ -12,7 +12,6 @@ import itertools
 import json
 import os
 import shutil
-import socket
 import statistics
 import subprocess
 import sys
@@ -159,9 +158,8 @@ def fill_and_grow(cluster: Cluster, loads: list[Load], mib: int) -> None:
 
 def add_host(cluster: Cluster, slot: int) -> Host:
     """Starts a slot's server on a new host, with that host's address."""
-    number = len(list(cluster.dir.glob("mnt*")))
-    host = Host(cluster, number, slot)
-    host.server_options = ["--address", f"10.77.0.{number + 1}:7000"]
+    host = Host(cluster, slot)
+    host.options = ["--address", host.address]
     cluster.servers.append(host)
     host.start()
     until("the server listens", lambda: "slot" in host.log.read_text())
@@ -267,38 +265,13 @@ class ImageHost(Host):
     """A host whose server is the image, under QEMU."""
 
     def start(self) -> None:
-        self.monitor = self.at.with_suffix(".qmp")
-        disk = f"driver=host_device,filename={self.device},node-name=volume,locking=off"
-        options = f"""-machine q35 -accel tcg -cpu max -m 32 -display none -no-reboot -nodefaults
-            -serial file:{self.log} -qmp unix:{self.monitor},server=on,wait=off
-            -blockdev {disk},cache.direct=on -device virtio-blk-pci,drive=volume,share-rw=on
-            -device virtio-net-pci,netdev=net
-            -netdev user,id=net,restrict=on,hostfwd=tcp::7000-:7000""".split()
-        options += ["-kernel", os.environ["IMAGE"]]
-        options += ["-append", f"slot={self.slot} ip=10.0.2.15/24 gw=10.0.2.2 listen=7000"]
-        qemu = ["nsenter", f"--net=/run/netns/{self.net}", "qemu-system-x86_64", *options]
-        self.process = subprocess.Popen(qemu)
-
-    def control(self, command: str, arguments: dict[str, object]) -> None:
-        """Executes a command of QEMU's machine protocol."""
-        with socket.socket(socket.AF_UNIX) as connection:
-            connection.connect(str(self.monitor))
-            stream = connection.makefile("rw")
-            for name, values in ("qmp_capabilities", {}), (command, arguments):
-                print(json.dumps({"execute": name, "arguments": values}), file=stream, flush=True)
-                reply = next(line for line in stream if '"return"' in line or '"error"' in line)
-                if '"error"' in reply:
-                    raise RuntimeError(reply)
+        self.request("image", os.environ["IMAGE"])
+        super().start()
 
     def resize(self, size: int) -> None:
         """Tells the guest its disk's new size."""
-        self.control("block_resize", {"node-name": "volume", "size": size})
-
-    def end(self, number: int) -> None:
-        if number == SIGTERM and self.process:
-            self.control("system_powerdown", {})
-            self.process.wait(90)
-        super().end(number)
+        arguments = {"node-name": "d0", "size": size}
+        self.request("monitor", json.dumps({"execute": "block_resize", "arguments": arguments}))
 
 
 def image() -> None:
@@ -309,8 +282,8 @@ def image() -> None:
 
 def old() -> None:
     """Grows full volumes of the released formats, and gives them quotas."""
-    makers = [[program, "mkfs"] for program in os.environ.get("OLD", "").split()]
-    for mkfs in makers or [[OUTRIDER, "mkfs", "--compat", "0.1"]]:
+    makers = [[program] for program in os.environ.get("OLD", "").split()]
+    for mkfs in makers or [[OUTRIDER, "--compat", "0.1"]]:
         print("a volume made by", *mkfs)
         with Cluster(2, 2, 256, mkfs=mkfs) as cluster, loaded(cluster) as loads:
             first = cluster.mounts[0]

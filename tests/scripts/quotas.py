@@ -20,7 +20,7 @@ from pathlib import Path
 
 from hosts import OUTRIDER, Cluster, run
 
-WITH_QUOTAS = (OUTRIDER, "mkfs", "-O", "quotas")
+WITH_QUOTAS = (OUTRIDER, "-O", "quotas")
 MIB = 1 << 20
 OWNER = 1234
 

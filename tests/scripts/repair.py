@@ -281,7 +281,7 @@ def count_writes(system: Outrider, work: Callable[[Path, Path], None]) -> list[i
     system.mkfs(image, 2048)
     with loop_device(image) as device:
         stat = Path("/sys/block", device.name, "stat")
-        with system.writable(device) as one, system.client(device, "other") as other:
+        with system.writable(device) as one, system.client(device) as other:
             before = stat.read_text().split()
             work(one, other)
         after = stat.read_text().split()

@@ -9,14 +9,13 @@ import json
 import os
 import random
 import signal
-import socket
 import struct
 import subprocess
 from pathlib import Path
 from subprocess import CompletedProcess
 from typing import Any, Callable, Iterator, NamedTuple, Optional
 
-from hosts import OUTRIDER, run, send, until
+from hosts import OUTRIDER, Host, Volume, run, send
 
 BLOCK = 4096
 SUPER_BLKNO, QUORUM_BLKNO = 16, 32
@@ -37,10 +36,6 @@ class Report(NamedTuple):
 
 class RepairFailed(Exception):
     """The repair did not leave a clean volume."""
-
-
-def is_mounted(at: Path) -> bool:
-    return f" {at} " in Path("/proc/mounts").read_text()
 
 
 def copy(source: Path, target: Path) -> Path:
@@ -77,7 +72,7 @@ def loop_device(image: Path) -> Iterator[Path]:
 
 
 class Outrider:
-    """Volumes with or without redundancy. Mount points and logs are in `home`."""
+    """Volumes with or without redundancy."""
 
     REPAIR = [OUTRIDER, "repair", "--json", "--no-undo"]
 
@@ -86,50 +81,34 @@ class Outrider:
         self.pids: list[int] = []
 
     def mkfs(self, image: Path, mib: int) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            voter = f"-Q0,127.0.0.1,{probe.getsockname()[1]}"
         features = [] if self.is_redundant else ["--no-redundancy"]
-        run(OUTRIDER, "mkfs", "-s", f"{mib}M", voter, *features, image)
+        with Volume(image) as volume:
+            Host(volume, 0)
+            volume.request("mkfs", OUTRIDER, "-s", f"{mib}M", *features)
 
     @contextlib.contextmanager
-    def process(self, *words: object) -> Iterator["subprocess.Popen[bytes]"]:
-        with (self.home / "log").open("ab") as log:
-            process = subprocess.Popen([OUTRIDER, *map(str, words)], stderr=log)
-        self.pids.append(process.pid)
-        try:
-            yield process
-        finally:
-            self.pids.remove(process.pid)
-            process.terminate()
+    def node(self, image: Path, slot: Optional[int], *options: str) -> Iterator[Path]:
+        with Volume(image) as volume:
+            host = Host(volume, slot, *options)
             try:
-                process.wait(120)
-            finally:
-                process.kill()
+                host.start()
+            except RuntimeError as error:
+                raise RepairFailed(host.log.read_text().splitlines()[-1]) from error
+            volume.callback(host.end, signal.SIGTERM)
+            volume.callback(setattr, self, "pids", self.pids)
+            self.pids = self.pids + host.pids()
+            yield host.at
 
-    def server(self, image: Path) -> Any:
-        return self.process("server", "--no-watchdog", "--slot", 0, image)
-
-    @contextlib.contextmanager
-    def client(self, image: Path, name: str, options: str = "nowatchdog") -> Iterator[Path]:
-        at = self.home / name
-        at.mkdir(exist_ok=True)
-        try:
-            with self.process("mount", "-f", "-o", options, image, at) as process:
-                until(f"{at} is mounted", lambda: is_mounted(at) or process.poll() is not None)
-                if not is_mounted(at):
-                    raise RepairFailed((self.home / "log").read_text().splitlines()[-1])
-                yield at
-        finally:
-            if is_mounted(at):
-                run("umount", "--lazy", "--internal-only", "--no-canonicalize", at)
+    def client(self, image: Path, options: str = "nowatchdog") -> Any:
+        return self.node(image, None, "-o", options)
 
     @contextlib.contextmanager
     def writable(self, image: Path) -> Iterator[Path]:
-        with self.server(image), self.client(image, "mnt") as at:
+        with self.node(image, 0, "--no-watchdog"), self.client(image) as at:
             yield at
 
     def readable(self, image: Path) -> Any:
-        return self.client(image, "mnt", "snapshot")
+        return self.client(image, "snapshot")
 
     def crash(self, image: Path, crashed: Path, work: Callable[[Path, Callable], None]) -> None:
         """Leaves in `crashed` the volume after `work` and a crash, with syncs in a journal."""

@@ -45,7 +45,7 @@ def costs(cluster: Cluster, options: str) -> None:
     """Counts for one writer, and for four."""
     mount = cluster.mounts[0]
     mount.end(signal.SIGTERM)
-    mount.options = options
+    mount.options = ["-o", options]
     mount.start()
     for writers in 1, 4:
         dirs = [mount.at / f"{options}-{writers}-{at}" for at in range(writers)]

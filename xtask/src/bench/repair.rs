@@ -27,5 +27,6 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         }
     };
     python.env("OUTRIDER", program).env("FAULTY", build_test_program("faulty")?);
+    python.env("HOSTS", build_test_program("hosts")?);
     succeed("repair.py", python.args(options))
 }

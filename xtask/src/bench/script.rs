@@ -1,6 +1,6 @@
 //! Benchmarks that are scripts in `tests/scripts`, which start their own hosts.
 
-use crate::tools::{Failure, PYTHON, Tools, build_program, root, succeed};
+use crate::tools::{Failure, PYTHON, Tools, build_program, build_test_program, root, succeed};
 use std::process::Command;
 
 /// Runs a script with `options`.
@@ -11,6 +11,7 @@ pub(crate) fn run(tools: &Tools, script: &str, options: &[String]) -> Result<(),
     if !options.iter().any(|option| ["-h", "--help"].contains(&option.as_str())) {
         tools.need_mounts()?;
         python.env("OUTRIDER", build_program(false)?);
+        python.env("HOSTS", build_test_program("hosts")?);
     }
     succeed(script, &mut python)
 }

@@ -38,10 +38,10 @@ pub(super) struct Program {
     path: PathBuf,
 }
 
-/// Builds all test programs, `outrider` and its archiver. That includes the unikernel's unit tests,
+/// Builds all test programs, and those that they run. That includes the unikernel's unit tests,
 /// but not its image.
 pub(super) fn build() -> Result<Vec<Program>, Failure> {
-    build_with(&["build", "--tests", "--bin", "outrider", "--bin", "outrider-archive"])
+    build_with(&["build", "--tests", "--bin=outrider", "--bin=outrider-archive", "--bin=hosts"])
 }
 
 /// Builds the test programs that are part of libraries and programs.
