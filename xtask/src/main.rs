@@ -96,6 +96,9 @@ enum Task {
     /// Upgrade a cluster under load from another version, node by node, then downgrade it; verify
     /// every acknowledged change.
     Upgrade(stress::upgrade::Options),
+    /// Run the examples of each release's manual, and its tests of the command line, against this
+    /// tree's programs; needs root.
+    Releases(stress::releases::Options),
     /// Run the stress scripts in tests/scripts on real clusters; needs root.
     Scripts(stress::scripts::Options),
     /// Run benchmarks, each against a baseline from the same run.
@@ -132,6 +135,7 @@ fn main() -> ExitCode {
         }
         Task::Torture(options) => return end(stress::torture::run(&tools, options)),
         Task::Upgrade(options) => stress::upgrade::run(&tools, options),
+        Task::Releases(options) => stress::releases::run(&tools, options),
         Task::Scripts(options) => stress::scripts::run(&tools, options),
         Task::Image => image::run(),
         Task::Trace(options) => trace::run(&tools, options),

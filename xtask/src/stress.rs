@@ -4,6 +4,7 @@
 pub(crate) mod fuzz;
 pub(crate) mod hashes;
 pub(crate) mod prove;
+pub(crate) mod releases;
 pub(crate) mod scripts;
 pub(crate) mod simulate;
 pub(crate) mod torture;

@@ -98,6 +98,9 @@ pub(crate) const PYTHON: Tool = Tool { program: "python3", package: "python3" };
 /// The program that configures network namespaces.
 pub(crate) const IP: Tool = Tool { program: "ip", package: "iproute2" };
 
+/// The program with which scripts and examples copy trees.
+pub(crate) const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };
+
 /// The program that unmounts FUSE file systems.
 pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fuse3" };
 

@@ -2,14 +2,15 @@
 
 use crate::cluster::{self, Kind};
 use crate::image;
-use crate::tools::{Failure, IP, PYTHON, QEMU, Tool, Tools, build_program, root, succeed};
+use crate::tools::{
+    Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program, root, succeed,
+};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::Command;
 
 const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
 const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
-const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
 
@@ -98,10 +99,11 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
 fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Failure> {
     script.tools().iter().try_for_each(|tool| tools.need(tool))?;
     let (path, Options { minutes, seed, dev, .. }) = (script.path(), options);
-    // These scripts build their own cluster from network namespaces and loop devices.
+    // These scripts ask `hosts` for a cluster of network namespaces and loop devices.
     let standalone = |arguments: &[String]| {
         let mut python = Command::new(PYTHON.program);
         python.arg("-B").arg(&path).args(arguments).env("OUTRIDER", build_program(*dev)?);
+        python.env("HOSTS", build_test_program("hosts")?);
         if matches!(script, Script::Online) {
             python.env("IMAGE", image::build()?);
         }

@@ -1,0 +1,31 @@
+# upgrade.md: JSON reports have more fields
+/let mut there = named(section(args\[0\]));/a \
+let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
+assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
+there = today;
+s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
+/let page = include_str/s,docs/reference/json,today/reference/json,
+
+# upgrade.md: Messages about a device without a readable volume recommend `repair -n` first.
+/^ *expect(/s/"Outrider volume; -f"/"Outrider volume; ", "-f overwrites"/
+/XFS/s/"outrider repair --force"/"outrider repair -n"/
+s/"no Outrider volume; outrider mkfs creates one"/"no Outrider volume", "outrider mkfs creates one"/
+
+# upgrade.md: accepts a source that is open only for reading
+s/\(open(f"{here}\/part", "rb"\)) as source, /\1, 0, opener=lambda at, _: os.open(at, os.O_PATH)) as source, /
+
+# upgrade.md: `man DIR` creates a missing directory
+s/\["man", "absent"\]/["man", "outrider.1"]/
+
+# upgrade.md: `status` shows `all`
+/let features = version.trim()/d
+s/" {} {features} ", .*/" {} all ", version.split([' ', '-', '\\n']).nth(1).unwrap());/
+
+# upgrade.md: gives its limit back at once, even while a deleted file in it is open
+s/("t", \[8, 6\], 2)/("t", [8, 6], 4)/
+
+# upgrade.md: `verify -n` marks files with bad copies, and the agent does not release those
+/"InvalidObjectState" in bad\["problem"\]/,/is_offline(odd))/{
+s/^\( *\)agent = /\1fail([], None)\n&/
+s/^\( *\)until(.*/&\n\1fail(["GET"], (403, "InvalidObjectState"))/
+}

@@ -1,0 +1,267 @@
+# Runs one example of a released manual, as it is printed there. The example is in $EXAMPLE.
+#
+# Its case below prepares what the page assumes, runs it, and checks its effect. An example without
+# a case fails. `cargo xtask releases` runs this under confined.sh, which it needs: it installs
+# $PROGRAMS, and formats /dev/sdb.
+set -eE -o pipefail
+[ "$(findmnt -no SOURCE,FSTYPE / | xargs)" = "confined overlay" ] || exit 2
+trap 'echo "failed: $BASH_COMMAND" >&2' ERR
+packaging=$PWD/xtask/packaging
+export PATH=/usr/sbin:/usr/bin:$PATH
+
+# Ends the case of a block that is not run.
+skip() {
+    echo "$1"
+    exit 77
+}
+
+# Runs the example. The arguments are the exit codes of those commands that must fail.
+example() {
+    local codes=() handler=$(trap -p ERR)
+    trap 'codes+=($?)' ERR
+    set +eE
+    eval "$EXAMPLE"
+    set -eE
+    eval "$handler"
+    [ "${codes[*]}" = "$*" ] || { echo "failures: '${codes[*]}', expected '$*'" && exit 1; }
+}
+
+# The same for a transcript, whose commands follow a prompt. Its output is kept in `printed`.
+transcript() {
+    EXAMPLE=$(sed -En 's/^[a-z]*[#$] //p' <<<"$EXAMPLE") example >/tmp/printed
+}
+
+printed() { grep -E -- "$1" /tmp/printed || ! cat /tmp/printed; }
+eventually() { timeout 50 sh -c 'until "$@"; do sleep 1; done' sh "$@"; }
+
+# Stand-ins. The package is installed already, and a task only parses its options.
+apt() { :; }
+cargo() { [ "$1" = install ] || "$XTASK" "${@:2}" --help >/dev/null; }
+
+# Links the volume's label, as the packaged rule does.
+udevadm() {
+    mkdir -p /dev/disk/by-label
+    (. <(outrider probe --udev /dev/sdb) && ln -sf /dev/sdb "/dev/disk/by-label/$ID_FS_LABEL_ENC")
+}
+
+# Starts or stops the command of a packaged unit.
+systemctl() {
+    local unit=${!#}
+    case $1 in
+    start | enable)
+        (
+            set -a
+            . <(sed -En "s/%i/${unit#*@}/; s/^Environment=//p; s/^ExecStart=/exec /p
+                s/^EnvironmentFile=-?(.*)/[ ! -e \1 ] || . \1/p" "$packaging/${unit%@*}@.service")
+        ) &
+        echo $! >"/run/$unit"
+        [[ $unit != *archive* ]] || eventually outrider archive status /data
+        ;;
+    stop | disable) kill "$(<"/run/$unit")" && wait "$(<"/run/$unit")" ;;
+    *) [ "$1" = daemon-reload ] ;;
+    esac
+}
+
+# Creates /dev/NAME, with the file /images/FILE behind it.
+disk() {
+    truncate -s 256M "/images/$2"
+    ln -s "$(losetup --find --show "/images/$2")" "/dev/$1"
+}
+
+# Creates the volume, with further options for mkfs.
+formatted() {
+    outrider mkfs -L data -Q 0,10.0.0.1,7000 -Q 1,10.0.0.2,7000 "$@" /dev/sdb
+    udevadm trigger
+    echo VOLUME=/dev/sdb >/etc/default/outrider
+}
+
+served() {
+    formatted "$@"
+    systemctl start outrider-server@0
+}
+
+# Mounts the volume at DIR, and gives it a file. The other arguments are for mkfs.
+mounted() {
+    served "${@:2}"
+    mkdir -p "$1"
+    outrider mount /dev/sdb "$1"
+    echo precious >"$1/file"
+    sync "$1"
+}
+
+has_file() { [ "$(<"$1/file")" = precious ]; }
+in_tar() { [ "$(tar -xOf "$1" ./file)" = precious ]; }
+in_copy() { outrider mount -o snapshot "$1" /snap && has_file /snap; }
+has_leader() { eventually outrider df /dev/sdb; }
+
+with_quotas() {
+    mounted /mnt/shared -O quotas
+    mkdir -p /mnt/shared/{builds,team/alice}
+    echo alice:x:4711:4711::/: >>/etc/passwd
+    echo students:x:4712: >>/etc/group
+}
+
+snapshot() {
+    mounted /data
+    outrider freeze /data -- take-snapshot
+}
+
+stop() {
+    outrider umount /data
+    systemctl stop outrider-server@0
+}
+
+# Leaves a stopped volume that has lost the inode of its file, and a backup.
+corrupt() {
+    mounted /data --no-redundancy
+    # These keep that inode out of the blocks that have its name and the root.
+    rm /data/file
+    touch /data/{1..100}
+    echo precious >/data/file
+    tar -C /data -cf /srv/backup.tar .
+    local ino=$(stat -c %i /data/file)
+    stop
+    perl -e 'open D, "+<", "/dev/sdb"; my $key = pack "CQ>Cx17", 3, $ARGV[0], 1;
+        while (sysread D, $_, 4096) {
+            next if substr($_, 4, 4) ne "ORri" || index($_, $key) < 0;
+            sysseek D, -4096, 1; syswrite D, "Z" x 4096 }' "$ino"
+}
+
+repaired() {
+    corrupt
+    outrider repair --undo /root/sdb.undo --restore-list /root/sdb.lost /dev/sdb || [ $? = 1 ]
+}
+
+# Mounts a volume that is closed, because it has lost its last two commits.
+closed() {
+    mounted /data --no-redundancy
+    stop
+    outrider print --json /dev/sdb roots | python3 -c 'import json, os, sys
+for root in sorted(json.load(sys.stdin)["roots"], key=lambda root: root["commit"])[-2:]:
+    os.pwrite(os.open("/dev/sdb", os.O_WRONLY | os.O_SYNC), b"Z" * 4096, root["blkno"] * 4096)'
+    outrider tune --forget-commits --fenced any /dev/sdb
+    outrider repair --fenced any /dev/sdb || [ $? = 1 ]
+    systemctl start outrider-server@0
+    outrider mount /dev/sdb /data
+}
+
+configure_archive() {
+    mkdir -p /etc/outrider-archive TARGET
+    echo "MOUNT=/data TARGET=$PWD/TARGET OPTIONS=--settle=0s" >/etc/outrider-archive/data.conf
+}
+
+# Mounts the volume, and archives these files.
+archived() {
+    mounted /data
+    for file; do install -D /data/file "/data/$file"; done
+    configure_archive
+    systemctl start outrider-archive@data
+    outrider archive sync /data
+}
+
+case $EXAMPLE in
+NFS_CORE_PARAM* | MOUNT=* | VOLUME=* | E-DIRENT* | ' '*'host A'*) skip "not a command" ;;
+'apt update'*) skip "needs the release's package" ;;
+udevadm*) skip "needs udev" ;;
+pjdfstest*) skip "other projects' test suites" ;;
+journalctl* | *outrider-trace*) skip "needs the journal, or the trace of a guest" ;;
+qemu-system* | 'qm set'*) skip "needs a hypervisor" ;;
+'outrider reserve on'*) skip "needs a SCSI or NVMe disk" ;;
+esac
+
+mount -o remount,bind,ro /sys
+cp --remove-destination "$PROGRAMS"/outrider{,-archive} /usr/bin
+helpers=$(sed -n 's,^usr/sbin/,/&,p' "$packaging/contents")
+for helper in $helpers; do ln -sf /usr/bin/outrider "$helper"; done
+[ ! -f "$RCLONE" ] || PATH=${RCLONE%/*}:$PATH
+for host in 1 2 4; do ip address add 10.0.0.$host/32 dev lo; done
+echo 10.0.0.4 meta3.example.org >>/etc/hosts
+for dir in /images /backup /snap /mnt /srv; do
+    mount --bind -o X-mount.mkdir "$(mktemp -d)" $dir
+done
+# No volume of this machine may be found by the label that the examples use.
+for device in $(losetup --noheadings --output NAME); do
+    [[ $(outrider probe --udev "$device") != *LABEL=data* ]] || rm "$device"
+done
+disk sdb volume
+disk sdc snapshot
+printf '#!/bin/sh\ndd if=/dev/sdb of=/dev/sdc bs=16M iflag=direct oflag=direct\n' |
+    install /dev/stdin /usr/bin/take-snapshot
+cd "$(mktemp -d)"
+
+case $EXAMPLE in
+# Installation
+'cargo xtask'*) example ;;
+'cargo install'*) example; mountpoint /mnt ;;
+'outrider mkfs -L'*) example; outrider check /dev/sdb ;;
+'echo VOLUME='*) formatted; example; has_leader ;;
+'mkdir /data'*) served; example; mountpoint /data ;;
+'LABEL=data /data'*) formatted; echo "$EXAMPLE" >/etc/fstab; mkdir -p /data; mount /data
+    has_leader ;;
+'outrider server'*) formatted; example & has_leader ;;
+*'ln -s'*) rm $helpers; example; mkfs -t outrider /dev/sdb; fsck -t outrider /dev/sdb
+    mount -t outrider -o quorum_slot_nr=0 /dev/sdb /mnt; umount /mnt ;;
+*'probe --rule'*) formatted; mkdir -p /etc/udev/rules.d; example
+    grep outrider /etc/udev/rules.d/61-outrider.rules ;;
+*'completions bash'*) example; complete -p outrider ;;
+*'(deleted)'*) served; has_leader; rm /usr/bin/outrider; set +o pipefail; example ;;
+
+# Administration
+'outrider status /data'*) mounted /data; example ;;
+*log-level*) mounted /mnt/data; example ;;
+*subdir=*) mounted /data; install -D -t /data/claims/a /data/file; mkdir /srv/a; example
+    has_file /srv/a ;;
+*'locks --holders'*) mounted /data; exec 9>/data/queue; flock 9; transcript
+    printed 'holds.*flock' ;;
+*'outrider resize'*) mounted /data; truncate -s 1G /images/volume; losetup --set-capacity /dev/sdb
+    transcript; printed 'grown from 256 MiB to 1 GiB' ;;
+*'enable settings'*) mounted /data --compat 0.1; transcript; printed 'enabled settings' ;;
+*'servers add'*) mounted /data; systemctl start outrider-server@1; transcript
+    printed 'removed slot 0'; printed '^3 .*meta3.example.org:12345' ;;
+'outrider quota set /'*) with_quotas; example ;;
+'outrider quota set --user'*) with_quotas; example >/tmp/printed; printed '(alice|4711).* 50 ?G' ;;
+'# kind'*) with_quotas; outrider quota set /mnt/shared/builds
+    outrider quota set --from <(echo "$EXAMPLE") /mnt/shared ;;
+'outrider walk-inodes'*) mounted /mnt/a; example >/tmp/printed
+    printed " $(stat -c %i /mnt/a/file)$" ;;
+*read-xattr-index*) mounted /mnt/a; setfattr -n scoutfs.hide.indx.age.5.47 /mnt/a/file; sync /mnt/a
+    example >/tmp/printed; printed 47 ;;
+*search-xattrs*) mounted /mnt/a; mkdir /mnt/b; outrider mount /dev/sdb /mnt/b; touch /mnt/a/plan
+    example >/tmp/printed; printed plan; printed 4096 ;;
+
+# Backup
+*take-snapshot*) mounted /data; example; in_tar backup.tar ;;
+'sync /data'*) snapshot; example; in_tar backup.tar ;;
+'tar -C /data'*) mounted /data; tar -C /data -cf backup.tar .; rm /data/file; example
+    has_file /data ;;
+*/backup/volume*) mounted /data; example; in_copy /backup/volume ;;
+token=*) mounted /data; example; timeout 20 rm /data/file ;;
+*backup.next*) snapshot; in_copy /dev/sdc; example; has_file /backup
+    (($(</var/lib/backup.next) > 1)) ;;
+'dd if=/dev/sdc'*) snapshot; rm /data/file; stop; example; in_copy /dev/sdb ;;
+*'SNAPSHOT DIR'*) snapshot; ln -s /dev/sdc SNAPSHOT; mkdir DIR; example; has_file DIR ;;
+*'any COPY'*) snapshot; ln -s /dev/sdc COPY; EXAMPLE=${EXAMPLE/ADDR,PORT/10.0.0.4,7000} example
+    outrider print COPY super >/tmp/printed; printed 10.0.0.4:7000 ;;
+
+# Recovery
+'outrider umount /data'*) mounted /data; example; outrider tune -L unused /dev/sdb ;;
+'outrider salvage'*) mounted /data; stop; example; in_tar /srv/salvaged.tar ;;
+'outrider repair -n'*) corrupt; example 4 1; grep -z file /root/sdb.lost ;;
+*'repair --revert'*) repaired; example; EXAMPLE='outrider check /dev/sdb; :' example 4 ;;
+*'-T /root/sdb.lost'*) repaired; example; has_file /data ;;
+*'tune --reopen'*) closed; echo precious >/backup/file; example; in_copy /dev/sdb ;;
+
+# Offline data, and the archiver
+'version=$(outrider seal'*) mounted /mnt/a; cp /mnt/a/{file,film}; example; wait $!
+    cmp /mnt/a/{file,film} ;;
+*'rclone serve'*) example >/tmp/printed; printed 'all files are intact' ;;
+*outrider-archive@data*) mounted /data; configure_archive; example ;;
+*'archive pin'*) archived results/{inputs/mesh,run6/field,run7/field}; cd /data; transcript
+    printed '^online +copied +pinned .*mesh'; printed '^offline .*run6'; printed '^online .*run7' ;;
+*'archive restore /data/projects/x'*) archived projects/x/file; sleep 1; at=$(date '+%F %T')
+    sleep 1
+    rm -r /data/projects/x; EXAMPLE=${EXAMPLE/2026-03-01 14:30/$at} example
+    has_file /data/projects/x ;;
+*'archive adopt'*) archived; example ;;
+*) echo "$0 has no case for this example"; exit 1 ;;
+esac
