@@ -330,7 +330,7 @@ fn read_before_late_write() -> Result<(), Violation> {
     ends(&mut stage, OTHER, fault, LIFETIME + SECOND)?;
     let data = read(&mut stage, shared)?;
     stage.require("the late write is read", data == LATE)?;
-    let is_stale = stage.world.with(OTHER, |at: &mut Platform, _| at.mount.poll_stale_pages());
+    let is_stale = stage.world.with(OTHER, |at: &mut Platform, _| at.has_stale_pages);
     stage.require("the kernel drops its pages", is_stale == Some(true))
 }
 
