@@ -36,6 +36,7 @@ pub mod node;
 pub mod pump;
 pub mod quorum;
 pub mod reservation;
+pub mod rng;
 pub mod server;
 pub mod store;
 #[cfg(test)]

@@ -12,6 +12,7 @@ use crate::block::{Cache, Chaos, Limits, Margin, Pins, RequestId};
 use crate::error::{Error, Stop, Wait};
 use crate::format::block::Volume;
 use crate::format::extent::Extent;
+use crate::rng::Rng;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, IoError};
 use std::boxed::Box;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -19,34 +20,6 @@ use std::vec::Vec;
 
 pub(crate) const VOLUME: Volume =
     Volume { fsid: 0x0123_4567_89ab_cdef, crc_seed: 0xfeed_beef, is_redundant: false };
-
-/// Splitmix64 (Steele, Lea, Flood 2014).
-#[derive(Clone)]
-pub(crate) struct Rng(pub(crate) u64);
-
-impl Rng {
-    pub(crate) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(crate) fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-
-    pub(crate) fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
-    }
-
-    pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
-        for at in (1..items.len()).rev() {
-            items.swap(at, self.below(at as u64 + 1) as usize);
-        }
-    }
-}
 
 /// A simulated disk that stores only the blocks that were written.
 #[derive(Clone, Default)]
@@ -156,9 +129,9 @@ impl<W: Clone> Rig<W> {
     pub(crate) fn open(setup: Setup, disk: Disk, durable: Durable<W>, seed: u64) -> Rig<W> {
         let limits = setup.limits;
         assert_eq!(limits.validate(), Ok(()));
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut cache = carve(|arena| Cache::carve(arena, &limits, VOLUME));
-        cache.inject(setup.chaos.then(|| Chaos::new(rng.next(), 12)));
+        cache.inject(setup.chaos.then(|| Chaos::new(rng.number(), 12)));
         let slots = (0..limits.requests).map(|index| Slot {
             pins: carve(|arena| Pins::carve(arena, &limits)),
             request: RequestId { index, generation: 0 },

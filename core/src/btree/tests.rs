@@ -3,7 +3,7 @@
 extern crate std;
 
 use super::node::{NodeMut, cost, fits};
-use super::rig::{Counts, Disk, Durable, Op, Rig, Rng, Setup, VOLUME};
+use super::rig::{Counts, Disk, Durable, Op, Rig, Setup, VOLUME};
 use super::{Above, CREATES_PER_UPDATE, Item, PINS_PER_UPDATE, Tree, TreeKind, UPDATES_MAX};
 use crate::block::Limits;
 use crate::error::{Corruption, Error, Stop};
@@ -11,6 +11,7 @@ use crate::format::block::{ExpectedHeader, Magic, open, seal};
 use crate::format::btree::{
     BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, NODE_BYTES, Node, TreeRoot, VALUE_BYTES_MAX, parse,
 };
+use crate::rng::Rng;
 use core::ops::Bound;
 use outrider_hal::{Block, BlockNo};
 use proptest::prelude::*;
@@ -38,7 +39,7 @@ impl World {
 
 /// Returns the n-th key. Keys vary in length and often share a prefix.
 fn key(n: u64) -> Vec<u8> {
-    let mut rng = Rng(n / 3);
+    let mut rng = Rng::new(n / 3);
     let len = 1 + rng.below(KEY_BYTES_MAX as u64 - 3) as usize;
     let mut key: Vec<u8> = (0..len).map(|_| b'a' + rng.below(3) as u8).collect();
     key.extend_from_slice(&[(n % 3) as u8, (n >> 8) as u8, n as u8]);
@@ -99,7 +100,7 @@ fn updates(batch: Vec<Update>, order: u64) -> Op<World> {
             }
         }
         let mut update = cache.reserve(&plan, pins)?;
-        Rng(order).shuffle(&mut todo);
+        Rng::new(order).shuffle(&mut todo);
         for Update { tree, what, key, value } in todo {
             if *what == UpdateKind::Delete {
                 world.trees[*tree].delete(key, &mut update, cache);
@@ -323,18 +324,18 @@ impl Workload {
                 [UpdateKind::Insert, UpdateKind::Replace, UpdateKind::Put, UpdateKind::Put]
                     [rng.below(4) as usize]
             };
-            let value = std::vec![rng.next() as u8; rng.below(self.value_bytes) as usize];
+            let value = std::vec![rng.number() as u8; rng.below(self.value_bytes) as usize];
             batch.push(Update { tree, what, key, value });
         }
-        updates(batch, rng.next())
+        updates(batch, rng.number())
     }
 }
 
 fn random_run(seed: u64, ops: u64) -> Counts {
-    let mut rng = Rng(seed);
+    let mut rng = Rng::new(seed);
     let updates = [1, 1, 2, 5, UPDATES_MAX][rng.below(5) as usize];
     let setup = setup(&mut rng, updates);
-    let mut rig = Rig::new(setup, World::new(3), rng.next());
+    let mut rig = Rig::new(setup, World::new(3), rng.number());
     let mut workload =
         Workload { keys: 2500, deletes: 5, batch: u64::from(updates), value_bytes: 897 };
     let mut submitted = 0;
@@ -353,7 +354,7 @@ fn random_run(seed: u64, ops: u64) -> Counts {
             let counts = rig.counts;
             let (disk, durable) = rig.crash();
             check_durable(&disk, &durable, setup.blocks);
-            rig = Rig::open(setup, disk, durable, rng.next());
+            rig = Rig::open(setup, disk, durable, rng.number());
             rig.counts = counts;
         }
     }
@@ -396,7 +397,7 @@ fn random_runs_reach_every_kind_of_wait() {
 }
 
 fn generous_setup(seed: u64) -> Setup {
-    let (updates, mut rng) = (4, Rng(seed));
+    let (updates, mut rng) = (4, Rng::new(seed));
     let pins = updates * PINS_PER_UPDATE;
     let creates = updates * CREATES_PER_UPDATE;
     let dirty = pins + creates;
@@ -436,7 +437,7 @@ fn tall_tree_grows_and_shrinks_to_empty() {
     let mut keys: Vec<Vec<u8>> = (0..9000u64)
         .map(|n| {
             let mut key = std::vec![b'k'; KEY_BYTES_MAX - 8];
-            key.extend_from_slice(&Rng(n).next().to_be_bytes());
+            key.extend_from_slice(&Rng::new(n).number().to_be_bytes());
             key
         })
         .collect();
@@ -489,7 +490,7 @@ fn populated(seed: u64) -> Rig<World> {
 fn reopen(rig: Rig<World>, seed: u64, harm: impl FnOnce(&mut Disk, &mut Rng)) -> Rig<World> {
     let setup = Setup { hostile: true, ..rig.setup };
     let (mut disk, durable) = rig.crash();
-    harm(&mut disk, &mut Rng(seed));
+    harm(&mut disk, &mut Rng::new(seed));
     Rig::open(setup, disk, durable, seed)
 }
 
@@ -521,7 +522,7 @@ fn flipped_bits_are_reported_with_their_address() {
     let mut rig = populated(3);
     let blocks = reachable(&rig);
     for seed in 0..20 {
-        let blkno = blocks[Rng(seed).below(blocks.len() as u64) as usize];
+        let blkno = blocks[Rng::new(seed).below(blocks.len() as u64) as usize];
         rig = reopen(rig, seed, |disk, rng| {
             let bit = rng.below(4096 * 8) as usize;
             disk.0.get_mut(&blkno).unwrap().0[bit / 8] ^= 1 << (bit % 8);
@@ -574,7 +575,7 @@ fn corrupt_node(disk: &mut Disk, blocks: &[u64], rng: &mut Rng) {
         0 | 1 => {
             let end = if rng.one_in(2) { 64 } else { 4064 };
             let at = 32 + rng.below(end) as usize;
-            block.0[at] = rng.next() as u8;
+            block.0[at] = rng.number() as u8;
         }
         2 if level == 0 => page.remove(0..count),
         2 => page.remove(1..count),
@@ -657,7 +658,7 @@ proptest! {
             let blocks = reachable(&rig);
             (rig.disk, rig.durable, blocks)
         });
-        let (mut disk, mut rng) = (disk.clone(), Rng(seed));
+        let (mut disk, mut rng) = (disk.clone(), Rng::new(seed));
         for _ in 0..1 + rng.below(60) {
             corrupt_node(&mut disk, blocks, &mut rng);
         }
@@ -679,12 +680,12 @@ proptest! {
     /// Arbitrary bytes are either rejected, or parse to a node that is safe to access.
     #[test]
     fn parse_handles_arbitrary_bytes(seed in any::<u64>(), edits in 1..40usize) {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut block = Block(*include_bytes!("vectors/leaf.bin"));
         for _ in 0..edits {
             let end = if rng.one_in(2) { 60 } else { 4096 };
             let at = rng.below(end) as usize;
-            block.0[at] = rng.next() as u8;
+            block.0[at] = rng.number() as u8;
         }
         if parse(&block).is_ok() {
             let node = Node::new(&block);

@@ -21,6 +21,7 @@ use crate::format::{Block, BlockNo, Ino, Term};
 use crate::mkfs::MkfsParams;
 use crate::mkfs::tests::{BLOCKS, Disk, Step, found, make, recipe};
 use crate::node::{Action, Event, More, Node};
+use crate::rng::Rng;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant};
 use std::cell::RefCell;
 use std::vec::Vec;
@@ -55,7 +56,7 @@ fn check(disk: &mut Disk, volume: &Super) -> (Vec<Finding>, Counts) {
     check.cache.reset(volume.volume());
     let mut findings = Vec::new();
     while !check.is_done() {
-        disk.drive(&mut check, &mut 1);
+        disk.drive(&mut check, 1);
         while let Some(finding) = check.poll_finding() {
             findings.push(finding);
         }
@@ -346,20 +347,16 @@ fn an_interrupted_mkfs_leaves_no_volume_or_a_clean_one() {
 fn corruption_causes_no_panic_or_endless_loop() {
     let whole = made();
     let volume = found(&whole).unwrap();
-    let mut seed = 1u64;
-    let mut random = |end: u64| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) % end
-    };
+    let mut rng = Rng::new(1);
     let ours: Vec<BlockNo> =
         whole.blocks.keys().map(|at| BlockNo(*at)).filter(|at| at.0 >= 256 || at.0 == 65).collect();
     let mut wrong = 0;
     for _ in 0..600 {
         let mut disk = whole.clone();
-        for _ in 0..=random(3) {
-            let blkno = ours[random(ours.len() as u64) as usize];
-            let (byte, value) = (32 + random(4064) as usize, random(256) as u8);
-            let near = random(2) == 0;
+        for _ in 0..=rng.below(3) {
+            let blkno = ours[rng.below(ours.len() as u64) as usize];
+            let (byte, value) = (32 + rng.below(4064) as usize, rng.below(256) as u8);
+            let near = rng.below(2) == 0;
             let byte = if near { 32 + byte % 300 } else { byte };
             let magic = match &disk.block(blkno).0[4..8] {
                 b"ORrt" => Magic::Root,

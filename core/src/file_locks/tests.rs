@@ -18,6 +18,7 @@ use crate::fair_share::FairShare;
 use crate::format::{ClientId, Ino};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use crate::rng::Rng;
 use outrider_hal::Instant;
 use std::collections::{BTreeMap, VecDeque};
 use std::format;
@@ -42,16 +43,6 @@ fn new_server(limits: &server::Limits) -> FileLockServer<'static> {
 
 fn new_client(limits: &client::Limits) -> FileLockClient<'static> {
     carved(|arena| FileLockClient::carve(arena, limits))
-}
-
-/// A seeded random number generator.
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963);
-        (self.0 >> 33) % end
-    }
 }
 
 /// A message from the leader.
@@ -119,7 +110,7 @@ impl World {
         let mut leader = new_server(&SERVER);
         leader.recovered();
         let mounts = (1..=MOUNTS as u64).map(mount).collect();
-        let (rng, has) = (Rng(seed), BTreeMap::new());
+        let (rng, has) = (Rng::new(seed), BTreeMap::new());
         World {
             rng,
             now: Instant::default(),

@@ -17,6 +17,7 @@ use crate::arena::{Arena, REGION_ALIGN};
 use crate::format::wire::message::Exclusions;
 use crate::format::{ClientId, Seq, Term};
 use crate::mutant::{Mutant, activate};
+use crate::rng::Rng;
 use core::mem::MaybeUninit;
 use core::time::Duration;
 use operations::{FILES, Object, Operation};
@@ -665,13 +666,8 @@ proptest! {
 }
 
 fn long_run(seed: u64) -> Counts {
-    let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let words = core::iter::repeat_with(|| {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        (state >> 16) as u32
-    });
+    let mut rng = Rng::new(seed);
+    let words = core::iter::repeat_with(|| rng.number() as u32);
     run_events(words.take(60_000))
 }
 

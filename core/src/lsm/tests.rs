@@ -16,7 +16,7 @@ use super::picker::{PINS_PER_PICK, Pick, PickProgress, Picker, PickerInput, Poli
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::block::{Cache, Limits, Pins, RequestId};
-use crate::btree::rig::{Disk, Op, Rig, Rng, Setup, VOLUME, carve};
+use crate::btree::rig::{Disk, Op, Rig, Setup, VOLUME, carve};
 use crate::btree::{Tree, TreeKind};
 use crate::error::{Error, Stop};
 use crate::format::block::{self, Magic, Volume};
@@ -28,6 +28,7 @@ use crate::format::run::{FILTER_ITEMS, SEGMENT_BLOCKS, Value, item_bytes};
 use crate::format::{Block, BlockNo, Ino, RunId};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use crate::rng::Rng;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 use std::boxed::Box;
 use std::cell::{Cell, RefCell};
@@ -180,7 +181,7 @@ fn random_items(rng: &mut Rng, most: u64, value_max: u64) -> Items {
     let pick = |rng: &mut Rng, at| key(near.map_or_else(|| rng.below(KEYS), |near| near + at));
     (0..1 + rng.below(most))
         .map(|at| {
-            let bytes = std::vec![rng.next() as u8; rng.below(value_max + 1) as usize];
+            let bytes = std::vec![rng.number() as u8; rng.below(value_max + 1) as usize];
             let is_tombstone = rng.one_in(if deletes { 2 } else { 5 });
             (pick(rng, at), (!is_tombstone).then_some(bytes))
         })
@@ -514,7 +515,7 @@ pub(crate) struct Fixture {
 
 impl Fixture {
     pub(crate) fn new(seed: u64, updates: u32) -> Fixture {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let world = World {
             manifest: Tree::empty(KIND),
             level_runs: [0; LEVELS],
@@ -523,7 +524,7 @@ impl Fixture {
             freed: Rc::default(),
         };
         Fixture {
-            rig: Rig::new(setup(&mut rng, updates), world, rng.next()),
+            rig: Rig::new(setup(&mut rng, updates), world, rng.number()),
             shared: Rc::new(Shared::new()),
             freed: 0,
             old: (Manifest::new(Tree::empty(KIND), VOLUME_BLOCKS), Rc::default()),
@@ -679,7 +680,7 @@ struct Totals {
 /// Runs a random mix of writes, compactions and reads, checking every read against the model.
 fn run_random_history(seed: u64, totals: &mut Totals) {
     let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
-    let mut rng = Rng(!seed);
+    let mut rng = Rng::new(!seed);
     let value_max = [0, 60, 512, 512][rng.below(4) as usize];
     fixture.shared.segment.set([3, 4, 5, 9, SEGMENT_BLOCKS][rng.below(5) as usize]);
     *fixture.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
@@ -693,7 +694,7 @@ fn run_random_history(seed: u64, totals: &mut Totals) {
         } else if rng.one_in(merges) {
             let idle_ratio = rng.one_in(4).then(|| 1 + rng.below(64));
             fixture.shared.idle_ratio.set(idle_ratio);
-            let op = compact(fixture.shared.clone(), Rng(rng.next()));
+            let op = compact(fixture.shared.clone(), Rng::new(rng.number()));
             fixture.run(op);
         } else {
             fixture.read(random_read(&mut rng), random_window(&mut rng));
@@ -753,7 +754,7 @@ fn merge_all(fixture: &mut Fixture) {
     for round in 0.. {
         let merges = fixture.shared.merges.get();
         let abandoned = fixture.shared.abandoned.get();
-        let op = compact(fixture.shared.clone(), Rng(round));
+        let op = compact(fixture.shared.clone(), Rng::new(round));
         fixture.run(op);
         fixture.settle();
         if (fixture.shared.merges.get(), fixture.shared.abandoned.get()) == (merges, abandoned) {
@@ -767,7 +768,7 @@ fn merge_all(fixture: &mut Fixture) {
 fn compaction_terminates() {
     for seed in 0..10 {
         let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
-        let mut rng = Rng(!seed);
+        let mut rng = Rng::new(!seed);
         for _ in 0..120 {
             fixture.record(random_items(&mut rng, 60, 300));
         }
@@ -791,7 +792,7 @@ fn wide_run_is_compacted_in_parts() {
     let policy = Policy { level_0_runs: 1, fanout: 10, ..Policy::STANDARD };
     *fixture.shared.picker.borrow_mut() = Picker::new(policy);
     fixture.shared.segment.set(5);
-    let mut rng = Rng(2);
+    let mut rng = Rng::new(2);
     for byte in 0..6 {
         let stored = |rng: &mut Rng| (!rng.one_in(6)).then(|| std::vec![byte; 500]);
         fixture.record((0..KEYS).map(|n| (key(n), stored(&mut rng))).collect());
@@ -832,6 +833,7 @@ fn compaction_output_shrinks_after_mass_deletion() {
     let much = 2 * u64::from(FILTER_ITEMS);
     let inode = |n| KeyBytes::from(Key::inode(Ino(n)));
     fixture.record((1..=much).map(|n| (inode(n), Some(std::vec![1; 100]))).collect());
+    fixture.settle();
     fixture.record((2..=much).map(|n| (inode(n), None)).collect());
     fixture.settle();
     merge_all(&mut fixture);
@@ -845,7 +847,7 @@ fn compaction_output_shrinks_after_mass_deletion() {
 
 #[test]
 fn cold_lookup_needs_few_reads_with_many_level_0_runs() {
-    let mut rng = Rng(3);
+    let mut rng = Rng::new(3);
     let mut fixture = Fixture::new(8, 1);
     let roomy = Limits { frames: 4000, dirty: 500, ..fixture.rig.setup.limits };
     fixture.rig = Rig::new(
@@ -854,7 +856,7 @@ fn cold_lookup_needs_few_reads_with_many_level_0_runs() {
         1,
     );
     // Each run has a few keys from arbitrary owners, so all ranges overlap.
-    for _ in 0..200 {
+    for _ in 0..250 {
         fixture.record((0..6).map(|_| (key(rng.below(KEYS)), Some(std::vec![7; 300]))).collect());
     }
     fixture.settle();
@@ -902,7 +904,7 @@ fn corrupt_run_block(fixture: &mut Fixture, runs: &[Run], rng: &mut Rng) -> Bloc
 fn corruption_is_reported_with_its_address() {
     let (mut reported, mut right) = (0, 0);
     for seed in 0..40 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
         for _ in 0..12 {
             fixture.record(random_items(&mut rng, 80, 512));
@@ -954,7 +956,7 @@ fn forge(disk: &mut Disk, blkno: BlockNo, rng: &mut Rng) {
     for _ in 0..1 + rng.below(4) {
         let span = [300, 4064][rng.below(2) as usize];
         let at = 32 + rng.below(span) as usize;
-        block.0[at] = [0, 1, 255, rng.next() as u8][rng.below(4) as usize];
+        block.0[at] = [0, 1, 255, rng.number() as u8][rng.below(4) as usize];
     }
     block::seal(&mut block, &VOLUME, magic, blkno, seq);
     disk.0.insert(blkno.0, block);
@@ -964,7 +966,7 @@ fn forge(disk: &mut Disk, blkno: BlockNo, rng: &mut Rng) {
 fn forged_blocks_cause_no_panic() {
     let (mut failed, mut done) = (0, 0);
     for seed in 0..60 {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
         fixture.shared.segment.set(9);
         for _ in 0..12 {
@@ -1096,7 +1098,7 @@ fn the_largest_run_is_read_through_both_of_its_index_blocks() {
 /// Three readers share a read-only cache of the minimum size.
 #[test]
 fn readers_progress_with_minimum_cache() {
-    let mut rng = Rng(11);
+    let mut rng = Rng::new(11);
     let mut fixture = Fixture::new(11, CHANGE_MAX as u32);
     for _ in 0..30 {
         fixture.record(random_items(&mut rng, 60, 300));

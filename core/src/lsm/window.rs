@@ -245,11 +245,12 @@ mod tests {
     extern crate std;
 
     use super::{ITEM_BYTES_MAX, Window, WindowLimits, WindowLimitsError};
-    use crate::btree::rig::{Rng, carve};
+    use crate::btree::rig::carve;
     use crate::format::Ino;
     use crate::format::key::{Key, KeyBytes};
     use crate::format::run::Value;
     use crate::lsm::KeyRange;
+    use crate::rng::Rng;
     use std::collections::BTreeMap;
     use std::vec::Vec;
 
@@ -261,7 +262,7 @@ mod tests {
     fn window_holds_gapless_range_of_inserted_items() {
         let mut cut = 0;
         for seed in 0..300 {
-            let mut rng = Rng(seed);
+            let mut rng = Rng::new(seed);
             let limits = WindowLimits {
                 items: 1 + rng.below(20) as u32,
                 bytes: ITEM_BYTES_MAX + rng.below(2000) as u32,
@@ -277,7 +278,7 @@ mod tests {
                     window.narrow(&KeyRange { first, last });
                     continue;
                 }
-                let bytes = std::vec![rng.next() as u8; rng.below(513) as usize];
+                let bytes = std::vec![rng.number() as u8; rng.below(513) as usize];
                 let stored = (!rng.one_in(4)).then_some(bytes);
                 let at = key(rng.below(61));
                 let value = stored.as_deref().map_or(Value::Tombstone, Value::Bytes);

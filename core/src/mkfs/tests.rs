@@ -12,6 +12,7 @@ use crate::format::super_block::tests::identity;
 use crate::format::super_block::{Identity, Super, Unverified};
 use crate::format::{Block, BlockNo};
 use crate::node::{Action, Event, More, Node};
+use crate::rng::Rng;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError};
 use std::boxed::Box;
 use std::collections::BTreeMap;
@@ -57,7 +58,8 @@ impl Disk {
     }
 
     /// Runs a node until it is idle, completing its requests in random order.
-    pub(crate) fn drive(&mut self, node: &mut impl Node<'static>, seed: &mut u64) {
+    pub(crate) fn drive(&mut self, node: &mut impl Node<'static>, seed: u64) {
+        let mut rng = Rng::new(seed);
         let mut queue: Vec<BlockRequest<'static>> = Vec::new();
         loop {
             while node.step(Instant(0)) == More::Yes {}
@@ -68,8 +70,7 @@ impl Disk {
             if queue.is_empty() {
                 return;
             }
-            *seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
-            let mut request = queue.swap_remove((*seed >> 33) as usize % queue.len());
+            let mut request = queue.swap_remove(rng.below(queue.len() as u64) as usize);
             let result = self.transfer(&mut request.op);
             let BlockRequest { tag, op } = request;
             node.handle(Instant(0), Event::Completed(Completion { tag, op, result }));
@@ -94,7 +95,7 @@ fn carve(recipe: &MkfsParams) -> Result<Mkfs<'static>, Corruption> {
 /// Creates a volume on this disk.
 pub(crate) fn make(disk: &mut Disk, recipe: &MkfsParams, seed: u64) -> Result<(), Error> {
     let mut mkfs = carve(recipe).unwrap();
-    disk.drive(&mut mkfs, &mut seed.clone());
+    disk.drive(&mut mkfs, seed);
     mkfs.poll_outcome().expect("mkfs has ended")
 }
 

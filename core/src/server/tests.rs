@@ -15,7 +15,7 @@ use super::limits::ServerLimits;
 use super::request::freed::{Drained, FIRST_FREED, drain_freed};
 use super::request::{Context, Halt, Progress, Scratch};
 use crate::block::{Chaos, Pins, RequestId};
-use crate::btree::rig::{Rng, carve};
+use crate::btree::rig::carve;
 use crate::error::{Error, Stop, Wait};
 use crate::format::extent::Extent;
 use crate::format::key::{Key, KeyBytes};
@@ -32,6 +32,7 @@ use crate::lsm::picker::Policy;
 use crate::lsm::read::{Fill, Reach};
 use crate::lsm::window::{ITEM_BYTES_MAX, WindowLimits};
 use crate::node::More;
+use crate::rng::Rng;
 use crate::store::finalize::FREE_MIN;
 use crate::store::{Store, StoreEvent};
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
@@ -109,7 +110,7 @@ impl Rig {
             scratch: Scratch::default(),
             disk: BTreeMap::new(),
             in_flight: Vec::new(),
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             model: BTreeMap::new(),
             errors: 0,
             woken: false,
@@ -314,7 +315,7 @@ impl Rig {
         let mut items = BTreeMap::new();
         for _ in 0..10 + self.rng.below(40) {
             let key: KeyBytes = Key::inode(Ino(1 + near + self.rng.below(60))).into();
-            let bytes = std::vec![self.rng.next() as u8; 40 + self.rng.below(60) as usize];
+            let bytes = std::vec![self.rng.number() as u8; 40 + self.rng.below(60) as usize];
             items.insert(key, (!self.rng.one_in(4)).then_some(bytes));
         }
         let entry = self.build(&items, run, extent);

@@ -27,6 +27,7 @@ use crate::format::super_block::{Identity, Super, Unverified};
 use crate::format::{Block, BlockNo, CommitNo, Term};
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use crate::rng::Rng;
 use crate::tests::trials;
 use outrider_hal::{BlockOp, BlockRequest, BlockResult, Completion, IoError};
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,22 +43,6 @@ const REQUEST: RequestId = RequestId { index: 1, generation: 0 };
 
 /// The loans that the leaders have recorded, by number.
 type Model = BTreeMap<u16, Vec<Extent>>;
-
-struct Rng(u64);
-
-impl Rng {
-    fn below(&mut self, end: u64) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        (z ^ (z >> 31)) % end
-    }
-
-    fn one_in(&mut self, count: u64) -> bool {
-        self.below(count) == 0
-    }
-}
 
 /// A device with a volatile cache.
 #[derive(Default)]
@@ -487,7 +472,7 @@ impl World {
     fn on(disk: Disk, seed: u64) -> World {
         let mut world = World {
             disk,
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             leader: None,
             paused: Vec::new(),
             stray: Vec::new(),
@@ -527,7 +512,7 @@ impl World {
     fn elect(&mut self) {
         self.claimed += 1;
         let term = Term::new(self.claimed, self.rng.below(7) as u8);
-        let chaos = self.rng.one_in(2).then(|| Chaos::new(self.rng.0, 6));
+        let chaos = self.rng.one_in(2).then(|| Chaos::new(self.rng.number(), 6));
         let mut leader = Leader::new(&self.disk, term, chaos);
         // Two leaders in three learn which earlier leaders are fenced.
         leader.store.load();

@@ -7,6 +7,7 @@
 //!   symlinks, not the file system.
 
 use super::User;
+use crate::sim::rng::Rng;
 use outrider_core::client::op::{FallocateMode, OpError, RenameMode, Whence, XattrMode};
 use outrider_core::format::item::FileKind;
 use std::collections::BTreeMap;
@@ -158,39 +159,6 @@ pub fn changes(before: &Snapshot, after: &Snapshot) -> BTreeMap<String, (Stat, O
     after.iter().map(|(path, seen)| (path.clone(), (seen.stat, change(seen)))).collect()
 }
 
-/// A sequence of random numbers: splitmix64.
-#[derive(Debug, Clone)]
-pub struct Random(u64);
-
-impl Random {
-    /// The sequence of this seed.
-    #[must_use]
-    pub fn new(seed: u64) -> Random {
-        Random(seed)
-    }
-
-    fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut mixed = self.0;
-        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        mixed ^ (mixed >> 31)
-    }
-
-    /// A number below `end`.
-    pub fn below(&mut self, end: u64) -> u64 {
-        self.next() % end
-    }
-
-    fn one_of<T: Copy>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize]
-    }
-
-    fn chance(&mut self, percent: u64) -> bool {
-        self.below(100) < percent
-    }
-}
-
 /// The users that make calls.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Callers {
@@ -215,7 +183,7 @@ pub enum Space {
 /// A sequence of calls, each with its caller.
 #[derive(Debug, Clone)]
 pub struct Script {
-    random: Random,
+    random: Rng,
     users: Vec<User>,
     space: Space,
     value: u32,
@@ -237,12 +205,12 @@ impl Script {
                 vec![User::ROOT, user(1000, 1000, &[2000]), user(1001, 1001, &[1000, 3000])]
             }
         };
-        Script { random: Random::new(seed), users, space, value: 0 }
+        Script { random: Rng::new(seed), users, space, value: 0 }
     }
 
     fn path(&mut self, last: &[&'static str]) -> Path {
         let mut path: Path = Vec::new();
-        while path.len() < 2 && self.random.chance(40) {
+        while path.len() < 2 && self.random.percent(40) {
             path.push(self.random.one_of(&FREE_NAMES));
         }
         path.push(self.random.one_of(last));
@@ -250,15 +218,15 @@ impl Script {
     }
 
     fn any_path(&mut self) -> Path {
-        let last = if self.random.chance(15) { &LINK_NAMES[..] } else { &FREE_NAMES[..] };
+        let last = if self.random.percent(15) { &LINK_NAMES[..] } else { &FREE_NAMES[..] };
         self.path(last)
     }
 
     fn two_paths(&mut self, mode: RenameMode) -> (Path, Path) {
-        if self.random.chance(15) {
+        if self.random.percent(15) {
             return (self.path(&LINK_NAMES), self.path(&LINK_NAMES));
         }
-        let to_link = mode != RenameMode::Exchange && self.random.chance(5);
+        let to_link = mode != RenameMode::Exchange && self.random.percent(5);
         let last = if to_link { &LINK_NAMES[..] } else { &FREE_NAMES[..] };
         (self.path(&FREE_NAMES), self.path(last))
     }
@@ -272,7 +240,7 @@ impl Script {
 
     fn offset(&mut self) -> u64 {
         let blocks = self.random.below(12) * 4096;
-        if self.random.chance(50) { blocks } else { blocks + self.random.below(4096) }
+        if self.random.percent(50) { blocks } else { blocks + self.random.below(4096) }
     }
 
     fn tree_step(&mut self, user: &User) -> Step {
@@ -315,7 +283,7 @@ impl Script {
             }
             _ => {
                 let mut path = self.any_path();
-                if self.random.chance(30) {
+                if self.random.percent(30) {
                     path.clear();
                 }
                 Step::List { path }
@@ -338,14 +306,14 @@ impl Script {
             _ => {
                 let times = [TimeArg::Now, TimeArg::Now, TimeArg::To(12345), TimeArg::To(-5)];
                 let mtime = self.random.one_of(&times);
-                let atime = if self.random.chance(60) { mtime } else { TimeArg::Omit };
+                let atime = if self.random.percent(60) { mtime } else { TimeArg::Omit };
                 Step::Utimes { path, atime, mtime }
             }
         }
     }
 
     fn xattr_step(&mut self) -> Step {
-        let few = self.random.chance(70);
+        let few = self.random.percent(70);
         let path = if few { vec![self.random.one_of(&FREE_NAMES)] } else { self.any_path() };
         let name = self.random.one_of(if few { &XATTRS[..4] } else { &XATTRS });
         match self.random.below(8) {
@@ -367,14 +335,14 @@ impl Script {
         let (at, len) = (self.offset(), self.random.below(9000) as u32);
         match self.random.below(34) {
             0..7 => {
-                let create = self.random.chance(60).then(|| self.mode());
+                let create = self.random.percent(60).then(|| self.mode());
                 let access = self.random.below(3);
                 let how = OpenArg {
                     read: access != 1,
                     write: access != 0,
                     create,
-                    truncate: self.random.chance(20),
-                    append: self.random.chance(15),
+                    truncate: self.random.percent(20),
+                    append: self.random.percent(15),
                 };
                 Step::Open { slot, path: self.any_path(), how }
             }

@@ -76,8 +76,18 @@ const CRATES: &[(&str, &[&str])] = &[
 ];
 
 /// Modules of core that any other may use.
-const BASE: &[&str] =
-    &["arena", "crc32c", "error", "indexed", "limits", "list", "mutant", "node", "fair_share"];
+const BASE: &[&str] = &[
+    "arena",
+    "crc32c",
+    "error",
+    "indexed",
+    "limits",
+    "list",
+    "mutant",
+    "node",
+    "fair_share",
+    "rng",
+];
 const FORMATS: &[&str] = &["format"];
 const ON_CLIENTS: &[&str] = &["format", "client_index"];
 const ON_BLOCKS: &[&str] = &["format", "block"];

@@ -7,7 +7,7 @@ mod merges;
 mod transfers;
 
 use super::{CompactLimits, CompactLimitsError, Compactor, Counters, IN_FLIGHT_MAX};
-use crate::btree::rig::{Rng, carve};
+use crate::btree::rig::carve;
 use crate::format::extent::Extent;
 use crate::format::key::{Key, KeyBytes};
 use crate::format::records::ManifestEntry;
@@ -19,6 +19,7 @@ use crate::format::wire::message::{Compact, CompactRunRecord, CompactSpaceRecord
 use crate::format::{Block, BlockNo, Ino, RunId};
 use crate::lsm::build::{BuildSpace, Refused, RunBuilder, filter_blocks};
 use crate::node::More;
+use crate::rng::Rng;
 use outrider_hal::{BlockOp, BlockRequest, Completion, IoError};
 use std::boxed::Box;
 use std::collections::{BTreeMap, BTreeSet};
@@ -65,7 +66,7 @@ impl Rig {
             compactor,
             disk: BTreeMap::new(),
             in_flight: Vec::new(),
-            rng: Rng(seed),
+            rng: Rng::new(seed),
             errors: 0,
             next: 1,
             unflushed: BTreeSet::new(),
@@ -83,7 +84,7 @@ impl Rig {
     fn items(&mut self, most: u64) -> Items {
         let mut items = Items::new();
         for _ in 0..most {
-            let bytes = std::vec![self.rng.next() as u8; self.rng.below(200) as usize];
+            let bytes = std::vec![self.rng.number() as u8; self.rng.below(200) as usize];
             let is_tombstone = self.rng.one_in(4);
             items.insert(key(self.rng.below(500)), (!is_tombstone).then_some(bytes));
         }

@@ -16,6 +16,7 @@ use crate::error::Error;
 use crate::format::CommitNo;
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use crate::rng::Rng;
 use core::mem::MaybeUninit;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -40,23 +41,6 @@ impl Region {
         let addr = self.memory.as_ptr().addr();
         let pad = addr.next_multiple_of(REGION_ALIGN) - addr;
         &mut self.memory[pad..pad + self.bytes]
-    }
-}
-
-/// A deterministic random number generator.
-pub(super) struct SplitMix(pub(super) u64);
-
-impl SplitMix {
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mut z = self.0;
-        z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-        z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-        z ^ (z >> 31)
-    }
-
-    pub(super) fn below(&mut self, bound: u64) -> usize {
-        (self.next() % bound) as usize
     }
 }
 
@@ -564,9 +548,9 @@ fn a_full_dirty_budget_waits_for_the_batch() {
 #[test]
 fn smallest_cache_makes_progress() {
     let mut tree: BTreeMap<Key, Vec<u8>> = BTreeMap::new();
-    let mut random = SplitMix(3);
+    let mut random = Rng::new(3);
     for number in (0..4000).filter(|number| number % 3 != 0) {
-        tree.insert(key(number), std::vec![9; random.below(VALUE_BYTES_MAX as u64 + 1)]);
+        tree.insert(key(number), std::vec![9; random.below(VALUE_BYTES_MAX as u64 + 1) as usize]);
     }
     with_cache(&Limits::least(CHANGE), |cache| {
         let mut root = 1;
@@ -707,7 +691,7 @@ fn benchmark_operations() {
             run();
             std::println!("{what:<24} {:>5} ns", start.elapsed().as_nanos() / u128::from(count));
         };
-        let mut random = SplitMix(1);
+        let mut random = Rng::new(1);
         let half = COUNT / 2;
         let value = [3; 100];
         time("fill", half, &mut || {

@@ -5,7 +5,7 @@ extern crate std;
 mod model;
 
 use super::{Busy, FillStatus, Reader, ReaderEvent, ReaderLimits, ReaderLimitsError};
-use crate::btree::rig::{Rng, VOLUME, carve};
+use crate::btree::rig::{VOLUME, carve};
 use crate::client::items::key::{FIRST, LAST, successor};
 use crate::client::items::{ItemCache, Key, Limits, Miss, Needs, Range};
 use crate::error::{Corruption, Error};
@@ -19,6 +19,7 @@ use crate::lsm::manifest::CHANGE_MAX;
 use crate::lsm::tests::{FILTER_KEY, Fixture, Items, VOLUME_BLOCKS};
 use crate::lsm::window::{WindowLimits, WindowLimitsError};
 use crate::node::More;
+use crate::rng::Rng;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, IoError};
 use std::string::String;
 use std::vec::Vec;
@@ -72,7 +73,7 @@ impl Bench {
             reader: carve(|arena| Reader::carve(arena, limits, &volume)),
             in_flight: Vec::new(),
             read_errors: 0,
-            rng: Rng(!seed),
+            rng: Rng::new(!seed),
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{FILTER_KEY, Items, KIND, Model, VOLUME_BLOCKS, build_on, compare, fresh, std};
 use crate::block::{Cache, Chaos, Limits, Pins, RequestId};
 use crate::btree::Tree;
-use crate::btree::rig::{Disk, Rng, VOLUME, carve};
+use crate::btree::rig::{Disk, VOLUME, carve};
 use crate::error::{Corruption, Error, Stop, Wait};
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::{Magic, Volume, header};
@@ -21,6 +21,7 @@ use crate::lsm::read::{Fill, Reach, is_stale};
 use crate::lsm::window::WindowLimits;
 use crate::mutant::{Mutant, activate};
 use crate::node::More;
+use crate::rng::Rng;
 use outrider_hal::{BlockOp, BlockRequest, Completion, IoError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::vec::Vec;
@@ -57,8 +58,8 @@ fn bounds(block: u64) -> [u64; 2] {
 
 /// Writes a run with this many item blocks, whose values depend on its ID.
 fn write_run(volume: &Volume, run: RunId, blocks: u64) -> (Disk, ManifestEntry, Model) {
-    let mut rng = Rng(run.0);
-    let value = |n| (key(2 * n + 2), std::vec![rng.next() as u8; 500 + rng.below(13) as usize]);
+    let mut rng = Rng::new(run.0);
+    let value = |n| (key(2 * n + 2), std::vec![rng.number() as u8; 500 + rng.below(13) as usize]);
     let model: Model = (0..blocks * PER_BLOCK).map(value).collect();
     let items: Items = model.iter().map(|(key, value)| (*key, Some(value.clone()))).collect();
     let extent = Extent::new(START, run_blocks(blocks, 1, volume.is_redundant));

@@ -16,13 +16,13 @@ fn compact_all(fixture: &mut Fixture, last: u64) {
 /// Builds a tree of random items, compacting it as it grows.
 fn grown(seed: u64) -> Fixture {
     let mut fixture = Fixture::new(seed, CHANGE_MAX as u32);
-    let mut rng = Rng(!seed);
+    let mut rng = Rng::new(!seed);
     *fixture.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
     fixture.shared.segment.set([9, 16, SEGMENT_BLOCKS][rng.below(3) as usize]);
     for _ in 0..60 + rng.below(60) {
         fixture.record(random_items(&mut rng, 60, 300));
         if rng.one_in(3) {
-            let op = compact(fixture.shared.clone(), Rng(rng.next()));
+            let op = compact(fixture.shared.clone(), Rng::new(rng.number()));
             fixture.run(op);
         }
     }

@@ -3,10 +3,11 @@
 extern crate std;
 
 use super::random::{fault, is_over};
-use super::sim::{MS, Memory, Rng, SECOND, Sim};
+use super::sim::{MS, Memory, SECOND, Sim};
 use crate::format::quorum::Slot;
 use crate::mutant::{Mutant, activate};
 use crate::quorum::Slots;
+use crate::rng::Rng;
 use crate::tests::trials;
 use std::string::String;
 use std::vec::Vec;
@@ -165,7 +166,7 @@ fn membership_mutants_are_caught() {
 /// Returns the number of confirmed changes, and of terms that the root's set has ended.
 fn schedule(seed: u64) -> [u64; 2] {
     let (mut memory, mut draw) = (Memory::new(64), Rng::new(seed));
-    let nodes = draw.between(2, 5) as usize;
+    let nodes = draw.within(2..=5) as usize;
     let mut sim = Sim::new(&mut memory, nodes, seed);
     sim.enable_changes(&(0..nodes).filter(|node| *node == 0 || draw.one_in(2)).collect::<Vec<_>>());
     (sim.latency_spikes, sim.clocks_count_pauses) = (true, !draw.one_in(3));
@@ -173,7 +174,7 @@ fn schedule(seed: u64) -> [u64; 2] {
     for node in 0..nodes {
         sim.start(node);
     }
-    for _ in 0..draw.between(10, 25) {
+    for _ in 0..draw.within(10..=25) {
         let (node, written) = (draw.below(nodes as u64) as usize, sim.changes.written);
         let adds = !sim.root_voters().contains(Slot::ALL[node]);
         if !adds && sim.is_up(node) && draw.one_in(2) {

@@ -4,8 +4,9 @@
 extern crate std;
 
 use super::super::Exclusion;
-use super::sim::{Counts, MS, Memory, PauseAfter, Rng, SECOND, Sim};
+use super::sim::{Counts, MS, Memory, PauseAfter, SECOND, Sim};
 use crate::mutant::{Mutant, activate};
+use crate::rng::Rng;
 use crate::tests::trials;
 use std::string::String;
 use std::vec::Vec;
@@ -35,7 +36,7 @@ pub(super) fn fault(sim: &mut Sim<'_>) {
     // Pause lengths are log-uniform, from a scheduling delay to a minute.
     let scale = sim.rng.below(7);
     let pause = ((15 * MS) << (2 * scale)).min(60 * SECOND);
-    let pause = sim.rng.between(pause / 2, pause);
+    let pause = sim.rng.within(pause / 2..=pause);
     let blind = !sim.clocks_count_pauses && sim.rng.one_in(2);
     let stalls_io = sim.rng.one_in(2);
     match sim.rng.below(12) {
@@ -45,7 +46,7 @@ pub(super) fn fault(sim: &mut Sim<'_>) {
         3..=5 => sim.pause_after_write(node, PauseAfter::Any, pause, blind, stalls_io),
         6 => sim.slow(node, pause.min(5 * SECOND)),
         7 => {
-            let one_in = sim.rng.between(1, 20);
+            let one_in = sim.rng.within(1..=20);
             sim.fail_io(node, pause.min(5 * SECOND), one_in);
         }
         8 => sim.resign(node),
@@ -85,7 +86,7 @@ fn schedule(seed: u64, mutant: Option<Mutant>) -> Outcome {
     if draw.one_in(3) {
         sim.exclusion = Exclusion::Volume;
     }
-    let end = sim.now + draw.between(4, 16) * SECOND;
+    let end = sim.now + draw.within(4..=16) * SECOND;
     while sim.now < end && sim.violations.is_empty() {
         let next = sim.now + draw.below(2 * every);
         sim.run_until(next);
@@ -160,20 +161,20 @@ fn first_violation(mutant: Mutant, from: u64) -> Option<(u64, String)> {
     })
 }
 
-/// Each search starts shortly before a seed known to catch the mutant, and continues past it in
-/// case the schedules have changed.
+/// Each search starts at a seed known to catch the mutant, and continues past it in case the
+/// schedules have changed.
 #[test]
 fn each_mutant_is_caught_by_some_seed() {
     for (mutant, from) in [
-        (Mutant::AnswerBeforeReread, 220),
+        (Mutant::AnswerBeforeReread, 347),
         (Mutant::EvictByOwnClock, 0),
-        (Mutant::LeaseFromCompletion, 3700),
-        (Mutant::ClaimWithoutScan, 110),
-        (Mutant::ClaimWithoutLease, 1000),
+        (Mutant::LeaseFromCompletion, 9661),
+        (Mutant::ClaimWithoutScan, 129),
+        (Mutant::ClaimWithoutLease, 9661),
     ] {
         let caught = first_violation(mutant, from);
         std::println!("{mutant:?}: {caught:?}");
-        assert!(caught.is_some(), "{mutant:?} was not noticed");
+        let (seed, _) = caught.unwrap_or_else(|| panic!("{mutant:?} was not noticed"));
+        assert_eq!(schedule(seed, None).violations, [""; 0], "seed {seed} without a mutant");
     }
-    activate(None);
 }

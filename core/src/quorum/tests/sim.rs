@@ -23,6 +23,7 @@ use crate::format::quorum::{
     BootId, HostId, Incarnation, SLOTS, Slot, SlotRecord, emit_blank, parse,
 };
 use crate::format::{CommitNo, Term};
+use crate::rng::Rng;
 use core::mem::MaybeUninit;
 use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Endpoint, Instant, IoError,
@@ -40,34 +41,6 @@ pub(super) const SECOND: u64 = 1000 * MS;
 /// Number of rounds after which a pair of the ring is reused.
 const RING: u64 = 32;
 const REGION_BYTES: usize = (SLOTS + 4) * BLOCK_BYTES;
-
-/// xorshift64*, seeded through one multiplication.
-pub(super) struct Rng(u64);
-
-impl Rng {
-    pub(super) fn new(seed: u64) -> Rng {
-        Rng((seed ^ 0x9e37_79b9_7f4a_7c15).wrapping_mul(0xbf58_476d_1ce4_e5b9) | 1)
-    }
-
-    pub(super) fn next(&mut self) -> u64 {
-        self.0 ^= self.0 >> 12;
-        self.0 ^= self.0 << 25;
-        self.0 ^= self.0 >> 27;
-        self.0.wrapping_mul(0x2545_f491_4f6c_dd1d)
-    }
-
-    pub(super) fn below(&mut self, end: u64) -> u64 {
-        if end == 0 { 0 } else { (self.next() >> 16) % end }
-    }
-
-    pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
-        low + self.below(high - low + 1)
-    }
-
-    pub(super) fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-}
 
 #[repr(align(4096))]
 struct Region([MaybeUninit<u8>; REGION_BYTES]);
@@ -426,9 +399,9 @@ impl<'m> Sim<'m> {
             timing: self.timing,
             tag_base: 100,
         };
-        let seed = self.rng.next();
+        let seed = self.rng.number();
         let mut incarnation = [0; 16];
-        incarnation[..8].copy_from_slice(&self.rng.next().to_le_bytes());
+        incarnation[..8].copy_from_slice(&self.rng.number().to_le_bytes());
         let it = &mut self.nodes[node];
         it.start += 1;
         let mut boot = [it.host; 16];
@@ -718,7 +691,7 @@ impl<'m> Sim<'m> {
         let hangs = if is_faulty && how == Reads::Hang { it.reads_until.0 - self.now } else { 0 };
         let hangs = if is_stuck { 30 * SECOND } else { hangs };
         let slow = it.slow_until > self.now;
-        let mut delay = self.rng.between(MS / 5, 3 * MS);
+        let mut delay = self.rng.within(MS / 5..=3 * MS);
         if slow || self.latency_spikes && self.rng.one_in(500) {
             delay += self.rng.below(1200 * MS);
         }

@@ -11,11 +11,12 @@ use outrider_core::format::item::Time;
 use outrider_core::server::{Fence, Server, ServerEvent};
 use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::cluster::{Builder, fault_free};
-use outrider_tests::model::script::{Callers, Random, Script, Snapshot, Space, Step, Subject};
+use outrider_tests::model::script::{Callers, Script, Snapshot, Space, Step, Subject};
 use outrider_tests::model::walk::{Executor, Walk};
 use outrider_tests::model::{ModelRequest, OpOutput, User, name};
 use outrider_tests::scenario::mount::{SCENARIO, without_faults};
 use outrider_tests::sim::platform::Platform;
+use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
 use std::cell::RefCell;
@@ -38,9 +39,13 @@ fn mounts(seed: u64, count: u16) -> Vec<Walk<MountHandle>> {
 fn play(seed: u64, count: u16, calls: usize) {
     let mut mounts = mounts(seed, count);
     let mut model = Walk::new(0o755);
-    let mut random = Random::new(seed);
+    let mut random = Rng::new(seed);
     let script = Script::new(seed, Callers::Everyone, Space::Reserved);
-    for (at, (user, step)) in script.take(calls).enumerate() {
+    for (at, (user, step)) in script.take(2 * calls).enumerate() {
+        // The tree grows and shrinks. The calls go on until there is enough of it to compare.
+        if at >= calls && model.snapshot().len() > 3 {
+            break;
+        }
         // A descriptor stays with the mount that opened it.
         let drawn = random.below(count.into()) as usize;
         let mount = slot_of(&step).map_or(drawn, |slot| slot % usize::from(count));

@@ -27,6 +27,7 @@ use outrider_tests::fixtures::volumes::{
     CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
 };
 use outrider_tests::sim::disk_image::DiskImage;
+use outrider_tests::sim::rng::Rng;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use zerocopy::{FromBytes, IntoBytes};
@@ -622,11 +623,8 @@ fn no_change_of_an_item_or_record_makes_it_panic_or_loop() {
     let mut checks = CheckRunner::new(&Draft::consistent().volume);
     let whole = Draft::consistent();
     let mut detected = 0;
-    let mut seed = 5u64;
-    let mut random = |end: usize| {
-        seed = seed.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (seed >> 33) as usize % end
-    };
+    let mut rng = Rng::new(5);
+    let mut random = |end: usize| rng.below(end as u64) as usize;
     let keys: Vec<Key> = whole.items.keys().copied().collect();
     for _ in 0..400 {
         let mut draft = whole.clone();

@@ -5,7 +5,8 @@ extern crate std;
 use super::{Entry, FANOUT, HALF, Index, nodes_max};
 use crate::arena::Arena;
 use crate::client::items::key::{FIRST, Key, LAST};
-use crate::client::items::tests::{Region, SplitMix};
+use crate::client::items::tests::Region;
+use crate::rng::Rng;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -145,8 +146,8 @@ fn nodes_max_suffices_for_any_order() {
             let numbers: Vec<u16> = (0..entries as u16).collect();
             let reversed = numbers.iter().rev().copied().collect();
             let mut mixed = numbers.clone();
-            let mut random = SplitMix(7);
-            (1..mixed.len()).rev().for_each(|at| mixed.swap(at, random.below(at as u64 + 1)));
+            let mut random = Rng::new(7);
+            random.shuffle(&mut mixed);
             for order in [numbers, reversed, mixed] {
                 order.iter().for_each(|number| index.insert(&key(*number), 1, 0));
                 let (nodes, found, _) = audit(index, index.root, index.height, (&FIRST, &LAST));
@@ -199,18 +200,18 @@ impl Treap {
 #[test]
 fn benchmark_against_treap_and_btree_map() {
     for count in [1u64 << 12, 1 << 17] {
-        let mut random = SplitMix(1);
+        let mut random = Rng::new(1);
         let keys: Vec<Key> = (0..count)
             .map(|_| {
                 let mut key = FIRST;
                 key[0] = 3;
                 // A thousand inodes with some hundred hashed names each.
-                key[1..9].copy_from_slice(&(random.next() % 1000).to_be_bytes());
-                key[10..18].copy_from_slice(&random.next().to_be_bytes());
+                key[1..9].copy_from_slice(&(random.number() % 1000).to_be_bytes());
+                key[10..18].copy_from_slice(&random.number().to_be_bytes());
                 key
             })
             .collect();
-        let asked: Vec<Key> = (0..count).map(|_| keys[random.below(count)]).collect();
+        let asked: Vec<Key> = (0..count).map(|_| keys[random.below(count) as usize]).collect();
         let time = |name: &str, what: &str, run: &mut dyn FnMut()| {
             let start = Instant::now();
             run();
@@ -231,7 +232,7 @@ fn benchmark_against_treap_and_btree_map() {
                 assert!(asked.iter().all(|key| index.ceil(key, 1).is_some()));
             });
         });
-        let slots = keys.iter().map(|key| (*key, random.next(), [u32::MAX; 2])).collect();
+        let slots = keys.iter().map(|key| (*key, random.number(), [u32::MAX; 2])).collect();
         let mut treap = Treap { slots, root: u32::MAX };
         time("treap", "insert", &mut || {
             (0..count as u32).for_each(|id| treap.root = treap.insert(treap.root, id));

@@ -3,8 +3,8 @@
 
 extern crate std;
 
+use super::Region;
 use super::audit;
-use super::{Region, SplitMix};
 use crate::arena::Arena;
 use crate::client::items::key::{FIRST, Key};
 use crate::client::items::{
@@ -15,6 +15,7 @@ use crate::error::Error;
 use crate::format::CommitNo;
 use crate::mutant::{Mutant, activate, is_active};
 use crate::node::More;
+use crate::rng::Rng;
 use proptest::prelude::*;
 use proptest::test_runner::{TestCaseError, TestRunner};
 use std::cell::RefCell;
@@ -164,18 +165,18 @@ struct Model {
     /// Created here, and never copied.
     fresh: BTreeSet<Key>,
     reading: Vec<Reading>,
-    random: SplitMix,
+    random: Rng,
 }
 
 type Outcome = Result<(), TestCaseError>;
 
 impl Model {
     fn new() -> Model {
-        let mut random = SplitMix(5);
+        let mut random = Rng::new(5);
         let mut items = Items::new();
         for lock in 0..LOCKS {
             for number in (0..KEYS).filter(|number| number % 3 != 0) {
-                let bytes = random.below(VALUE_BYTES_MAX as u64 + 1);
+                let bytes = random.below(VALUE_BYTES_MAX as u64 + 1) as usize;
                 items.insert(key(lock, number), std::vec![number; bytes]);
             }
         }
@@ -198,8 +199,8 @@ impl Model {
     }
 
     fn value(&mut self, bytes: u16) -> Vec<u8> {
-        let bytes = self.random.below(u64::from(bytes) + 1);
-        let byte = self.random.next() as u8;
+        let bytes = self.random.below(u64::from(bytes) + 1) as usize;
+        let byte = self.random.number() as u8;
         std::vec![byte; bytes]
     }
 
@@ -571,12 +572,12 @@ impl Model {
         prop_assert!(cache.index.ceil(&range.first, !0).is_none_or(|e| e.key > range.last));
         self.batch.retain(|key| !range.contains(key));
         let mut items = self.roots[self.newest()].clone();
-        let mut random = SplitMix(seed.into());
+        let mut random = Rng::new(seed.into());
         for _ in 0..6 {
-            let key = key(lock, random.next() as u8);
+            let key = key(lock, random.number() as u8);
             match random.below(2) {
                 0 => items.remove(&key),
-                _ => items.insert(key, std::vec![seed; random.below(100)]),
+                _ => items.insert(key, std::vec![seed; random.below(100) as usize]),
             };
         }
         self.live.retain(|key, _| !range.contains(key));

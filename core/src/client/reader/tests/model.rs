@@ -5,7 +5,6 @@ extern crate std;
 
 use super::{Bench, ROOMY, bytes};
 use crate::block::Chaos;
-use crate::btree::rig::Rng;
 use crate::client::items::key::successor;
 use crate::client::items::{self, Edit, Key, Limits, Miss, Needs, Range, Stop};
 use crate::client::reader::{Busy, Counters, FillStatus, ReaderEvent, ReaderLimits};
@@ -15,6 +14,7 @@ use crate::lsm::picker::Picker;
 use crate::lsm::tests::{Items, KEYS, Model, compact, key, random_policy};
 use crate::lsm::window::WindowLimits;
 use crate::node::More;
+use crate::rng::Rng;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::vec::Vec;
@@ -93,7 +93,7 @@ struct Mount {
 
 impl Mount {
     fn new(seed: u64) -> Mount {
-        let mut rng = Rng(seed);
+        let mut rng = Rng::new(seed);
         let tight = rng.one_in(2);
         let reader = if tight { ReaderLimits::LEAST } else { ROOMY };
         let window = WindowLimits { items: 1 + rng.below(12) as u32, ..reader.window };
@@ -111,8 +111,8 @@ impl Mount {
             fills: 1 + rng.below(4) as u32,
             ..least
         };
-        let mut bench = Bench::new(rng.next(), &limits, &items);
-        bench.reader.inject(rng.one_in(2).then(|| Chaos::new(rng.next(), 12)));
+        let mut bench = Bench::new(rng.number(), &limits, &items);
+        bench.reader.inject(rng.one_in(2).then(|| Chaos::new(rng.number(), 12)));
         bench.read_errors = [0, 0, 20][rng.below(3) as usize];
         bench.fixture.shared.segment.set([3, 5, 9][rng.below(3) as usize]);
         *bench.fixture.shared.picker.borrow_mut() = Picker::new(random_policy(&mut rng));
@@ -142,7 +142,7 @@ impl Mount {
     }
 
     fn random_value(&mut self) -> Vec<u8> {
-        let (byte, len) = (self.bench.rng.next() as u8, self.below(200));
+        let (byte, len) = (self.bench.rng.number() as u8, self.below(200));
         std::vec![byte; len as usize]
     }
 
@@ -369,7 +369,7 @@ impl Mount {
     }
 
     fn merge(&mut self) {
-        let rng = Rng(self.bench.rng.next());
+        let rng = Rng::new(self.bench.rng.number());
         let op = compact(self.bench.fixture.shared.clone(), rng);
         self.bench.fixture.run(op);
     }
@@ -523,7 +523,7 @@ fn run_seed(seed: u64, totals: &mut Totals) {
 #[test]
 fn every_lookup_matches_the_newest_root() {
     let mut totals = Totals::default();
-    for seed in 0..40 {
+    for seed in 0..60 {
         run_seed(seed, &mut totals);
     }
     std::println!("{totals:?}");
