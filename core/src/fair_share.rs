@@ -5,7 +5,7 @@
 
 use crate::arena::{Arena, ArenaFull};
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 const ROOT: u32 = 0;
 
@@ -38,13 +38,13 @@ impl FairShare {
         used: u32,
         used_by_user: impl FnOnce() -> u32,
     ) -> Result<(), LimitReached> {
-        let has_reserve = !is_active(Mutant::ShareWithoutReserve);
-        let shared = self.total - if user != ROOT && has_reserve { self.root_reserve() } else { 0 };
+        mutant!(ShareWithoutReserve if used < self.total => return Ok(()));
+        let shared = self.total - if user == ROOT { 0 } else { self.root_reserve() };
         if used >= shared {
             return Err(LimitReached { limit, user: None, max: shared });
         }
         let max = self.per_user();
-        if used >= max && has_reserve && used_by_user() >= max {
+        if used >= max && used_by_user() >= max {
             return Err(LimitReached { limit, user: Some(user), max });
         }
         Ok(())

@@ -3,6 +3,29 @@
 //! A mutant is a single wrong decision, placed where the right one is made. Mutants exist only in
 //! tests and in builds with `--cfg outrider_mutants` (the simulator's mutant runs). In all other
 //! builds, [`is_active`] is false at compile time.
+//!
+//! A rule has a mutant only if breaking it causes lost or stale data, wrong access, or a lack of
+//! progress. The test of a rule that only saves time asserts a counter instead.
+
+/// Places a mutant, as a statement of its own. The code around it reads as it would without it.
+///
+/// | form | effect while the mutant is active |
+/// |---|---|
+/// | `mutant!(Name => return Ok(()));` | evaluates the expression |
+/// | `mutant!(Name => let is_due = true);` | shadows a variable with a wrong value |
+/// | `mutant!(Name if size == 0 => ...);` | either of these, if the condition holds |
+#[macro_export]
+macro_rules! mutant {
+    ($name:ident $(if $guard:expr)? => let $variable:ident = $wrong:expr) => {
+        let is_active = $crate::mutant::is_active($crate::mutant::Mutant::$name) $(&& $guard)?;
+        let $variable = if is_active { $wrong } else { $variable };
+    };
+    ($name:ident $(if $guard:expr)? => $effect:expr) => {
+        if $crate::mutant::is_active($crate::mutant::Mutant::$name) $(&& $guard)? {
+            $effect;
+        }
+    };
+}
 
 macro_rules! mutants {
     ($( $(#[$doc:meta])* $mutant:ident, )*) => {
@@ -20,12 +43,6 @@ macro_rules! mutants {
 mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
-    /// A file that is reopened for each append gets no preallocation.
-    LogNotRecognized,
-    /// A mount leaves without trimming the preallocation of closed logs.
-    LogKeptAtUnmount,
-    /// A writer always waits for the lock of its file's group.
-    LockNeverNarrowed,
     /// An inode's lock is granted while grants of its group still cover it.
     GroupKeptAtNarrowing,
     /// An inode lock that is requested during recovery counts as reported.
@@ -68,8 +85,8 @@ mutants! {
     ReleaseIgnoresVersion,
     /// A file is released while it is open, and may have dirty pages.
     OpenFileReleased,
-    /// Moved blocks leave the source in one change, and enter the target in another.
-    MoveInTwoChanges,
+    /// The change that gives moved blocks to the target leaves them in the source.
+    MovedBlocksStayInSource,
     /// Moved blocks are overwritten before the move is durable.
     MovedBlockWrittenEarly,
     /// A stage does not sync its source, and so misses a failed write.
@@ -108,44 +125,14 @@ mutants! {
     MirrorNotWritten,
     /// The failure of a node's write from a copy is ignored.
     CopyErrorIgnored,
-    /// The commit of a lock handover takes the first blocks of its reserve, adjacent or not.
-    NodesScattered,
-    /// The leader sends no blocks ahead of a grant.
-    BlocksNotForwarded,
     /// A forwarded node that was sealed for its mirror's address is sealed again without a check.
     ForwardedMirrorUnverified,
-    /// Each answer to a lock message is sent at once, in a packet of its own.
-    AnswersSentAlone,
     /// The fast path runs a request although the lease has expired since the last step.
     FastPathIgnoresLease,
     /// The fast path never makes a step due.
     FastPathUnbounded,
-    /// A merge reads each input block when it needs it.
-    MergeWithoutReadahead,
-    /// A merge leaves the blocks that it has used up in the cache.
-    MergedBlocksKept,
-    /// A client's compaction writes each block as soon as it is full.
-    MergeWritesSingly,
-    /// A compaction causes its own commits although a lock handover is expected.
-    CompactionCommitsAlone,
-    /// The filter and the items of a small new run are read one after the other.
-    SmallRunReadInParts,
-    /// A client does not cache the small run that it writes for a revoke.
-    OwnRunNotKept,
-    /// A client's compaction reads blocks that the client has cached.
-    CachedInputsReadAgain,
-    /// Attributes get a brief TTL under a contended lock that several threads use.
-    BriefTtlAmongThreads,
-    /// A revoked lock lingers although its hosts take turns.
-    LingerInTurns,
-    /// A busy lock lingers no longer than any other, however slow a handover is.
-    BusyLockNotKept,
     /// The grace period lasts as long as operations keep coming.
     GraceExtended,
-    /// A reader requests read access although a write has followed each time.
-    WriteNotExpected,
-    /// Readers request write access although the writes have ended.
-    WriteExpectedForEver,
     /// A node's mirror is not freed with the node.
     MirrorNotFreed,
     /// A root is written only to the first ring.
@@ -536,10 +523,6 @@ mutants! {
     CancelWakesNoWaiter,
     /// A mount reports more file locks than the new leader has room for.
     SmallLeaderOverfilled,
-    /// A mount releases any number of file locks with one message.
-    UnlockInOneMessage,
-    /// The leader removes all file locks that a new one replaces in one step.
-    ReplacedInOneStep,
     /// A mount goes on yielding files to a leader that has no room for their locks.
     FullLeaderRetried,
     /// One user may fill a whole table of a mount.
@@ -650,8 +633,6 @@ mutants! {
     ReturnedWhileDiscarding,
     /// An eviction frees a trim loan instead of quarantining it.
     EvictionFreesTrim,
-    /// A returned trim loan counts as recently freed space.
-    TrimMarksRegions,
     /// A mount reports a waiter for offline data only once.
     WaitersToldOnce,
     /// The leader forgets a new waiter if no watch is outstanding.
@@ -668,8 +649,6 @@ mutants! {
     AccountEvictedDirty,
     /// A client grows an account up to the limit without committing and reading it again.
     AllowanceIgnored,
-    /// A file that another client has unlinked is left to the orphan scan after its last close.
-    ClosedOrphanAwaitsScan,
     /// A client acknowledges an announcement before it has committed its counters.
     NoticeBeforeCommit,
     /// A task keeps its locks while it waits for the deletions of other clients.

@@ -73,7 +73,7 @@ use crate::format::records::FreedKey;
 use crate::format::root::{Root, RootBlock, TAKEOVER_ROUNDS, takeover_blocks};
 use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo, CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use deferred_frees::{DeferredFrees, PinnedRange};
 use fenced::FencedLeaders;
@@ -304,12 +304,11 @@ impl<'m> Store<'m> {
         self.earlier = EarlierLeaders { round: term.round(), fenced: fenced.clone() };
         self.takeover_job = TakeoverJob::begin(term, self.commit, fenced.clone(), used);
         self.term = term;
-        if is_active(Mutant::TakeoverOutsideReserve) && root.term() != Term::NONE {
-            let reserve = Reserve::from_slice(root.reserve()).expect("as many as in a root");
-            self.begin_commit(&reserve, Margin::default());
-        } else {
-            self.begin_commit(&[own], Margin::default());
-        }
+        let reserve: &[Extent] = &[own];
+        mutant!(TakeoverOutsideReserve if root.term() != Term::NONE =>
+            let reserve = &Reserve::from_slice(root.reserve()).expect("as many as in a root")[..]
+        );
+        self.begin_commit(reserve, Margin::default());
         self.front = Front::TakingOver;
         Ok(())
     }
@@ -589,9 +588,8 @@ impl<'m> Store<'m> {
         self.trees.store(&mut fields);
         fields.term = self.term.into();
         fields.takeover = self.takeover.map(Into::into);
-        if !is_active(Mutant::NoCommitReserve) {
-            fields.reserve[..reserve.len()].copy_from_slice(&reserve);
-        }
+        fields.reserve[..reserve.len()].copy_from_slice(&reserve);
+        mutant!(NoCommitReserve => fields.reserve = RootBlock::empty().reserve);
         let volume = self.volume.volume();
         let buffer = self.root_buffer.as_deref_mut().expect("no root is being written");
         self.root_blkno = Root::seal(&fields, &volume, self.commit, buffer);
@@ -611,10 +609,10 @@ impl<'m> Store<'m> {
                 More::No
             }
             Some(Ok(())) => {
-                (self.tail, self.wanted) = match is_active(Mutant::RootBeforeFlush) {
-                    false => (Tail::FlushingBlocks, Some(Wanted::Flush)),
-                    true => (Tail::WritingRoot, Some(Wanted::Root)),
-                };
+                (self.tail, self.wanted) = (Tail::FlushingBlocks, Some(Wanted::Flush));
+                mutant!(RootBeforeFlush => {
+                    (self.tail, self.wanted) = (Tail::WritingRoot, Some(Wanted::Root));
+                });
                 self.commit = self.commit.next();
                 let reserve = core::mem::take(&mut self.reserve);
                 self.begin_commit(&reserve, MARGIN);
@@ -642,7 +640,8 @@ impl<'m> Store<'m> {
             Some(Wanted::Root) => {
                 let buffer = self.root_buffer.take().expect("sealed");
                 let op = BlockOp::Write(self.root_blkno, buffer);
-                if self.volume.is_redundant() && !is_active(Mutant::MirrorRootNotWritten) {
+                mutant!(MirrorRootNotWritten => return Some(BlockRequest { tag: TAG_ROOT, op }));
+                if self.volume.is_redundant() {
                     self.wanted = Some(Wanted::MirrorRoot);
                 }
                 Some(BlockRequest { tag: TAG_ROOT, op })

@@ -30,7 +30,7 @@ use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO, spare_blkno};
 use crate::format::quorum::{HostId, Incarnation, SLOTS, Slot, SlotRecord, State, seq_after};
 use crate::format::super_block::{Changes, Super};
 use crate::format::{Block, BlockNo, CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::{More, OnDevice};
 use crate::quorum::ManualFence;
 use heapless::Vec;
@@ -142,9 +142,7 @@ impl<'m> Tune<'m> {
     /// once all are stopped. Call it before the first request.
     pub fn forget(&mut self, stopped: [Option<SlotRecord>; SLOTS]) {
         self.forgetting = stopped.into_iter().flatten().map(forget_commits).collect();
-        if is_active(Mutant::ForgetBeforeClosed) {
-            self.records = core::mem::take(&mut self.forgetting);
-        }
+        mutant!(ForgetBeforeClosed => self.records = core::mem::take(&mut self.forgetting));
     }
 
     /// Returns the result once, after the operation has ended.

@@ -29,7 +29,7 @@ use crate::error::{Corruption, Error, Stop, Wait};
 use crate::format::block::{Magic, header, seal};
 use crate::format::btree::BlockRef;
 use crate::list::List;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use outrider_hal::Block;
 
@@ -187,7 +187,8 @@ impl<'m> Cache<'m> {
     }
 
     fn has_mirrors(&self) -> bool {
-        self.space.node_blocks() > 1 && !is_active(Mutant::MirrorNotWritten)
+        mutant!(MirrorNotWritten => return false);
+        self.space.node_blocks() > 1
     }
 
     /// Queues the write of a node's mirror, if the frame has just been written to the node's first

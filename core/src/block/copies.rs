@@ -18,7 +18,7 @@ use crate::format::btree::BlockRef;
 use crate::format::run::RunHeader;
 use crate::format::wire::blocks::PackedBlock;
 use crate::list::List;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{Block, BlockNo, BlockResult};
 use zerocopy::FromBytes;
 
@@ -74,7 +74,7 @@ impl Cache<'_> {
         if self.frames[id.0 as usize].state == State::WritingCopy {
             self.vacate(id);
             id = self.find(blkno).expect("a node that is being written stays cached");
-            result = if is_active(Mutant::CopyErrorIgnored) { Ok(()) } else { result };
+            mutant!(CopyErrorIgnored => result = Ok(()));
         }
         let frame = &mut self.frames[id.0 as usize];
         frame.failure = None;
@@ -85,9 +85,7 @@ impl Cache<'_> {
 
     /// Caches an item, index or filter block that this node has written, if a frame is spare.
     pub fn adopt(&mut self, block: &Block) {
-        if !is_active(Mutant::OwnRunNotKept) {
-            self.insert(block);
-        }
+        self.insert(block);
     }
 
     /// Caches a block that the leader has forwarded, if it is valid and a frame is spare.
@@ -97,10 +95,10 @@ impl Cache<'_> {
         let (blkno, seq) = (packed.blkno(), header(block).seq.get());
         let mirror = BlockNo(blkno.0.wrapping_add(1));
         let mirror = ExpectedHeader { magic: Magic::Btree, blkno: mirror, seq: None };
-        if header(block).blkno.get() != blkno.0
-            && (open(block, &self.volume, &mirror).is_ok()
-                || is_active(Mutant::ForwardedMirrorUnverified))
-        {
+        let is_elsewhere = header(block).blkno.get() != blkno.0;
+        let is_mirror = is_elsewhere && open(block, &self.volume, &mirror).is_ok();
+        mutant!(ForwardedMirrorUnverified => let is_mirror = is_elsewhere);
+        if is_mirror {
             seal(block, &self.volume, Magic::Btree, blkno, seq);
         }
         self.insert(block);
@@ -138,7 +136,6 @@ impl Cache<'_> {
             let frame = &self.frames[index as usize];
             if frame.state == State::Reading
                 && frame.failure.is_none()
-                && !is_active(Mutant::CachedInputsReadAgain)
                 && let Some(source) = other.resident(frame.at)
                 && other.frames[source.0 as usize].magic == frame.magic
             {

@@ -28,7 +28,7 @@ use crate::format::btree::{self, BlockRef};
 use crate::format::parity::{self, Stripe};
 use crate::format::run::{Filter, Index, Items, RunBlock};
 use crate::list::List;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{Block, BlockNo, BlockResult, IoError};
 
 /// The blocks from which a frame's block can be recovered.
@@ -241,7 +241,8 @@ impl<'m> Cache<'m> {
             0 => parity::verify(block, volume, stripe),
             inputs => Items::open(block, volume, &input(stripe, bad.index, inputs)).map(drop),
         };
-        if verdict.is_err() && !is_active(Mutant::RecoveryInputUnverified) {
+        mutant!(RecoveryInputUnverified => let verdict = Ok(()));
+        if verdict.is_err() {
             return self.end_read(id, false);
         }
         parity::accumulate(recovery.sum, block);

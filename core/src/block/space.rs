@@ -23,7 +23,7 @@ use super::Limits;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::{CarvedExtents, NotChanged};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::BlockNo;
 
 /// The nodes for which [`Space::prefer_adjacent`] looks for room: those of a transaction and a
@@ -239,12 +239,12 @@ impl<'m> Space<'m> {
     /// [room](Self::freed_room) for it.
     pub fn free(&mut self, blkno: BlockNo, version: u64) {
         self.touched = true;
-        if is_active(Mutant::FreedWrittenAtOnce) && self.returned_len < self.returned.len() {
+        mutant!(FreedWrittenAtOnce if self.returned_len < self.returned.len() => {
             return self.put_back(blkno);
-        }
+        });
         let set = if version <= self.keep_to { &mut self.kept } else { &mut self.freed };
-        let blocks = if is_active(Mutant::MirrorNotFreed) { 1 } else { self.node_blocks };
-        list(set, Extent::new(blkno, blocks));
+        mutant!(MirrorNotFreed => return list(set, Extent::new(blkno, 1)));
+        list(set, Extent::new(blkno, self.node_blocks));
     }
 }
 

@@ -49,7 +49,6 @@ use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
 use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
 use crate::lsm::picker::{LOWERS_MAX, Pick, UPPERS_DOWN_MAX, UPPERS_MAX};
-use crate::mutant::{Mutant, is_active};
 use crate::node::More;
 use core::fmt;
 use heapless::{Deque, Vec};
@@ -597,7 +596,7 @@ impl<'m> Job<'m> {
             *submitted = true;
             return Some((POOL_MAX as u32, BlockOp::Flush));
         }
-        if !self.is_write_due && !is_active(Mutant::MergeWritesSingly) {
+        if !self.is_write_due {
             return None;
         }
         let Sealed { blkno, block } = self.writes.pop_front()?;

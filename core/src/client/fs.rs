@@ -93,7 +93,7 @@ use crate::format::key::NameSecret;
 use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use changes::Changes;
 use declared::Declared;
 use last_reads::LastReads;
@@ -323,11 +323,11 @@ impl<'m> Fs<'m> {
             Purpose::Prefetch(dir) => attempt.prefetch(dir).map(|()| Reply::Empty),
             Purpose::Scan(from) => attempt.scan(from).map(|()| Reply::Empty),
         };
+        mutant!(WaiterKeepsLock if matches!(result, Err(Stop::Fail(OpError::Offline(_)))) => {
+            return Step::Wait(Wait::Fence);
+        });
         let result = match result {
             Ok(reply) => Ok(reply),
-            Err(Stop::Fail(OpError::Offline(_))) if is_active(Mutant::WaiterKeepsLock) => {
-                return Step::Wait(Wait::Fence);
-            }
             Err(Stop::Fail(error)) => Err(error),
             Err(Stop::Wait(wait)) => {
                 self.walks.on_wait(task, op, &wait);
@@ -367,9 +367,9 @@ impl<'m> Fs<'m> {
     fn release_locks(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         // A write that ends before it has recorded its transfer has dirtied no item, but the data
         // may be in write-behind. The commit that a dirty lock awaits also waits for that.
-        if let (Some((ino, true)), TransferState::Done(..)) = (task.claim, task.transfer_state)
-            && !is_active(Mutant::AbortedWriteLeavesLockClean)
-        {
+        let claim = task.claim;
+        mutant!(AbortedWriteLeavesLockClean => let claim = None);
+        if let (Some((ino, true)), TransferState::Done(..)) = (claim, task.transfer_state) {
             cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
         }
         cx.locks.release_all(cx.now, cx.op);

@@ -42,7 +42,7 @@ use crate::format::RunId;
 use crate::format::journal::{ENTRY_EXTENTS_MAX, JournalEntry, JournalOwner, half};
 use crate::format::super_block::Super;
 use crate::format::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, USED_MAX};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{BlockRequest, Completion};
 use stack::{Overflow, Stack};
 use writer::Writer;
@@ -154,7 +154,8 @@ impl<'m> Journal<'m> {
     /// Whether the journal can serve a sync. Otherwise the sync waits for a transaction.
     #[must_use]
     pub fn can_log(&self) -> bool {
-        let has_base = self.has_base() || is_active(Mutant::EntryWithoutBase);
+        let has_base = self.has_base();
+        mutant!(EntryWithoutBase => let has_base = true);
         self.lent.is_some() && !self.open.is_unloggable && has_base
     }
 
@@ -224,7 +225,8 @@ impl<'m> Journal<'m> {
             self.number += u64::from(self.lent.is_some() && self.has_base());
         }
         self.closed = Some(Closed { edits: items.edits(), is_logged });
-        let half = if is_active(Mutant::JournalReusedEarly) { 0 } else { 1 - self.open.half };
+        let half = 1 - self.open.half;
+        mutant!(JournalReusedEarly => let half = 0);
         self.open = Open { half, base: self.number, ..Open::default() };
         self.stack.clear();
         u16::try_from(self.number - self.void).expect("entries are bounded by the journal's blocks")
@@ -266,7 +268,8 @@ impl<'m> Journal<'m> {
                 (self.number, open.blocks) = (number, open.blocks + blocks);
                 let (base, runs) = (open.base, self.stack.runs());
                 let entry = JournalEntry { number, base, since_ms, runs, used, freed };
-                let turn = if is_active(Mutant::EntryInPlace) { 0 } else { number % 2 };
+                let turn = number % 2;
+                mutant!(EntryInPlace => let turn = 0);
                 let blkno = loan.blocks.start().plus(2 * open.half + turn);
                 self.writer.stage_entry(&entry, blkno, &author, items.edits());
             }

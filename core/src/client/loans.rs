@@ -70,7 +70,7 @@ use crate::format::wire::message::{
 };
 use crate::format::{BlockNo, Ino};
 use crate::lock::GROUP_KEYS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::loans::EXTENTS_MAX;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
@@ -690,7 +690,8 @@ impl<'m> Loans<'m> {
     /// mount. Nothing more is allocated or requested.
     pub fn close(&mut self) {
         // An unmount calls this in every step. Waking tasks each time would be a busy loop.
-        self.wake |= !self.closed || is_active(Mutant::UnmountNeverSleeps);
+        self.wake |= !self.closed;
+        mutant!(UnmountNeverSleeps => self.wake = true);
         self.closed = true;
         self.pending = None;
         self.blocks.close();

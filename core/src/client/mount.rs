@@ -61,7 +61,7 @@
 //!   transactions are empty ones, which advance its sequence number.
 
 use crate::arena::Arena;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
 use bad_blocks::BadBlocks;
 use commit::Commit;
@@ -261,8 +261,10 @@ impl<'m> Mount<'m> {
 
     /// Whether the mount has no operation in progress and no I/O in flight.
     fn is_drained(&self) -> bool {
+        let has_write_behind = self.engine.has_write_behind;
+        mutant!(ReturnedUnwritten => let has_write_behind = false);
         self.engine.slots.used() == 0
-            && (!self.engine.has_write_behind || is_active(Mutant::ReturnedUnwritten))
+            && !has_write_behind
             && self.engine.transactions.in_flight() == 0
             && self.engine.journal.in_flight() == 0
             && self.engine.zeroing.in_flight() == 0
@@ -309,10 +311,9 @@ impl<'m> Mount<'m> {
         if self.link.lease.is_expired() {
             self.engine.locks.expire_pending_replies();
         }
-        if is_active(Mutant::EvictionByLease) && self.state() == MountState::Suspended {
-            self.on_evicted(now);
-        }
-        self.lease_end().filter(|_| !is_active(Mutant::AnswerAfterLease)).into()
+        mutant!(EvictionByLease if self.state() == MountState::Suspended => self.on_evicted(now));
+        mutant!(AnswerAfterLease => return Next::Idle);
+        self.lease_end().into()
     }
 
     /// Ends the waits that must end even without a lease.

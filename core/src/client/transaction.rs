@@ -82,7 +82,7 @@ use crate::format::wire::message::{
 };
 use crate::format::{Block, CommitNo, Seq};
 use crate::lsm::build::{BuildSpace, FILTER_BLOCKS_MAX, RunBuilder};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use heapless::Vec;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
@@ -579,10 +579,8 @@ impl<'m> Transactions<'m> {
                 self.phase = Phase::Failing(Failure::Write);
             }
             Phase::Writing if self.blocks.written == self.blocks.len => {
-                match is_active(Mutant::TransactionBeforeFlush) {
-                    false => self.phase = Phase::Flushing { submitted: false },
-                    true => self.on_flushed(true),
-                }
+                self.phase = Phase::Flushing { submitted: false };
+                mutant!(TransactionBeforeFlush => self.on_flushed(true));
             }
             Phase::Writing
             | Phase::Failing(_)

@@ -35,7 +35,7 @@ use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached};
 use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::RangeInclusive;
 use core::time::Duration;
 use heapless::Vec;
@@ -346,15 +346,16 @@ impl<'m> FileLockClient<'m> {
     /// delegated file.
     #[must_use]
     pub fn close_barrier(&self, ino: Ino) -> Option<CloseBarrier> {
+        mutant!(CloseBeforeUnlockAck => return None);
         let closing = CloseBarrier { ino, number: self.requests.last_number() };
-        (!self.is_acknowledged(closing) && !is_active(Mutant::CloseBeforeUnlockAck))
-            .then_some(closing)
+        (!self.is_acknowledged(closing)).then_some(closing)
     }
 
     /// Whether the close may return: the leader has acknowledged the unlocks, or is unreachable.
     #[must_use]
     pub fn has_closed(&self, closing: CloseBarrier, is_up: bool) -> bool {
-        self.is_acknowledged(closing) || !is_up && !is_active(Mutant::CloseAwaitsLostLeader)
+        mutant!(CloseAwaitsLostLeader => let is_up = true);
+        self.is_acknowledged(closing) || !is_up
     }
 
     fn is_acknowledged(&self, CloseBarrier { ino, number }: CloseBarrier) -> bool {
@@ -366,11 +367,11 @@ impl<'m> FileLockClient<'m> {
     /// The kernel may report that long after the close. Locks that the owner has since taken
     /// through another open file are kept.
     pub fn release(&mut self, ino: Ino, handle: u64) {
-        if is_active(Mutant::FileLockOutlivesOwner) {
-            return;
-        }
-        let is_later =
-            |other: &FileLock| other.handle != handle && !is_active(Mutant::ReleaseEndsLaterLocks);
+        mutant!(FileLockOutlivesOwner => return);
+        let is_later = |other: &FileLock| {
+            mutant!(ReleaseEndsLaterLocks => return false);
+            other.handle != handle
+        };
         // The last owner found to have later locks; saves a search for each of its locks.
         let mut owner_with_later_locks = None;
         while let Some(lock) = self.held.first_of_handle(ino, handle) {
@@ -406,7 +407,7 @@ impl<'m> FileLockClient<'m> {
     /// Releases the first of the locks in a span, in requests of their own, until the rest fit in
     /// one message.
     fn unlock_leading_parts(&mut self, lock: &FileLock) {
-        if self.is_delegated(lock.file) || is_active(Mutant::UnlockInOneMessage) {
+        if self.is_delegated(lock.file) {
             return;
         }
         loop {
@@ -519,9 +520,10 @@ impl<'m> FileLockClient<'m> {
                     .update(slot, |it| (it.is_returning, it.is_reported) = (false, false));
             }
         }
-        let (delegations, reports) = (&self.delegations, !is_active(Mutant::FileLocksUnreported));
+        let delegations = &self.delegations;
         self.held.mark_unreported(|lock| {
-            reports && delegations.find(DelegationKey::File(lock.file)).is_none()
+            mutant!(FileLocksUnreported => return false);
+            delegations.find(DelegationKey::File(lock.file)).is_none()
         });
         if tables == Tables::Small && !self.fits_leader() {
             self.leader = Leader::TooSmall;
@@ -530,8 +532,8 @@ impl<'m> FileLockClient<'m> {
     }
 
     fn fits_leader(&self) -> bool {
+        mutant!(SmallLeaderOverfilled => return true);
         self.held.unreported() <= self.shares.locks.total
-            || is_active(Mutant::SmallLeaderOverfilled)
     }
 
     fn note_too_small(&mut self) {
@@ -552,8 +554,8 @@ impl<'m> FileLockClient<'m> {
     pub fn handle_eviction(&mut self) {
         self.held.clear();
         self.delegations.clear();
-        let outcome =
-            if is_active(Mutant::FileLockLostQuietly) { Outcome::Done } else { Outcome::Lost };
+        let outcome = Outcome::Lost;
+        mutant!(FileLockLostQuietly => let outcome = Outcome::Done);
         let mut from = 0;
         while let Some(slot) = self.requests.next_slot(from) {
             from = slot + 1;
@@ -732,8 +734,10 @@ impl<'m> FileLockClient<'m> {
         {
             let file = self.delegations[slot].file;
             match self.held.next_to_report(Some(file)) {
-                Some(_) if is_active(Mutant::FileLocksLostInYield) => {}
-                Some(lock) => push_message(batch, ClientOp::Held, 0, &lock),
+                Some(lock) => {
+                    mutant!(FileLocksLostInYield => continue);
+                    push_message(batch, ClientOp::Held, 0, &lock);
+                }
                 None => {
                     self.delegations.remove(slot);
                     push_message(batch, ClientOp::Return, 0, &FileLock { file, ..FileLock::NONE });
@@ -857,7 +861,8 @@ impl<'m> FileLockClient<'m> {
         if self.delegation_of(file).is_some() {
             return Err(Violation);
         }
-        self.is_leader_full = !is_active(Mutant::FullLeaderRetried);
+        self.is_leader_full = true;
+        mutant!(FullLeaderRetried => self.is_leader_full = false);
         self.requests.update_file(file, |request| request.is_leader_full = true);
         self.add_delegation(file)
     }

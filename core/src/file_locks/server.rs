@@ -24,7 +24,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::FILE_LOCKS_MAX;
 use crate::format::{ClientId, Ino};
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use heapless::{Deque, Vec};
 
@@ -284,8 +284,9 @@ impl<'m> FileLockServer<'m> {
 
     /// Recalls an inode's delegations, so that its [`holders`](Self::holders) become known.
     pub fn recall_inode(&mut self, ino: Ino) {
+        mutant!(HoldersNotRecalled => return);
         for file in File::both(ino) {
-            if self.delegation_of(file).is_some() && !is_active(Mutant::HoldersNotRecalled) {
+            if self.delegation_of(file).is_some() {
                 // However busy the client is, it must not get the delegation back before the next
                 // query.
                 self.backoff[backoff_index(file)] = u8::MAX;
@@ -412,7 +413,9 @@ impl<'m> FileLockServer<'m> {
     fn decide(&mut self, waiter: &Waiter) -> Option<Verdict> {
         let (what, lock) = (waiter.what, waiter.lock);
         self.evaluations += 1;
-        if self.is_recovering && !is_active(Mutant::FileLockInRecovery) {
+        let is_recovering = self.is_recovering;
+        mutant!(FileLockInRecovery => let is_recovering = false);
+        if is_recovering {
             return None;
         }
         if self.delegation_of(lock.file).is_some() {
@@ -433,7 +436,6 @@ impl<'m> FileLockServer<'m> {
     fn replaces_many(&self, Waiter { what, lock, .. }: &Waiter) -> bool {
         *what != ClientOp::Test
             && self.held.owned(lock.file, lock.owner, lock.span).nth(REPLACED_MAX).is_some()
-            && !is_active(Mutant::ReplacedInOneStep)
     }
 
     /// Removes one of the locks that a waiter replaces, or grants it if few are left.

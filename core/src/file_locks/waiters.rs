@@ -16,7 +16,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::indexed::{Indexed, Record};
 use crate::list::NONE;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::{Index, RangeInclusive};
 
 /// An answer, and the lock that it names.
@@ -166,7 +166,8 @@ impl<'m> Waiters<'m> {
     /// Removes a waiter. Those that were queued behind it become due.
     pub(super) fn remove(&mut self, slot: u32) -> Waiter {
         let waiter = self.table.remove(slot);
-        if waiter.is_blocked() && !is_active(Mutant::CancelWakesNoWaiter) {
+        mutant!(CancelWakesNoWaiter => return waiter);
+        if waiter.is_blocked() {
             self.wake(waiter.lock.file, waiter.lock.span);
         }
         waiter
@@ -227,11 +228,10 @@ impl<'m> Waiters<'m> {
 
     /// Makes the first of the group due that a waiter has just left.
     fn wake_group(&mut self, left: &Waiter) {
+        mutant!(GrantWakesNoWaiter => return);
         let FileLock { file, kind, span, .. } = left.lock;
         let key = |seq| Key::Group(file, left.rank, kind, (span.first, span.last, seq));
-        if let Some(slot) = self.table.first(key(0)..=key(u64::MAX))
-            && !is_active(Mutant::GrantWakesNoWaiter)
-        {
+        if let Some(slot) = self.table.first(key(0)..=key(u64::MAX)) {
             self.table.update(slot, |waiter| waiter.is_due = true);
         }
     }

@@ -3,7 +3,7 @@
 use super::{BLOCK_BYTES, Block, BlockNo};
 use crate::crc32c::crc32c_seeded;
 use crate::error::Corruption;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::record;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U32, U64};
@@ -88,7 +88,8 @@ pub fn header(block: &Block) -> &BlockHeader {
 pub fn open(block: &Block, volume: &Volume, promise: &ExpectedHeader) -> Result<(), Corruption> {
     let header = header(block);
     let crc = crc32c_seeded(volume.crc_seed, &block.0[size_of::<U32>()..]);
-    if header.crc.get() != crc && !is_active(Mutant::ChecksumSkipped) {
+    mutant!(ChecksumSkipped => let crc = header.crc.get());
+    if header.crc.get() != crc {
         return Err(Corruption::Checksum);
     }
     if header.magic.get() != promise.magic as u32 {

@@ -14,7 +14,7 @@
 
 use super::block::{Magic, header};
 use super::{BLOCK_BYTES, Block, BlockNo, marker};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The blocks of the head.
 pub const HEAD_BLKNOS: [BlockNo; 2] = [BlockNo(0), BlockNo(1)];
@@ -89,8 +89,8 @@ impl Head {
             unexpected.count() + rest.iter().filter(|is| **is != 0).count() <= ROT_BYTES_MAX;
         let was_blank = &mut self.was_blank[blkno.0 as usize];
         *was_blank |= is_blank;
-        let is_taken = *was_blank && !is_blank || label(blkno, &block.0).is_some();
-        is_taken && !is_active(Mutant::HeadIgnored)
+        mutant!(HeadIgnored => return false);
+        *was_blank && !is_blank || label(blkno, &block.0).is_some()
     }
 }
 

@@ -23,7 +23,7 @@ use super::records::{ClientRecord, ManifestEntry};
 use super::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, RUNS_MAX, RunRecord, USED_MAX};
 use super::{BLOCK_BYTES, Block, BlockNo, ClientId};
 use crate::error::Corruption;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::record;
 use heapless::Vec;
 use zerocopy::little_endian::{U16, U64};
@@ -117,7 +117,8 @@ impl<'b> JournalEntry<'b> {
     /// Parses a block that [`block::open`] has accepted.
     pub fn parse(bytes: &'b [u8], nonce: &[u8; 16]) -> Result<JournalEntry<'b>, Corruption> {
         let (header, rest) = EntryHeader::ref_from_prefix(bytes).map_err(|_| Corruption::Bounds)?;
-        if header.nonce != *nonce && !is_active(Mutant::ForeignEntryTaken) {
+        mutant!(ForeignEntryTaken => let nonce = &header.nonce);
+        if header.nonce != *nonce {
             return Err(Corruption::Stale);
         }
         if header.reserved != [0; 2] {

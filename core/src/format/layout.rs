@@ -17,7 +17,7 @@
 
 use super::block::Volume;
 use super::{BlockNo, CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The [protective MBR](super::marker).
 pub const MARKER_BLKNO: BlockNo = BlockNo(0);
@@ -55,8 +55,10 @@ impl Volume {
 /// The address of this commit's root. Commits alternate between the two blocks of the round's pair.
 #[must_use]
 pub fn root_blkno(term: Term, commit: CommitNo) -> BlockNo {
-    let pair = if is_active(Mutant::SharedRoots) { 0 } else { term.round() % ROOT_PAIRS };
-    let which = if is_active(Mutant::RootInPlace) { 0 } else { commit.0 % 2 };
+    let pair = term.round() % ROOT_PAIRS;
+    mutant!(SharedRoots => let pair = 0);
+    let which = commit.0 % 2;
+    mutant!(RootInPlace => let which = 0);
     ROOT_BLKNO.plus(2 * pair + which)
 }
 

@@ -24,7 +24,7 @@ use super::settings::{Settings, SettingsRecord};
 use super::super_block::Super;
 use super::{Block, BlockNo, ClientId, CommitNo, Term};
 use crate::error::Corruption;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::record;
 use core::cmp::Reverse;
 use zerocopy::little_endian::U64;
@@ -266,8 +266,8 @@ impl RootBlock {
         let settings = self.settings.parse()?;
         let blocks = blocks.max(settings.map_or(0, |settings| settings.blocks));
         // An unknown feature may have taken reserved bytes.
-        let is_newer = settings.is_some_and(|settings| settings.features & !INCOMPAT_KNOWN != 0)
-            && !is_active(Mutant::UnknownRootIsTorn);
+        let is_newer = settings.is_some_and(|settings| settings.features & !INCOMPAT_KNOWN != 0);
+        mutant!(UnknownRootIsTorn => let is_newer = false);
         if !is_newer && self.reserved_end.iter().any(|byte| *byte != 0) {
             return Err(Corruption::Reserved);
         }

@@ -49,7 +49,7 @@ use crate::format::key::Key;
 use crate::format::wire::message::Exclusions;
 use crate::format::{Seq, Term};
 use crate::list::{Link, List, NONE};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use epochs::Epoch;
 use history::{Histories, History};
@@ -233,13 +233,13 @@ impl Lock {
 
     /// Whether an operation may use the lock now, ignoring the lease.
     fn admits(&self, wanted: Mode, class: Class) -> bool {
+        let reads_pages = class == Class::Pages;
+        mutant!(PagesReadInInvalidation => let reads_pages = false);
         let drained = match self.revoke {
             None => self.mode,
             Some(Revoke { to, phase, .. }) => match phase {
                 Phase::Grace { .. } => self.mode,
-                _ if class == Class::Pages && !is_active(Mutant::PagesReadInInvalidation) => {
-                    Mode::Null
-                }
+                _ if reads_pages => Mode::Null,
                 Phase::InvalidatePages => self.mode,
                 Phase::AwaitEntries => Mode::Read,
                 Phase::Drain { .. } | Phase::DropItems => to,
@@ -270,7 +270,8 @@ impl Lock {
     }
 
     fn is_dirty(&self, durable: Seq) -> bool {
-        self.dirty > durable && !is_active(Mutant::ReleaseBeforeDurable)
+        mutant!(ReleaseBeforeDurable => return false);
+        self.dirty > durable
     }
 
     fn is_used(&self) -> bool {
@@ -279,10 +280,10 @@ impl Lock {
 
     /// The end of the grace period if nothing else happens.
     fn grace_end(&self, until: Instant, to: Mode, linger: Duration) -> Instant {
-        let until = if is_active(Mutant::GraceExtended) { Instant(u64::MAX) } else { until };
+        mutant!(GraceExtended => let until = Instant(u64::MAX));
         let end = if self.users_beyond(to) { until } else { until.min(self.used_at.plus(linger)) };
-        let revoke = self.revoke.filter(|_| !is_active(Mutant::GraceEndsBeforeReplyApplied));
-        revoke
+        mutant!(GraceEndsBeforeReplyApplied => return end);
+        self.revoke
             .map_or(end, |revoke| end.max(revoke.barrier_until.min(self.entries_cached_until(to))))
     }
 
@@ -489,7 +490,8 @@ impl<'m> LockClient<'m> {
     /// Held locks are kept.
     #[must_use]
     pub fn is_suspended(&self, now: Instant) -> bool {
-        now >= self.lease_until && !is_active(Mutant::AnswerAfterLease)
+        mutant!(AnswerAfterLease => return false);
+        now >= self.lease_until
     }
 
     /// Lets the operation use the lock, or queues it. After a wait, call again with the same

@@ -62,7 +62,7 @@ use crate::client_index::ClientIndex;
 use crate::format::ClientId;
 use crate::format::key::Key;
 use crate::list::{Link, List};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use narrowing::InodeLockCounts;
 use outrider_hal::Instant;
@@ -505,9 +505,8 @@ impl<'m> LockServer<'m> {
             if start < least {
                 return Err(Violation::Order);
             }
-            if from == Key::MIN || !is_active(Mutant::FirstBatchOnly) {
-                self.restore(now, client, held)?;
-            }
+            mutant!(FirstBatchOnly if from != Key::MIN => continue);
+            self.restore(now, client, held)?;
             least = start.next().ok_or(Violation::Order)?;
         }
         let from = last.name.start().next().ok_or(Violation::Order)?;
@@ -807,7 +806,9 @@ impl<'m> LockServer<'m> {
     /// Grants a lock's queued requests while possible, and revokes the grants that conflict with
     /// the head of the queue.
     fn process(&mut self, now: Instant, lock: u32) {
-        if self.is_recovering() && !is_active(Mutant::GrantInRecovery) {
+        let is_recovering = self.is_recovering();
+        mutant!(GrantInRecovery => let is_recovering = false);
+        if is_recovering {
             return;
         }
         self.revoke_too_wide(now, lock);
@@ -836,7 +837,8 @@ impl<'m> LockServer<'m> {
             if entry.mode.admits(wanted, entry.client == client) {
                 continue;
             }
-            clear = is_active(Mutant::GrantBeforeRelease);
+            clear = false;
+            mutant!(GrantBeforeRelease => clear = true);
             let can_answer = self.clients[entry.client as usize].state.can_answer();
             if can_answer && entry.revoke.is_none() {
                 let to = entry.mode.revoked_for(wanted);
@@ -945,8 +947,10 @@ impl<'m> LockServer<'m> {
         let index = index.ok_or(Refusal::Full)?;
         let lock = self.table.find(&name).unwrap_or_else(|| {
             let lock = self.table.insert(name).expect("there are as many locks as entries");
-            let is_separate = self.is_recovering() && is_active(Mutant::NarrowedInRecovery);
-            self.locks[lock as usize] = Lock { is_separate, ..Lock::NEW };
+            self.locks[lock as usize] = Lock::NEW;
+            mutant!(NarrowedInRecovery => {
+                self.locks[lock as usize].is_separate = self.is_recovering();
+            });
             self.inode_locks.on_added(&name);
             lock
         });

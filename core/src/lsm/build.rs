@@ -28,7 +28,7 @@ use crate::format::run::{
     SEGMENT_BLOCKS, Value, filter_block,
 };
 use crate::format::{Block, BlockNo, RunId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::FromZeros;
 
 /// Maximum number of filter blocks in a run: enough for a segment full of minimum-size items.
@@ -208,7 +208,10 @@ impl<'m> RunBuilder<'m> {
         let items = self.items.take()?;
         let at = self.at(u32::from(self.entry.item_blocks.get()) - 1);
         let block = items.seal(&self.volume, &at);
-        if self.volume.is_redundant && !(at.index == 1 && is_active(Mutant::ParityOmitsBlock)) {
+        mutant!(ParityOmitsBlock if at.index == 1 => {
+            return Some(Sealed { blkno: at.blkno, block });
+        });
+        if self.volume.is_redundant {
             parity::accumulate(self.space.sum(), block);
         }
         Some(Sealed { blkno: at.blkno, block })

@@ -39,7 +39,7 @@ use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::run::{Items, SEGMENT_BLOCKS, Value};
 use crate::format::{Block, RunId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 
 /// Maximum number of blocks that one merge step pins.
@@ -192,9 +192,7 @@ impl<'m> Merge<'m> {
         }
         let uppers = pick.uppers.len();
         self.inputs[..uppers].sort_unstable_by_key(|run| core::cmp::Reverse(run.rank()));
-        if is_active(Mutant::OlderVersionKept) {
-            self.inputs[..uppers].reverse();
-        }
+        mutant!(OlderVersionKept => self.inputs[..uppers].reverse());
         let source = |input, end| Source { input, end, block: 0, item: 0 };
         self.sources.extend((0..uppers).map(|input| source(input, input + 1)));
         if !pick.lowers.is_empty() {
@@ -359,10 +357,10 @@ impl<'m> Merge<'m> {
         let depth = share.clamp(1, READAHEAD_MAX) as u16;
         for source in self.sources.iter().filter(|it| it.input < it.end && it.item == 0) {
             let run = self.inputs[source.input].place();
-            if source.block > 0 && !is_active(Mutant::MergedBlocksKept) {
+            if source.block > 0 {
                 cache.forget_run(&run.items(source.block - 1));
             }
-            if cache.has_run(&run.items(source.block)) || is_active(Mutant::MergeWithoutReadahead) {
+            if cache.has_run(&run.items(source.block)) {
                 continue;
             }
             for at in (source.block..run.item_blocks()).take(depth.into()).map(|it| run.items(it)) {

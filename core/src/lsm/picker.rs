@@ -130,7 +130,7 @@ use crate::format::key::{Key, KeyBytes};
 use crate::format::records::ManifestKey;
 use crate::format::root::LEVELS;
 use crate::format::run::SEGMENT_BLOCKS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use cursor::{Candidates, Cursors, Verdict};
 use heapless::Vec;
 use intra_l0::IntraL0;
@@ -476,8 +476,8 @@ impl Picker {
 
     /// Picks the rewrite of a run that is not busy.
     pub fn pick_rewrite(&mut self, run: Run) {
-        let drop_tombstones = is_active(Mutant::RewriteDropsTombstones);
-        self.picked = Pick { target: run.level, drop_tombstones, ..Pick::NOTHING };
+        self.picked = Pick { target: run.level, drop_tombstones: false, ..Pick::NOTHING };
+        mutant!(RewriteDropsTombstones => self.picked.drop_tombstones = true);
         self.picked.uppers.extend([run]);
         self.phase = Phase::Chosen;
     }
@@ -805,8 +805,8 @@ impl Picker {
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<PickProgress, Stop> {
-        self.picked.drop_tombstones =
-            usize::from(level) >= LEVELS || is_active(Mutant::DeletionsDroppedEarly);
+        self.picked.drop_tombstones = usize::from(level) >= LEVELS;
+        mutant!(DeletionsDroppedEarly => self.picked.drop_tombstones = true);
         if !self.picked.drop_tombstones {
             let hull = self.picked.hull();
             let floor = field.manifest.floor(level, &hull.last, cache, pins)?;
@@ -843,9 +843,7 @@ impl Picker {
     }
 
     fn pick_oldest(&mut self, field: &PickerInput<'_>) -> PickProgress {
-        if is_active(Mutant::LevelZeroOutOfOrder) && !self.oldest.is_empty() {
-            self.oldest.remove(0);
-        }
+        mutant!(LevelZeroOutOfOrder if !self.oldest.is_empty() => self.oldest.remove(0));
         let ready = self.oldest.iter().take_while(|run| field.is_available(run)).count();
         if self.idle_ratio.is_some() {
             if ready == 0 {

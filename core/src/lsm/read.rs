@@ -71,7 +71,7 @@ use crate::format::root::LEVELS;
 use crate::format::run::{
     Filter, INDEX_KEYS, Index, Items, RunBlock, Value, filter_block, filter_hash, is_by_name,
 };
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -606,7 +606,8 @@ impl<'m> Fill<'m> {
     ) -> Result<bool, Stop> {
         let Some(at) = self.filter_of(run) else { return Ok(false) };
         let Some(frame) = get_optional(&at, Magic::RunFilter, cache, pins)? else {
-            return Ok(is_active(Mutant::BadFilterExcludes));
+            mutant!(BadFilterExcludes => return Ok(true));
+            return Ok(false);
         };
         Ok(!Filter::opened(cache.block(frame)).may_contain(self.hash))
     }
@@ -627,7 +628,7 @@ impl<'m> Fill<'m> {
 /// Prefetches the item and index blocks of a run.
 fn hint_whole(run: &RunPlace, cache: &mut Cache<'_>) {
     for (at, magic) in run.searched_blocks() {
-        if !cache.is_known_bad(&at) && !is_active(Mutant::SmallRunReadInParts) {
+        if !cache.is_known_bad(&at) {
             cache.hint_run(&at, magic);
         }
     }

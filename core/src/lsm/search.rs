@@ -18,7 +18,7 @@ use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::key::KeyBytes;
 use crate::format::run::Items;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The progress of a search for one key in one run.
 #[derive(Debug, Clone, Copy)]
@@ -113,9 +113,11 @@ impl Search {
             return Ok(Some(KeyRange { first, last }));
         } else if nth < self.high {
             self.high = nth;
-        } else if is_active(Mutant::SearchSkipsBadBlock) {
-            self.low = nth;
         } else {
+            mutant!(SearchSkipsBadBlock => {
+                self.low = nth;
+                return Ok(None);
+            });
             // `high` is read only to step around its predecessor, which may now contain the key.
             return Err(self.bad.expect("the middle is below `high`").1);
         }

@@ -34,7 +34,7 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{Kind, Part};
 use crate::format::{ClientId, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{Instant, StreamId};
 
 mod export;
@@ -485,7 +485,9 @@ impl<'m> ClientSession<'m> {
 
     /// Checks that this server is acceptable. Returns true if the session must be renewed.
     fn renews(&self, term: Term, client: ClientId, fresh: bool) -> Result<bool, End> {
-        if term < self.term && !is_active(Mutant::GrantOfOldTerm) {
+        let is_old = term < self.term;
+        mutant!(GrantOfOldTerm => let is_old = false);
+        if is_old {
             return Err(End::OldTerm(term));
         }
         if client == ClientId(0) || self.client.is_some_and(|known| known != client) {

@@ -29,7 +29,7 @@ use crate::format::wire::greeting::{
     Admission, Challenge, FEATURE_ONE_DEVICE, Greeting, Hello, MAC_BYTES, Proof, RANDOM_BYTES,
     Role, Welcome,
 };
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use blake2::digest::{FixedOutput, KeyInit, Mac, Update};
 use blake2::{Blake2s256, Blake2sMac256};
 use zerocopy::IntoBytes;
@@ -248,7 +248,8 @@ impl Transcript {
             Role::Mount | Role::Admin => true,
             Role::ReachProbe => false,
         };
-        let covers = features & FEATURE_ONE_DEVICE != 0 && !is_active(Mutant::AnyServer);
+        let covers = features & FEATURE_ONE_DEVICE != 0;
+        mutant!(AnyServer => let covers = false);
         if knows && covers {
             self.add(&cluster.server.0);
         }

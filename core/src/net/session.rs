@@ -28,7 +28,7 @@ use super::{End, ProtocolViolation};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::{Outcome, Payload, Side};
 use crate::format::wire::{Frame, Kind, Malformed, Message, Part, Party, Window};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::marker::PhantomData;
 
 /// Maximum number of answers that wait for another frame.
@@ -344,7 +344,6 @@ impl<'m, S: Side> Session<'m, S> {
         };
         unsent.len() <= DELAYED_ANSWERS_MAX.min(usize::from(self.limits.peer_requests_max) / 3)
             && unsent.iter().all(is_receipt)
-            && !is_active(Mutant::AnswersSentAlone)
     }
 
     /// Reports that the message returned by `next` was sent.
@@ -352,10 +351,9 @@ impl<'m, S: Side> Session<'m, S> {
         assert!(self.sent < self.queue.last(), "`next` returned a message");
         self.sent += 1;
         self.sent_max = self.sent_max.max(self.sent);
-        if is_active(Mutant::AnswerKeptTillSent) {
-            let sent = self.sent;
-            self.queue.retain(|kept| kept.part == Part::Request || kept.seq > sent);
-        }
+        mutant!(AnswerKeptTillSent => {
+            self.queue.retain(|kept| kept.part == Part::Request || kept.seq > self.sent);
+        });
     }
 
     /// Processes an acknowledgement. Returns true if the peer is making progress: it acknowledged a

@@ -60,7 +60,7 @@ use crate::format::block::Volume;
 use crate::format::quorum::{BootId, HostId, Incarnation, ROUND_MAX, Slot, State};
 use crate::format::super_block::Super;
 use crate::format::{CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use device_check::DeviceCheck;
 use heapless::Deque;
 use outrider_hal::{
@@ -656,13 +656,9 @@ impl<'m> Voter<'m> {
     /// older one, and its result covers both.
     pub fn check_claims(&mut self, now: Instant, token: CheckToken) {
         let scan = self.scan.number() + 1;
-        let blindly = is_active(Mutant::AnswerBeforeReread);
         if let Phase::Leading(leader) = &mut self.phase {
-            leader.check = Some(if blindly {
-                Check::Clear(token)
-            } else {
-                Check::Waiting { token, scan, at: now }
-            });
+            leader.check = Some(Check::Waiting { token, scan, at: now });
+            mutant!(AnswerBeforeReread => leader.check = Some(Check::Clear(token)));
         }
     }
 
@@ -683,8 +679,9 @@ impl<'m> Voter<'m> {
     /// lost. In that case the voter is refused and releases its slot cleanly, and this returns
     /// true.
     pub fn check_root_lost(&mut self, now: Instant, newest: (Term, CommitNo)) -> bool {
+        mutant!(LostRootIgnored => return false);
         let leads = matches!(self.phase, Phase::Leading(_));
-        let has_lost = leads && newest < self.floor && !is_active(Mutant::LostRootIgnored);
+        let has_lost = leads && newest < self.floor;
         if has_lost {
             self.refuse(now, Refusal::RootLost { confirmed: self.floor, newest });
         }

@@ -23,7 +23,7 @@
 use super::barrier::{BarrierState, Passage, Registration};
 use super::mode::Mode;
 use crate::format::wire::message::{Preempt, ReservationKey};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -95,15 +95,17 @@ pub trait Host {
 /// registered with another key. Without a reservation, a preempt succeeds and keeps no host out.
 pub fn preempt<H: Host>(host: &mut H, request: Preempt) -> Result<bool, H::Error> {
     let key = request.key;
-    if !is_active(Mutant::PreemptWithoutReserve) {
-        host.reserve()?;
-    }
-    let was_registered = host.preempt(key, !is_active(Mutant::PreemptWithoutAbort))?;
+    mutant!(PreemptWithoutReserve => return host.preempt(key, true));
+    host.reserve()?;
+    mutant!(PreemptWithoutAbort => return host.preempt(key, false));
+    let was_registered = host.preempt(key, true)?;
+    mutant!(PreemptNotVerified => return Ok(was_registered));
     // A test fences no node, and the tested host registers again at once.
-    if was_registered && request != Preempt::test(key) && !is_active(Mutant::PreemptNotVerified) {
+    if was_registered && request != Preempt::test(key) {
         host.verify_excluded(key)?;
     }
-    Ok(was_registered || is_active(Mutant::ConflictIsProof))
+    mutant!(ConflictIsProof => return Ok(true));
+    Ok(was_registered)
 }
 
 /// The kind of process that runs a registrar.
@@ -252,13 +254,14 @@ impl Registrar {
     }
 
     fn is_preemptible<H: Host>(&self, host: &mut H) -> bool {
-        self.is_registered
-            && (host.has_one_state() || is_active(Mutant::SplitHostPreemptible))
-            && !host.is_locked(Lock::Hold)
+        mutant!(SplitHostPreemptible => return self.is_registered && !host.is_locked(Lock::Hold));
+        self.is_registered && host.has_one_state() && !host.is_locked(Lock::Hold)
     }
 
     fn register<H: Host>(&mut self, host: &mut H) -> Result<(), H::Error> {
-        if !is_active(Mutant::RegisterBeforeDrain) && !host.lock(Lock::Exclusive) {
+        let is_drained = host.lock(Lock::Exclusive);
+        mutant!(RegisterBeforeDrain => let is_drained = true);
+        if !is_drained {
             return Ok(());
         }
         let registered = host.register();

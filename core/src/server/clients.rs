@@ -16,7 +16,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Outcome, ServerAnswer};
 use crate::format::{ClientId, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::{ServerSessions, SessionId, Ticket};
 use core::time::Duration;
 use members::{Member, Members};
@@ -89,10 +89,8 @@ impl<'m> Clients<'m> {
         let session = self.sessions.find(member.client);
         let seen_at = session.and_then(|session| self.sessions.last_seen(session));
         // A newly recorded client may have lost its connection before it was welcomed.
-        let since = match is_active(Mutant::EvictionWithoutWindow) {
-            true => member.recorded_at,
-            false => listening.max(member.recorded_at),
-        };
+        let since = listening.max(member.recorded_at);
+        mutant!(EvictionWithoutWindow => let since = member.recorded_at);
         Some(seen_at.map_or(since, |seen_at| seen_at.max(since)))
     }
 

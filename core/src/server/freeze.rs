@@ -33,7 +33,7 @@ use crate::format::wire::message::{
     FreezeReport, FreezeRequest, FreezeResult, ServerAnswer, ServerRequest,
 };
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::ServerSessions;
 use crate::node::Next;
 use crate::quorum::CheckToken;
@@ -97,7 +97,8 @@ impl Freeze {
 
     /// Whether the leader submits no I/O.
     pub(super) fn holds_io(&self) -> bool {
-        self.phase == Phase::Frozen && !is_active(Mutant::FrozenLeaderWrites)
+        mutant!(FrozenLeaderWrites => return false);
+        self.phase == Phase::Frozen
     }
 
     /// Milliseconds until the freeze ends by itself; 0 if there is none.
@@ -146,12 +147,13 @@ impl Freeze {
         clients: &mut Clients<'_>,
         log: &mut Log<'_>,
     ) {
+        mutant!(LateThawSucceeds if token == 0 && self.phase == Phase::Idle => {
+            return send_report(clients, asked, self.report);
+        });
         let report = match self.phase {
             _ if token != 0 && token != self.token => FreezeResult::NotFrozen.into(),
             _ if token != 0 && self.is_taken_over => FreezeResult::Interrupted.into(),
-            Phase::Idle if token == 0 && !is_active(Mutant::LateThawSucceeds) => {
-                self.report_without_token()
-            }
+            Phase::Idle if token == 0 => self.report_without_token(),
             Phase::Idle => self.report,
             Phase::Draining | Phase::Settling => {
                 self.end(FreezeResult::Interrupted.into(), clients, log);
@@ -160,10 +162,8 @@ impl Freeze {
             Phase::Frozen => {
                 (self.waiter, self.is_taken_over) = (Some(asked), token == 0);
                 self.until = now.plus(CONFIRM_TIMEOUT);
-                let awaited = match is_active(Mutant::ThawIgnoresMounts) {
-                    true => 0,
-                    false => clients.members.all().len(),
-                };
+                let awaited = clients.members.all().len();
+                mutant!(ThawIgnoresMounts => let awaited = 0);
                 self.phase = Phase::Thawing { check: begin_claim_check(), awaited };
                 return release_clients(&mut clients.members);
             }

@@ -13,7 +13,7 @@
 
 use super::Conditions;
 use super::claims::Claims;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::{CheckToken, Role, Voter};
 use crate::reservation::{Mode, Passage, Registration};
 use outrider_hal::Instant;
@@ -43,15 +43,14 @@ impl RegistrationCheck {
         voter: &mut Voter<'_>,
     ) -> Passage {
         if let Some(Registration { is_preemptible, .. }) = registration {
-            voter.set_preemptible(is_preemptible || is_active(Mutant::HypervisorPreemptible));
+            mutant!(HypervisorPreemptible => let is_preemptible = true);
+            voter.set_preemptible(is_preemptible);
         }
         let serial = registration.map(|registration| registration.serial);
         if serial.is_some() && serial == self.passed {
             return Passage::Open;
         }
-        if is_active(Mutant::DeposedLeaderResumes) {
-            return serial.map_or(Passage::Hold, |_| Passage::Open);
-        }
+        mutant!(DeposedLeaderResumes => return serial.map_or(Passage::Hold, |_| Passage::Open));
         if !server.is_in_term {
             self.begun = None;
             let is_claiming = matches!(voter.role(), Role::Candidate(_) | Role::Leading(_));

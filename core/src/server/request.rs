@@ -69,7 +69,7 @@ use crate::format::records::{
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Emitter, FREED_MAX, Payload, ServerAnswer};
 use crate::format::{ClientId, CommitNo, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::Store;
 use crate::store::edits::Edits;
 use crate::store::loans::Loans;
@@ -222,8 +222,9 @@ fn mounted_record(cx: &mut Context<'_, '_>, client: ClientId) -> Result<ClientRe
 
 /// Whether the request with this number is new (true) or a duplicate (false).
 fn is_new(number: u64, stored: u64) -> Result<bool, Halt> {
+    mutant!(NumberedTwice if number == stored => return Ok(true));
     match number.checked_sub(stored) {
-        Some(0) => Ok(is_active(Mutant::NumberedTwice)),
+        Some(0) => Ok(false),
         Some(1) => Ok(true),
         _ => Err(Halt::Refuse(ErrorCode::Invalid)),
     }

@@ -48,7 +48,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{
     NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Reason, ServerAnswer,
 };
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::quorum::{Voter, Writes};
 use crate::store::Store;
@@ -157,9 +157,9 @@ impl<'m> SettingsState<'m> {
         self.is_spare_due |= is_done && volume.has_grown();
         // The write of the quorum block measures the device.
         voter.write_again();
-        if is_active(Mutant::SpareBeforeCommit) && proposed.blocks > current.blocks {
+        mutant!(SpareBeforeCommit if proposed.blocks > current.blocks => {
             self.writer.begin(Job::Spare(spare_blkno(proposed.blocks)));
-        }
+        });
     }
 
     /// Advances the change in progress, and sends the notices that are due.
@@ -262,7 +262,9 @@ impl<'m> SettingsState<'m> {
         if !self.writer.is_idle() {
             return;
         }
-        if !volume.has_settings() && !is_active(Mutant::FieldsBeforeBit) {
+        let has_feature = volume.has_settings();
+        mutant!(FieldsBeforeBit => let has_feature = true);
+        if !has_feature {
             self.writer.begin(Job::Enable(spare_blkno(volume.blocks())));
             self.set_stage(Stage::Enabling(None));
         } else if proposed.blocks > volume.blocks() {
@@ -377,7 +379,8 @@ impl<'m> SettingsState<'m> {
         let new = *volume.settings();
         voter.learn_settings(&new);
         // A mount may have read other settings from a root that was never confirmed.
-        let may_differ = volume.has_settings() && !is_active(Mutant::UnconfirmedKept);
+        let may_differ = volume.has_settings();
+        mutant!(UnconfirmedKept => let may_differ = false);
         self.notice += u64::from(stored.is_some() || may_differ);
         let is_resized = is_first || new.blocks != old.blocks;
         self.is_spare_due |= is_resized && volume.has_grown();

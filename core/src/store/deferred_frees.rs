@@ -29,7 +29,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::records::FreedKey;
 use crate::format::{CommitNo, RunId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The maximum number of deferred lists: as many as can be drained within the age limit of a list,
 /// after the last reader has ended.
@@ -143,7 +143,8 @@ impl<'m> DeferredFrees<'m> {
 
     /// The pinned range, if it applies to what `commit` frees.
     fn pinned_before(&self, commit: CommitNo) -> Option<PinnedRange> {
-        self.pinned.filter(|pinned| pinned.since < commit && !is_active(Mutant::PinIgnored))
+        mutant!(PinIgnored => return None);
+        self.pinned.filter(|pinned| pinned.since < commit)
     }
 
     /// The blocks in all deferred lists.

@@ -35,7 +35,7 @@ use crate::format::block::Volume;
 use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
 use crate::format::root::RESERVE_EXTENTS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -307,7 +307,8 @@ impl Finalizer {
 
 /// Splits an extent into whole nodes and the remainder.
 fn split_nodes(extent: Extent, node_blocks: u64) -> (Extent, Extent) {
-    let odd = if is_active(Mutant::OddReserve) { 0 } else { extent.len() % node_blocks };
+    let odd = extent.len() % node_blocks;
+    mutant!(OddReserve => let odd = 0);
     extent.split(extent.len() - odd)
 }
 

@@ -25,7 +25,7 @@ use crate::format::layout::BLOCKS_MIN;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::super_block::Super;
 use crate::format::wire::message::LoanPurpose;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Blocks of the largest compaction: thirteen segments, and waste at the ends of its outputs.
 pub const MERGE_BLOCKS_MAX: u64 = 14 * SEGMENT_BLOCKS;
@@ -98,8 +98,8 @@ impl Floors {
     #[must_use]
     pub fn runs(self, purpose: LoanPurpose) -> u64 {
         let floor = self.lend();
+        mutant!(GrowthUsesReserve => return floor);
         match purpose {
-            _ if is_active(Mutant::GrowthUsesReserve) => floor,
             LoanPurpose::Prefetch | LoanPurpose::Grow => self.data(),
             LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2,
             LoanPurpose::Unstated => floor,

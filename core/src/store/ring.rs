@@ -15,7 +15,7 @@ use crate::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use crate::format::root::Root;
 use crate::format::super_block::Super;
 use crate::format::{Block, BlockNo};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{BlockResult, IoError};
 
 /// The blocks of both rings.
@@ -44,7 +44,8 @@ pub(super) struct RingScan {
 
 impl RingScan {
     pub(super) fn new(volume: &Super) -> RingScan {
-        let is_mirrored = volume.is_redundant() && !is_active(Mutant::MirrorRingNotRead);
+        let is_mirrored = volume.is_redundant();
+        mutant!(MirrorRingNotRead => let is_mirrored = false);
         let unsent = if is_mirrored { u128::MAX } else { u64::MAX.into() };
         RingScan { pass: 1, unsent, faults: [None; ROOTS] }
     }

@@ -15,7 +15,7 @@ use crate::format::layout::spare_blkno;
 use crate::format::records::{OwnerKind, QuarantineKey};
 use crate::format::settings::Settings;
 use crate::format::super_block::Super;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::IntoBytes;
 
 impl Store<'_> {
@@ -37,14 +37,11 @@ impl Store<'_> {
         let spare = Extent::new(spare_blkno(before), 1);
         let mut edits = Edits::default();
         if before < settings.blocks {
-            let mut first = spare.end();
-            if is_active(Mutant::OldSpareFreed) {
-                first = spare.start();
-            } else {
-                let (kind, owner) = (OwnerKind::Spare as u8, spare.start().0.into());
-                edits.insert(QuarantineKey { kind, owner, part: 0.into() }, spare.as_bytes());
-            }
-            let added = Extent::between(first, spare_blkno(settings.blocks));
+            let (kind, owner) = (OwnerKind::Spare as u8, spare.start().0.into());
+            edits.insert(QuarantineKey { kind, owner, part: 0.into() }, spare.as_bytes());
+            let added = Extent::between(spare.end(), spare_blkno(settings.blocks));
+            mutant!(OldSpareFreed => edits = Edits::default());
+            mutant!(OldSpareFreed => let added = Extent::between(spare.start(), added.end()));
             if !added.is_empty() {
                 edits.give(added);
             }

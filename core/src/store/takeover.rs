@@ -36,7 +36,7 @@ use crate::format::layout::ROOT_PAIRS;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey};
 use crate::format::root::{Root, TAKEOVER_NODES, TAKEOVER_ROUNDS};
 use crate::format::{CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The progress of a takeover.
@@ -105,7 +105,8 @@ impl TakeoverJob {
                         Some(list) => {
                             let round = root.term().round();
                             let unowned = self.fenced.contains(round) || root.term() == Term::NONE;
-                            if unowned || is_active(Mutant::ReserveNotQuarantined) {
+                            mutant!(ReserveNotQuarantined => let unowned = true);
+                            if unowned {
                                 put_freed(commit, settling, list, trees, cache, pins)?;
                             } else {
                                 put_quarantine(round, part, list, trees, cache, pins)?;

@@ -10,7 +10,7 @@
 use crate::catalog;
 use crate::error::{Error, Result, unless_stale};
 use crate::history;
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{self, OWNER, Serial};
 use crate::objects;
 use crate::owner::Owner;
@@ -65,9 +65,9 @@ fn try_adopt(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
         state = State::default();
     }
     state.archive = Some(archive.clone());
-    if !Mutant::LossCountsAsDeletion.is_active() {
-        state.adopted = Serial { term: term.0, number: 0 };
-    }
+    let adopted = Serial { term: term.0, number: 0 };
+    mutant!(LossCountsAsDeletion => let adopted = state.adopted);
+    state.adopted = adopted;
     term.commit(volume, &state)?;
     let head = match state.head.filter(|_| state.base.is_some()) {
         Some(own) if store.size(&own.object())?.is_some() => Some(own),

@@ -26,7 +26,7 @@ use crate::doubt::Search;
 use crate::error::{Error, Result, unless_stale};
 use crate::history::{self, Horizon};
 use crate::inventory::Inventory;
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::Serial;
 use crate::objects::{self, FORMAT};
 use crate::owner::Owner;
@@ -256,8 +256,9 @@ impl<'a> Agent<'a> {
             && state.meta >= Position::end_of(self.sync_request);
         if is_for_sync || !has_more && now_ms >= self.busy_due_ms {
             let limit = if is_for_sync { usize::MAX } else { cx.policy.catalog_inodes };
+            mutant!(BusyInodesMissed => let limit = 0);
             let busy = cx.volume.changed_after(state.meta)?.into_iter().rev().take(limit);
-            self.pending.extend(busy.filter(|_| !Mutant::BusyInodesMissed.is_active()));
+            self.pending.extend(busy);
             self.busy_read_for = if is_for_sync { self.sync_request } else { self.busy_read_for };
             self.busy_due_ms = now_ms.saturating_add(cx.policy.catalog_ms);
         }
@@ -289,9 +290,7 @@ impl<'a> Agent<'a> {
         {
             state.synced = state.synced.max(self.sync_request);
         }
-        if Mutant::ReleaseBeforeCatalog.is_active() {
-            self.mark(now_ms, &batch)?;
-        }
+        mutant!(ReleaseBeforeCatalog => self.mark(now_ms, &batch)?);
         let name = self.next;
         let has_news = !batch.is_empty() || changes.limits.is_some();
         if has_news || state.base != self.state.base || self.is_behind {

@@ -21,7 +21,7 @@ use crate::catalog::{Changes, Entry};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::inventory::{Inventory, Known, Links};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::Serial;
 use crate::record::Mark;
 use crate::report::INCOMPLETE;
@@ -86,7 +86,6 @@ impl Source<'_> {
         self.inventory.directory(dir).is_some_and(|(meta_seq, bytes)| {
             (level > REPEATED_LEVELS_MAX || bytes > REPEATED_BYTES_MAX)
                 && self.cx.volume.stat(dir).is_ok_and(|stat| stat.meta_seq == meta_seq)
-                && !Mutant::AncestorsRepeated.is_active()
         })
     }
 }
@@ -219,7 +218,8 @@ impl Batch {
         let mut attempt = || {
             let Some(line) = describer.describe(from, ino, self.readings)? else { return Ok(None) };
             let mut left = Vec::new();
-            if must_list && known().next().is_some() && !Mutant::DeletionUnnoticed.is_active() {
+            mutant!(DeletionUnnoticed => let must_list = false);
+            if must_list && known().next().is_some() {
                 let present: HashSet<Ino> =
                     cx.volume.children(ino)?.iter().map(|child| child.ino).collect();
                 left.extend(known().filter(|child| !present.contains(child)));

@@ -12,7 +12,7 @@
 use crate::catalog::Header;
 use crate::context::Context;
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{CLOCK, Serial};
 use crate::report::log;
 use crate::state::{self, AGE};
@@ -77,10 +77,8 @@ impl Clock {
         let (wall_ms, last_ms) = (cx.wall_ms(now_ms), self.last_ms);
         let measured_ms = now_ms.saturating_sub(self.since_ms.unwrap_or(now_ms));
         let judged_ms = self.judge(cx, wall_ms, last_ms.saturating_add(measured_ms))?;
-        let time_ms = match Mutant::AgentTrustsItsClock.is_active() {
-            true => wall_ms,
-            false => judged_ms.max(last_ms.saturating_add(1)),
-        };
+        let time_ms = judged_ms.max(last_ms.saturating_add(1));
+        mutant!(AgentTrustsItsClock => let time_ms = wall_ms);
         let is_overruled = time_ms.abs_diff(wall_ms) > TOLERANCE_MS;
         if is_overruled && !self.is_overruled {
             log(&format!(

@@ -13,7 +13,7 @@
 use crate::content::{rewrite_list, rewrite_window};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::CopyId;
 use crate::objects;
 use crate::parallel::{self, lock};
@@ -236,15 +236,16 @@ pub(crate) fn allows_release(cx: &Context<'_>, ino: Ino, record: &Record) -> Res
     // In this order, since a search enters the file first.
     let is_in_doubt = is_suspect(cx.volume, record.id)?
         || Attributes::list(cx.volume, ino)?.bad.contains(&record.version);
-    if is_in_doubt && !Mutant::DoubtIgnored.is_active() {
+    mutant!(DoubtIgnored => let is_in_doubt = false);
+    if is_in_doubt {
         // It had no retry if it was offline when it was marked.
         return enter(cx.volume, ino, record.version).map(|()| false);
     }
     let probe = |window: &Window| {
         let name = record.id.object(window.start());
-        let is_unread = Mutant::ReleaseUnread.is_active();
-        let size = if is_unread { cx.store.size(&name) } else { cx.store.probe(&name) }?;
-        (size == Some(window.bytes()))
+        let size = cx.store.probe(&name);
+        mutant!(ReleaseUnread => let size = cx.store.size(&name));
+        (size? == Some(window.bytes()))
             .then_some(())
             .ok_or_else(|| objects::missing(cx.store, &name))
     };

@@ -2,7 +2,7 @@
 
 use crate::catalog::{self, Catalog, Header};
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{self, HORIZON, Serial};
 use crate::objects::put_verified;
 use crate::owner::Owner;
@@ -51,7 +51,7 @@ impl Horizon {
 /// The newest complete catalog of the archive's owner, or else the one that it has taken over.
 pub(crate) fn current(store: &dyn Store) -> Result<Option<Header>> {
     let owner = Owner::read_if_valid(store)?.filter(|owner| owner.head.is_some());
-    let owner = owner.filter(|_| !Mutant::RebuildIgnoresOwner.is_active());
+    mutant!(RebuildIgnoresOwner => let owner = None);
     for (name, _) in catalog::list(store)?.into_iter().rev() {
         if let Some(Owner { term, head: Some(head), .. }) = owner
             && name.term < term

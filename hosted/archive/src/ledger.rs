@@ -19,7 +19,7 @@ use crate::clock;
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::history::Horizon;
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{CopyId, CopyKey, Serial};
 use crate::objects;
 use crate::record::{Attributes, MARKER, RESTORED};
@@ -78,7 +78,7 @@ struct Holder {
 
 /// Stands for the holder with this value of [`RESTORED`].
 fn holder_number(restored: Option<&[u8]>) -> u64 {
-    let restored = restored.filter(|_| !Mutant::RestoredFileRetiresOriginal.is_active());
+    mutant!(RestoredFileRetiresOriginal => return 0);
     restored.map_or(0, |value| BuildHasherDefault::<DefaultHasher>::new().hash_one(value))
 }
 
@@ -135,8 +135,10 @@ impl Ledger {
         for (index, (name, _)) in listed.into_iter().enumerate().rev() {
             let catalog = Catalog::read(cx.store, name);
             catalog.iter().for_each(|catalog| walk.go_back_to(&catalog.header));
-            let is_young = young.is_some_and(|young| index >= young)
-                || walk.age_ms < keep_ms && !Mutant::PruneTrustsItsClock.is_active();
+            let is_young = young.is_some_and(|young| index >= young) || walk.age_ms < keep_ms;
+            mutant!(PruneTrustsItsClock =>
+                let is_young = young.is_some_and(|young| index >= young)
+            );
             // While the newest catalog of that time was incomplete, an older one was current.
             let is_head = is_young || !walk.has_oldest_head;
             let is_kept = name >= horizon.oldest && (is_head || name >= oldest);
@@ -225,8 +227,8 @@ impl Ledger {
         let (volume, mut after) = (cx.volume, 0);
         while let found = volume.search(MARKER, after)?
             && let Some(last) = found.last()
-            && !Mutant::PruneLive.is_active()
         {
+            mutant!(PruneLive => break);
             after = *last;
             for ino in found {
                 let read = || {
@@ -253,7 +255,8 @@ impl Ledger {
     /// The fate of a copy that has an object of this age.
     pub(crate) fn fate(&self, cx: &Context<'_>, id: CopyId, time_ms: u64) -> Result<Fate> {
         let Some(facts) = self.copies.get(&id.key()) else {
-            let is_settled = id.begun < self.settled || Mutant::PruneLive.is_active();
+            let is_settled = id.begun < self.settled;
+            mutant!(PruneLive => let is_settled = true);
             return Ok(match is_settled && time_ms <= self.since_ms && self.hidden.is_empty() {
                 false => Fate::Needed,
                 true if Some(id.begun) <= self.horizon.gap => {
@@ -266,7 +269,8 @@ impl Ledger {
         for holder in self.holders_of(id.key()) {
             let Some((catalog, ino)) = holder.line else { continue };
             is_named = true;
-            let is_retired = holder.retired.is_some() || Mutant::PruneWithoutProof.is_active();
+            let is_retired = holder.retired.is_some();
+            mutant!(PruneWithoutProof => let is_retired = true);
             if self.hidden.contains(&ino) || holder.is_current && !is_retired {
                 is_needed = true;
             } else if !is_retired || !is_needed && Attributes::is_stranded(cx.volume, ino)? {

@@ -14,8 +14,6 @@ pub(crate) enum Mutant {
     PruneTrustsItsClock,
     /// A catalog gets the time of the agent's wall clock, whatever that is.
     AgentTrustsItsClock,
-    /// Each catalog has all directories above its inodes, however costly they are.
-    AncestorsRepeated,
     /// A pinned file is released.
     PinIgnored,
     /// A file that is pinned during its release stays offline.
@@ -67,3 +65,17 @@ impl Mutant {
         false
     }
 }
+
+/// Places a mutant, with the syntax of the core's macro of this name.
+macro_rules! mutant {
+    ($name:ident $(if $guard:expr)? => let $variable:ident = $wrong:expr) => {
+        let is_active = $crate::mutant::Mutant::$name.is_active() $(&& $guard)?;
+        let $variable = if is_active { $wrong } else { $variable };
+    };
+    ($name:ident $(if $guard:expr)? => $effect:expr) => {
+        if $crate::mutant::Mutant::$name.is_active() $(&& $guard)? {
+            $effect;
+        }
+    };
+}
+pub(crate) use mutant;

@@ -1,7 +1,7 @@
 //! Writing and reading objects, always with a comparison.
 
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{Hash, OWNER};
 use crate::record::{Record, Window};
 use crate::store::Store;
@@ -19,7 +19,8 @@ pub(crate) fn put_verified(store: &dyn Store, name: &str, bytes: &Bytes) -> Resu
         return Err(Error::object(name, "would be too large to read"));
     }
     store.put(name, bytes.clone())?;
-    match Mutant::CopyUnverified.is_active() || holds(store, name, bytes)? {
+    mutant!(CopyUnverified => return Ok(()));
+    match holds(store, name, bytes)? {
         true => Ok(()),
         false => Err(Error::Store(format!("{name} differs from what was just written"))),
     }
@@ -53,7 +54,8 @@ pub(crate) fn no_owner() -> Error {
 
 fn get_verified(store: &dyn Store, name: &str, bytes_max: u64, hash: Hash) -> Result<Bytes> {
     let bytes = store.get(name, bytes_max)?.ok_or_else(|| missing(store, name))?;
-    match Hash::of(&bytes) == hash || Mutant::StageUnverified.is_active() {
+    mutant!(StageUnverified => return Ok(bytes));
+    match Hash::of(&bytes) == hash {
         true => Ok(bytes),
         false => Err(Error::object(name, "is corrupt: its hash differs")),
     }

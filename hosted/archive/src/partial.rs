@@ -12,7 +12,7 @@
 //!   refuses to delete.
 
 use crate::error::{Error, Result, unless_stale};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{self, CopyId, Hash, Serial};
 use crate::objects::{holds, put_verified};
 use crate::parallel::{self, lock};
@@ -133,8 +133,8 @@ impl Partial {
     ) -> Result<()> {
         let start = self.layout[index][0].start;
         let name = self.id.object(start);
-        let was_read_back =
-            self.inherited.is_some_and(|end| start < end) || Mutant::ResumeUnverified.is_active();
+        let was_read_back = self.inherited.is_some_and(|end| start < end);
+        mutant!(ResumeUnverified => let was_read_back = true);
         if !was_read_back || store.size(&name)? != Some(data.len() as u64) {
             self.put(store, &name, data)?;
         }
@@ -181,13 +181,12 @@ impl Partial {
         (progress.hashes, progress.leading) = Default::default();
         let names: Vec<String> = progress.attempted.iter().cloned().collect();
         drop(progress);
-        if !Mutant::SharedPartsDeleted.is_active() {
-            if names.is_empty() || self.inherited.is_some() {
-                return Ok(());
-            }
-            volume.sync()?;
-            Term(self.begun.term).check(volume)?;
+        mutant!(SharedPartsDeleted => return names.iter().try_for_each(|name| store.delete(name)));
+        if names.is_empty() || self.inherited.is_some() {
+            return Ok(());
         }
+        volume.sync()?;
+        Term(self.begun.term).check(volume)?;
         let delete = |name: &String| {
             store.delete(name).map(|()| lock(&self.progress).attempted.remove(name))
         };

@@ -17,7 +17,7 @@ pub(crate) use requests::{PINNED_BYTES, Requests};
 use crate::context::Context;
 use crate::doubt;
 use crate::error::{Error, Result, unless_stale};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::objects;
 use crate::owner::Owner;
 use crate::parallel::{self, lock};
@@ -168,8 +168,9 @@ fn release_unless_pinned(
         return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| Some(PINNED));
     }
     volume.release(ino, mark.version)?;
+    mutant!(LatePinIgnored => return end_release(cx, ino, stat, mark).map(|()| None));
     // The command that has set such a pin may have found the file online.
-    if pins::is_pinned(volume, ino, stat.uid)? && !Mutant::LatePinIgnored.is_active() {
+    if pins::is_pinned(volume, ino, stat.uid)? {
         return stage_whole(cx, ino, record).map(|()| Some(PINNED));
     }
     end_release(cx, ino, stat, mark).map(|()| None)

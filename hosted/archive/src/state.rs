@@ -10,7 +10,7 @@
 //! * A claim is durable before its term is used, and is above the terms of all stored catalogs.
 
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{self, Serial};
 use crate::objects;
 use crate::owner::Owner;
@@ -154,7 +154,8 @@ impl Term {
     pub(crate) fn check(self, volume: &dyn Volume) -> Result<()> {
         let is_current = terms(volume)?.last() == Some(&self.0)
             && volume.links(volume.lock_file())?.contains(&(ROOT, LOCK_FILE.into()));
-        match is_current || Mutant::DeposedAgentCommits.is_active() {
+        mutant!(DeposedAgentCommits => let is_current = true);
+        match is_current {
             true => Ok(()),
             false => Err(Error::Deposed),
         }

@@ -32,7 +32,7 @@ use outrider_core::format::settings::{Settings, SettingsRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::{LoanPurpose, RUNS_MAX};
 use outrider_core::format::{Block, BlockNo, CommitNo};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_core::quorum::folded_voters;
 use outrider_core::store::reserves::Floors;
 use std::collections::BTreeSet;
@@ -150,9 +150,9 @@ impl Build<'_> {
         match self.goal {
             // A volume in use may be near this floor, with garbage that a compaction removes.
             Goal::Repair => floors.runs(LoanPurpose::Delete) + SEGMENT_BLOCKS,
-            Goal::Redundancy if is_active(Mutant::RedundancyIgnoresFloor) => 0,
             // Mirrors and parity are live metadata, which never go below this floor.
             Goal::Redundancy => {
+                mutant!(RedundancyIgnoresFloor => return 0);
                 let plain = records.iter().filter(|(_, run)| run.stripe().is_none()).count();
                 floors.runs(LoanPurpose::Convert) + plain as u64 * PARITY_COST_BLOCKS
             }

@@ -28,7 +28,7 @@ use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::BTreeSet;
 use std::slice::from_mut;
 
@@ -330,7 +330,8 @@ impl Fixed {
             }
             write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
         }
-        let stages = match is_closing && !is_active(Mutant::ClosedAfterRoot) {
+        mutant!(ClosedAfterRoot => let is_closing = false);
+        let stages = match is_closing {
             true => [Stage::ClosingSpare, Stage::ClosingSuper],
             false => [Stage::Spare, Stage::Super],
         };

@@ -26,7 +26,7 @@ use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::records::{ManifestEntry, Pool};
 use outrider_core::format::wire::message::PoolParts;
 use outrider_core::format::{Block, BlockNo, ClientId};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::FromBytes;
@@ -179,7 +179,8 @@ impl Journals<'_> {
                     .filter(|_| record.is_some() || self.is_current));
                 continue;
             }
-            let is_trusted = is_exact || is_active(Mutant::RepairReplaysCommittedEntry);
+            let is_trusted = is_exact;
+            mutant!(RepairReplaysCommittedEntry => let is_trusted = true);
             match if is_trusted { Some(true) } else { is_uncommitted(cx, &own, runs)? } {
                 Some(true) => {}
                 Some(false) => {

@@ -16,7 +16,7 @@ use crate::scan::{Found, scan};
 use outrider_core::format::btree::BlockRef;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::root::Root;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::BTreeSet;
 
 /// The distance from the last known commit to the new one. A later scan must not confuse the new
@@ -30,7 +30,8 @@ pub(crate) fn search(cx: &mut Context<'_, '_>, fixed: &Fixed) -> (LostRoots, Fou
     let Some(root) = &fixed.root else { return (LostRoots::Any, scan(cx, &[cx.area()])) };
     let (mut lost, possible) = (fixed.lost_roots(&cx.volume), fixed.possibly_lost_roots());
     let (mut whole, is_redundant) = (None, cx.volume.is_redundant());
-    if possible > lost && !is_active(Mutant::BlankBlockHidesRoot) {
+    mutant!(BlankBlockHidesRoot => let possible = lost);
+    if possible > lost {
         if fixed.has_quorum() || is_redundant {
             let blocks = if is_redundant { PROBE_BLOCKS } else { u64::MAX };
             let heads: Vec<_> = reserves(root).map(|it| it.split(blocks.min(it.len())).0).collect();

@@ -29,7 +29,7 @@ use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::root::{LEVELS, Root};
 use outrider_core::format::run::{Value, parse_item};
 use outrider_core::format::{BlockNo, RunId};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::IntoBytes;
 
@@ -56,11 +56,8 @@ pub(crate) fn recover(
         missing[usize::from(run.level)] = missing[usize::from(run.level)].saturating_sub(1);
     }
     let wanted = missing.iter().fold(0u64, |sum, count| sum.saturating_add(*count));
-    let adopts_all = is_active(Mutant::RepairAdoptsDeadRun);
-    let unclaimed: Vec<Extent> = match adopts_all {
-        true => vec![cx.area()],
-        false => claimed.clear_extents(cx.area()).collect(),
-    };
+    let unclaimed: Vec<Extent> = claimed.clear_extents(cx.area()).collect();
+    mutant!(RepairAdoptsDeadRun => let unclaimed = vec![cx.area()]);
     let mut found = scan(cx, &unclaimed);
     found.retain_commits(|commit| commit <= root.commit().0);
     let (listed, leaves) = listed_runs(cx, &found, lost);
@@ -71,8 +68,12 @@ pub(crate) fn recover(
         let items = Extent::new(entry.extent().start(), entry.item_blocks.get().into());
         if !(1..root.fields().next_run.get()).contains(&entry.run().0)
             || known.contains(&entry.run())
-            || claimed.overlaps(items) && !adopts_all
         {
+            continue;
+        }
+        let is_claimed = claimed.overlaps(items);
+        mutant!(RepairAdoptsDeadRun => let is_claimed = false);
+        if is_claimed {
             continue;
         }
         let run = match listed.get(&(entry.run(), items.start())) {
@@ -84,7 +85,11 @@ pub(crate) fn recover(
         };
         candidates.extend(run.filter(|run| !run.is_empty()));
     }
-    let is_guess = !adopts_all && drop_dead(cx, runs, &mut candidates, wanted)?;
+    mutant!(RepairAdoptsDeadRun => {
+        runs.append(&mut candidates);
+        return Ok(Recovered { leaves, is_incomplete: false });
+    });
+    let is_guess = drop_dead(cx, runs, &mut candidates, wanted)?;
     let guessed = candidates.iter().filter(|run| run.order.is_none()).count();
     let mut text = format!("{} runs of the manifest were found by a scan", candidates.len());
     if guessed > 0 {
@@ -98,7 +103,8 @@ pub(crate) fn recover(
     };
     doubt.iter().for_each(|doubt| cx.note_doubt(NoteKind::Manifest, doubt));
     runs.append(&mut candidates);
-    let is_incomplete = doubt.is_some() && !is_active(Mutant::MissingRunsLeaveVolumeOpen);
+    let is_incomplete = doubt.is_some();
+    mutant!(MissingRunsLeaveVolumeOpen => let is_incomplete = false);
     Ok(Recovered { leaves, is_incomplete })
 }
 

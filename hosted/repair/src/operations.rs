@@ -24,7 +24,7 @@ use outrider_core::format::records::ClientRecord;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{BlockNo, ClientId};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The number of plans around failed blocks after which a device counts as failed.
@@ -130,7 +130,8 @@ fn plan_to_write<'m>(
 ) -> Result<Planned, Error> {
     let planned = request.plan(device, overlay, meter)?;
     let Options { accepts_unreadable, accepts_full, .. } = *request.options;
-    let needs_consent = planned.report.has_loss() && !is_active(Mutant::UnreadableCostsFiles);
+    let needs_consent = planned.report.has_loss();
+    mutant!(UnreadableCostsFiles => let needs_consent = false);
     if let Some(error) = unreadable(device).filter(|_| needs_consent && !accepts_unreadable) {
         return Err(error);
     }

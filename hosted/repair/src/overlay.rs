@@ -25,7 +25,7 @@ use outrider_core::crc32c::crc32c;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, CommitNo, Term};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::IoError;
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -333,9 +333,9 @@ impl<'s> Overlay<'s> {
                 let unreadable = read_each(device, start, &mut blocks).into_iter();
                 let mut unreadable = unreadable.map(|index| start.plus(index as u64));
                 let is_unused = matches!(stage, Stage::Data | Stage::Nodes) && !device.is_down();
+                mutant!(UndoOmitsReadableBlock => let is_unused = true);
                 if let Some(blkno) = unreadable.find(|blkno| !known.contains(blkno))
                     && !is_unused
-                    && !is_active(Mutant::UndoOmitsReadableBlock)
                 {
                     return Err(Error::Unstable(blkno));
                 }

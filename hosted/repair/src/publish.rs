@@ -23,7 +23,7 @@ use crate::options::{Meter, Phase};
 use crate::overlay::{Overlay, Stage, Version};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::{Block, BlockNo};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::IoError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::slice::from_ref;
@@ -150,13 +150,14 @@ fn write_stage(
             Some(_) | None => {}
         }
     }
-    let is_before_root = version == Version::New && Stage::UNPUBLISHED.contains(&stage);
-    if !(is_before_root && is_active(Mutant::RepairRootBeforeFlush)) {
-        device.flush().map_err(Error::Flush)?;
-    }
-    if is_before_root && is_active(Mutant::RootBeforeReadBack) {
-        return Ok(failures);
-    }
+    mutant!(RepairRootBeforeFlush
+        if version == Version::New && Stage::UNPUBLISHED.contains(&stage) =>
+        return Ok(failures)
+    );
+    device.flush().map_err(Error::Flush)?;
+    mutant!(RootBeforeReadBack if version == Version::New && Stage::UNPUBLISHED.contains(&stage) =>
+        return Ok(failures)
+    );
     for request in requests {
         let unread = device.read_back(request.0, &load(overlay, version, request)?).into_iter();
         failures.unread.extend(unread.filter(|blkno| !failures.unwritten.contains_key(blkno)));

@@ -17,7 +17,7 @@
 
 use crate::device::Device;
 use crate::error::OUTAGE_MAX;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::{Block, BlockNo, IoError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -81,8 +81,8 @@ impl<D: Device> Retrying<D> {
 
     /// Wraps a device that nothing else writes, and keeps what its weak sectors deliver.
     pub(crate) fn keeping(device: D) -> Retrying<D> {
-        let kept_max = if is_active(Mutant::WeakBlockNotKept) { 0 } else { KEPT_MAX };
-        Retrying { kept_max, ..Retrying::new(device) }
+        mutant!(WeakBlockNotKept => return Retrying { kept_max: 0, ..Retrying::new(device) });
+        Retrying { kept_max: KEPT_MAX, ..Retrying::new(device) }
     }
 
     /// Takes the blocks that are kept.
@@ -243,9 +243,10 @@ impl<D: Device> Retrying<D> {
     fn reads_another_block(&mut self) -> bool {
         let (last, mut block) = (self.device.blocks().saturating_sub(1), Box::new(Block::ZERO));
         let mut reads = |blkno| self.device.read(blkno, from_mut(&mut block)).is_ok();
-        if self.last_good.is_some_and(&mut reads) || is_active(Mutant::OutageCountsAsBadBlocks) {
+        if self.last_good.is_some_and(&mut reads) {
             return true;
         }
+        mutant!(OutageCountsAsBadBlocks => return true);
         let found = [last / 2, 0, last].map(BlockNo).into_iter().find(|blkno| reads(*blkno));
         self.is_flaky |= self.last_good.is_some() || found.is_none();
         self.last_good = found.or(self.last_good);

@@ -32,7 +32,7 @@ use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::{Block, BlockNo};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::BTreeSet;
 
 /// The unit in which a write may be torn.
@@ -60,13 +60,14 @@ pub fn revert(
 ) -> Result<Vec<BlockNo>, Error> {
     with_retries(device, progress, |device, meter| {
         let repaired = repaired_super(device, undo)?;
-        if !is_active(Mutant::RevertWithoutProof) {
-            check_rings(device, undo, &repaired)?;
-            let unchanged = compare(device, undo, meter)?;
-            check_reserves(device, undo, &repaired, meter)?;
-            // A block that the repair failed to write may fail again.
-            unchanged.into_iter().for_each(|blkno| undo.remove(blkno));
-        }
+        mutant!(RevertWithoutProof => {
+            return restore(device, undo, &Stage::ALL, &|_| false, meter).map(|_| Vec::new());
+        });
+        check_rings(device, undo, &repaired)?;
+        let unchanged = compare(device, undo, meter)?;
+        check_reserves(device, undo, &repaired, meter)?;
+        // A block that the repair failed to write may fail again.
+        unchanged.into_iter().for_each(|blkno| undo.remove(blkno));
         let mut unknown = Vec::new();
         for blkno in undo.blocks().collect::<Vec<_>>() {
             unknown.extend((saved(undo, blkno, Version::Old)?.0 == UNREADABLE.0).then_some(blkno));

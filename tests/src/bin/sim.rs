@@ -6,12 +6,12 @@
 //! sim --scenario mount --read-back [--seed FIRST] [--seeds COUNT]
 //! sim --scenario NAME --goals
 //! sim --script NAME
-//! sim --mutants
+//! sim --mutants [--mutant NAME] [--jobs COUNT]
 //! ```
 //!
 //! Built with `--cfg outrider_mutants` it takes `--mutant NAME`: a clean run then shows a gap in
-//! the checkers. `--mutants` runs every mutant against its random and scripted scenarios, and
-//! prints what caught it, after how much work.
+//! the checkers. `--mutants` runs every mutant against its script or seed, and prints the
+//! violation.
 //!
 //! # Invariants
 //!
@@ -73,7 +73,7 @@ struct Options {
     #[cfg(outrider_mutants)]
     #[arg(long)]
     mutant: Option<String>,
-    /// Run each mutant until it is caught.
+    /// Run each mutant, or only that of --mutant, until it is caught.
     #[cfg(outrider_mutants)]
     #[arg(long)]
     mutants: bool,
@@ -123,13 +123,13 @@ fn main() -> ExitCode {
         },
     };
     #[cfg(outrider_mutants)]
-    if options.mutants {
-        return matrix::run();
-    }
-    #[cfg(outrider_mutants)]
     if let Err(what) = activate_mutant(&options) {
         eprintln!("{what}");
         return ExitCode::FAILURE;
+    }
+    #[cfg(outrider_mutants)]
+    if options.mutants {
+        return matrix::run(&options);
     }
     if options.goals {
         for (what, count) in scenarios.iter().flat_map(|scenario| scenario.all_goals()) {
@@ -345,44 +345,36 @@ fn first_difference(scenario: &Scenario, seed: u64) -> String {
 /// Runs the mutation matrix. Each mutant gets its own processes, because some panic or hang.
 #[cfg(outrider_mutants)]
 mod matrix {
-    use super::WORK_BEFORE;
+    use super::{Options, WORK_BEFORE};
     use outrider_core::mutant::Mutant;
-    use outrider_tests::scenario::Scenario;
-    use outrider_tests::scenario::mutation_matrix::{Detector, Detectors, detectors};
+    use outrider_tests::scenario::mutation_matrix::{Detector, detector};
+    use std::collections::BTreeSet;
     use std::io::Read;
     use std::process::{Command, ExitCode, Stdio};
     use std::sync::Mutex;
+    use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::{Duration, Instant};
 
-    /// Mutants run in parallel.
-    const WORKERS: usize = 2;
     /// Time allowed for catching one mutant.
     const TIMEOUT: Duration = Duration::from_secs(900);
+    /// The number of seeds that are searched, from the listed one on.
+    const SEEDS_MAX: u64 = 200;
 
-    /// Printed for a mutant that survived.
-    const NOT_CAUGHT: &str = "NOT CAUGHT";
-
-    /// One mutant's output lines, and whether it was caught.
-    type Row = (Vec<String>, bool);
-
-    /// The next mutant to run, and the results that wait to be printed in order.
-    struct Progress {
-        next: usize,
-        printed: usize,
-        rows: Vec<Option<Row>>,
-        missed: u32,
-    }
-
-    /// Runs all mutants, and prints what caught each.
-    pub(super) fn run() -> ExitCode {
-        let rows = Mutant::ALL.iter().map(|_| None).collect();
-        let progress = Mutex::new(Progress { next: 0, printed: 0, rows, missed: 0 });
-        std::thread::scope(|scope| {
-            for _ in 0..WORKERS {
-                scope.spawn(|| work(&progress));
+    /// Runs the mutants, and prints what caught each.
+    pub(super) fn run(options: &Options) -> ExitCode {
+        let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+        let work = || {
+            while let Some(mutant) = Mutant::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let name = format!("{mutant:?}");
+                if options.mutant.as_ref().is_none_or(|only| *only == name) {
+                    let caught = catch(&name, detector(*mutant));
+                    missed.fetch_add(caught.is_none().into(), Ordering::Relaxed);
+                    println!("{name:<30}{}", caught.as_deref().unwrap_or("NOT CAUGHT"));
+                }
             }
-        });
-        match progress.into_inner().map_or(1, |progress| progress.missed) {
+        };
+        std::thread::scope(|scope| (0..options.jobs).for_each(|_| drop(scope.spawn(work))));
+        match missed.into_inner() {
             0 => ExitCode::SUCCESS,
             missed => {
                 eprintln!("{missed} mutants were not caught");
@@ -391,85 +383,53 @@ mod matrix {
         }
     }
 
-    fn work(progress: &Mutex<Progress>) {
-        loop {
-            let Ok(mut now) = progress.lock() else { return };
-            let at = now.next;
-            let Some(mutant) = Mutant::ALL.get(at) else { return };
-            now.next += 1;
-            drop(now);
-            let row = try_one(*mutant);
-            let Ok(mut now) = progress.lock() else { return };
-            now.rows[at] = Some(row);
-            let mut turn = now.printed;
-            while let Some(row) = now.rows.get_mut(turn).and_then(Option::take) {
-                row.0.iter().for_each(|line| println!("{line}"));
-                now.missed += u32::from(!row.1);
-                turn += 1;
-            }
-            now.printed = turn;
-        }
-    }
-
-    fn try_one(mutant: Mutant) -> Row {
-        let name = format!("{mutant:?}");
-        let Detectors { seeds, test } = detectors(mutant);
-        let (mut lines, mut caught) = (Vec::new(), true);
-        match seeds {
-            None => lines
-                .push(format!("{name:<24}seeds: none, see tests/src/scenario/mutation_matrix.rs")),
-            Some((scenario, seeds)) => {
-                let (found, others) = search(&name, scenario, seeds);
-                caught &= found.is_some();
-                let output = found.unwrap_or_else(|| NOT_CAUGHT.to_owned());
-                let but = match others.is_empty() {
-                    true => String::new(),
-                    false => format!("; seeds {others:?} also fail without it"),
-                };
-                lines.push(format!("{name:<24}seeds: {} of {seeds}: {output}{but}", scenario.name));
-            }
-        }
-        let (script, output) = match test {
-            Detector::Core(test) => (test, "(core test)".to_owned()),
-            Detector::Test(test) => (test, "(test of this package, run separately)".to_owned()),
+    /// Runs a mutant's detector. Returns a description of the catch, if there is one.
+    fn catch(mutant: &str, detector: Detector) -> Option<String> {
+        match detector {
+            Detector::Core(test) => Some(format!("left to the core's test {test}")),
+            Detector::Test(test) => Some(format!("left to the test {test}")),
+            Detector::Seed(scenario, seed) => search(mutant, scenario.name, seed),
             Detector::Script(script) => {
                 let arguments = ["--script", script.name];
-                let found = found(&name, &arguments, &format!("{}: ", script.name));
-                let found = found.filter(|_| is_clean(&arguments));
-                caught &= found.is_some();
-                (script.name, found.map_or(NOT_CAUGHT.to_owned(), |found| found.output))
+                let found = found(mutant, &arguments, &format!("{}: ", script.name))?;
+                is_clean(&arguments).then(|| format!("{:?}: {}", script.name, found.output))
             }
-        };
-        lines.push(format!("{:<24}script: {script}: {output}", ""));
-        (lines, caught)
+        }
     }
 
-    /// Searches the first `seeds` seeds for one that catches the mutant. Seeds that also fail
-    /// without the mutant do not count, and are returned separately.
-    fn search(mutant: &str, scenario: &Scenario, seeds: u64) -> (Option<String>, Vec<u64>) {
-        let (mut first, mut others) = (0, Vec::new());
-        while first < seeds {
-            let range = [first, seeds - first].map(|number| number.to_string());
-            let arguments =
-                ["--scenario", scenario.name, "--seed", &range[0], "--seeds", &range[1]];
-            let found = found(mutant, &arguments, &format!("{} seed ", scenario.name));
-            let Some(Found { seed: Some(seed), output }) = found else { break };
-            let number = seed.to_string();
-            if is_clean(&["--scenario", scenario.name, "--seed", &number]) {
-                return (Some(output), others);
+    /// Searches for a seed that fails only with the mutant.
+    fn search(mutant: &str, scenario: &str, listed: u64) -> Option<String> {
+        let (mut first, end) = (listed, listed + SEEDS_MAX);
+        loop {
+            let [from, count] = [first, end - first].map(|number| number.to_string());
+            let arguments = ["--scenario", scenario, "--seed", &from, "--seeds", &count];
+            let Found { seed, output } = found(mutant, &arguments, &format!("{scenario} seed "))?;
+            let seed = seed?;
+            if is_clean(&["--scenario", scenario, "--seed", &seed.to_string()]) {
+                let note = if seed == listed { "" } else { "NEW SEED: " };
+                return Some(format!("{note}{scenario} {output}"));
             }
-            others.push(seed);
             first = seed + 1;
         }
-        (None, others)
     }
 
-    /// Whether this run passes without a mutant.
+    /// Whether this run passes without a mutant. A run that has passed is not repeated.
     fn is_clean(arguments: &[&str]) -> bool {
-        let Ok(program) = std::env::current_exe() else { return false };
-        let mut command = Command::new(program);
-        command.args(arguments).stdout(Stdio::null()).stderr(Stdio::null());
-        command.status().is_ok_and(|status| status.success())
+        static PASSED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+        let passed = || PASSED.lock().expect("a panic ends the run");
+        let run = arguments.join(" ");
+        if passed().contains(&run) {
+            return true;
+        }
+        let output =
+            std::env::current_exe().and_then(|sim| Command::new(sim).args(arguments).output());
+        let is_clean = output.is_ok_and(|output| output.status.success());
+        if is_clean {
+            passed().insert(run);
+        } else {
+            eprintln!("{run}: fails without a mutant");
+        }
+        is_clean
     }
 
     /// A failure that a child process reported.

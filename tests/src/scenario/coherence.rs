@@ -30,13 +30,15 @@ mod files;
 mod hosts;
 pub mod listings;
 pub mod rejoin;
+pub(super) mod renames;
+pub(super) mod rewinds;
 pub(super) mod sizes;
 
 const HOSTS: u16 = 3;
 /// How long threads start new calls.
 const BUSY: Duration = Duration::from_secs(8);
 /// The seeds of [`first_seeds`].
-const FIRST_SEEDS: u64 = if cfg!(outrider_mutants) { 64 } else { 8 };
+const FIRST_SEEDS: u64 = 8;
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {

@@ -80,6 +80,8 @@ pub const ALL: &[Script] = &[
     INVALIDATION_DURING_FAULT,
     KERNEL_CACHES,
     STAT_BESIDE_RESIZE,
+    CACHED_ENTRY_RENAMED,
+    CACHED_LISTING_REWOUND,
     STORED_AND_READ,
     READAHEAD_INVALIDATED,
     WRITE_LOST,
@@ -522,6 +524,14 @@ pub const KERNEL_CACHES: Script =
 /// One thread asks for a file's size, while others on its host and on another truncate the file.
 pub const STAT_BESIDE_RESIZE: Script =
     Script { name: "stat runs beside a truncation", run: super::coherence::sizes::first_seeds };
+
+/// A rename moves a cached entry into a directory that another host keeps changing.
+pub const CACHED_ENTRY_RENAMED: Script =
+    Script { name: "a cached entry is renamed", run: super::coherence::renames::run };
+
+/// An old handle rewinds in a cached listing, which then loses its pages.
+pub const CACHED_LISTING_REWOUND: Script =
+    Script { name: "a cached listing is rewound", run: super::coherence::rewinds::run };
 
 /// An invalidation waits for a thread that waits for a page.
 pub const INVALIDATION_DURING_FAULT: Script = Script {

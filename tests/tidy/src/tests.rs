@@ -1,6 +1,7 @@
 //! The tests of the workspace's sources and documents. They read files as text.
 
 mod documents;
+mod mutants;
 mod sources;
 
 use std::path::{Path, PathBuf};

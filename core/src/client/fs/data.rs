@@ -23,7 +23,7 @@ use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::Mode;
 use crate::lock::client::Class;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
@@ -76,7 +76,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
         let mut from = at.saturating_add(self.task.progress.into());
-        if from >= end || from > at && inode.is_offline() && is_active(Mutant::OfflineReadShort) {
+        mutant!(OfflineReadShort if from > at && inode.is_offline() => let end = from);
+        if from >= end {
             return Ok(Reply::Count(self.task.progress));
         }
         let end = if inode.is_offline() { self.readable_end(ino, from..end)? } else { end };
@@ -104,10 +105,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         stores: bool,
     ) -> Result<Reply, Stop> {
         self.check_handle(ino, handle)?;
-        let stores = stores && !is_active(Mutant::StoresUnderRead);
+        mutant!(StoresUnderRead => let stores = false);
         self.claim(ino, false)?;
         let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
-        if locked.is_err() && !is_active(Mutant::PagesWaitInFile) {
+        mutant!(PagesWaitInFile => locked?);
+        if locked.is_err() {
             // The lock may be waiting for writeback of other pages of this file, so drop the claim.
             self.task.claim = None;
             self.fs.table.unclaim(ino, false);
@@ -115,10 +117,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         locked?;
         if stores {
             self.await_fence(ino)?;
-            if !is_active(Mutant::StoresWhileOffline) {
-                let inode = self.file(ino)?;
-                self.require_online(ino, &inode, WaitKind::Write)?;
-            }
+            let inode = self.file(ino)?;
+            let online = self.require_online(ino, &inode, WaitKind::Write);
+            mutant!(StoresWhileOffline => let online = Ok(()));
+            online?;
         }
         self.fs.retained.note_pages(ino);
         let is_first = self.task.transfer_state == TransferState::Idle;
@@ -511,8 +513,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         if size != 0 && size != inode.size {
             self.require_online(ino, &inode, WaitKind::Resize)?;
         }
-        let is_early = size == 0 && is_active(Mutant::TruncatedBeforeUnseal);
-        if size != inode.size && !is_early {
+        let is_resized = size != inode.size;
+        mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
+        if is_resized {
             // Offline blocks need the seal until the size is 0.
             if inode.is_offline() { self.reserve_pending() } else { self.unseal(ino, &inode) }?;
         }
@@ -534,7 +537,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.rewrite_inode(ino, &inode, new, true);
         self.apply()?;
         self.task.resized = true;
-        if inode.sealed && !new.sealed && !is_early {
+        let is_unsealed = inode.sealed && !new.sealed;
+        mutant!(TruncatedBeforeUnseal if size == 0 => let is_unsealed = false);
+        if is_unsealed {
             self.note_pending(ino);
         }
         self.finish_truncation(ino)

@@ -28,7 +28,7 @@ use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::{FileRange, FileRanges, FileSet};
 use crate::format::{Ino, Seq};
 use crate::lock::GROUP_KEYS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Recent requests up to which a write declares only its own file.
 const MISSES_EXACT: u32 = 8;
@@ -190,7 +190,8 @@ impl Fs<'_> {
         let next = 1 - declared.current;
         let Period { files, writers, seq } = declared.periods[next];
         let is_flushed = writers == 0 && durable.is_none_or(|durable| seq <= durable);
-        if !is_flushed && !is_active(Mutant::DeclarationDroppedEarly) {
+        mutant!(DeclarationDroppedEarly => let is_flushed = true);
+        if !is_flushed {
             return;
         }
         let mut open = FileSet::EMPTY;
@@ -221,7 +222,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(Wait::Declared.into());
         }
         let may_write = declared.covers(ino) || self.cx.inos.used.contains(ino);
-        if !may_write && !is_active(Mutant::WriteUndeclared) {
+        mutant!(WriteUndeclared => let may_write = true);
+        if !may_write {
             declared.want(ino);
             return Err(Wait::Declared.into());
         }

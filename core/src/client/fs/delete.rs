@@ -17,7 +17,7 @@ use crate::format::item::{FileKind, Inode, XattrHead, symlink_parts};
 use crate::format::key::{FileBlock, IndexKind, Key, XATTR_PARTS_MAX};
 use crate::format::tags::Implied;
 use crate::lock::{LockName, Mode};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Number of xattr items deleted per change, unless one xattr has more.
 const BATCH: usize = 64;
@@ -45,7 +45,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(false);
         }
         if inode.kind == FileKind::Regular {
-            if self.is_retained(ino)? && !is_active(Mutant::RetainedFileDeleted) {
+            let is_retained = self.is_retained(ino)?;
+            mutant!(RetainedFileDeleted => let is_retained = false);
+            if is_retained {
                 // It stays an orphan. The scan starts again when the file is no longer retained.
                 return Ok(false);
             }

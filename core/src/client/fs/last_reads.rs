@@ -9,7 +9,7 @@
 
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::client::OpId;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::Range;
 use heapless::Vec;
 
@@ -31,11 +31,9 @@ impl LastReads {
     /// The number of listed reads of the file that a write of these bytes does not overlap.
     pub(super) fn count_disjoint(&self, ino: Ino, at: u64, len: u32) -> u32 {
         let written = blocks(at, len);
-        let is_disjoint = |read: &Range<u64>| {
-            read.end <= written.start
-                || written.end <= read.start
-                || is_active(Mutant::WriteIntoRead)
-        };
+        mutant!(WriteIntoRead => let written = 0..0);
+        let is_disjoint =
+            |read: &Range<u64>| read.end <= written.start || written.end <= read.start;
         self.0.iter().filter(|(_, file, read)| *file == ino && is_disjoint(read)).count() as u32
     }
 }

@@ -26,7 +26,7 @@ use crate::format::item::{FILE_BYTES_MAX, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::format::{BlockNo, Ino};
 use crate::lock::Mode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The blocks that a task is to move.
 #[derive(Debug, Clone, Copy)]
@@ -66,13 +66,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.check_route(&route)?;
         if self.task.archive().has_pieces {
             self.unseal(source, &out)?;
-            if !is_active(Mutant::StageUnsynced) {
-                self.await_sync()?;
-                // The error stays, so that the stage fails again if it is repeated.
-                if self.fs.table.has_write_error(handle) {
-                    return Err(OpError::Io.into());
-                }
-            }
+            self.sync_source(handle)?;
             self.follow_route(&route)?;
         }
         Ok(Reply::Offset(self.task.archive().answer))
@@ -114,9 +108,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.unseal(ino, inode)?;
                 }
                 self.fs.table.note_written(target);
-                if !is_active(Mutant::MovedTailShown) {
-                    self.clear_tail(target, into.size, end)?;
-                }
+                let old_size = into.size;
+                mutant!(MovedTailShown => let old_size = old_size.next_multiple_of(BLOCK));
+                self.clear_tail(target, old_size, end)?;
                 self.task.archive().is_moving = true;
             }
             self.follow_route(&route)?;
@@ -164,6 +158,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.claim(second, true)
     }
 
+    /// Waits until the source of a stage is durable, and fails if one of its writes has failed.
+    fn sync_source(&mut self, handle: Handle) -> Result<(), Stop> {
+        mutant!(StageUnsynced => return Ok(()));
+        self.await_sync()?;
+        // The error stays, so that the stage fails again if it is repeated.
+        if self.fs.table.has_write_error(handle) { Err(OpError::Io.into()) } else { Ok(()) }
+    }
+
     /// The mapping of a block, and the number of blocks from it on, up to `most`, that continue it.
     fn run_at(&mut self, ino: Ino, block: u64, most: u64) -> Result<(Option<Mapping>, u64), Stop> {
         Ok(match self.extent(ino, FileBlock(block))? {
@@ -206,10 +208,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn follow_route(&mut self, route: &Route) -> Result<(), Stop> {
         while self.task.archive().done < route.blocks {
             let skip = self.task.archive().done;
-            let (at, len) = match self.task.archive().dropped {
-                Some((at, len)) => (Some(at), len),
-                None => self.piece(route, skip)?,
-            };
+            let (at, len) = self.piece(route, skip)?;
             if let Some(at) = at {
                 self.move_piece(route, skip, at, len)?;
                 self.task.archive().answer += len;
@@ -230,14 +229,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Route { source, target, .. } = *route;
         let (out, into) = (self.archived_file(source)?, self.archived_file(target)?);
         let mut taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
+        mutant!(MovedBlocksStayInSource => {
+            taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?;
+        });
         taken.freed.clear();
         let given = self.patch_run(target, route.to + skip, len, Change::Map(at))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
-        if is_active(Mutant::MoveInTwoChanges) && self.task.archive().dropped.is_none() {
-            self.apply_patch(source, &out, out, &taken)?;
-            self.task.archive().dropped = Some((at, len));
-            return Err(Wait::Durable.into());
-        }
         let mut new_into = self.patched(&into, into, &given)?;
         if let Some(end) = route.end {
             self.reserve_pending()?;
@@ -255,15 +252,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.rewrite_inode(target, &into, new_into, route.end.is_some());
         let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
-        self.task.archive().dropped = None;
         given.freed.iter().for_each(|run| self.cx.blocks.free(*run));
-        if route.end.is_some() && !is_active(Mutant::MovedBlockWrittenEarly) {
+        let is_move = route.end.is_some();
+        mutant!(MovedBlockWrittenEarly => let is_move = false);
+        if is_move {
             self.note_pending(target);
         }
+        mutant!(AheadOutlivesMove => return Ok(()));
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
-        if !is_active(Mutant::AheadOutlivesMove) {
-            self.cx.locks.invalidate_copies();
-        }
+        self.cx.locks.invalidate_copies();
         Ok(())
     }
 

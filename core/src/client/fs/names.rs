@@ -24,7 +24,7 @@ use crate::format::item::{
 };
 use crate::format::key::{FIRST_POS, Key, LAST_POS, name_hash};
 use crate::lock::Mode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The parameters of a new inode.
 struct NewInode<'a> {
@@ -139,7 +139,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         exclusive: bool,
     ) -> Result<Reply, Stop> {
         if let Some(ino) = self.find_existing(dir, name, exclusive)? {
-            if self.caller.checked && !is_active(Mutant::CreateOpensUnchecked) {
+            let needs_recheck = self.caller.checked;
+            mutant!(CreateOpensUnchecked => let needs_recheck = false);
+            if needs_recheck {
                 self.recheck_create(dir, ino, how)?;
             }
             let handle = self.open(ino, OpenHow { nonblocking: true, ..how })?;

@@ -27,7 +27,7 @@ use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::Range;
 use zerocopy::IntoBytes;
 
@@ -175,12 +175,13 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn release_data(&mut self, ino: Ino, range: ByteRange, version: u64) -> Result<Reply, Stop> {
         let inode = self.lock_archived(ino)?;
-        let ignores = is_active(Mutant::ReleaseIgnoresVersion);
-        check_version(&inode, if ignores { inode.data_version } else { version })?;
+        mutant!(ReleaseIgnoresVersion => let version = inode.data_version);
+        check_version(&inode, version)?;
         let bytes = bytes_of(range, inode.size)?;
         // A file that is opened later reads no page before the claim ends.
         let is_open = self.task.archive().answer == 0 && self.fs.table.has_handles(ino);
-        if is_open && !is_active(Mutant::OpenFileReleased) {
+        mutant!(OpenFileReleased => let is_open = false);
+        if is_open {
             return Err(OpError::Busy.into());
         }
         self.remap(ino, bytes, Change::Release)
@@ -279,9 +280,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                 break;
             }
             if extent.mapping.is_offline() {
-                if block.0 * BLOCK > bytes.start && is_active(Mutant::OfflineReadShort) {
+                mutant!(OfflineReadShort if block.0 * BLOCK > bytes.start => {
                     return Ok(block.0 * BLOCK);
-                }
+                });
                 return Err(OpError::Offline(Awaited { ino, block, kind: WaitKind::Read }).into());
             }
             at = extent.last.0 + 1;

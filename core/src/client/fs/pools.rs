@@ -20,7 +20,7 @@ use crate::format::extent::Extent;
 use crate::format::extents::CarvedExtents;
 use crate::format::wire::message::{FREED_MAX, USED_MAX};
 use crate::format::{BlockNo, Ino};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use admission::Admission;
 use core::ops::Range;
 use need::{Need, Since};
@@ -91,9 +91,8 @@ impl<'m> TxnExtents<'m> {
 
     /// Records that a journal entry lists the open transaction's extents.
     pub fn log(&mut self) {
-        if !is_active(Mutant::LoggedBlocksReturned) {
-            self.logged.copy_from(&self.open);
-        }
+        mutant!(LoggedBlocksReturned => return);
+        self.logged.copy_from(&self.open);
     }
 
     /// The extents of the open transaction.

@@ -24,7 +24,7 @@ use crate::format::item::{FileKind, Inode};
 use crate::format::key::{FileBlock, ItemKey, Key};
 use crate::lock::client::LockClient;
 use crate::lock::{GROUP_KEYS, Mode};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Files of one mount that have speculative preallocation at a time. Further ones get none.
 const FILES_MAX: u32 = 4096;
@@ -78,11 +78,11 @@ impl<'m> Prealloc<'m> {
 
     /// The most blocks to preallocate for a file when the volume has `free` blocks.
     pub(super) fn limit(&self, ino: Ino, free: u64) -> u64 {
-        match self.len < self.files.len() || self.position(ino).is_some() {
-            true if is_active(Mutant::PreallocationKept) => u64::MAX,
-            true => free / (FREE_PART * (self.len as u64 + 1)),
-            false => 0,
+        if self.len >= self.files.len() && self.position(ino).is_none() {
+            return 0;
         }
+        mutant!(PreallocationKept => return u64::MAX);
+        free / (FREE_PART * (self.len as u64 + 1))
     }
 
     /// Records that a new handle has extended a file.
@@ -97,7 +97,7 @@ impl<'m> Prealloc<'m> {
 
     /// The blocks to preallocate when a new handle extends a file that has this many.
     pub(super) fn for_log(&self, ino: Ino, blocks: u64) -> u64 {
-        let is_log = self.logs[self.log_index(ino)] == ino && !is_active(Mutant::LogNotRecognized);
+        let is_log = self.logs[self.log_index(ino)] == ino;
         if is_log { blocks.min(LOG_BLOCKS_MAX) } else { 0 }
     }
 
@@ -132,14 +132,14 @@ impl<'m> Prealloc<'m> {
 impl Fs<'_> {
     /// Schedules a release of all that this mount has preallocated.
     pub fn release_all_preallocation(&mut self) {
-        if !is_active(Mutant::PreallocationKept) {
-            self.prealloc.to_release = self.prealloc.len;
-        }
+        mutant!(PreallocationKept => return);
+        self.prealloc.to_release = self.prealloc.len;
     }
 
     /// Schedules a scan of the inodes below `end` for preallocation that no mount remembers.
     pub fn scan_all(&mut self, end: Ino) {
-        if !self.is_scanning() && !is_active(Mutant::PreallocationKept) {
+        mutant!(PreallocationKept => return);
+        if !self.is_scanning() {
             self.prealloc.to_scan = 0..end.0;
         }
     }

@@ -12,7 +12,7 @@ use crate::format::key::{FileBlock, ItemKey, Key, KeyBytes, name_hash};
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::client::LockClient;
 use crate::lock::{LockName, Scope};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::FromBytes;
 
 impl From<Corruption> for Stop {
@@ -264,10 +264,8 @@ fn range_of(locks: &LockClient<'_>, miss: &items::Miss) -> items::Range {
     let key = KeyBytes::read_from_bytes(&miss.at).map(Key::from).expect("it has a key's length");
     let name = LockName::covering(&key).expect("a lock covers every key that is read");
     let is_inode = matches!(name.scope(), Scope::Group(_));
-    let lock = match is_inode && !is_active(Mutant::FillIgnoresExclusions) {
-        true => locks.span(Ino(key.first)),
-        false => name.range(),
-    };
+    let lock = if is_inode { locks.span(Ino(key.first)) } else { name.range() };
+    mutant!(FillIgnoresExclusions => let lock = name.range());
     items::Range {
         first: miss.gap.first.max(key_bytes(&lock.first())),
         last: miss.gap.last.min(key_bytes(&lock.last())),

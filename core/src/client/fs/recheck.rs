@@ -35,7 +35,7 @@ use crate::client::op::{Capability, OpError, OpenHow, Question, Verdict};
 use crate::format::item::{FileKind, Inode, Time};
 use crate::format::{Ino, Seq};
 use crate::lock::client::epochs::Epoch;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Barriers and sightings that are kept. Losing one costs a check or a retry, never safety.
 const BARRIERS: u32 = 251;
@@ -103,7 +103,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !self.caller.checked {
             return self.may(parent, mask);
         }
-        if self.is_held_since_barrier(dir, dir) || is_active(Mutant::DirectoryLeftToKernel) {
+        mutant!(DirectoryLeftToKernel => return Ok(()));
+        if self.is_held_since_barrier(dir, dir) {
             return Ok(());
         }
         match self.access_verdict(dir, parent, mask)? {
@@ -115,9 +116,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Checks the sticky bit for an entry that is removed, moved or replaced.
     pub(super) fn check_sticky(&self, parent: &Inode, entry: Entry<'_>) -> Result<(), Stop> {
         let Entry { inode, .. } = entry;
-        if parent.permissions & STICKY == 0
-            || self.caller.checked && is_active(Mutant::StickyLeftToKernel)
-        {
+        mutant!(StickyLeftToKernel if self.caller.checked => return Ok(()));
+        if parent.permissions & STICKY == 0 {
             return Ok(());
         }
         let verdict = if self.caller.mapped {
@@ -140,9 +140,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !self.caller.checked {
             return self.may(inode, WRITE);
         }
-        if self.is_held_since_barrier(dir, dir) && self.is_held_since_barrier(dir, ino)
-            || is_active(Mutant::ReparentLeftToKernel)
-        {
+        mutant!(ReparentLeftToKernel => return Ok(()));
+        if self.is_held_since_barrier(dir, dir) && self.is_held_since_barrier(dir, ino) {
             return Ok(());
         }
         match self.access_verdict(ino, inode, WRITE)? {
@@ -181,9 +180,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Checks access to the file that a CREATE has found under its name.
     pub(super) fn may_open_found(&mut self, ino: Ino, how: OpenHow) -> Result<(), Stop> {
-        if is_active(Mutant::CreateRetryUnchecked) {
-            return Ok(());
-        }
+        mutant!(CreateRetryUnchecked => return Ok(()));
         let inode = self.inode(ino)?;
         let verdict = self.access_verdict(ino, &inode, open_mask(how))?;
         self.require(verdict)
@@ -212,18 +209,14 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn require_sighting(&self, entry: Entry<'_>) -> Result<(), Stop> {
+        mutant!(UnknownCallerTrusted => return Ok(()));
         let is_sighted = self.fs.evidence.sightings.contains(&Some(self.sighting(entry)));
-        match is_sighted || is_active(Mutant::UnknownCallerTrusted) {
-            true => Ok(()),
-            false => Err(OpError::Stale.into()),
-        }
+        if is_sighted { Ok(()) } else { Err(OpError::Stale.into()) }
     }
 
     fn is_held_since_barrier(&self, dir: Ino, ino: Ino) -> bool {
-        let is_held = |epoch| {
-            self.cx.locks.is_held_since(&self.cx.locks.lock_of(ino), epoch)
-                || is_active(Mutant::BarrierOutlivesLock)
-        };
+        mutant!(BarrierOutlivesLock => return self.fs.evidence.barrier(dir).is_some());
+        let is_held = |epoch| self.cx.locks.is_held_since(&self.cx.locks.lock_of(ino), epoch);
         self.fs.evidence.barrier(dir).is_some_and(is_held)
     }
 

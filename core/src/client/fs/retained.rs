@@ -24,7 +24,7 @@ use crate::format::key::FileBlock;
 use crate::format::wire::message::Exclusions;
 use crate::lock::client::LockClient;
 use crate::lock::client::epochs::{Epoch, InodeGrant};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Some of the inodes of one lock group.
 type Bitmap = Exclusions;
@@ -88,7 +88,7 @@ impl<'m> Retained<'m> {
         files: &FileSet,
         locks: &mut LockClient<'_>,
     ) -> bool {
-        if files.is_empty() || is_active(Mutant::RetainedUnderHeldLock) {
+        if files.is_empty() {
             self.by_lock.clear();
         } else {
             for grant in locks.inode_grants() {
@@ -96,9 +96,11 @@ impl<'m> Retained<'m> {
                 self.under(&grant).intersect(&staying);
             }
         }
+        mutant!(RetainedUnderHeldLock => self.by_lock.clear());
         let has_shrunk = !files.covers(&self.files);
         self.files = *files;
-        if has_shrunk && !is_active(Mutant::RetainedCopiesKept) {
+        mutant!(RetainedCopiesKept => return has_shrunk);
+        if has_shrunk {
             locks.invalidate_copies();
             self.has_stale_pages |= self.has_pages;
             self.has_pages &= !files.is_empty();
@@ -203,10 +205,10 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Waits, without locks, while the file is [retained](Self::is_retained).
     pub(super) fn await_fence(&mut self, ino: Ino) -> Result<(), Stop> {
-        if self.is_retained(ino)? && !is_active(Mutant::RetainedFileWritten) {
-            if !is_active(Mutant::FenceAwaitedUnderLock) {
-                self.fs.release_locks(self.cx, self.task);
-            }
+        mutant!(RetainedFileWritten => return Ok(()));
+        if self.is_retained(ino)? {
+            mutant!(FenceAwaitedUnderLock => return Err(Wait::Fence.into()));
+            self.fs.release_locks(self.cx, self.task);
             return Err(Wait::Fence.into());
         }
         Ok(())

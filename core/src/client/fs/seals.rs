@@ -30,7 +30,7 @@ use super::{OpAttempt, Stop, Wait};
 use crate::client::op::Reply;
 use crate::format::Ino;
 use crate::format::item::Inode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 
 /// Pending files at one time. A further one waits for the sync of the others.
@@ -48,18 +48,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.task.sync.is_none() {
             let inode = self.lock_archived(ino)?;
             if !inode.sealed {
-                if !is_active(Mutant::RetainedFileSealed) {
-                    self.await_fence(ino)?;
-                }
+                mutant!(RetainedFileSealed => {
+                    self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
+                    return self.seal(ino);
+                });
+                self.await_fence(ino)?;
                 self.put_seal(ino, &inode, Inode { sealed: true, ..inode }, false)?;
             }
             self.task.archive().answer = inode.data_version;
             self.fs.release_locks(self.cx, self.task);
         }
+        mutant!(SealNotSynced => return Ok(Reply::Offset(self.task.archive().answer)));
         // An earlier seal, too, may not be durable yet.
-        if !is_active(Mutant::SealNotSynced) {
-            self.await_sync()?;
-        }
+        self.await_sync()?;
         Ok(Reply::Offset(self.task.archive().answer))
     }
 
@@ -75,14 +76,15 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.touch(&mut new);
             self.put_seal(ino, &inode, new, true)?;
             self.note_pending(ino);
-            if is_active(Mutant::UnsealAwaitedOnce) {
+            mutant!(UnsealAwaitedOnce => {
                 self.fs.pending.0.clear();
                 return Err(SYNC.into());
-            }
+            });
         }
         self.forget_synced();
         let is_pending = self.fs.pending.0.iter().any(|(file, _)| *file == ino);
-        if is_pending && !is_active(Mutant::WriteBeforeUnseal) { Err(SYNC.into()) } else { Ok(()) }
+        mutant!(WriteBeforeUnseal => let is_pending = false);
+        if is_pending { Err(SYNC.into()) } else { Ok(()) }
     }
 
     /// Sets or clears a seal. That leaves the content, so the task can still be aborted.

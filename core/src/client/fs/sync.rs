@@ -13,7 +13,7 @@ use super::{Fs, OpAttempt, Stop, Wait};
 use crate::client::op::{Handle, OpError, Reply};
 use crate::format::Ino;
 use crate::format::item::Inode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The number of [edits](crate::client::items::ItemCache::edits) that are durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -78,7 +78,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let is_in_feeds = [old.meta_seq, old.data_seq] == [self.cx.feed_seq; 2];
         let needed = self.fs.needed_for_data;
         self.apply_patch(ino, old, new, patch)?;
-        if (is_in_place && is_in_feeds) || is_active(Mutant::DataSyncedWithoutSize) {
+        mutant!(DataSyncedWithoutSize => self.fs.needed_for_data = needed);
+        if is_in_place && is_in_feeds {
             self.fs.needed_for_data = needed;
         }
         Ok(())

@@ -32,7 +32,7 @@ use crate::client::op::{Handle, OpError};
 use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached, Usage};
 use crate::format::Ino;
 use crate::list::{Link, List};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 mod export;
 
@@ -231,10 +231,11 @@ impl<'m> Table<'m> {
                 return Ok(());
             }
         }
+        mutant!(OrphansFillInodeTable => return Err(OpError::NoMemory));
         // Deletions wait for other hosts, and must not block lookups on this one.
         let unused = |id: &u32| {
             let slot = &self.slots[*id as usize];
-            is_idle(slot) && !slot.unlinked && !is_active(Mutant::OrphansFillInodeTable)
+            is_idle(slot) && !slot.unlinked
         };
         let id = self.due.iter(&self.in_due).find(unused).ok_or(OpError::NoMemory)?;
         self.due.remove(&mut self.in_due, id);
@@ -317,7 +318,7 @@ impl<'m> Table<'m> {
 
     /// Makes an orphan due at its last close, if it is open.
     pub(super) fn note_orphan_in_use(&mut self, ino: Ino) {
-        if let Some(id) = self.find(ino).filter(|_| !is_active(Mutant::ClosedOrphanAwaitsScan)) {
+        if let Some(id) = self.find(ino) {
             let slot = &mut self.slots[id as usize];
             slot.due_at_close |= slot.opens > 0 && !slot.unlinked;
         }

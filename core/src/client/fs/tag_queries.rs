@@ -25,7 +25,7 @@ use crate::format::key::{ItemKey, Key, name_hash};
 use crate::format::tag_key::{IndexEntry, TagKey, TotalName};
 use crate::format::tags::{Tags, Total};
 use crate::lock::Mode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::More;
 use zerocopy::little_endian::U64;
 use zerocopy::{FromBytes, IntoBytes};
@@ -195,7 +195,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.fs.tag_range(query, None).ok_or(OpError::Invalid)?;
         let (first, _) = self.fs.tag_range(query, from).ok_or(OpError::Invalid)?;
-        if from.is_none() && !is_active(Mutant::SearchWithoutLock) {
+        let needs_lock = from.is_none();
+        mutant!(SearchWithoutLock => let needs_lock = false);
+        if needs_lock {
             self.lock_tags(Mode::Read)?;
         }
         page.begin();

@@ -22,7 +22,7 @@ use crate::format::quota::Usage;
 use crate::format::tag_key::TotalName;
 use crate::format::tags::{self, Implied, PREFIX, Tags, Total};
 use crate::lock::{LockName, Mode};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// Whether the name is in the namespace of tags, and the volume has that namespace.
@@ -71,20 +71,20 @@ impl OpAttempt<'_, '_, '_, '_> {
             tags::is_owner_name(name)
                 || version.and_then(tags::parse_number) == Some(inode.data_version)
         };
+        mutant!(AnyUserPins => return Ok(is_offered && !self.caller.mapped));
         // The IDs of a mapped caller cannot be compared with the inode's.
         Ok(is_offered
             && !self.caller.mapped
             && (self.caller.uid == inode.uid
-                || is_active(Mutant::AnyUserPins)
                 || self.capable_over(Capability::Fowner, inode)? == Verdict::Yes))
     }
 
     /// Whether this is the archiver setting one of its attributes, which it must do before it can
     /// free any space.
     pub(super) fn is_archiver(&self, name: XattrName<'_>) -> Result<bool, Stop> {
-        Ok(tags::is_archiver_name(name.bytes())
-            && !is_active(Mutant::ArchiverWithoutReserve)
-            && (self.is_capable(Capability::SysAdmin)? || is_active(Mutant::OwnerUsesReserve)))
+        mutant!(ArchiverWithoutReserve => return Ok(false));
+        mutant!(OwnerUsesReserve => return Ok(tags::is_archiver_name(name.bytes())));
+        Ok(tags::is_archiver_name(name.bytes()) && self.is_capable(Capability::SysAdmin)?)
     }
 
     /// The inode's ctime after a change of this attribute.
@@ -105,20 +105,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         if new.is_some_and(|value| !tags.admits(value)) {
             return Err(OpError::Invalid.into());
         }
-        let id = if is_active(Mutant::TagKeyShared) { 0 } else { id };
+        mutant!(TagKeyShared => let id = 0);
         for key in tags.entries(ino, hash, id).filter(|_| old.is_some() != new.is_some()) {
             self.edit_entry(key, new.is_some())?;
         }
-        let old = old.filter(|_| new.is_none() || !is_active(Mutant::TotalAddedTwice));
+        mutant!(TotalAddedTwice if new.is_some() => let old = None);
         let [old, new] = [old, new].map(|value| tags.part(value?).map(|(_, part)| part));
         tags.total.map_or(Ok(()), |name| self.edit_total(name, old, new))
     }
 
     /// Adds the edits that follow from the deletion of an attribute along with its inode.
     pub(super) fn delete_implied(&mut self, implied: &Implied) -> Result<(), Stop> {
-        if is_active(Mutant::TagOutlivesInode) {
-            return Ok(());
-        }
+        mutant!(TagOutlivesInode => return Ok(()));
         for key in implied.entries.into_iter().flatten() {
             self.edit_entry(key, false)?;
         }

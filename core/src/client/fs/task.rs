@@ -8,8 +8,8 @@ use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
 use crate::client::op::{FileState, Handle, Op, OpError, Reply, Transfer, WriteAt};
+use crate::format::Ino;
 use crate::format::key::Key;
-use crate::format::{BlockNo, Ino};
 use crate::lock::LockName;
 use heapless::Vec;
 
@@ -95,8 +95,6 @@ pub(super) struct ArchiveTask {
     pub(super) has_pieces: bool,
     /// Both files of a move are prepared.
     pub(super) is_moving: bool,
-    /// Under `Mutant::MoveInTwoChanges`, the blocks that belong to neither file.
-    pub(super) dropped: Option<(BlockNo, u64)>,
 }
 
 impl ArchiveTask {

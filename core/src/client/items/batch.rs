@@ -43,7 +43,7 @@ use super::{
     Value, marks,
 };
 use crate::format::CommitNo;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// A generation: all changes between two batches. Numbered consecutively.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -226,11 +226,9 @@ impl ItemCache<'_> {
             self.index.mark(&entry.key, entry.marks & !bit);
             return;
         }
-        let mut left = entry.marks & !bit;
-        if is_active(Mutant::WriteOnlyItemsKept) {
-            slot.flags &= !BLIND;
-            left = marks(slot.flags);
-        }
+        let left = entry.marks & !bit;
+        mutant!(WriteOnlyItemsKept => slot.flags &= !BLIND);
+        mutant!(WriteOnlyItemsKept => let left = marks(slot.flags));
         self.dirty_items -= 1;
         self.dirty_chunks -= self.chunks(entry.id);
         self.expire_fills_under(&entry.key, root);

@@ -19,7 +19,7 @@ use super::ranges::Ranges;
 use super::{Key, Range};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::key::{FsKind, Zone};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Offsets of the zone and the kind in a key.
 const ZONE: usize = 0;
@@ -86,10 +86,8 @@ impl<'m> EvictedNameFilter<'m> {
 
     /// Adds an evicted item to the filter if it is an entry of a tracked directory.
     pub(super) fn on_evicted(&mut self, key: &Key) {
-        if !is_entry(key)
-            || self.tracked.find(key).is_none()
-            || is_active(Mutant::EvictedNameNotFiltered)
-        {
+        mutant!(EvictedNameNotFiltered => return);
+        if !is_entry(key) || self.tracked.find(key).is_none() {
             return;
         }
         let (line, bits) = self.place(key);
@@ -104,9 +102,8 @@ impl<'m> EvictedNameFilter<'m> {
 
     /// Stops tracking these keys, because other clients may now change them.
     pub(super) fn untrack(&mut self, range: &Range) {
-        if !is_active(Mutant::NameFilterOutlivesLock) {
-            self.tracked.subtract(range);
-        }
+        mutant!(NameFilterOutlivesLock => return);
+        self.tracked.subtract(range);
     }
 
     /// Clears the filter and stops all tracking if the filter is full.

@@ -27,7 +27,7 @@ use super::values::{VALUE_BYTES_MAX, chunks_of};
 use super::{HIDDEN, ItemCache, Key, PERSISTENT, Range};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::CommitNo;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The id of a fill. It is not reused after the fill ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -138,7 +138,7 @@ impl ItemCache<'_> {
     ) -> Result<FillId, FillRefused> {
         assert!(range.contains(at));
         assert!(self.first_in(range, HIDDEN).is_none(), "fill of a range with blind items");
-        if root < self.root_min && !is_active(Mutant::FillUnderOldRoot) {
+        if self.is_too_old(root) {
             return Err(FillRefused::OldRoot(self.root_min));
         }
         let mut free = None;
@@ -174,7 +174,7 @@ impl ItemCache<'_> {
     /// stale, because its lock may have been released.
     pub fn fill_renew(&mut self, id: FillId, root: CommitNo) -> Result<(), FillEnd> {
         self.fill_rest(id)?;
-        if root < self.root_min && !is_active(Mutant::FillUnderOldRoot) {
+        if self.is_too_old(root) {
             return Err(self.fail_fill(id, FillEnd::Stale));
         }
         self.fills.get(id).expect("the fill has not ended").root = root;
@@ -220,21 +220,24 @@ impl ItemCache<'_> {
         self.fills.release(id);
     }
 
+    fn is_too_old(&self, root: CommitNo) -> bool {
+        mutant!(FillUnderOldRoot => return false);
+        root < self.root_min
+    }
+
     /// Marks as stale the fills that have yet to reach one of these keys.
     pub(super) fn expire_fills(&mut self, range: &Range) {
-        if !is_active(Mutant::FillUnderOldRoot) {
-            let overlapping = self.fills.running().filter(|fill| fill.rest.overlaps(range));
-            overlapping.for_each(|fill| fill.state = State::Stale);
-        }
+        mutant!(FillUnderOldRoot => return);
+        let overlapping = self.fills.running().filter(|fill| fill.rest.overlaps(range));
+        overlapping.for_each(|fill| fill.state = State::Stale);
     }
 
     /// Marks as stale the fills from a root older than `root` that have yet to reach this key.
     pub(super) fn expire_fills_under(&mut self, key: &Key, root: CommitNo) {
-        if !is_active(Mutant::FillUnderOldRoot) {
-            let containing = self.fills.running().filter(|fill| fill.rest.contains(key));
-            let older = containing.filter(|fill| fill.root < root);
-            older.for_each(|fill| fill.state = State::Stale);
-        }
+        mutant!(FillUnderOldRoot => return);
+        let containing = self.fills.running().filter(|fill| fill.rest.contains(key));
+        let older = containing.filter(|fill| fill.root < root);
+        older.for_each(|fill| fill.state = State::Stale);
     }
 
     /// Extends the known range to `last`, and protects the missed key from eviction.

@@ -9,7 +9,7 @@
 
 use super::{Copied, ItemCache, Key, PERSISTENT, TOMBSTONE, UNLOGGED};
 use crate::arena::{Arena, ArenaFull};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Capacity of the list. For more changes a transaction is the better choice.
 pub const UNLOGGED_MAX: u32 = 2048;
@@ -57,9 +57,9 @@ impl ItemCache<'_> {
     pub fn log(&mut self, key: &Key) -> Option<Copied<'_>> {
         let id = self.index.find(key)?.id;
         let flags = &mut self.slots[id as usize].flags;
-        if !is_active(Mutant::LoggedTombstoneDropped) {
-            *flags |= PERSISTENT;
-        }
+        let logged = *flags | PERSISTENT;
+        mutant!(LoggedTombstoneDropped => let logged = *flags);
+        *flags = logged;
         let is_deleted = *flags & TOMBSTONE != 0;
         Some(Copied { key: *key, value: (!is_deleted).then(|| self.value(id)) })
     }

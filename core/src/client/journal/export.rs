@@ -9,7 +9,7 @@
 use super::{Journal, Open};
 use crate::format::export::{ImportError, Record, Sink, byte_fields, field_bytes};
 use crate::format::journal::EvictionEpoch;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::{FromZeros, IntoBytes};
 
 impl Journal<'_> {
@@ -25,7 +25,8 @@ impl Journal<'_> {
             return;
         }
         let epoch = self.writer.eviction_epoch();
-        let number = if is_active(Mutant::ReloadRenumbersEntries) { 0 } else { self.number };
+        let number = self.number;
+        mutant!(ReloadRenumbersEntries => let number = 0);
         let mut words = epoch.iter().flat_map(|epoch| byte_fields(epoch.as_bytes()));
         let words = [(); 6].map(|()| words.next().unwrap_or(0));
         sink(Record::Journal {

@@ -35,7 +35,7 @@ use crate::format::block::Volume;
 use crate::format::journal::{EvictionEpoch, EvictionEpochBlock, JournalEntry, JournalOwner};
 use crate::format::layout::{EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO};
 use crate::format::{Block, BlockNo};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Tag};
 use zerocopy::FromBytes;
 
@@ -182,11 +182,11 @@ impl<'m> Writer<'m> {
 
     /// The number of requests in this phase.
     fn requests(&self) -> u32 {
+        mutant!(LoggedBeforeFlush if matches!(self.phase, Phase::Seal) => return 1);
         match self.phase {
             Phase::Idle | Phase::Staged => 0,
             Phase::Starting | Phase::StartingCopy | Phase::Flush | Phase::Entry | Phase::Copy => 1,
             Phase::Run => self.run.len as u32,
-            Phase::Seal if is_active(Mutant::LoggedBeforeFlush) => 1,
             Phase::Seal => 2,
         }
     }
@@ -227,13 +227,13 @@ impl<'m> Writer<'m> {
             Phase::Seal if self.is_copy_due && self.has_failed => (Phase::Copy, None),
             Phase::Copy => (Phase::Idle, Some(Err(Failed))),
             _ if self.has_failed => (Phase::Idle, Some(Err(Failed))),
-            Phase::Run if is_active(Mutant::EntryBeforeFlush) => (Phase::Entry, None),
             Phase::Run => (Phase::Flush, None),
             Phase::Flush => (Phase::Entry, None),
             Phase::Entry => (Phase::Seal, None),
             Phase::Seal => (Phase::Idle, Some(Ok(self.goal))),
             Phase::Idle | Phase::Staged => unreachable!("no request was submitted"),
         };
+        mutant!(EntryBeforeFlush if matches!(next, Phase::Flush) => let next = Phase::Entry);
         match outcome {
             Some(Ok(synced)) => self.counters.entries += u64::from(synced.all > 0),
             Some(Err(Failed)) => self.counters.failures += 1,
@@ -259,8 +259,9 @@ impl<'m> Writer<'m> {
             }
             BlockOp::Read(blkno, block) => {
                 let (read, _) = EvictionEpochBlock::read_from_prefix(&block.0).expect("it fits");
+                mutant!(EvictionEpochIgnored => self.eviction_epoch = Some(read.epoch));
                 if result.is_ok() && self.eviction_epoch != Some(read.epoch) {
-                    self.has_failed |= !is_active(Mutant::EvictionEpochIgnored);
+                    self.has_failed = true;
                     self.is_copy_due = blkno == EVICTION_EPOCH_BLKNO && read.has_copy != 0;
                     if !self.is_copy_due {
                         self.eviction_epoch = Some(read.epoch);

@@ -6,7 +6,7 @@ use crate::format::export::{ImportError, Record, Sink};
 use crate::format::extent::Extent;
 use crate::format::records::Pool;
 use crate::format::wire::message::PoolPartRecord;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The pools from which a client returns space.
 const RETURNED_POOLS: [Pool; 5] =
@@ -33,9 +33,9 @@ impl Loans<'_> {
 
     /// Exports the loans. Nothing is uncommitted, and no request is outstanding.
     pub fn export(&self, sink: &mut Sink<'_>) {
-        if !is_active(Mutant::ReloadForgetsLoanNumber) {
-            sink(Record::Loans { number: self.number });
-        }
+        let number = self.number;
+        mutant!(ReloadForgetsLoanNumber => let number = 0);
+        sink(Record::Loans { number });
         let pools = [
             (Pool::Data, self.blocks.free_extents()),
             (Pool::Runs, self.runs.extents()),

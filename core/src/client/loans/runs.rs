@@ -8,7 +8,7 @@ use crate::format::records::Pool;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::wire::message::RUNS_MAX;
 use crate::format::{BlockNo, RunId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 
 /// Blocks reserved for a run.
@@ -41,10 +41,8 @@ impl Loans<'_> {
     /// The number of runs that the next transaction can have. Each needs a run id, and the loan
     /// that brings more ids may wait at the server for as long as a compaction takes.
     fn runs_max(&self) -> usize {
-        match is_active(Mutant::DirtyWithoutRunIds) {
-            true => RUNS_MAX,
-            false => self.ids.count().min(RUNS_MAX as u64) as usize,
-        }
+        mutant!(DirtyWithoutRunIds => return RUNS_MAX);
+        self.ids.count().min(RUNS_MAX as u64) as usize
     }
 
     fn find_fitting(&self) -> DirtyBudget {

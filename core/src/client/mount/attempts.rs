@@ -21,7 +21,7 @@ use crate::client::fs::{Step, Wait};
 use crate::client::op::query::Query;
 use crate::client::op::quota::QuotaOp;
 use crate::client::op::{self, Op, OpError};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use outrider_hal::Instant;
 
@@ -54,9 +54,10 @@ impl Mount<'_> {
     /// [answer](Self::poll_answer), and the next [`step`](crate::node::Node::step) may be put off
     /// until the platform is idle. Otherwise that step is due now.
     pub fn try_fast_path(&mut self, now: Instant) -> bool {
-        let is_leased =
-            !self.engine.locks.is_suspended(now) || is_active(Mutant::FastPathIgnoresLease);
-        let is_due = self.fast_streak >= STREAK_MAX && !is_active(Mutant::FastPathUnbounded);
+        let is_leased = !self.engine.locks.is_suspended(now);
+        mutant!(FastPathIgnoresLease => let is_leased = true);
+        let is_due = self.fast_streak >= STREAK_MAX;
+        mutant!(FastPathUnbounded => let is_due = false);
         if self.membership.lifecycle() != Lifecycle::Mounted
             || !self.may_submit()
             || !is_leased
@@ -96,12 +97,13 @@ impl Mount<'_> {
             }
             _ => {}
         }
-        match self.engine.attempt(now, at, self.link.is_up()) {
-            Step::Done(Err(OpError::Offline(_))) if is_active(Mutant::WaiterKeepsSlot) => {
-                self.engine.slots.body(at).task.restart();
-                let later = self.engine.retry_time(now);
-                self.engine.slots.set_stage(at, Stage::Parked(Park::Until(later)));
-            }
+        let step = self.engine.attempt(now, at, self.link.is_up());
+        mutant!(WaiterKeepsSlot if matches!(step, Step::Done(Err(OpError::Offline(_)))) => {
+            self.engine.slots.body(at).task.restart();
+            let later = self.engine.retry_time(now);
+            return self.engine.slots.set_stage(at, Stage::Parked(Park::Until(later)));
+        });
+        match step {
             // No agent can stage into a snapshot.
             Step::Done(Err(OpError::Offline(_))) if self.snapshot.is_some() => {
                 self.finish(now, at, Err(OpError::NoData));

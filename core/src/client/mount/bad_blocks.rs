@@ -23,7 +23,7 @@ use crate::error::Error;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientRequest, Verdict};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use heapless::Vec;
@@ -102,12 +102,8 @@ impl BadBlocks {
 
     /// Called for a session with a new leader, which has none of the reports.
     pub(super) fn on_new_leader(&mut self) {
-        let is_kept = |entry: &&mut Entry| match entry.report {
-            Report::Dismissed => false,
-            Report::Listed => !is_active(Mutant::BadBlockNotReportedAgain),
-            Report::Due | Report::Sent => true,
-        };
-        for entry in self.0.iter_mut().filter(is_kept) {
+        for entry in self.0.iter_mut().filter(|entry| entry.report != Report::Dismissed) {
+            mutant!(BadBlockNotReportedAgain if entry.report == Report::Listed => continue);
             (entry.report, entry.not_before) = (Report::Due, Instant(0));
         }
     }
@@ -159,8 +155,8 @@ impl BadBlocks {
         mount: Conditions,
         link: &mut Link<'_>,
     ) -> Next {
-        let may_report =
-            mount.lifecycle == Lifecycle::Mounted && !is_active(Mutant::BadBlockNotReported);
+        mutant!(BadBlockNotReported => return Next::Idle);
+        let may_report = mount.lifecycle == Lifecycle::Mounted;
         let due = self.0.iter_mut().filter(|entry| may_report && entry.report == Report::Due);
         let Some(entry) = due.min_by_key(|entry| entry.not_before) else { return Next::Idle };
         if now < entry.not_before {

@@ -39,7 +39,7 @@ use crate::client::transaction::{BeginError, Durable};
 use crate::format::Seq;
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::{More, Next};
 use crate::trace::TraceEvent;
 use core::time::Duration;
@@ -312,7 +312,8 @@ fn notify_durable(now: Instant, engine: &mut Engine<'_>) {
 
 /// Whether no transaction may begin until a write has completed.
 fn awaits_device(engine: &Engine<'_>) -> bool {
-    let lacks_flush = !engine.is_dirty() && !is_active(Mutant::EmptyCommitPassesWrites);
+    let lacks_flush = !engine.is_dirty();
+    mutant!(EmptyCommitPassesWrites => let lacks_flush = false);
     engine.journal.is_writing() || (lacks_flush && engine.has_write_behind)
 }
 

@@ -22,7 +22,7 @@ use crate::format::journal::JournalOwner;
 use crate::format::key::NameSecret;
 use crate::format::{ClientId, CommitNo};
 use crate::lock::client::{Class, LockClient, OpId, Revocation};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::trace::{TraceEvent, Tracer};
 use outrider_hal::Instant;
@@ -176,10 +176,10 @@ impl<'m> Engine<'m> {
 
     /// Whether the open transaction has anything to commit.
     pub(super) fn has_uncommitted(&self) -> bool {
-        !is_active(Mutant::ReloadBeforeCommit)
-            && (self.items.usage().dirty_items > 0
-                || self.loans.has_uncommitted()
-                || !self.journal.is_void())
+        mutant!(ReloadBeforeCommit => return false);
+        self.items.usage().dirty_items > 0
+            || self.loans.has_uncommitted()
+            || !self.journal.is_void()
     }
 
     /// Whether any change is not durable.
@@ -197,8 +197,10 @@ impl<'m> Engine<'m> {
     /// The items of the transaction in flight count against it, since each may be changed again.
     pub(super) fn narrow_dirty_budget(&mut self) -> bool {
         let max = self.loans.fitting();
-        let least = if is_active(Mutant::DirtyWithoutBlocks) { 1024 } else { 0 };
-        self.items.set_dirty_max(max.dirty_items.max(least), max.dirty_chunks.max(least))
+        mutant!(DirtyWithoutBlocks => {
+            return self.items.set_dirty_max(max.dirty_items.max(1024), max.dirty_chunks.max(1024));
+        });
+        self.items.set_dirty_max(max.dirty_items, max.dirty_chunks)
     }
 
     /// Records an event, after the phase changes that the lock client has queued before it.

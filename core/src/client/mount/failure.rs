@@ -19,7 +19,7 @@ use crate::client::items::key::key_bytes;
 use crate::client::op::{Handle, OpError, Request, RequestId};
 use crate::format::Ino;
 use crate::format::key::{Key, KeyBytes, Zone};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use outrider_hal::Instant;
 use zerocopy::transmute;
@@ -60,20 +60,24 @@ impl<'m> Mount<'m> {
     pub fn handle_lost_write(&mut self, now: Instant, is_allocating: bool) {
         // A mount that has ended drops its pending writes together with its other changes.
         if !self.has_ended() {
-            self.on_data_lost(now, is_allocating && !is_active(Mutant::LostAllocationCommitted));
+            mutant!(LostAllocationCommitted => let is_allocating = false);
+            self.on_data_lost(now, is_allocating);
         }
     }
 
     /// Handles the file data that a failed flush may have lost.
     pub(super) fn on_flush_failed(&mut self, now: Instant) {
         let is_at_risk = self.allocating.is_at_risk();
-        self.on_data_lost(now, is_at_risk && !is_active(Mutant::UnflushedAllocationCommitted));
+        mutant!(UnflushedAllocationCommitted => let is_at_risk = false);
+        self.on_data_lost(now, is_at_risk);
     }
 
     fn on_data_lost(&mut self, now: Instant, is_allocating: bool) {
-        if !is_active(Mutant::CacheOutlivesFailedFlush) {
-            self.engine.locks.invalidate_copies();
-        }
+        mutant!(CacheOutlivesFailedFlush if !is_allocating => {
+            self.engine.counters.flushes_failed += 1;
+            return;
+        });
+        self.engine.locks.invalidate_copies();
         if is_allocating {
             self.refuse(now, Refusal::LostWrite);
         }
@@ -136,9 +140,8 @@ impl<'m> Mount<'m> {
         self.engine.counters = evicted.engine.counters;
         self.engine.fs.inherit(&evicted.engine.fs);
         self.syncs.inherit(&evicted.syncs);
-        if !is_active(Mutant::RejoinRestartsEpochs) {
-            self.engine.locks.inherit(&evicted.engine.locks);
-        }
+        mutant!(RejoinRestartsEpochs => return);
+        self.engine.locks.inherit(&evicted.engine.locks);
     }
 
     /// The lowest number that an invalidation can have from now on.

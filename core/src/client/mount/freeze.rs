@@ -27,7 +27,7 @@ use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, Reply};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientAnswer;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
 use core::time::Duration;
@@ -78,7 +78,8 @@ impl Freeze {
 
     /// Whether dirty items are to be committed at once.
     pub(super) fn is_draining(&self) -> bool {
-        self.phase == Phase::Draining && !is_active(Mutant::FreezeBeforeCommit)
+        mutant!(FreezeBeforeCommit => return false);
+        self.phase == Phase::Draining
     }
 
     /// Whether the volume is frozen, or a freeze is being reached.
@@ -150,8 +151,11 @@ impl Freeze {
             _ if self.until <= now => self.end(engine, link),
             Phase::Pages => {
                 let is_idle = self.hold_back_all(now, engine);
-                let has_pages =
-                    !is_active(Mutant::FreezeIgnoresPages) && engine.locks.write_back_pages(now);
+                mutant!(FreezeIgnoresPages if is_idle => {
+                    self.phase = Phase::Draining;
+                    return Next::Again;
+                });
+                let has_pages = engine.locks.write_back_pages(now);
                 if has_pages || !is_idle {
                     return Next::At(self.until);
                 }
@@ -201,8 +205,8 @@ impl Freeze {
             _ if engine.config.read_only => false,
             _ if matches!(body.request.op, Op::ReadPages { stores: true, .. }) => true,
             Phase::Pages => false,
-            Phase::Quiet if is_active(Mutant::FrozenMountWrites) => false,
             Phase::Draining | Phase::Stopping | Phase::Quiet => {
+                mutant!(FrozenMountWrites if self.phase == Phase::Quiet => return false);
                 body.deletes.is_some() || engine.fs.may_change(&body.request.op)
             }
         }
@@ -234,7 +238,9 @@ impl Freeze {
 }
 
 fn is_committed(engine: &Engine<'_>) -> bool {
-    (!engine.is_dirty() || is_active(Mutant::FreezeBeforeCommit))
+    let is_dirty = engine.is_dirty();
+    mutant!(FreezeBeforeCommit => let is_dirty = false);
+    !is_dirty
         && engine.transactions.is_idle()
         && !engine.journal.is_writing()
         && !engine.has_write_behind

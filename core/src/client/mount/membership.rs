@@ -42,7 +42,7 @@ use crate::format::Term;
 use crate::format::quorum::Slot;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientRequest;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use outrider_hal::{Endpoint, Instant};
 
@@ -226,16 +226,14 @@ impl Membership {
     /// Sends the farewell, which the session takes once all earlier requests have been answered.
     fn send_farewell(&mut self, now: Instant, engine: &Engine<'_>, link: &mut Link<'_>) -> Next {
         // The farewell releases all locks, so the kernel's TTLs under them must have expired.
-        if !is_active(Mutant::ExitReportedBeforeTtl) {
-            self.farewell_at = self.farewell_at.max(engine.locks.cached_until());
-        }
+        let cached_until = engine.locks.cached_until();
+        mutant!(ExitReportedBeforeTtl => let cached_until = Instant(0));
+        self.farewell_at = self.farewell_at.max(cached_until);
         if now < self.farewell_at {
             return Next::At(self.farewell_at);
         }
         self.farewell_sent = self.farewell_sent || link.send(&ClientRequest::Farewell);
-        if is_active(Mutant::FarewellStaysDue) && !self.farewell_sent {
-            return Next::At(self.farewell_at);
-        }
+        mutant!(FarewellStaysDue if !self.farewell_sent => return Next::At(self.farewell_at));
         Next::Idle
     }
 }
@@ -252,8 +250,8 @@ fn disagrees(error: ErrorCode) -> bool {
 /// the client was recorded after it.
 fn is_unrecorded(link: &Link<'_>) -> bool {
     let admitted = link.leader.session.term();
-    let since = if is_active(Mutant::VacancyBeforeWelcome) { Term::NONE } else { admitted };
-    link.leader.session.client().is_none() || link.leader.watcher.is_vacated(since)
+    mutant!(VacancyBeforeWelcome => let admitted = Term::NONE);
+    link.leader.session.client().is_none() || link.leader.watcher.is_vacated(admitted)
 }
 
 fn count(refusals: &mut u8, error: ErrorCode, is_permanent: bool) -> Result<(), Refusal> {

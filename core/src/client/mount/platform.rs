@@ -14,7 +14,7 @@ use crate::format::bad_block::BadBlock;
 use crate::format::wire::message::{ClientInfo, Preempt, TrimRequest};
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::kernel_cache::Invalidation;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
 use core::time::Duration;
@@ -322,8 +322,8 @@ impl<'m> Mount<'m> {
         if matches!(self.membership.lifecycle(), Lifecycle::Evicted | Lifecycle::Refused) {
             return Some(Err(OpError::Io));
         }
-        let is_early = is_active(Mutant::SyncfsBeforeDurable) && self.engine.journal.is_writing();
-        (self.engine.is_synced(ticket) || is_early).then_some(Ok(()))
+        mutant!(SyncfsBeforeDurable if self.engine.journal.is_writing() => return Some(Ok(())));
+        self.engine.is_synced(ticket).then_some(Ok(()))
     }
 
     /// Enables idle sync, for platforms whose kernel does not forward syncfs(2). It narrows the

@@ -24,7 +24,7 @@ use crate::client::reader::Reader;
 use crate::error::Error;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, ClientRequest};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
 use core::time::Duration;
@@ -209,7 +209,8 @@ impl Quotas {
             cx.engine.fs.stop_expecting_orphan();
         }
         let edits = *notice.edits.get_or_insert(cx.engine.fs.accounts.changed());
-        let waits = !is_active(Mutant::NoticeBeforeCommit) && !cx.engine.fs.accounts.commit(edits);
+        mutant!(NoticeBeforeCommit => let edits = 0);
+        let waits = !cx.engine.fs.accounts.commit(edits);
         self.notice = (waits && now < notice.until()).then_some(notice);
         if self.notice.is_none() {
             cx.link.answer(notice.ticket, Ok(ClientAnswer::LimitsChanged));
@@ -244,7 +245,8 @@ impl Quotas {
         if now < self.shard_at {
             return Next::At(self.shard_at);
         }
-        let has_quotas = fs.accounts.is_enabled() || is_active(Mutant::ScanEndsEarly);
+        let has_quotas = fs.accounts.is_enabled();
+        mutant!(ScanEndsEarly => let has_quotas = true);
         self.shard_request = link.send(&ClientRequest::Shard).then_some(has_quotas);
         Next::Idle
     }

@@ -15,7 +15,7 @@ use super::engine::Engine;
 use super::link::Link;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Preempt, Registered};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
@@ -54,8 +54,8 @@ impl Reservation {
         let is_exempt = mode == Mode::Off && !self.was_preemptible;
         self.current = registration.filter(|_| !is_exempt);
         let serial = |registration: Option<Registration>| registration.map(|it| it.serial);
-        let is_confirmed = serial(self.confirmed) == serial(registration)
-            || (is_active(Mutant::ResumeOnRenewal) && mount.may_submit);
+        let is_confirmed = serial(self.confirmed) == serial(registration);
+        mutant!(ResumeOnRenewal if mount.may_submit => let is_confirmed = true);
         match registration {
             _ if mount.has_ended() => Passage::Fail,
             Some(_) if is_exempt || is_confirmed => Passage::Open,
@@ -129,10 +129,10 @@ impl Reservation {
     /// Answers the leader's request if an earlier preempt covers it.
     fn answer_proven_preempt(&mut self, link: &mut Link<'_>) {
         let Some((_, asked)) = self.asked else { return };
-        let covers = |proof: &Preempt| {
-            proof.covers(&asked) || (is_active(Mutant::OldProofReused) && proof.key == asked.key)
-        };
-        if self.proofs.iter().any(covers) {
+        mutant!(OldProofReused if self.proofs.iter().any(|proof| proof.key == asked.key) => {
+            return self.answer_preempt(Ok(asked), link);
+        });
+        if self.proofs.iter().any(|proof| proof.covers(&asked)) {
             self.answer_preempt(Ok(asked), link);
         }
     }

@@ -15,7 +15,7 @@ use super::membership::Refusal;
 use super::space::statfs::StatfsCache;
 use crate::format::features::{INCOMPAT_KNOWN, INCOMPAT_QUOTAS};
 use crate::format::wire::message::{ClientAnswer, Readiness, SettingsNotice};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::Ticket;
 
 /// The part of a mount that follows the settings.
@@ -47,8 +47,8 @@ impl Notices {
         let volume = &mut engine.config.volume;
         let old = *volume.settings();
         *volume = volume.with_settings(Some(&notice.current));
-        let proposed = notice.proposed.filter(|_| !is_active(Mutant::BoundRaisedLate));
-        let blocks = volume.blocks().max(proposed.map_or(0, |it| it.blocks));
+        let blocks = volume.blocks().max(notice.proposed.map_or(0, |it| it.blocks));
+        mutant!(BoundRaisedLate => let blocks = volume.blocks());
         engine.reader.set_volume_blocks(blocks);
         engine.loans.set_volume_blocks(blocks);
         engine.compactor.set_volume_blocks(blocks);

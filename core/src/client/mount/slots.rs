@@ -37,7 +37,7 @@ use crate::file_locks::client::CloseBarrier;
 use crate::format::Ino;
 use crate::format::item::Time;
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::RangeInclusive;
 use outrider_hal::Instant;
 
@@ -114,10 +114,11 @@ const BUSY: Queue = Queue::Parked(1);
 impl Park {
     /// Whether the wait ends without the help of other hosts, so that an operation stays active.
     fn is_local(&self) -> bool {
+        mutant!(WaiterStaysActive => return true);
         matches!(
             self,
             Park::Fill { .. } | Park::Batch | Park::Zeroing | Park::Reading | Park::Until(_)
-        ) || is_active(Mutant::WaiterStaysActive)
+        )
     }
 }
 
@@ -610,8 +611,8 @@ impl<'m> Slots<'m> {
         }
         if let Some((ino, age)) = self.take_baton(at)
             && blocked_on != Some(ino)
-            && !is_active(Mutant::WakeupNotPassedOn)
         {
+            mutant!(WakeupNotPassedOn => return);
             self.pass_baton(ino, age);
         }
     }

@@ -30,7 +30,7 @@ use crate::format::root::Root;
 use crate::format::wire::message::{ManifestRoot, RootNow, Statfs};
 use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::store::reserves::Floors;
 use core::time::Duration;
@@ -122,9 +122,9 @@ impl LocalServer {
         if volume.logged.iter().any(|run| run.check(engine.config.volume.blocks()).is_err()) {
             return None;
         }
-        if !is_active(Mutant::SnapshotWithoutJournals) {
-            engine.reader.overlay(volume.logged);
-        }
+        let logged = volume.logged;
+        mutant!(SnapshotWithoutJournals => let logged = &logged[..0]);
+        engine.reader.overlay(logged);
         engine.transactions.open(seq_open);
         statfs.update(now, &volume.statfs, &mut engine.space);
         link.watch_only(now, engine.config.volume.blocks());
@@ -143,9 +143,9 @@ impl LocalServer {
             return Ok(Next::Idle);
         }
         let is_written = |slot: &Slot| link.leader.watcher.is_written(*slot);
-        if let Some(slot) = Slot::ALL.into_iter().find(is_written)
-            && !is_active(Mutant::SnapshotWithoutDeviceCheck)
-        {
+        let written = Slot::ALL.into_iter().find(is_written);
+        mutant!(SnapshotWithoutDeviceCheck => let written = None);
+        if let Some(slot) = written {
             return Err(Refusal::InUse(slot));
         }
         if membership.lifecycle() == Lifecycle::Joining

@@ -24,7 +24,7 @@ use crate::format::Ino;
 use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
 use crate::format::wire::message::{ClientRequest, LoanPurpose};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -71,9 +71,8 @@ impl Space {
         if !cx.engine.loans.is_short() {
             self.since = now;
         }
-        cx.engine
-            .loans
-            .keep_data(cx.engine.has_write_behind && !is_active(Mutant::ReturnedUnwritten));
+        cx.engine.loans.keep_data(cx.engine.has_write_behind);
+        mutant!(ReturnedUnwritten => cx.engine.loans.keep_data(false));
         note_dirty(cx.engine);
         cx.engine.loans.step();
         let is_wider = cx.engine.narrow_dirty_budget();
@@ -181,7 +180,8 @@ impl Space {
         }
         let until = self.freeing_until.unwrap_or(now.plus(FREEING_MAX));
         let is_early = is_needed && (spare > 0 || self.expects_space(now, cx)) && now < until;
-        if is_early && !is_active(Mutant::FreeingIgnored) {
+        mutant!(FreeingIgnored => let is_early = false);
+        if is_early {
             self.freeing_until = Some(until);
             cx.engine.loans.handle_refused_while_freeing();
         } else {
@@ -196,7 +196,6 @@ pub(super) fn has_last_releases(mount: Conditions, engine: &Engine<'_>, link: &L
     mount.lifecycle == Lifecycle::Leaving
         && !mount.is_quiescing
         && link.reaches_leader()
-        && !is_active(Mutant::LogKeptAtUnmount)
         && engine.fs.last_release(&engine.locks).is_some()
 }
 

@@ -36,7 +36,7 @@ use crate::format::BLOCK_BYTES;
 use crate::format::extent::Extent;
 use crate::format::wire::message::{ClientRequest, TRIM_EXTENTS_MAX, TrimLoan, TrimRequest};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use discard_unit::DiscardUnit;
@@ -208,8 +208,8 @@ impl Trimmer {
         if extent.is_empty() {
             self.lent.pop_front();
         }
-        let returns = self.lent.is_empty() && is_active(Mutant::ReturnedWhileDiscarding);
-        self.stage = if returns { Stage::Idle } else { Stage::Discarding(now) };
+        self.stage = Stage::Discarding(now);
+        mutant!(ReturnedWhileDiscarding if self.lent.is_empty() => self.stage = Stage::Idle);
         Some(piece)
     }
 

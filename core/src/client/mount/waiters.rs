@@ -31,7 +31,7 @@ use crate::format::wire::message::{
     ClientRequest, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::ops::RangeInclusive;
 use core::time::Duration;
@@ -142,8 +142,8 @@ impl<'m> Waiters<'m> {
     fn take_report(&mut self, now: Instant) -> Vec<WaiterRecord, WAITERS_MAX> {
         // Renewals fall on the same times, and so share messages.
         let period = Instant(0).plus(RENEWAL).0;
-        let next = Instant(now.0 - now.0 % period).plus(RENEWAL);
-        let next = Some(next).filter(|_| !is_active(Mutant::WaitersToldOnce));
+        let next = Some(Instant(now.0 - now.0 % period).plus(RENEWAL));
+        mutant!(WaitersToldOnce => let next = None);
         let mut records = Vec::new();
         while !records.is_full()
             && let Some(slot) = self.entries.first(due_by(now))
@@ -213,12 +213,10 @@ impl<'m> Waiters<'m> {
             engine.slots.finish(at, Err(OpError::NotPermitted));
         } else if mount.is_snapshot || !engine.config.volume.has_archive() {
             engine.slots.finish(at, Err(OpError::NotSupported));
-        } else if let Op::Query(Query::AwaitWaiters { mut seen, timeout_ms }) =
+        } else if let Op::Query(Query::AwaitWaiters { seen, timeout_ms }) =
             engine.slots.body(at).request.op
         {
-            if seen != 0 && is_active(Mutant::AwaitMissesEarlierWaiter) {
-                seen = self.watch.generation();
-            }
+            mutant!(AwaitMissesEarlierWaiter if seen != 0 => let seen = self.watch.generation());
             let until = now.plus(Duration::from_millis(timeout_ms.into()));
             engine.slots.set_stage(at, Stage::Parked(Park::Watch { seen, until }));
             self.end_awaits(now, mount, engine);

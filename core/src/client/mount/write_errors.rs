@@ -12,7 +12,7 @@
 //!   the block's allocating write, and no failure was reported in between.
 //! * No read returns data after the loss of an allocating write was reported.
 
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The allocating writes that no successful flush has covered.
 #[derive(Debug, Default)]
@@ -48,7 +48,7 @@ impl AllocatingWrites {
 
     /// Whether a flush that fails now may have lost one of them.
     pub(super) fn is_at_risk(&self) -> bool {
-        let is_in_flight = self.in_flight > 0 && !is_active(Mutant::AllocationInFlightIgnored);
-        is_in_flight || self.has_unflushed || self.has_flushing
+        mutant!(AllocationInFlightIgnored => return self.has_unflushed || self.has_flushing);
+        self.in_flight > 0 || self.has_unflushed || self.has_flushing
     }
 }

@@ -10,7 +10,7 @@ use super::{CallId, Delegation, FileLockClient, Leader, LockCommand};
 use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
 use crate::format::export::{Field, ImportError, Record, Sink, narrow, take};
 use crate::format::{ClientId, Ino};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The values of each enumeration, at the positions that are their numbers in a record.
 const FAMILIES: [Family; 2] = [Family::Flock, Family::Fcntl];
@@ -80,15 +80,16 @@ impl FileLockClient<'_> {
             is_unsupported: self.leader == Leader::Unsupported,
             is_large: self.shares == self.limits.large,
         });
-        let held = self.held.records().filter(|_| !is_active(Mutant::ReloadForgetsFileLocks));
-        for (lock, user, is_unreported) in held {
+        for (lock, user, is_unreported) in self.held.records() {
+            mutant!(ReloadForgetsFileLocks => continue);
             sink(Record::FileLock { lock: lock_fields(lock), user, is_unreported });
         }
         for &Delegation { file, since, is_returning, is_reported: _ } in self.delegations.iter() {
             let family = number_of(&FAMILIES, &file.family);
             sink(Record::Delegation { ino: file.ino, family, since, is_returning });
         }
-        for it in self.requests.all().filter(|_| !is_active(Mutant::ReloadForgetsWaiters)) {
+        for it in self.requests.all() {
+            mutant!(ReloadForgetsWaiters => continue);
             sink(Record::FileLockRequest {
                 lock: lock_fields(&it.lock),
                 user: it.user,

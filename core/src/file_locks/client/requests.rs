@@ -8,7 +8,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::file_locks::{Family, File, FileLock};
 use crate::format::Ino;
 use crate::indexed::{Indexed, Record};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::ops::Index;
 use outrider_hal::Instant;
 
@@ -60,8 +60,9 @@ pub(super) struct Request {
 impl Request {
     /// Whether it is retried if the leader refuses it.
     pub(super) fn retries_refusal(&self) -> bool {
+        mutant!(FileLockRefusedEarly => return false);
         (self.want, self.lock.file.family) == (LockCommand::Try, Family::Flock)
-            && !(self.was_refused || self.is_cancelled || is_active(Mutant::FileLockRefusedEarly))
+            && !(self.was_refused || self.is_cancelled)
     }
 
     /// Whether a program is in a call for this lock, and may still get it.

@@ -345,9 +345,7 @@ fn many_locks_are_released_in_several_messages() {
 
 #[test]
 fn mutants_of_file_lock_limits_are_caught() {
-    let checks: [(Mutant, fn() -> bool); 6] = [
-        (Mutant::ReplacedInOneStep, || replaces_in_parts(|_| {})),
-        (Mutant::UnlockInOneMessage, || releases_in_parts(|pair| pair.mount.close(RANGES.ino, 0))),
+    let checks: [(Mutant, fn() -> bool); 4] = [
         (Mutant::GrantWakesNoWaiter, || queue_is_served(30)),
         (Mutant::CancelWakesNoWaiter, cancel_wakes_next),
         (Mutant::SmallLeaderOverfilled, outlives_small_leader),

@@ -7,7 +7,7 @@ use crate::format::Ino;
 use crate::format::key::Key;
 use crate::format::records::{ManifestEntry, Pool};
 use crate::format::wire::message::PoolPart;
-use crate::mutant::activate;
+use crate::mutant::{Mutant, activate};
 use std::vec::Vec;
 
 const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9, is_redundant: false };

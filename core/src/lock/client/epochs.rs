@@ -11,7 +11,7 @@
 use super::{LockClient, LockName};
 use crate::format::Ino;
 use crate::lock::Scope;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// An interval of a mount's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -62,8 +62,8 @@ impl LockClient<'_> {
     /// The valid epochs for blocks of files under a lock that is in use.
     #[must_use]
     pub fn epochs(&self, name: &LockName) -> Option<Epochs> {
-        let granted = self.locks[self.table.find(name)? as usize].refresh;
-        let granted = Epoch(if is_active(Mutant::ReadaheadOutlivesLock) { 0 } else { granted });
+        let granted = Epoch(self.locks[self.table.find(name)? as usize].refresh);
+        mutant!(ReadaheadOutlivesLock => let granted = Epoch(0));
         Some(Epochs { since: granted.max(self.copies_since), now: Epoch(self.refresh) })
     }
 
@@ -88,9 +88,8 @@ impl LockClient<'_> {
 
     /// Invalidates all copies, because file data has changed without the platform's knowledge.
     pub fn invalidate_copies(&mut self) {
-        if !is_active(Mutant::ReadaheadOutlivesZeroing) {
-            self.refresh += 1;
-            self.copies_since = Epoch(self.refresh);
-        }
+        mutant!(ReadaheadOutlivesZeroing => return);
+        self.refresh += 1;
+        self.copies_since = Epoch(self.refresh);
     }
 }

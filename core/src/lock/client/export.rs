@@ -10,7 +10,7 @@ use super::{LockClient, Phase, SessionState};
 use crate::format::export::{ImportError, Record, Sink, narrow};
 use crate::format::wire::message::Exclusions;
 use crate::lock::{LockName, Mode};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 use zerocopy::little_endian::U64;
 
@@ -33,11 +33,9 @@ impl LockClient<'_> {
         for slot in 0..self.table.slots_end() {
             let Some(name) = self.table.name(slot) else { continue };
             let lock = &self.locks[slot as usize];
-            let revoke = lock.revoke.filter(|_| !is_active(Mutant::ReloadForgetsRevokes));
-            let cached = match is_active(Mutant::ReloadForgetsKernelCache) {
-                true => CachedState::NONE,
-                false => lock.cached,
-            };
+            let (revoke, cached) = (lock.revoke, lock.cached);
+            mutant!(ReloadForgetsRevokes => let revoke = None);
+            mutant!(ReloadForgetsKernelCache => let cached = CachedState::NONE);
             sink(Record::Lock {
                 key: name.start(),
                 mode: lock.mode as u8,

@@ -29,7 +29,6 @@
 //!   on before it has proved that it applied its reply.
 
 use super::{Limits, Lock, LockClient, LockName, Mode, Phase};
-use crate::mutant::{Mutant, is_active};
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::Instant;
@@ -89,15 +88,13 @@ impl History {
     /// Records that the mode has become null.
     pub(super) fn end_holding_period(&mut self) {
         let has_written = self.has_written && self.demand.is_some();
-        if has_written || !is_active(Mutant::WriteExpectedForEver) {
-            self.write_streak = if has_written { self.write_streak.saturating_add(1) } else { 0 };
-        }
+        self.write_streak = if has_written { self.write_streak.saturating_add(1) } else { 0 };
         (self.has_written, self.has_threads) = (false, [false, self.has_threads[0]]);
     }
 
     /// Whether a reader will probably be followed by a writer. One request then replaces two.
     pub(super) fn expects_write(&self) -> bool {
-        self.write_streak >= WRITE_STREAK && !is_active(Mutant::WriteNotExpected)
+        self.write_streak >= WRITE_STREAK
     }
 }
 
@@ -165,8 +162,8 @@ impl Histories {
     pub(super) fn on_revoke(&self, lock: &mut Lock, to: Mode, limits: &Limits) -> Duration {
         let demand = match lock.history {
             History { demand: None, .. } => Demand::Normal,
-            History { is_wanted: false, .. } if !is_active(Mutant::LingerInTurns) => Demand::Quiet,
-            History { is_prompt: true, .. } if !is_active(Mutant::BusyLockNotKept) => Demand::Busy,
+            History { is_wanted: false, .. } => Demand::Quiet,
+            History { is_prompt: true, .. } => Demand::Busy,
             History { .. } => Demand::Normal,
         };
         lock.history.demand = Some(demand);
@@ -214,7 +211,7 @@ impl LockClient<'_> {
         *mode == Mode::Write
             && revoke.is_none_or(|revoke| matches!(revoke.phase, Phase::Grace { .. }))
             && history.demand == Some(Demand::Busy)
-            && (history.has_threads == [false; 2] || is_active(Mutant::BriefTtlAmongThreads))
+            && history.has_threads == [false; 2]
             && !self.is_suspended(now)
     }
 }

@@ -40,7 +40,7 @@ use super::{Limits, Lock, LockClient, LockName, Mode, Phase, Revoke};
 use crate::format::Ino;
 use crate::format::wire::message::Exclusions;
 use crate::list::List;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::Instant;
@@ -195,12 +195,9 @@ impl CacheBackoff {
 impl Lock {
     /// The cached state that `to` does not cover.
     fn cached_beyond(&self, to: Mode) -> CachedState {
+        mutant!(ReleaseWhileKernelCached => return CachedState::NONE);
         let loses_read = self.mode.reads() && !to.reads();
-        if loses_read && !is_active(Mutant::ReleaseWhileKernelCached) {
-            self.cached
-        } else {
-            CachedState::NONE
-        }
+        if loses_read { self.cached } else { CachedState::NONE }
     }
 
     /// The expiry time of all of that state, unless it is invalidated first.
@@ -210,7 +207,8 @@ impl Lock {
 
     /// Whether the kernel may have cached an ACL that `to` does not cover.
     pub(super) fn has_acls_beyond(&self, to: Mode) -> bool {
-        self.cached_beyond(to).has_acls && !is_active(Mutant::AclOutlivesLock)
+        mutant!(AclOutlivesLock => return false);
+        self.cached_beyond(to).has_acls
     }
 
     /// The expiry time of the dentries that `to` does not cover.
@@ -249,7 +247,8 @@ impl LockClient<'_> {
         }
         let until = now.plus(time);
         self.cached_until = self.cached_until.max(until);
-        let is_revoked = lock.revoke.is_some() && !is_active(Mutant::TtlInRevoke);
+        let is_revoked = lock.revoke.is_some();
+        mutant!(TtlInRevoke => let is_revoked = false);
         let is_new = now < lock.cached.since.plus(self.backoff.hold_time(now, name));
         let is_contended = is_revoked
             || lock.has_waiting_writer()
@@ -260,7 +259,8 @@ impl LockClient<'_> {
             return if is_contended { Duration::ZERO } else { BRIEF };
         }
         lock.cached.lasting.until = until;
-        if is_active(Mutant::TtlPastLease) { ttl.saturating_mul(100) } else { ttl }
+        mutant!(TtlPastLease => return ttl.saturating_mul(100));
+        ttl
     }
 
     /// Whether the kernel's caches under the lock were invalidated recently.
@@ -330,9 +330,7 @@ impl LockClient<'_> {
         let until = |name| Some(self.locks[self.table.find(name)? as usize].cached.lasting.until);
         let is_cached = until(from).is_some_and(|until| until > now);
         let Some(slot) = self.table.find(to).filter(|_| is_cached) else { return };
-        if is_active(Mutant::MovedNameKept) {
-            return;
-        }
+        mutant!(MovedNameKept => return);
         let until = now.plus(cache_lifetime(self.limits.ttl));
         self.locks[slot as usize].cached.lasting = Ttl::until(until);
         self.cached_until = self.cached_until.max(until);

@@ -7,7 +7,7 @@ use crate::format::Term;
 use crate::format::key::Key;
 use crate::format::wire::message::Exclusions;
 use crate::lock::{Held, LockName, Mode, Refusal, Scope, ToClient, ToServer};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 impl LockClient<'_> {
@@ -19,7 +19,9 @@ impl LockClient<'_> {
         if term == self.term {
             return Ok(());
         }
-        if term < self.term && !is_active(Mutant::GrantOfOldTerm) {
+        let is_old = term < self.term;
+        mutant!(GrantOfOldTerm => let is_old = false);
+        if is_old {
             return Err(Violation::Term);
         }
         if !recorded && !self.holds_nothing() {
@@ -51,8 +53,8 @@ impl LockClient<'_> {
         term: Term,
         message: &ToClient,
     ) -> Result<Reply, Violation> {
-        let is_old = term < self.term && is_active(Mutant::GrantOfOldTerm);
-        if term != self.term && !is_old {
+        mutant!(GrantOfOldTerm => let term = term.max(self.term));
+        if term != self.term {
             return Err(Violation::Term);
         }
         let reply = match *message {

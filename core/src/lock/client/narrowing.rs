@@ -23,7 +23,7 @@ use crate::format::key::KeyRange;
 use crate::format::wire::message::Exclusions;
 use crate::format::{Ino, Term};
 use crate::lock::{GROUP_KEYS, LockName, Mode, Scope, ToClient};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 /// The recent past of a file's locks.
@@ -72,7 +72,8 @@ impl LockClient<'_> {
         };
         let is_upgrade = self.locks[slot as usize].mode != Mode::Null;
         let reply = self.handle_message(now, term, grant)?;
-        if !is_upgrade && !is_active(Mutant::ExclusionsIgnored) {
+        mutant!(ExclusionsIgnored => return Ok(reply));
+        if !is_upgrade {
             self.excluded[slot as usize] = *excluded;
         }
         Ok(reply)
@@ -83,9 +84,8 @@ impl LockClient<'_> {
         for op in 0..self.ops.len() {
             let waits = self.ops[op].waits;
             let name = (waits != NONE).then(|| self.holds[waits as usize].name);
-            if name.is_some_and(|name| name.is_single() && name.widened() == *group)
-                && !is_active(Mutant::InodeWaiterNotWoken)
-            {
+            if name.is_some_and(|name| name.is_single() && name.widened() == *group) {
+                mutant!(InodeWaiterNotWoken => continue);
                 self.ops[op].result = Ok(());
                 self.ready.include(&mut self.in_ready, op as u32);
             }
@@ -135,7 +135,7 @@ impl LockClient<'_> {
         }
         let is_separate = match self.hints.of(ino) {
             Some(Hint::Separate) => true,
-            Some(Hint::Waited) => may_narrow && !is_active(Mutant::LockNeverNarrowed),
+            Some(Hint::Waited) => may_narrow,
             None => false,
         };
         if is_separate || self.table.find(&single).is_some() { single } else { group }
@@ -172,8 +172,9 @@ impl LockClient<'_> {
 
     /// Exports the exclusions of a lock, after the lock itself.
     pub(super) fn export_exclusions(&self, name: &LockName, sink: &mut Sink<'_>) {
+        mutant!(ReloadForgetsExclusions => return);
         let excluded = self.exclusions(name);
-        if excluded != Exclusions::NONE && !is_active(Mutant::ReloadForgetsExclusions) {
+        if excluded != Exclusions::NONE {
             sink(Record::Exclusions { first: Ino(name.start().first), bits: excluded.0 });
         }
     }

@@ -11,7 +11,7 @@
 //!   and may have to wait for any of them.
 
 use super::{Lock, LockClient, LockName, Mode, Phase};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 /// The pages under one lock.
@@ -53,7 +53,8 @@ impl Pages {
 
     /// Whether there are some that `to` doesn't cover.
     pub(super) fn are_beyond(&self, to: Mode) -> bool {
-        !to.covers(self.mode) && !is_active(Mutant::PagesOutliveLock)
+        mutant!(PagesOutliveLock => return false);
+        !to.covers(self.mode)
     }
 }
 

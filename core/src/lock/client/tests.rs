@@ -7,7 +7,7 @@ use crate::format::{ClientId, Ino};
 use crate::lock::model::{new_client, new_server};
 use crate::lock::server::{self, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
-use crate::mutant::activate;
+use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use proptest::prelude::*;
 use std::vec::Vec;

@@ -23,7 +23,7 @@ use crate::format::Ino;
 use crate::format::wire::message::Exclusions;
 use crate::list::List;
 use crate::lock::{GROUP_KEYS, LockName, Mode, Scope};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 const BUCKETS: usize = 128;
@@ -94,9 +94,7 @@ impl LockServer<'_> {
     pub(super) fn separate(&mut self, now: Instant, lock: u32, name: &LockName) {
         let is_new = !core::mem::replace(&mut self.locks[lock as usize].is_separate, true);
         let Some(group) = self.group_of(name).filter(|_| is_new) else { return };
-        if is_active(Mutant::GroupKeptAtNarrowing) {
-            return;
-        }
+        mutant!(GroupKeptAtNarrowing => return);
         for index in self.locks[group as usize].entries.iter(self.by_lock) {
             let entry = &mut self.entries[index as usize];
             entry.is_too_wide = entry.mode != Mode::Null;

@@ -6,7 +6,7 @@ use super::{
 };
 use crate::format::Term;
 use crate::format::quorum::{ROUND_MAX, Slot, SlotRecord, State};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::scan::SlotView;
 use crate::quorum::timing::{Timing, earlier, ms};
 use core::time::Duration;
@@ -246,9 +246,9 @@ impl Voter<'_> {
 
     /// Returns true if the last scan proves that an active voter's lease has expired.
     fn is_lease_expired(&self, record: &SlotRecord) -> bool {
-        if is_active(Mutant::EvictByOwnClock) {
+        mutant!(EvictByOwnClock => {
             return self.scan.began().since(self.joined_at) >= self.config.timing.observe();
-        }
+        });
         self.scan.is_quiet(record.slot, &self.config.timing)
     }
 
@@ -437,8 +437,9 @@ impl Voter<'_> {
                 self.depose(now, Loss::ScansFailing);
             }
             Phase::Verifying { lease_end, .. } | Phase::Taking { lease_end, .. }
-                if now >= *lease_end && !is_active(Mutant::ClaimWithoutLease) =>
+                if now >= *lease_end =>
             {
+                mutant!(ClaimWithoutLease => return);
                 self.withdraw(now);
             }
             Phase::Watching { .. }

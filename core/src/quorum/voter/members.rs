@@ -26,7 +26,7 @@ use crate::format::Term;
 use crate::format::address::Address;
 use crate::format::quorum::{Slot, State};
 use crate::format::wire::message::Reason;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::scan::SlotView;
 use outrider_hal::Instant;
 
@@ -77,7 +77,8 @@ impl Voter<'_> {
     #[must_use]
     pub fn is_member(&self) -> bool {
         let slot = self.config.slot;
-        let is_added = self.config.voters.contains(slot) || is_active(Mutant::ClaimBeforeConfirmed);
+        let is_added = self.config.voters.contains(slot);
+        mutant!(ClaimBeforeConfirmed => let is_added = true);
         is_added && self.membership.root.is_none_or(|root| root.voters.contains(slot))
     }
 
@@ -89,9 +90,7 @@ impl Voter<'_> {
     /// Reports the voters of the newest root, which the leader of `term` wrote. Returns true if
     /// they do not allow this voter to lead. The owner must then end its term without a commit.
     pub fn check_root_voters(&mut self, now: Instant, term: Term, voters: Slots) -> bool {
-        if is_active(Mutant::RootSetUnchecked) {
-            return false;
-        }
+        mutant!(RootSetUnchecked => return false);
         self.set_root(Some(RootVoters { term, voters, at: now }));
         let electors = self.membership.electors;
         !voters.contains(self.config.slot) || voters.iter().any(|slot| !electors.contains(slot))
@@ -108,7 +107,9 @@ impl Voter<'_> {
     /// `earlier_seq` is that of the slot's block in a scan after the change was requested.
     #[must_use]
     pub fn change_obstacle(&self, slot: Slot, earlier_seq: u64) -> Option<Reason> {
-        if !self.has_written(self.membership.published_by) && !is_active(Mutant::TwoChangesAtOnce) {
+        let is_published = self.has_written(self.membership.published_by);
+        mutant!(TwoChangesAtOnce => let is_published = true);
+        if !is_published {
             return Some(Reason::NO_ANSWER);
         }
         let is_removal = self.config.voters.contains(slot);
@@ -120,9 +121,9 @@ impl Voter<'_> {
                 return Some(Reason::IO);
             }
         };
+        mutant!(RemovedWhileRunning if is_removal => return None);
         match (is_removal, unstopped) {
             (true, None) => None,
-            (true, Some(_)) if is_active(Mutant::RemovedWhileRunning) => None,
             (true, Some(_)) => Some(if is_quiet { Reason::NOT_STOPPED } else { Reason::RUNNING }),
             (false, Some(record)) if !is_quiet => {
                 (record.seq == earlier_seq).then_some(Reason::NO_ANSWER)
@@ -140,11 +141,9 @@ impl Voter<'_> {
 
     /// The slots that a scan must have read before the voter claims, leads or confirms a commit.
     pub(super) fn required(&self) -> Slots {
-        match self.membership.root {
-            Some(root) if is_active(Mutant::ConfirmByNewSetOnly) => root.voters,
-            Some(root) => Slots::from_mask(self.config.voters.mask() | root.voters.mask()),
-            None => self.config.voters,
-        }
+        let Some(root) = self.membership.root else { return self.config.voters };
+        mutant!(ConfirmByNewSetOnly => return root.voters);
+        Slots::from_mask(self.config.voters.mask() | root.voters.mask())
     }
 
     /// Adopts the set of newer confirmed settings.

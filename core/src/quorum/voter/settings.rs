@@ -19,7 +19,7 @@ use crate::format::layout::spare_blkno;
 use crate::format::quorum::{Published, Slot, SlotRecord};
 use crate::format::settings::Settings;
 use crate::format::super_block::ONLINE_GENERATIONS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 /// What a voter knows about the settings and its device.
@@ -99,9 +99,10 @@ impl Voter<'_> {
     /// The sizes of the volume and of the device, if the device is the smaller.
     #[must_use]
     pub fn small_device(&self) -> Option<(u64, u64)> {
+        mutant!(SmallVoterLeads => return None);
         let of_root = self.known.large_root.map_or(0, |(_, blocks)| blocks);
         let (volume, device) = (self.settings()?.blocks.max(of_root), self.known.device_blocks?);
-        (device < volume && !is_active(Mutant::SmallVoterLeads)).then_some((volume, device))
+        (device < volume).then_some((volume, device))
     }
 
     /// Reports the size of the newest root, which the leader of `term` wrote. Returns true if the

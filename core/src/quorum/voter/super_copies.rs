@@ -27,7 +27,7 @@ use crate::format::block::{self, ExpectedHeader, Magic, Volume, header};
 use crate::format::head::{HEAD_BLKNOS, Head, remnant};
 use crate::format::layout::SUPER_BLKNO;
 use crate::format::super_block::is_super_of;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::{Block, BlockNo, BlockResult, Instant};
@@ -135,7 +135,10 @@ impl Expected {
         let is_foreign = || FOREIGN.iter().any(|(at, magic)| block.0[*at..].starts_with(magic));
         match block::open(block, &self.unseeded(), &expected) {
             Ok(()) if generation == self.generation => Version::Current,
-            Ok(()) if generation > self.generation && !is_active(Mutant::NewerSuperRewritten) => {
+            Ok(()) if generation > self.generation => {
+                mutant!(NewerSuperRewritten => {
+                    return Version::Bad(Cause::Corrupt(Corruption::Stale));
+                });
                 Version::Newer
             }
             Ok(()) => Version::Bad(Cause::Corrupt(Corruption::Stale)),
@@ -148,7 +151,8 @@ impl Expected {
     /// Whether a copy that was current when it was read still is. Enabling the settings changes the
     /// generation of a running voter.
     pub(super) fn has_generation(&self, block: &Block) -> bool {
-        header(block).seq.get() == self.generation || is_active(Mutant::OldSuperResealed)
+        mutant!(OldSuperResealed => return true);
+        header(block).seq.get() == self.generation
     }
 
     /// Turns the good copy into the one at `blkno`.
@@ -268,7 +272,8 @@ impl SuperCopies {
         let is_ours =
             remnant(blkno, block).is_some() && header(block).fsid.get() == expected.volume.fsid;
         let is_intact = result.is_ok() && (is_head || is_ours);
-        if !is_intact && !is_active(Mutant::SpareTrustedAlone) {
+        mutant!(SpareTrustedAlone => let is_intact = true);
+        if !is_intact {
             return Step::Done { is_gone: self.needs_evidence };
         }
         match context.evidence(nth + 1) {

@@ -5,7 +5,7 @@ use super::{DeviceProblem, LeaderState, Notice, Phase, Refusal, Voter};
 use crate::format::layout::root_blkno;
 use crate::format::quorum::{SLOTS, Slot, SlotRecord, State, seq_after};
 use crate::format::{CommitNo, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::timing::ms;
 use outrider_hal::{BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 
@@ -120,7 +120,8 @@ impl<'m> Voter<'m> {
         // Repeat the device check if the voter has stalled since the last one.
         let is_fresh = |at: &Instant| now.since(*at) < self.config.timing.lease();
         let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
-        if !is_checked && !is_active(Mutant::WriteWithoutDeviceCheck) {
+        mutant!(WriteWithoutDeviceCheck => let is_checked = true);
+        if !is_checked {
             self.writing = Writing::DeviceCheck(now);
             self.known.wants_size = self.has_settings();
             self.device_check.begin(self.check_context());
@@ -257,7 +258,8 @@ impl<'m> Voter<'m> {
 
     /// Advances the phase after `sent` has become durable.
     fn on_write_durable(&mut self, now: Instant, sent: Sent) {
-        let lease_from = if is_active(Mutant::LeaseFromCompletion) { now } else { sent.at };
+        let lease_from = sent.at;
+        mutant!(LeaseFromCompletion => let lease_from = now);
         let lease_end = lease_from.plus(self.config.timing.lease());
         match &mut self.phase {
             Phase::Joining { .. } => {
@@ -269,9 +271,7 @@ impl<'m> Voter<'m> {
                 if (sent.state, sent.term) == (State::Claiming, term) {
                     let scan = self.scan.number() + 1;
                     self.phase = Phase::Verifying { term, scan, lease_end };
-                    if is_active(Mutant::ClaimWithoutScan) {
-                        self.phase = Phase::Taking { term, lease_end };
-                    }
+                    mutant!(ClaimWithoutScan => self.phase = Phase::Taking { term, lease_end });
                 }
             }
             Phase::Taking { term, .. } => {

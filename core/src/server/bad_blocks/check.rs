@@ -23,7 +23,7 @@ use crate::format::key::Key;
 use crate::format::records::ManifestKey;
 use crate::format::run_faults::nth_block;
 use crate::lsm::manifest::{self, Manifest, Rank, Run};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::compaction::rewrite::RunRef;
 use crate::server::request::{Context, Progress};
 use crate::store::heal::{HealJob, Healing};
@@ -226,7 +226,7 @@ impl Check {
     }
 
     fn unused(&self) -> Stage {
-        let is_listed = self.is_verified && is_active(Mutant::StaleReportListed);
-        Stage::Done(if is_listed { Finding::Bad } else { Finding::Unused })
+        mutant!(StaleReportListed if self.is_verified => return Stage::Done(Finding::Bad));
+        Stage::Done(Finding::Unused)
     }
 }

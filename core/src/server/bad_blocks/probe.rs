@@ -22,7 +22,7 @@ use crate::format::block::{ExpectedHeader, Magic, Volume, open};
 use crate::format::run::RunBlock;
 use crate::format::run_faults::verify_block;
 use crate::format::{Block, BlockNo, btree};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{BlockOp, Completion};
 
 /// The number of times that a bad block is read.
@@ -109,16 +109,18 @@ impl<'m> Probe<'m> {
     pub(super) fn handle_completion(&mut self, done: Completion<'m>) {
         let BlockOp::Read(_, block) = done.op else { unreachable!("a probe only reads") };
         if !core::mem::take(&mut self.is_outdated) {
-            self.state = match (self.state, done.result) {
+            let result = done.result;
+            mutant!(OutageMakesBlocksBad if matches!(self.state, State::Control(_)) =>
+                let result = Ok(())
+            );
+            self.state = match (self.state, result) {
                 (State::Block(target), Ok(())) => match self.verify(block, &target) {
                     Ok(()) => State::Done(Probed::Valid),
                     Err(what) => self.after_failure(target, Cause::Corrupt(what)),
                 },
                 (State::Block(target), Err(_)) => State::Control(target),
-                (State::Control(_), Err(_)) if !is_active(Mutant::OutageMakesBlocksBad) => {
-                    State::Done(Probed::Outage)
-                }
-                (State::Control(target), _) => self.after_failure(target, Cause::Unreadable),
+                (State::Control(_), Err(_)) => State::Done(Probed::Outage),
+                (State::Control(target), Ok(())) => self.after_failure(target, Cause::Unreadable),
                 (State::Idle | State::Done(_), _) => unreachable!("no read was in flight"),
             };
         }
@@ -146,7 +148,7 @@ impl<'m> Probe<'m> {
 mod tests {
     use super::*;
     use crate::format::block::seal;
-    use crate::mutant::activate;
+    use crate::mutant::{Mutant, activate};
     use outrider_hal::{IoError, Tag};
 
     const VOLUME: Volume = Volume { fsid: 7, crc_seed: 9, is_redundant: false };

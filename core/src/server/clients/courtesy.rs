@@ -23,7 +23,7 @@ use super::Clients;
 use super::members::{Member, MemberState};
 use crate::format::ClientId;
 use crate::format::wire::message::{EvictionCause, RecentEviction};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::quorum::Voter;
 use crate::reservation::Mode;
@@ -135,11 +135,10 @@ impl Courtesy {
         locks: &LockServices<'_>,
         voter: &Voter<'_>,
     ) -> Option<EvictionCause> {
+        mutant!(CourtesyWithoutConflict => return Some(EvictionCause::Limit));
         let members = clients.members.all();
         let responds = |other| other != member.client && clients.is_connected(other);
-        let cause = if clients.eviction_deadline(member).is_some_and(|deadline| deadline <= now)
-            || is_active(Mutant::CourtesyWithoutConflict)
-        {
+        let cause = if clients.eviction_deadline(member).is_some_and(|deadline| deadline <= now) {
             EvictionCause::Limit
         } else if member.rebooted_at.is_some() {
             EvictionCause::Reboot
@@ -160,14 +159,11 @@ impl Courtesy {
         } else {
             return None;
         };
-        let is_ignored = match cause {
-            EvictionCause::Lock => is_active(Mutant::CourtesyIgnoresLocks),
-            EvictionCause::Recovery => is_active(Mutant::CourtesyIgnoresRecovery),
-            EvictionCause::FileLock => is_active(Mutant::CourtesyIgnoresFileLocks),
-            EvictionCause::Space => is_active(Mutant::CourtesyIgnoresSpace),
-            _ => false,
-        };
-        (!is_ignored).then_some(cause)
+        mutant!(CourtesyIgnoresLocks if cause == EvictionCause::Lock => return None);
+        mutant!(CourtesyIgnoresRecovery if cause == EvictionCause::Recovery => return None);
+        mutant!(CourtesyIgnoresFileLocks if cause == EvictionCause::FileLock => return None);
+        mutant!(CourtesyIgnoresSpace if cause == EvictionCause::Space => return None);
+        Some(cause)
     }
 }
 

@@ -10,7 +10,7 @@
 use super::Clients;
 use super::members::Member;
 use crate::format::ClientId;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::events::ServerEvent;
 use crate::server::log::Log;
 use outrider_hal::Instant;
@@ -33,9 +33,8 @@ impl Clients<'_> {
         let session = self.sessions.find(member.client);
         let seen_at = session.and_then(|session| self.sessions.last_seen(session));
         let late = rebooted_at.plus(self.timing.recovery);
-        member.is_mounted()
-            && seen_at.is_some_and(|seen_at| seen_at > late)
-            && !is_active(Mutant::DuplicateMachineIdFences)
+        mutant!(DuplicateMachineIdFences => return false);
+        member.is_mounted() && seen_at.is_some_and(|seen_at| seen_at > late)
     }
 
     /// Called when the clearing of a client's machine-id is durable.

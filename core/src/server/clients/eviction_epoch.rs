@@ -23,7 +23,7 @@ use crate::format::journal::{EvictionEpoch, EvictionEpochBlock};
 use crate::format::layout::{EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO};
 use crate::format::super_block::Super;
 use crate::format::{Block, ClientId, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::{BlockOp, Completion, Instant};
 use zerocopy::FromBytes;
 
@@ -67,7 +67,8 @@ impl<'m> EpochWriter<'m> {
         let term = serving.filter(|_| volume.has_journals())?;
         self.block.as_ref()?;
         if core::mem::replace(&mut self.term, term) != term {
-            self.step = if is_active(Mutant::EpochCopyNotHealed) { Step::Idle } else { Step::Read };
+            self.step = Step::Read;
+            mutant!(EpochCopyNotHealed => self.step = Step::Idle);
         }
         if self.step == Step::Idle {
             let is_due = |member: &&Member| member.awaits_epoch_write() && member.may_retry(now);
@@ -84,7 +85,8 @@ impl<'m> EpochWriter<'m> {
                 let (record, _) =
                     EvictionEpochBlock::mut_from_prefix(&mut block.0).expect("it fits");
                 (record.epoch.term, record.epoch.client) = (term.into(), client.into());
-                record.has_copy = u64::from(!is_active(Mutant::EpochTrustedInFlight)).into();
+                record.has_copy = 1.into();
+                mutant!(EpochTrustedInFlight => record.has_copy = 0.into());
                 let volume = volume.volume();
                 seal(block, &volume, Magic::EvictionEpoch, EVICTION_EPOCH_BLKNO, self.count);
                 BlockOp::Write(EVICTION_EPOCH_BLKNO, block)
@@ -128,8 +130,8 @@ impl<'m> EpochWriter<'m> {
 impl Member {
     /// Whether the client's eviction waits for a write of the eviction epoch block.
     pub(super) fn awaits_epoch_write(&self) -> bool {
+        mutant!(ReplayWithoutEpochWrite => return false);
         matches!(self.state, MemberState::Evicting(eviction) if !eviction.is_epoch_written)
             && self.has_journal
-            && !is_active(Mutant::ReplayWithoutEpochWrite)
     }
 }

@@ -31,7 +31,7 @@
 use super::Clients;
 use super::members::{Member, MemberState, Retention};
 use crate::format::ClientId;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::server::locks::LockServices;
 use crate::server::request::eviction::{EvictState, RecordUpdate};
@@ -55,7 +55,10 @@ impl Clients<'_> {
         for at in 0..self.members.all().len() {
             let member = &mut self.members.all_mut()[at];
             // The delay is over even if nothing is to be retried, as after a client's own farewell.
-            member.retry_at.take_if(|at| *at <= now && !is_active(Mutant::EvictionRetryStaysDue));
+            member.retry_at.take_if(|at| {
+                mutant!(EvictionRetryStaysDue => return false);
+                *at <= now
+            });
             next |= member.retry_at;
             if let Some(eviction) = member.eviction_mut()
                 && let Retention::Until(until) = eviction.retention

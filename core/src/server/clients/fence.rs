@@ -31,7 +31,7 @@ use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::FenceConfirmation;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::server::log::Log;
 use core::time::Duration;
@@ -116,7 +116,7 @@ impl Fencing {
         if self.client == Some(client) {
             self.client = None;
         }
-        let is_fenced = is_fenced || is_active(Mutant::FailedFenceAccepted);
+        mutant!(FailedFenceAccepted => let is_fenced = true);
         log.counters.fences += u64::from(is_fenced);
         let Some(member) = members.find(client) else { return };
         if is_fenced {

@@ -8,7 +8,7 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::Readiness;
 use crate::format::{ClientId, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::compaction::remote::RemoteCompactions;
 use crate::server::request::forwarding::Forwarded;
 use crate::server::status::watch::Watch;
@@ -255,8 +255,8 @@ impl Member {
     pub(in crate::server) fn proves_fenced(&self, other: &Member) -> bool {
         let recorded = self.state != MemberState::Greeting;
         let rebooted = self.machine.has_rebooted(&other.machine);
-        let proven = rebooted || is_active(Mutant::FencedWithoutConfirmation);
-        recorded && self.client > other.client && proven
+        mutant!(FencedWithoutConfirmation => let rebooted = true);
+        recorded && self.client > other.client && rebooted
     }
 
     /// A member with this identity and state.

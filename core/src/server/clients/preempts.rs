@@ -21,7 +21,7 @@ use crate::format::quorum::{HostId, SLOTS, Slot, SlotRecord};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Preempt, ReservationKey, ServerRequest};
 use crate::format::{ClientId, Term};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::Voter;
 use crate::reservation::Mode;
 use crate::server::events::ServerEvent;
@@ -67,7 +67,8 @@ impl Preempts {
     /// is being asked, in the first [`ANSWER_TIMEOUT`] after the eviction.
     pub(super) fn delays_program(&self, now: Instant, eviction: &Eviction) -> bool {
         let is_recent = eviction.seen_at.is_none_or(|at| now.since(at) < ANSWER_TIMEOUT);
-        self.awaited_until.is_some() && (is_recent || is_active(Mutant::PreemptsStarveProgram))
+        mutant!(PreemptsStarveProgram => let is_recent = true);
+        self.awaited_until.is_some() && is_recent
     }
 
     /// Whether the server that wrote this record was preempted in its round.
@@ -179,7 +180,8 @@ impl Preempts {
         let records = Slot::ALL.into_iter().filter_map(|slot| voter.view(slot).record());
         records.filter(|record| {
             let is_preemptible = record.published.is_some_and(|it| it.is_preemptible);
-            (is_preemptible || is_active(Mutant::AnyServerPreempted))
+            mutant!(AnyServerPreempted => let is_preemptible = true);
+            is_preemptible
                 && record.state.is_active()
                 && record.term.round() < self.round
                 && !self.has_fenced(record)

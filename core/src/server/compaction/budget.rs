@@ -3,7 +3,7 @@
 use crate::error::Stop;
 use crate::format::run::SEGMENT_BLOCKS;
 use crate::lsm::picker::Bounds;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::request::Context;
 use crate::store::finalize::{FREE_MIN, RESERVE_TARGET};
 use crate::store::reserves::{Floors, LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, long_floor};
@@ -55,9 +55,8 @@ impl SpaceBudget {
     }
 
     fn is_fragmented(&self) -> bool {
-        self.long < self.floors.data()
-            && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
-            && !is_active(Mutant::FragmentsUnused)
+        mutant!(FragmentsUnused => return false);
+        self.long < self.floors.data() && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
     }
 
     fn spare(&self, floor: u64) -> u64 {

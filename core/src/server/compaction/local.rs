@@ -41,7 +41,7 @@ use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{Change, Run};
 use crate::lsm::merge::{Merge, POOL_MAX, Progress as Merged};
 use crate::lsm::picker::Pick;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::limits::ServerLimits;
 use crate::server::request::{Context, Halt, Progress};
 use heapless::{Deque, Vec};
@@ -187,9 +187,8 @@ impl<'m> LocalCompaction<'m> {
     pub(in crate::server) fn reset(&mut self) {
         self.abandon();
         (self.stage, self.pause, self.place) = (Stage::Idle, Pause::Not, None);
-        if !is_active(Mutant::StaleTermMemory) {
-            self.taken.clear();
-        }
+        mutant!(StaleTermMemory => return);
+        self.taken.clear();
     }
 
     /// The next write to submit, with a tag relative to `base`.
@@ -349,21 +348,15 @@ impl<'m> LocalCompaction<'m> {
             return Err(error.into());
         }
         let merge = self.merge.as_deref().expect("carved");
-        let mut change = merge.change();
+        let change = merge.change();
         let inputs = change.remove.iter().map(|run| run.entry.extent());
         let mut left: Vec<Extent, LIST_MAX> = inputs.chain(merge.unused()).collect();
         left.sort_unstable_by_key(|extent| extent.start());
-        let newest;
-        if let ([input], [output]) = (change.remove, change.add)
-            && input.level == output.level
-            && is_active(Mutant::RewriteChangesOrder)
-        {
-            newest = [Run { level: 0, order: u64::MAX, ..*output }];
-            change.add = &newest;
-        }
-        if is_active(Mutant::InputsFreedEarly) {
-            change = Change { remove: &[], add: &[] };
-        }
+        mutant!(RewriteChangesOrder
+            if matches!((change.remove, change.add), ([old], [new]) if old.level == new.level) =>
+            let change = Change { add: &[Run { level: 0, order: !0, ..change.add[0] }], ..change }
+        );
+        mutant!(InputsFreedEarly => let change = Change { remove: &[], add: &[] });
         end_compaction(&change, Holder::Leader(cx.store.term().round()), &left, cx)?;
         self.taken.clear();
         self.stage = Stage::Ending;

@@ -45,7 +45,7 @@ use crate::lsm::manifest::{Manifest, Run};
 use crate::lsm::picker::{
     Bounds, LOWERS_MAX, Pick, PickProgress, Picker, PickerInput, Policy, UPPERS_MAX, move_down,
 };
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::server::clients::members::Members;
 use crate::server::counters::CompactionCounters;
@@ -538,11 +538,9 @@ impl<'m> Planner<'m> {
             self.stage = Stage::Declined;
             return Ok(Progress::AlreadyDone);
         }
-        let (mut busy, mut pending) = self.busy(own);
-        if is_active(Mutant::CompactionBusyIgnored) {
-            busy.clear();
-            pending = [0; LEVELS];
-        }
+        let (busy, pending) = self.busy(own);
+        mutant!(CompactionBusyIgnored => let busy = Vec::new());
+        mutant!(CompactionBusyIgnored => let pending = [0; LEVELS]);
         if let Trigger::Rewrite(run) = self.trigger {
             return self.choose_rewrite(&run, &busy, cx);
         }

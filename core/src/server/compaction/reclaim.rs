@@ -15,7 +15,7 @@
 //! * Only waiting deletes cause a compaction of the whole tree, and only until they get space.
 
 use crate::lsm::picker::EXHAUSTIVE;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The ratio of each stage of a round.
 const STAGES: [u64; 3] = [8, 64, EXHAUSTIVE];
@@ -48,8 +48,9 @@ pub(in crate::server) struct Reclaim {
 impl Reclaim {
     /// Starts a round, or raises its pressure. `seq` is the durable root's next transaction number.
     pub(in crate::server) fn press(&mut self, pressure: Pressure, seq: u64) {
+        mutant!(GarbageKept => return);
         let is_repeat = self.finished.is_some_and(|at| at.seq == seq && at.pressure >= pressure);
-        if is_repeat || is_active(Mutant::GarbageKept) {
+        if is_repeat {
             return;
         }
         let round = self.round.get_or_insert(Round { pressure, seq, stage: 0 });

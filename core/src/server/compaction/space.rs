@@ -20,7 +20,7 @@ use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Pick;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
 use crate::store::edits::TreeKey;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
@@ -54,14 +54,6 @@ impl Holder {
                 QuarantineKey { kind, owner: round.into(), part }.into()
             }
             Holder::Client(client, place) => loan_key(client, place).into(),
-        }
-    }
-
-    /// Whether a mutant leaves its space without an owner.
-    fn is_forgotten(self) -> bool {
-        match self {
-            Holder::Leader(_) => is_active(Mutant::MergeSpaceUnowned),
-            Holder::Client(..) => is_active(Mutant::CompactionSpaceUnowned),
         }
     }
 }
@@ -175,9 +167,15 @@ impl OutputSpace {
         {
             let mut edits = cx.store.edits();
             edits.take(whole, part);
-            if !holder.is_forgotten() {
-                edits.put(holder.list(), taken.as_bytes());
-            }
+            edits.put(holder.list(), taken.as_bytes());
+            mutant!(MergeSpaceUnowned if matches!(holder, Holder::Leader(_)) => {
+                edits = cx.store.edits();
+                edits.take(whole, part);
+            });
+            mutant!(CompactionSpaceUnowned if matches!(holder, Holder::Client(..)) => {
+                edits = cx.store.edits();
+                edits.take(whole, part);
+            });
             cx.store.apply(&edits, cx.pins)?;
         }
         let trees = &mut cx.store.trees;
@@ -218,9 +216,7 @@ pub(in crate::server) fn end_compaction(
     }
     let mut edits = cx.store.edits();
     edits.change(change);
-    if !holder.is_forgotten() {
-        edits.delete(holder.list());
-    }
+    edits.delete(holder.list());
     let freed = edits.free(left);
     cx.store.apply(&edits, cx.pins)?;
     if cx.store.deferred.is_any_pinned(commit, change.remove.iter().map(Run::id)) {

@@ -24,7 +24,7 @@ use crate::format::wire::message::{
     ClientRequest, Payload, ServerAnswer, ShardGrant, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
@@ -210,9 +210,10 @@ impl Server<'_> {
         self.log.trace_work(now, &self.requests.table.slots[index], WorkStep::Joined(commit));
         let slot = &mut self.requests.table.slots[index];
         slot.stage = Stage::Joined(commit);
-        let early = is_active(Mutant::AnswerBeforeDurable)
-            && matches!(slot.work, Work::Loan | Work::Transaction { .. });
-        if commit <= commits.confirmed() || early {
+        mutant!(AnswerBeforeDurable if matches!(slot.work, Work::Loan | Work::Transaction { .. }) =>
+            return self.answer(now, index)
+        );
+        if commit <= commits.confirmed() {
             self.answer(now, index);
         } else if store.open_commit() == Some(commit) {
             self.handovers.schedule_commit(now, slot, store, locks, &compactions.planner, commits);
@@ -512,9 +513,10 @@ impl Server<'_> {
         let (slot, scratch) = self.requests.slot_and_scratch(index);
         let Slot { work, replay, pins, payload, client, .. } = slot;
         let is_due = match work {
-            Work::Evict(state) => state.marked || is_active(Mutant::ReplayBeforeMark),
+            Work::Evict(state) => state.marked,
             _ => matches!(work, Work::Farewell),
         };
+        mutant!(ReplayBeforeMark if matches!(work, Work::Evict(_)) => let is_due = true);
         let members = is_due.then_some(&mut self.clients.members)?;
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;

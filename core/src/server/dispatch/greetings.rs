@@ -3,7 +3,7 @@
 use crate::format::ClientId;
 use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::Server;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::freeze::can_freeze;
@@ -57,9 +57,10 @@ impl Server<'_> {
         }
         let is_it = |known: &&Member| match greeting.client {
             Some(client) => known.client == client,
-            None => known.nonce == greeting.nonce && !is_active(Mutant::GreetingWithoutNonce),
+            None => known.nonce == greeting.nonce,
         };
         let known = self.clients.members.all().iter().find(is_it).copied();
+        mutant!(GreetingWithoutNonce if greeting.client.is_none() => let known = None);
         let Some(Member { client, nonce, state, .. }) = known else {
             return match greeting.client {
                 // Its farewell was executed, but the answer was lost.

@@ -30,7 +30,7 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
 use crate::lock::{Held, ToClient, ToServer};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::{ServerSessions, SessionId};
 use crate::node::More;
 use crate::server::clients::members::{Member, Members};
@@ -102,7 +102,8 @@ impl LockServices<'_> {
             // Any mounted client may hold file locks.
             member.owes_file_locks = member.is_mounted();
             // Its journal may have changes under any lock, so recovery lasts until the replay ends.
-            let is_replayed = !member.has_journal || is_active(Mutant::LocksBeforeReplay);
+            let is_replayed = !member.has_journal;
+            mutant!(LocksBeforeReplay => let is_replayed = true);
             if member.is_evicting() && !member.is_retention_over() && is_replayed {
                 // The eviction is durable, but the locks that it held are no longer known.
                 self.begin_retention(now, member);

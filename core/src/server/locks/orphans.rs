@@ -26,7 +26,7 @@ use super::LockServices;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::message::{InoSet, Inos, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::{RequestId, SessionId};
 use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::members::{Member, MemberState};
@@ -96,7 +96,8 @@ impl<'m> Orphans<'m> {
         if is_early && store.trees.free.free_blocks() < store.volume().blocks() / 10 {
             courtesy.on_space_needed();
         }
-        if self.query.is_some() || is_early && !is_active(Mutant::OrphansBeforeRecovery) {
+        mutant!(OrphansBeforeRecovery => let is_early = false);
+        if self.query.is_some() || is_early {
             return clients.answer(asked, Err(ErrorCode::Busy));
         }
         for at in 0..clients.members.all().len() {
@@ -136,8 +137,8 @@ fn other(clients: &Clients<'_>, at: usize, requester: SessionId) -> Option<Sessi
     let member = clients.members.all().get(at)?;
     let asked = member.is_mounted();
     clients.sessions.find(member.client).filter(|session| {
-        let here = !is_active(Mutant::OrphansBeforeRecovery) || clients.sessions.is_up(*session);
-        asked && here && *session != requester
+        mutant!(OrphansBeforeRecovery if !clients.sessions.is_up(*session) => return false);
+        asked && *session != requester
     })
 }
 

@@ -17,7 +17,7 @@
 //! * A server gives way at most once while its link stays down. If it is elected again, no other
 //!   server could serve more mounts.
 
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::Timing;
 use crate::quorum::Voter;
 use crate::server::Conditions;
@@ -70,7 +70,8 @@ impl Link {
         // The other mounts need time to notice, and to turn to the successor.
         let is_recent = |at| now.since(at) < self.timing.idle_timeout;
         let is_early = matches!(self.state, State::GaveWay(at) if is_recent(at));
-        let defers = self.is_down() && !is_active(Mutant::LinkDownMountsCount);
+        let defers = self.is_down();
+        mutant!(LinkDownMountsCount => let defers = false);
         match defers && (is_early || voter.has_reached_successor()) {
             true => 0,
             false => u32::try_from(mounts).unwrap_or(u32::MAX),
@@ -86,11 +87,10 @@ impl Link {
         voter: &mut Voter<'_>,
         log: &mut Log<'_>,
     ) -> bool {
-        let gives_way = self.state == State::Down
-            && self.has_silent_client(now, clients)
-            && !is_active(Mutant::LinkDownLeaderStays);
-        let is_unfit =
-            self.is_down() && !server.is_in_term && !is_active(Mutant::LinkDownSuccessor);
+        let gives_way = self.state == State::Down && self.has_silent_client(now, clients);
+        mutant!(LinkDownLeaderStays => let gives_way = false);
+        let is_unfit = self.is_down() && !server.is_in_term;
+        mutant!(LinkDownSuccessor => let is_unfit = false);
         voter.announce_leaving(gives_way || is_unfit);
         let ends = gives_way && voter.has_scanned_since_leaving() && voter.has_successor();
         if ends {

@@ -21,7 +21,7 @@ use crate::format::wire::message::{AT_ONCE_MAX, Compacted};
 use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Pick;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::clients::members::Member;
 use crate::server::compaction::job::Job;
 use crate::server::compaction::planner::Planner;
@@ -126,10 +126,8 @@ fn record(
     let freed = inputs.iter().map(|run| run.entry.extent()).chain(unused(grants, outputs));
     let mut left: Vec<Extent, LIST_MAX> = freed.collect();
     left.sort_unstable_by_key(|extent| extent.start());
-    let change = match is_active(Mutant::InputsFreedEarly) {
-        true => Change { remove: &[], add: &[] },
-        false => Change { remove: &inputs, add: outputs },
-    };
+    let change = Change { remove: &inputs, add: outputs };
+    mutant!(InputsFreedEarly => let change = Change { remove: &[], add: &[] });
     end_compaction(&change, holder, &left, cx)
 }
 

@@ -13,7 +13,7 @@ use crate::format::file_set::{FileRanges, FileSet};
 use crate::format::records::{ClientKey, ClientPart};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::PoolParts;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::IntoBytes;
 
 /// The key of a client's declaration.
@@ -54,7 +54,8 @@ pub(in crate::server) fn with_created(
     client: ClientId,
     used: PoolParts<'_>,
 ) -> Result<Option<FileSet>, Halt> {
-    if used.inodes().next().is_none() || is_active(Mutant::CreatedNotDeclared) {
+    mutant!(CreatedNotDeclared => return Ok(None));
+    if used.inodes().next().is_none() {
         return Ok(None);
     }
     let Some(mut files) = read(cx, client)? else { return Ok(None) };

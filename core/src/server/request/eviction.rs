@@ -14,7 +14,7 @@ use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, OwnerKind, Pool, QuarantineKey, list,
 };
 use crate::format::{ClientId, CommitNo, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The progress of an eviction.
@@ -48,13 +48,13 @@ pub(in crate::server) fn evict(
     let Some((key, lent)) = next_loan(cx, client)? else { return Ok(Progress::Done) };
     let mut edits = cx.store.edits();
     edits.delete(key);
-    match &lent {
-        Some(lent) if is_active(Mutant::EvictionFreesLoans) => drop(edits.free(lent)),
-        Some(lent) if key.pool == Pool::Trim as u8 && is_active(Mutant::EvictionFreesTrim) => {
-            edits.free(lent);
-        }
-        Some(lent) => edits.insert(quarantine_key(client, state.parts), lent.as_bytes()),
-        None => {}
+    let lent = lent.as_ref();
+    mutant!(EvictionFreesLoans => let lent = lent.inspect(|&it| _ = edits.free(it)).and(None));
+    mutant!(EvictionFreesTrim if key.pool == Pool::Trim as u8 =>
+        let lent = lent.inspect(|&it| _ = edits.free(it)).and(None)
+    );
+    if let Some(lent) = lent {
+        edits.insert(quarantine_key(client, state.parts), lent.as_bytes());
     }
     cx.store.apply(&edits, cx.pins)?;
     state.commit = commit;
@@ -78,7 +78,8 @@ fn mark(
     record.state = ClientState::Evicted as u8;
     let mut edits = cx.store.edits();
     edits.replace(ClientKey::new(client, ClientPart::Client), record.as_bytes());
-    let closes = !record.has_journal() || is_active(Mutant::SeqClosedAtMark);
+    let closes = !record.has_journal();
+    mutant!(SeqClosedAtMark => let closes = true);
     if closes && seq != Seq(0) {
         edits.delete(open_seq(client, seq));
     }

@@ -18,7 +18,6 @@ use crate::format::wire::blocks::pack;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{ClientId, CommitNo};
 use crate::lsm::manifest::RunPlace;
-use crate::mutant::{Mutant, is_active};
 use crate::net::SessionId;
 use crate::server::clients::Clients;
 use heapless::Deque;
@@ -125,9 +124,6 @@ impl Forwarder<'_, '_> {
         client: ClientId,
         clients: &mut Clients<'_>,
     ) {
-        if is_active(Mutant::BlocksNotForwarded) {
-            return;
-        }
         let Forwarder { recent_runs: Some(recent_runs), root, cache } = *self else { return };
         let Some(member) = clients.members.find(client) else { return };
         let all = Forwarded { commit: root.commit, runs: recent_runs.count };

@@ -18,7 +18,7 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::CommitNo;
 use crate::format::extent::Extent;
 use crate::format::records::{FreedKey, LIST_MAX, OwnerKind, QuarantineKey, list};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::counters::Counters;
 use crate::store::Store;
 use crate::store::fenced::FencedLeaders;
@@ -222,7 +222,8 @@ pub(in crate::server) fn free_quarantined(
     }
     let extents = list(item.value).ok().filter(|_| {
         let round = key.owner.get();
-        round < own && (fenced.contains(round) || is_active(Mutant::QuarantineEndsByTime))
+        mutant!(QuarantineEndsByTime => return round < own);
+        round < own && fenced.contains(round)
     });
     let Some(extents) = extents else {
         *from = match key.part.get().checked_add(1) {

@@ -14,7 +14,6 @@ use super::table::{Slot, Work};
 use crate::block::Cache;
 use crate::format::wire::message::ManifestRoot;
 use crate::lsm::picker::UPPERS_MAX;
-use crate::mutant::{Mutant, is_active};
 use crate::server::commits::Commits;
 use crate::server::compaction::planner::Planner;
 use crate::server::locks::LockServices;
@@ -78,7 +77,7 @@ impl Handovers {
 
     /// Called when a commit has opened.
     pub(in crate::server) fn on_commit_opened(&self, now: Instant, store: &mut Store<'_>) {
-        if now < self.window_end && !is_active(Mutant::NodesScattered) {
+        if now < self.window_end {
             store.cache.space().prefer_adjacent();
         }
     }
@@ -90,7 +89,5 @@ fn hands_over(slot: &Slot<'_>, locks: &LockServices<'_>) -> bool {
 }
 
 fn may_delay_compaction(store: &Store<'_>, planner: &Planner<'_>) -> bool {
-    store.trees.level_runs[0] < UPPERS_MAX as u64
-        && !planner.is_tight
-        && !is_active(Mutant::CompactionCommitsAlone)
+    store.trees.level_runs[0] < UPPERS_MAX as u64 && !planner.is_tight
 }

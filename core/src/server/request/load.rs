@@ -9,7 +9,7 @@ use crate::format::records::{
 };
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::clients::members::{Eviction, Member, MemberState, Members, Retention};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -38,7 +38,8 @@ pub(in crate::server) fn load(
             Some(member) => {
                 // An earlier leader may have released its locks, so its files are retained at once.
                 let is_replayed = member.is_evicting() && !member.has_journal;
-                let files = match is_replayed && !is_active(Mutant::RetainedFilesNotLoaded) {
+                mutant!(RetainedFilesNotLoaded => let is_replayed = false);
+                let files = match is_replayed {
                     true => declaration::read(cx, member.client)?,
                     false => None,
                 };

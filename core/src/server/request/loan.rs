@@ -25,7 +25,7 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, CommitNo, Ino, RunId};
 use crate::lock::GROUP_KEYS;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::loans::EXTENTS_HIGH;
 use crate::store::reserves::{LONG_BLOCKS, long_floor, run_zone};
 use heapless::Vec;
@@ -147,9 +147,8 @@ fn exchange(
         loans.read(client, pool, trees, cache, cx.pins)?;
         for extent in request.returned.iter().filter(|extent| extent.pool == pool) {
             let extent = Extent::new(BlockNo(extent.start), extent.count.into());
-            if !is_active(Mutant::ReturnedStaysLent) {
-                loans.remove(extent)?;
-            }
+            loans.remove(extent)?;
+            mutant!(ReturnedStaysLent => loans.add(extent)?);
             if matches!(pool, Pool::Data | Pool::Runs) {
                 freed.push(extent).expect("bounded by the message");
             }

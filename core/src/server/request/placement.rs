@@ -13,7 +13,7 @@ use crate::error::Stop;
 use crate::format::extent::Extent;
 use crate::format::layout::FIRST_BLKNO;
 use crate::format::wire::message::LoanPurpose;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::reserves::{Floors, LONG_BLOCKS, RUN_BLOCKS_MIN, long_floor, run_zone};
 use crate::store::trees::Trees;
 
@@ -68,11 +68,11 @@ pub(super) fn place_run(
     let wanted = wanted.min(free.free_blocks().saturating_sub(floor));
     let piece_min = match purpose {
         LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
-        _ if is_active(Mutant::FragmentsUnused) => wanted.clamp(1, UNSTATED_PIECE_MIN),
         LoanPurpose::Prefetch | LoanPurpose::Grow | LoanPurpose::Convert | LoanPurpose::Delete => {
             RUN_BLOCKS_MIN
         }
     };
+    mutant!(FragmentsUnused => let piece_min = wanted.clamp(1, UNSTATED_PIECE_MIN));
     if wanted < piece_min {
         return Ok(None);
     }

@@ -39,7 +39,7 @@ use crate::format::records::{
 };
 use crate::format::run_faults::{RunFaults, nth_block};
 use crate::format::{BLOCK_BYTES, ClientId, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::clients::members::Member;
 use zerocopy::IntoBytes;
 
@@ -94,7 +94,8 @@ impl Replay {
     ) -> Result<Replayed, Halt> {
         let record = client_record(cx, member.client)?;
         let buffer = &mut buffer[..BLOCK_BYTES];
-        if self.at < ENTRY_BLOCKS && !is_active(Mutant::ReplaySkipped) {
+        mutant!(ReplaySkipped => self.at = ENTRY_BLOCKS);
+        if self.at < ENTRY_BLOCKS {
             return self.read(cx, member, &record, buffer);
         }
         if self.newest.is_none() {
@@ -104,10 +105,11 @@ impl Replay {
             return Ok(Replayed::Finished { is_complete });
         }
         let entry = JournalEntry::parse(buffer, &record.nonce).expect("it was parsed before");
-        if let Some(run) = entry.runs.get(usize::from(self.run))
+        let unverified = entry.runs.get(usize::from(self.run));
+        mutant!(ReplayUnverified => let unverified = None);
+        if let Some(run) = unverified
             // Recording refuses a run that is out of bounds.
             && run.entry.check(cx.volume_blocks).is_ok()
-            && !is_active(Mutant::ReplayUnverified)
         {
             return Ok(match self.verify(cx, &run.entry)? {
                 None => Replayed::Nothing,
@@ -198,7 +200,8 @@ impl Replay {
             return Ok(Replayed::Nothing);
         };
         let at = BlockRef::new(journal.start().plus(self.at), member.client.0);
-        let skips_errors = member.discards_journal || is_active(Mutant::ReadErrorEndsJournal);
+        let skips_errors = member.discards_journal;
+        mutant!(ReadErrorEndsJournal => let skips_errors = true);
         match cache.get(at, Magic::JournalEntry, cx.pins) {
             Ok(frame) => self.consider(&cache.block(frame).0, record, buffer),
             Err(Stop::Fail(Error::Corrupt { .. })) if self.tries_again() => {

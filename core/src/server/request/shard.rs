@@ -12,7 +12,7 @@ use crate::format::account::Shard;
 use crate::format::records::{ClientKey, ClientPart};
 use crate::format::super_block::CLIENTS_MAX;
 use crate::format::wire::ErrorCode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::clients::members::{Member, Members};
 use zerocopy::IntoBytes;
 
@@ -41,8 +41,8 @@ pub(in crate::server) fn assign(
 
 fn lowest_free(members: &[Member]) -> Option<Shard> {
     let mut taken = [0u64; CLIENTS_MAX as usize / 64 + 1];
-    let is_early = is_active(Mutant::ShardBeforeReplay);
-    for member in members.iter().filter(|member| !(is_early && member.has_journal)) {
+    for member in members {
+        mutant!(ShardBeforeReplay if member.has_journal => continue);
         if let Some(word) = taken.get_mut(usize::from(member.shard / 64)) {
             *word |= 1 << (member.shard % 64);
         }

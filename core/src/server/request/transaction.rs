@@ -23,7 +23,7 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, Seq};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::edits::Edits;
 use crate::store::loans::Loans;
 use heapless::Vec;
@@ -77,10 +77,12 @@ pub(in crate::server) fn transaction(
     let written = Written { runs, pool: Pool::Runs, used, freed };
     validate_changes(cx, client, &written)?;
     let seq_next = cx.store.trees.next_seq;
-    let order = if is_active(Mutant::RunsInClientsOrder) { request.seq } else { seq_next };
+    let order = seq_next;
+    mutant!(RunsInClientsOrder => let order = request.seq);
     // The client's changes since it built this transaction have higher numbers than this one. They
     // may be lower than `seq_next`, which the client does not know yet.
-    let floor = if is_active(Mutant::StableTooEarly) { seq_next } else { request.seq.next() };
+    let floor = request.seq.next();
+    mutant!(StableTooEarly => let floor = seq_next);
     let value = OpenSeq { floor: floor.0.into() };
     let done = TransactionDone {
         number: request.number,
@@ -90,10 +92,9 @@ pub(in crate::server) fn transaction(
         root: ManifestRoot::default(),
     };
     emit(&ServerAnswer::Transaction(done), &mut cx.scratch.answer);
-    if !is_active(Mutant::ReplayedTwice) {
-        stored.entries_void =
-            stored.entries_void.get().saturating_add(request.entries.into()).into();
-    }
+    let entries = u64::from(request.entries);
+    mutant!(ReplayedTwice => let entries = 0);
+    stored.entries_void = stored.entries_void.get().saturating_add(entries).into();
     stored.transaction = request.number.into();
     let mut edits = cx.store.edits();
     add_edits(client, &written, order, cx.scratch, &mut edits);
@@ -194,9 +195,7 @@ fn use_loans(
     volume_blocks: u64,
     loans: &mut [Loans; 4],
 ) -> Result<(), Halt> {
-    if is_active(Mutant::LoansNotShrunk) {
-        return Ok(());
-    }
+    mutant!(LoansNotShrunk => return Ok(()));
     for RunRecord { entry: run, .. } in written.runs {
         run.check(volume_blocks).map_err(|_| Halt::Refuse(ErrorCode::Invalid))?;
         loans[Pool::Runs as usize - 1].remove(run.extent())?;

@@ -23,7 +23,7 @@ use crate::format::extent::Extent;
 use crate::format::records::Pool;
 use crate::format::wire::message::{TRIM_EXTENTS_MAX, TrimLoan, TrimRequest};
 use crate::format::{BlockNo, ClientId};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::store::reserves::{LONG_BLOCKS, long_floor, run_zone};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -112,9 +112,6 @@ impl Trim<'_> {
         loans.write(self.client, Pool::Trim, &mut edits);
         cx.store.apply(&edits, cx.pins)?;
         self.state.held = Some(loans.count());
-        if is_active(Mutant::TrimMarksRegions) {
-            self.regions.mark(extent);
-        }
         Ok(Progress::More)
     }
 
@@ -155,9 +152,8 @@ impl Trim<'_> {
         let mut edits = cx.store.edits();
         edits.take(whole, part);
         loans.write(self.client, Pool::Trim, &mut edits);
-        if !is_active(Mutant::DiscardWithoutLoan) {
-            cx.store.apply(&edits, cx.pins)?;
-        }
+        mutant!(DiscardWithoutLoan => edits = cx.store.edits());
+        cx.store.apply(&edits, cx.pins)?;
         let at = self.state.extents * size_of::<Extent>();
         self.buffer[at..][..size_of::<Extent>()].copy_from_slice(part.as_bytes());
         (self.state.extents, self.state.held) = (self.state.extents + 1, Some(loans.count()));

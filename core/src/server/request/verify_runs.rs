@@ -14,7 +14,7 @@ use crate::error::{Error, Stop};
 use crate::format::ClientId;
 use crate::format::records::ManifestEntry;
 use crate::lsm::manifest::Run;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Whether all these runs are on the device. The caller has checked them against the volume's size.
 pub(super) fn are_on_device<'e>(
@@ -22,9 +22,7 @@ pub(super) fn are_on_device<'e>(
     writer: ClientId,
     entries: impl Iterator<Item = &'e ManifestEntry> + Clone,
 ) -> Result<bool, Stop> {
-    if is_active(Mutant::RunsNotVerified) {
-        return Ok(true);
-    }
+    mutant!(RunsNotVerified => return Ok(true));
     let (cache, pins) = (&mut cx.store.cache, &mut *cx.pins);
     let runs = entries.map(|entry| Run::new(0, 0, *entry).place());
     if let Some(recent) = &mut cx.recent_runs {

@@ -8,7 +8,7 @@ use crate::format::settings::{SWITCH_RESERVATIONS, SWITCH_RESERVED, Settings};
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{NodeId, Obstacle, Reason};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::{Slots, Voter};
 use crate::server::clients::members::{Member, MemberState};
 
@@ -27,8 +27,9 @@ pub(super) fn validate_change(old: &Settings, new: &Settings) -> Result<(), Erro
 
 /// The reason and the detail of an obstacle, if a node with this device and program is one.
 fn shortfall(proposed: &Settings, blocks: u64, features_known: u64) -> Option<(Reason, u64)> {
+    mutant!(GrowBeforeAllSee => let blocks = proposed.blocks);
     match proposed.features & !features_known {
-        0 if blocks >= proposed.blocks || is_active(Mutant::GrowBeforeAllSee) => None,
+        0 if blocks >= proposed.blocks => None,
         0 => Some((Reason::SMALL_DEVICE, blocks)),
         unknown => Some((Reason::TOO_OLD, unknown)),
     }

@@ -7,7 +7,7 @@
 //! * A listing sets `has_listed`, and the next new waiter makes the watch due. So a client hears of
 //!   every waiter that its last listing may lack, and one that never lists hears of none.
 
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::server::clients::Asked;
 
 /// The state of a client's watch in this term.
@@ -22,7 +22,7 @@ impl Watch {
     /// Keeps the client's request.
     pub(super) fn on_request(&mut self, asked: Asked) {
         self.request = Some(asked);
-        self.is_due &= !is_active(Mutant::WaiterNewsForgotten);
+        mutant!(WaiterNewsForgotten => self.is_due = false);
     }
 
     /// Records that the client has listed waiters.

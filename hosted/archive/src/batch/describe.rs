@@ -8,7 +8,7 @@
 use super::{LINK_BYTES, Line, Source};
 use crate::catalog::{Catalog, Entry};
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{self, Text};
 use crate::record::{ACCESS_ACL, Attributes, DEFAULT_ACL, MARKER, RESTORED, Record, bad_attribute};
 use crate::report::log;
@@ -63,7 +63,8 @@ impl Describer {
         let key = copy.as_ref().map(|copy| copy.id.key());
         let known = from.inventory.get(ino).filter(|known| known.copy == key);
         let is_distrusted = known.is_some_and(|known| !from.trusts(known));
-        let is_restoring = attributes.is_restoring && !Mutant::UnfinishedRestoreRetires.is_active();
+        let is_restoring = attributes.is_restoring;
+        mutant!(UnfinishedRestoreRetires => let is_restoring = false);
         let mut entry = Entry {
             ino,
             mode: stat.mode,

@@ -15,7 +15,7 @@
 
 use crate::catalog::{self, Catalog, Entry, Header};
 use crate::error::{Error, Result};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::names::{Hash, Serial, Text};
 use crate::record::{ACCESS_ACL, CAPABILITY};
 use crate::store::Store;
@@ -184,9 +184,7 @@ pub(crate) fn is_uncopied(entry: &Entry) -> bool {
 pub(crate) fn restrict(entry: &mut Entry) {
     let Some(copy) = entry.copy.as_ref().filter(|_| entry.outdated) else { return };
     (entry.size, entry.mtime) = (copy.size, copy.mtime);
-    if Mutant::OldContentGetsNewRights.is_active() {
-        return;
-    }
+    mutant!(OldContentGetsNewRights => return);
     (entry.uid, entry.gid) = entry.owner_of_copy().unwrap_or((0, 0));
     entry.mode &= copy.access.map_or(0o600, |old| old.mode & 0o700) | !0o7777;
     let rights = [ACCESS_ACL, CAPABILITY].map(str::as_bytes);

@@ -12,7 +12,7 @@
 use super::{blame, end_release, is_in_use, is_safe, may_release, releasable};
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
-use crate::mutant::Mutant;
+use crate::mutant::mutant;
 use crate::record::{Attributes, RELEASABLE, move_mark};
 use crate::volume::{BLOCK, Ino, Volume, ancestors};
 use outrider_api::owner::PIN;
@@ -31,7 +31,8 @@ const REVIEW_PAUSE_MS: u64 = 10_000;
 const COUNTED_MAX: usize = 100_000;
 
 fn has_pin(volume: &dyn Volume, ino: Ino) -> Result<bool> {
-    Ok(volume.xattr(ino, PIN.as_bytes())?.is_some() && !Mutant::PinIgnored.is_active())
+    mutant!(PinIgnored => return Ok(false));
+    Ok(volume.xattr(ino, PIN.as_bytes())?.is_some())
 }
 
 /// Whether a file with this owner has a pin, or a directory's pin covers it.
@@ -128,10 +129,8 @@ impl Review {
         self.due_ms = now_ms.saturating_add(REVIEW_PAUSE_MS);
         let entries = cx.volume.index(RELEASABLE, self.after.unwrap_or((PARKED, 0)))?;
         // The release reports why it may not.
-        let is_limited = is_pressed
-            && !entries.is_empty()
-            && may_release(cx) == Ok(true)
-            && !Mutant::PinsUnlimited.is_active();
+        let is_limited = is_pressed && !entries.is_empty() && may_release(cx) == Ok(true);
+        mutant!(PinsUnlimited => let is_limited = false);
         let limit = is_limited.then_some(cx.volume.space()?.percent(cx.policy.pin_limit));
         for entry in &entries {
             match unless_stale(self.review_file(cx, now_ms, *entry, limit)) {

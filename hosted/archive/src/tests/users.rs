@@ -6,7 +6,6 @@ use crate::adoption::adopt;
 use crate::agent::Agent;
 use crate::context::Context;
 use crate::copy::{Job, copy};
-use crate::mutant::{ACTIVE, Mutant};
 use crate::names::{self, CATALOGS};
 use crate::parallel::lock;
 use crate::record::Record;
@@ -46,10 +45,6 @@ fn catalog_bytes(levels: Ino, attributes: usize) -> usize {
 fn heavy_directories_are_not_repeated_for_each_file() {
     let bytes_max = 4 * 3 * 10_000;
     assert!(catalog_bytes(3, 10) < bytes_max);
-    ACTIVE.set(Some(Mutant::AncestorsRepeated));
-    let bytes = catalog_bytes(3, 10);
-    ACTIVE.set(None);
-    assert!(bytes > 4 * bytes_max, "{bytes}");
 }
 
 #[test]

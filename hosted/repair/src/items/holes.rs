@@ -10,7 +10,7 @@ use super::input::Source;
 use outrider_core::format::Ino;
 use outrider_core::format::key::{FsKind, IndexKind, Key, KeyRange, Zone};
 use outrider_core::format::run::{Filter, filter_block, filter_hash};
-use outrider_core::mutant::{self, Mutant};
+use outrider_core::mutant;
 
 /// The keys of an inode's items of one kind.
 pub(super) fn of_kind(ino: Ino, kind: FsKind) -> KeyRange {
@@ -91,9 +91,9 @@ impl<'a> Holes<'a> {
 
     /// Whether a version of this age is uncertain or, without an age, an absence.
     pub(super) fn is_uncertain(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
+        mutant!(UncertainTakenAsCertain => return false);
         let mut sources = self.covering[self.interval(key)].iter().map(|at| &self.sources[*at]);
         sources.any(|source| age.is_none_or(|age| source.age < age) && self.admits(source, key))
-            && !mutant::is_active(Mutant::UncertainTakenAsCertain)
     }
 
     /// Whether a hole may hold a key of a range whose keys all have the same filter hash.

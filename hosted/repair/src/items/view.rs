@@ -13,7 +13,7 @@ use crate::merge::{Chains, Merge};
 use outrider_core::format::Block;
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::run::{Items, Value};
-use outrider_core::mutant::{self, Mutant};
+use outrider_core::mutant;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::rc::Rc;
 
@@ -173,9 +173,11 @@ impl<'a> View<'a> {
     /// Gives an item this value, or deletes it. Returns whether that takes a correction.
     pub(super) fn set(&mut self, key: Key, value: Option<&[u8]>) -> Result<bool, Error> {
         let old = self.uncorrected(key)?;
-        let is_left_out =
-            value.is_none() && !old.is_certain && mutant::is_active(Mutant::UncertainNotCovered);
-        if old.bytes() == value || is_left_out {
+        let is_unchanged = old.bytes() == value;
+        mutant!(UncertainNotCovered if value.is_none() && !old.is_certain =>
+            let is_unchanged = true
+        );
+        if is_unchanged {
             self.corrections.remove(&key);
             return Ok(false);
         }

@@ -19,7 +19,7 @@ use outrider_core::client::acl::Acl;
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Inode, XattrHead};
 use outrider_core::format::key::{FsKind, Key, NameSecret, name_hash};
-use outrider_core::mutant::{self, Mutant};
+use outrider_core::mutant;
 
 const ACCESS_ACL: &[u8] = b"system.posix_acl_access";
 const DEFAULT_ACL: &[u8] = b"system.posix_acl_default";
@@ -163,8 +163,8 @@ pub(super) fn decide(work: &mut Work<'_>) -> Result<(), Error> {
         }
         attributes.end(ino, &inode, &work.view.holes, &work.secret);
         let case = work.case(ino)?;
-        let is_restricted = (attributes.is_restriction_lost || attributes.has_other_mode(&inode))
-            && !mutant::is_active(Mutant::PermissionsOutliveAcl);
+        let is_restricted = attributes.is_restriction_lost || attributes.has_other_mode(&inode);
+        mutant!(PermissionsOutliveAcl => let is_restricted = false);
         let mut revoked = Vec::new();
         if (case.is_private || is_restricted)
             && let Some((keys, _)) = attributes.acl.take()

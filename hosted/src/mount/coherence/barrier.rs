@@ -26,7 +26,7 @@ use outrider_core::format::Ino;
 use outrider_core::lock::client::epochs::Epoch;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
 use outrider_core::lock::{LockName, Scope};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -170,7 +170,8 @@ impl Barrier {
         let inode = last.sent.inode.filter(|_| !last.entry_locks.contains(&lock.widened()));
         let discarded = inode.filter(|inode| {
             let is_current = self.is_current(inode.ino, inode.grant);
-            inode.is_discardable && (is_current || is_active(Mutant::OnlyReplyDiscarded))
+            mutant!(OnlyReplyDiscarded => let is_current = true);
+            inode.is_discardable && is_current
         });
         let Some(SentInode { ino, .. }) = discarded else { return true };
         invalidate.push(ino);

@@ -11,7 +11,7 @@
 use crate::fuse::Buffer;
 use outrider_core::client::op::{Request, RequestId};
 use outrider_core::format::Ino;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -26,7 +26,8 @@ pub(super) struct LateDrops {
 impl LateDrops {
     /// Records a drop that its lock no longer waits for, unless it is done.
     pub(super) fn add(&mut self, dir: Ino, is_done: &Arc<AtomicBool>) {
-        if !is_done.load(Ordering::SeqCst) && !is_active(Mutant::LateListingDropIgnored) {
+        mutant!(LateListingDropIgnored => return);
+        if !is_done.load(Ordering::SeqCst) {
             self.drops.push((dir, Arc::clone(is_done)));
         }
     }

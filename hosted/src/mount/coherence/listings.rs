@@ -39,7 +39,7 @@ use crate::mount::continuity::{CrashState, Record};
 use outrider_core::client::op::{EntryReader, Handle, Op, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;
@@ -158,13 +158,15 @@ impl Dir {
 
     /// Whether an open may begin a new listing.
     fn may_begin(&self) -> bool {
-        !self.is_busy() || is_active(Mutant::AnyHandleCompletes)
+        mutant!(AnyHandleCompletes => return true);
+        !self.is_busy()
     }
 
     /// The pages may no longer be current. Returns whether an open handle could list them.
     fn outdate(&mut self) -> bool {
         (self.filler, self.kept) = (None, None);
-        self.was_complete && !self.handles.is_empty() && !is_active(Mutant::OpenListingKept)
+        mutant!(OpenListingKept => return false);
+        self.was_complete && !self.handles.is_empty()
     }
 }
 
@@ -231,8 +233,9 @@ impl Listings {
 
     /// Whether the handle may have listed from the start without a request.
     pub(super) fn may_have_rewound(&self, ino: Ino, handle: Handle) -> bool {
+        mutant!(CachedRewindIgnored => return false);
         let open = self.dirs.get(&ino).and_then(|dir| dir.handles.get(&handle));
-        open.is_some_and(|open| open.is_behind) && !is_active(Mutant::CachedRewindIgnored)
+        open.is_some_and(|open| open.is_behind)
     }
 
     /// Whether to drop the pages before this open, so that it can begin a listing. If so,
@@ -242,10 +245,12 @@ impl Listings {
         if dir.pages != Pages::Possible || !dir.may_begin() || dir.is_useful(now, &self.opens) {
             return false;
         }
-        let drops = !is_active(Mutant::ClosedListingKept);
-        dir.pages = if drops { Pages::Dropping(open) } else { Pages::Dropped };
-        (dir.kept, dir.opened_at) = (None, now);
-        drops
+        (dir.pages, dir.kept, dir.opened_at) = (Pages::Dropping(open), None, now);
+        mutant!(ClosedListingKept => {
+            dir.pages = Pages::Dropped;
+            return false;
+        });
+        true
     }
 
     /// Records that the pages have been dropped for this open.
@@ -306,7 +311,9 @@ impl Listings {
         dir.handles.entry(handle).and_modify(|open| open.is_behind = false);
         let filler = dir.filler.as_mut().filter(|filler| filler.handle == handle);
         if entries.is_empty() {
-            if filler.is_some_and(|it| it.has_begun) || is_active(Mutant::AnyHandleCompletes) {
+            let completes = filler.is_some_and(|it| it.has_begun);
+            mutant!(AnyHandleCompletes => let completes = true);
+            if completes {
                 let is_bare = dir.kept.as_ref().is_some_and(|kept| kept.is_bare);
                 dir.bare_listings = if is_bare { dir.bare_listings.saturating_add(1) } else { 0 };
                 (dir.filler, dir.was_complete) = (None, true);
@@ -360,10 +367,9 @@ impl Listings {
 
     /// The lock is being released. Returns the directories whose pages must be dropped first.
     pub(super) fn release(&mut self, lock: &LockName) -> Vec<Ino> {
+        mutant!(ListingOutlivesLock => return Vec::new());
         match lock.scope() {
-            Scope::Group(first) if !is_active(Mutant::ListingOutlivesLock) => {
-                self.outdate(first..=Ino(first.0 | (GROUP_KEYS - 1)))
-            }
+            Scope::Group(first) => self.outdate(first..=Ino(first.0 | (GROUP_KEYS - 1))),
             _ => Vec::new(),
         }
     }

@@ -28,7 +28,7 @@ use outrider_core::client::op::{Attr, EntryReader, Op, OpError, Reply, ReplyTtl}
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::io;
@@ -123,9 +123,7 @@ impl Metadata {
                 state.barrier.on_rename(one, other);
                 state.barrier.on_rename(other, one);
             }
-            (_, Op::Getxattr { ino, name })
-                if AclKind::of(name.name()).is_some() && !is_active(Mutant::AclNotRecorded) =>
-            {
+            (_, Op::Getxattr { ino, name }) if AclKind::of(name.name()).is_some() => {
                 state.records.add_acl(*ino, thread);
             }
             (_, _) => {}
@@ -145,9 +143,10 @@ impl Metadata {
         (thread, subject): (u32, &Subject),
         ttl: &ReplyTtl,
     ) -> Vec<Call> {
+        mutant!(ReplyOvertakesResize => return Vec::new());
         let Subject::Getattr(ino) = *subject else { return Vec::new() };
         let state = locked(&self.0);
-        if state.barrier.is_current(ino, ttl.grant) || is_active(Mutant::ReplyOvertakesResize) {
+        if state.barrier.is_current(ino, ttl.grant) {
             return Vec::new();
         }
         state.resizes.of(now, ino, thread).collect()
@@ -248,10 +247,8 @@ impl Metadata {
             state.last_invalidation = invalidation.number.max(state.last_invalidation);
             (state.records.take(kernel.now(), &invalidation), state.barrier.under(&invalidation))
         };
-        if !is_active(Mutant::BarrierSkipped) {
-            self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform)
-                .await;
-        }
+        mutant!(BarrierSkipped => let awaited = Vec::new());
+        self.await_replies(kernel, &invalidation.name, awaited, &mut taken.inodes, perform).await;
         if !taken.entries.is_empty() {
             perform(Action::RepliesApplied(invalidation));
         }
@@ -376,10 +373,8 @@ impl State {
             self.records.sweep(now);
             self.barrier.sweep(now);
         }
-        let mut ttl = match is_active(Mutant::LateReplyKeepsTtl) {
-            true => to.ttl,
-            false => to.ttl.delivered_at(self.last_invalidation),
-        };
+        let mut ttl = to.ttl.delivered_at(self.last_invalidation);
+        mutant!(LateReplyKeepsTtl => ttl = to.ttl);
         let mut sent = Sent::default();
         let attr = match (subject, to.result) {
             (Subject::Listing(dir), Ok(Reply::Bytes)) => {
@@ -443,12 +438,14 @@ impl State {
 
 async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> io::Result<()> {
     let mut result = Ok(());
-    for (dir, name) in entries.iter().filter(|_| !is_active(Mutant::EntriesNotExpired)) {
+    for (dir, name) in &entries {
+        mutant!(EntriesNotExpired => continue);
         result = result.and(kernel.expire_entry(*dir, name).await.map(drop));
     }
     inodes.sort_unstable();
     inodes.dedup();
-    for ino in inodes.into_iter().filter(|_| !is_active(Mutant::AttributesNotInvalidated)) {
+    for ino in inodes {
+        mutant!(AttributesNotInvalidated => continue);
         result = result.and(kernel.invalidate_attributes(ino).map(drop));
     }
     result

@@ -29,7 +29,7 @@ use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, Writ
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -371,7 +371,10 @@ impl Pages {
         let mut attempt = Attempt { ino, may_be_dirty, ranges: vec![range.clone()] };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
         let waits = |entry: &&Entry| match entry.act {
-            Act::AwaitsLock { .. } => !is_active(Mutant::InvalidationAwaitsBlockedRead),
+            Act::AwaitsLock { .. } => {
+                mutant!(InvalidationAwaitsBlockedRead => return false);
+                true
+            }
             // Without a lease no read completes.
             Act::Reads => !*awaits_reads,
             Act::Writes => false,
@@ -478,7 +481,8 @@ impl Pages {
             let Entry { id, act, range, held, .. } = &mut queue[at];
             let then = held.take().map(|request| Action::Submit(*id, *request));
             let conflicts = *act == Act::Writes && self.cached.has(ino);
-            if conflicts && !is_active(Mutant::WriteKeepsPages) {
+            mutant!(WriteKeepsPages => let conflicts = false);
+            if conflicts {
                 next.push(self.begin(vec![ino], range.clone(), then));
             } else {
                 next.extend(then);

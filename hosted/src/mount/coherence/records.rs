@@ -11,7 +11,7 @@ use crate::mount::continuity::Record;
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::{Invalidation, REPLY_DELAY_MAX};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -139,6 +139,7 @@ impl Records {
 
     /// A thread has requested an ACL. The kernel also caches that there is none.
     pub(super) fn add_acl(&mut self, ino: Ino, thread: u32) {
+        mutant!(AclNotRecorded => return);
         let acls = self.acls.entry(LockName::inode(ino)).or_default();
         let bits = acls.words.entry(ino.0 / WORD).or_default();
         if *bits & bit(ino) == 0 {
@@ -176,7 +177,8 @@ impl Records {
 
     /// A rename may move an entry here, with its TTL if it `is_cached`.
     pub(super) fn begin_rename(&mut self, to: &EntryKey, is_cached: bool) {
-        if is_cached && !is_active(Mutant::RenameTargetNotRecorded) {
+        mutant!(RenameTargetNotRecorded => let is_cached = false);
+        if is_cached {
             self.insert_entry(to.clone(), Expiry::AfterRename);
         }
         *self.renaming.entry(to.clone()).or_default() += 1;

@@ -34,7 +34,7 @@ use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use routing::{Clearance, Held, Opening};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -247,10 +247,10 @@ impl<'m> Rejoin<'m> {
     /// The next task for the platform. Poll it after the answers.
     pub fn poll_task(&mut self, mount: &Mount<'m>) -> Option<Task> {
         if self.phase == Phase::Draining && mount.requests() == 0 {
-            if is_active(Mutant::RejoinKeepsCaches) {
+            mutant!(RejoinKeepsCaches => {
                 self.phase = Phase::Invalidated;
                 return None;
-            }
+            });
             self.phase = Phase::Invalidating;
             let (held, number) = (self.held.keys().copied().collect(), mount.invalidations() + 1);
             return Some(Task::InvalidateAll { held, number });

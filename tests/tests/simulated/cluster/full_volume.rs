@@ -468,11 +468,6 @@ fn full_volume_mutants_are_caught() {
         println!("{mutant:?}: {found:?}");
         missed.extend(found.is_none().then_some(mutant));
     }
-    // In most runs idle compaction hides this one. These seeds fill the volume with names.
-    activate(Some(Mutant::GarbageKept));
-    let is_caught =
-        |seed| full::SCENARIO.run(&mut (full::SCENARIO.world)(seed)).violation.is_some();
-    missed.extend((!(6..60).step_by(5).any(is_caught)).then_some(Mutant::GarbageKept));
     activate(Some(Mutant::StatfsOmitsOwnChanges));
     let error = statfs_error();
     activate(None);

@@ -26,20 +26,9 @@ fn cached_listings_are_never_stale() {
     SCENARIO.assert_passes(trials(6));
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
 #[test]
-fn listing_mutants_caught() {
-    use outrider_core::mutant::Mutant;
-    let mutants = [
-        Mutant::ListingNotInvalidated,
-        Mutant::ListingOutlivesLock,
-        Mutant::OpenListingKept,
-        Mutant::ClosedListingKept,
-        Mutant::AnyHandleCompletes,
-        Mutant::CachedRewindIgnored,
-    ];
-    assert_eq!(SCENARIO.missed(&mutants, 200), []);
+fn caches_stay_coherent_under_faults() {
+    outrider_tests::scenario::coherence::UNDER_FAULTS.assert_passes(trials(4));
 }
 
 fn call(on: &MountHandle, op: &Op) -> OpOutput {

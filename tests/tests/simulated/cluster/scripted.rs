@@ -1,9 +1,8 @@
-//! Every scripted scenario passes on unmodified code and, with
-//! `RUSTFLAGS="--cfg outrider_mutants"`, catches its mutants.
+//! Every scripted scenario passes on unmodified code.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::mutant::Mutant;
-use outrider_tests::scenario::mutation_matrix::{Detector, detectors};
+use outrider_tests::scenario::mutation_matrix::{Detector, detector};
 use outrider_tests::scenario::scripted;
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,29 +40,13 @@ fn mutation_matrix_names_existing_tests() {
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src"), &mut core);
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"), &mut here);
     for mutant in Mutant::ALL {
-        let (text, test) = match detectors(*mutant).test {
+        let (text, test) = match detector(*mutant) {
             Detector::Core(test) => (&core, test),
             Detector::Test(test) => (&here, test),
-            Detector::Script(_) => continue,
+            Detector::Script(_) | Detector::Seed(..) => continue,
         };
         assert!(text.contains(&format!("#[test]\nfn {test}()")), "{mutant:?}: {test}");
     }
-}
-
-#[cfg(outrider_mutants)]
-#[test]
-fn mutants_of_scripts_are_caught() {
-    let mut missed = Vec::new();
-    for mutant in Mutant::ALL {
-        let Detector::Script(script) = detectors(*mutant).test else { continue };
-        outrider_core::mutant::activate(Some(*mutant));
-        let result = std::panic::catch_unwind(script.run);
-        outrider_core::mutant::activate(None);
-        if matches!(result, Ok(Ok(()))) {
-            missed.push((mutant, script.name));
-        }
-    }
-    assert!(missed.is_empty(), "{missed:?}");
 }
 
 /// The random deaths leave writes in flight, and their checker sees another mount's write to the

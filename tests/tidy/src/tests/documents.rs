@@ -26,9 +26,9 @@ fn read(document: &str) -> String {
 }
 
 /// A source file's path and text.
-struct Source {
-    path: String,
-    text: String,
+pub(super) struct Source {
+    pub(super) path: String,
+    pub(super) text: String,
 }
 
 impl Source {
@@ -49,7 +49,7 @@ impl Source {
 }
 
 /// All sources of the workspace.
-fn sources() -> Vec<Source> {
+pub(super) fn sources() -> Vec<Source> {
     let mut found = Vec::new();
     for part in ["core", "hal", "hosted", "unikernel", "tests", "xtask"] {
         collect(&root().join(part), &mut found);

@@ -3,7 +3,6 @@
 use super::{CompactLimits, Items, Rig, SPACE, Vec, key, std, volume};
 use crate::btree::rig::carve;
 use crate::client::compact::Compactor;
-use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 
@@ -70,17 +69,4 @@ fn compaction_reads_each_block_once_and_transfers_many_at_a_time() {
     assert_eq!(reads.blocks, inputs);
     assert!(reads.transfers * 10 <= reads.blocks, "{reads:?}");
     assert!(writes.transfers * 10 <= writes.blocks, "{writes:?}");
-}
-
-#[test]
-fn needless_transfers_of_a_compaction_are_caught() {
-    for mutant in
-        [Mutant::MergeWithoutReadahead, Mutant::MergedBlocksKept, Mutant::MergeWritesSingly]
-    {
-        activate(Some(mutant));
-        let result =
-            std::panic::catch_unwind(compaction_reads_each_block_once_and_transfers_many_at_a_time);
-        activate(None);
-        assert!(result.is_err(), "{mutant:?}");
-    }
 }

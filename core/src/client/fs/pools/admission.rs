@@ -9,7 +9,7 @@
 
 use super::need::{Need, Since};
 use crate::format::wire::message::LoanPurpose;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// Loans after which a change that still does not fit is refused: the free extents are too short.
 const LOANS_MAX: u8 = 4;
@@ -72,7 +72,8 @@ impl Admission {
     /// Whether changes of this effect may use the pool.
     #[must_use]
     pub fn admits(&self, effect: Effect) -> bool {
-        effect >= self.serves || is_active(Mutant::ReserveServesGrowth)
+        mutant!(ReserveServesGrowth => return true);
+        effect >= self.serves
     }
 
     /// Registers a change that needs a loan. Returns whether it fails for lack of space.

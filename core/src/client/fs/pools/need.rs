@@ -7,7 +7,7 @@
 //! * Tasks that hold a partial allocation (`holders`) fail first. They free their blocks, which may
 //!   be enough for the others.
 
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// One of the two classes of waiters.
 #[derive(Debug, Clone, Copy, Default)]
@@ -44,7 +44,8 @@ impl Need {
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
         let came = *since.get_or_insert(self.requests);
         let of = if holds { &mut self.holders } else { &mut self.others };
-        if of.refused > came || (is_active(Mutant::RefusalRemembered) && of.refused > 0) {
+        mutant!(RefusalRemembered => let came = 0);
+        if of.refused > came {
             *since = None;
             return true;
         }
@@ -87,7 +88,7 @@ impl Need {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mutant::activate;
+    use crate::mutant::{Mutant, activate};
 
     /// Whether a task that arrives after a refusal is wrongly failed, or gets no new request.
     fn late_waiter_fails() -> bool {

@@ -26,7 +26,7 @@ use crate::format::account::{Account, Shard};
 use crate::format::counter::Figure;
 use crate::format::quota::{Limits, Usage};
 use crate::format::{CommitNo, Ino};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use outrider_hal::Instant;
 use views::Reading;
@@ -143,8 +143,8 @@ impl Entry {
     }
 
     fn held(&self, resource: Resource) -> u64 {
-        let counts = resource == Resource::Blocks && !is_active(Mutant::AdmittedForgotten);
-        if counts { self.held } else { 0 }
+        mutant!(AdmittedForgotten => return 0);
+        if resource == Resource::Blocks { self.held } else { 0 }
     }
 
     /// What is left below the limit, if there is one.
@@ -155,7 +155,8 @@ impl Entry {
 
     /// The allowance and what is left of it, if there is a limit.
     pub(super) fn allowance(&self, resource: Resource) -> Option<(u64, u64)> {
-        let limit = self.limit(resource).filter(|_| !is_active(Mutant::AllowanceIgnored))?;
+        mutant!(AllowanceIgnored => return None);
+        let limit = self.limit(resource)?;
         let whole = (limit / ALLOWANCE_PART).max(1);
         Some((whole, whole.saturating_sub(self.grown[resource as usize] + self.held(resource))))
     }
@@ -420,8 +421,8 @@ impl<'m> Accounts<'m> {
     /// The least recently used entry that can be evicted. Without one, a transaction becomes due.
     fn victim(&mut self) -> Option<usize> {
         let is_idle = |entry: &Entry| {
-            let is_clean =
-                entry.changed <= self.committed || is_active(Mutant::AccountEvictedDirty);
+            let is_clean = entry.changed <= self.committed;
+            mutant!(AccountEvictedDirty => let is_clean = true);
             let is_read = entry.is_wanted || entry.refresh.is_some();
             is_clean && !is_read && entry.held == 0 && entry.used < self.uses
         };
@@ -458,7 +459,8 @@ impl<'m> Accounts<'m> {
     pub(super) fn refresh(&mut self, account: impl Into<Figure>) {
         let entry = self.entry_mut(account);
         if entry.refresh.is_none() && entry.grown != [0; 2] {
-            let edits = if is_active(Mutant::ViewBeforeCommit) { 0 } else { entry.changed };
+            let edits = entry.changed;
+            mutant!(ViewBeforeCommit => let edits = 0);
             (entry.refresh, entry.grown_since_refresh) = (Some(edits), [0; 2]);
             self.commit(edits);
             self.search_from.get_or_insert(0);

@@ -15,7 +15,7 @@ use crate::client::op::OpError;
 use crate::format::counter::Figure;
 use crate::format::item::Inode;
 use crate::format::quota::{Usage, accounts};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use heapless::Vec;
 
 /// The accounts of one inode before and after a change, or those of two inodes.
@@ -70,7 +70,9 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Notes that an inode is deleted or replaced.
     pub(in crate::client::fs) fn credit(&mut self, old: &Inode) {
-        if old.counted || (is_active(Mutant::UncountedCredited) && self.fs.accounts.is_enabled()) {
+        let is_counted = old.counted;
+        mutant!(UncountedCredited if self.fs.accounts.is_enabled() => let is_counted = true);
+        if is_counted {
             self.fs.changes.charges.add(old, Usage::ZERO.minus(Usage::of(old)));
         }
     }
@@ -90,8 +92,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let shard = table.shard().ok_or(Wait::Account)?;
         for (figure, change) in charges {
             let (key, own) = (figure.key(shard), table.entry(figure).own);
-            // The mutant leaves each change to the next write of the counter.
-            match if is_active(Mutant::ChargedApart) { own } else { own.plus(change) } {
+            mutant!(ChargedApart => let change = Usage::ZERO);
+            match own.plus(change) {
                 Usage::ZERO => changes.delete_blind(key),
                 counter => changes.put_blind(key, &figure.emit(counter)),
             }

@@ -23,7 +23,7 @@ use crate::format::key::FileBlock;
 use crate::format::quota::{Owners, accounts};
 use crate::format::{CommitNo, Ino};
 use crate::lock::Mode;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 /// The progress of a task's recheck.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -77,16 +77,17 @@ impl<'m> Fs<'m> {
             Op::Write { at: WriteAt::Mapped(_), .. }
                 | Op::Setattr { set: SetAttr { size: Some(_), .. }, .. }
         );
-        let announces = has_leader
-            && (!delays_pages || is_active(Mutant::WriteBackAnnounces))
-            && (task.can_restart(op) || is_active(Mutant::BegunTaskAnnounces));
+        mutant!(WriteBackAnnounces => let delays_pages = false);
+        let announces = has_leader && !delays_pages && task.can_restart(op);
+        mutant!(BegunTaskAnnounces => let announces = has_leader && !delays_pages);
         if !announces {
             let ticket = self.accounts.rechecks.ask();
             self.accounts.recheck_after_deletions = ticket;
             task.quota.recheck = Recheck::Asked(ticket);
             return false;
         }
-        let restarts = task.can_restart(op) && !is_active(Mutant::RecheckKeepsLocks);
+        let restarts = task.can_restart(op);
+        mutant!(RecheckKeepsLocks => let restarts = false);
         if restarts {
             self.end_task(cx, task);
             let released = core::mem::take(&mut task.released);

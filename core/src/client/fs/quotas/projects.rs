@@ -27,7 +27,7 @@ use crate::format::item::{FileKind, Inode};
 use crate::format::key::{ItemKey, Key};
 use crate::format::quota::{Limits, Owners};
 use crate::lock::{GROUP_KEYS, LockName, Mode};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 /// Whether a rename from the directory `source` to `target` takes an inode to another project.
@@ -89,9 +89,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             _ if !crosses(inode, source, target) => Ok(()),
             false => self.may_cross(&[inode.project, target.project]),
             true if inode.project == source.project => Err(OpError::CrossDevice.into()),
-            true if is_active(Mutant::ProjectMovesIntoLimit) => Ok(()),
-            true if self.is_independent(inode.project)? => Ok(()),
-            true => self.may_cross(&[target.project]),
+            true => {
+                mutant!(ProjectMovesIntoLimit => return Ok(()));
+                match self.is_independent(inode.project)? {
+                    true => Ok(()),
+                    false => self.may_cross(&[target.project]),
+                }
+            }
         }
     }
 
@@ -189,7 +193,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             generation.map_or(Ok(()), |new| self.check_generation(new))?;
             self.apply_quota_items()?;
             self.fs.accounts.note_limits_changed();
-            if generation.is_some() && !is_active(Mutant::LimitsUnlockedEarly) {
+            mutant!(LimitsUnlockedEarly => let generation = None);
+            if generation.is_some() {
                 self.cx.locks.mark_dirty(&LockName::LIMITS, self.cx.seq);
             }
             self.fs.release_locks(self.cx, self.task);

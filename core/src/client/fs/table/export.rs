@@ -9,7 +9,7 @@ use super::{NONE, Opened, Table};
 use crate::client::fs::Fs;
 use crate::format::Ino;
 use crate::format::export::{ImportError, Record, Sink};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 
 impl Fs<'_> {
     /// Exports the tables. No task is in progress.
@@ -110,10 +110,11 @@ impl Table<'_> {
             return Err(ImportError::Full);
         }
         let slot = self.slot(ino).map_err(|_| ImportError::Full)?;
-        let opens = u32::from(!is_active(Mutant::ReloadForgetsOpenInodes));
         let is_first = slot.opens == 0;
-        slot.opens += opens;
-        self.open_inodes += u32::from(is_first) * opens;
+        slot.opens += 1;
+        mutant!(ReloadForgetsOpenInodes => slot.opens -= 1);
+        mutant!(ReloadForgetsOpenInodes => let is_first = false);
+        self.open_inodes += u32::from(is_first);
         for free in self.handles.len()..id {
             let next = core::mem::replace(&mut self.handle_free, free as u32);
             self.handles.grow_to(free + 1, || Opened { next, ..Opened::default() });

@@ -16,7 +16,7 @@ use crate::client::mount::conditions::Conditions;
 use crate::client::mount::engine::Engine;
 use crate::client::mount::link::Link;
 use crate::client::mount::slots::Park;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::{Completion, Instant};
@@ -59,7 +59,8 @@ impl Syncs {
 
     /// Enables idle sync.
     pub(crate) fn enable_when_idle(&mut self) {
-        self.when_idle = !is_active(Mutant::IdleNotSynced);
+        mutant!(IdleNotSynced => return);
+        self.when_idle = true;
     }
 
     /// Takes over the setting of an earlier mount.
@@ -111,9 +112,8 @@ impl Syncs {
         engine: &Engine<'_>,
         link: &Link<'_>,
     ) -> Option<Instant> {
-        let is_stranded = mount.lifecycle == Lifecycle::Leaving
-            && !link.is_up()
-            && !is_active(Mutant::UnmountNotLogged);
+        let is_stranded = mount.lifecycle == Lifecycle::Leaving && !link.is_up();
+        mutant!(UnmountNotLogged => let is_stranded = false);
         let edits = engine.items.edits();
         let is_needed = self.wanted < edits && !engine.is_synced(edits);
         ((self.when_idle || is_stranded) && is_needed).then(|| self.edited_at.plus(IDLE_DELAY))
@@ -150,8 +150,8 @@ impl Syncs {
         self.count = engine.slots.waiting(is_sync);
         self.until = now.plus((now.since(self.began) / 2).min(GATHER_MAX));
         engine.slots.wake(is_sync);
-        if is_active(Mutant::LoggedFreesLock) {
+        mutant!(LoggedFreesLock => {
             engine.locks.on_durable(now, engine.transactions.seq().unwrap_or_default());
-        }
+        });
     }
 }

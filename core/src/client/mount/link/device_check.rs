@@ -31,7 +31,7 @@ use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{Incarnation, Slot, parse};
 use crate::format::super_block::is_super_of;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::quorum::Leader;
 use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
@@ -237,7 +237,7 @@ impl<'m> Link<'m> {
             self.device_check.due = self.device_check.due.min(now);
         }
         let is_unseen = self.device_check.proven_at().plus(lease) <= now;
-        let is_unseen = is_unseen && !is_active(Mutant::MountWithoutDeviceCheck);
+        mutant!(MountWithoutDeviceCheck => let is_unseen = false);
         if is_operating && self.is_up() && is_unseen {
             self.leader.session.disconnect();
         }
@@ -253,8 +253,10 @@ impl<'m> Link<'m> {
         mount: Conditions,
         engine: &mut Engine<'_>,
     ) -> bool {
-        match self.device_check.handle_completion(done, !mount.is_read_only) {
-            _ if mount.has_ended() || is_active(Mutant::MountWithoutDeviceCheck) => {}
+        let finding = self.device_check.handle_completion(done, !mount.is_read_only);
+        mutant!(MountWithoutDeviceCheck => let finding = Finding::Nothing);
+        match finding {
+            _ if mount.has_ended() => {}
             Finding::Nothing => {}
             Finding::Written => self.extend_lease(now, engine),
             Finding::Replaced => return true,

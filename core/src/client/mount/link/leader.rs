@@ -45,7 +45,7 @@ use crate::format::layout::QUORUM_BLKNO;
 use crate::format::quorum::Slot;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::{RANDOM_BYTES, Role};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::net::{
     ClientSession, ClientSessionConfig, ClientSessionLimits, Cluster, ClusterKey, End,
 };
@@ -337,8 +337,8 @@ impl<'m> LeaderLink<'m> {
     /// The leader, if it is seen to write and has done so since it was last tried.
     fn next_leader(&self) -> Option<Leader> {
         let leader = self.watcher.leader().filter(|leader| self.tried != Some(*leader))?;
-        let is_seen = self.watcher.has_written(&leader) || is_active(Mutant::LeaderNotSeen);
-        is_seen.then_some(leader)
+        mutant!(LeaderNotSeen => return Some(leader));
+        self.watcher.has_written(&leader).then_some(leader)
     }
 
     /// The address of a server that is proven to lead this volume on another device, if no

@@ -15,7 +15,7 @@ use crate::client::mount::Violation;
 use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Park, Slots};
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use outrider_hal::Instant;
 
@@ -147,11 +147,8 @@ impl Link<'_> {
     /// Extends the lease as far as the last renewal and the device check allow.
     pub(crate) fn extend_lease(&mut self, now: Instant, engine: &mut Engine<'_>) {
         let lease = &mut self.lease;
-        let from = if is_active(Mutant::MountWithoutDeviceCheck) {
-            lease.renewed_at
-        } else {
-            lease.renewed_at.min(self.device_check.proven_at())
-        };
+        let from = lease.renewed_at.min(self.device_check.proven_at());
+        mutant!(MountWithoutDeviceCheck => let from = lease.renewed_at);
         let until = from.plus(engine.config.timing.lease);
         lease.until = lease.until.max(until);
         engine.locks.handle_lease(now, until);

@@ -17,7 +17,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, WriteAt};
 use crate::format::Ino;
 use crate::lock::client::kernel_cache::BRIEF;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -29,8 +29,8 @@ pub(crate) fn blocks_page_invalidation(op: &Op, engine: &Engine<'_>) -> bool {
         Op::Setattr { ino, set, .. } if set.size.is_some() => ino,
         _ => return false,
     };
+    mutant!(NoSlotForPages => return false);
     engine.locks.may_have_dirty_pages(&engine.locks.lock_of(*ino))
-        && !is_active(Mutant::NoSlotForPages)
 }
 
 /// The TTLs for the result of the attempt that has just ended.
@@ -92,9 +92,10 @@ pub(crate) fn reply_ttl(
     {
         engine.locks.cache_acl(now, &engine.locks.lock_of(*ino));
     }
+    let is_cached = body.request.caller.checked;
+    mutant!(ListingNotInvalidated => let is_cached = false);
     if let Op::Readdir { ino, .. } = body.request.op
-        && body.request.caller.checked
-        && !is_active(Mutant::ListingNotInvalidated)
+        && is_cached
     {
         engine.locks.cache_acl(now, &engine.locks.lock_of(ino));
     }

@@ -17,7 +17,7 @@ use crate::client::op::{Op, OpError, Reply, Request};
 use crate::format::Ino;
 use crate::format::export::{Record, Sink};
 use crate::lock::client::LockClient;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use heapless::Deque;
 use outrider_hal::Instant;
@@ -88,7 +88,8 @@ impl StaleRetries {
         engine.slots.wake(
             |park| matches!(park, Park::Invalidation(dirs) if !is_invalidating(locks, now, dirs)),
         );
-        if is_active(Mutant::StaleNotAnswered) || !engine.locks.is_invalidating_any_entries(now) {
+        mutant!(StaleNotAnswered => return);
+        if !engine.locks.is_invalidating_any_entries(now) {
             return;
         }
         while !self.0.is_full()
@@ -117,8 +118,8 @@ impl StaleRetries {
         let retry = self.0.iter_mut().find(|at| at.pid == request.caller.pid);
         if let Some(dirs) = retry.and_then(|retry| retry.from.take())
             && walks
-            && !is_active(Mutant::RetriedInInvalidation)
         {
+            mutant!(RetriedInInvalidation => return);
             engine.slots.set_stage(at, Stage::Parked(Park::Invalidation(dirs)));
         }
     }
@@ -127,8 +128,9 @@ impl StaleRetries {
     fn invalidation_blocker(&self, now: Instant, engine: &Engine<'_>) -> Option<usize> {
         let blocks = |body: &Body<'_>| self.blocks_invalidation(now, body, engine);
         engine.slots.waits_for_lock(blocks).or_else(|| {
+            mutant!(AnnouncerKeepsDirectory => return None);
             let tickets = engine.fs.accounts.announcements;
-            if tickets.done == tickets.asked || is_active(Mutant::AnnouncerKeepsDirectory) {
+            if tickets.done == tickets.asked {
                 return None;
             }
             engine

@@ -5,7 +5,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::orphans::Orphans;
 use crate::client::mount::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, OpError, Reply};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use outrider_hal::Instant;
 
 /// Aborts interrupted requests whose delay has expired. This needs no lease or server, since
@@ -61,9 +61,9 @@ pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &m
     };
     while let Some(at) = engine.slots.find_background(rests) {
         let body = engine.slots.body(at);
-        if let Some(ino) = body.deletes.filter(|_| body.task.confirms_orphan())
-            && !is_active(Mutant::AbandonedOrphanStaysQueued)
-        {
+        let unconfirmed = body.deletes.filter(|_| body.task.confirms_orphan());
+        mutant!(AbandonedOrphanStaysQueued => let unconfirmed = None);
+        if let Some(ino) = unconfirmed {
             orphans.on_confirmed(ino, false);
         }
         engine.end_task(now, at);

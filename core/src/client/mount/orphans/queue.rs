@@ -20,7 +20,7 @@
 
 use crate::client::fs::{Orphan, Task};
 use crate::format::Ino;
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
@@ -138,7 +138,8 @@ impl Queue {
     pub(super) fn next_task(&mut self) -> Option<(Ino, Task)> {
         let at = self.all.iter().position(|(_, stage)| *stage == Stage::Unused)?;
         let Orphan { ino, is_certain } = self.all[at].0;
-        if is_certain || is_active(Mutant::ScannedOrphanNotConfirmed) {
+        mutant!(ScannedOrphanNotConfirmed => let is_certain = true);
+        if is_certain {
             self.all.remove(at);
             return Some((ino, Task::delete(ino)));
         }

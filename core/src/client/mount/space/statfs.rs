@@ -16,7 +16,7 @@ use crate::client::mount::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
 use crate::format::wire::message::{ClientRequest, Statfs};
-use crate::mutant::{Mutant, is_active};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use outrider_hal::Instant;
@@ -81,6 +81,7 @@ impl StatfsCache {
     }
 
     fn correct(&self, totals: Totals, space: &mut op::Statfs) {
+        mutant!(StatfsOmitsOwnChanges => return);
         let (free, known) = self.reported;
         let free = free.saturating_add(totals.freed + known.used);
         let free = free.saturating_sub(totals.used + known.freed).min(space.blocks);
@@ -135,13 +136,11 @@ impl StatfsCache {
         engine: &mut Engine<'_>,
         link: &Link<'_>,
     ) -> Next {
-        if !is_active(Mutant::StatfsOmitsOwnChanges) {
-            let blocks = &engine.loans.blocks;
-            self.correct(
-                Totals { used: blocks.used.total(), freed: blocks.freed.total() },
-                &mut engine.space,
-            );
-        }
+        let blocks = &engine.loans.blocks;
+        self.correct(
+            Totals { used: blocks.used.total(), freed: blocks.freed.total() },
+            &mut engine.space,
+        );
         if !engine.slots.waits(|park| *park == Park::Statfs) {
             self.waiting_since = None;
             return Next::Idle;

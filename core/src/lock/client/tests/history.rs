@@ -137,11 +137,3 @@ fn only_a_single_thread_caches_attributes_under_a_busy_lock() {
         [BRIEF, BRIEF, Duration::ZERO, Duration::ZERO, Duration::ZERO]
     );
 }
-
-#[test]
-fn brief_ttl_among_threads_is_caught() {
-    activate(Some(Mutant::BriefTtlAmongThreads));
-    let ttls = getattr_ttls(&[7, 8]);
-    activate(None);
-    assert_eq!(ttls, [BRIEF; 2]);
-}

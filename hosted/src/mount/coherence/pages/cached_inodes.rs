@@ -5,7 +5,7 @@ use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{GROUP_KEYS, Mode, Scope};
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::BTreeMap;
 
 /// One bit for each of [`WORD`] consecutive inodes.
@@ -24,12 +24,11 @@ pub(super) struct CachedInodes {
 
 impl CachedInodes {
     pub(super) fn add(&mut self, ino: Ino, is_writable: bool) {
-        if is_active(Mutant::PagesNotRecorded) {
-            return;
-        }
+        mutant!(PagesNotRecorded => return);
         let bits = self.words.entry(ino.0 / WORD).or_default();
         bits.cached |= bit(ino);
-        if is_writable && !is_active(Mutant::DirtyPagesKept) {
+        mutant!(DirtyPagesKept => let is_writable = false);
+        if is_writable {
             bits.writable |= bit(ino);
         }
         self.crash_state.set_pages(ino.0 / WORD, bits.cached, bits.writable);

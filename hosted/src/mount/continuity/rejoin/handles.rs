@@ -18,7 +18,7 @@ use crate::mount::continuity::open_file::{FileState, OpenFile, SERIAL_BITS, Usag
 use crate::mount::continuity::{CrashState, Record};
 use outrider_core::client::op::Handle;
 use outrider_core::format::Ino;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
@@ -158,7 +158,8 @@ impl Handles {
 
     /// Whether a mapping of a lost file can store into this inode's pages.
     pub(super) fn has_lost_mapping(&self, ino: Ino) -> bool {
-        self.mappable.0.contains_key(&ino) && !is_active(Mutant::LostPagesWritten)
+        mutant!(LostPagesWritten => return false);
+        self.mappable.0.contains_key(&ino)
     }
 
     /// Whether a file of this inode has lost a lock, and is still open.
@@ -189,8 +190,9 @@ impl Handles {
 
 /// The state of a file whose client is gone.
 pub(super) fn after_eviction(usage: Usage, held_lock: bool) -> FileState {
-    let held_lock = held_lock && !is_active(Mutant::LostLockIgnored);
-    match held_lock || usage.writes() && !is_active(Mutant::OldHandleWrites) {
+    mutant!(LostLockIgnored => let held_lock = false);
+    mutant!(OldHandleWrites if !held_lock => return FileState::Detached);
+    match held_lock || usage.writes() {
         true => FileState::Lost { held_lock },
         false => FileState::Detached,
     }

@@ -21,7 +21,7 @@ use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_core::mutant::{Mutant, is_active};
+use outrider_core::mutant;
 use outrider_hal::Instant;
 
 /// Files that are reopened in the background at a time.
@@ -168,10 +168,9 @@ impl<'m> Rejoin<'m> {
             if let Some(answer) = self.answers.pop_front() {
                 return Some(answer);
             }
-            if self.is_between_clients()
-                && !is_active(Mutant::AbortedNotRepeated)
-                && let Some((id, request)) = mount.poll_aborted()
-            {
+            let repeats_aborted = self.is_between_clients();
+            mutant!(AbortedNotRepeated => let repeats_aborted = false);
+            if repeats_aborted && let Some((id, request)) = mount.poll_aborted() {
                 self.on_aborted(id, request);
                 continue;
             }
@@ -282,7 +281,8 @@ impl<'m> Rejoin<'m> {
         // A lost file fails anyway, which tells its program nothing about an earlier writer's data.
         let is_lost = matches!(file.state, FileState::Lost { .. });
         let is_unreported = !is_lost && self.unreported.remove(&file.ino);
-        (file.has_error || is_unreported) && !is_active(Mutant::LostChangesSynced)
+        mutant!(LostChangesSynced => return false);
+        file.has_error || is_unreported
     }
 
     fn route_by_state(
@@ -329,10 +329,11 @@ impl<'m> Rejoin<'m> {
                 FAIL
             }
             _ if self.is_between_clients() => Route::Hold,
-            _ if self.handles.lost_locks().len() == 0 || is_active(Mutant::LockHolderWrites) => {
-                Route::Client(None)
+            _ if self.handles.lost_locks().len() == 0 => Route::Client(None),
+            _ => {
+                mutant!(LockHolderWrites => return Route::Client(None));
+                self.route_after_lost_lock(id, request, clearance)
             }
-            _ => self.route_after_lost_lock(id, request, clearance),
         }
     }
 
