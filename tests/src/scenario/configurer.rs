@@ -146,7 +146,7 @@ impl Node<'static> for Configurer {
 }
 
 impl Cluster {
-    /// Adds the host of an operator who changes the settings.
+    /// Adds the host from which an operator changes the settings.
     pub(super) fn add_configurer(&mut self) -> HostId {
         self.world.add_host("operator", ConfigurerProgram(self.volume))
     }
