@@ -30,8 +30,6 @@ pub mod server;
 use crate::check::Violation;
 use crate::sim::faults::{Coverage, Fault, FaultSet};
 use crate::sim::world::World;
-#[cfg(outrider_mutants)]
-use outrider_core::mutant::{Mutant, activate};
 use std::time::Duration;
 
 /// A simulation scenario.
@@ -122,20 +120,6 @@ impl Scenario {
         for what in self.required_work {
             assert!(work().any(|(name, count)| name == what && *count > 0), "no {what}");
         }
-    }
-
-    /// Those of `mutants` that none of the first `seeds` seeds catches.
-    #[cfg(outrider_mutants)]
-    #[must_use]
-    pub fn missed(&self, mutants: &[Mutant], seeds: u64) -> Vec<Mutant> {
-        let is_missed = |mutant: &Mutant| {
-            activate(Some(*mutant));
-            let is_missed =
-                (0..seeds).all(|seed| self.run(&mut (self.world)(seed)).violation.is_none());
-            activate(None);
-            is_missed
-        };
-        mutants.iter().copied().filter(is_missed).collect()
     }
 
     /// Runs a world of this scenario: faults first, then none until it has settled.

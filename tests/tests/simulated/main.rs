@@ -3,8 +3,6 @@
 
 #[path = "../common/fake_nodes.rs"]
 mod fake_nodes;
-#[path = "../common/process.rs"]
-mod process;
 
 mod cluster;
 mod fuzz;

@@ -50,7 +50,7 @@ fn tasks(minutes: u32, seed: u64) -> Vec<String> {
     let upgrade = |from: &str| format!("upgrade --from {from} --seed {seed}");
     vec![
         format!("sim --seed {seed} --seeds 500 --jobs 2 --twice --demand"),
-        "sim --mutants".to_owned(),
+        "sim --mutants --jobs 2".to_owned(),
         "test".to_owned(),
         "crash".to_owned(),
         "trace --check".to_owned(),

@@ -8,7 +8,7 @@
 //! a test says so.
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
-use crate::process::{program, until};
+use outrider_cluster::process::{program, until};
 use outrider_core::check::{Finding, Id, Problem};
 use outrider_core::client::op::{RenameMode, XattrMode};
 use outrider_core::error::Corruption;
