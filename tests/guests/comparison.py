@@ -10,8 +10,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from cluster import MOUNT, Cluster, each
 from guest import Failure, Guest
+from hosts import MOUNT, Cluster, each
 from image import INSIDE
 from peers import SYSTEMS, everywhere
 

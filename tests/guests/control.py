@@ -18,8 +18,8 @@ import sys
 import threading
 from pathlib import Path
 
-from cluster import Cluster
 from guest import Failure
+from hosts import Cluster
 
 
 def execute(cluster: Cluster, verb: str, number: str, *arguments: str) -> tuple[int, str]:
@@ -30,7 +30,7 @@ def execute(cluster: Cluster, verb: str, number: str, *arguments: str) -> tuple[
     if verb == "put":
         guest.put(Path(arguments[0]), arguments[1])
     elif verb == "on":
-        cluster.reboot(guest)
+        guest.reboot()
     elif verb == "off":
         guest.power_off()
     elif verb in ("pause", "resume", "unplug", "cut", "reconnect"):

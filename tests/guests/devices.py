@@ -6,10 +6,15 @@ Nothing is removed after a failure, because the guests then boot again.
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from cluster import DISK_BYTES, Cluster
 from guest import until
-from storage import IQN, ISCSI_PORTS, ISCSI_STORES, PORTALS
+from hosts import Cluster
 
+# The iSCSI target of tests/cluster/src/linux/storage.sh.
+PORTALS = ["10.78.0.9", "10.78.0.19"]
+IQN = "iqn.2003-01.test.outrider"
+# LIO's backstores, and its target ports without their numbers: the last byte of the address.
+ISCSI_STORES = "/sys/kernel/config/target/core/iblock_0"
+ISCSI_PORTS = f"/sys/kernel/config/target/iscsi/{IQN}:disk/tpgt_"
 SECOND_PORT = ISCSI_PORTS + PORTALS[1].rpartition(".")[2]
 # The first store has opened the disk exclusively. One serial number makes both one multipath map.
 SECOND_STORE = f"""mkdir {ISCSI_STORES}/second; cd {ISCSI_STORES}/second
@@ -66,7 +71,8 @@ def standby_port(cluster: Cluster) -> Iterator[None]:
 @contextmanager
 def slow_discards(cluster: Cluster) -> Iterator[None]:
     """A discard of one MiB, far from the space that a small load uses, takes several leases."""
-    disk, sectors = cluster.device, DISK_BYTES // 512
+    disk = cluster.device
+    sectors = int(cluster.hosts[0].sh(f"blockdev --getsz {disk}"))
     start = sectors * 3 // 4
     end = start + 2048
     # dm-delay takes a delay for reads, for writes and discards, and for flushes.

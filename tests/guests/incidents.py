@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from functools import partial
 
 import devices
-from cluster import MOUNT, PACKAGE, Cluster, Stopwatch, each
+from devices import IQN, PORTALS
 from guest import Failure, Guest, Job, until
+from hosts import MOUNT, PACKAGE, Cluster, Stopwatch, Storage, each
 from image import DATABASE
-from storage import IQN, PORTALS, Storage
 
 OUTAGE_S = 45
 WORK = f"{MOUNT}/work"
@@ -139,7 +139,7 @@ def power_cut(cluster: Cluster, leader: bool, reserve: bool = False, recovery_s:
         until("no space is quarantined", lambda: not quarantined(cluster, other))
         report("no space is quarantined after", watch())
     load.verify(other)
-    cluster.reboot(victim)
+    victim.reboot()
     until("the reboot has ended the quarantine", lambda: not quarantined(cluster, other))
 
 
@@ -181,7 +181,7 @@ def queued_writes(cluster: Cluster, reserve: bool) -> None:
     until("the writer has failed", lambda: writer.ended)
     victim.sh(f"echo back > {WORK}/back; sync {WORK}/back")
     other.sh(f"umount {MOUNT}")
-    cluster.start(other)
+    other.start()
     landed = int(other.sh(f"tr -d '\\0' < {WORK}/database | wc -c")) // 4096
     print(f"  {in_flight} writes were in flight; {landed} landed on the other host's data")
     require((landed == 0) == reserve, "a write has landed" if reserve else "no write has landed")

@@ -13,12 +13,11 @@ import tempfile
 from pathlib import Path
 
 import control
-from cluster import Cluster, Software, Stopwatch
 from comparison import compare
-from guest import Failure, Hardware, create_networks
+from guest import Failure
+from hosts import Cluster, Stopwatch, Storage
 from image import KERNELS, Image
 from incidents import INCIDENTS
-from storage import KINDS, Storage
 
 
 def parse() -> argparse.Namespace:
@@ -26,7 +25,7 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser("cargo xtask guests", description=__doc__)
     add = parser.add_argument
     add("incidents", nargs="*", metavar="INCIDENT", help=f"all, or: {', '.join(INCIDENTS)}")
-    add("--disk", choices=KINDS, default="virtio", help="the shared disk")
+    add("--disk", choices=["virtio", "iscsi", "nvme"], default="virtio", help="the shared disk")
     add("--multipath", action="store_true", help="two paths to an iSCSI or NVMe disk")
     add("--hosts", type=int, choices=[2, 3], default=2, help="each runs a server and a mount")
     add("--cores", type=int, default=1, help="of each guest")
@@ -78,10 +77,9 @@ def run_incidents(cluster: Cluster, names: list[str], logs: Path) -> int:
     return 1 if failed else 0
 
 
-def run_command(cluster: Cluster, command: str) -> int:
+def run_command(cluster: Cluster, command: str, path: Path) -> int:
     """Runs the command beside a mounted volume, or waits for a signal if there is none."""
     cluster.create_volume()
-    path = cluster.directory / "control"
     control.serve(cluster, path)
     variables = {"GUESTS": str(path), "GUEST": f"python3 -B {control.__file__}"}
     if command:
@@ -94,10 +92,9 @@ def run_command(cluster: Cluster, command: str) -> int:
 
 def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> int:
     """Boots the cluster, uses it, saves its logs, and ends it."""
-    create_networks()
-    hardware = Hardware(image, directory, options.accel, options.cores)
-    software = Software(options.package, options.program, options.kernel, options.mkfs)
-    cluster = Cluster(hardware, software, Storage(options.disk, options.multipath), options.hosts)
+    passed = {it: vars(options)[it] for it in "hosts cores accel kernel package program".split()}
+    storage = Storage(options.disk, options.multipath)
+    cluster = Cluster(storage, options.mkfs, image=image.directory, dir=directory, **passed)
     logs = options.directory / f"logs-{options.disk}"
     try:
         watch = Stopwatch()
@@ -108,7 +105,7 @@ def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> in
             compare(cluster, options.compare)
             return 0
         if not options.incidents:
-            return run_command(cluster, options.run)
+            return run_command(cluster, options.run, directory / "control")
         return run_incidents(cluster, options.incidents, logs)
     except Failure as failure:
         print(f"FAILED: {failure}", file=sys.stderr)
@@ -132,7 +129,7 @@ def main() -> int:
     image = Image(options.directory.resolve() / "image")
     if os.getpid() != 1:
         image.build()
-        unshare = ["unshare", "--net", "--pid", "--fork", "--kill-child=TERM"]
+        unshare = ["unshare", "--net", "--pid", "--mount-proc", "--fork", "--kill-child=TERM"]
         os.execvp("unshare", [*unshare, sys.executable, "-B", *sys.argv])
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="outrider-guests") as directory:

@@ -7,7 +7,7 @@ that GFS2 has no fence device.
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
-from cluster import MOUNT, Cluster, each
+from hosts import MOUNT, Cluster, each
 
 O2CB = """o2cb add-cluster guests
 for n in 1 2; do o2cb add-node --ip 10.77.0.$n guests host$n; done

@@ -1,7 +1,9 @@
 //! A cluster of Linux guests on a shared disk: runs `tests/guests/main.py`, which describes it.
 
 use crate::package;
-use crate::tools::{Failure, IP, PYTHON, QEMU, Tool, Tools, root, succeed, target};
+use crate::tools::{
+    Failure, IP, PYTHON, QEMU, Tool, Tools, build_test_program, root, succeed, target,
+};
 use std::process::Command;
 
 const BUILDERS: [Tool; 3] = [
@@ -19,6 +21,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let has = |name: &str| options.iter().any(|option| option.split('=').next() == Some(name));
     if !has("-h") && !has("--help") {
         BUILDERS.iter().chain([&QEMU]).try_for_each(|tool| tools.need(tool))?;
+        python.env("HOSTS", build_test_program("hosts")?);
         if !has("--package") {
             python.arg("--package").arg(package::uncompressed(tools, false)?);
         }

@@ -299,9 +299,18 @@ impl Drop for Guest {
 /// Sends commands to QEMU's monitor at this socket, and waits for the answer to each. A command is
 /// a name, or a whole request in JSON.
 pub fn control(socket: &Path, commands: &[&str]) -> Result<(), String> {
+    control_within(socket, commands, Duration::from_secs(5))
+}
+
+/// The same, with this timeout for each answer.
+pub(crate) fn control_within(
+    socket: &Path,
+    commands: &[&str],
+    timeout: Duration,
+) -> Result<(), String> {
     let fail = |error: std::io::Error| format!("QEMU's monitor: {error}");
     let mut stream = UnixStream::connect(socket).map_err(fail)?;
-    stream.set_read_timeout(Some(Duration::from_secs(5))).map_err(fail)?;
+    stream.set_read_timeout(Some(timeout)).map_err(fail)?;
     let mut answers = BufReader::new(stream.try_clone().map_err(fail)?).lines();
     for command in ["qmp_capabilities"].iter().chain(commands) {
         let request = command.parse().unwrap_or_else(|_| serde_json::json!({ "execute": command }));

@@ -2,7 +2,8 @@
 //!
 //! A test starts each process from a [`Volume`](volume::Volume), and owns it. A longer run has a
 //! [`Cluster`], whose [`Node`]s can fail and start again. A node is a process or a guest with the
-//! server [`image`], on this machine's network or on a [`host`] of its own.
+//! server [`image`], on this machine's network or on a [`host`] of its own. In [`linux`], each
+//! host is a guest with a kernel of its own.
 //!
 //! * Every wait has a timeout.
 //! * Dropping a value ends its processes, and removes its mounts and devices.
@@ -13,6 +14,7 @@ pub mod guest;
 pub mod host;
 pub mod image;
 pub mod interrupt;
+pub mod linux;
 pub mod loop_device;
 pub mod machine;
 pub mod namespace;

@@ -1,0 +1,88 @@
+# The shared disk: a virtio disk of each host, or an iSCSI or NVMe target in a guest of its own.
+# DISK is its kind. If PATHS is 2, the target listens on two addresses, and each host connects to
+# both. For iSCSI, each address is a target port of its own.
+
+IQN=iqn.2003-01.test.outrider
+NQN=nqn.2014-08.test.outrider
+PORTALS=$(echo 10.78.0.9 10.78.0.19 | cut -d' ' -f-$PATHS)
+
+# Makes this guest serve its virtio disk.
+serve() {
+    ip address add 10.78.0.19/24 dev $(ip -o address show to 10.78.0.9 | cut -d' ' -f2)
+    serve_$DISK
+}
+
+# Connects a host that has just booted, and waits for the device. The last line of output names it.
+attach() {
+    case $DISK$PATHS in
+        virtio*) device=/dev/vdb ;;
+        iscsi1) device=/dev/sda; attach_iscsi ;;
+        iscsi2) device=/dev/mapper/mpatha; start_multipath; attach_iscsi ;;
+        nvme*) device=/dev/nvme0n1; attach_nvme ;;
+    esac
+    timeout 120 sh -c "until [ -b $device ]; do sleep 0.2; done"
+    udevadm settle; echo $device
+}
+
+serve_iscsi() {
+    modprobe -a target_core_iblock iscsi_target_mod
+    cd /sys/kernel/config/target; mkdir -p $(cat dbroot)/pr iscsi core/iblock_0/disk
+    disk=$PWD/core/iblock_0/disk
+    echo -n udev_path=/dev/vdb > $disk/control; echo outrider > $disk/wwn/vpd_unit_serial
+    echo 1 > $disk/enable
+    for portal in $PORTALS; do
+        port=/sys/kernel/config/target/iscsi/$IQN:disk/tpgt_${portal##*.}; mkdir -p $port; cd $port
+        mkdir lun/lun_0; ln -s $disk lun/lun_0/disk; echo 0 > attrib/authentication
+        for host in 1 2 3; do
+            mkdir -p acls/$IQN:host$host/lun_0
+            ln -s $PWD/lun/lun_0 acls/$IQN:host$host/lun_0/disk
+        done
+        mkdir np/$portal:3260; echo 1 > enable
+    done
+}
+
+serve_nvme() {
+    modprobe nvmet-tcp
+    cd /sys/kernel/config/nvmet; subsystem=$PWD/subsystems/$NQN:disk
+    mkdir -p $subsystem/namespaces/1; echo 1 > $subsystem/attr_allow_any_host
+    echo -n /dev/vdb > $subsystem/namespaces/1/device_path
+    echo 1 > $subsystem/namespaces/1/resv_enable; echo 1 > $subsystem/namespaces/1/enable
+    for portal in $PORTALS; do
+        port=ports/${portal##*.}; mkdir $port
+        echo tcp > $port/addr_trtype; echo ipv4 > $port/addr_adrfam
+        echo 4420 > $port/addr_trsvcid
+        echo $portal > $port/addr_traddr; ln -s $subsystem $port/subsystems/
+    done
+}
+
+attach_iscsi() {
+    echo InitiatorName=$IQN:$HOSTNAME > /etc/iscsi/initiatorname.iscsi
+    systemctl start iscsid
+    for portal in $PORTALS; do
+        iscsiadm -m node -T $IQN:disk -p $portal -o new
+        iscsiadm -m node -T $IQN:disk -p $portal -l
+    done
+}
+
+attach_nvme() {
+    modprobe nvme-tcp
+    for portal in $PORTALS; do
+        nvme connect -t tcp -a $portal -s 4420 -n $NQN:disk -q $NQN:$HOSTNAME \
+            -I $(cat /sys/class/dmi/id/product_uuid)
+    done
+}
+
+start_multipath() {
+    cat > /etc/multipath.conf <<END
+defaults {
+    user_friendly_names yes
+    find_multipaths no
+    path_grouping_policy group_by_prio
+    no_path_retry 12
+}
+blacklist {
+    devnode ^vd
+}
+END
+    modprobe -a dm_multipath dm_service_time scsi_dh_alua; systemctl start multipathd
+}
