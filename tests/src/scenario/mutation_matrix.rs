@@ -67,14 +67,15 @@ pub fn detector(mutant: Mutant) -> Detector {
         IdleNotSynced => Script(journals::syncfs::IDLE),
         SyncfsBeforeDurable => Script(journals::syncfs::THEN_POWER_LOSS),
         UnmountNotLogged => Script(journals::syncfs::UNMOUNT_IN_OUTAGE),
-        MovedBlocksStayInSource => Script(offline::AGENTS),
         ReleaseIgnoresVersion => Script(offline::CHANGES),
         StageUnsynced => Script(offline::FLUSH_FAILS),
         WaiterKeepsSlot | WaiterKeepsLock => Script(offline::MANY_WAITERS),
         OpenFileReleased => Script(offline::MAPPED),
         StoresWhileOffline | OfflineReadShort => Script(offline::WAITS),
         UnsealAwaitedOnce | MovedBlockWrittenEarly => Script(offline::crashes::NO_SYNC),
-        WriteBeforeUnseal | SealNotSynced => Script(offline::crashes::POWER_CUTS),
+        WriteBeforeUnseal | SealNotSynced | MovedBlocksStayInSource => {
+            Script(offline::crashes::POWER_CUTS)
+        }
         TruncatedBeforeUnseal => Script(offline::crashes::TRUNCATED),
         RetainedFileSealed => Script(offline::crashes::WRITER_DIES),
         AheadOutlivesMove | MovedTailShown => Script(offline::moves::APPENDED),

@@ -9,6 +9,7 @@ use super::{ALL, resize};
 use crate::check::Violation;
 use crate::cluster::volume::snapshot_volume;
 use crate::cluster::{Builder, Cluster};
+use crate::fixtures::journals;
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, SECOND};
@@ -17,6 +18,7 @@ use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::client::op::archive::{ArchiveOp, InodeStatRecord, STAT_SEALED};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::Ino;
+use outrider_core::format::quorum::BootId;
 use outrider_core::format::super_block::Super;
 use std::cell::Cell;
 
@@ -48,6 +50,24 @@ fn left(image: DiskImage, volume: Super, ino: Ino, copy: &[u8]) -> Result<Left, 
     Ok(Left { stat, is_copy })
 }
 
+/// Lets a server replay the journals in an image, and checks the volume then. The check alone reads
+/// only what is committed.
+fn audit_replay(image: DiskImage, volume: Super) -> Result<(), Violation> {
+    let has_entries = |image: &DiskImage| {
+        let root = journals::newest_root(image, &volume).expect("a root survives");
+        journals::read(image, &volume, &root).iter().any(|journal| !journal.runs.is_empty())
+    };
+    let rebooted = Builder::new(49).each_server(|it| it.boot = Some(BootId([0xff; 16])));
+    let mut stage = rebooted.on((image, volume)).servers(1).build();
+    for _ in 0..60 {
+        if !has_entries(&stage.world.disk().image()) {
+            return stage.audit_volume();
+        }
+        stage.wait(SECOND)?;
+    }
+    stage.require("the journals are replayed", false)
+}
+
 /// Starts with a committed file, whose mtime is not that of later writes.
 fn start(data: &[u8]) -> Result<(Cluster, File), Violation> {
     let mut stage = Cluster::on_volume(false)?;
@@ -72,7 +92,7 @@ fn version_goes_back() -> Result<(), Violation> {
 }
 
 /// The power fails at every write of a seal, a release, a stage and changes of the data. The
-/// version of the copy never has other content.
+/// version of the copy never has other content, and each moved block has one owner.
 pub const POWER_CUTS: Script =
     Script { name: "the power fails around a release and a stage", run: power_cuts };
 
@@ -94,6 +114,7 @@ fn power_cuts() -> Result<(), Violation> {
     let recording = stage.world.disk_mut().take_recording().expect("it was recording");
     let (offline, changed) = (Cell::new(0), Cell::new(0));
     each_cut(&recording, |image| {
+        audit_replay(image.clone(), volume)?;
         let Left { stat, is_copy } = left(image, volume, ino, &data)?;
         offline.set(offline.get() + u32::from(stat.offline_blocks.get() > 0));
         changed.set(changed.get() + u32::from(!is_copy));
