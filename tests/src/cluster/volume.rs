@@ -73,8 +73,14 @@ pub fn formatted_without(servers: u16, features: u64) -> (DiskImage, Super) {
 /// As [`formatted`], with this many blocks and exactly these features.
 #[must_use]
 pub fn formatted_as(servers: u16, blocks: u64, features: u64) -> (DiskImage, Super) {
+    formatted_for(identity(servers, blocks), features)
+}
+
+/// As [`formatted`], with this identity and exactly these features.
+#[must_use]
+pub fn formatted_for(identity: Volume, features: u64) -> (DiskImage, Super) {
     let recipe = &MkfsParams {
-        identity: identity(servers, blocks),
+        identity,
         now: FileTime { sec: 1_000_000, nsec: 0 },
         is_redundant: features & INCOMPAT_REDUNDANCY != 0,
     };

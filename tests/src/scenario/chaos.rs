@@ -12,13 +12,15 @@
 
 mod fences;
 
-use super::server::{self, CompactionBehaviour, Mount, SERVERS, Setting};
+use super::server::rogue::Rogue;
+use super::server::{self, Compactors, SERVERS, Setting};
 use crate::check::Checker;
 use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, INTERRUPTED, LOST};
 use crate::cluster::{Builder, leader};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, features};
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::node::ScheduledFault;
+use crate::sim::platform::Platform;
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MILLI, MINUTE, Time};
 use crate::sim::trace::HostId;
@@ -66,8 +68,6 @@ fn world(seed: u64) -> World {
         ..FaultBudget::nothing()
     };
     let setting = Setting {
-        volume: server::volume_for(seed),
-        behaviour: CompactionBehaviour::Any,
         mounts: rng.within(2..=4) as u16,
         clients: rng.within(10..=48) as u16,
         recovery: MILLI * rng.within(1_500..=6_000) as u32,
@@ -75,10 +75,12 @@ fn world(seed: u64) -> World {
         sends_machine_id: true,
         rest: MILLI * rng.within(10..=60) as u32,
         data_blocks: rng.within(1..=10),
+        ..Setting::new(seed, Compactors::Mixed)
     };
     // Writes in flight at a pause should land after the node resumes.
     let injector = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
-    let (mut world, log) = server::populate(Builder::new(seed).injector(|_| injector), &setting);
+    let cluster = Builder::new(seed).features(features::draw(seed)).injector(|_| injector);
+    let (mut world, log) = server::populate(cluster, &setting);
     let seen = Rc::new(RefCell::new(FaultCounts::default()));
     world.add_checker(FaultReport(Rc::clone(&seen)));
     world.add_workload(ChaosWorkload::new(rng, &setting, Fences::new(log, Rc::clone(&seen)), seen));
@@ -201,16 +203,15 @@ impl ChaosWorkload {
         Duration::from_millis(self.rng.within(range))
     }
 
+    /// The hosts of the mounts and of the rogue.
     fn mounts(&self) -> impl Iterator<Item = HostId> + use<> {
-        (SERVERS..SERVERS + self.mounts).map(HostId)
+        (SERVERS..=SERVERS + self.mounts).map(HostId)
     }
 
     /// Picks a mount, preferably one that is compacting.
     fn mount(&mut self, world: &World) -> HostId {
-        let is_merging = |host: &HostId| world.guest(*host).is_some_and(Mount::is_merging);
-        let merging = self.mounts().find(is_merging);
         let any = HostId(SERVERS + self.rng.below(self.mounts.into()) as u16);
-        merging.unwrap_or(any)
+        server::merging_mount(world).unwrap_or(any)
     }
 
     /// Longer than a leader's lease, and most often not by much.
@@ -305,7 +306,8 @@ impl ChaosWorkload {
         for host in world.hosts() {
             let is_down = || {
                 world.guest::<Server<'static>>(host).is_none()
-                    && world.guest::<Mount>(host).is_none()
+                    && world.guest::<Platform>(host).is_none()
+                    && world.guest::<Rogue>(host).is_none()
             };
             if world.paused_for(host).is_some_and(|paused| paused > self.pause_max) {
                 world.resume(host);

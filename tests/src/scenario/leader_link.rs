@@ -69,11 +69,6 @@ impl LeaderConnection {
         }
     }
 
-    /// Whether its first greeting is in progress.
-    pub(super) fn is_greeting(&self) -> bool {
-        self.stream.is_some() && !self.session.is_up() && self.session.client().is_none()
-    }
-
     /// Whether there is a connection, or an attempt at one.
     pub(super) fn is_dialing(&self) -> bool {
         self.stream.is_some() || self.attempt.is_some()
@@ -136,7 +131,7 @@ impl LeaderConnection {
         if self.is_dialing() || self.dial_at > now {
             return;
         }
-        self.postpone_dial(now);
+        self.dial_at = now.plus(100 * MILLI);
         if let Some(leader) = self.watcher.leader().filter(|_| self.session.is_idle()) {
             self.attempts_ever += 1;
             self.tried = leader.term;
@@ -147,9 +142,9 @@ impl LeaderConnection {
         }
     }
 
-    /// Starts the pause before the next attempt to connect.
-    pub(super) fn postpone_dial(&mut self, now: Instant) {
-        self.dial_at = now.plus(100 * MILLI);
+    /// Makes no attempt to connect before this time.
+    pub(super) fn postpone_dial(&mut self, until: Instant) {
+        self.dial_at = self.dial_at.max(until);
     }
 
     /// Queues the reads of the quorum blocks.

@@ -5,13 +5,13 @@
 //! * All invariants of `server` hold: a pin leaks no block and blocks no request.
 
 use crate::check::readers::{COMPLETE, LOST, Log, PinChecker};
+use crate::cluster::volume::volume;
 use crate::scenario::Scenario;
 use crate::scenario::server;
 use crate::scenario::server::reading::Reading;
 use crate::sim::faults::FaultSet;
 use crate::sim::time::MINUTE;
 use crate::sim::world::World;
-use outrider_core::format::super_block::Super;
 use std::cell::RefCell;
 use std::rc::Rc;
 
@@ -31,16 +31,17 @@ pub const SCENARIO: Scenario = Scenario {
 };
 
 fn world(seed: u64) -> World {
-    populate((server::SCENARIO.world)(seed), server::volume_for(seed)).0
+    populate((server::SCENARIO.world)(seed)).0
 }
 
 /// The same hosts without random faults, and the readers' log.
 #[must_use]
 pub fn quiet(seed: u64) -> (World, Rc<RefCell<Log>>) {
-    populate(server::quiet(seed, &[]), server::volume())
+    populate(server::quiet(seed, &[]))
 }
 
-fn populate(mut world: World, volume: Super) -> (World, Rc<RefCell<Log>>) {
+fn populate(mut world: World) -> (World, Rc<RefCell<Log>>) {
+    let volume = volume(&world.disk().image()).expect("a new volume");
     let log = Rc::new(RefCell::new(Log::default()));
     for _ in 0..READERS {
         world.add_host("reader", Reading { volume, log: Rc::clone(&log) });

@@ -14,8 +14,9 @@
 //! * A mount holds a lock until it is revoked, and reports it in every recovery.
 
 use super::leader_link::LeaderConnection;
-use super::server::{formatted, volume_of};
+use super::server::BLOCKS;
 use crate::check::Violation;
+use crate::cluster::volume::{formatted_for, identity};
 use crate::cluster::{Builder, leader};
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
@@ -24,8 +25,9 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::arena::Arena;
 use outrider_core::format::Ino;
+use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::key::Key;
-use outrider_core::format::super_block::{ClusterLimits, Super};
+use outrider_core::format::super_block::{ClusterLimits, Identity, Super};
 use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
@@ -97,10 +99,11 @@ impl Scale {
     /// Builds the cluster.
     #[must_use]
     pub fn build(self, seed: u64) -> ScaleCluster {
-        let volume = volume_of(self.limits());
+        let identity = Identity { limits: self.limits(), ..identity(SERVERS, BLOCKS) };
+        let (image, volume) = formatted_for(identity, INCOMPAT_DEFAULT);
         let limits = ServerLimits::of(&volume.fields().limits);
         let mut server_bytes = 0;
-        let cluster = Builder::new(seed).on((formatted(&volume), volume)).each_server(|it| {
+        let cluster = Builder::new(seed).on((image, volume)).each_server(|it| {
             (it.limits, it.timing) = (limits, ServerTiming::NORMAL);
             server_bytes = it.region_bytes();
         });
@@ -301,7 +304,7 @@ impl Holder {
                 self.known = records.is_empty();
             }
             Some(Incoming::Request(ServerRequest::SettingsNotify(_))) => {
-                self.caller.answer_notice(now, super::server::BLOCKS);
+                self.caller.answer_notice(now, BLOCKS);
             }
             Some(Incoming::Request(ServerRequest::RetainedFiles(_))) => {
                 let ticket = self.caller.session.take(now).expect("it was there");

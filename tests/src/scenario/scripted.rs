@@ -262,15 +262,8 @@ pub const MOUNT_PAUSED_COMPACTING: Script =
 fn mount_paused_compacting() -> Result<(), Violation> {
     let mut world = server::quiet(7, &[]);
     for _ in 0..4 {
-        let mut merges = None;
-        world.run_until(MINUTE, |world| {
-            let is_merging = |host: &HostId| {
-                world.guest::<server::Mount>(*host).is_some_and(server::Mount::is_merging)
-            };
-            merges = world.hosts().find(is_merging);
-            merges.is_some()
-        })?;
-        world.pause(merges.expect("mounts merge"), SECOND * 4);
+        world.run_until(MINUTE, |world| server::merging_mount(world).is_some())?;
+        world.pause(server::merging_mount(&world).expect("mounts merge"), SECOND * 4);
         run(&mut world, SECOND * 6)?;
     }
     Ok(())
@@ -445,18 +438,12 @@ fn mount_not_fenced() -> Result<(), Violation> {
 pub const WELCOMES_LOST: Script = Script { name: "first welcomes are lost", run: welcomes_lost };
 
 fn welcomes_lost() -> Result<(), Violation> {
-    let mut world = server::quiet(5, &[]);
+    let (mut world, log) = server::quiet_with(5, &[], server::Compactors::Mounts);
     for _ in 0..4 {
-        let mut greets = None;
-        world.run_until(MINUTE, |world| {
-            let is_greeting = |host: &HostId| {
-                world.guest::<server::Mount>(*host).is_some_and(server::Mount::is_greeting)
-            };
-            greets = world.hosts().find(is_greeting);
-            greets.is_some()
-        })?;
+        log.borrow_mut().greeting = None;
+        world.run_until(MINUTE, |_| log.borrow().greeting.is_some())?;
         // The mount has authenticated by now; its record is not durable yet.
-        run(&mut world, MILLI * 5)?;
+        let greets = log.borrow().greeting;
         for server in servers() {
             world.block(server, greets.expect("mounts come"), SECOND * 6);
         }

@@ -29,8 +29,10 @@ use crate::sim::time::{EventQueue, MICRO, MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::{Digest, HostId, Trace};
 use outrider_core::format::wire::RECORD_MAGIC;
 use outrider_hal::{Endpoint, StreamId};
+use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::Ipv6Addr;
+use std::rc::Rc;
 use std::time::Duration;
 
 /// A network event for a host.
@@ -151,6 +153,22 @@ enum Note {
     Blocked(HostId, HostId, Time),
 }
 
+/// Bytes that a host has sent, before any fault has changed them.
+#[derive(Debug)]
+pub struct Sent {
+    /// The connection. Later ones have higher numbers.
+    pub connection: u64,
+    /// The sender.
+    pub host: HostId,
+    /// Whether the sender has opened the connection.
+    pub is_dialer: bool,
+    /// The bytes.
+    pub bytes: Vec<u8>,
+}
+
+/// All that was sent since the observer last emptied the list.
+pub type Wiretap = Rc<RefCell<Vec<Sent>>>;
+
 /// The network between all hosts.
 pub struct Net {
     rng: Rng,
@@ -166,6 +184,7 @@ pub struct Net {
     window_max: usize,
     fixed_latency: Option<Duration>,
     stats: NetStats,
+    wiretap: Option<Wiretap>,
 }
 
 impl Net {
@@ -188,7 +207,13 @@ impl Net {
             window_max,
             fixed_latency: None,
             stats: NetStats::default(),
+            wiretap: None,
         }
+    }
+
+    /// Starts to copy all traffic for one observer.
+    pub fn tap(&mut self) -> Wiretap {
+        Rc::clone(self.wiretap.insert(Rc::default()))
     }
 
     /// From now on every segment takes `latency`, and new connections have no window limit.
@@ -313,6 +338,10 @@ impl Net {
         }
         let mut segment = bytes[..len].to_vec();
         trace.note(now, Some(conn.ends[end].host), &Note::Sent(stream, Digest::of(&segment)));
+        if let Some(wiretap) = &self.wiretap {
+            let (host, bytes) = (conn.ends[end].host, segment.clone());
+            wiretap.borrow_mut().push(Sent { connection: id.0, host, is_dialer: end == 0, bytes });
+        }
         if injector.inject(Fault::NetGarble) {
             let bit = self.rng.below(8 * len as u64) as usize;
             segment[bit / 8] ^= 1 << (bit % 8);

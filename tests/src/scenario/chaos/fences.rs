@@ -16,7 +16,7 @@
 
 use super::FaultCounts;
 use crate::scenario::server::SERVERS;
-use crate::scenario::server::checker::Log;
+use crate::scenario::server::log::Log;
 use crate::sim::net::Net;
 use crate::sim::rng::Rng;
 use crate::sim::time::Time;
@@ -114,16 +114,15 @@ impl Fences {
         let now = world.now();
         if let Some((host, _)) = fence.cuts.take_if(|(_, at)| *at <= now) {
             let mut log = self.log.borrow_mut();
-            match log.boots_at_join(fence.client).is_some_and(|life| life != world.boots(host)) {
+            let client = log.client(fence.client);
+            match client.mount.is_some_and(|(_, boots, _)| boots != world.boots(host)) {
                 true => world.fence_former(host),
                 false => {
                     world.fence(host);
                     self.fenced.push((host, world.boots(host)));
                 }
             }
-            if fence.succeeds {
-                log.fenced(fence.client);
-            }
+            client.is_fenced |= fence.succeeds;
         }
         if fence.ends > now {
             return Some(fence);

@@ -9,16 +9,19 @@
 //! * A client's record holds the number of its last applied transaction. The expected file extents
 //!   and runs follow only from the logged requests up to that number.
 
-mod happened;
+pub(super) mod happened;
+mod items;
 
 use crate::check::Checker;
-use crate::scenario::server::merge::{BuiltRun, Reader};
-use crate::scenario::server::{BLOCKS, FAREWELLS, GRANTS, Mount, SERVERS};
-use crate::sim::rng::Rng;
-use crate::sim::time::Time;
+use crate::scenario::server::log::{Client, Log};
+use crate::scenario::server::{BLOCKS, FAREWELLS, GRANTS, SERVERS};
+use crate::sim::net::Wiretap;
+use crate::sim::platform::Platform;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use happened::Applied;
+use items::Reader;
+use outrider_core::client::mount::MountState;
 use outrider_core::format::block::{ExpectedHeader, Magic, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};
 use outrider_core::format::extent::Extent;
@@ -30,254 +33,19 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::root::{LEVELS, Root, takeover_blocks};
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{Payload, ServerAnswer};
-use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::format::{BlockNo, ClientId, CommitNo, Seq, Term};
 use outrider_core::lock::{LockName, Mode};
 use outrider_core::server::{Counters, Server};
-use outrider_hal::Instant;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::time::Duration;
 use zerocopy::FromBytes;
 
-/// A transaction as its mount built it.
-#[derive(Debug, Clone)]
-struct Planned {
-    runs: Vec<BuiltRun>,
-    used: Vec<(u64, u64)>,
-    freed: Vec<(u64, u64)>,
-}
-
-/// The requests of all mounts and the replies to them.
-#[derive(Debug, Default)]
-pub struct Log {
-    /// The length of a mount's lease.
-    lease: Duration,
-    planned: BTreeMap<(ClientId, u64), Planned>,
-    answered: BTreeMap<ClientId, u64>,
-    loans: BTreeMap<ClientId, u64>,
-    parted: BTreeSet<ClientId>,
-    /// Clients that can no longer write: they have declared so, or are fenced from the device.
-    fenced: BTreeSet<ClientId>,
-    nonces: BTreeMap<ClientId, [u8; 16]>,
-    /// The boot count of each client's machine when the client joined.
-    boots: BTreeMap<ClientId, u32>,
-    clients_max: ClientId,
-    /// The sequence number opened when each transaction was recorded. It orders the runs.
-    opened: BTreeMap<(ClientId, u64), Seq>,
-    numbers: [BTreeSet<(u64, u64)>; 2],
-    seqs: BTreeSet<u64>,
-    stable: Seq,
-    refusals: u64,
-    /// Each client's unused loans, as the client sees them.
-    lent: BTreeMap<ClientId, Vec<(u64, u64)>>,
-    /// The oldest manifest that the next grant of each lock may carry: the newest one announced, by
-    /// the time of the release, by the leader that received it or by an earlier leader. Later terms
-    /// do not count. Mounts that still hold leases from a paused leader cannot see its successor's
-    /// commits, which do not touch what they have locked.
-    released_at: BTreeMap<LockName, CommitNo>,
-    /// The newest manifest that the leader of each term has announced to any mount.
-    announced: BTreeMap<Term, CommitNo>,
-    /// The term in which each orphan inode was created. Inode numbers start at 1.
-    inos: Vec<Term>,
-    /// Replies since the last check that no other client uses an inode: recipient and inode.
-    claims: Vec<(ClientId, u64)>,
-    grants: u64,
-    evicted: u64,
-    evicted_now: Option<ClientId>,
-    /// Describes a grant in the last step whose manifest was too old: from a deposed leader, or in
-    /// a message delayed while the mount was paused. It is a violation unless the mount's lease had
-    /// expired.
-    granted_late: Option<String>,
-    orphans: u64,
-    /// Locks that were reported to a new server.
-    pub reported: u64,
-    violation: Option<String>,
-}
-
-impl Log {
-    /// A log for mounts with this lease length.
-    #[must_use]
-    pub fn of_lease(lease: Duration) -> Log {
-        Log { lease, ..Log::default() }
-    }
-
-    /// The 16-byte pattern that fills a block written by this transaction.
-    #[must_use]
-    pub fn stamp(client: ClientId, number: u64) -> [u8; 16] {
-        let mut stamp = [0; 16];
-        stamp[..8].copy_from_slice(&client.0.to_le_bytes());
-        stamp[8..].copy_from_slice(&number.to_le_bytes());
-        stamp
-    }
-
-    /// Records a violation unless `holds`. Only the first is kept.
-    pub fn require(&mut self, holds: bool, what: impl FnOnce() -> String) {
-        if !holds && self.violation.is_none() {
-            self.violation = Some(what());
-        }
-    }
-
-    /// The boot count of the client's machine when it joined, if it ever did.
-    #[must_use]
-    pub fn boots_at_join(&self, client: ClientId) -> Option<u32> {
-        self.boots.get(&client).copied()
-    }
-
-    /// Records that a mount joined, during this boot of its machine.
-    pub fn greeted(&mut self, client: ClientId, nonce: [u8; 16], boots: u32) {
-        self.boots.insert(client, boots);
-        match self.nonces.get(&client) {
-            Some(known) => {
-                let same = *known == nonce;
-                self.require(same, || format!("two mounts are client {client}"));
-            }
-            None => {
-                self.clients_max = self.clients_max.max(client);
-                self.nonces.insert(client, nonce);
-            }
-        }
-    }
-
-    /// Records that a mount learned of its eviction.
-    pub fn evicted(&mut self, client: ClientId) {
-        self.evicted += 1;
-        self.evicted_now = Some(client);
-    }
-
-    /// Records a client's current unused loans.
-    pub fn set_unused_loans<'e>(
-        &mut self,
-        client: ClientId,
-        extents: impl Iterator<Item = &'e (u64, u64)>,
-    ) {
-        self.lent.insert(client, extents.copied().collect());
-    }
-
-    /// Records that the leader of this term announced this manifest to a mount.
-    pub fn manifest_announced(&mut self, term: Term, root: CommitNo) {
-        let announced = self.announced.entry(term).or_default();
-        *announced = root.max(*announced);
-    }
-
-    /// Records the release of a lock to the leader of this term.
-    pub fn released(&mut self, name: LockName, term: Term) {
-        let announced =
-            self.announced.range(..=term).map(|(_, root)| *root).max().unwrap_or_default();
-        let left = self.released_at.entry(name).or_default();
-        *left = announced.max(*left);
-    }
-
-    /// A lock was granted by the leader of this term, with this manifest.
-    pub fn granted(&mut self, name: LockName, term: Term, root: CommitNo) {
-        self.grants += 1;
-        let left = self.released_at.get(&name).copied().unwrap_or_default();
-        if root < left {
-            let what = format!("{name} was granted in {term} with {root}, released at {left}");
-            self.granted_late = Some(what);
-        }
-    }
-
-    /// Creates an orphan inode in this term and returns its number.
-    pub fn new_orphan(&mut self, term: Term) -> u64 {
-        self.inos.push(term);
-        self.inos.len() as u64
-    }
-
-    /// A random number of the most recent orphan inodes that a mount in `term` can know of.
-    pub fn some_inos(&self, term: Term, entropy: &mut Rng) -> Vec<u64> {
-        let known = (1..).zip(&self.inos).filter(|(_, made)| **made <= term).map(|(ino, _)| ino);
-        let known: Vec<u64> = known.collect();
-        known[known.len().saturating_sub(entropy.within(1..=64) as usize)..].to_vec()
-    }
-
-    /// Records a reply to `requester` that no other client uses this inode.
-    pub fn unused(&mut self, requester: ClientId, ino: u64) {
-        self.orphans += 1;
-        self.claims.push((requester, ino));
-    }
-
-    /// Records a transaction before it is sent.
-    pub fn plan(
-        &mut self,
-        client: ClientId,
-        number: u64,
-        runs: Vec<BuiltRun>,
-        used: &[(u64, u64)],
-        freed: &[(u64, u64)],
-    ) {
-        let planned = Planned { runs, used: used.to_vec(), freed: freed.to_vec() };
-        self.planned.insert((client, number), planned);
-    }
-
-    /// A transaction was answered.
-    pub fn answered(&mut self, client: ClientId, number: u64, expected: u64) {
-        self.require(number == expected, || {
-            format!("client {client} was answered {number} for {expected}")
-        });
-        self.answered.insert(client, number);
-    }
-
-    /// A loan was answered.
-    pub fn answered_loan(&mut self, client: ClientId, number: u64, expected: u64) {
-        self.require(number == expected, || {
-            format!("client {client} was answered loan {number} for {expected}")
-        });
-        self.loans.insert(client, number);
-    }
-
-    /// A transaction was opened.
-    pub fn opened(&mut self, closed: Seq, opened: Seq, stable: Seq) {
-        let fresh = self.seqs.insert(opened.0);
-        self.require(fresh && opened > closed, || format!("transaction {opened} after {closed}"));
-        self.require(stable < opened, || format!("stable {stable}, though {opened} is open"));
-        self.stable = self.stable.max(stable);
-    }
-
-    /// Records the sequence number that was opened when transaction `number` was recorded.
-    pub fn recorded(&mut self, client: ClientId, number: u64, opened: Seq) {
-        self.opened.insert((client, number), opened);
-    }
-
-    fn lent(&mut self, pool: usize, what: (u64, u64)) {
-        let overlap = self.numbers[pool].range(..(what.0 + what.1, 0)).next_back();
-        let overlaps = overlap.is_some_and(|(start, len)| start + len > what.0);
-        self.require(!overlaps, || format!("numbers {what:?} of pool {pool} are lent twice"));
-        self.numbers[pool].insert(what);
-    }
-
-    /// Run numbers were lent.
-    pub fn lent_ids(&mut self, what: (u64, u64)) {
-        self.lent(0, what);
-    }
-
-    /// Inode numbers were lent.
-    pub fn lent_inodes(&mut self, what: (u64, u64)) {
-        self.lent(1, what);
-    }
-
-    /// A farewell was answered.
-    pub fn parted(&mut self, client: ClientId) {
-        self.parted.insert(client);
-    }
-
-    /// Records that the client writes no more and has no I/O in flight.
-    pub fn fenced(&mut self, client: ClientId) {
-        self.fenced.insert(client);
-    }
-
-    /// A request was refused.
-    pub fn refused(&mut self, client: ClientId, error: ErrorCode) {
-        self.refusals += 1;
-        let expected = matches!(error, ErrorCode::NoSpace | ErrorCode::Io | ErrorCode::TooMany);
-        self.require(expected, || format!("client {client} was refused: {error}"));
-    }
-}
-
 /// The metadata server checker.
-pub struct ServerChecker {
+pub(super) struct ServerChecker {
+    wiretap: Wiretap,
     volume: Super,
     log: Rc<RefCell<Log>>,
     seen: BTreeMap<(HostId, u32), Counters>,
@@ -291,7 +59,8 @@ pub struct ServerChecker {
     read: BTreeSet<u64>,
     readings: u64,
     items_read: u64,
-    leases: BTreeMap<HostId, Lease>,
+    /// The locks of each host after its last step, if its client had a lease.
+    locks: BTreeMap<HostId, (ClientId, Vec<(LockName, Mode)>)>,
     /// Evicted clients, with the last observed state of their records.
     evicted: BTreeMap<ClientId, EvictedClient>,
     /// Number of evicted clients whose records have been removed.
@@ -309,20 +78,9 @@ struct EvictedClient {
     has_record: bool,
 }
 
-/// A mount's lease in simulator time, because the mount's own clock may have stopped.
-#[derive(Debug, Clone, Copy)]
-struct Lease {
-    boots: u32,
-    /// Send time of the pending renewal: on the mount's clock, and in simulator time.
-    asked: (Instant, Time),
-    /// Send time of the renewal that began the current lease.
-    from: Option<Time>,
-}
-
 impl ServerChecker {
-    /// A checker of this volume and log.
-    #[must_use]
-    pub fn new(volume: Super, log: Rc<RefCell<Log>>) -> ServerChecker {
+    /// A checker of a new volume, which fills the log from the world's network.
+    pub(super) fn new(world: &mut World, volume: Super, log: Rc<RefCell<Log>>) -> ServerChecker {
         let confirmed = (Term::NONE, CommitNo(0));
         let (seen, history) = (BTreeMap::new(), BTreeMap::new());
         ServerChecker {
@@ -333,11 +91,12 @@ impl ServerChecker {
             history,
             accountings: 0,
             reader: Reader::new(&volume),
-            applied: Applied::new(),
+            applied: Applied::new(world, &volume),
             read: BTreeSet::new(),
             readings: 0,
             items_read: 0,
-            leases: BTreeMap::new(),
+            locks: BTreeMap::new(),
+            wiretap: world.net_mut().tap(),
             evicted: BTreeMap::new(),
             fenced: 0,
         }
@@ -347,7 +106,7 @@ impl ServerChecker {
     fn check_evicted(&mut self, accounting: &BlockAccounting<'_>) -> Result<(), String> {
         for (client, out) in &mut self.evicted {
             let is_removed = !accounting.clients.contains_key(client);
-            if is_removed && out.has_record && !self.log.borrow().fenced.contains(client) {
+            if is_removed && out.has_record && !self.log.borrow_mut().client(*client).is_fenced {
                 return Err(format!("client {client} was removed before it was fenced"));
             }
             self.fenced += u64::from(is_removed && out.has_record);
@@ -361,69 +120,44 @@ impl ServerChecker {
         Ok(())
     }
 
-    /// Checks that mounts with valid leases hold only compatible locks.
-    fn check_locks(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let Some(mount) = world.guest::<Mount>(host) else { return Ok(()) };
-        let now = world.now();
-        let boots = world.boots(host);
-        let length = self.log.borrow().lease;
-        let is_live = |lease: &Lease, host: HostId| {
-            let ends = lease.from.map(|from| from.plus(length));
-            lease.boots == world.boots(host)
-                && ends.is_some_and(|ends| ends > now)
-                && world.is_running(host)
-        };
-        let fresh = Lease { boots, asked: (Instant(0), Time(0)), from: None };
-        let mut lease = *self.leases.get(&host).filter(|l| l.boots == boots).unwrap_or(&fresh);
-        let (evicted, granted_late) = {
-            let mut log = self.log.borrow_mut();
-            (log.evicted_now.take(), log.granted_late.take())
-        };
-        if let Some(client) = evicted {
-            if is_live(&lease, host) {
-                return Err(format!("client {client} was evicted during its lease"));
-            }
-            lease = fresh;
+    /// Checks that a mount agrees with the servers, and that mounts with valid leases hold only
+    /// compatible locks.
+    fn check_mount(&mut self, world: &World, host: HostId) -> Result<(), String> {
+        let Some(Platform { mount, .. }) = world.guest(host) else { return Ok(()) };
+        if mount.state() == MountState::Refused || mount.counters().violations > 0 {
+            return Err(format!("{host} disagrees with a server: {:?}", mount.refusal()));
         }
-        if let Some(what) = granted_late.filter(|_| is_live(&lease, host)) {
-            return Err(what);
-        }
-        let (counts_from, pending) = mount.renewals();
-        // If a leader and a mount were both paused with their clocks while another server took
-        // over, the old leader goes on renewing the mount's lease. This check ignores such
-        // renewals.
-        let is_deposed = mount.term() < self.confirmed.0;
-        if lease.asked.0 == counts_from && counts_from != Instant(0) && !is_deposed {
-            lease.from = Some(lease.asked.1);
-        }
-        if let Some(asked) = pending.filter(|asked| *asked != lease.asked.0) {
-            lease.asked = (asked, now);
-        }
-        self.leases.insert(host, lease);
-        let leases = &self.leases;
-        let is_live = |host: HostId| leases.get(&host).is_some_and(|lease| is_live(lease, host));
-        let claims = std::mem::take(&mut self.log.borrow_mut().claims);
-        for other in world.hosts().filter(|other| *other != host && is_live(*other)) {
-            let Some(theirs) = world.guest::<Mount>(other) else { continue };
-            if let Some((requester, ino)) = claims.iter().find(|(_, ino)| theirs.uses(*ino)) {
-                return Err(format!("{requester} may delete inode {ino}, used on {other}"));
-            }
-        }
-        if !is_live(host) {
-            return Ok(());
-        }
-        for other in world.hosts().filter(|other| *other != host && is_live(*other)) {
-            let Some(theirs) = world.guest::<Mount>(other) else { continue };
-            for (name, mode) in mount.held() {
-                let with = theirs.held().find(|(their_name, _)| *their_name == name);
-                if let Some((_, their_mode)) =
-                    with.filter(|(_, their)| !is_compatible(mode, *their))
+        let log = self.log.borrow();
+        let is_live = |client: &ClientId| log.clients[client].is_live(world);
+        let before = self.locks.remove(&host).unwrap_or_default().1;
+        let Some(client) = mount.client().filter(is_live) else { return Ok(()) };
+        let held = mount.locks().filter(|view| view.mode != Mode::Null);
+        let held: Vec<_> = held.map(|view| (view.name, view.mode)).collect();
+        let others = self.locks.iter().filter(|(_, (client, _))| is_live(client));
+        for (_, (name, mode)) in
+            held.iter().enumerate().filter(|(at, it)| before.get(*at) != Some(it))
+        {
+            for (other, (_, theirs)) in others.clone() {
+                if let Some((_, with)) =
+                    theirs.iter().find(|it| it.0 == *name && !is_compatible(*mode, it.1))
                 {
-                    return Err(format!("{name}: {host} holds {mode:?}, {other} {their_mode:?}"));
+                    return Err(format!("{name}: {host} holds {mode:?}, {other} {with:?}"));
                 }
             }
         }
+        self.locks.insert(host, (client, held));
         Ok(())
+    }
+
+    /// A mount that has not done enough work since its host booted.
+    fn lagging<'w>(&self, world: &'w World) -> Option<(HostId, &'w Platform)> {
+        let log = self.log.borrow();
+        world.hosts().filter_map(|host| Some((host, world.guest(host)?))).find(|(host, _)| {
+            let boot = Some((*host, world.boots(*host)));
+            let own = log.clients.values().filter(|it| it.mount.map(|at| (at.0, at.1)) == boot);
+            own.clone().filter(|it| it.has_left).count() < FAREWELLS
+                || own.map(|it| it.grants).sum::<u64>() < GRANTS
+        })
     }
 
     fn check(&mut self, world: &World, root: &Root) -> Result<(), String> {
@@ -433,40 +167,29 @@ impl ServerChecker {
         self.check_evicted(&accounting)?;
         let log = Rc::clone(&self.log);
         let mut log = log.borrow_mut();
-        for (client, answered) in &log.answered {
-            let there = accounting.clients.get(client).map(|record| record.transaction.get());
-            if there.is_some_and(|there| there < *answered) {
-                return Err(format!("client {client}: acked {answered}, record has {there:?}"));
+        log.term = root.term();
+        for (client, record) in &accounting.clients {
+            let Client { transaction, loan, has_left, unused, .. } = log.client(*client);
+            if record.transaction.get() < *transaction || record.loan.get() < *loan {
+                return Err(format!(
+                    "client {client}: record lacks transaction {transaction} or loan {loan}"
+                ));
             }
-        }
-        for (client, loans) in &log.loans {
-            let there = accounting.clients.get(client).map(|record| record.loan.get());
-            if there.is_some_and(|there| there < *loans) {
-                return Err(format!("client {client}: acked loan {loans}, record has {there:?}"));
+            if *has_left {
+                return Err(format!("client {client} has left, and has a record"));
             }
-        }
-        for (client, _) in accounting.clients.iter().filter(|(_, record)| is_evicted(record)) {
             let kept = accounting.reserved.get(client).map(Vec::as_slice).unwrap_or_default();
-            let lent = log.lent.get(client).into_iter().flatten();
-            for blkno in lent.flat_map(|&(start, len)| start..start + len) {
-                if !kept.iter().any(|extent| (extent.start().0..extent.end().0).contains(&blkno)) {
-                    return Err(format!("block {blkno} of evicted {client} is not quarantined"));
-                }
+            let is_kept = |at| kept.iter().any(|it| (it.start().0..it.end().0).contains(at));
+            if is_evicted(record)
+                && let Some(blkno) = unused.iter().find(|at| !is_kept(*at))
+            {
+                return Err(format!("block {blkno} of evicted {client} is not quarantined"));
             }
-        }
-        if let Some(client) =
-            log.parted.iter().find(|client| accounting.clients.contains_key(client))
-        {
-            return Err(format!("client {client} has left, and has a record"));
         }
         self.add_applied(&mut log, &accounting)?;
         self.applied.check_blocks(world, &accounting.runs)?;
-        let ids = &log.numbers[0];
-        let lent = |run: u64| {
-            let before = ids.range(..(run + 1, 0)).next_back();
-            before.is_some_and(|(start, len)| start + len > run)
-        };
-        let is_unexpected = |run: &&u64| !self.applied.is_recorded(**run) && lent(**run);
+        let is_unexpected =
+            |run: &&u64| !self.applied.is_recorded(**run) && log.is_lent(Pool::RunIds, **run, 1);
         if let Some(run) = accounting.runs.keys().find(is_unexpected) {
             return Err(format!("run {run} belongs to no applied transaction"));
         }
@@ -504,11 +227,10 @@ impl ServerChecker {
                 later.insert((client, number), planned);
                 continue;
             }
-            let opened = log.opened.remove(&(client, number));
-            let opened = opened.or_else(|| accounting.opened.get(&client).copied());
+            let opened = planned.opened.or_else(|| accounting.opened.get(&client).copied());
             let opened = opened.or_else(|| out.and_then(|out| out.opened));
             let opened = opened.ok_or(format!("transaction of {client} has no sequence number"))?;
-            self.applied.add(client, number, opened, &planned);
+            self.applied.add(client, number, opened, planned);
         }
         log.planned = later;
         Ok(())
@@ -763,10 +485,10 @@ impl Checker for ServerChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        if let Some(wrong) = &self.log.borrow().violation {
-            return Err(wrong.clone());
+        for sent in self.wiretap.take() {
+            self.log.borrow_mut().observe(world, &self.volume, &sent)?;
         }
-        self.check_locks(world, host)?;
+        self.check_mount(world, host)?;
         let Some(server) = world.guest::<Server<'static>>(host) else { return Ok(()) };
         let counters = server.counters();
         let before = self.seen.insert((host, world.boots(host)), counters).unwrap_or_default();
@@ -796,25 +518,17 @@ impl Checker for ServerChecker {
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
-        world.hosts().find_map(|host| {
-            let mount = world.guest::<Mount>(host);
-            match mount {
-                Some(mount) if mount.farewells() < FAREWELLS || mount.grants() < GRANTS => {
-                    Some(format!("{host}: {} farewells, {}", mount.farewells(), mount.describe()))
-                }
-                Some(_) | None => None,
-            }
-        })
+        self.lagging(world).map(|(host, at)| format!("{host}: {}", at.describe()))
     }
 
     fn is_settled(&self, world: &World) -> bool {
-        let mut mounts = world.hosts().filter_map(|host| world.guest::<Mount>(host));
-        mounts.all(|mount| mount.farewells() >= FAREWELLS && mount.grants() >= GRANTS)
+        self.lagging(world).is_none()
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {
         let sum = |of: fn(&Counters) -> u64| self.seen.values().map(of).sum();
         let log = self.log.borrow();
+        let clients = |of: fn(&Client) -> u64| log.clients.values().map(of).sum();
         vec![
             ("elections", sum(|counters| counters.elections)),
             ("terms served", sum(|counters| counters.terms_served)),
@@ -830,47 +544,17 @@ impl Checker for ServerChecker {
             ("extents freed twice", sum(|counters| counters.freed_twice)),
             ("readings of all items", self.readings),
             ("items read", self.items_read),
-            ("clients", log.nonces.len() as u64),
-            ("transactions answered", log.answered.values().sum()),
-            ("loans answered", log.loans.values().sum()),
-            ("farewells answered", log.parted.len() as u64),
+            ("clients", log.clients.len() as u64),
+            ("transactions answered", clients(|client| client.transaction)),
+            ("loans answered", clients(|client| client.loan)),
+            ("farewells answered", clients(|client| client.has_left.into())),
             ("refusals", log.refusals),
             ("evictions begun", sum(|counters| counters.evictions)),
-            ("evictions seen by clients", log.evicted),
+            ("evictions seen by clients", log.evictions),
             ("evicted clients proven gone", self.fenced),
-            ("locks granted", log.grants),
+            ("locks granted", clients(|client| client.grants)),
             ("locks reported", log.reported),
             ("inodes unused", log.orphans),
         ]
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::Log;
-    use outrider_core::format::{CommitNo, Term};
-    use outrider_core::lock::LockName;
-
-    #[test]
-    fn grant_with_manifest_older_than_release_is_flagged() {
-        let (before, after) = (Term::new(1, 0), Term::new(2, 0));
-        let granted = |log: &mut Log, term, root| {
-            log.granted(LockName::RENAME, term, CommitNo(root));
-            log.granted_late.take().is_some()
-        };
-        let mut log = Log::default();
-        log.manifest_announced(before, CommitNo(5));
-        log.released(LockName::RENAME, before);
-        assert!(granted(&mut log, before, 4) && !granted(&mut log, before, 5));
-        assert!(granted(&mut log, after, 4), "a release also binds the next leader");
-        // Mounts of a paused leader pass a lock on without the successor's knowledge.
-        log.manifest_announced(after, CommitNo(9));
-        log.released(LockName::RENAME, before);
-        assert!(!granted(&mut log, before, 5));
-        // Once the successor has passed the lock on, the old leader must not grant it.
-        log.released(LockName::RENAME, after);
-        assert!(granted(&mut log, before, 5) && !granted(&mut log, after, 9));
-        log.released(LockName::RENAME, before);
-        assert!(granted(&mut log, before, 5), "the minimum manifest never decreases");
     }
 }

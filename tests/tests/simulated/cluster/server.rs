@@ -124,8 +124,8 @@ fn cursor(world: &World) -> Option<(HostId, u64)> {
 fn run_allocation_cursor_survives_failover() {
     let mut world = quiet(4, &[]);
     let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
-    for turn in 1..=600 {
-        assert_eq!(world.run_until(100 * MILLI, |_| false), Ok(false));
+    for turn in 1..=6000 {
+        assert_eq!(world.run_until(10 * MILLI, |_| false), Ok(false));
         let Some((leader, at)) = cursor(&world) else { continue };
         // The first lap ends at the end of the volume. In later laps the free extents between
         // surviving runs may be too short.
@@ -135,7 +135,7 @@ fn run_allocation_cursor_survives_failover() {
         }
         onward += u32::from(at > last && back == 0);
         last = at;
-        if turn % 100 == 0 {
+        if turn % 1000 == 0 {
             leaders += 1;
             world.crash(leader);
             assert_eq!(world.run_until(10 * SECOND, |world| cursor(world).is_some()), Ok(true));

@@ -6,13 +6,15 @@
 //! * A transaction is added once, when a confirmed root first shows it as applied. It stays applied
 //!   in every later root, so nothing is ever removed.
 
-use super::Planned;
+use crate::fixtures::journals::{manifest, newest_root};
 use crate::scenario::server::BLOCKS;
-use crate::scenario::server::merge::BuiltRun;
 use crate::sim::world::World;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::KeyBytes;
-use outrider_core::format::{BlockNo, ClientId, Seq};
+use outrider_core::format::records::ManifestEntry;
+use outrider_core::format::run::{Items, RunBlock, Value};
+use outrider_core::format::super_block::Super;
+use outrider_core::format::{ClientId, Seq};
 use outrider_hal::Block;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -22,29 +24,73 @@ use std::rc::Rc;
 type Order = (Seq, usize);
 
 /// The accumulated effect of the applied transactions.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Applied {
     /// Each client's last transaction.
     last: BTreeMap<ClientId, u64>,
     /// Allocations minus frees, for each block.
     files: Vec<i32>,
-    runs: BTreeMap<u64, Recorded>,
+    runs: BTreeMap<u64, WrittenRun>,
     /// The newest version of each key, with its order.
     newest: BTreeMap<KeyBytes, (Order, Option<Vec<u8>>)>,
 }
 
-/// A run that was recorded.
+/// A transaction as its mount sent it.
+#[derive(Debug, Default)]
+pub(crate) struct Planned {
+    pub(crate) runs: Vec<WrittenRun>,
+    /// The blocks that files have gained and lost.
+    pub(crate) used: Vec<u64>,
+    pub(crate) freed: Vec<u64>,
+    /// The sequence number that it has opened, once it is answered. It orders the runs.
+    pub(crate) opened: Option<Seq>,
+}
+
+/// A run as its mount wrote it.
 #[derive(Debug)]
-struct Recorded {
-    made: BuiltRun,
-    /// Its blocks on the device when they were last verified.
-    found: Vec<Rc<Block>>,
+pub(crate) struct WrittenRun {
+    entry: ManifestEntry,
+    blocks: Vec<Rc<Block>>,
+}
+
+impl WrittenRun {
+    /// Copies a run from the device, and verifies the blocks with its items.
+    pub(crate) fn read(
+        world: &World,
+        volume: &Super,
+        entry: &ManifestEntry,
+    ) -> Result<WrittenRun, String> {
+        let blocks: Vec<_> = blocks_of(world, entry).cloned().collect();
+        for (index, block) in (0..u32::from(entry.item_blocks.get())).zip(&blocks) {
+            let blkno = entry.extent().start().plus(index.into());
+            let at = RunBlock { blkno, run: entry.run(), index };
+            Items::open(block, &volume.volume(), &at)
+                .map_err(|what| format!("{at:?}: {what:?}"))?;
+        }
+        Ok(WrittenRun { entry: *entry, blocks })
+    }
+
+    fn items(&self) -> impl Iterator<Item = (&KeyBytes, Value<'_>)> {
+        self.blocks[..self.entry.item_blocks.get() as usize].iter().flat_map(|block| {
+            let items = Items::opened(block);
+            (0..items.count()).map(move |index| items.get(index))
+        })
+    }
+}
+
+fn blocks_of<'w>(world: &'w World, entry: &ManifestEntry) -> impl Iterator<Item = &'w Rc<Block>> {
+    (0..entry.blocks()).map(|at| world.disk().content(entry.extent().start().plus(at)))
 }
 
 impl Applied {
-    pub(super) fn new() -> Applied {
-        let files = vec![0; BLOCKS as usize];
-        Applied { last: BTreeMap::new(), files, runs: BTreeMap::new(), newest: BTreeMap::new() }
+    /// The state that mkfs has left.
+    pub(super) fn new(world: &World, volume: &Super) -> Applied {
+        let image = world.disk().image();
+        let runs = manifest(&image, volume, &newest_root(&image, volume).expect("a new volume"));
+        let runs = runs.iter().map(|run| WrittenRun::read(world, volume, run).expect("a new run"));
+        let mut applied = Applied { files: vec![0; BLOCKS as usize], ..Applied::default() };
+        applied.add(ClientId(0), 0, Seq(0), Planned { runs: runs.collect(), ..Planned::default() });
+        applied
     }
 
     /// The number of the client's last applied transaction.
@@ -53,24 +99,20 @@ impl Applied {
     }
 
     /// Adds a transaction, which opened sequence number `opened`.
-    pub(super) fn add(&mut self, client: ClientId, number: u64, opened: Seq, planned: &Planned) {
+    pub(super) fn add(&mut self, client: ClientId, number: u64, opened: Seq, planned: Planned) {
         self.last.insert(client, number);
-        for (extents, change) in [(&planned.used, 1), (&planned.freed, -1)] {
-            for &(start, len) in extents {
-                let blocks = &mut self.files[start as usize..(start + len) as usize];
-                blocks.iter_mut().for_each(|uses| *uses += change);
-            }
-        }
-        for (index, made) in planned.runs.iter().enumerate() {
+        planned.used.iter().for_each(|blkno| self.files[*blkno as usize] += 1);
+        planned.freed.iter().for_each(|blkno| self.files[*blkno as usize] -= 1);
+        for (index, run) in planned.runs.into_iter().enumerate() {
             let order = (opened, index);
-            for (key, stored) in made.items.iter() {
-                let known = self.newest.get(key);
-                if known.is_none_or(|(newest, _)| *newest <= order) {
-                    self.newest.insert(*key, (order, stored.clone()));
+            for (key, value) in run.items() {
+                if self.newest.get(key).is_none_or(|(newest, _)| *newest <= order) {
+                    let stored =
+                        if let Value::Bytes(it) = value { Some(it.to_vec()) } else { None };
+                    self.newest.insert(*key, (order, stored));
                 }
             }
-            let recorded = Recorded { made: made.clone(), found: Vec::new() };
-            self.runs.insert(made.entry.run.get(), recorded);
+            self.runs.insert(run.entry.run.get(), run);
         }
     }
 
@@ -95,21 +137,17 @@ impl Applied {
     /// flushed before its transaction is sent, and is not overwritten until it has been compacted
     /// away.
     pub(super) fn check_blocks(
-        &mut self,
+        &self,
         world: &World,
         live: &BTreeMap<u64, Extent>,
     ) -> Result<(), String> {
         for run in live.keys() {
-            let Some(Recorded { made, found }) = self.runs.get_mut(run) else { continue };
-            let now = || made.blocks.keys().map(|at| world.disk().content(BlockNo(*at)));
-            let same = |(one, other): (&Rc<Block>, &Rc<Block>)| Rc::ptr_eq(one, other);
-            if found.len() == made.blocks.len() && found.iter().zip(now()).all(same) {
-                continue;
-            }
-            if !made.blocks.values().zip(now()).all(|(block, now)| block.0 == now.0) {
+            let Some(WrittenRun { entry, blocks }) = self.runs.get(run) else { continue };
+            let same =
+                |(old, new): (&Rc<Block>, &Rc<Block>)| Rc::ptr_eq(old, new) || old.0 == new.0;
+            if !blocks.iter().zip(blocks_of(world, entry)).all(same) {
                 return Err(format!("run {run} differs from what its mount wrote"));
             }
-            *found = now().cloned().collect();
         }
         Ok(())
     }
