@@ -6,6 +6,7 @@
 
 use crate::process::until;
 use crate::volume::Volume;
+use outrider_core::rng::Rng;
 use outrider_hosted::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use rustix::fs::{AtFlags, StatxFlags, fgetxattr, fstat, statx};
 use std::fs::{self, File, Permissions};
@@ -33,14 +34,6 @@ struct Changing {
     is: Mutex<Option<(u64, u64, u32)>>,
 }
 
-/// A xorshift generator.
-fn random(seed: &mut u64) -> u64 {
-    *seed ^= *seed << 13;
-    *seed ^= *seed >> 7;
-    *seed ^= *seed << 17;
-    *seed >> 11
-}
-
 fn path(dir: &Path, file: u64, name: u64) -> PathBuf {
     dir.join(format!("file-{file}-{name}"))
 }
@@ -55,13 +48,13 @@ fn look(path: &Path) -> Option<(u64, u32)> {
 
 /// Changes a file through either mount, with pauses in which the kernels start to cache it.
 fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool) -> u64 {
-    let (mut seed, mut changes) = (file + 1, 0);
+    let (mut rng, mut changes) = (Rng::new(file + 1), 0);
     while !over.load(Ordering::SeqCst) {
-        let dir = &dirs[(random(&mut seed) % 2) as usize];
+        let dir = &dirs[rng.below(2) as usize];
         changing.version.fetch_add(1, Ordering::SeqCst);
         let began = Instant::now();
         let is = *changing.is.lock().unwrap();
-        let is = match (is, random(&mut seed) % 4) {
+        let is = match (is, rng.below(4)) {
             (None, _) => {
                 let made = File::create(path(dir, file, 0)).unwrap().metadata().unwrap();
                 Some((0, made.ino(), made.mode() & 0o777))
@@ -71,7 +64,7 @@ fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool
                 None
             }
             (Some((name, ino, _)), 1) => {
-                let mode = 0o600 + (random(&mut seed) % 0o100) as u32;
+                let mode = 0o600 + rng.below(0o100) as u32;
                 fs::set_permissions(path(dir, file, name), Permissions::from_mode(mode)).unwrap();
                 Some((name, ino, mode))
             }
@@ -84,16 +77,16 @@ fn change(dirs: &[PathBuf; 2], file: u64, changing: &Changing, over: &AtomicBool
         *changing.is.lock().unwrap() = is;
         changing.version.fetch_add(1, Ordering::SeqCst);
         changes += 1;
-        thread::sleep(Duration::from_millis(random(&mut seed) % 200));
+        thread::sleep(Duration::from_millis(rng.below(200)));
     }
     changes
 }
 
 /// Checks all files through one mount. Returns the number of lookups that overlapped no change.
 fn watch(dir: &Path, all: &[Changing], over: &AtomicBool) -> u64 {
-    let (mut seed, mut looks) = (dir.as_os_str().len() as u64 + 77, 0);
+    let (mut rng, mut looks) = (Rng::new(dir.as_os_str().len() as u64 + 77), 0);
     while !over.load(Ordering::SeqCst) {
-        let (file, name) = (random(&mut seed) % FILES, random(&mut seed) % 2);
+        let (file, name) = (rng.below(FILES), rng.below(2));
         let changing = &all[file as usize];
         let version = changing.version.load(Ordering::SeqCst);
         if version % 2 == 1 {
