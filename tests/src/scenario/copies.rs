@@ -61,6 +61,7 @@ fn required_faults() -> FaultSet {
 
 fn world(seed: u64) -> World {
     let Cluster { mut world, volume, .. } = Builder::new(seed)
+        .blocks(BLOCKS)
         .servers(SERVERS)
         .mounts(MOUNTS.len() as u16)
         .features(features::draw(seed))
