@@ -359,6 +359,13 @@ def versitygw():
         unopened = open(f"{here}/part", "rb", 0, opener=lambda path, _: os.open(path, os.O_PATH))
         with unopened, open(file.copy, "r+b") as foreign:
             assert [move(unopened, BLOCK), move(foreign, BLOCK)] == [errno.EBADF, errno.EXDEV]
+        with tempfile.TemporaryDirectory() as view:
+            subprocess.run(["mount", "--bind", "-o", "ro", here, view], check=True)
+            try:
+                with open(f"{view}/part", "rb") as source:
+                    assert move(source, BLOCK) == errno.EROFS
+            finally:
+                subprocess.run(["umount", "--internal-only", view], check=True)
     assert read(f"{here}/object") == read(f"{there}/object") == b"".join(parts)
 
 

@@ -191,7 +191,7 @@ fn is_token(shown: Token) -> bool {
 
 /// The inode that a thread's descriptor has open, in the file system with this device number. Only
 /// `/proc` is read, so no file system can block this. As on ScoutFS, it may be open only for
-/// reading.
+/// reading, but not through a read-only mount.
 fn open_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
     let process = Process::thread(thread).ok_or(Errno::BADF)?;
     let info = process.read(&format!("fdinfo/{fd}")).map_err(|_| Errno::BADF)?;
@@ -202,8 +202,9 @@ fn open_file(thread: u32, fd: u64, device: &str) -> Result<Ino, Errno> {
     let (mount, flags) = (field("mnt_id:", 10)?, field("flags:", 8)?);
     let pid = Pid::from_raw(thread.cast_signed()).ok_or(Errno::BADF)?;
     let table = mounts_of(pid).map_err(|_| Errno::BADF)?;
-    if !table.iter().any(|entry| u64::from(entry.id) == mount && entry.device == device) {
-        return Err(Errno::XDEV);
+    let entry = table.iter().find(|entry| u64::from(entry.id) == mount && entry.device == device);
+    if entry.ok_or(Errno::XDEV)?.flags.split(',').any(|flag| flag == "ro") {
+        return Err(Errno::ROFS);
     }
     match OFlags::from_bits_retain(flags as u32).contains(OFlags::PATH) {
         true => Err(Errno::BADF),
