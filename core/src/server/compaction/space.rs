@@ -217,6 +217,14 @@ pub(in crate::server) fn end_compaction(
     let mut edits = cx.store.edits();
     edits.change(change);
     edits.delete(holder.list());
+    mutant!(MergeSpaceUnowned if matches!(holder, Holder::Leader(_)) => {
+        edits = cx.store.edits();
+        edits.change(change);
+    });
+    mutant!(CompactionSpaceUnowned if matches!(holder, Holder::Client(..)) => {
+        edits = cx.store.edits();
+        edits.change(change);
+    });
     let freed = edits.free(left);
     cx.store.apply(&edits, cx.pins)?;
     if cx.store.deferred.is_any_pinned(commit, change.remove.iter().map(Run::id)) {
