@@ -431,6 +431,14 @@ impl Run<'_> {
     }
 }
 
+impl Drop for Run<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.tear_down();
+        }
+    }
+}
+
 /// Prints the failure, if any. Returns whether there was none.
 fn report(outcome: Result<(), Failure>) -> bool {
     outcome.inspect_err(|failure| eprintln!("xtask: {failure}")).is_ok()

@@ -102,6 +102,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     }
     failures.iter().for_each(|failure| println!("releases: {failure}"));
     match failures.len() {
+        0 if options.tests.is_none() && seen.is_empty() => Err(Failure::new("no example matches")),
         0 => Ok(()),
         count => Err(Failure(format!("{count} examples or test programs of releases failed"))),
     }
@@ -208,6 +209,7 @@ impl Release {
         const SCRIPT: &str = r#""$0" --list "$@" | sed -n 's/: test$//p' | xargs -n1 -P4 sh -c '
             log=$(mktemp)
             "$0" --exact --nocapture "$1" >$log 2>&1 && grep -q " 1 passed" $log &&
+                    ! { [ "$CI" ] && grep -q "skipped: " $log; } &&
                 exec echo "$1 ... ok" $(grep -o "skipped: .*" $log)
             echo "${1:-no test matches} ... FAILED"; cat $log; exit 1' "$0""#;
         let (mut tests, _scratch) = confined(TESTS_TIMEOUT_S)?;
@@ -231,7 +233,9 @@ fn confined(timeout_s: u32) -> Result<(Command, Scratch), Failure> {
     // The gate installs it there.
     let rclone = target.join("rclone/bin/rclone");
     command.envs(rclone.exists().then_some(("RCLONE", rclone)));
-    command.envs(env::vars_os().filter(|(name, _)| name == "PATH" || name == "RCLONE"));
+    command.envs(
+        env::vars_os().filter(|(name, _)| name == "PATH" || name == "RCLONE" || name == "CI"),
+    );
     Ok((command, scratch))
 }
 
