@@ -65,7 +65,9 @@ impl FoundMarker {
             let file = fs::metadata(&link).ok()?;
             // Any user can create a file of that name.
             let is_trusted = file.uid() == 0 || Some(file.uid()) == mount.owner;
-            is_trusted.then_some((file.modified().ok()?, pid, link))
+            // A command that has found the marker has it open too, but not for writing.
+            let is_daemon = fs::symlink_metadata(&link).ok()?.mode() & 0o200 != 0;
+            (is_trusted && is_daemon).then_some((file.modified().ok()?, pid, link))
         });
         // Device numbers are reused, and an earlier daemon may not have noticed its unmount yet.
         let (_, pid, link) = candidates.max()?;
