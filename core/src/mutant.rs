@@ -424,6 +424,16 @@ mutants! {
     EvictionRetryStaysDue,
     /// A block is written while a read of it is in flight.
     WriteIntoRead,
+    /// A block is read while a write to a virtual disk has it in flight.
+    ReadIntoWrite,
+    /// A block is written while such a write has it in flight.
+    WriteIntoWrite,
+    /// Such a write does not use its cluster lock during its transfer.
+    DiskWriteOutlivesLock,
+    /// Such a write has no claim on its file during its transfer.
+    DiskWriteOutlivesClaim,
+    /// Such writes overtake a task that waits for their file.
+    DiskWritesOvertake,
     /// A lock is released without waiting for the invalidation of cached ACLs.
     AclOutlivesLock,
     /// The mount does not record that the kernel has requested an ACL.

@@ -6,6 +6,7 @@ mod check;
 mod counters;
 mod df;
 mod enable;
+mod export;
 mod fenced;
 mod findings;
 mod freeze;
@@ -92,6 +93,7 @@ pub(crate) enum Command {
     Resize(resize::Options),
     Trim(trim::Options),
     Quota(quota::Options),
+    Export(export::Options),
     Server(server::Options),
     Servers(servers::Options),
     Mount(mount::Options),
@@ -162,6 +164,7 @@ impl Command {
             | Command::Reload(_)
             | Command::Trim(_)
             | Command::Quota(_)
+            | Command::Export(_)
             | Command::Stat(_)
             | Command::Statfs(_)
             | Command::Counters(_)
@@ -214,6 +217,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         },
         Command::Salvage(options) => salvage::run(&options),
         Command::Quota(options) => quota::run(&options).map(|()| 0),
+        Command::Export(options) => export::run(&options).map(|()| 0),
         Command::Servers(options) => servers::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {

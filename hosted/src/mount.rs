@@ -12,7 +12,8 @@
 //!
 //! `dispatch` lists the stages of a request in order. [`coherence`] keeps the kernel's caches
 //! coherent with the cluster locks. [`continuity`] has what outlives a client: it translates file
-//! handles, and carries them over an eviction, a reload or a crash.
+//! handles, and carries them over an eviction, a reload or a crash. [`disks`] serves files to
+//! virtual machines, whose requests take the same way without the kernel.
 //!
 //! # Invariants
 //!
@@ -67,7 +68,9 @@ mod client;
 pub mod coherence;
 pub mod continuity;
 mod control;
+pub mod disks;
 mod dispatch;
+mod inbox;
 mod interrupts;
 mod io;
 mod limit_log;

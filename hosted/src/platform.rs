@@ -1,13 +1,14 @@
 //! The traits of `outrider-hal` on Linux, and the loop that drives a node.
 
+pub mod async_writes;
 pub mod clock;
 pub mod disk;
+pub(crate) mod io_ring;
 pub mod io_timeout;
 pub mod memory;
 pub mod net;
 pub mod node;
 pub mod pause;
-pub(crate) mod read_ring;
 pub mod reservation;
 pub mod wait;
 pub mod write_barrier;

@@ -933,7 +933,10 @@ impl Model {
                 let node = self.node_mut(ino)?;
                 let content = node.content()?;
                 let (at, data) = match at {
-                    WriteAt::Offset(at) => (at, data),
+                    WriteAt::Disk(at) if at.saturating_add(len.into()) > content.size() => {
+                        return Err(OpError::Invalid);
+                    }
+                    WriteAt::Offset(at) | WriteAt::Disk(at) => (at, data),
                     WriteAt::End => (content.size(), data),
                     WriteAt::Mapped(at) => {
                         let left = content.size().saturating_sub(at).min(len.into());

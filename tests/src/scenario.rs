@@ -63,6 +63,7 @@ pub const ALL: &[Scenario] = &[
     mount::growth::SCENARIO,
     mount::trims::SCENARIO,
     mount::archive::SCENARIO,
+    mount::export::SCENARIO,
     permissions::SCENARIO,
     register::SCENARIO,
     copies::SCENARIO,

@@ -18,6 +18,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     const BOOT: &str = "boot";
     const CREATE: &str = "create";
     const DIRECTORY: &str = "directory";
+    const DISKS: &str = "disks";
     const ENGINE: &str = "engine";
     const FAILOVER: &str = "failover";
     const IDLE: &str = "idle";
@@ -30,6 +31,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     // Only options may follow these names.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
         Some((DIRECTORY, options)) => return script::run(tools, "large_directory.py", options),
+        Some((DISKS, options)) => return script::run(tools, "disk_speed.py", options),
         Some((ENGINE, options)) => return simulate::engine(options),
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),

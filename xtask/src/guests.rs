@@ -6,10 +6,12 @@ use crate::tools::{
 };
 use std::process::Command;
 
-const BUILDERS: [Tool; 3] = [
+/// The tools that build and run the guests.
+pub(crate) const TOOLS: [Tool; 4] = [
     Tool { program: "mmdebstrap", package: "mmdebstrap" },
     Tool { program: "mke2fs", package: "e2fsprogs" },
     IP,
+    QEMU,
 ];
 
 /// Runs the script with `options`, and with a package of this tree unless they name one.
@@ -20,7 +22,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     python.arg("--directory").arg(target().join("guests")).args(options);
     let has = |name: &str| options.iter().any(|option| option.split('=').next() == Some(name));
     if !has("-h") && !has("--help") {
-        BUILDERS.iter().chain([&QEMU]).try_for_each(|tool| tools.need(tool))?;
+        TOOLS.iter().try_for_each(|tool| tools.need(tool))?;
         python.env("HOSTS", build_test_program("hosts")?);
         if !has("--package") {
             python.arg("--package").arg(package::uncompressed(tools, false)?);

@@ -107,7 +107,7 @@ enum Task {
         /// The benchmarks. `block-open`, `create` and `boot` run by default. The others are
         /// `crowd`, `server`, `locks`, `engine` (`--inodes N`, `--alone`, `--dir DIR`,
         /// `--seed SEED`, `--reads`, `--creates`), `failover` (`--kills N`, `--qemu`), `idle`
-        /// (`--seconds N`), `directory`, `mount` and `repair` (see their `--help`).
+        /// (`--seconds N`), `directory`, `disks`, `mount` and `repair` (see their `--help`).
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },

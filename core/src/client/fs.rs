@@ -29,7 +29,7 @@
 //!   that turns out to need an earlier lock first releases the later ones.
 //! * Only tasks that make several changes can interleave. These (data, size, deletion) claim their
 //!   inode before they take cluster locks, and renames that check ancestors exclude each other. A
-//!   write may overlap a read that only waits for its final transfer (`last_reads`).
+//!   write may overlap a task that only waits for its last transfer (`last_transfers`).
 //! * An inode's index entries move once per transaction. The inode records their position, and they
 //!   are written blindly, under write-only locks.
 //! * Usage counters change in the same change as the inode that they count (`quotas`).
@@ -50,7 +50,8 @@ mod changes;
 mod data;
 mod declared;
 mod delete;
-mod last_reads;
+mod disks;
+mod last_transfers;
 mod locking;
 pub mod map;
 mod moves;
@@ -96,7 +97,7 @@ use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant;
 use changes::Changes;
 use declared::Declared;
-use last_reads::LastReads;
+use last_transfers::LastTransfers;
 use outrider_hal::Instant;
 use prealloc::Prealloc;
 use prefetch::Walks;
@@ -258,7 +259,7 @@ pub struct Fs<'m> {
     acls: bool,
     table: Table<'m>,
     evidence: Evidence<'m>,
-    last_reads: LastReads,
+    last_transfers: LastTransfers,
     prealloc: Prealloc<'m>,
     walks: Walks<'m>,
     changes: Changes<'m>,
@@ -290,7 +291,7 @@ impl<'m> Fs<'m> {
             acls,
             table,
             evidence: Evidence::carve(arena)?,
-            last_reads: LastReads::default(),
+            last_transfers: LastTransfers::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
             walks: Walks::carve(arena)?,
             changes,
@@ -369,7 +370,9 @@ impl<'m> Fs<'m> {
         // may be in write-behind. The commit that a dirty lock awaits also waits for that.
         let claim = task.claim;
         mutant!(AbortedWriteLeavesLockClean => let claim = None);
-        if let (Some((ino, true)), TransferState::Done(..)) = (claim, task.transfer_state) {
+        if let (Some((ino, exclusive)), TransferState::Done(..)) = (claim, task.transfer_state)
+            && (exclusive || self.last_transfers.is_write(cx.op))
+        {
             cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
         }
         cx.locks.release_all(cx.now, cx.op);
@@ -388,7 +391,7 @@ impl<'m> Fs<'m> {
         for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);
             self.table.unclaim(ino, exclusive);
-            self.last_reads.remove(cx.op);
+            self.last_transfers.remove(cx.op);
         }
     }
 

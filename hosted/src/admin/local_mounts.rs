@@ -26,8 +26,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountHealth {
     /// It responds, or this user may not query it. The fields count its held and awaited file
-    /// locks, and its open files that were lost in an eviction.
-    Responsive { held: u64, awaited: u64, lost: u64 },
+    /// locks, its open files that were lost in an eviction, its exports, and those that fail.
+    Responsive { held: u64, awaited: u64, lost: u64, exports: u64, failed_exports: u64 },
     /// The client was evicted or refused, and fails every request.
     Evicted,
     /// Its process has exited.
@@ -95,7 +95,13 @@ fn health(at: &Path) -> MountHealth {
             let [held, awaited, lost] =
                 ["file_locks.held ", "file_locks.awaited ", "lost_files.open "]
                     .map(|name| count(name).unwrap_or(0));
-            MountHealth::Responsive { held, awaited, lost }
+            let sum = |prefix| {
+                let lines = counters.lines().filter(|line| line.starts_with(prefix));
+                lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
+            };
+            let (exports, failed_exports) =
+                (sum("exports."), sum("exports.lost") + sum("exports.blocked"));
+            MountHealth::Responsive { held, awaited, lost, exports, failed_exports }
         }
     }
 }

@@ -11,10 +11,12 @@ use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_hosted::mount::PID_XATTR;
+use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
-use outrider_hosted::sys::mountinfo::{ForeignProcess, MountEntry};
 use outrider_hosted::sys::mountinfo::{
-    foreign_users, mounts, mounts_of, resolve, status_xattr_name,
+    ForeignProcess, MountEntry, containing_mount, foreign_users, mounts, mounts_of, resolve,
+    status_xattr_name,
 };
 use outrider_hosted::sys::procfs::is_own_namespace;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -22,6 +24,7 @@ use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
+use serde_json::json;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -154,8 +157,25 @@ fn detach(mount: &MountEntry, options: &Options) -> Result<(), Failure> {
     }
 }
 
+fn has_exports(dir: &Path) -> bool {
+    let list = || {
+        let table = mounts().ok()?;
+        let mount = containing_mount(&table, &resolve(&table, dir).ok()?)?;
+        let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
+        let requester = Requester::open(pid).filter(Requester::takes_calls)?;
+        requester.call(&Bundle::new(json!({ "list": true }))).ok()
+    };
+    list().is_some_and(|exports| !exports[0].is_null())
+}
+
 fn in_use(dir: &Path) -> Failure {
     let name = dir.display();
+    // `fuser -k` would kill the mount's own process.
+    if has_exports(dir) {
+        return Failure::new(format!(
+            "{name} is in use; remove its exports (see outrider export list)"
+        ));
+    }
     Failure::new(format!(
         "{name} is in use; stop the processes that use it (fuser -m {name} lists them)"
     ))

@@ -34,7 +34,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group {
         purpose: "Operate it",
         shown: Shown::Described,
-        commands: &["umount", "df", "quota", "archive", "freeze", "thaw", "reload"],
+        commands: &["umount", "df", "quota", "export", "archive", "freeze", "thaw", "reload"],
     },
     Group {
         purpose: "Change it",

@@ -42,7 +42,7 @@ pub(crate) struct Options {
 }
 
 /// A mount point, and its process if this user can see that.
-type Target = (String, Option<u32>);
+pub(super) type Target = (String, Option<u32>);
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let table = mounts().map_err(|error| Failure::new(format!("cannot list mounts: {error}")))?;
@@ -90,20 +90,20 @@ fn reload(pid: Option<u32>) -> Result<Reloaded, String> {
     Requester::open(pid).ok_or(no_channel)?.reload()
 }
 
-fn target_of(mount: &MountEntry) -> Target {
+pub(super) fn target_of(mount: &MountEntry) -> Target {
     let pid = FoundMarker::find(mount).map(|marker| marker.pid.as_raw_pid().cast_unsigned());
     (mount.path.display().to_string(), pid)
 }
 
-fn target_at(table: &[MountEntry], path: &Path) -> Result<Target, Failure> {
-    let resolved = resolve(table, path).map_err(|error| system_error(path, "reload", &error))?;
+pub(super) fn target_at(table: &[MountEntry], path: &Path) -> Result<Target, Failure> {
+    let resolved = resolve(table, path).map_err(|error| system_error(path, "find", &error))?;
     let mount = containing_mount(table, &resolved).filter(|mount| mount.is_outrider());
     let outside = || Failure::new(format!("{} is not in an Outrider mount", path.display()));
     mount.map(target_of).ok_or_else(outside)
 }
 
 /// Each mount once: those in the table, and those of processes in other mount namespaces.
-fn all_targets(table: &[MountEntry]) -> Vec<Target> {
+pub(super) fn all_targets(table: &[MountEntry]) -> Vec<Target> {
     let mut ours: Vec<_> = table.iter().filter(|mount| mount.is_outrider()).collect();
     ours.sort_by_key(|mount| &mount.device);
     ours.dedup_by_key(|mount| &mount.device);

@@ -158,8 +158,9 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
     let read = || journals::read(&volume, &volume.newest_root()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
+    let exports = super::export::of_mounts(observations.mounts_here);
     if !options.json {
-        let text = match options.brief {
+        let mut text = match options.brief {
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
@@ -173,6 +174,10 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
                 )
             }
         };
+        if !options.brief && !exports.is_empty() {
+            text.push('\n');
+            super::export::write_table(&mut text, &exports);
+        }
         output::put_verbatim(before.as_bytes())?;
         output::put(text.as_bytes())?;
         return Ok(if options.brief { verdict.state.severity() } else { status });
@@ -195,6 +200,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         "slots_running": running.map(|voter| voter.slot.number()).collect::<Vec<_>>(),
         "slots_unreachable": unreachable.iter().map(|slot| slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&target.device, &super_block)?,
+        "exports": exports,
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "retained": retained.iter().map(Retained::value).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),

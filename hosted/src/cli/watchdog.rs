@@ -42,10 +42,15 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     keep_resident();
     let grace = Duration::from_millis(options.grace_ms);
     let reports = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
-    let report = |name, signals| {
+    let report = |name, probe, signals| {
         if let Some(device) = options.device.clone() {
             let cache_expiry = Duration::from_millis(options.cache_expiry_ms);
-            report_exit(&WatchedMount { device, fsid: options.fsid, cache_expiry }, name, signals);
+            report_exit(
+                &WatchedMount { device, fsid: options.fsid, cache_expiry },
+                name,
+                probe,
+                signals,
+            );
         }
     };
     reports

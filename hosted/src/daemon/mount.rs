@@ -54,14 +54,16 @@ use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::Duty;
 use outrider_hosted::fuse::Mount;
+use outrider_hosted::mount::disks::DiskExports;
 use outrider_hosted::mount::{Dispatcher, MountNode, MountOptions, NoServer};
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
+use outrider_hosted::sys::control;
+use outrider_hosted::sys::control::log_filter::Role;
 use outrider_hosted::sys::control::reload::Listener;
-use outrider_hosted::sys::control::{self, log_filter::Role};
 use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log::{self, warn};
 use outrider_hosted::sys::priority;
@@ -160,13 +162,16 @@ pub(crate) fn run_checked(
     let inherited = inheritance.take("exit_report").map(ExitReport::from);
     let mut exit_report = inherited.map_or_else(ExitReport::new, Ok).map_err(failed)?;
     let mut listener =
-        Listener::new(control, inheritance.take("reload_channel")).map_err(failed)?;
+        Listener::new(Arc::clone(&control), inheritance.take("reload_channel")).map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let build = || setup::build_node(config, &node_waker, inheritance.nonce());
     let (mut pump, data) = priority::with_raised(build)?;
     inheritance.import(config, pump.node_mut())?;
-    let watchdog = WatchdogFeed::start(config, &shared, node_waker.clone())?;
+    let opened = (!options.read_only).then(|| data.open_async_writer());
+    let log = |error| log::info(&format!("all writes will be blocking calls: {error}"));
+    let (writer, probe) = opened.and_then(|opened| opened.map_err(log).ok()).unzip();
+    let watchdog = WatchdogFeed::start(config, &shared, node_waker.clone(), probe)?;
     inheritance.commit().map_err(failed)?;
     let start =
         |slot| start_server(config, slot, &shared.main_waker, &mut signals, &mut inheritance);
@@ -216,7 +221,12 @@ pub(crate) fn run_checked(
         let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, imported)?;
         drop((state, lock));
         connect();
+        DiskExports::unpack(&requests, &inheritance.inherited);
+        let callee = Arc::clone(&requests);
+        control.answer_calls(move |request, caller| DiskExports::answer(&callee, request, caller));
         take_charge(config, &mut inheritance, &mount, &requests, &shared).map_err(failed)?;
+        // The watchdog from before a reload, which lacks the probe, is gone now.
+        writer.into_iter().for_each(|writer| requests.allow_async_writes(writer));
         let (inheritance, server, held, listener) =
             (&inheritance, server.as_ref(), &held, &mut listener);
         let mut parts = Reloader {
@@ -232,6 +242,7 @@ pub(crate) fn run_checked(
         phases::serve(&parts, mount, &at, &shared, &mut signals, &mut exit_report).map_err(failed)
     };
     let served = serve();
+    requests.disks().close();
 
     shared.begin_stop();
     *handler.marker() = None;
@@ -286,6 +297,7 @@ fn take_charge(
     inheritance.inherited.close_files();
     if inheritance.is_successor() {
         keep_resident();
+        requests.disks().note_client_change();
     }
     if options.snapshot { Ok(()) } else { start_detection() }
 }

@@ -24,7 +24,7 @@
 //!   is paused (SIGSTOP, a debugger, the freezer), stuck or starved, it is killed: a server
 //!   [`server_grace`] after the end of that lease, before another can lead; a mount [`mount_grace`]
 //!   after it, before another client can get its locks. SIGKILL also ends a paused process. Once
-//!   the process has exited, it has no I/O in flight and sends no answers.
+//!   the process has exited, it starts no I/O and sends no answers.
 //! * A node that reports [`Report::Suspended`] has 60 s to finish its I/O. A slow device is no
 //!   reason to kill a server, but one that hangs for longer is, so that the service manager
 //!   restarts it. A mount repeats the report for as long as it runs: killing it would not end the
@@ -32,7 +32,8 @@
 //! * The exit of a killed process is logged. The slot lock proves it to the slot's next server on
 //!   this host, and that server's first write proves it to the other servers.
 //! * If a client exits for any reason without having left the volume, [`monitor`] gets its name.
-//!   It no longer has I/O in flight, so the leader can treat it as fenced.
+//!   Once its [asynchronous writes](outrider_hosted::platform::async_writes) have ended too, the
+//!   leader can treat it as fenced.
 //! * Where the system permits, the watchdog also holds the mount's FUSE connection. It
 //!   [shuts that down](outrider_hosted::fuse::SpareConnection::shut_down) when the mount's process
 //!   has exited, or cannot exit otherwise.

@@ -20,6 +20,7 @@
 //! [`cancel`] ends requests early, and [`invalidation`] serves the client's lock revokes.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
+//! [`internal`] requests begin at stage 2, and their thread does stages 6 and 10.
 //!
 //! The [parent module](super) has the invariants and the lock order.
 
@@ -29,19 +30,22 @@ use super::buffers::{BufferPool, PoolBuf};
 use super::client::{Client, ClientHandle};
 use super::coherence::failed_writes::{FailedWrites, write_handle};
 use super::coherence::{Action, Coherence, Linux};
-use super::control::queries;
-use super::control::quotas;
 use super::control::status::{RequestStats, RequestTimer};
+use super::control::{queries, quotas};
 use super::interrupts::Interrupts;
 use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
 use crate::fuse::{Buffer, CopyRange, Filesystem, Replies, holds_reader_token, verdict};
+use crate::mount::disks::DiskExports;
+use crate::mount::inbox::{Inbox, Notice};
+use crate::platform::async_writes::AsyncWriter;
 use crate::sync::locked;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use internal::IS_STEP_OWED;
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{
     Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
@@ -67,6 +71,7 @@ mod copy;
 mod copying;
 mod errno;
 mod export;
+pub(super) mod internal;
 mod invalidation;
 mod offline;
 mod pending;
@@ -106,6 +111,7 @@ pub struct Dispatcher<H: ClientHandle> {
     own_listing: OwnListing,
     failed_writes: FailedWrites,
     lock_holders: LockHolders,
+    disks: DiskExports,
     coherence: Coherence,
     kernel: OnceLock<Linux>,
     /// Threads for invalidations.
@@ -146,6 +152,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
             lock_holders: LockHolders::default(),
+            disks: DiskExports::default(),
             coherence: Coherence::default(),
             kernel: OnceLock::new(),
             pool,
@@ -218,6 +225,12 @@ impl<H: ClientHandle> Dispatcher<H> {
         self.lock_holders.set_device(number);
     }
 
+    /// Lets writes go through io_uring. Each watchdog of this process must have the probe.
+    pub fn allow_async_writes(&self, writer: AsyncWriter) {
+        // A second call changes nothing.
+        let _ = self.workers.device().async_writer.set(Arc::new(writer));
+    }
+
     /// Stops the threads. Call it after the kernel has ended the connection.
     pub fn close(&self) {
         self.workers.close();
@@ -228,6 +241,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             // The panic hook has already reported a thread's panic.
             let _ = thread.join();
         }
+    }
+
+    /// The files that are served as virtual disks.
+    pub fn disks(&self) -> &DiskExports {
+        &self.disks
     }
 
     /// The handle on the client.
@@ -252,9 +270,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                         self.complete(id, result, buffer, ttl);
                         freed = true;
                     }
-                    Answer::Transfer(transfer) => {
-                        answers.extend(self.begin_transfer(id, transfer));
-                    }
+                    Answer::Transfer(transfer) => match self.inbox_of(id) {
+                        Some(inbox) => inbox.post(id, Notice::Transfer(transfer)),
+                        None => answers.extend(self.begin_transfer(id, transfer)),
+                    },
                     Answer::Ask(caller, question) => {
                         let resume = Resume::Verdict(question, verdict(&caller, question));
                         answers.extend(
@@ -280,7 +299,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Like [`call_client`](Self::call_client), for a request that `act` submits or resumes. A
     /// reader may put the step off until it is [idle](Filesystem::handle_idle).
     fn run_request<R>(&self, act: impl FnOnce(&mut H::Client, Instant) -> R) -> (R, Answers) {
-        self.call_client_as(holds_reader_token(), act)
+        self.call_client_as(holds_reader_token() || IS_STEP_OWED.get().is_some(), act)
     }
 
     fn call_client_as<R>(
@@ -298,7 +317,9 @@ impl<H: ClientHandle> Dispatcher<H> {
             true => self.client.work_fast(act, collect),
             false => (self.client.work(act, collect), false),
         };
-        if may_be_fast {
+        if IS_STEP_OWED.get().is_some() {
+            IS_STEP_OWED.set(Some(is_fast));
+        } else if may_be_fast {
             // Only the token's holder gets here, so these stores are in the order of the calls.
             self.is_step_owed.store(is_fast, Ordering::SeqCst);
         }
@@ -315,16 +336,16 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Records a request, and passes it to admission once no cached page conflicts with it.
     fn register(&self, id: RequestId, request: Request<Buffer>, timer: Option<RequestTimer>) {
-        self.register_step(id, request, timer, None);
+        self.register_as(id, request, timer, (None, None));
     }
 
-    /// As [`register`](Self::register), for a request that may be a step of a copy.
-    fn register_step(
+    /// As [`register`](Self::register), for a request that may be a step of a copy, or internal.
+    fn register_as(
         &self,
         id: RequestId,
         mut request: Request<Buffer>,
         timer: Option<RequestTimer>,
-        copying: Option<Box<Copying>>,
+        (copying, inbox): (Option<Box<Copying>>, Option<Arc<Inbox>>),
     ) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
         let changed = Changed::of(&request.op);
@@ -333,9 +354,15 @@ impl<H: ClientHandle> Dispatcher<H> {
             && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
         let tracked = self.coherence.begin(id, &request, is_ioctl);
         let is_direct_read = matches!(request.op, Op::Read { .. });
-        let changed = if is_ioctl { changed } else { Changed::default() };
+        let changed = match request.op {
+            _ if is_ioctl => changed,
+            Op::Fallocate { ino, .. } if inbox.is_some() => {
+                Changed { files: [Some(ino), None], has_contents: true, fills: None }
+            }
+            _ => Changed::default(),
+        };
         locked(&self.pending)
-            .insert(id, Pending { tracked, is_direct_read, changed, copying, ..pending });
+            .insert(id, Pending { tracked, is_direct_read, changed, copying, inbox, ..pending });
         match self.kernel.get() {
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {
@@ -348,6 +375,22 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
             None => self.perform(Action::Submit(id, request)),
         }
+    }
+
+    /// Records a file lock request, and passes it to the client.
+    fn submit_lock(&self, id: RequestId, pending: Pending, want: LockCommand, lock: &FileLock) {
+        self.has_locked.store(true, Ordering::SeqCst);
+        locked(&self.pending).insert(id, pending);
+        if self.is_failing() && want != LockCommand::Unlock {
+            return self.fail(id, OpError::Io, None);
+        }
+        let (taken, mut answers) =
+            self.call_client(|client, now| client.request_file_lock(now, id, want, lock));
+        self.handle_answers(&mut answers);
+        if !taken {
+            return self.fail(id, OpError::NoLocks, None);
+        }
+        self.repeat_interrupt(id);
     }
 
     /// Repeats an interrupt that may have arrived before the client had the request.
@@ -420,19 +463,8 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
     }
 
     fn handle_lock(&self, id: RequestId, pid: u32, want: LockCommand, lock: &FileLock) {
-        self.has_locked.store(true, Ordering::SeqCst);
         let pending = Pending::new(pid, RequestKind::Lock, Some(self.stats.note_lock()));
-        locked(&self.pending).insert(id, pending);
-        if self.is_failing() && want != LockCommand::Unlock {
-            return self.fail(id, OpError::Io, None);
-        }
-        let (taken, mut answers) =
-            self.call_client(|client, now| client.request_file_lock(now, id, want, lock));
-        self.handle_answers(&mut answers);
-        if !taken {
-            return self.fail(id, OpError::NoLocks, None);
-        }
-        self.repeat_interrupt(id);
+        self.submit_lock(id, pending, want, lock);
     }
 
     fn handle_trim(&self, id: RequestId, caller: &Caller, range: TrimRequest) {

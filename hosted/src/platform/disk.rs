@@ -21,9 +21,9 @@
 //! * **Every write is a blocking call.** A process's exit proves that it writes no more: the next
 //!   holder of its [slot](crate::sys::host::SlotLock), its watchdog and the operator rely on that.
 //!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
-//!   io_uring.
+//!   io_uring here. File data has [another proof](super::async_writes).
 
-use crate::platform::read_ring::ReadRing;
+use crate::platform::io_ring::IoRing;
 use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
@@ -69,7 +69,7 @@ pub struct FileDevice {
     write_behind: Arc<WriteBehind>,
     /// Requests that are submitted but not started.
     queued: Requests,
-    ring: Option<ReadRing<Requests>>,
+    ring: Option<IoRing<Requests>>,
     threads: Threads,
     ready: VecDeque<Completion<'static>>,
     /// Requests that are accepted and not yet returned by `poll`.
@@ -103,7 +103,7 @@ impl FileDevice {
     ) -> io::Result<FileDevice> {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
-        let ring = ReadRing::open(&file, blocks, QUEUE_DEPTH);
+        let ring = IoRing::open(&file, blocks, QUEUE_DEPTH);
         let threads = Threads::new(Arc::clone(&file), waker.clone(), Arc::clone(&write_behind))?;
         let (queued, ready) = (Requests::new(), VecDeque::new());
         let (outstanding, overlay) = (0, None);
@@ -144,7 +144,7 @@ impl FileDevice {
     /// A descriptor to poll in addition to the waker, if reads use io_uring.
     #[must_use]
     pub fn readiness(&self) -> Option<Arc<OwnedFd>> {
-        self.ring.as_ref().map(ReadRing::readiness)
+        self.ring.as_ref().map(IoRing::readiness)
     }
 
     /// Whether it has returned every request, and no file data is waiting to be written.
@@ -219,7 +219,7 @@ impl BlockDevice<'static> for FileDevice {
     fn poll(&mut self) -> Option<Completion<'static>> {
         if self.ready.is_empty() {
             self.threads.take_completed(&mut self.ready);
-            while let Some(read) = self.ring.as_mut().and_then(ReadRing::poll) {
+            while let Some(read) = self.ring.as_mut().and_then(IoRing::poll) {
                 let done = |BlockRequest { tag, op }| Completion { tag, op, result: Ok(()) };
                 match read {
                     (requests, true) => self.ready.extend(requests.into_iter().map(done)),

@@ -1,4 +1,4 @@
-//! The process's [write barrier](BarrierState), for threads that block in their writes.
+//! The process's [write barrier](BarrierState), for its threads and rings.
 //!
 //! # Invariants
 //!
@@ -10,6 +10,7 @@
 use crate::sync::{locked, unpoisoned};
 use outrider_core::reservation::{BarrierState, Passage};
 use rustix::io::Errno;
+use std::fs::File;
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::{fmt, io};
 
@@ -28,6 +29,8 @@ pub struct WriteBarrier {
     conflict_hook: OnceLock<Hook>,
     /// Called when writes are no longer held.
     release_hook: OnceLock<Hook>,
+    /// The files whose locks tell the host's other processes that this one may be writing.
+    lock_files: OnceLock<Vec<File>>,
 }
 
 impl fmt::Debug for WriteBarrier {
@@ -66,24 +69,43 @@ impl WriteBarrier {
         self.conflict_hook.get().is_some() && locked(&self.barrier).passage() == Passage::Hold
     }
 
+    /// Sets the files that must stay open while a write is in flight.
+    pub(crate) fn set_lock_files(&self, files: Vec<File>) {
+        assert!(self.lock_files.set(files).is_ok(), "the files are already set");
+    }
+
+    /// Those files.
+    pub(super) fn lock_files(&self) -> &[File] {
+        self.lock_files.get().map_or(&[], Vec::as_slice)
+    }
+
+    /// Decides on a write. If the barrier is open, the caller must [`end`](Self::end) it.
+    pub(super) fn begin(&self) -> Passage {
+        self.conflict_hook.get().map_or(Passage::Open, |_| locked(&self.barrier).begin())
+    }
+
+    /// Ends a write, which has failed with this error, if any.
+    pub(super) fn end(&self, error: Option<Errno>) -> Result<(), Held> {
+        match self.conflict_hook.get() {
+            Some(conflict_hook) if locked(&self.barrier).end(error == Some(Errno::BADE)) => {
+                conflict_hook();
+                Err(Held)
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+
     /// Runs a write, unless the barrier holds it.
     pub(crate) fn try_pass<T>(
         &self,
         write: impl FnOnce() -> io::Result<T>,
     ) -> Result<io::Result<T>, Held> {
-        let Some(conflict_hook) = self.conflict_hook.get() else { return Ok(write()) };
-        let passage = locked(&self.barrier).begin();
-        let result = match passage {
+        let result = match self.begin() {
             Passage::Open => write(),
             Passage::Hold => return Err(Held),
             Passage::Fail => return Ok(Err(Errno::CANCELED.into())),
         };
-        let error = result.as_ref().err().and_then(Errno::from_io_error);
-        if !locked(&self.barrier).end(error == Some(Errno::BADE)) {
-            return Ok(result);
-        }
-        conflict_hook();
-        Err(Held)
+        self.end(result.as_ref().err().and_then(Errno::from_io_error)).map(|()| result)
     }
 
     /// Runs a write, and waits while the barrier holds it.

@@ -6,6 +6,7 @@
 //! | line | request | answer |
 //! |---|---|---|
 //! | a number | [`reload`] | appended to a memfd that passes to each new program |
+//! | `@` and a name | one of the [`calls`], with descriptors | on the socket of that name |
 //! | any other | a new [`log_filter`] | replaces the daemon's description |
 //!
 //! Two more memfds take no requests: the marker of a mount, which is closed at its last unmount,
@@ -16,14 +17,15 @@
 //! # Invariants
 //!
 //! * The kernel does the access check: `/proc/PID/fd` is open only to root and the daemon's owner.
-//! * There is no socket or path that another user could occupy first, and nothing is left behind
-//!   when the daemon is killed.
+//! * There is no fixed socket or path that another user could occupy first, and nothing is left
+//!   behind when the daemon is killed.
 //! * The pipe's thread waits for neither the mount nor the node, so it works while they hang.
 //! * Any process can imitate a daemon. So a descriptor is opened only after it is known to be a
 //!   memfd or an anonymous pipe, and the imitation cannot make root write to a file.
 //! * Other releases use the names and formats of the memfds, and may name a different pipe in each.
 //!   Fields may be added.
 
+pub mod calls;
 pub mod log_filter;
 pub mod reload;
 
@@ -46,6 +48,8 @@ pub struct Channel {
     pipe: PipeWriter,
     /// The taker of reload requests. Earlier ones are dropped, and the command repeats them.
     reloads: OnceLock<(Sender<u64>, Waker)>,
+    /// The taker of calls, likewise.
+    calls: OnceLock<calls::Taker>,
 }
 
 /// Lets other processes find and control this one, for as long as it runs. The node takes a new
@@ -57,7 +61,7 @@ pub struct Channel {
 pub fn serve(device: &Path, role: &Role, node_waker: Waker) -> io::Result<Arc<Channel>> {
     let (reader, pipe) = io::pipe()?;
     let mut description = Description::new(device, role, pipe.as_raw_fd())?;
-    let channel = Arc::new(Channel { pipe, reloads: OnceLock::new() });
+    let channel = Arc::new(Channel { pipe, reloads: OnceLock::new(), calls: OnceLock::new() });
     let shared = Arc::clone(&channel);
     let run = move || {
         for line in BufReader::new(reader).split(b'\n').map_while(Result::ok) {
@@ -65,6 +69,9 @@ pub fn serve(device: &Path, role: &Role, node_waker: Waker) -> io::Result<Arc<Ch
             match (line.parse(), shared.reloads.get()) {
                 (Ok(request), Some((taker, waker))) if taker.send(request).is_ok() => waker.wake(),
                 (Ok(_), _) => {}
+                (Err(_), _) if let Some(name) = line.strip_prefix('@') => {
+                    shared.calls.get().into_iter().for_each(|taker| taker.take(name));
+                }
                 (Err(_), _) => description.change_filter(&line, &node_waker),
             }
         }

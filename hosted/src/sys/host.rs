@@ -220,7 +220,7 @@ fn lock_byte(file: &File, offset: i64) -> io::Result<bool> {
     }
 }
 
-fn write_lock(offset: i64) -> libc::flock {
+pub(crate) fn write_lock(offset: i64) -> libc::flock {
     libc::flock {
         l_type: libc::F_WRLCK as libc::c_short,
         l_whence: libc::SEEK_SET as libc::c_short,

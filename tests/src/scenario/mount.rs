@@ -34,11 +34,13 @@ use vanishing::CompactionCrashes;
 
 pub mod applications;
 pub mod archive;
+pub mod export;
 pub mod freezes;
 pub mod growth;
 mod links;
 pub mod readers;
 pub mod reloads;
+mod session;
 pub mod trims;
 pub mod users;
 mod vanishing;

@@ -45,6 +45,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         CourtesyWithoutConflict => Script(courtesy::RETURNS),
         CourtesyIgnoresSpace => Script(courtesy::ROOM_NEEDED),
         LinkDownSuccessor => Script(courtesy::SWITCH_FAILS),
+        ReadIntoWrite | DiskWriteOutlivesLock | DiskWriteOutlivesClaim | DiskWritesOvertake => {
+            Script(scripted::disks::IN_FLIGHT)
+        }
         ThawIgnoresMounts | LateThawSucceeds => Script(freezes::BROKEN),
         FreezeIgnoresPages => Script(freezes::DIRTY_PAGES),
         FreezeBeforeCommit | FrozenMountWrites | FrozenLeaderWrites => Script(freezes::HOLDS),
@@ -202,6 +205,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         OnlyReplyDiscarded => Seed(&coherence::SCENARIO, 1),
         PagesNotRecorded => Seed(&coherence::SCENARIO, 3),
         WriteKeepsPages => Seed(&coherence::SCENARIO, 3),
+        WriteIntoWrite => Seed(&super::mount::export::SCENARIO, 0),
         GarbageKept => Seed(&full::SCENARIO, 6),
         AnyHandleCompletes => Seed(&listings::SCENARIO, 6),
         ClosedListingKept => Seed(&listings::SCENARIO, 5),

@@ -15,6 +15,7 @@ mod calls;
 mod copies;
 pub mod costs;
 pub mod courtesy;
+pub mod disks;
 mod feeds;
 pub mod freezes;
 pub mod handovers;
@@ -201,6 +202,7 @@ pub const ALL: &[Script] = &[
     busy_loops::LATE_ANSWER,
     aborted_writes::INTERRUPTED,
     aborted_writes::FAILED,
+    disks::IN_FLIGHT,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,

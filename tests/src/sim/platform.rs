@@ -314,6 +314,12 @@ impl Platform {
         self.waiting.is_empty() && self.running.is_empty() && self.write_behind.is_empty()
     }
 
+    /// The number of calls whose transfer has not been reported to the core.
+    #[must_use]
+    pub fn transfers(&self) -> usize {
+        self.running.values().filter(|running| running.transfer_result.is_some()).count()
+    }
+
     /// A summary of the state, for failure messages.
     #[must_use]
     pub fn describe(&self) -> String {

@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use tempfile::NamedTempFile;
@@ -116,6 +117,20 @@ pub(crate) struct FaultyDevice {
     at: NamedTempFile,
     /// Each request so far, and whether it failed.
     log: Arc<Mutex<Vec<(Request, bool)>>>,
+    hold: Hold,
+}
+
+/// The data of the next write to hold, and the taker of its reply.
+type Hold = Arc<Mutex<Option<(Vec<u8>, Sender<HeldReply>)>>>;
+
+/// A reply, which is sent on drop.
+pub(crate) struct HeldReply(File, Vec<u8>);
+
+impl Drop for HeldReply {
+    fn drop(&mut self) {
+        // This fails if the file is unmounted.
+        let _ = self.0.write(&self.1);
+    }
 }
 
 impl FaultyDevice {
@@ -125,10 +140,22 @@ impl FaultyDevice {
         let options = format!("fd={},rootmode=100000,user_id=0,group_id=0", fuse.as_raw_fd());
         let options = CString::new(options).unwrap();
         mount("faulty", at.path(), "fuse", MountFlags::empty(), options.as_c_str()).unwrap();
-        let log = Arc::default();
-        let server = Server { image: open(image), fault: fault.clone(), log: Arc::clone(&log) };
+        let (log, hold) = Default::default();
+        let server = Server {
+            image: open(image),
+            fault: fault.clone(),
+            log: Arc::clone(&log),
+            hold: Arc::clone(&hold),
+        };
         thread::spawn(move || server.run(fuse));
-        FaultyDevice { at, log }
+        FaultyDevice { at, log, hold }
+    }
+
+    /// Keeps the next write of this data in flight, while other asynchronous requests go on.
+    pub(crate) fn hold_write_of(&self, data: &[u8]) -> Receiver<HeldReply> {
+        let (sender, held) = channel();
+        *self.hold.lock().unwrap() = Some((data.to_vec(), sender));
+        held
     }
 
     pub(crate) fn path(&self) -> PathBuf {
@@ -156,6 +183,7 @@ impl Drop for FaultyDevice {
 struct Server {
     image: File,
     fault: Fault,
+    hold: Hold,
     log: Arc<Mutex<Vec<(Request, bool)>>>,
 }
 
@@ -196,17 +224,21 @@ impl Server {
                 Err(errno) => (-errno.raw_os_error(), Vec::new()),
             };
             let start = words(2, &[(0, 16 + reply.len() as u32), (1, error.cast_unsigned())]);
-            // This fails if the caller has been killed.
-            let _ = fuse.write(&[&start, &header[8..16], &reply].concat());
+            let reply = [&start, &header[8..16], &reply].concat();
+            match self.hold.lock().unwrap().take_if(|(data, _)| body.ends_with(data)) {
+                Some((_, taker)) => drop(taker.send(HeldReply(fuse.try_clone().unwrap(), reply))),
+                // This fails if the caller has been killed.
+                None => drop(fuse.write(&reply)),
+            }
         }
     }
 
     fn answer(&mut self, code: u32, body: &[u8]) -> Result<Vec<u8>, Errno> {
         let size = self.image.metadata().unwrap().len();
         match code {
-            // Version 7.31, FUSE_BIG_WRITES and FUSE_MAX_PAGES, max_write, max_pages.
+            // Version 7.31, BIG_WRITES, ASYNC_DIO and MAX_PAGES, max_write, max_pages.
             opcode::INIT => {
-                let (flags, bytes) = (1 << 5 | 1 << 22, TRANSFER_MAX * BLOCK as u32);
+                let (flags, bytes) = (1 << 5 | 1 << 15 | 1 << 22, TRANSFER_MAX * BLOCK as u32);
                 Ok(words(16, &[(0, 7), (1, 31), (3, flags), (5, bytes), (7, TRANSFER_MAX)]))
             }
             // ino, size, mode, nlink.

@@ -10,6 +10,7 @@ mod cli;
 mod cluster;
 mod coherence;
 mod compat;
+mod exports;
 mod failure;
 mod fuse;
 mod harness;

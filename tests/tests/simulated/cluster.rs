@@ -3,6 +3,7 @@
 pub(crate) mod chaos;
 pub(crate) mod courtesy;
 pub(crate) mod debug_trace;
+pub(crate) mod export;
 pub(crate) mod feed_stability;
 pub(crate) mod full_volume;
 pub(crate) mod growth;
@@ -10,7 +11,7 @@ pub(crate) mod leaving;
 pub(crate) mod listings;
 pub(crate) mod mount;
 pub(crate) mod mount_ops;
-pub(crate) mod offline;
+mod offline;
 mod outage;
 pub(crate) mod permission_races;
 pub(crate) mod pitfalls;

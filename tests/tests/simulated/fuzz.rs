@@ -42,6 +42,7 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
+use outrider_hosted::mount::disks::request::{Command, DiskRequest};
 use outrider_repair::{Device, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};
@@ -58,6 +59,8 @@ use std::rc::Rc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+use virtio_queue::{Queue, QueueT};
+use vm_memory::{Bytes, GuestAddress, GuestMemoryBackend, GuestMemoryMmap};
 use zerocopy::{FromBytes, IntoBytes};
 
 /// Boundary values.
@@ -595,4 +598,61 @@ fn calls() {
         assert_eq!(call.emit(record.skip.get(), record.token).unwrap()[..used], bytes[..used]);
         true
     });
+}
+
+/// The input is a guest's memory: a descriptor table, an available ring, and the buffers.
+#[test]
+fn disk_requests() {
+    const SIZE: u64 = 1 << 20;
+    let descriptor =
+        |at: u64, len: u64, flags: u64, next: u64| [at, len | flags << 32 | next << 48];
+    let seed = |(kind, len, flags, head): (u64, u64, u64, u64)| {
+        let table = [
+            descriptor(80, 16, 1, 1),
+            descriptor(96, len, flags, 2),
+            descriptor(8191, 1, 2, 0),
+            descriptor(0, 48, 4, 0),
+        ];
+        [table.as_flattened(), &[1 << 16 | head << 32, 0, kind, 8, 16, 8]]
+            .concat()
+            .as_bytes()
+            .to_vec()
+    };
+    let seeds = [
+        (0, 4096, 3, 0),
+        (1, 512, 1, 3),
+        (4, 0, 1, 0),
+        (8, 20, 3, 0),
+        (11, 16, 1, 3),
+        (13, 16, 1, 0),
+    ]
+    .map(seed);
+    let memory =
+        GuestMemoryMmap::from_ranges(&[0, 4096].map(|at| (GuestAddress(at), 4096))).unwrap();
+    let run = |input: &[u8]| {
+        memory.write_slice(&[input, &[0; 1024]].concat(), GuestAddress(0)).unwrap();
+        let mut queue = Queue::new(4).unwrap();
+        queue.set_avail_ring_address(Some(64), None);
+        queue.set_ready(true);
+        let Some(chain) = queue.pop_descriptor_chain(&memory) else { return false };
+        let is_read_only = input.len() % 2 == 1;
+        let Ok(request) = DiskRequest::parse(chain, &memory, SIZE, is_read_only) else {
+            return false;
+        };
+        assert_eq!(request.status.bytes(), 1);
+        for (at, len) in request.data.parts().iter().chain(request.status.parts()) {
+            memory.get_slice(*at, *len).unwrap();
+        }
+        let (at, len, changes) = match request.command {
+            Command::Read(at) => (at, request.data.bytes() as u64, false),
+            Command::Write(at) => (at, request.data.bytes() as u64, true),
+            Command::Zero { at, len, .. } => (at, len, true),
+            Command::Flush | Command::Identify => return true,
+            Command::End(_) => return false,
+        };
+        assert!(len > 0 && at + len <= SIZE && !(changes && is_read_only), "{request:?}");
+        true
+    };
+    assert!(seeds.iter().all(|seed| run(seed)));
+    fuzz_bytes("disk_requests", 20_000, &seeds, run);
 }

@@ -4,9 +4,10 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-const TARGETS: [&str; 11] = [
+const TARGETS: [&str; 12] = [
     "blocks",
     "calls",
+    "disk_requests",
     "frames_and_greetings",
     "block_frames",
     "items",
@@ -22,7 +23,7 @@ const TARGETS: [&str; 11] = [
 #[derive(Args)]
 pub(crate) struct Options {
     /// Only this target: blocks, calls, `frames_and_greetings`, items, locks, messages, records,
-    /// repair, `undo_file`, volumes.
+    /// repair, `undo_file`, volumes, `disk_requests`.
     target: Option<String>,
     /// Duration of each target.
     #[arg(long, default_value_t = 60)]

@@ -1,10 +1,11 @@
 //! The stress scripts in `tests/scripts` that are too slow for the gate or need more tools.
 
 use crate::cluster::{self, Kind};
-use crate::image;
 use crate::tools::{
-    Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program, root, succeed,
+    Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program, root,
+    succeed, target,
 };
+use crate::{guests, image};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::Command;
@@ -47,6 +48,8 @@ enum Script {
     Offline,
     /// Measure the space and memory that files take.
     Sizing,
+    /// Run a guest on an exported disk through a reload, a failover and live migrations.
+    VirtualMachine,
 }
 
 impl Script {
@@ -60,6 +63,7 @@ impl Script {
             Script::CountRequests => "count_requests.py",
             Script::Offline => "offline.py",
             Script::Sizing => "sizing.sh",
+            Script::VirtualMachine => "virtual_machine.py",
         })
     }
 
@@ -73,6 +77,7 @@ impl Script {
             Script::CountRequests => &[RSYNC, GIT],
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
+            Script::VirtualMachine => &guests::TOOLS,
         }
     }
 }
@@ -104,6 +109,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         let mut python = Command::new(PYTHON.program);
         python.arg("-B").arg(&path).args(arguments).env("OUTRIDER", build_program(*dev)?);
         python.env("HOSTS", build_test_program("hosts")?);
+        python.env("GUEST_IMAGE", target().join("guests/image"));
         if matches!(script, Script::Online) {
             python.env("IMAGE", image::build()?);
         }
@@ -118,7 +124,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
     let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());
     match script {
         Script::Deaths => standalone(&[minutes.to_string(), seed.to_string()]),
-        Script::Databases | Script::Syncs | Script::Online => standalone(&[]),
+        Script::Databases | Script::Syncs | Script::Online | Script::VirtualMachine => {
+            standalone(&[])
+        }
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Offline => {

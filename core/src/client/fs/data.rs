@@ -18,6 +18,7 @@ use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
     Transfer, WriteAt,
 };
+use crate::format::extent::Extent;
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
@@ -63,7 +64,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if len > IO_BYTES_MAX {
             return Err(OpError::Invalid.into());
         }
-        self.claim(ino, false)?;
+        self.claim_to_read(ino, at, len)?;
         self.lock_inodes(&[(ino, Mode::Read)])?;
         let inode = self.file(ino)?;
         self.task.file_state = Some((&inode).into());
@@ -91,7 +92,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             from = to;
         }
         if from - at == u64::from(len) {
-            self.fs.last_reads.add(self.cx.op, ino, at, len);
+            self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, (at, len));
         }
         Err(self.start_transfer(ino, Direction::Read, ranges, start, from))
     }
@@ -106,7 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Reply, Stop> {
         self.check_handle(ino, handle)?;
         mutant!(StoresUnderRead => let stores = false);
-        self.claim(ino, false)?;
+        self.claim_to_read(ino, at, len)?;
         let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
         mutant!(PagesWaitInFile => locked?);
         if locked.is_err() {
@@ -176,11 +177,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         if len > IO_BYTES_MAX {
             return Err(OpError::Invalid.into());
         }
-        let passed = match at {
-            WriteAt::Offset(at) => self.fs.last_reads.count_disjoint(ino, at, len),
-            WriteAt::End | WriteAt::Mapped(_) => 0,
-        };
-        self.claim_past(ino, true, passed)?;
+        match at {
+            WriteAt::Offset(at) => {
+                self.claim_past(ino, true, self.fs.last_transfers.count_disjoint(ino, at, len))?;
+            }
+            WriteAt::End | WriteAt::Mapped(_) => self.claim(ino, true)?,
+            WriteAt::Disk(at) => self.claim_disk(ino, at, len)?,
+        }
         self.lock_inodes(&[(ino, Mode::Write)])?;
         // A dirty page was read under this grant, while the file was not retained.
         if !matches!(at, WriteAt::Mapped(_))
@@ -198,8 +201,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (wanted, end_max) = match at {
             WriteAt::Offset(at) => (at, u64::MAX),
             WriteAt::End => (inode.size, u64::MAX),
-            WriteAt::Mapped(at) => (at, inode.size),
+            WriteAt::Disk(at) if at.saturating_add(len.into()) > inode.size => {
+                return Err(OpError::Invalid.into());
+            }
+            WriteAt::Mapped(at) | WriteAt::Disk(at) => (at, inode.size),
         };
+        let is_disk = matches!(at, WriteAt::Disk(_));
         let may_be_short = !matches!(at, WriteAt::Mapped(_));
         // The offset of an append is chosen once.
         let at = *self.task.at.get_or_insert(wanted);
@@ -222,8 +229,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             let from = at + u64::from(self.task.progress);
             match self.task.transfer_state {
                 TransferState::Idle if from >= end => return Ok(()),
-                TransferState::Idle => match self.allocate(ino, handle, from, end) {
+                TransferState::Idle => match self.allocate(ino, handle, (from, end), is_disk) {
                     Ok((ranges, to)) => {
+                        if is_disk && to == end {
+                            self.share_claim(ino, inode.size, (at, len));
+                        }
                         return Err(self.start_transfer(ino, Direction::Write, ranges, from, to));
                     }
                     Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
@@ -270,8 +280,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         handle: Handle,
-        from: u64,
-        end: u64,
+        (from, end): (u64, u64),
+        is_disk: bool,
     ) -> Result<(IoRanges, u64), Stop> {
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
@@ -283,7 +293,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             let Some(extent) = extent else {
                 let last = FileBlock((end - 1) / BLOCK);
                 let changed = self.task.changed;
-                match self.fill_hole(ino, block, last, Some(handle)) {
+                let filled = match is_disk {
+                    true => self.fill_disk_hole(ino, (block, last), admitted.is_some()),
+                    false => self.fill_hole(ino, block, last, Some(handle)),
+                };
+                match filled {
                     Ok(()) => {
                         // Reserved blocks are invisible, so the write can still be aborted.
                         self.task.changed = changed;
@@ -340,23 +354,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         let most = (wanted + ahead).min(ALLOCATE_MAX).min(room);
         let most = if writes.is_none() { self.admit_unwritten(&inode, most)? } else { most };
-        let Some(run) = self.cx.blocks.peek(most) else {
-            let holds = writes.is_none() && self.task.changed;
-            return Err(match self.cx.blocks.want(&mut self.task.needs_since, holds) {
-                true => OpError::NoSpace.into(),
-                false => Wait::Blocks.into(),
-            });
-        };
-        let last = FileBlock(first.0 + run.len() - 1);
-        let (old, _) = self.extents_near(ino, first, last)?;
-        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()));
-        self.fs.changes.clear();
-        self.put_patch(ino, &patch);
-        if writes.is_none() || inode.unwritten_blocks > 0 {
-            self.put_unwritten(ino, &inode, &patch);
-        }
-        self.apply()?;
-        self.cx.blocks.take(run);
+        let run = self.peek_blocks(most, writes.is_none() && self.task.changed)?;
+        self.reserve_run((ino, &inode), first, run, writes.is_none())?;
         if run.len() > wanted {
             self.fs.prealloc.insert(ino);
         }
@@ -366,6 +365,38 @@ impl OpAttempt<'_, '_, '_, '_> {
         if let Some(handle) = writes {
             self.fs.table.reserve_blocks(handle, run.len(), run.len() > wanted && !is_reopened);
         }
+        Ok(())
+    }
+
+    /// Up to `most` free blocks in a row. The task `holds` others, which it frees if it fails.
+    pub(super) fn peek_blocks(&mut self, most: u64, holds: bool) -> Result<Extent, Stop> {
+        match self.cx.blocks.peek(most) {
+            Some(run) => Ok(run),
+            None if self.cx.blocks.want(&mut self.task.needs_since, holds) => {
+                Err(OpError::NoSpace.into())
+            }
+            None => Err(Wait::Blocks.into()),
+        }
+    }
+
+    /// Maps a hole to those blocks. They count as unwritten if `is_counted`, or if others do.
+    pub(super) fn reserve_run(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        first: FileBlock,
+        run: Extent,
+        is_counted: bool,
+    ) -> Result<(), Stop> {
+        let last = FileBlock(first.0 + run.len() - 1);
+        let (old, _) = self.extents_near(ino, first, last)?;
+        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()));
+        self.fs.changes.clear();
+        self.put_patch(ino, &patch);
+        if is_counted || inode.unwritten_blocks > 0 {
+            self.put_unwritten(ino, inode, &patch);
+        }
+        self.apply()?;
+        self.cx.blocks.take(run);
         Ok(())
     }
 

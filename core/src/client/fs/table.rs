@@ -382,6 +382,18 @@ impl<'m> Table<'m> {
         }
     }
 
+    /// Whether a task waits for an exclusive claim.
+    pub(super) fn is_awaited(&self, ino: Ino) -> bool {
+        self.get(ino).is_some_and(|slot| slot.writer_waits)
+    }
+
+    /// Turns the exclusive claim into a shared one.
+    pub(super) fn share_claim(&mut self, ino: Ino) {
+        let id = self.find(ino).expect("the inode is claimed");
+        let slot = &mut self.slots[id as usize];
+        (slot.writer, slot.readers) = (false, slot.readers + 1);
+    }
+
     /// Whether a task has claimed the inode.
     pub(super) fn is_claimed(&self, ino: Ino) -> bool {
         self.get(ino).is_some_and(Slot::is_claimed)

@@ -154,6 +154,9 @@ pub enum WriteAt {
     /// At this offset, as writeback of a shared mapping. The file does not grow: bytes past EOF
     /// count as written. The kernel would not retry a short write, so that is an error instead.
     Mapped(u64),
+    /// At this offset of a virtual disk, beside writes to its other blocks. The file does not grow
+    /// ([`Invalid`](super::OpError::Invalid)), and space may be reserved around the write.
+    Disk(u64),
 }
 
 /// The treatment of an existing target by [`Op::Rename`](super::Op::Rename).

@@ -79,6 +79,10 @@ metrics! {
         "Requests that wait for offline data on this mount";
     MOUNT_LOST_FILES_OPEN: GAUGE "outrider_mount_lost_files_open"
         "Open files that fail with EIO since an eviction";
+    MOUNT_EXPORTS: GAUGE "outrider_mount_exports"
+        "Files that are exported as virtual disks, by state";
+    MOUNT_EXPORT_IO_TOTAL: COUNTER "outrider_mount_export_io_total"
+        "Requests, bytes and errors of the guests on those exports, by kind";
     MOUNT_REQUESTS_SENT_TOTAL: COUNTER "outrider_mount_requests_sent_total"
         "Requests sent to servers, by kind";
     MOUNT_EVENTS_TOTAL: COUNTER "outrider_mount_events_total"

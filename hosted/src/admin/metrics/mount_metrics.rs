@@ -93,6 +93,8 @@ impl MountMetrics {
             ("sent", &m::MOUNT_REQUESTS_SENT_TOTAL, "kind"),
             ("mount", &m::MOUNT_EVENTS_TOTAL, "event"),
             ("compaction", &m::MOUNT_COMPACTIONS_TOTAL, "event"),
+            ("exports", &m::MOUNT_EXPORTS, "state"),
+            ("export_io", &m::MOUNT_EXPORT_IO_TOTAL, "kind"),
         ] {
             let of = groups.iter().filter(|(of, ..)| *of == group);
             let labels: Vec<_> = of.map(|(_, name, value)| ([(label, *name)], *value)).collect();

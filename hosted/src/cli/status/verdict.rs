@@ -236,7 +236,11 @@ fn broken(observations: &Observations<'_>) -> Vec<String> {
     let describe = |mount: &LocalMount| {
         let at = mount.at.display();
         Some(match &mount.health {
-            MountHealth::Responsive { lost: 0, .. } => return None,
+            MountHealth::Responsive { lost: 0, failed_exports: 0, .. } => return None,
+            MountHealth::Responsive { lost: 0, .. } => format!(
+                "the mount at {at} has an export that is lost or blocked; see `outrider export \
+                 list` and the mount's log"
+            ),
             MountHealth::Responsive { lost, .. } => format!(
                 "the mount at {at} was evicted, and {} with EIO until closed; restart the \
                  programs that were writing or held locks, which `fuser -vm {at}` lists",

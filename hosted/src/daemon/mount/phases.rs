@@ -131,6 +131,7 @@ pub(super) fn serve(
         request = request.or_else(|| parts.step(&mount, exit_report, signals));
         if request.is_some() {
             shared.begin_stop();
+            parts.requests.disks().close();
             node.wake();
         }
         match request {
@@ -143,6 +144,9 @@ pub(super) fn serve(
         if status.has_file_locks != has_file_locks && mount.has_locks() && is_admitted {
             has_file_locks = status.has_file_locks;
             log::notice(messages::file_lock_scope(has_file_locks));
+        }
+        if matches!(status.state, MountState::Evicted | MountState::Refused) {
+            parts.requests.disks().note_client_change();
         }
         // A successor starts without a server.
         let is_starting = status.state == MountState::Joining && inheritance.is_successor();
@@ -160,6 +164,7 @@ pub(super) fn serve(
         let until = match rejoiner.step(config.dir, node, status) {
             Progress::Waiting(until) => until.map_or(info_due, |until| until.min(info_due)),
             Progress::Replaced => {
+                parts.requests.disks().note_client_change();
                 info_due = BootClock.now();
                 info_due
             }

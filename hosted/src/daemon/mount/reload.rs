@@ -231,8 +231,12 @@ impl Attempt<'_> {
         let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
         requests.client().with(|client, _| client.prepare_export());
         loop {
-            replies.pause_reading(true);
-            let busy = match requests.export(|state| take_over(self, state)) {
+            // A guest's request may need the kernel's to be served.
+            let has_paused_disks = requests.disks().pause(true);
+            replies.pause_reading(has_paused_disks);
+            let exported =
+                has_paused_disks.then(|| requests.export(|state| take_over(self, state)));
+            let busy = match exported.unwrap_or(Err(Busy::Disks)) {
                 Ok(result) => return result.map(|()| Busy::Invalidating),
                 Err(busy) => busy,
             };
@@ -254,6 +258,7 @@ impl Attempt<'_> {
     fn resume(&self) {
         self.parts.requests.client().with(|client, _| client.cancel_export());
         self.mount.replies().pause_reading(false);
+        self.parts.requests.disks().pause(false);
     }
 
     /// Sleeps, unless the mount is ending.
@@ -294,6 +299,7 @@ impl Attempt<'_> {
         bundle.values["sync_fails"] = shared.next_sync_fails.load(Ordering::SeqCst).into();
         self.mount.pack_with_requests(bundle)?;
         held.pack(bundle)?;
+        self.parts.requests.disks().pack(bundle)?;
         bundle.add("exit_report", self.exit_report)?;
         bundle.add("reload_channel", &*self.parts.listener)?;
         let path = Process::current().path("exe");
@@ -325,6 +331,7 @@ fn explain(busy: Busy) -> String {
             "its requests keep waiting, for another host or for the device; see outrider locks, \
              and try again"
         }
+        Busy::Disks => "an export keeps waiting; see outrider export list and outrider locks",
         Busy::Offline => "a write or truncation waits for offline data; see outrider data-waiting",
         Busy::Client(Obstacle::Commit | Obstacle::Background) => {
             "its changes are not committed in time; see outrider status, and try again"

@@ -9,6 +9,7 @@ use crate::volume::device::system_error;
 use outrider_core::client::mount::Mount as Node;
 use outrider_core::lock::client::kernel_cache::cache_lifetime;
 use outrider_hal::Instant;
+use outrider_hosted::platform::async_writes::WriteProbe;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log::warn;
@@ -37,13 +38,15 @@ pub(super) struct WatchdogFeed {
 #[derive(Clone)]
 struct Launch {
     mount: WatchedMount,
+    probe: Option<Arc<WriteProbe>>,
     grace: Duration,
     system_log: bool,
 }
 
 impl Launch {
     fn spawn(&self) -> io::Result<Watchdog> {
-        Watchdog::start(self.grace, self.system_log, Some(&self.mount))
+        let watchdog = Watchdog::start(self.grace, self.system_log, Some(&self.mount))?;
+        self.probe.iter().try_for_each(|probe| watchdog.send_probe(probe)).map(|()| watchdog)
     }
 }
 
@@ -53,6 +56,7 @@ impl WatchdogFeed {
         config: &Config<'_>,
         shared: &Shared,
         node: Waker,
+        probe: Option<WriteProbe>,
     ) -> Result<WatchdogFeed, Failure> {
         let device = std::path::absolute(config.device);
         let device = device.map_err(|error| system_error(config.device, "mount", &error))?;
@@ -63,6 +67,7 @@ impl WatchdogFeed {
                 fsid: config.volume.fsid(),
                 cache_expiry: cache_lifetime(cache_ttl(config)),
             },
+            probe: probe.map(Arc::new),
             grace: mount_grace(timing(config).lease, recovery),
             system_log: config.background,
         };

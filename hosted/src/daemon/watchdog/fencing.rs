@@ -3,8 +3,8 @@
 //!
 //! # Invariants
 //!
-//! * The report is sent only after the process has exited, so none of its I/O is in flight, and
-//!   after the kernel's dentries and attributes have expired, which nothing can invalidate now.
+//! * The report is sent only after the process has exited and its asynchronous writes have ended,
+//!   and after the kernel's dentries and attributes have expired, which nothing can invalidate now.
 //! * It is repeated until a leader has removed the client, the device no longer holds the
 //!   volume, or [`REPORT_TIMEOUT`] has passed; [`SIGNALLED_TIMEOUT`] if the watchdog has received a
 //!   signal. So without a leader the watchdog outlives its mount that long.
@@ -17,6 +17,7 @@ use crate::volume::device::DeviceReader;
 use outrider_core::format::super_block::SuperError;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
+use outrider_hosted::platform::async_writes::WriteProbe;
 use outrider_hosted::sys::log::{notice, warn};
 use outrider_hosted::sys::signals::Signals;
 use std::path::Path;
@@ -34,13 +35,19 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Waits for the kernel's caches to expire, then reports the client's exit to the leader.
-pub(crate) fn report_exit(mount: &WatchedMount, name: ClientName, mut signals: Signals) {
+pub(crate) fn report_exit(
+    mount: &WatchedMount,
+    name: ClientName,
+    mut probe: Option<WriteProbe>,
+    mut signals: Signals,
+) {
     std::thread::sleep(mount.cache_expiry);
     let (device, mut timeout) = (&*mount.device, REPORT_TIMEOUT);
     let (began, mut delay, mut logged) = (Instant::now(), RETRY_DELAY_MIN, false);
     let (client, volume) = (name.client, device.display());
-    while !is_gone(mount) {
-        let Err(why) = send_report(device, name) else {
+    // A read of the device could wait for the same thing as the writes.
+    while probe.is_some() || !is_gone(mount) {
+        let Err(why) = check_drained(&mut probe).and_then(|()| send_report(device, name)) else {
             return notice(&format!(
                 "{volume}: reported the exit of client {client} to the leader"
             ));
@@ -49,6 +56,9 @@ pub(crate) fn report_exit(mount: &WatchedMount, name: ClientName, mut signals: S
         // If the signals cannot be read, the longer timeout still applies.
         if signals.take_signals().unwrap_or(false) {
             timeout = SIGNALLED_TIMEOUT;
+        }
+        if began.elapsed() > timeout && probe.is_some() {
+            return warn(&format!("{failed}; giving up, so fence this host"));
         }
         if began.elapsed() > timeout {
             return warn(&format!("{failed}; giving up, so confirm it with outrider fenced"));
@@ -62,6 +72,16 @@ pub(crate) fn report_exit(mount: &WatchedMount, name: ClientName, mut signals: S
         std::thread::sleep(delay);
         delay = (delay * 2).min(RETRY_DELAY_MAX);
     }
+}
+
+/// Succeeds, and closes the probe, if no asynchronous write is in flight.
+fn check_drained(probe: &mut Option<WriteProbe>) -> Result<(), String> {
+    let is_drained = probe.as_ref().map_or(Ok(true), WriteProbe::is_drained);
+    if !is_drained.map_err(|error| format!("its lock cannot be tested: {error}"))? {
+        return Err("the device has not ended its writes".to_owned());
+    }
+    *probe = None;
+    Ok(())
 }
 
 /// Whether the device has disappeared, is detached, or has been formatted again. One that only

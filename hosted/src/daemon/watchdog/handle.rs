@@ -2,6 +2,7 @@
 
 use super::protocol::{ClientName, Message, Report};
 use outrider_hosted::fuse::Connection;
+use outrider_hosted::platform::async_writes::WriteProbe;
 use outrider_hosted::platform::clock::paused_time;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::pass_filter_to;
@@ -96,6 +97,12 @@ impl Watchdog {
             self.sent_restart = bundle.is_some();
         }
         Ok(())
+    }
+
+    /// Sends the probe of the mount's asynchronous writes. It must precede the client's name.
+    pub(crate) fn send_probe(&self, probe: &WriteProbe) -> io::Result<()> {
+        probe.pack()?.send(&self.socket)?;
+        self.send(Message::WriteProbe)
     }
 
     /// Sends the node's state, if it has changed.

@@ -4,6 +4,7 @@ use super::protocol::{ClientName, MESSAGE_BYTES, Message, Report};
 use super::restart::Restart;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::{Connection, SpareConnection, remove_loop_device};
+use outrider_hosted::platform::async_writes::WriteProbe;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::warn;
@@ -51,6 +52,8 @@ struct WatchdogState {
     /// The time of the last check of the deadline.
     checked_at: Instant,
     name: Option<ClientName>,
+    /// The probe of a mount's asynchronous writes.
+    probe: Option<WriteProbe>,
     /// A mount's FUSE connection.
     fuse: Option<SpareConnection>,
     connection: Option<Connection>,
@@ -73,7 +76,7 @@ pub(crate) fn monitor(
     pid: u32,
     grace: Duration,
     mut reports: impl Read + AsFd,
-    report: impl FnOnce(ClientName, Signals),
+    report: impl FnOnce(ClientName, Option<WriteProbe>, Signals),
 ) -> io::Result<()> {
     // A signal to all processes of a service is meant for the node. The watchdog exits after it.
     // The first defers them, so that both get one that is already pending.
@@ -94,6 +97,7 @@ pub(crate) fn monitor(
         deadline: None,
         checked_at: BootClock.now(),
         name: None,
+        probe: None,
         fuse: None,
         connection: None,
         restart: None,
@@ -116,10 +120,13 @@ pub(crate) fn monitor(
         .iter()
         .filter(|_| state.restart.is_none())
         .for_each(SpareConnection::shut_down);
-    if state.killed {
+    state.probe.take_if(|probe| probe.is_drained().unwrap_or(false));
+    if state.probe.is_some() && state.name.is_some() {
+        warn(&format!("process {pid} has exited; waiting for the device to end its writes"));
+    } else if state.killed {
         warn(&format!("process {pid} has exited, and has no I/O in flight"));
     }
-    let WatchdogState { name, restart, connection, .. } = state;
+    let WatchdogState { name, probe, restart, connection, .. } = state;
     let restart_or_clean_up = move || {
         if !restart.is_some_and(|restart| restart.run(&mut signals)) {
             connection.into_iter().for_each(remove_loop_device);
@@ -129,7 +136,7 @@ pub(crate) fn monitor(
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, restart_or_clean_up);
         if let Some(name) = name {
-            report(name, report_signals);
+            report(name, probe, report_signals);
         }
         thread.map(drop)
     })
@@ -186,7 +193,7 @@ impl WatchdogState {
                 Ok(len) => {
                     // Each message was written atomically.
                     for bytes in bytes[..len].chunks(MESSAGE_BYTES) {
-                        self.apply(Message::from_bytes(bytes).ok_or(ErrorKind::InvalidData)?);
+                        self.apply(Message::from_bytes(bytes).ok_or(ErrorKind::InvalidData)?)?;
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::WouldBlock => return Ok(()),
@@ -197,13 +204,16 @@ impl WatchdogState {
         Ok(())
     }
 
-    fn apply(&mut self, message: Message) {
+    fn apply(&mut self, message: Message) -> io::Result<()> {
         match message {
             Message::Report(report) => {
                 (self.last_report, self.deadline) = (report, report.deadline(self.grace));
             }
             Message::Named(name) => self.name = Some(name),
             Message::Left => self.name = None,
+            Message::WriteProbe => {
+                self.probe = Some(WriteProbe::unpack(&Bundle::receive(io::stdout())?)?);
+            }
             Message::Restart(false) => self.restart = None,
             Message::Restart(true) => {
                 let restart = Bundle::receive(io::stdout()).and_then(Restart::new);
@@ -215,6 +225,7 @@ impl WatchdogState {
                 self.connection = Some(connection);
             }
         }
+        Ok(())
     }
 
     fn kill_if_overdue(&mut self, pid: u32) -> io::Result<()> {

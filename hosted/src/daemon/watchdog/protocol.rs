@@ -67,6 +67,8 @@ pub(super) enum Message {
     /// Whether the mount is to be restarted. If so, the bundle for that is in the socket that is
     /// the watchdog's standard output.
     Restart(bool),
+    /// The mount makes asynchronous writes. Their probe is in that socket.
+    WriteProbe,
 }
 
 impl Message {
@@ -77,6 +79,7 @@ impl Message {
             Message::Report(Report::Suspended(since)) => (2, since.0, [0; 16]),
             Message::Named(ClientName { client, nonce }) => (3, client.0, nonce),
             Message::Left => (4, 0, [0; 16]),
+            Message::WriteProbe => (7, 0, [0; 16]),
             Message::Restart(is_wanted) => (6, is_wanted.into(), [0; 16]),
             Message::Mounted(Connection { fd, number }) => {
                 (5, fd as u64, u128::from(number).to_le_bytes())
@@ -109,6 +112,7 @@ impl Message {
                 Some(Message::Mounted(Connection { fd, number }))
             }
             6 => Some(Message::Restart(number != 0)),
+            7 => Some(Message::WriteProbe),
             _ => None,
         }
     }

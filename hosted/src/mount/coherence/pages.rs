@@ -242,7 +242,9 @@ impl Pages {
                 *stores = file.storing > 0;
                 (Act::AwaitsLock { stores: *stores }, whole_pages(*at, *len))
             }
-            Op::Write { at: WriteAt::Offset(at), len, .. } if file.padding != Some(ALL) => {
+            Op::Write { at: WriteAt::Offset(at) | WriteAt::Disk(at), len, .. }
+                if file.padding != Some(ALL) =>
+            {
                 (Act::Writes, whole_pages(*at, *len))
             }
             _ => (Act::Writes, ALL),

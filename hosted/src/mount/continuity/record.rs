@@ -53,6 +53,8 @@ outrider_core::export_records! {
             has_signal: bool,
             is_direct: bool,
         }
+        /// The bundle has exported disks. A program that would drop them refuses this record.
+        85 => DiskExports { count: u64 }
     }
 }
 

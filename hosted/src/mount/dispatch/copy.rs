@@ -68,7 +68,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 let buffer = data.map(|buf| OpBuffer { len: buf.len(), buf });
                 let request =
                     Request { caller: copying.caller.clone(), now: wall_clock(), op, buffer };
-                self.register_step(id, request, Some(timer), Some(copying));
+                self.register_as(id, request, Some(timer), (Some(copying), None));
                 // The kernel reports one signal for the whole copy.
                 if has_signal {
                     self.handle_interrupt(id);

@@ -28,6 +28,8 @@ pub enum Busy {
     Client(Obstacle),
     /// An invalidation is running. It may wait for a request that has not been read.
     Invalidating,
+    /// An exported disk has not come to rest.
+    Disks,
     /// A request that changes a file waits for offline data.
     Offline,
 }
@@ -50,7 +52,7 @@ impl MountNode {
 
 impl Dispatcher<Handle<MountNode>> {
     /// Exports the state, if nothing is in progress, and calls `then` while nothing can change it.
-    /// The readers must be [paused](crate::fuse::Replies::pause_reading).
+    /// The readers must be [paused](crate::fuse::Replies::pause_reading), and so must the disks.
     pub fn export<R>(&self, then: impl FnOnce(&State) -> R) -> Result<R, Busy> {
         let Dispatcher {
             client,
@@ -61,6 +63,7 @@ impl Dispatcher<Handle<MountNode>> {
             waiters,
             coherence,
             failed_writes,
+            disks,
             // Without work when nothing is in progress.
             buffers: _,
             workers: _,
@@ -104,6 +107,9 @@ impl Dispatcher<Handle<MountNode>> {
                 client.rejoin.export(records);
                 coherence.export(kernel.now(), records);
                 failed_writes.export(records);
+                records.extend(
+                    (disks.count() > 0).then_some(Record::DiskExports { count: disks.count() }),
+                );
                 for (&id, pending) in locked(pending).iter() {
                     if matches!(pending.kind, RequestKind::Lock) {
                         let has_signal = pending.signal != Signal::None;

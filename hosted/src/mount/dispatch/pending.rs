@@ -6,9 +6,11 @@ use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
 use crate::mount::coherence::failed_writes::write_handle;
 use crate::mount::control::status::RequestTimer;
+use crate::mount::inbox::Inbox;
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request};
 use outrider_core::format::Ino;
+use std::sync::Arc;
 use std::time::Instant;
 
 /// A request in flight.
@@ -28,6 +30,8 @@ pub(super) struct Pending {
     pub(super) repeat: Option<Box<Repeat>>,
     /// The copy of which it is a step.
     pub(super) copying: Option<Box<Copying>>,
+    /// Where its answers go, if it is internal.
+    pub(super) inbox: Option<Arc<Inbox>>,
     /// Its latency timer. `None` for an access time update, and for a wait for waiters.
     pub(super) timer: Option<RequestTimer>,
 }
@@ -43,6 +47,7 @@ impl Pending {
             changed,
             repeat: None,
             copying: None,
+            inbox: None,
             is_direct_read: false,
             signal: Signal::None,
             timer,

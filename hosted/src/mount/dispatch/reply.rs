@@ -87,9 +87,12 @@ impl<H: ClientHandle> Dispatcher<H> {
             let mut copy_step = None;
             let actions = self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
                 caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
-                match pending.copying {
-                    Some(copying) => copy_step = Some((copying, (pending.kind, pending.signal))),
-                    None => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
+                match (pending.copying, pending.inbox) {
+                    (Some(copying), _) => {
+                        copy_step = Some((copying, (pending.kind, pending.signal)));
+                    }
+                    (None, Some(inbox)) => self.post_result(&inbox, id, pending.kind, result),
+                    (None, None) => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
                 }
             });
             // Performed here, each request of a file's queue would nest the next one's call.

@@ -171,7 +171,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         left.into_iter().for_each(|pooled| self.release_buffer(pooled));
     }
 
-    fn resume_transfers(
+    pub(super) fn resume_transfers(
         &self,
         results: impl IntoIterator<Item = (RequestId, Result<(), IoError>)>,
     ) -> Answers {

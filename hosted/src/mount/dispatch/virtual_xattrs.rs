@@ -98,7 +98,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             .count();
         let rejoins = self.client.with(|client, _| client.rejoin_counters());
         let text = self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited });
-        format!("{text}offline.waiting {}\n", self.waiters.count())
+        format!("{text}offline.waiting {}\n{}", self.waiters.count(), self.disks.counters())
     }
 
     /// The text of [`LATENCIES_XATTR`].

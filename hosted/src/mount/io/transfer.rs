@@ -9,6 +9,7 @@
 
 use super::cache::{Area, CHUNK_BLOCKS, DataCache};
 use crate::fuse::Buffer;
+use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
@@ -23,8 +24,8 @@ use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 const BLOCK: usize = BLOCK_BYTES;
 /// Beyond this offset of a file, only small transfers are cached.
@@ -44,6 +45,8 @@ pub struct DataDevice {
     pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
     overlay: Option<Arc<SharedOverlay>>,
     barrier: Arc<WriteBarrier>,
+    /// Set once writes may go through io_uring.
+    pub(in crate::mount) async_writer: OnceLock<Arc<AsyncWriter>>,
 }
 
 /// One thread's aligned buffer, for data that cannot be transferred in place.
@@ -86,6 +89,7 @@ impl DataDevice {
             write_behind: None,
             overlay: None,
             barrier: Arc::default(),
+            async_writer: OnceLock::new(),
         })
     }
 
@@ -99,6 +103,12 @@ impl DataDevice {
     #[must_use]
     pub fn with_barrier(self, barrier: Arc<WriteBarrier>) -> DataDevice {
         DataDevice { barrier, ..self }
+    }
+
+    /// Opens the device for asynchronous writes, which stay off until the dispatcher
+    /// [gets the writer](crate::mount::Dispatcher::allow_async_writes).
+    pub fn open_async_writer(&self) -> io::Result<(AsyncWriter, WriteProbe)> {
+        AsyncWriter::open(&self.file, Arc::clone(&self.barrier))
     }
 
     /// Whether any of these blocks must not be read from the device.
@@ -183,8 +193,13 @@ impl DataDevice {
             return None;
         };
         let len = range.blocks() as usize * BLOCK;
-        let at = self.offset(first, len).ok()?;
-        (!self.is_overlaid(first.0..first.0 + (len / BLOCK) as u64)).then_some((at, len))
+        Some((self.ring_offset(first, len)?, len))
+    }
+
+    /// The device offset of whole blocks, if a ring may transfer them.
+    pub(in crate::mount) fn ring_offset(&self, first: BlockNo, bytes: usize) -> Option<u64> {
+        let at = self.offset(first, bytes).ok()?;
+        (!self.is_overlaid(first.0..first.0 + (bytes / BLOCK) as u64)).then_some(at)
     }
 
     /// Loads chunks into the cache.

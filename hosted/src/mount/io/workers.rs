@@ -8,6 +8,7 @@
 //!   and every later job on its blocks is ordered after it. Queued writes to adjacent blocks are
 //!   merged. Small ones are [delayed briefly](coalescing) for that, unless a thread waits for them.
 //!   One that fails returns to the queue.
+//! * While several are runnable, those of whole blocks go to [io_uring](ring), but only once.
 //! * While a job is runnable, some worker is about to check the queue. A worker that leaves jobs in
 //!   the queue wakes the next.
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
@@ -26,7 +27,7 @@ use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, RequestId, Transfe
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, Clock, Instant, IoError};
-use ring::Ring;
+use ring::{Entry, Ring};
 use sleepers::Sleepers;
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -104,7 +105,7 @@ impl Queued {
     }
 }
 
-/// Number of I/O workers, and so the queue depth of writes on the device.
+/// Number of I/O workers, and so the queue depth of blocking writes on the device.
 pub(in crate::mount) const WORKERS: usize = 32;
 /// Writes up to this size are copied, which frees their buffer for the next request. Larger ones
 /// keep it.
@@ -282,7 +283,10 @@ impl IoPool {
             let place =
                 self.device.contiguous_range(transfer).filter(|_| is_busy && is_small && is_first);
             if let Some((at, len)) = place {
-                job = self.ring.offer(job, at, len)?;
+                match self.ring.offer(Entry::Read(job, len), at)? {
+                    Entry::Read(refused, _) => job = refused,
+                    Entry::Write(_) => unreachable!("the same entry is returned"),
+                }
             } else if may_wait() {
                 let result = self.device.read(&transfer.ranges, transfer.epochs, *base, buf);
                 return Some((job.data, result));
@@ -293,7 +297,7 @@ impl IoPool {
     }
 
     /// Whether a transfer can start now: the lease is valid, and no write to its blocks is pending.
-    fn can_begin(&self, transfer: &Transfer) -> bool {
+    pub(in crate::mount) fn can_begin(&self, transfer: &Transfer) -> bool {
         let is_after = |write_behind: &Arc<WriteBehind>| {
             write_behind.has_pending()
                 && write_behind
@@ -427,7 +431,12 @@ impl IoPool {
                 self.sleepers.sleep(jobs, Some(left));
                 continue;
             }
-            if let Some(next) = jobs.next(self.device.write_behind.as_deref()) {
+            if let Some(mut next) = jobs.next(self.device.write_behind.as_deref()) {
+                // This thread has nothing else to do after the last job.
+                if next.1 && !jobs.waiting.is_empty() {
+                    let Some(refused) = self.offer_to_ring(next.0) else { continue };
+                    next.0 = refused;
+                }
                 if jobs.closing {
                     // The other workers may now be able to exit.
                     self.sleepers.wake_all();
@@ -442,7 +451,53 @@ impl IoPool {
         }
     }
 
-    /// The main loop of the io_uring thread. Calls `on_done` with the jobs that finish together.
+    /// Passes merged writes to the ring. Returns the jobs if a worker must execute them.
+    fn offer_to_ring(&self, mut taken: Vec<Queued>) -> Option<Vec<Queued>> {
+        let mut is_new = self.device.async_writer.get().is_some();
+        for queued in &mut taken {
+            if let Work::Small(patch) = &mut queued.work {
+                is_new &= !std::mem::replace(&mut patch.was_offered, true);
+            }
+        }
+        let bytes: Option<usize> = taken.iter().map(|it| it.whole().map(<[u8]>::len)).sum();
+        let place = |bytes| self.device.ring_offset(taken[0].extents[0].start(), bytes);
+        let Some(at) = bytes.filter(|_| is_new).and_then(place) else { return Some(taken) };
+        match self.ring.offer(Entry::Write(taken), at)? {
+            Entry::Write(refused) => Some(refused),
+            Entry::Read(..) => unreachable!("the same entry is returned"),
+        }
+    }
+
+    /// Ends writes of the ring, or returns them to the queue. Returns whether none is pending now.
+    fn end_ring_writes(&self, writes: Vec<Queued>, is_complete: bool) -> bool {
+        let mut is_drained = false;
+        for Queued { work, extents, seq } in &writes {
+            let Work::Small(patch) = work else { continue };
+            self.device.cache.invalidate(extents[0].start(), patch.written().1.len());
+            if is_complete {
+                self.device.keep(extents[0].start(), patch.written().1, patch.epochs);
+                is_drained |= self.device.write_behind.as_ref().is_some_and(|it| it.end(*seq));
+            }
+        }
+        let mut jobs = self.jobs();
+        if !is_complete {
+            writes.into_iter().rev().for_each(|queued| jobs.waiting.push_front(queued));
+            jobs.coalescer.end_delay();
+        }
+        // A job may have waited for them. During a delay, a worker runs the timer.
+        if jobs.coalescer.remaining().is_none() {
+            self.notify(jobs);
+        }
+        is_drained
+    }
+
+    /// The device.
+    pub(in crate::mount) fn device(&self) -> &DataDevice {
+        &self.device
+    }
+
+    /// The main loop of the io_uring thread. Calls `on_done` with the reads that finish together,
+    /// which may be none if the last pending write has finished.
     pub(in crate::mount) fn run_ring(&self, on_done: impl Fn(Vec<Finished>)) {
         let finish = |(Job { id, transfer, base, mut data }, is_complete): (Job, bool)| {
             let result = match &mut data {
@@ -463,7 +518,19 @@ impl IoPool {
             };
             (id, data, result)
         };
-        self.ring.run(&self.device, |reads| on_done(reads.into_iter().map(finish).collect()));
+        let has_lease = || self.deadline().allows_io();
+        self.ring.run(&self.device, has_lease, |entries| {
+            let (mut reads, mut is_drained) = (Vec::new(), false);
+            for (entry, is_complete) in entries {
+                match entry {
+                    Entry::Read(job, _) => reads.push(finish((job, is_complete))),
+                    Entry::Write(writes) => is_drained |= self.end_ring_writes(writes, is_complete),
+                }
+            }
+            if is_drained || !reads.is_empty() {
+                on_done(reads);
+            }
+        });
     }
 
     /// The main loop of a worker. Calls `on_done` for each job, `on_lost` before it gives up a

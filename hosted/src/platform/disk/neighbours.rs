@@ -1,21 +1,22 @@
 //! Merging of requests for adjacent blocks into one transfer.
 
-use crate::platform::read_ring::RingRead;
+use crate::platform::io_ring::RingTransfer;
 use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest};
 use std::collections::VecDeque;
+use vm_memory::VolatileSlice;
 
 /// Most blocks in one transfer.
 pub(super) const MERGED_MAX: usize = 64;
 
 pub(super) type Requests = VecDeque<BlockRequest<'static>>;
 
-impl RingRead for Requests {
+impl RingTransfer for Requests {
     fn offset(&self) -> u64 {
         target(&self[0].op).expect("the request is a read").1 * BLOCK_BYTES as u64
     }
 
-    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
-        blocks(self)
+    fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
+        blocks(self).map(VolatileSlice::from)
     }
 }
 

@@ -14,9 +14,12 @@ use crate::platform::write_barrier::WriteBarrier;
 use crate::sys::log::{notice, warn};
 use outrider_core::client::mount::Mount;
 use outrider_core::format::wire::message::Preempt;
-use outrider_core::reservation::{Duty, Host, Mode, Passage, Registrar, Registration, preempt};
+use outrider_core::reservation::{
+    Duty, Host, Lock, Mode, Passage, Registrar, Registration, preempt,
+};
 use outrider_core::server::Server;
 use outrider_hal::{Clock, Instant};
+use std::fs::File;
 use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -56,6 +59,7 @@ impl Keeper {
         name: String,
     ) -> io::Result<Keeper> {
         let ((requests, requested), (results, preempted)) = (channel(), channel());
+        barrier.set_lock_files(host.locks.0.iter().map(File::try_clone).collect::<Result<_, _>>()?);
         let conflicts = requests.clone();
         // After the thread has stopped, writes fail anyway.
         barrier.manage(move || drop(conflicts.send(Request::Conflict)));
@@ -150,6 +154,9 @@ impl Thread {
         while !self.host.barrier(|barrier| barrier.is_drained()) {
             std::thread::sleep(DRAIN_POLL);
         }
+        // The barrier and the rings keep the files open.
+        let all = [Lock::Writer, Lock::Registrar, Lock::Yield, Lock::Hold];
+        all.into_iter().for_each(|lock| self.host.unlock(lock));
     }
 
     fn step(&mut self) {

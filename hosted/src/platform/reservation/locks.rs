@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //!
-//! * The kernel releases a lock only when the holder's last thread has exited, and so its I/O.
+//! * The kernel releases a lock only when the holder's I/O has ended: its last thread has
+//!   exited, and so have its rings, which keep the files open.
 //! * A lock is held in all the files, or in none.
 
 use crate::sys::host::runtime_dir;

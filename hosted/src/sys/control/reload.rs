@@ -5,7 +5,7 @@
 //!
 //! | line | written |
 //! |---|---|
-//! | `{"pipe": FD, "restarted_with": ARGUMENTS or null}` | when a program is ready for requests |
+//! | `{"pipe": FD, "restarted_with": ARGUMENTS or null, "calls": true}` | when a program is ready for requests |
 //! | `{"request": NUMBER, "error": TEXT or null, "version": TEXT, "pause_ms": NUMBER}` | as the answer |
 //!
 //! # Invariants
@@ -14,11 +14,13 @@
 
 use super::{Channel, Remote};
 use crate::platform::wait::Waker;
+use crate::sys::bundle::Bundle;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
 use serde_json::{Value, json};
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -66,7 +68,7 @@ impl Listener {
         }
         self.requests = Some(requests);
         let pipe = self.channel.pipe.as_raw_fd();
-        self.write(&json!({ "pipe": pipe, "restarted_with": restarted_with }))
+        self.write(&json!({ "pipe": pipe, "restarted_with": restarted_with, "calls": true }))
     }
 
     /// The next request, if one has arrived.
@@ -101,6 +103,7 @@ impl AsFd for Listener {
 pub struct Requester {
     remote: Remote,
     pidfd: OwnedFd,
+    pid: u32,
 }
 
 impl Requester {
@@ -108,7 +111,7 @@ impl Requester {
     #[must_use]
     pub fn open(pid: u32) -> Option<Requester> {
         let pidfd = pidfd_open(Pid::from_raw(pid.try_into().ok()?)?, PidfdFlags::empty()).ok()?;
-        Some(Requester { remote: Remote::open(pid, MEMFD_NAME)?, pidfd })
+        Some(Requester { remote: Remote::open(pid, MEMFD_NAME)?, pidfd, pid })
     }
 
     /// A pidfd of the process.
@@ -122,6 +125,33 @@ impl Requester {
     pub fn restarted_with(&self) -> Option<String> {
         let ready = self.read().ok()?.into_iter().rfind(|line| line["pipe"].is_u64())?;
         ready["restarted_with"].as_str().map(str::to_owned)
+    }
+
+    /// Whether the mount's version takes [calls](super::calls).
+    #[must_use]
+    pub fn takes_calls(&self) -> bool {
+        let ready = self.read().unwrap_or_default().into_iter().rfind(|line| line["pipe"].is_u64());
+        ready.is_some_and(|line| line["calls"] == true)
+    }
+
+    /// Makes such a call. An error is the reason, with its remedy.
+    pub fn call(&self, request: &Bundle) -> Result<Value, String> {
+        let mut sent_to = None;
+        let send = |line: &str| self.read().map(|lines| self.send(&lines, &mut sent_to, line));
+        super::calls::call(self.pid, request, send).unwrap_or_else(|error| {
+            Err(format!("the mount's process does not answer: {error}; see outrider status"))
+        })
+    }
+
+    /// Sends a request, unless the pipe of the line `sent_to` has it. A reload discards the pipe.
+    fn send(&self, lines: &[Value], sent_to: &mut Option<usize>, request: impl Display) {
+        let newest = lines.iter().rposition(|line| line["pipe"].is_u64());
+        if let Some(at) = newest.filter(|_| newest != *sent_to)
+            && let Some(pipe) = lines[at]["pipe"].as_u64()
+            && self.remote.send(pipe, request).is_ok()
+        {
+            *sent_to = newest;
+        }
     }
 
     /// Requests a reload, and waits for the answer. An error is the reason, with its remedy.
@@ -138,14 +168,7 @@ impl Requester {
                 let error = answer["error"].as_str().map(str::to_owned);
                 return error.map_or(Ok(Reloaded { version, pause }), Err);
             }
-            // A reload for another command discards the pipe, with this request in it.
-            let newest = lines.iter().rposition(|line| line["pipe"].is_u64());
-            if let Some(at) = newest.filter(|_| newest != sent_to)
-                && let Some(pipe) = lines[at]["pipe"].as_u64()
-                && self.remote.send(pipe, request).is_ok()
-            {
-                sent_to = newest;
-            }
+            self.send(&lines, &mut sent_to, request);
             match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL_INTERVAL)) {
                 Ok(0) | Err(Errno::INTR) => lines = self.read().map_err(failed)?,
                 Ok(_) => return Err("its process has exited; see its log".to_owned()),

@@ -12,12 +12,12 @@
 //! flushes that leave a dead host's writes in the device's cache.
 
 mod programs;
-mod session;
 
 pub use programs::{RELEASED, STAGED, WAITED};
 
 use super::freezes::Freezes;
 use super::reloads::{self, Reloads};
+use super::session::{Process, Session};
 use super::{MOUNTS, SERVERS};
 use crate::check::Checker;
 use crate::check::late_writes::LateWriteChecker;
@@ -33,7 +33,6 @@ use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::format::features::INCOMPAT_ARCHIVE;
 use programs::{Model, Program};
-use session::{Process, Session};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -49,7 +48,8 @@ pub const SCENARIO: Scenario = Scenario {
     ..super::SCENARIO
 };
 
-fn world(seed: u64) -> World {
+/// The hosts with their faults, reloads and freezes, and the checkers of the volume.
+pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
     let survives = FaultSet::harmless().without(FaultSet::of(&[
         Fault::DiskNarrowFlush,
         Fault::DiskSlow,
@@ -71,6 +71,7 @@ fn world(seed: u64) -> World {
     ]);
     let (survives, hosts_impaired_max) =
         if seed.is_multiple_of(2) { (survives.without(outages), 1) } else { (survives, 3) };
+    let survives = if has_faults { survives } else { FaultSet::of(&[]) };
     let promise = FaultBudget { survives, hosts_impaired_max, ..FaultBudget::nothing() };
     let rng = Rng::new(seed);
     let mut limits = MountLimits::small();
@@ -83,17 +84,22 @@ fn world(seed: u64) -> World {
         .injector(|root| FaultInjector::swarm(root, promise))
         .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
         .build();
-    let (judge, reloaded) = (Judge::default(), reloads::Count::default());
+    let reloaded = reloads::Count::default();
     world.add_workload(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()));
     if rng.fork("freezes").below(3) == 0 {
         world.add_workload(Freezes::new(volume, rng.fork("freeze times")));
     }
-    let (model, processes) = (Rc::clone(&judge.0), BTreeMap::new());
-    world.add_workload(Hosts { hosts, processes, model, rng: rng.fork("programs") });
-    world.add_checker(judge);
     world.add_checker(reloaded);
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
+    (world, hosts)
+}
+
+fn world(seed: u64) -> World {
+    let ((mut world, hosts), judge) = (cluster(seed, true), Judge::default());
+    let (model, processes) = (Rc::clone(&judge.0), BTreeMap::new());
+    world.add_workload(Hosts { hosts, processes, model, rng: Rng::new(seed).fork("programs") });
+    world.add_checker(judge);
     world
 }
 

@@ -61,6 +61,7 @@ pub(crate) fn compare(args: &[&str], at: &Path, more: &[&str]) -> Value {
     let mut there = named(section(args[0]));
     if ["status", "df"].contains(&args[0]) {
         there.extend(named(section("print")));
+        there.extend(named(section("export")));
     }
     let missing: Vec<&str> = fields(&printed).difference(&there).copied().collect();
     assert!(missing.is_empty(), "{args:?} {more:?}: the page lacks {missing:?}");
@@ -123,4 +124,44 @@ fn reports_have_no_field_that_the_page_lacks() {
     let runs = compare(&["print"], &device, &["manifest"]);
     let run = &runs["manifest"][0]["run"];
     assert!(fields(&compare(&["print"], &device, &["segment", &run.to_string()])).len() > 20);
+}
+
+/// The path and the type of each value that is not null.
+fn typed_paths(path: &str, value: &Value) -> Vec<String> {
+    let kind = match value {
+        Value::Array(all) => {
+            return all.iter().flat_map(|it| typed_paths(&format!("{path}[]"), it)).collect();
+        }
+        Value::Object(all) => {
+            return all
+                .iter()
+                .flat_map(|(key, it)| typed_paths(&format!("{path}.{key}"), it))
+                .collect();
+        }
+        Value::Null => return Vec::new(),
+        Value::Bool(_) => "bool",
+        Value::Number(_) => "int",
+        Value::String(_) => "str",
+    };
+    vec![format!("{path} {kind}")]
+}
+
+/// The list has what 8b8c065 and 5c2bacd8 print for such a volume.
+#[test]
+fn reports_keep_their_released_fields() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let (mut server, (mount, at)) = (volume.serve(), volume.mount_with("one", "nojournal"));
+    fs::write(at.join("f"), "x").unwrap();
+    fs::File::open(at.join("f")).unwrap().sync_all().unwrap();
+    let mut missing: BTreeSet<&str> =
+        include_str!("../../../releases/json-fields.txt").lines().collect();
+    for command in ["status", "df", "stat", "statfs", "locks", "print", "check", "scrub"] {
+        let path = if ["print", "check"].contains(&command) { volume.device() } else { at.clone() };
+        typed_paths(command, &printed(&[command], &path, &[]))
+            .iter()
+            .for_each(|it| _ = missing.remove(&it[..]));
+    }
+    assert_eq!(missing, BTreeSet::new());
+    mount.stop();
+    server.stop();
 }

@@ -24,7 +24,7 @@ impl Fs<'_> {
             secret: _,
             acls: _,
             evidence: _,
-            last_reads: _,
+            last_transfers: _,
             walks: _,
             changes: _,
             accounts: _,

@@ -151,6 +151,11 @@ impl Handles {
         later.find(|(_, file)| file.state == FileState::Detached).map(|(at, file)| (*at, *file))
     }
 
+    /// Whether a file is lost.
+    pub(in crate::mount) fn is_lost(&self, handle: Handle) -> bool {
+        self.files.get(&handle).is_some_and(|file| matches!(file.state, FileState::Lost { .. }))
+    }
+
     /// The number of lost files that are still open.
     pub(super) fn lost(&self) -> u64 {
         self.lost

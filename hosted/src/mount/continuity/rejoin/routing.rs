@@ -11,6 +11,7 @@
 
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
 use crate::mount::continuity::{FileState, OpenFile, Usage};
+use crate::mount::dispatch::internal::is_internal;
 use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::{
@@ -120,7 +121,11 @@ impl<'m> Rejoin<'m> {
         let Some(file) = self.handles.find(handle, lock.file.ino, u32::MAX) else {
             return self.answer(id, Call::Lock(want, lock), Err(OpError::BadHandle));
         };
-        if !file.has_locked && matches!(want, LockCommand::Try | LockCommand::Wait) {
+        // The file of an internal request ends with this process, so the crash state omits it.
+        if !file.has_locked
+            && !is_internal(id)
+            && matches!(want, LockCommand::Try | LockCommand::Wait)
+        {
             self.handles.update(handle, |file| file.has_locked = true);
         }
         let route = match file.state {

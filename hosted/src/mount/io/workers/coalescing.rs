@@ -29,6 +29,8 @@ pub(super) struct SmallWrite {
     pub(super) epochs: Option<Epochs>,
     /// One of the writes that it holds was to unwritten blocks.
     pub(super) is_allocating: bool,
+    /// It has been offered to the ring. Only a worker retries it.
+    pub(super) was_offered: bool,
 }
 
 impl SmallWrite {
@@ -49,13 +51,20 @@ impl SmallWrite {
             Place::Hole => return None,
         };
         let is_allocating = matches!(range.place, Place::Unwritten(_));
-        Some(SmallWrite { first, blocks, dirty, epochs, is_allocating })
+        Some(SmallWrite { first, blocks, dirty, epochs, is_allocating, was_offered: false })
     }
 
     /// A write of whole blocks that keeps their buffer.
     pub(super) fn of_blocks(first: BlockNo, transfer: &Transfer, blocks: Buffer) -> SmallWrite {
         let (epochs, is_allocating) = (transfer.epochs, transfer.is_allocating());
-        SmallWrite { first, dirty: 0..blocks.len(), blocks, epochs, is_allocating }
+        SmallWrite {
+            first,
+            dirty: 0..blocks.len(),
+            blocks,
+            epochs,
+            is_allocating,
+            was_offered: false,
+        }
     }
 
     /// Gives the buffer back.
@@ -84,6 +93,11 @@ impl SmallWrite {
     /// The blocks, if they need no read-modify-write.
     pub(super) fn whole(&self) -> Option<&[u8]> {
         (self.dirty.len() == self.blocks.len()).then_some(&self.blocks)
+    }
+
+    /// The blocks, for a ring.
+    pub(super) fn blocks_mut(&mut self) -> &mut [u8] {
+        &mut self.blocks
     }
 
     /// The range and the bytes to write.

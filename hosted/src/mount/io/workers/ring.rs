@@ -1,48 +1,64 @@
-//! Concurrent small reads, as from a virtual machine or a database, issued by one thread through
-//! io_uring.
+//! Concurrent small transfers, as from a virtual machine or a database, issued by one thread
+//! through io_uring.
 //!
 //! # Invariants
 //!
-//! * Every accepted read completes, even after the ring is closed.
+//! * Every accepted entry completes, even after the ring is closed.
+//! * No write is submitted after the end of the lease. It completes as failed instead.
 
-use super::{Data, Job};
+use super::{Data, Job, Queued, Work};
 use crate::mount::io::transfer::DataDevice;
 use crate::platform::clock::BootClock;
-use crate::platform::read_ring::{ReadRing, RingRead};
+use crate::platform::io_ring::{IoRing, RingTransfer};
 use crate::platform::wait::{Waker, wait};
 use crate::sync::locked;
 use outrider_hal::Clock;
 use std::os::fd::AsFd;
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
+use vm_memory::VolatileSlice;
 
-/// Most reads in flight.
+/// Most transfers in flight.
 const DEPTH: usize = 128;
 /// Delay before resubmitting entries for which the kernel had no memory.
 const RETRY: Duration = Duration::from_millis(1);
 
-/// A read of `len` bytes at device offset `at` into the start of the job's buffer.
+/// What the ring transfers.
 #[derive(Debug)]
-struct Read {
-    job: Job,
-    at: u64,
-    len: usize,
+#[expect(clippy::large_enum_variant, reason = "a read would need an allocation")]
+pub(super) enum Entry {
+    /// A read of this many bytes into the start of the job's buffer.
+    Read(Job, usize),
+    /// Write-behind writes of consecutive whole blocks.
+    Write(Vec<Queued>),
 }
 
-impl RingRead for Read {
+/// An entry with its device offset.
+#[derive(Debug)]
+struct Placed(Entry, u64);
+
+impl RingTransfer for Placed {
     fn offset(&self) -> u64 {
-        self.at
+        self.1
     }
 
-    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
-        let Data::Read(buf) = &mut self.job.data else { unreachable!("the job is a read") };
-        std::iter::once(&mut buf[..self.len])
+    fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
+        let (read, writes) = match &mut self.0 {
+            Entry::Read(Job { data: Data::Read(buf), .. }, len) => (Some(&mut buf[..*len]), None),
+            Entry::Read(..) => unreachable!("the job is a read"),
+            Entry::Write(writes) => (None, Some(writes)),
+        };
+        let written = writes.into_iter().flatten().map(|queued| match &mut queued.work {
+            Work::Small(patch) => patch.blocks_mut(),
+            _ => unreachable!("the writes are small"),
+        });
+        read.into_iter().chain(written).map(VolatileSlice::from)
     }
 }
 
 #[derive(Debug, Default)]
 struct Queue {
-    waiting: Vec<Read>,
+    waiting: Vec<Placed>,
     /// Wakes the ring's thread. `None` without a ring.
     waker: Option<Waker>,
     is_asleep: bool,
@@ -58,13 +74,13 @@ impl Ring {
         locked(&self.0)
     }
 
-    /// Queues a read of `len` bytes at device offset `at`. Returns the job if there is no ring.
-    pub(super) fn offer(&self, job: Job, at: u64, len: usize) -> Option<Job> {
+    /// Queues an entry for device offset `at`. Returns it if there is no ring.
+    pub(super) fn offer(&self, entry: Entry, at: u64) -> Option<Entry> {
         let mut queue = self.queue();
         let Some(waker) = queue.waker.clone().filter(|_| !queue.is_closed) else {
-            return Some(job);
+            return Some(entry);
         };
-        queue.waiting.push(Read { job, at, len });
+        queue.waiting.push(Placed(entry, at));
         if std::mem::take(&mut queue.is_asleep) {
             drop(queue);
             waker.wake();
@@ -72,30 +88,47 @@ impl Ring {
         None
     }
 
-    /// Makes the thread exit once all reads have completed.
+    /// Makes the thread exit once all entries have completed.
     pub(super) fn close(&self) {
         let mut queue = self.queue();
         queue.is_closed = true;
         queue.waker.iter().for_each(Waker::wake);
     }
 
-    /// The thread's main loop. Calls `on_done` with the reads that complete together, and whether
-    /// each was read in full.
-    pub(super) fn run(&self, device: &DataDevice, on_done: impl Fn(Vec<(Job, bool)>)) {
-        let opened = ReadRing::open(&device.file, device.blocks(), DEPTH).zip(Waker::new().ok());
+    /// The thread's main loop. Calls `on_done` with the entries that complete together, and whether
+    /// each was transferred in full.
+    pub(super) fn run(
+        &self,
+        device: &DataDevice,
+        has_lease: impl Fn() -> bool,
+        on_done: impl Fn(Vec<(Entry, bool)>),
+    ) {
+        let opened = IoRing::open(&device.file, device.blocks(), DEPTH).zip(Waker::new().ok());
         let Some((mut ring, waker)) = opened else { return };
         self.queue().waker = Some(waker.clone());
         let readiness = ring.readiness();
         loop {
             let mut queue = self.queue();
             let count = queue.waiting.len().min(ring.room());
-            queue.waiting.drain(..count).for_each(|read| ring.read(&device.file, read));
-            if queue.is_closed && ring.room() == DEPTH {
+            let taken: Vec<Placed> = queue.waiting.drain(..count).collect();
+            if queue.is_closed && count == 0 && ring.room() == DEPTH {
                 return;
             }
             let sleeps = count == 0 && !ring.is_ready();
             queue.is_asleep = sleeps;
             drop(queue);
+            let mut completed = Vec::new();
+            for placed in taken {
+                if let Entry::Read(..) = placed.0 {
+                    ring.read(&device.file, placed);
+                    continue;
+                }
+                let refused = match device.async_writer.get().filter(|_| has_lease()) {
+                    Some(writer) => ring.write(writer, placed).err(),
+                    None => Some(placed),
+                };
+                completed.extend(refused.map(|placed| (placed.0, false)));
+            }
             let is_taken = ring.submit();
             if sleeps {
                 let now = BootClock.now();
@@ -104,8 +137,8 @@ impl Ring {
                     wait(&waker, &[readiness.as_fd()], now, (!is_taken).then(|| now.plus(RETRY)));
                 self.queue().is_asleep = false;
             }
-            let poll = || ring.poll().map(|(read, is_full)| (read.job, is_full));
-            let completed: Vec<_> = std::iter::from_fn(poll).collect();
+            let poll = || ring.poll().map(|(placed, is_full)| (placed.0, is_full));
+            completed.extend(std::iter::from_fn(poll));
             if !completed.is_empty() {
                 on_done(completed);
             }

@@ -1,0 +1,316 @@
+//! Exported disks: files that the mount serves to virtual machines, by vhost-user-blk.
+//!
+//! ```text
+//!   QEMU --- socket ---> connection: features, memory, queues
+//!   guest -- virtqueue -> request --> in_flight --> Dispatcher --> client: locks, blocks
+//!                                         |  <------------- transfer --------'
+//!                                         '-- io_uring: guest memory <--> device
+//! ```
+//!
+//! Each export has one thread (`worker`), and has its file open (`image`). A guest's request is an
+//! ordinary operation of the client. So locks, the lease, declarations, quotas, seals and freezes
+//! apply to it as to any other, and an export touches only the blocks of a transfer in progress.
+//!
+//! # Invariants
+//!
+//! * Only the export's thread uses guest memory. It trusts nothing there, and nothing from the
+//!   socket: an error ends that connection.
+//! * No request is in flight while a message from the socket is handled, when a connection ends, or
+//!   while the export is paused. So memory never changes under a transfer, and the used rings tell
+//!   the next connection where to continue.
+//! * An export that an eviction has lost stays lost. No export survives a crash.
+
+mod connection;
+mod image;
+mod in_flight;
+mod mappings;
+pub mod request;
+mod start;
+mod worker;
+
+use crate::mount::inbox::Inbox;
+use crate::sync::locked;
+use crate::sys::bundle::Bundle;
+use crate::sys::log;
+use crate::sys::procfs::Process;
+use outrider_core::client::op::{Handle, OpError};
+use outrider_core::format::Ino;
+use serde_json::{Value, json};
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Sender, channel};
+use std::sync::{Arc, Mutex};
+
+/// Most exports of one mount.
+pub const EXPORTS_MAX: usize = 128;
+
+/// What is exported, and how.
+#[derive(Debug)]
+pub struct Spec {
+    /// The file.
+    pub ino: Ino,
+    /// An `O_PATH` descriptor of it, which keeps the mount busy. Closing it sends no request.
+    pub file: OwnedFd,
+    /// The socket's absolute path, which names the export.
+    pub socket: String,
+    /// The socket.
+    pub listener: UnixListener,
+    /// The guest cannot write.
+    pub is_read_only: bool,
+    /// Others may use the file at the same time.
+    pub is_shared: bool,
+}
+
+impl Spec {
+    /// A copy for another process.
+    pub fn pack(&self) -> io::Result<Bundle> {
+        let Spec { ino, file, socket, listener, is_read_only, is_shared } = self;
+        let mut bundle = Bundle::new(json!({
+            "ino": ino.0, "socket": socket, "read_only": is_read_only, "shared": is_shared,
+        }));
+        bundle.add("file", file)?;
+        bundle.add("listener", listener).map(|()| bundle)
+    }
+
+    /// The contents of such a copy.
+    pub fn unpack(bundle: &Bundle) -> io::Result<Spec> {
+        Ok(Spec {
+            ino: Ino(bundle.number("ino")?),
+            file: bundle.file("file")?,
+            socket: bundle.values["socket"].as_str().ok_or(io::ErrorKind::InvalidData)?.to_owned(),
+            listener: bundle.file("listener")?.into(),
+            is_read_only: bundle.flag("read_only"),
+            is_shared: bundle.flag("shared"),
+        })
+    }
+}
+
+/// What an export is doing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+enum State {
+    #[default]
+    Listening,
+    Connected,
+    Running,
+    /// Its queues run, but another user of the file has the lock.
+    Blocked,
+    Lost,
+}
+
+/// The names of the states, in their order.
+const STATES: [&str; 5] = ["listening", "connected", "running", "blocked", "lost"];
+
+/// What is counted.
+#[derive(Debug, Clone, Copy)]
+enum Event {
+    Read,
+    Write,
+    Flush,
+    Discard,
+    Error,
+    BytesRead,
+    BytesWritten,
+    Copy,
+}
+
+/// The names of the counters, in the order of [`Event`].
+const EVENTS: [&str; 8] =
+    ["reads", "writes", "flushes", "discards", "errors", "bytes_read", "bytes_written", "copies"];
+
+/// What an export's thread shares with the others.
+#[derive(Debug)]
+struct Export {
+    spec: Spec,
+    inbox: Arc<Inbox>,
+    control: Mutex<Control>,
+    counts: [AtomicU64; EVENTS.len()],
+}
+
+#[derive(Debug, Default)]
+struct Control {
+    // Set by other threads.
+    is_paused: bool,
+    is_removed: bool,
+    /// The client's state has changed.
+    must_check: bool,
+    /// Those that await the result of the removal.
+    removers: Vec<Sender<Result<(), String>>>,
+
+    // Set by the export's thread.
+    /// It does nothing until the pause ends.
+    is_at_rest: bool,
+    state: State,
+    /// The open file and its size. A lost file is closed.
+    opened: Option<(Handle, u64)>,
+    peer: Option<UnixStream>,
+}
+
+impl Export {
+    fn count(&self, event: Event, by: u64) {
+        self.counts[event as usize].fetch_add(by, Ordering::Relaxed);
+    }
+
+    fn warn(&self, what: &str) {
+        log::warn(&format!("export {}: {what}", self.spec.socket));
+    }
+
+    /// Logs why a request has failed, ever more rarely. `None` is a read past the end of the file.
+    fn log_failure(&self, error: Option<OpError>) {
+        let number = self.counts[Event::Error as usize].load(Ordering::Relaxed) + 1;
+        let why = match error {
+            None | Some(OpError::Invalid) => "the file has been truncated",
+            Some(OpError::NoSpace) => "the volume is full",
+            Some(OpError::Quota) => "a quota is exceeded",
+            Some(OpError::NotPermitted) => "the file is immutable or append-only",
+            Some(OpError::Offline(_) | OpError::NoData) => "its data is offline",
+            Some(_) => "see outrider status",
+        };
+        if number.is_power_of_two() {
+            self.warn(&format!("a request of the guest has failed ({number} so far): {why}"));
+        }
+    }
+
+    /// Changes what the thread is asked to do, and wakes it.
+    fn ask<R>(&self, change: impl FnOnce(&mut Control) -> R) -> R {
+        let result = change(&mut locked(&self.control));
+        self.inbox.waker.wake();
+        result
+    }
+
+    fn report(&self) -> Value {
+        let link = Process::current().path(&format!("fd/{}", self.spec.file.as_raw_fd()));
+        let control = locked(&self.control);
+        let mut report = json!({
+            "socket": self.spec.socket,
+            "file": link.read_link().unwrap_or_default().to_string_lossy(),
+            "ino": self.spec.ino.0,
+            "size": control.opened.map(|(_, size)| size),
+            "read_only": self.spec.is_read_only,
+            "shared": self.spec.is_shared,
+            "state": STATES[control.state as usize],
+        });
+        for (name, count) in EVENTS.iter().zip(&self.counts) {
+            report[name] = count.load(Ordering::Relaxed).into();
+        }
+        report
+    }
+}
+
+impl Control {
+    fn remove(&mut self) {
+        self.is_removed = true;
+        // The thread may wait for the rest of a message. An error means that the peer has left.
+        let _ = self.peer.as_ref().map(|peer| peer.shutdown(Shutdown::Both));
+    }
+}
+
+/// The exported disks of a mount.
+#[derive(Debug, Default)]
+pub struct DiskExports(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    all: Vec<Arc<Export>>,
+    is_paused: bool,
+    is_closed: bool,
+    /// The counts of removed exports.
+    earlier: [u64; EVENTS.len()],
+}
+
+const RELOADING: &str = "the mount is being reloaded; try again";
+
+impl DiskExports {
+    /// Drops an export whose thread ends, and then reports that.
+    fn forget(&self, export: Arc<Export>, result: &Result<(), String>) {
+        let mut table = locked(&self.0);
+        table.all.retain(|other| !Arc::ptr_eq(other, &export));
+        for (sum, count) in table.earlier.iter_mut().zip(&export.counts) {
+            *sum += count.load(Ordering::Relaxed);
+        }
+        drop(table);
+        result.as_ref().err().into_iter().for_each(|why| export.warn(why));
+        let removers = std::mem::take(&mut locked(&export.control).removers);
+        drop(export);
+        // Each receiver waits for it.
+        removers.iter().for_each(|remover| _ = remover.send(result.clone()));
+    }
+
+    /// Removes an export, and waits until its writes are durable. One with a peer needs `force`.
+    fn remove(&self, socket: &str, force: bool) -> Result<(), String> {
+        let (table, (sender, removed)) = (locked(&self.0), channel());
+        let export = table.all.iter().find(|export| export.spec.socket == socket);
+        export.ok_or("it is not exported")?.ask(|control| {
+            if table.is_paused {
+                return Err(RELOADING);
+            }
+            if !force && control.peer.as_ref().is_some_and(connection::is_open) {
+                return Err("a virtual machine is connected; stop it, or use --force");
+            }
+            control.remove();
+            control.removers.push(sender);
+            Ok(())
+        })?;
+        drop(table);
+        removed.recv().map_err(|error| error.to_string())?
+    }
+
+    /// Starts to remove all exports, and refuses new ones.
+    pub fn close(&self) {
+        let mut table = locked(&self.0);
+        table.is_closed = true;
+        table.all.iter().for_each(|export| export.ask(Control::remove));
+    }
+
+    /// Reports that the client has been evicted or replaced.
+    pub fn note_client_change(&self) {
+        locked(&self.0).all.iter().for_each(|export| export.ask(|it| it.must_check = true));
+    }
+
+    /// Sets whether the exports take no requests. Returns whether all have come to rest.
+    pub fn pause(&self, is_paused: bool) -> bool {
+        let mut table = locked(&self.0);
+        table.is_paused = is_paused;
+        let is_busy = |control: &mut Control| {
+            (control.is_paused, control.is_at_rest) = (is_paused, is_paused && control.is_at_rest);
+            !control.is_at_rest
+        };
+        table.all.iter().filter(|export| export.ask(is_busy)).count() == 0
+    }
+
+    /// Adds the exports, which are at rest, to the bundle of a reload.
+    pub fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
+        // One bundle has room for only a few descriptors.
+        let ((ours, theirs), table) = (UnixStream::pair()?, locked(&self.0));
+        ours.set_nonblocking(true)?;
+        for export in &table.all {
+            let (mut packed, opened) = (export.spec.pack()?, locked(&export.control).opened);
+            packed.values["handle"] = opened.map(|(handle, _)| handle.0).into();
+            packed.values["size"] = opened.map(|(_, size)| size).into();
+            packed.send(&ours)?;
+        }
+        bundle.values["disk_count"] = table.all.len().into();
+        bundle.add("disks", theirs)
+    }
+
+    /// The number of exports.
+    pub fn count(&self) -> u64 {
+        locked(&self.0).all.len() as u64
+    }
+
+    /// Lines for the mount's counters: the exports in each state, and the events of all.
+    pub(in crate::mount) fn counters(&self) -> String {
+        let table = locked(&self.0);
+        let states = STATES.iter().enumerate().map(|(at, name)| {
+            let is_in = |export: &&Arc<Export>| locked(&export.control).state as usize == at;
+            format!("exports.{name} {}\n", table.all.iter().filter(is_in).count())
+        });
+        let events = EVENTS.iter().enumerate().map(|(at, name)| {
+            let sum: u64 = table.all.iter().map(|it| it.counts[at].load(Ordering::Relaxed)).sum();
+            format!("export_io.{name} {}\n", table.earlier[at] + sum)
+        });
+        states.chain(events).collect()
+    }
+}

@@ -1,0 +1,193 @@
+//! The memory that a peer shares: that of the guest, and the log of the pages written to it.
+//!
+//! # Invariants
+//!
+//! * Only shared memory is mapped, so a page fault waits for no file system.
+//! * The peer can shrink it at any time. The handler of SIGBUS then puts private memory in the
+//!   mapping's place, and [`has_faulted`] reports that. A thread has one [`Mappings`] at a time.
+//! * It is not locked, dumped or inherited.
+#![expect(unsafe_code, reason = "a signal handler replaces mappings")]
+
+use nix::libc::{c_int, c_void, siginfo_t};
+use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction, signal};
+use rustix::fs::{fcntl_get_seals, fstatfs};
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munlock};
+use std::cell::RefCell;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use vhost::vhost_user::message::VhostUserMemoryRegion;
+use vm_memory::{
+    FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, MmapRegion,
+    VolatileMemory,
+};
+
+/// Most regions of guest memory.
+pub(super) const REGIONS_MAX: usize = 256;
+/// Most bytes that one peer may have mapped: 8 TiB.
+const BYTES_MAX: u64 = 1 << 43;
+/// A bit of the log stands for this many bytes.
+const LOG_PAGE: u64 = 4096;
+
+thread_local! {
+    /// The addresses of the thread's mappings.
+    static MAPPED: RefCell<Vec<Range<usize>>> = const { RefCell::new(Vec::new()) };
+    static HAS_FAULTED: AtomicBool = const { AtomicBool::new(false) };
+}
+
+extern "C" fn on_bus_error(_: c_int, info: *mut siginfo_t, _: *mut c_void) {
+    // SAFETY: the kernel passes a valid record, which has an address for this signal.
+    let at = unsafe { (*info).si_addr() }.addr();
+    let find = |all: &RefCell<Vec<Range<usize>>>| {
+        all.try_borrow().ok()?.iter().find(|it| it.contains(&at)).cloned()
+    };
+    let replace = |range: Range<usize>| {
+        let start = std::ptr::with_exposed_provenance_mut(range.start);
+        let flags = MapFlags::PRIVATE | MapFlags::FIXED | MapFlags::NORESERVE;
+        // SAFETY: the range is one whole mapping of this thread, whose bytes may change anyway.
+        unsafe { mmap_anonymous(start, range.len(), ProtFlags::READ | ProtFlags::WRITE, flags) }
+            .is_ok()
+    };
+    if MAPPED.try_with(find).ok().flatten().is_some_and(replace) {
+        HAS_FAULTED.with(|flag| flag.store(true, Ordering::SeqCst));
+    } else {
+        // SAFETY: the default action has no handler. The access is repeated, and ends the process.
+        let _ = unsafe { signal(Signal::SIGBUS, SigHandler::SigDfl) };
+    }
+}
+
+/// Whether memory of the thread's [`Mappings`] has vanished.
+pub(super) fn has_faulted() -> bool {
+    HAS_FAULTED.with(|flag| flag.load(Ordering::SeqCst))
+}
+
+/// The mappings of one connection.
+#[derive(Default)]
+pub(super) struct Mappings {
+    guest: Arc<GuestMemoryMmap>,
+    regions: Vec<VhostUserMemoryRegion>,
+    log: Option<MmapRegion>,
+    /// Writes to guest memory are entered in the log, for a migration.
+    pub(super) is_logging: bool,
+}
+
+impl Mappings {
+    /// The guest's memory.
+    pub(super) fn guest(&self) -> &Arc<GuestMemoryMmap> {
+        &self.guest
+    }
+
+    /// The guest's address for one of the peer's own.
+    pub(super) fn translate(&self, address: u64) -> Option<GuestAddress> {
+        self.regions.iter().find_map(|region| {
+            let offset =
+                address.checked_sub(region.user_addr).filter(|at| *at < { region.memory_size })?;
+            Some(GuestAddress(region.guest_phys_addr + offset))
+        })
+    }
+
+    fn all(&self) -> impl Iterator<Item = &MmapRegion> {
+        self.guest.iter().map(|region| &**region).chain(&self.log)
+    }
+
+    fn map(&self, file: File, offset: u64, bytes: u64) -> io::Result<MmapRegion> {
+        if fcntl_get_seals(&file).is_err() {
+            return Err(io::Error::other(
+                "guest memory must be a memfd, or a file of tmpfs or hugetlbfs",
+            ));
+        }
+        // A mapping of huge pages can only be replaced as whole pages.
+        let page = u64::try_from(fstatfs(&file)?.f_bsize).map_err(io::Error::other)?;
+        let is_whole = page <= rustix::param::page_size() as u64 || bytes.is_multiple_of(page);
+        let mapped: u64 = self.all().map(|it| it.size() as u64).sum();
+        if !is_whole || bytes > BYTES_MAX - mapped {
+            return Err(io::Error::other("guest memory has an unsupported size"));
+        }
+        let region = MmapRegion::from_file(FileOffset::new(file, offset), bytes as usize)
+            .map_err(io::Error::other)?;
+        let action = SigAction::new(
+            SigHandler::SigAction(on_bus_error),
+            SaFlags::SA_ONSTACK,
+            SigSet::empty(),
+        );
+        // SAFETY: the handler only reads this thread's list and makes system calls. The advice
+        // concerns the new mapping, and changes none of its bytes.
+        unsafe {
+            sigaction(Signal::SIGBUS, &action)?;
+            madvise(region.as_ptr().cast(), region.size(), Advice::LinuxDontDump)?;
+            madvise(region.as_ptr().cast(), region.size(), Advice::LinuxDontFork)?;
+        }
+        Ok(region)
+    }
+
+    /// Gives the handler the present mappings.
+    fn publish(&self) {
+        let range = |it: &MmapRegion| {
+            let start = it.as_ptr().expose_provenance();
+            start..start + it.size()
+        };
+        MAPPED.set(self.all().map(range).collect());
+    }
+
+    /// Adds a region of guest memory.
+    pub(super) fn add(&mut self, region: &VhostUserMemoryRegion, file: File) -> io::Result<()> {
+        let mapping = self.map(file, region.mmap_offset, region.memory_size)?;
+        let placed = GuestRegionMmap::new(mapping, GuestAddress(region.guest_phys_addr));
+        let placed = placed
+            .filter(|_| self.regions.len() < REGIONS_MAX)
+            .ok_or(io::ErrorKind::InvalidInput)?;
+        self.guest =
+            Arc::new(self.guest.insert_region(Arc::new(placed)).map_err(io::Error::other)?);
+        self.regions.push(*region);
+        self.publish();
+        Ok(())
+    }
+
+    /// Removes a region of guest memory.
+    pub(super) fn remove(&mut self, region: &VhostUserMemoryRegion) -> io::Result<()> {
+        let start = region.guest_phys_addr;
+        let rest = self.guest.remove_region(GuestAddress(start), region.memory_size);
+        self.guest = Arc::new(rest.map_err(io::Error::other)?.0);
+        self.regions.retain(|other| start != { other.guest_phys_addr });
+        self.publish();
+        Ok(())
+    }
+
+    /// Removes all regions of guest memory.
+    pub(super) fn clear(&mut self) {
+        (self.guest, self.regions) = Default::default();
+        self.publish();
+    }
+
+    /// Replaces the log.
+    pub(super) fn set_log(&mut self, file: File, offset: u64, bytes: u64) -> io::Result<()> {
+        self.log = Some(self.map(file, offset, bytes)?);
+        self.publish();
+        Ok(())
+    }
+
+    /// Records that these bytes of guest memory have been written, as far as the log reaches.
+    pub(super) fn mark_written(&self, start: GuestAddress, bytes: usize) {
+        let Some(log) = self.log.as_ref().filter(|_| self.is_logging) else { return };
+        for page in start.0 / LOG_PAGE..start.0.saturating_add(bytes as u64).div_ceil(LOG_PAGE) {
+            if let Ok(bits) = log.get_atomic_ref::<AtomicU8>((page / 8) as usize) {
+                bits.fetch_or(1 << (page % 8), Ordering::SeqCst);
+            }
+        }
+    }
+
+    /// Undoes the effect of mlockall(2), which the mount repeats for each new client.
+    pub(super) fn unlock(&self) -> io::Result<()> {
+        // SAFETY: each range is one whole mapping, and none of its bytes changes.
+        Ok(self.all().try_for_each(|it| unsafe { munlock(it.as_ptr().cast(), it.size()) })?)
+    }
+}
+
+impl Drop for Mappings {
+    fn drop(&mut self) {
+        MAPPED.take();
+        HAS_FAULTED.with(|flag| flag.store(false, Ordering::SeqCst));
+    }
+}

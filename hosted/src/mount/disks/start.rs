@@ -1,0 +1,98 @@
+//! The start of an export: by a command, or after a reload.
+
+use super::image::{Image, Requests};
+use super::worker::Worker;
+use super::{DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
+use crate::mount::inbox::Inbox;
+use crate::sync::locked;
+use crate::sys::bundle::Bundle;
+use crate::sys::log;
+use outrider_core::client::op::{Caller, Handle};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use serde_json::Value;
+use std::io;
+use std::sync::Arc;
+use std::sync::mpsc::channel;
+
+impl DiskExports {
+    /// Carries out a command's request: to `list`, to `remove` a socket, or else to add a [`Spec`].
+    pub fn answer(
+        requests: &Arc<Requests>,
+        request: Bundle,
+        caller: Caller,
+    ) -> Result<Value, String> {
+        if request.flag("list") {
+            return Ok(locked(&requests.disks().0).all.iter().map(|it| it.report()).collect());
+        }
+        if let Some(socket) = request.values["remove"].as_str() {
+            return requests.disks().remove(socket, request.flag("force")).map(Value::from);
+        }
+        let spec = Spec::unpack(&request).map_err(|error| error.to_string())?;
+        drop(request);
+        DiskExports::add(requests, spec, caller)
+    }
+
+    /// Exports a file, which this caller was allowed to open. Waits until it is open.
+    fn add(requests: &Arc<Requests>, spec: Spec, caller: Caller) -> Result<Value, String> {
+        let (sender, opened) = channel();
+        let export = DiskExports::start(requests, spec, move |image| {
+            let result = image.open(caller);
+            // The receiver waits for it.
+            let _ = sender.send(result.clone());
+            result.is_ok()
+        })?;
+        opened.recv().map_err(|error| error.to_string())?.map(|()| export.report())
+    }
+
+    /// Starts an export's thread, which serves it if `open` succeeds.
+    fn start(
+        requests: &Arc<Requests>,
+        spec: Spec,
+        open: impl FnOnce(&mut Image) -> bool + Send + 'static,
+    ) -> Result<Arc<Export>, String> {
+        let mut table = locked(&requests.disks().0);
+        if table.is_paused || table.is_closed {
+            return Err(if table.is_closed { "the mount is ending" } else { RELOADING }.to_owned());
+        }
+        if table.all.len() >= EXPORTS_MAX {
+            return Err(format!("a mount has at most {EXPORTS_MAX} exports; remove one"));
+        }
+        if table.all.iter().any(|export| export.spec.socket == spec.socket) {
+            return Err(format!("{} is exported already; remove that export first", spec.socket));
+        }
+        let spawn = || -> io::Result<Arc<Export>> {
+            // Each queue and each region of guest memory takes descriptors.
+            let maximum = getrlimit(Resource::Nofile).maximum;
+            setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
+            let (inbox, (control, counts)) = (Arc::new(Inbox::new()?), Default::default());
+            let export = Arc::new(Export { spec, inbox, control, counts });
+            let worker = Worker::new(Arc::clone(requests), Arc::clone(&export))?;
+            let (requests, own) = (Arc::clone(requests), Arc::clone(&export));
+            let run = move || requests.disks().forget(own, &worker.run(open));
+            std::thread::Builder::new().name("export".to_owned()).spawn(run).map(|_| export)
+        };
+        let export = spawn().map_err(|error| error.to_string())?;
+        table.all.push(Arc::clone(&export));
+        Ok(export)
+    }
+
+    /// Continues the exports in the bundle of a reload. One that cannot start is logged.
+    pub fn unpack(requests: &Arc<Requests>, bundle: &Bundle) {
+        for _ in 0..bundle.number::<u64>("disk_count").unwrap_or(0) {
+            let start = || -> io::Result<Arc<Export>> {
+                let packed = Bundle::receive(bundle.file("disks")?)?;
+                let opened =
+                    packed.number("handle").ok().map(Handle).zip(packed.number("size").ok());
+                let inherit = move |image: &mut Image| {
+                    image.inherit(opened);
+                    true
+                };
+                DiskExports::start(requests, Spec::unpack(&packed)?, inherit)
+                    .map_err(io::Error::other)
+            };
+            if let Err(error) = start() {
+                log::error(&format!("an export has ended in the reload: {error}; add it again"));
+            }
+        }
+    }
+}

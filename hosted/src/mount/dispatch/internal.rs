@@ -1,0 +1,123 @@
+//! Internal requests: those of a thread of this process, which does their transfers itself.
+//!
+//! They pass through the same stages as the kernel's. Their transfers and results go to an
+//! [`Inbox`].
+
+use super::Dispatcher;
+use super::pending::{Pending, RequestKind};
+use crate::fuse::{Buffer, wall_clock};
+use crate::mount::client::ClientHandle;
+use crate::mount::coherence::Kernel;
+use crate::mount::inbox::{Inbox, Notice};
+use crate::mount::io::transfer::block_start;
+use crate::mount::io::workers::IoPool;
+use crate::sync::locked;
+use outrider_core::client::op::{Caller, Op, OpError, Reply, Request, RequestId, Transfer};
+use outrider_core::file_locks::FileLock;
+use outrider_core::file_locks::client::LockCommand;
+use outrider_core::format::Ino;
+use std::cell::Cell;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Their ids are odd, and lie between those of access time updates and those of a rejoin.
+const FIRST_ID: u64 = 1 << 61 | 1;
+
+thread_local! {
+    /// Whether the thread owes the client a step; `None` outside of a [batch](Dispatcher::batch).
+    pub(super) static IS_STEP_OWED: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Whether this is the id of an internal request.
+pub(in crate::mount) fn is_internal(id: RequestId) -> bool {
+    id.0 & (3 << 62 | FIRST_ID) == FIRST_ID
+}
+
+fn next_id() -> RequestId {
+    static NEXT: AtomicU64 = AtomicU64::new(FIRST_ID);
+    RequestId(NEXT.fetch_add(2, Ordering::Relaxed))
+}
+
+impl<H: ClientHandle> Dispatcher<H> {
+    /// Runs `work`, whose requests may take the client's fast path, and then steps the client.
+    pub(in crate::mount) fn batch<R>(&self, work: impl FnOnce() -> R) -> R {
+        IS_STEP_OWED.set(Some(false));
+        let result = work();
+        if IS_STEP_OWED.take() == Some(true) {
+            self.drive_client(|_, _| ());
+        }
+        result
+    }
+
+    /// Starts an internal request.
+    pub(in crate::mount) fn submit_internal(
+        &self,
+        inbox: &Arc<Inbox>,
+        caller: Caller,
+        op: Op,
+    ) -> RequestId {
+        let (id, request) = (next_id(), Request { caller, now: wall_clock(), op, buffer: None });
+        self.register_as(id, request, None, (None, Some(Arc::clone(inbox))));
+        id
+    }
+
+    /// Starts an internal request for a file lock, which does not wait for other holders.
+    pub(in crate::mount) fn try_lock_internal(&self, inbox: &Arc<Inbox>, lock: &FileLock) {
+        let pending = Pending::new(0, RequestKind::Lock, None);
+        let pending = Pending { inbox: Some(Arc::clone(inbox)), ..pending };
+        self.submit_lock(next_id(), pending, LockCommand::Try, lock);
+    }
+
+    /// The inbox of a request, if it is an internal one.
+    pub(super) fn inbox_of(&self, id: RequestId) -> Option<Arc<Inbox>> {
+        is_internal(id).then(|| locked(&self.pending).get(&id)?.inbox.clone())?
+    }
+
+    /// The I/O workers, with the device.
+    pub(in crate::mount) fn workers(&self) -> &IoPool {
+        &self.workers
+    }
+
+    /// Reports that the thread has done a transfer.
+    pub(in crate::mount) fn end_own_transfer(&self, id: RequestId) {
+        self.handle_answers(&mut self.resume_transfers([(id, Ok(()))]));
+    }
+
+    /// Leaves a transfer to the I/O workers. A write comes with the bytes of the transfer.
+    pub(in crate::mount) fn pass_transfer(
+        &self,
+        id: RequestId,
+        transfer: Transfer,
+        bytes: Option<Buffer>,
+    ) {
+        if let Some(Pending { kind: RequestKind::Write { base, data, .. }, .. }) =
+            locked(&self.pending).get_mut(&id)
+        {
+            (*base, *data) = (None, bytes);
+        }
+        self.handle_answers(&mut self.begin_transfer(id, Transfer { epochs: None, ..transfer }));
+    }
+
+    /// Delivers a result in place of a reply, and frees the buffer of a read.
+    pub(super) fn post_result(
+        &self,
+        inbox: &Inbox,
+        id: RequestId,
+        kind: RequestKind,
+        result: Result<Reply, OpError>,
+    ) {
+        let mut data = Vec::new();
+        if let RequestKind::Read { at, len, buf: Some(buf) } = kind {
+            let bytes = &buf[(at - block_start(at)) as usize..];
+            data.extend_from_slice(&bytes[..bytes.len().min(len as usize)]);
+            self.release_buffer(buf);
+        }
+        inbox.post(id, Notice::Done(result, data));
+    }
+
+    /// Tells the kernel that internal writes have changed a file's times and block count.
+    pub(in crate::mount) fn note_internal_writes(&self, ino: Ino) {
+        // An error means that the connection has ended.
+        let _ = self.kernel.get().map(|kernel| kernel.invalidate_attributes(ino));
+    }
+}

@@ -1,0 +1,80 @@
+//! The proof that a process has no asynchronous write in flight.
+//!
+//! An io_uring write can outlive its process. But it holds a reference to its open file
+//! description, and Linux releases a description's locks only with the last reference.
+//!
+//! # Invariants
+//!
+//! * Every asynchronous write goes through an [`AsyncWriter`], whose description has a lock for as
+//!   long as it exists. So if a [`WriteProbe`] finds no lock, no such write is in flight.
+//! * A descriptor that leaks to a child makes that result late, never early.
+
+use crate::platform::write_barrier::WriteBarrier;
+use crate::sys::bundle::Bundle;
+use crate::sys::host::write_lock;
+use crate::sys::procfs::Process;
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
+use rustix::fs::{Mode, OFlags, fcntl_getfl};
+use rustix::rand::{GetRandomFlags, getrandom};
+use serde_json::json;
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::sync::Arc;
+
+/// The first byte that may be locked. The locks of slots and of reservations lie below it.
+const FIRST_BYTE: i64 = (1 << 62) + (1 << 32);
+
+/// The device, opened for asynchronous writes only.
+#[derive(Debug)]
+pub struct AsyncWriter {
+    pub(super) file: File,
+    pub(super) barrier: Arc<WriteBarrier>,
+}
+
+/// Another description of the same inode, through which any process can test the writer's lock.
+#[derive(Debug)]
+pub struct WriteProbe {
+    file: File,
+    byte: i64,
+}
+
+impl AsyncWriter {
+    /// Opens a device again, and locks a random byte. Its writes pass through `barrier`.
+    pub fn open(device: &File, barrier: Arc<WriteBarrier>) -> io::Result<(Self, WriteProbe)> {
+        let path = Process::current().path(&format!("fd/{}", device.as_raw_fd()));
+        let flags = fcntl_getfl(device)? & OFlags::DIRECT | OFlags::RDWR | OFlags::CLOEXEC;
+        let (file, mut random) =
+            (File::from(rustix::fs::open(&path, flags, Mode::empty())?), [0; 4]);
+        getrandom(&mut random, GetRandomFlags::empty())?;
+        let byte = FIRST_BYTE + i64::from(u32::from_ne_bytes(random));
+        fcntl(&file, FcntlArg::F_OFD_SETLK(&write_lock(byte)))?;
+        let probe = WriteProbe { file: File::open(path)?, byte };
+        match probe.is_drained()? {
+            true => Err(io::Error::other("the device's file system ignores locks")),
+            false => Ok((AsyncWriter { file, barrier }, probe)),
+        }
+    }
+}
+
+impl WriteProbe {
+    /// Whether the writer is closed, and all its writes have ended.
+    pub fn is_drained(&self) -> io::Result<bool> {
+        let mut lock = write_lock(self.byte);
+        lock.l_type = libc::F_RDLCK as libc::c_short;
+        fcntl(&self.file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+        Ok(lock.l_type == libc::F_UNLCK as libc::c_short)
+    }
+
+    /// A copy for another process.
+    pub fn pack(&self) -> io::Result<Bundle> {
+        let mut bundle = Bundle::new(json!({ "byte": self.byte }));
+        bundle.add("device", &self.file).map(|()| bundle)
+    }
+
+    /// The probe in such a copy.
+    pub fn unpack(bundle: &Bundle) -> io::Result<WriteProbe> {
+        Ok(WriteProbe { file: bundle.file("device")?.into(), byte: bundle.number("byte")? })
+    }
+}

@@ -1,0 +1,158 @@
+//! Transfers through io_uring: many per system call, without a thread for each.
+//!
+//! # Invariants
+//!
+//! * A queued transfer stays untouched in its slot until its completion, and the slots never move.
+//!   If the ring is dropped before that, they are leaked.
+//! * Submission never blocks on the device.
+//! * A write can outlive a killed process. So it goes through an [`AsyncWriter`], and the ring
+//!   keeps the lock files of the write barrier open: Linux closes them after its last request.
+#![expect(unsafe_code, reason = "the kernel keeps using buffers after the call")]
+
+use crate::platform::async_writes::AsyncWriter;
+use io_uring::{IoUring, opcode, types};
+use nix::libc::iovec;
+use outrider_core::reservation::Passage;
+use outrider_hal::{BLOCK_BYTES, Block};
+use rustix::io::{Errno, ReadWriteFlags, preadv2};
+use std::fs::File;
+use std::io::IoSliceMut;
+use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
+use vm_memory::VolatileSlice;
+
+/// A transfer of consecutive bytes, which owns its buffers.
+pub(crate) trait RingTransfer: Send + 'static {
+    /// Its position on the device, in bytes.
+    fn offset(&self) -> u64;
+
+    /// The buffers, in order.
+    fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>>;
+}
+
+/// A ring for the transfers of one device.
+pub(crate) struct IoRing<R> {
+    ring: IoUring,
+    readiness: Arc<OwnedFd>,
+    slots: Vec<Slot<R>>,
+    free: Vec<usize>,
+    /// Whether it has the barrier's lock files; `None` before the first write.
+    has_lock_files: Option<bool>,
+}
+
+struct Slot<R> {
+    transfer: Option<R>,
+    /// Set for a write.
+    writer: Option<Arc<AsyncWriter>>,
+    /// The addresses of its buffers.
+    parts: Vec<iovec>,
+}
+
+// SAFETY: the pointers are those of the buffers that the transfer owns, which may be sent.
+unsafe impl<R: Send> Send for Slot<R> {}
+
+impl<R: RingTransfer> IoRing<R> {
+    /// A ring for `depth` transfers on a device of `blocks` blocks. `None` if io_uring is
+    /// forbidden, as in most containers, or if the kernel would need a thread to read this file.
+    pub(crate) fn open(file: &File, blocks: u64, depth: usize) -> Option<IoRing<R>> {
+        // Probe past EOF, so that no I/O reaches the device.
+        let (mut block, at) = (Block::ZERO, (blocks + 1) * BLOCK_BYTES as u64);
+        preadv2(file, &mut [IoSliceMut::new(&mut block.0)], at, ReadWriteFlags::NOWAIT).ok()?;
+        let ring = IoUring::builder().dontfork().build(depth as u32).ok()?;
+        ring.submit().ok()?;
+        // SAFETY: the ring keeps it open.
+        let fd = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) };
+        let readiness = Arc::new(fd.try_clone_to_owned().ok()?);
+        let slots =
+            (0..depth).map(|_| Slot { transfer: None, writer: None, parts: Vec::new() }).collect();
+        Some(IoRing { ring, readiness, slots, free: (0..depth).collect(), has_lock_files: None })
+    }
+
+    /// A descriptor that is readable when [`poll`](Self::poll) has a completion.
+    pub(crate) fn readiness(&self) -> Arc<OwnedFd> {
+        Arc::clone(&self.readiness)
+    }
+
+    /// The number of further transfers that it takes.
+    pub(crate) fn room(&self) -> usize {
+        self.free.len()
+    }
+
+    /// Queues a read, for which there must be [room](Self::room).
+    pub(crate) fn read(&mut self, file: &File, read: R) {
+        self.push(file, read, None);
+    }
+
+    /// Queues a write, for which there must be room. Returns it if it must be a blocking one.
+    pub(crate) fn write(&mut self, writer: &Arc<AsyncWriter>, write: R) -> Result<(), R> {
+        let register = || {
+            let files: Vec<_> = writer.barrier.lock_files().iter().map(File::as_raw_fd).collect();
+            files.is_empty() || self.ring.submitter().register_files(&files).is_ok()
+        };
+        if !*self.has_lock_files.get_or_insert_with(register)
+            || writer.barrier.begin() != Passage::Open
+        {
+            return Err(write);
+        }
+        self.push(&writer.file, write, Some(Arc::clone(writer)));
+        Ok(())
+    }
+
+    fn push(&mut self, file: &File, transfer: R, writer: Option<Arc<AsyncWriter>>) {
+        let index = self.free.pop().expect("the ring has room");
+        let (slot, file, at) =
+            (&mut self.slots[index], types::Fd(file.as_raw_fd()), transfer.offset());
+        let part = |at: VolatileSlice<'_>| iovec {
+            iov_base: at.ptr_guard_mut().as_ptr().cast(),
+            iov_len: at.len(),
+        };
+        slot.parts.extend(slot.transfer.insert(transfer).buffers().map(part));
+        slot.writer = writer;
+        let (parts, count) = (slot.parts.as_ptr(), slot.parts.len() as u32);
+        let entry = match slot.writer {
+            Some(_) => opcode::Writev::new(file, parts, count).offset(at).build(),
+            None => opcode::Readv::new(file, parts, count).offset(at).build(),
+        };
+        let entry = entry.user_data(index as u64);
+        // SAFETY: the iovecs and the buffers stay in place until the completion, and this process
+        // holds no reference to their bytes: see the invariants.
+        let pushed = unsafe { self.ring.submission().push(&entry) };
+        pushed.expect("the submission queue has an entry for each slot");
+    }
+
+    /// Submits what is queued. Returns `false` if the kernel lacked memory for some, which stay
+    /// queued for the next call.
+    pub(crate) fn submit(&mut self) -> bool {
+        let waiting = self.ring.submission().len();
+        waiting == 0 || self.ring.submit().is_ok_and(|taken| taken == waiting)
+    }
+
+    /// Whether [`poll`](Self::poll) has a completion.
+    pub(crate) fn is_ready(&mut self) -> bool {
+        !self.ring.completion().is_empty()
+    }
+
+    /// A completed transfer, and whether it has moved all its bytes.
+    pub(crate) fn poll(&mut self) -> Option<(R, bool)> {
+        let completion = self.ring.completion().next()?;
+        let index = completion.user_data() as usize;
+        let transfer = self.slots[index].transfer.take().expect("a transfer is in flight");
+        if let Some(writer) = self.slots[index].writer.take() {
+            let error =
+                (completion.result() < 0).then(|| Errno::from_raw_os_error(-completion.result()));
+            // A write that the barrier now holds has failed, so the caller repeats it.
+            let _ = writer.barrier.end(error);
+        }
+        let len = self.slots[index].parts.drain(..).map(|part| part.iov_len).sum();
+        self.free.push(index);
+        Some((transfer, usize::try_from(completion.result()) == Ok(len)))
+    }
+}
+
+impl<R> Drop for IoRing<R> {
+    fn drop(&mut self) {
+        if self.free.len() < self.slots.len() {
+            std::mem::forget(std::mem::take(&mut self.slots));
+        }
+    }
+}
