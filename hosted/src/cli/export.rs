@@ -17,6 +17,7 @@ use outrider_hosted::mount::disks::Spec;
 use outrider_hosted::mount::disks::request::SECTOR;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::control::reload::Requester;
+use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
 use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{Mode, OFlags};
@@ -196,6 +197,14 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
     opened.read_exact_at(&mut magic, 0).map_err(failed)?;
     if magic == *b"QFI\xfb" && !force {
         return Err(refused("it is a qcow2 image; convert it with qemu-img convert -O raw"));
+    }
+    // The first sync after a crash or an eviction reports that. It must not be the new guest's.
+    if !read_only && let Err(error) = opened.sync_data() {
+        opened.sync_data().map_err(failed)?;
+        warn(&format!(
+            "earlier writes to {} that were not flushed may be lost: {error}",
+            file.display()
+        ));
     }
     let name = socket_name(socket)?;
     delete_if_stale(socket)?;
