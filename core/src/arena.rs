@@ -70,18 +70,14 @@ impl<'m> Arena<'m> {
         }
     }
 
-    /// The part of [`bytes_used`](Self::bytes_used) that carving writes: the start of the region.
+    /// The part of [`bytes_used`](Self::bytes_used) that is no [`LazyVec`]: the region's start.
     #[must_use]
     pub fn bytes_eager(&self) -> usize {
         self.bytes_eager
     }
 
-    /// Carves `len` values, each made in place by `init` from its index.
-    pub fn slice<T>(
-        &mut self,
-        len: u32,
-        mut init: impl FnMut(u32) -> T,
-    ) -> Result<&'m mut [T], ArenaFull> {
+    /// Carves room for `len` values without writing to it.
+    pub fn reserve<T>(&mut self, len: u32) -> Result<&'m mut [MaybeUninit<T>], ArenaFull> {
         const { assert!(align_of::<T>() <= REGION_ALIGN) };
         let pad = self.bytes_eager.next_multiple_of(align_of::<T>()) - self.bytes_eager;
         let bytes = size_of::<T>().checked_mul(len as usize).ok_or(ArenaFull)?;
@@ -98,15 +94,26 @@ impl<'m> Arena<'m> {
         let (head, tail) = rest.split_at_mut(want);
         self.rest = tail;
         self.bytes_eager += want;
-        let items = head[pad..].as_mut_ptr().cast::<MaybeUninit<T>>();
-        for index in 0..len {
-            // SAFETY: the region starts aligned to REGION_ALIGN and `bytes_eager` counts from its
-            // start, so `items` is aligned for T; it has room for `len` values inside
-            // `head[pad..]`, which is borrowed exclusively for 'm and reachable from nowhere else.
-            unsafe { (*items.add(index as usize)).write(init(index)) };
+        // SAFETY: the region starts aligned to REGION_ALIGN and `bytes_eager` counts from its
+        // start, so `head[pad..]` is aligned for T. It has room for `len` values, and is borrowed
+        // exclusively for 'm. `MaybeUninit` needs no contents.
+        Ok(unsafe {
+            core::slice::from_raw_parts_mut(head[pad..].as_mut_ptr().cast(), len as usize)
+        })
+    }
+
+    /// Carves `len` values, each made in place by `init` from its index.
+    pub fn slice<T>(
+        &mut self,
+        len: u32,
+        mut init: impl FnMut(u32) -> T,
+    ) -> Result<&'m mut [T], ArenaFull> {
+        let items = self.reserve(len)?;
+        for (index, item) in (0..len).zip(&mut *items) {
+            item.write(init(index));
         }
-        // SAFETY: as above, and all `len` values have been initialised.
-        Ok(unsafe { core::slice::from_raw_parts_mut(items.cast::<T>(), len as usize) })
+        // SAFETY: all values have been initialised.
+        Ok(unsafe { core::slice::from_raw_parts_mut(items.as_mut_ptr().cast(), items.len()) })
     }
 
     /// Reserves room for `capacity` values without writing to it.

@@ -13,8 +13,8 @@
 //!
 //! # Invariants
 //!
-//! * A frame's `buffer` is `None` exactly while its I/O is in flight, so it cannot be accessed
-//!   then.
+//! * A frame's `buffer` is `None` before its first use, and while its I/O is in flight, so it
+//!   cannot be accessed then.
 //! * A block is verified once, when its read completes. The frame's contents are trusted
 //!   afterwards.
 //! * A bad block that has a mirror or a parity block is recovered before the read counts as failed.
@@ -90,6 +90,8 @@ use crate::list::{Link, Linked, List};
 use bad_blocks::BadBlocks;
 use commit::Commit;
 use copies::Pair;
+use core::mem::MaybeUninit;
+use core::slice::IterMut;
 use idle::Idle;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Tag};
 use recovery::{Failure, Recovery, Redundancy};
@@ -193,6 +195,8 @@ pub struct Cache<'m> {
     frames: &'m mut [Frame<'m>],
     buckets: &'m mut [Option<FrameId>],
     idle: Idle,
+    /// The memory for the free frames that have never been used, and have no buffer yet.
+    untouched: IterMut<'m, MaybeUninit<Block>>,
     transfers: List,
     in_flight: u32,
     waiters: Waiters<'m>,
@@ -217,7 +221,10 @@ impl<'m> Cache<'m> {
         volume: Volume,
     ) -> Result<Cache<'m>, ArenaFull> {
         assert!(limits.validate().is_ok(), "the node validates its limits first");
-        let mut buffers = arena.slice(limits.frames, |_| Block::ZERO)?.iter_mut();
+        let mut untouched = arena.reserve(limits.frames)?.iter_mut();
+        // With virtual memory, a read-only cache costs only what it holds.
+        let eager = if limits.dirty == 0 { 0 } else { untouched.len() };
+        let mut buffers = untouched.by_ref().take(eager).map(|it| it.write(Block::ZERO));
         let scratch = arena.one(Block::ZERO)?;
         let recovery = Recovery::carve(arena)?;
         let frames = arena.slice(limits.frames, |_| Frame {
@@ -244,6 +251,7 @@ impl<'m> Cache<'m> {
             limits: *limits,
             volume,
             frames,
+            untouched,
             buckets: arena.slice(limits.frames.next_power_of_two(), |_| None)?,
             idle,
             transfers: List::EMPTY,
@@ -257,6 +265,12 @@ impl<'m> Cache<'m> {
             plans: 0,
             chaos: None,
         })
+    }
+
+    /// The number of frames.
+    #[must_use]
+    pub fn capacity(&self) -> u32 {
+        self.limits.frames
     }
 
     /// Enables or disables the injection of spurious waits.
@@ -502,7 +516,8 @@ impl<'m> Cache<'m> {
             let frame = &mut self.frames[index as usize];
             assert!(frame.pins == 0, "a request was not released");
             (frame.chain, frame.link, frame.pair) = (None, Link::FREE, Pair::None);
-            frame.state = if frame.buffer.is_some() { State::Free } else { State::Doomed };
+            let is_in_flight = frame.buffer.is_none() && frame.state != State::Free;
+            frame.state = if is_in_flight { State::Doomed } else { State::Free };
             if frame.state == State::Free {
                 self.idle.add(self.frames, index);
             }
@@ -619,6 +634,9 @@ impl<'m> Cache<'m> {
             }
         }
         let frame = &mut self.frames[id.0 as usize];
+        if frame.buffer.is_none() {
+            frame.buffer = self.untouched.next().map(|it| it.write(Block::ZERO));
+        }
         (frame.plan, frame.index) = (0, 0);
         (frame.redundancy, frame.failure) = (Redundancy::None, None);
         id

@@ -7,6 +7,7 @@ pub mod fitrim;
 pub mod host;
 pub mod link;
 pub mod log;
+pub mod memory_limit;
 pub mod mountinfo;
 mod netlink;
 pub mod priority;

@@ -40,11 +40,13 @@ impl Cache<'_> {
                 frame.state,
                 State::Reading | State::Writing | State::WritingCopy | State::Doomed
             );
-            assert!(transfers || !in_flight);
+            assert!(transfers || !in_flight || frame.state == State::Free);
             assert!(transfers || frame.waiters.is_empty());
             assert!(frame.state != State::Free || frame.pins == 0);
             assert!(frame.state != State::Orphan || frame.pins > 0);
         }
+        let unused = self.frames.iter().filter(|it| it.state == State::Free && it.buffer.is_none());
+        assert_eq!(unused.count(), self.untouched.len());
         let chained = self.buckets.iter().map(|&first| {
             core::iter::successors(first, |id| self.frames[id.0 as usize].chain).count()
         });

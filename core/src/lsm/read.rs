@@ -33,6 +33,7 @@
 //!   and the filter, the largest of all, would only confirm that.
 //! * After [`Fill::expect_new_runs`], a small level-0 run that is not cached is read whole, in one
 //!   request. It is probably the transaction of a lock's last holder, and has the key.
+//! * With a large cache, the second miss among adjacent item blocks reads the others too.
 //! * The first of a run's two index blocks is skipped if the key is more likely in the second.
 //!
 //! # Bad blocks
@@ -86,6 +87,10 @@ pub const PINS_PER_FILL: u32 = 2 * PINS_PER_READ;
 const EXTRAS_MAX: u32 = 16;
 /// Maximum number of item blocks of a run that is read whole.
 const WHOLE_BLOCKS_MAX: u16 = 8;
+/// The item blocks that are read together once two of them were needed.
+const GROUP_BLOCKS: u16 = 16;
+/// A smaller cache would evict them before their use.
+const GROUP_FRAMES_MIN: u32 = 1 << 14;
 
 /// The extent of a fill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -581,7 +586,13 @@ impl<'m> Fill<'m> {
                 break search.find(&run.place, &key, cache, pins)?;
             }
             match find_items(run, &key, cache, pins)? {
-                Some(slice) => break (get_items(&run.place, &slice, cache, pins)?, slice.known),
+                Some(slice) => {
+                    let frame = get_items(&run.place, &slice, cache, pins);
+                    if let Err(Stop::Wait(Wait::Block(_))) = frame {
+                        hint_neighbours(&run.place, slice.nth, cache);
+                    }
+                    break (frame?, slice.known);
+                }
                 None => self.stage = Stage::Search(Search::new(&run.place)),
             }
         };
@@ -630,6 +641,21 @@ fn hint_whole(run: &RunPlace, cache: &mut Cache<'_>) {
     for (at, magic) in run.searched_blocks() {
         if !cache.is_known_bad(&at) {
             cache.hint_run(&at, magic);
+        }
+    }
+}
+
+/// Prefetches the group of an item block that is being read, if another of its blocks is cached.
+fn hint_neighbours(run: &RunPlace, nth: u16, cache: &mut Cache<'_>) {
+    let first = nth - nth % GROUP_BLOCKS;
+    let group = (first..run.item_blocks().min(first + GROUP_BLOCKS)).map(|nth| run.items(nth));
+    if cache.capacity() >= GROUP_FRAMES_MIN
+        && group.clone().filter(|at| cache.has_run(at)).count() > 1
+    {
+        for at in group {
+            if !cache.is_known_bad(&at) {
+                cache.hint_run(&at, Magic::RunItems);
+            }
         }
     }
 }

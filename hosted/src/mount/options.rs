@@ -97,6 +97,8 @@ fields! {
     page_cache: Option<bool> = None,
     /// The size of the mount's own cache of file data, in MiB.
     data_cache_mib: u16 = 64,
+    /// The size of its cache of metadata blocks, in MiB. By default it follows the memory.
+    metadata_cache_mib: Option<u16> = None,
     /// Allow idmapped mounts, as containers use.
     idmap: bool = false,
     /// The address of the metrics exporter.

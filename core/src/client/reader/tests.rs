@@ -289,6 +289,21 @@ fn prefetched_blocks_are_not_read_again() {
 }
 
 #[test]
+fn large_cache_reads_the_neighbours_at_the_second_miss() {
+    let reads = [256, 1 << 14].map(|frames| {
+        let mut bench = Bench::new(5, &ReaderLimits { frames, ..ROOMY }, &item_limits(4));
+        bench.record([inodes(1..1000, "old")]);
+        bench.reader.set_root(&bench.root()).unwrap();
+        [1, 150, 300].map(|ino| {
+            let before = bench.reader.counters().reads;
+            assert!(bench.lookup(inode(ino)).is_some());
+            bench.reader.counters().reads - before
+        })
+    });
+    assert!(matches!(reads, [[small, 1, 1], [large, 3..16, 0]] if small == large), "{reads:?}");
+}
+
+#[test]
 fn joined_requests_wake_when_fill_drops_their_keys() {
     // The newer run's filter excludes only inode 900, which narrows the fill.
     let mut bench = Bench::with(1, [inodes(1..1000, "old"), inodes([1, 1500], "new")]);

@@ -10,7 +10,7 @@ use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
-use outrider_hal::{Clock, Entropy};
+use outrider_hal::{BLOCK_BYTES, Clock, Entropy};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::mount::rejoin::handles::Handles;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
@@ -25,6 +25,7 @@ use outrider_hosted::platform::write_behind::WriteBehind;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::host::{machine, mount_id};
 use outrider_hosted::sys::log::warn;
+use outrider_hosted::sys::memory_limit;
 use outrider_hosted::sys::mountinfo::marker::Marker;
 use std::io;
 use std::path::Path;
@@ -140,6 +141,15 @@ fn allocate_node(
     let refused = |error| start_failure(config.device, error);
     let full = |ArenaFull| refused(StartError::Memory);
     let (mut limits, pump) = (MountLimits::DEFAULT, PumpLimits::DEFAULT);
+    let memory_mib = memory_limit::bytes() >> 20;
+    let wanted_mib =
+        config.options.metadata_cache_mib.map_or((memory_mib / 64).clamp(32, 1024), u64::from);
+    // A refusal would also fail a reload or a restart after the memory has shrunk.
+    let cache_mib = wanted_mib.min((memory_mib / 2).max(32));
+    if cache_mib < wanted_mib {
+        warn(&format!("metacache is limited to {cache_mib} MiB, half of the memory"));
+    }
+    limits.reader.frames = ((cache_mib << 20) / BLOCK_BYTES as u64) as u32;
     limits.locks.ttl = cache_ttl(config);
     limits.locks.brief_lifetime = node_config.timing.lease / 10;
     if !config.options.journal {

@@ -230,6 +230,16 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         }),
     },
     MountOption {
+        forms: &["metacache=MIB"],
+        default: "1/64 of the memory of the host or the cgroup, from 32 to 1024",
+        help: "Memory for metadata blocks that were read recently, from 8 to 65535. A million \
+               files in use need about 300.",
+        effect: Effect::Value(|it, _, value| {
+            it.metadata_cache_mib = Some(value.parse().ok().filter(|mib| *mib >= 8)?);
+            Some(())
+        }),
+    },
+    MountOption {
         forms: &["quorum_slot_nr=NR"],
         default: "",
         help: "Also run the server of this quorum slot. Conflicts with ro.",
