@@ -1,16 +1,13 @@
 //! The shared device, backed by a file or block device.
 //!
 //! ```text
-//!   submit --> [ queued ] -- start_and_await --> reads ----> io_uring -----> poll
-//!                  |                |                          | failed        ^
-//!                  |                '----------> the rest --.  v               |
-//!                  '------- start ------------------------> threads -----------'
+//!   submit --> [ queued ] -- start --> threads --> poll
 //! ```
 //!
 //! # Invariants
 //!
 //! * Every accepted and started request completes exactly once. Its buffer is owned by the request,
-//!   then by one thread or the kernel, then by the completion.
+//!   then by one thread, then by the completion.
 //! * Queued reads of adjacent blocks are merged into one transfer, and so are writes.
 //! * A flush covers every write that had *completed* before the flush was submitted. Requests in
 //!   flight are unordered, as the hal allows. A flush also waits for
@@ -20,21 +17,18 @@
 //!   does so for every user.
 //! * **Every write is a blocking call.** A process's exit proves that it writes no more: the next
 //!   holder of its [slot](crate::sys::host::SlotLock), its watchdog and the operator rely on that.
-//!   A process outlives its threads' calls, but not its io_uring submissions. So only reads use
-//!   io_uring here. File data has [another proof](super::async_writes).
+//!   A process outlives its threads' calls. File data has [another proof](super::async_writes).
 
-use crate::platform::io_ring::IoRing;
 use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
-use neighbours::{Requests, take_adjacent};
+use neighbours::Requests;
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use outrider_repair::SharedOverlay;
 use rustix::fs::OFlags;
 use std::collections::VecDeque;
 use std::fs::{File, OpenOptions};
 use std::io::{self, ErrorKind};
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -69,7 +63,6 @@ pub struct FileDevice {
     write_behind: Arc<WriteBehind>,
     /// Requests that are submitted but not started.
     queued: Requests,
-    ring: Option<IoRing<Requests>>,
     threads: Threads,
     ready: VecDeque<Completion<'static>>,
     /// Requests that are accepted and not yet returned by `poll`.
@@ -103,7 +96,6 @@ impl FileDevice {
     ) -> io::Result<FileDevice> {
         let file = Arc::new(open_file(path, access)?);
         let blocks = count_blocks(&file)?;
-        let ring = IoRing::open(&file, blocks, QUEUE_DEPTH);
         let threads = Threads::new(Arc::clone(&file), waker.clone(), Arc::clone(&write_behind))?;
         let (queued, ready) = (Requests::new(), VecDeque::new());
         let (outstanding, overlay) = (0, None);
@@ -113,7 +105,6 @@ impl FileDevice {
             waker,
             write_behind,
             queued,
-            ring,
             threads,
             ready,
             outstanding,
@@ -141,12 +132,6 @@ impl FileDevice {
         self.threads.barrier()
     }
 
-    /// A descriptor to poll in addition to the waker, if reads use io_uring.
-    #[must_use]
-    pub fn readiness(&self) -> Option<Arc<OwnedFd>> {
-        self.ring.as_ref().map(IoRing::readiness)
-    }
-
     /// Whether it has returned every request, and no file data is waiting to be written.
     #[must_use]
     pub fn is_idle(&self) -> bool {
@@ -156,27 +141,6 @@ impl FileDevice {
     /// Starts the submitted requests on the disk threads.
     pub fn start(&mut self) {
         self.threads.start(&mut self.queued);
-    }
-
-    /// Like [`start`](Self::start), but sends reads to io_uring. Only for the thread that sleeps on
-    /// [`readiness`](Self::readiness) and blocks nowhere else: the kernel completes a read in the
-    /// submitting thread, once it can wake it.
-    pub fn start_and_await(&mut self) {
-        if let Some(ring) = &mut self.ring {
-            let is_free = |request: &BlockRequest<'_>| match request.op {
-                BlockOp::Read(blkno, _) => !self.write_behind.has_block(blkno),
-                BlockOp::Write(..) | BlockOp::Flush | BlockOp::Discard(..) => false,
-            };
-            let mut reads;
-            (reads, self.queued) = self.queued.drain(..).partition(is_free);
-            while let Some(neighbours) = take_adjacent(&mut reads, self.threads.can_merge()) {
-                ring.read(&self.file, neighbours);
-            }
-            if !ring.submit() {
-                self.waker.wake();
-            }
-        }
-        self.start();
     }
 }
 
@@ -219,14 +183,6 @@ impl BlockDevice<'static> for FileDevice {
     fn poll(&mut self) -> Option<Completion<'static>> {
         if self.ready.is_empty() {
             self.threads.take_completed(&mut self.ready);
-            while let Some(read) = self.ring.as_mut().and_then(IoRing::poll) {
-                let done = |BlockRequest { tag, op }| Completion { tag, op, result: Ok(()) };
-                match read {
-                    (requests, true) => self.ready.extend(requests.into_iter().map(done)),
-                    // The disk threads retry the read, and attribute any error to its block.
-                    (mut requests, false) => self.threads.start(&mut requests),
-                }
-            }
         }
         let completion = self.ready.pop_front()?;
         self.outstanding -= 1;
@@ -263,7 +219,6 @@ mod tests {
     use outrider_hal::{
         Block, BlockDevice, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag,
     };
-    use std::os::fd::AsFd;
 
     const BLOCKS: u64 = 64;
 
@@ -287,20 +242,13 @@ mod tests {
         }
 
         fn next(&mut self) -> Completion<'static> {
-            let ring = self.device.readiness();
-            self.device.start_and_await();
+            self.device.start();
             loop {
                 if let Some(completion) = self.device.poll() {
                     return completion;
                 }
                 let until = Instant(10_000_000_000);
-                wait(
-                    &self.waker,
-                    ring.as_ref().map(AsFd::as_fd).as_slice(),
-                    Instant(0),
-                    Some(until),
-                )
-                .unwrap();
+                wait(&self.waker, &[], Instant(0), Some(until)).unwrap();
             }
         }
     }
@@ -311,17 +259,7 @@ mod tests {
 
     #[test]
     fn concurrent_writes_are_read_back() {
-        write_and_read(rig(Access::ReadWrite));
-    }
-
-    #[test]
-    fn concurrent_writes_are_read_back_without_io_uring() {
         let mut rig = rig(Access::ReadWrite);
-        rig.device.ring = None;
-        write_and_read(rig);
-    }
-
-    fn write_and_read(mut rig: Rig) {
         assert_eq!(rig.device.blocks(), BLOCKS);
         for index in 0..BLOCKS {
             rig.submit(index, BlockOp::Write(BlockNo(index), block(index as u8)));

@@ -300,7 +300,7 @@ impl<N: Node<'static> + Traced<'static>, O: Owner<N>> Turns<N, O> {
         let next_turn = Self::turn(&mut self.owner, &mut driven);
         self.ended = next_turn.is_none();
         let Some(next_turn) = next_turn else { return Ok(None) };
-        driven.pump.device_mut().start_and_await();
+        driven.pump.device_mut().start();
         driven.next_turn = next_turn;
         drop(driven);
         self.owner.deliver();
@@ -350,9 +350,7 @@ fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
         }
     });
     let sockets = driven.pump.network_mut().readiness();
-    let ring = driven.pump.device_mut().readiness();
     drop(driven);
-    let sources: Vec<_> = ring.iter().chain([&sockets]).map(AsFd::as_fd).collect();
     let turns = || locked(&turns);
     let run = || loop {
         let until = match turns().as_mut().map_or(Ok(None), Turns::run_on_pump_thread)? {
@@ -361,7 +359,7 @@ fn drive<N: Node<'static> + Traced<'static> + Send + 'static>(
             Some(NextTurn::At(at)) => Some(at),
             Some(NextTurn::Never) => None,
         };
-        wait(&shared.waker, &sources, BootClock.now(), until)?;
+        wait(&shared.waker, &[sockets.as_fd()], BootClock.now(), until)?;
     };
     let result = run();
     // Drop the owner here, and with it the disk threads' reference to the node.

@@ -42,7 +42,6 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSliceMut};
-use std::os::fd::AsFd;
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
@@ -526,7 +525,6 @@ pub(crate) fn drive<N: Node<'static>>(
     let failed = |error: io::Error| system_error(path, "use", &error);
     let waker = Waker::new().map_err(failed)?;
     let mut device = FileDevice::open(path, access, waker.clone()).map_err(failed)?;
-    let ring = device.readiness();
     let mut held: Option<BlockRequest<'static>> = None;
     let mut in_flight = 0u32;
     loop {
@@ -542,7 +540,7 @@ pub(crate) fn drive<N: Node<'static>>(
                 }
             }
         }
-        device.start_and_await();
+        device.start();
         while let Some(completion) = device.poll() {
             (in_flight, worked) = (in_flight - 1, true);
             node.handle(now, Event::Completed(completion));
@@ -554,7 +552,7 @@ pub(crate) fn drive<N: Node<'static>>(
             return Ok(());
         }
         let far = Instant(now.0 + 60_000_000_000);
-        wait(&waker, ring.as_ref().map(AsFd::as_fd).as_slice(), now, Some(far)).map_err(failed)?;
+        wait(&waker, &[], now, Some(far)).map_err(failed)?;
     }
 }
 

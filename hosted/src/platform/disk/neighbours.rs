@@ -1,24 +1,12 @@
 //! Merging of requests for adjacent blocks into one transfer.
 
-use crate::platform::io_ring::RingTransfer;
-use outrider_hal::{BLOCK_BYTES, BlockOp, BlockRequest};
+use outrider_hal::{BlockOp, BlockRequest};
 use std::collections::VecDeque;
-use vm_memory::VolatileSlice;
 
 /// Most blocks in one transfer.
 pub(super) const MERGED_MAX: usize = 64;
 
 pub(super) type Requests = VecDeque<BlockRequest<'static>>;
-
-impl RingTransfer for Requests {
-    fn offset(&self) -> u64 {
-        target(&self[0].op).expect("the request is a read").1 * BLOCK_BYTES as u64
-    }
-
-    fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
-        blocks(self).map(VolatileSlice::from)
-    }
-}
 
 /// Removes the oldest request and, with `merge`, those for adjacent blocks. Returns them in block
 /// order.

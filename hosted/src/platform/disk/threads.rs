@@ -27,8 +27,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 
-/// Most concurrent transfers. One slow transfer does not block the others.
-const THREADS: usize = 8;
+/// Most concurrent transfers. One slow transfer does not block the others. It exceeds the number of
+/// a mount's flushes and zeroings, which can all wait for write-behind.
+const THREADS: usize = 16;
 
 /// The hook that a thread calls after it has queued completions.
 type CompletionHook = Box<dyn Fn() + Send + Sync>;
@@ -96,11 +97,6 @@ impl Threads {
 
     pub(super) fn barrier(&self) -> Arc<WriteBarrier> {
         Arc::clone(&self.shared.barrier)
-    }
-
-    /// Whether adjacent requests are merged.
-    pub(super) fn can_merge(&self) -> bool {
-        !self.shared.merge_failed.load(Ordering::Relaxed)
     }
 
     /// Moves all of `requests` into the queue.
