@@ -65,8 +65,8 @@ pub(super) struct History {
     write_streak: u8,
     /// The last thread that got entries or attributes under the lock; 0 for none.
     thread: u32,
-    /// Another thread did too, in this holding period and in the one before.
-    has_threads: [bool; 2],
+    /// How often that thread has changed, in this holding period and in the one before.
+    switches: [u8; 2],
 }
 
 impl History {
@@ -77,7 +77,7 @@ impl History {
         has_written: false,
         write_streak: 0,
         thread: 0,
-        has_threads: [false; 2],
+        switches: [0; 2],
     };
 
     /// Records that an operation was admitted.
@@ -89,7 +89,7 @@ impl History {
     pub(super) fn end_holding_period(&mut self) {
         let has_written = self.has_written && self.demand.is_some();
         self.write_streak = if has_written { self.write_streak.saturating_add(1) } else { 0 };
-        (self.has_written, self.has_threads) = (false, [false, self.has_threads[0]]);
+        (self.has_written, self.switches) = (false, [0, self.switches[0]]);
     }
 
     /// Whether a reader will probably be followed by a writer. One request then replaces two.
@@ -197,13 +197,14 @@ impl LockClient<'_> {
     pub fn note_thread(&mut self, name: &LockName, thread: u32) {
         if let Some(slot) = self.table.find(name) {
             let history = &mut self.locks[slot as usize].history;
-            history.has_threads[0] |= history.thread != thread && history.thread != 0;
+            let is_other = history.thread != thread && history.thread != 0;
+            history.switches[0] = history.switches[0].saturating_add(is_other.into());
             history.thread = thread;
         }
     }
 
     /// Whether the lock is busy and usable for writing, and one thread has had all replies under it
-    /// in this holding period and the one before.
+    /// in this holding period. In the one before, it may have taken over from another.
     #[must_use]
     pub fn is_used_by_one_thread(&self, now: Instant, name: &LockName) -> bool {
         let Some(slot) = self.table.find(name) else { return false };
@@ -211,7 +212,7 @@ impl LockClient<'_> {
         *mode == Mode::Write
             && revoke.is_none_or(|revoke| matches!(revoke.phase, Phase::Grace { .. }))
             && history.demand == Some(Demand::Busy)
-            && history.has_threads == [false; 2]
+            && matches!(history.switches, [0, 0 | 1])
             && !self.is_suspended(now)
     }
 }
