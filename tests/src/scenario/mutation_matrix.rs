@@ -6,7 +6,7 @@ use crate::scenario::scripted::{
     orphans, quotas, reloads, reservations, retained, settings, sharing, tags, trims, waiters,
     write_errors,
 };
-use crate::scenario::{Scenario, full};
+use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
 
 /// A run that fails with a mutant, and passes without it.
@@ -147,24 +147,20 @@ pub fn detector(mutant: Mutant) -> Detector {
         FailedFenceAccepted => Script(scripted::MOUNT_NOT_FENCED),
         AnswerAfterLease => Script(scripted::MOUNT_PARTITIONED),
         EvictionByLease => Script(scripted::MOUNT_PARTITIONED_BRIEFLY),
-        EvictionFreesLoans | FencedWithoutConfirmation => Script(scripted::MOUNT_PAUSED),
+        FencedWithoutConfirmation => Script(scripted::MOUNT_PAUSED),
         CompactionBusyIgnored => Script(scripted::MOUNT_PAUSED_COMPACTING),
         RootBeforeFlush
         | NoCommitReserve
         | LevelZeroOutOfOrder
         | CompactionSpaceUnowned
         | InputsFreedEarly
-        | LoansNotShrunk
-        | GrantBeforeRelease
         | ReturnedStaysLent
         | RunsInClientsOrder
         | OlderVersionKept
         | DeletionsDroppedEarly
         | FreedWrittenAtOnce
         | EvictByOwnClock => Script(scripted::NO_FAULTS),
-        ReleaseBeforeDurable => Script(scripted::NO_FAULTS_SHARED_READS),
         ReadaheadOutlivesLock | ReadaheadOutlivesZeroing => Script(scripted::READAHEAD_INVALIDATED),
-        PinIgnored => Script(scripted::READ_WHILE_WRITTEN),
         ReplyOvertakesResize => Script(scripted::STAT_BESIDE_RESIZE),
         StoresUnderRead | PagesWaitInFile | NoSlotForPages => Script(scripted::STORED_AND_READ),
         GreetingWithoutNonce => Script(scripted::WELCOMES_LOST),
@@ -196,7 +192,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         UnflushedAllocationCommitted => Script(write_errors::FLUSH_LOSES_ALLOCATION),
         AclNotRecorded => Seed(&coherence::SCENARIO, 2),
         AclOutlivesLock => Seed(&coherence::SCENARIO, 2),
-        AttributesNotInvalidated => Seed(&coherence::SCENARIO, 0),
         BarrierSkipped => Seed(&coherence::SCENARIO, 4),
         DirtyPagesKept => Seed(&coherence::SCENARIO, 3),
         EntriesNotExpired => Seed(&coherence::SCENARIO, 0),
@@ -205,7 +200,13 @@ pub fn detector(mutant: Mutant) -> Detector {
         OnlyReplyDiscarded => Seed(&coherence::SCENARIO, 1),
         PagesNotRecorded => Seed(&coherence::SCENARIO, 3),
         WriteKeepsPages => Seed(&coherence::SCENARIO, 3),
-        WriteIntoWrite => Seed(&super::mount::export::SCENARIO, 0),
+        WriteIntoWrite => Seed(&mount::export::SCENARIO, 0),
+        LoansNotShrunk => Seed(&server::SCENARIO, 0),
+        EvictionFreesLoans => Seed(&chaos::SCENARIO, 0),
+        GrantBeforeRelease => Seed(&mount::SCENARIO, 0),
+        ReleaseBeforeDurable => Seed(&register::SCENARIO, 0),
+        PinIgnored => Seed(&readers::SCENARIO, 0),
+        AttributesNotInvalidated => Seed(&coherence::UNDER_FAULTS, 0),
         GarbageKept => Seed(&full::SCENARIO, 6),
         AnyHandleCompletes => Seed(&listings::SCENARIO, 6),
         ClosedListingKept => Seed(&listings::SCENARIO, 5),
