@@ -5,6 +5,7 @@
 //! * A mount that was started with `ro` never gets the `rw` flag, because its process rejects
 //!   writes.
 
+use super::unmount::exports_at;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
@@ -41,6 +42,13 @@ pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
     if !options.read_only && !accepts_writes(&path) {
         return Err(Failure::new(format!(
             "{} was mounted with ro and cannot become writable; unmount it and mount it with rw",
+            at.display()
+        )));
+    }
+    // The kernel does not know that these files are open for writing.
+    if options.read_only && exports_at(&path).iter().any(|export| export["read_only"] == false) {
+        return Err(Failure::new(format!(
+            "{} has writable exports; remove them (see outrider export list)",
             at.display()
         )));
     }

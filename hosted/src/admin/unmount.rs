@@ -24,7 +24,7 @@ use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -157,21 +157,22 @@ fn detach(mount: &MountEntry, options: &Options) -> Result<(), Failure> {
     }
 }
 
-fn has_exports(dir: &Path) -> bool {
+/// The exports of the mount at a path. One that cannot be asked has none.
+pub(super) fn exports_at(dir: &Path) -> Vec<Value> {
     let list = || {
         let table = mounts().ok()?;
         let mount = containing_mount(&table, &resolve(&table, dir).ok()?)?;
         let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
         let requester = Requester::open(pid).filter(Requester::takes_calls)?;
-        requester.call(&Bundle::new(json!({ "list": true }))).ok()
+        requester.call(&Bundle::new(json!({ "list": true }))).ok()?.as_array().cloned()
     };
-    list().is_some_and(|exports| !exports[0].is_null())
+    list().unwrap_or_default()
 }
 
 fn in_use(dir: &Path) -> Failure {
     let name = dir.display();
     // `fuser -k` would kill the mount's own process.
-    if has_exports(dir) {
+    if !exports_at(dir).is_empty() {
         return Failure::new(format!(
             "{name} is in use; remove its exports (see outrider export list)"
         ));

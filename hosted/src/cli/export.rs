@@ -18,7 +18,7 @@ use outrider_hosted::mount::disks::request::SECTOR;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::log::warn;
-use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
+use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
 use outrider_hosted::sys::procfs::Process;
 use rustix::fs::{Mode, OFlags};
 use serde_json::{Value, json};
@@ -207,6 +207,12 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
         ));
     }
     let name = socket_name(socket)?;
+    // Another host would find no listener, and delete it.
+    if containing_mount(mounts, Path::new(&name)).is_some_and(MountEntry::is_outrider) {
+        return Err(refused(
+            "a socket belongs to one host; put it in a local directory, like /run",
+        ));
+    }
     delete_if_stale(socket)?;
     rustix::process::umask(Mode::from_raw_mode(0o177));
     let listener = UnixListener::bind(socket).map_err(|error| match error.kind() {

@@ -77,9 +77,10 @@ impl SpareConnection {
     pub fn unblock(&self) {
         let error = |code| match code {
             // The kernel would not repeat these. The next resend brings them back.
-            opcode::RELEASE | opcode::RELEASEDIR | opcode::DESTROY => None,
+            opcode::RELEASE | opcode::RELEASEDIR => None,
             // Any other error would unmount what is mounted on the name.
             opcode::LOOKUP => Some(Errno::INTR),
+            // That includes DESTROY: an export can be the last user of a detached mount.
             _ => Some(Errno::IO),
         };
         self.device.iter().for_each(|device| refuse_all(device, error));

@@ -143,6 +143,8 @@ struct Control {
     /// It does nothing until the pause ends.
     is_at_rest: bool,
     state: State,
+    /// The guest has not got the file's lock, and never will.
+    is_refused: bool,
     /// The open file and its size. A lost file is closed.
     opened: Option<(Handle, u64)>,
     peer: Option<UnixStream>,
@@ -166,6 +168,7 @@ impl Export {
             Some(OpError::Quota) => "a quota is exceeded",
             Some(OpError::NotPermitted) => "the file is immutable or append-only",
             Some(OpError::Offline(_) | OpError::NoData) => "its data is offline",
+            Some(OpError::Interrupted) => "it still waited when its connection ended",
             Some(_) => "see outrider status",
         };
         if number.is_power_of_two() {
@@ -230,8 +233,10 @@ impl DiskExports {
         for (sum, count) in table.earlier.iter_mut().zip(&export.counts) {
             *sum += count.load(Ordering::Relaxed);
         }
+        // A mount that ends commits all writes, and reports a failure itself.
+        let failure = result.as_ref().err().filter(|_| !table.is_closed);
         drop(table);
-        result.as_ref().err().into_iter().for_each(|why| export.warn(why));
+        failure.into_iter().for_each(|why| export.warn(why));
         let removers = std::mem::take(&mut locked(&export.control).removers);
         drop(export);
         // Each receiver waits for it.
@@ -289,6 +294,7 @@ impl DiskExports {
             let (mut packed, opened) = (export.spec.pack()?, locked(&export.control).opened);
             packed.values["handle"] = opened.map(|(handle, _)| handle.0).into();
             packed.values["size"] = opened.map(|(_, size)| size).into();
+            packed.values["refused"] = locked(&export.control).is_refused.into();
             packed.send(&ours)?;
         }
         bundle.values["disk_count"] = table.all.len().into();

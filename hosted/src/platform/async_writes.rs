@@ -7,6 +7,7 @@
 //!
 //! * Every asynchronous write goes through an [`AsyncWriter`], whose description has a lock for as
 //!   long as it exists. So if a [`WriteProbe`] finds no lock, no such write is in flight.
+//! * The description also has the flock(2) lock that keeps `mkfs`, `tune` and `repair` away.
 //! * A descriptor that leaks to a child makes that result late, never early.
 
 use crate::platform::write_barrier::WriteBarrier;
@@ -15,7 +16,7 @@ use crate::sys::host::write_lock;
 use crate::sys::procfs::Process;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
-use rustix::fs::{Mode, OFlags, fcntl_getfl};
+use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_getfl, flock};
 use rustix::rand::{GetRandomFlags, getrandom};
 use serde_json::json;
 use std::fs::File;
@@ -50,6 +51,7 @@ impl AsyncWriter {
         getrandom(&mut random, GetRandomFlags::empty())?;
         let byte = FIRST_BYTE + i64::from(u32::from_ne_bytes(random));
         fcntl(&file, FcntlArg::F_OFD_SETLK(&write_lock(byte)))?;
+        flock(&file, FlockOperation::NonBlockingLockShared)?;
         let probe = WriteProbe { file: File::open(path)?, byte };
         match probe.is_drained()? {
             true => Err(io::Error::other("the device's file system ignores locks")),

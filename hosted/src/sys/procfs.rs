@@ -263,6 +263,12 @@ impl Status {
         field(&self.0, "State").is_some_and(|state| state.starts_with('Z'))
     }
 
+    /// Whether its exit has got past freeing its memory.
+    #[must_use]
+    pub fn is_exiting(&self) -> bool {
+        field(&self.0, "VmSize").is_none()
+    }
+
     /// Whether its process is writing a core dump.
     #[must_use]
     pub fn is_dumping_core(&self) -> bool {

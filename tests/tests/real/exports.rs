@@ -12,6 +12,7 @@ use guest::{BUFFERS, DISCARD, FLUSH, Guest, MEMORY, READ, Request, WRITE, ZERO, 
 use outrider_tests::sim::rng::Rng;
 use rustix::process::Signal;
 use serde_json::Value;
+use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::os::unix::net::UnixStream;
@@ -27,7 +28,7 @@ struct Site {
     one: Mount,
     two: Mount,
     server: Process,
-    _device: LoopDevice,
+    device: LoopDevice,
     volume: Volume,
 }
 
@@ -48,7 +49,7 @@ impl Site {
             &mut volume.command(&["mount", "-f", "-o", options, device.name(), "one"]),
             &at,
         );
-        let site = Site { one, two: volume.mount("two").0, server, _device: device, volume };
+        let site = Site { one, two: volume.mount("two").0, server, device, volume };
         site.sh(&format!("truncate -s {SIZE} one/image && sync one/image"));
         Some(site)
     }
@@ -263,7 +264,15 @@ fn second_guest_is_refused_unless_the_disk_is_shared() {
     let mut second = Guest::on(&site.export("two", &[]));
     assert_eq!(second.run(WRITE, 0, &[2; 512]), IOERR);
     assert_eq!(site.listed("two")["state"], "blocked");
+    // The first guest never comes back, so its lock ends. The second stays refused all the same.
+    let has_holder =
+        || site.sh("python3 -c 'import fcntl; fcntl.lockf(3, 6)' 3>>two/image || echo") == b"\n";
+    until("the lock is free", || (!has_holder()).then_some(()));
+    site.volume.succeeds(&["reload", "two"]);
+    second.connect(&site.path("two.sock"));
+    assert_eq!(second.run(WRITE, 0, &[2; 512]), IOERR);
     first.connect(&socket);
+    first.run(WRITE, 0, &[1; 512]).unwrap();
     site.volume.succeeds(&["export", "remove", "-f", "two.sock"]);
     let mut reader = Guest::on(&site.export("two", &["--shared", "--read-only"]));
     assert_eq!(reader.run(WRITE, 0, &[2; 512]), IOERR);
@@ -321,7 +330,8 @@ fn crash_keeps_flushed_writes_and_ends_the_export() {
     site.volume.succeeds(&["reload", "one"]);
     Guest::on(&site.export("one", &[])).run(WRITE, 0, &[2; 512]).unwrap();
     site.volume.succeeds(&["export", "remove", "one.sock"]);
-    site.volume.succeeds(&["umount", "one"]);
+    // `outrider umount` may report the crash.
+    site.sh("umount -i one");
 }
 
 #[test]
@@ -336,8 +346,33 @@ fn exit_is_reported_only_after_the_last_write() {
     site.one.process.signal(Signal::KILL);
     let line = site.one.process.expect_line("the exit of client");
     assert!(line.contains("the device has not ended its writes"), "{line}");
+    let is_locked = || File::open(site.device.name()).unwrap().try_lock().is_err();
+    assert!(is_locked(), "repair could write to the device");
     drop(write);
     site.one.process.expect_line("reported the exit");
+}
+
+#[test]
+fn killed_mount_exits_although_only_its_export_keeps_it_mounted() {
+    let Some(mut site) = Site::new() else { return };
+    site.export("one", &[]);
+    site.sh(&format!("umount -il one && kill -9 {}", site.one.process.id()));
+    site.one.process.expect_line("reported the exit");
+}
+
+#[test]
+fn requests_that_wait_end_with_their_guest() {
+    let Some(site) = Site::new() else { return };
+    let socket = site.export("one", &[]);
+    let mut guest = Guest::on(&socket);
+    site.await_state("one", "running");
+    site.volume.succeeds(&["freeze", "two"]);
+    guest.send(&[(WRITE, 0, vec![1; 4096])]);
+    assert!(site.sh("cat two/image") == vec![0; SIZE as usize] && !guest.is_idle());
+    drop(guest);
+    site.await_state("one", "listening");
+    site.volume.succeeds(&["thaw", "two"]);
+    site.finish();
 }
 
 #[test]
@@ -355,6 +390,8 @@ fn mistakes_are_refused() {
         ("export add one/image volume", "exists already"),
         ("export remove one.sock", "is connected"),
         ("umount one", "export"),
+        ("export add one/image one/socket", "a local directory"),
+        ("mount -o remount,ro volume one", "writable exports"),
     ] {
         site.volume.fails(&args.split(' ').collect::<Vec<_>>(), expected);
     }

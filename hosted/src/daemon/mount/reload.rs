@@ -331,7 +331,7 @@ fn explain(busy: Busy) -> String {
             "its requests keep waiting, for another host or for the device; see outrider locks, \
              and try again"
         }
-        Busy::Disks => "an export keeps waiting; see outrider export list and outrider locks",
+        Busy::Disks => "an export keeps waiting; see outrider locks and outrider data-waiting",
         Busy::Offline => "a write or truncation waits for offline data; see outrider data-waiting",
         Busy::Client(Obstacle::Commit | Obstacle::Background) => {
             "its changes are not committed in time; see outrider status, and try again"

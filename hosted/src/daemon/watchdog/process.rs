@@ -34,7 +34,7 @@ const RESUME_GRACE: Duration = Duration::from_secs(3);
 
 /// Poll interval for detecting a killed mount process that cannot exit. The kernel sends no event
 /// for this.
-const ZOMBIE_POLL_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
+const EXIT_POLL_INTERVAL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 
 /// After this long, a mount that cannot exit may be waiting for a request to itself.
 const STUCK_AFTER: Duration = Duration::from_secs(1);
@@ -58,8 +58,8 @@ struct WatchdogState {
     fuse: Option<SpareConnection>,
     connection: Option<Connection>,
     restart: Option<Restart>,
-    /// When the node's main thread was first seen to have exited.
-    zombie_since: Option<Instant>,
+    /// When the node's main thread was first seen exiting.
+    exiting_since: Option<Instant>,
     /// The node still holds the other end of the pipe.
     connected: bool,
     killed: bool,
@@ -101,14 +101,14 @@ pub(crate) fn monitor(
         fuse: None,
         connection: None,
         restart: None,
-        zombie_since: None,
+        exiting_since: None,
         connected: true,
         killed: false,
     };
     while state.wait(&reports)? {
         state.read(&mut reports)?;
         state.kill_if_overdue(pid)?;
-        if state.fuse.is_some() && is_zombie(&state.node) {
+        if state.fuse.is_some() && is_exiting(&state.node) {
             state.help_to_exit();
         }
     }
@@ -142,9 +142,10 @@ pub(crate) fn monitor(
     })
 }
 
-/// Whether the main thread of the process has exited. Reading `stat` would wait for an execve(2).
-fn is_zombie(pidfd: impl AsFd) -> bool {
-    Process::of_pidfd(pidfd).is_some_and(|it| it.status().is_ok_and(|status| status.is_zombie()))
+/// Whether the main thread of the process has exited, or only has its files left to close. Reading
+/// `stat` would wait for an execve(2).
+fn is_exiting(pidfd: impl AsFd) -> bool {
+    Process::of_pidfd(pidfd).is_some_and(|it| it.status().is_ok_and(|status| status.is_exiting()))
 }
 
 impl WatchdogState {
@@ -166,7 +167,7 @@ impl WatchdogState {
         if self.connected {
             fds.push(PollFd::new(reports, PollFlags::IN));
         }
-        match poll(&mut fds, self.fuse.as_ref().map(|_| &ZOMBIE_POLL_INTERVAL)) {
+        match poll(&mut fds, self.fuse.as_ref().map(|_| &EXIT_POLL_INTERVAL)) {
             Ok(_) | Err(Errno::INTR) => Ok(fds[0].revents().is_empty()),
             Err(error) => Err(error.into()),
         }
@@ -175,7 +176,7 @@ impl WatchdogState {
     /// Ends the waits of a killed mount's threads for their own file system.
     fn help_to_exit(&mut self) {
         let now = BootClock.now();
-        let stuck = now.since(*self.zombie_since.get_or_insert(now));
+        let stuck = now.since(*self.exiting_since.get_or_insert(now));
         self.restart.take_if(|restart| stuck >= ABORT_AFTER && !restart.connection.resend());
         match &self.restart {
             None => self.fuse.iter().for_each(SpareConnection::shut_down),

@@ -152,7 +152,7 @@ impl Image {
         };
         if self.handle.is_some_and(is_lost) {
             self.export.warn(
-                "writes that the guest has not flushed are lost, and all requests fail; stop the \
+                "all requests fail after the eviction, and unflushed writes are lost; stop the \
                  guest, and then remove the export and add it again",
             );
             self.release();

@@ -30,6 +30,9 @@ use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
 /// Most requests of an export in flight: half of those that the client runs at once.
 const REQUESTS_MAX: usize = 64;
+/// The requests that are started, and the transfers that are ended, in one turn. With whole queues,
+/// the guest, this thread and the device would take turns instead of working together.
+pub(super) const BATCH: usize = 8;
 /// Most parts of transfers in the ring.
 const RING_DEPTH: usize = 256;
 
@@ -118,6 +121,12 @@ impl InFlight {
         self.running.len() + self.ended.len() < REQUESTS_MAX
     }
 
+    /// Fails the requests that wait, for example for offline data.
+    pub(super) fn cancel(&self, image: &Image) {
+        let waiting = self.running.iter().filter(|(_, running)| running.parts == 0);
+        waiting.for_each(|(id, _)| image.requests.cancel(*id));
+    }
+
     /// Starts a request, or the part of it after `done` bytes.
     pub(super) fn begin(&mut self, image: &Image, taken: Taken, done: usize) {
         let Some(handle) = image.handle() else { return self.end(image, taken, Status::Error) };
@@ -165,7 +174,10 @@ impl InFlight {
     /// Handles the transfers that have ended, and the client's answers. Returns false if the kernel
     /// has not taken all new transfers.
     pub(super) fn advance(&mut self, image: &Image) -> bool {
-        while let Some((part, is_complete)) = self.ring.as_mut().and_then(IoRing::poll) {
+        for _ in 0..BATCH {
+            let Some((part, is_complete)) = self.ring.as_mut().and_then(IoRing::poll) else {
+                break;
+            };
             let running = self.running.get_mut(&part.id).expect("its request is running");
             (running.parts, running.has_failed) =
                 (running.parts - 1, running.has_failed || !is_complete);

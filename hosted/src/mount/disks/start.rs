@@ -83,8 +83,10 @@ impl DiskExports {
                 let packed = Bundle::receive(bundle.file("disks")?)?;
                 let opened =
                     packed.number("handle").ok().map(Handle).zip(packed.number("size").ok());
+                let is_refused = packed.flag("refused");
                 let inherit = move |image: &mut Image| {
                     image.inherit(opened);
+                    locked(&image.export.control).is_refused = is_refused;
                     true
                 };
                 DiskExports::start(requests, Spec::unpack(&packed)?, inherit)

@@ -9,7 +9,7 @@
 
 use super::connection::{Connection, is_open};
 use super::image::{Image, Requests};
-use super::in_flight::InFlight;
+use super::in_flight::{BATCH, InFlight};
 use super::mappings::has_faulted;
 use super::request::Status;
 use super::{Export, State};
@@ -29,6 +29,10 @@ use vhost::vhost_user::{BackendReqHandler, Error};
 
 /// How long a guest waits for the lock, which the source of a migration is about to release.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the lock, or its refusal, is kept after a reload for a guest that has not come back.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the requests of a closed connection may go on waiting.
+const CANCEL_AFTER: Duration = Duration::from_secs(3);
 /// The pause before the lock is tried again, or a call for which the kernel lacked resources.
 const RETRY: Duration = Duration::from_millis(20);
 
@@ -61,6 +65,8 @@ struct Peer {
     lock: Lock,
     has_message: bool,
     is_ending: bool,
+    /// When the socket was found closed, with requests in flight.
+    closed_at: Option<Instant>,
 }
 
 impl Peer {
@@ -80,6 +86,8 @@ pub(super) struct Worker {
     peer: Option<Peer>,
     /// The listener has a connection.
     has_caller: bool,
+    /// The guest from before a reload is expected until this time.
+    reconnect_by: Option<Instant>,
 }
 
 impl Worker {
@@ -94,7 +102,8 @@ impl Worker {
         if let Some(ring) = in_flight.readiness() {
             epoll::add(&epoll, ring, token(0), EventFlags::IN)?;
         }
-        Ok(Worker { image, in_flight, epoll, peer: None, has_caller: false })
+        let reconnect_by = Some(Instant::now() + RECONNECT_TIMEOUT);
+        Ok(Worker { image, in_flight, epoll, peer: None, has_caller: false, reconnect_by })
     }
 
     /// Serves the export until it is removed, if `open` succeeds. Then closes the file.
@@ -134,11 +143,31 @@ impl Worker {
             }
             return true;
         }
+        let is_removed = control.is_removed;
         drop(control);
-        let next = if must_drain { Next::Event } else { self.accept().min(self.try_lock()) };
+        let has_left = must_drain && self.peer.as_ref().is_some_and(|it| !is_open(&it.socket));
+        if self.reconnect_by.take_if(|at| *at <= Instant::now()).is_some() {
+            self.forget_guest();
+        }
+        let next = if is_removed || has_left {
+            self.cancel_overdue()
+        } else if must_drain {
+            Next::Event
+        } else {
+            self.accept().min(self.try_lock())
+        };
         let next = next.min(requests.batch(|| self.serve(must_drain)));
         self.sleep(next);
         true
+    }
+
+    /// Fails the requests that keep a connection from ending.
+    fn cancel_overdue(&mut self) -> Next {
+        let since = self.peer.as_mut().map(|it| *it.closed_at.get_or_insert_with(Instant::now));
+        if since.is_some_and(|at| at.elapsed() >= CANCEL_AFTER) {
+            self.in_flight.cancel(&self.image);
+        }
+        Next::Retry
     }
 
     fn state(&self) -> State {
@@ -157,7 +186,10 @@ impl Worker {
         let mut connection = locked(&peer.connection);
         let (mut takes, mut result) =
             (!must_drain && matches!(peer.lock, Lock::Held | Lock::Refused), Ok(()));
-        while takes && in_flight.has_room() {
+        for _ in 0..BATCH {
+            if !takes || !in_flight.has_room() {
+                break;
+            }
             match connection.take() {
                 Ok(Some(taken)) if peer.lock == Lock::Held && !has_faulted() => {
                     in_flight.begin(image, taken, 0);
@@ -189,7 +221,9 @@ impl Worker {
             _ if !self.image.export.inbox.may_sleep() => Some(Timespec::default()),
             Next::Now => Some(Timespec::default()),
             Next::Retry => RETRY.try_into().ok(),
-            Next::Event => None,
+            Next::Event => self
+                .reconnect_by
+                .and_then(|at| at.saturating_duration_since(Instant::now()).try_into().ok()),
         };
         let mut events = [MaybeUninit::uninit(); 16];
         // It fails only if it is interrupted.
@@ -233,8 +267,15 @@ impl Worker {
         epoll::add(&self.epoll, &socket, EventData::new_u64(PEER), ONE_MESSAGE)?;
         locked(&self.image.export.control).peer = Some(copy);
         let lock = Lock::Unneeded;
-        self.peer =
-            Some(Peer { socket, handler, connection, lock, has_message: false, is_ending: false });
+        self.peer = Some(Peer {
+            socket,
+            handler,
+            connection,
+            lock,
+            has_message: false,
+            is_ending: false,
+            closed_at: None,
+        });
         Ok(())
     }
 
@@ -265,6 +306,14 @@ impl Worker {
             // A child may have a copy for a moment. This cannot fail.
             let _ = epoll::delete(&self.epoll, &peer.socket);
             locked(&self.image.export.control).peer = None;
+            self.forget_guest();
+        }
+    }
+
+    /// Gives up the lock, unless a guest is expected. A refusal lasts as long as its connection.
+    fn forget_guest(&self) {
+        if self.reconnect_by.is_none() {
+            locked(&self.image.export.control).is_refused &= self.peer.is_some();
             self.image.unlock();
         }
     }
@@ -273,6 +322,12 @@ impl Worker {
     fn try_lock(&mut self) -> Next {
         let Some(Peer { lock, .. }) = &mut self.peer else { return Next::Event };
         let Lock::WantedSince(since) = *lock else { return Next::Event };
+        self.reconnect_by = None;
+        if locked(&self.image.export.control).is_refused {
+            self.image.export.warn("the guest was refused before the reload; start it again");
+            *lock = Lock::Refused;
+            return Next::Now;
+        }
         *lock = match self.image.try_lock() {
             Ok(()) => Lock::Held,
             Err(_) if self.image.handle().is_none() => Lock::Refused,
@@ -282,6 +337,7 @@ impl Worker {
                     "the file cannot be locked, so all requests of this guest fail; outrider locks \
                      --holders shows its other user",
                 );
+                locked(&self.image.export.control).is_refused = true;
                 Lock::Refused
             }
         };

@@ -39,7 +39,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     /// Cancels a request, unless the client can no longer abort it.
-    pub(super) fn cancel(&self, id: RequestId) {
+    pub(in crate::mount) fn cancel(&self, id: RequestId) {
         // A concurrent `submit` holds `queue`. It either sees this mark, or finishes before the
         // removal below.
         let was_held = match locked(&self.pending).get_mut(&id) {
