@@ -11,9 +11,11 @@
 use super::log::Log;
 use super::{Compactors, Setting, merging_mount};
 use crate::model::{User as Credentials, name};
+use crate::sim::faults::Fault;
+use crate::sim::node::ScheduledFault;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::Rng;
-use crate::sim::time::SECOND;
+use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
@@ -158,10 +160,16 @@ impl Workload for Users {
             && !world.injector().has_stopped()
             && world.injector().may_impair(host)
             && world.is_running(host);
+        // Random crashes seldom meet a write, since a mount writes only to commit or compact.
+        let may_crash = may_pause && world.injector().is_on(Fault::DiskLateWrite);
         match at.mount.state() {
             // Its compaction is reassigned, and then ends late or by an eviction.
             _ if may_pause && merging_mount(world) == Some(host) && self.rng.one_in(40) => {
                 world.pause(host, self.rng.span(9 * SECOND, 15 * SECOND));
+                return rest;
+            }
+            MountState::Mounted if may_crash && self.rng.one_in(2000) => {
+                world.inject_at_write(host, ScheduledFault::Crash(self.rng.span(MILLI, SECOND)));
                 return rest;
             }
             MountState::Mounted if at.mount.counters().transactions_durable >= TRANSACTIONS => {
