@@ -8,12 +8,28 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::process::{Command, Output};
 
-/// Unmounts the copies of other tests' volumes, which would otherwise stay in use. It reads only
-/// the mount table: some of them have no server.
-const HOLDER: &str = r"open M, '</proc/mounts'; my @others = grep { index($_, $ARGV[0]) != 0 }
-    map { @f = split; $f[2] =~ /\.outrider$/ ? $f[1] : () } <M>;
-    system qw(umount -i --lazy --no-canonicalize), @others if @others;
-    print STDERR qq(ready\n); sleep";
+/// Unmounts the copies of all volumes but those below its first argument, and executes the other
+/// arguments. It reads only the mount table: some of the volumes have no server.
+const DROP_COPIES: &str = r"my $own = shift; open M, '</proc/mounts';
+    my @others = grep { $own eq '' or index($_, $own) != 0 }
+        map { @f = split; $f[2] =~ /\.outrider$/ ? $f[1] : () } <M>;
+    qx(umount -i --lazy --no-canonicalize \Q$_\E 2>&1)
+        for map { s/\\(\d{3})/chr oct $1/ger } @others;
+    exec @ARGV";
+
+/// A command that runs in a new mount namespace, in which no volume is mounted. A plain
+/// `unshare --mount` would keep the mounts of other tests in use, so that their unmount fails.
+pub fn unshared(program: impl AsRef<OsStr>) -> Command {
+    unshared_with("", program)
+}
+
+/// The same, with copies of the mounts below `dir`.
+fn unshared_with(dir: &str, program: impl AsRef<OsStr>) -> Command {
+    let mut unshare = Command::new("unshare");
+    unshare.args(["--mount", "--propagation", "private", "perl", "-e", DROP_COPIES, dir]);
+    unshare.arg(program);
+    unshare
+}
 
 /// The names by which mount(8) and umount(8) look for helpers.
 const TYPES: [&str; 3] = ["outrider", "fuse.outrider", "fuseblk.outrider"];
@@ -29,9 +45,8 @@ impl Namespace {
     /// Creates the namespace.
     pub fn new(volume: &Volume) -> Namespace {
         let dir = volume.device().parent().unwrap().to_str().unwrap().to_owned();
-        let mut unshare = Command::new("unshare");
-        unshare.args(["--mount", "--propagation", "private", "perl", "-e", HOLDER, &dir]);
-        let mut holder = Process::start(&mut unshare);
+        let script = "echo ready >&2; exec sleep infinity";
+        let mut holder = Process::start(unshared_with(&dir, "sh").args(["-c", script]));
         holder.expect_line("ready");
         Namespace { holder, dir }
     }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::namespace::unshared;
 use crate::process::{Process, copy_program, memory_dir, program, unused_port};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
@@ -123,8 +124,8 @@ fn mount_errors_name_cause_and_use_callers_exit_code() {
     let elsewhere = tempfile::tempdir().unwrap();
     let file = elsewhere.path().join("v");
     fs::copy(&volume, &file).unwrap();
-    let mut bare = Command::new("unshare");
-    bare.args(["--mount", "sh", "-c", "mount -t tmpfs none /dev && exec \"$0\" mount \"$@\""]);
+    let mut bare = unshared("sh");
+    bare.args(["-c", "mount -t tmpfs none /dev && exec \"$0\" mount \"$@\""]);
     refused(bare.arg(program()).args([&file, elsewhere.path()]), 1, &["no /dev/fuse", "modprobe"]);
 }
 

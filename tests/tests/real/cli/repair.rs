@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::namespace::unshared;
 use crate::process::{Process, program, unused_port};
 use crate::volume::{Mount, Volume};
 use serde_json::Value;
@@ -51,9 +52,10 @@ fn elsewhere(volume: &Volume, args: &[&str]) -> String {
         for id in /etc/machine-id /var/lib/dbus/machine-id /proc/sys/kernel/random/boot_id; do
             [ ! -e $id ] || mount --bind id $id || exit
         done; exec "$0" "$@""#;
-    let mut unshare = Command::new("unshare");
-    unshare.args(["--mount", "sh", "-c", script]).arg(program()).args(args);
-    exits(unshare.current_dir(home(volume)), 8)
+    exits(
+        unshared("sh").args(["-c", script]).arg(program()).args(args).current_dir(home(volume)),
+        8,
+    )
 }
 
 pub(super) fn name(number: usize) -> String {

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::loop_device::LoopDevice;
+use crate::namespace::unshared;
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
@@ -29,8 +30,8 @@ fn on_machine(hardware: Option<&str>, is_other_boot: bool, args: &[&str], at: &P
         cat /proc/sys/kernel/random/uuid > /run/boot
         ! $IS_OTHER_BOOT || mount --bind /run/boot /proc/sys/kernel/random/boot_id || exit
         exec "$0" "$@""#;
-    let mut unshare = Command::new("unshare");
-    unshare.arg("--mount").args(is_other_boot.then_some("--net")).args(["sh", "-c", script]);
+    let mut unshare = unshared("unshare");
+    unshare.args(is_other_boot.then_some("--net")).args(["sh", "-c", script]);
     unshare.env("HARDWARE", hardware.unwrap_or("")).env("IS_OTHER_BOOT", is_other_boot.to_string());
     unshare.arg(program()).args(args).arg(at);
     unshare

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::namespace::unshared;
 use crate::process::{Process, memory_dir, program, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
@@ -93,9 +94,8 @@ fn reformat_with(command: &str, what: &str) {
     server.signal(Signal::STOP);
     mount.process.signal(Signal::STOP);
     // Some commands examine every mount of their host, and would block on this one.
-    let elsewhere = format!("umount -acil -t fuse.outrider,fuseblk.outrider; {command}");
-    let mut host = Command::new("timeout");
-    host.args(["-sKILL", "100", "unshare", "--mount", "sh", "-c", &elsewhere, device.name()]);
+    let mut host = unshared("timeout");
+    host.args(["-sKILL", "100", "sh", "-c", command, device.name()]);
     let taken = host.output().unwrap();
     if taken.status.code() == Some(127) {
         return println!("skipped: needs the program of `{command}`");

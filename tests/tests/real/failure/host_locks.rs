@@ -3,6 +3,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::failure::exclusive_open::{is_free, made, mount, serve};
+use crate::namespace::unshared;
 use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use std::fs::{self, Permissions};
@@ -149,8 +150,8 @@ await /run/lock/held; boot; refused
     if !Path::new("/etc/machine-id").exists() {
         return println!("skipped: needs a machine id");
     }
-    let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-exc", SCENARIO, "sh"]).arg(program());
+    let mut command = unshared("sh");
+    command.args(["-exc", SCENARIO, "sh"]).arg(program());
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging/run-image"));
     command.args(STRANGER);
     command.envs([("SLOT", "0"), ("ADDRESS", "127.0.0.1/8"), ("VOLUME", device.name())]);

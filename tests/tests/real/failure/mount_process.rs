@@ -133,7 +133,7 @@ fn umount_names_processes_in_other_namespaces() {
     let mut other = Namespace::new(&volume);
     let mut asked = umount(&at);
     let reported = asked.expect_line("still mounted in the mount namespaces of other processes");
-    assert!(reported.contains(&format!("{} (perl)", other.holder.id())), "{reported}");
+    assert!(reported.contains(&format!("{} (sleep)", other.holder.id())), "{reported}");
     assert_eq!(asked.wait().code(), Some(1));
     other.holder.kill();
     assert!(mount.process.wait().success());
