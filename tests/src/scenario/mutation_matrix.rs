@@ -206,7 +206,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         GrantBeforeRelease => Seed(&mount::SCENARIO, 0),
         ReleaseBeforeDurable => Seed(&register::SCENARIO, 0),
         PinIgnored => Seed(&readers::SCENARIO, 0),
-        AttributesNotInvalidated => Seed(&coherence::UNDER_FAULTS, 0),
+        AttributesNotInvalidated => Seed(&coherence::UNDER_FAULTS, 1),
         GarbageKept => Seed(&full::SCENARIO, 6),
         AnyHandleCompletes => Seed(&listings::SCENARIO, 6),
         ClosedListingKept => Seed(&listings::SCENARIO, 5),
