@@ -420,6 +420,8 @@ mutants! {
     UnmountNeverSleeps,
     /// The timer of a farewell stays due while it waits for the answers to earlier requests.
     FarewellStaysDue,
+    /// A farewell waits for an orphan that is found when no query can be sent any more.
+    FarewellAwaitsLateWork,
     /// The leader's timer for retrying an eviction or a farewell stays due after it has expired.
     EvictionRetryStaysDue,
     /// A block is written while a read of it is in flight.

@@ -36,6 +36,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(bad_blocks::RUNS_HEALED)
         }
         BadBlockNotReportedAgain => Script(bad_blocks::WITHOUT_REDUNDANCY),
+        FarewellAwaitsLateWork => Script(orphans::FOUND_DURING_UNMOUNT),
         FarewellStaysDue => Script(busy_loops::LATE_ANSWER),
         UnmountNeverSleeps => Script(busy_loops::UNMOUNT),
         CourtesyIgnoresFileLocks => Script(courtesy::FILE_LOCK_NEEDED),

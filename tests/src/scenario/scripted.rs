@@ -198,6 +198,7 @@ pub const ALL: &[Script] = &[
     settings::NEVER_CONFIRMED,
     orphans::LINKED_TMPFILE,
     orphans::RELOAD_CANCELLED,
+    orphans::FOUND_DURING_UNMOUNT,
     busy_loops::UNMOUNT,
     busy_loops::LATE_ANSWER,
     aborted_writes::INTERRUPTED,

@@ -136,7 +136,7 @@ impl Commit {
         syncs: &Syncs,
         engine: &Engine<'_>,
     ) -> Option<Instant> {
-        if !engine.transactions.is_idle() || awaits_device(engine) {
+        if !engine.transactions.is_idle() || awaits_device(engine) || mount.is_quiescing {
             return None;
         }
         let (usage, (items_max, chunks_max)) = (engine.items.usage(), engine.items.dirty_max());

@@ -9,6 +9,11 @@
 //!      +-------------------------+-- refused -----> Refused -- drained --> farewell
 //! ```
 //!
+//! # Invariants
+//!
+//! * Once `quiescing` is set, the client sends only its farewell, and ignores revokes. So it begins
+//!   no deletion and no transaction, and the farewell waits for no work that turns up later.
+//!
 //! # A leader on another device
 //!
 //! If the volume has a leader on another device and none on the client's, one device is a copy of
@@ -188,6 +193,8 @@ impl Membership {
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
     ) -> Next {
+        let is_quiescing = self.quiescing;
+        mutant!(FarewellAwaitsLateWork => let is_quiescing = false);
         match self.lifecycle {
             Lifecycle::Joining | Lifecycle::Mounted | Lifecycle::Left => return Next::Idle,
             Lifecycle::Leaving if link.leader.session.client().is_none() && !link.is_up() => {
@@ -197,7 +204,7 @@ impl Membership {
                 return Next::Idle;
             }
             _ if self.is_complete || !work.is_drained => return Next::Idle,
-            Lifecycle::Leaving => {
+            Lifecycle::Leaving if !is_quiescing => {
                 let is_idle = engine.transactions.is_idle() && !engine.journal.is_writing();
                 // The leader needs the client's answer to the end of a freeze.
                 if !is_idle || engine.is_dirty() || !work.has_freed || mount.is_freezing {
@@ -206,7 +213,7 @@ impl Membership {
                 engine.loans.close();
                 self.quiescing = true;
             }
-            Lifecycle::Evicted | Lifecycle::Refused => {}
+            Lifecycle::Leaving | Lifecycle::Evicted | Lifecycle::Refused => {}
         }
         if is_unrecorded(link) {
             self.on_farewell_done(link);

@@ -19,6 +19,7 @@ use crate::error::Error;
 use crate::format::Ino;
 use crate::format::key::{ItemKey, Key, KeyBytes};
 use crate::format::wire::message::{ClientRequest, InoSet, Inos};
+use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;
 use heapless::Vec;
@@ -227,5 +228,6 @@ pub(super) fn in_use(inos: &Inos<'_>, engine: &mut Engine<'_>) -> InoSet {
 }
 
 fn may_delete(mount: Conditions) -> bool {
-    mount.is_operating && !mount.is_read_only && !mount.is_preparing_reload
+    mutant!(FarewellAwaitsLateWork => let mount = Conditions { is_quiescing: false, ..mount });
+    mount.is_operating && !mount.is_read_only && !mount.is_preparing_reload && !mount.is_quiescing
 }

@@ -2,6 +2,7 @@
 
 use super::calls::{File, begin, call, open, outcome, write};
 use super::journals::stage::{OTHER, WRITER};
+use super::kernel_cache::{CACHING, world_with_cached_entry};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::cluster::Cluster;
@@ -48,6 +49,27 @@ fn reload_cancelled() -> Result<(), Violation> {
         at.mount.leave(now);
     });
     stage.await_state(scanner, MountState::Left)
+}
+
+/// The kernel forgets an unlinked inode while the farewell waits for the end of a TTL.
+pub const FOUND_DURING_UNMOUNT: Script =
+    Script { name: "an orphan turns up during the unmount", run: found_during_unmount };
+
+fn found_during_unmount() -> Result<(), Violation> {
+    let (mut world, ..) = world_with_cached_entry(22)?;
+    let create = Op::Tmpfile { dir: ROOT, mode: NewMode { permissions: 0o600, umask: 0 } };
+    let Reply::Created(attr, handle) = call(&mut world, CACHING, create)?.reply else {
+        unreachable!("a file is created")
+    };
+    call(&mut world, CACHING, Op::Release { ino: attr.ino, handle })?;
+    world.with(CACHING, |at: &mut Platform, now| at.mount.leave(now));
+    run(&mut world, MILLI * 100)?;
+    let state = |world: &World| world.guest(CACHING).map(|at: &Platform| at.mount.state());
+    assert_eq!(state(&world), Some(MountState::Leaving));
+    begin(&mut world, CACHING, Op::Forget { ino: attr.ino, lookups: 1 });
+    let has_left = world.run_until(MINUTE, |world| state(world) == Some(MountState::Left))?;
+    assert!(has_left, "the mount has not left");
+    Ok(())
 }
 
 /// A temporary file that was just linked, and a new mount whose query about it waits for a second.
