@@ -22,8 +22,8 @@ GUESTS = Path(__file__).resolve().parents[1] / "guests"
 sys.path.append(str(GUESTS))
 from image import Image  # noqa: E402
 
-# In a migration, QEMU 7.2 loses writes of an emulated processor, with any kind of disk. It does not
-# if the memory is no multiple of 64 pages.
+# With QEMU 7.2, the emulated guest crashes after a migration if its memory is a multiple of 64
+# pages. The suspected cause is QEMU's tracking of dirty pages.
 MEMORY_KIB = (384 << 10) + 8
 # Replaces the image's first program. The root file system stays read-only.
 INIT = """#!/bin/busybox sh
