@@ -109,7 +109,9 @@ pub use copy::{CopyRange, FilePosition};
 pub use credentials::verdict;
 pub use decode::Caching;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler, wall_clock};
-pub use mounting::{Fuseblk, Options, mount_point, remove_dead_mount, remove_loop_device};
+pub use mounting::{
+    Fuseblk, Options, abort_connection, mount_point, remove_dead_mount, remove_loop_device,
+};
 pub use notify::{Notified, Notifier};
 pub use reader_token::holds_reader_token;
 

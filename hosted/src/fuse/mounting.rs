@@ -390,8 +390,7 @@ impl MountPoint {
 
     /// The connection's number: the device number in the kernel's encoding. Never 0.
     pub(super) fn number(&self) -> u32 {
-        let (major, minor) = self.device.split_once(':').unwrap_or_default();
-        major.parse::<u32>().unwrap_or(0) << 20 | minor.parse().unwrap_or(0)
+        connection_number(&self.device)
     }
 
     /// Sets the kernel's readahead, which defaults to 128 KiB. Needs root.
@@ -418,6 +417,21 @@ impl MountPoint {
             result => Ok(result?),
         }
     }
+}
+
+fn connection_number(device: &str) -> u32 {
+    let (major, minor) = device.split_once(':').unwrap_or_default();
+    major.parse::<u32>().unwrap_or(0) << 20 | minor.parse().unwrap_or(0)
+}
+
+/// Aborts the connection of the file system `major:minor`, wherever that is mounted.
+///
+/// # Errors
+///
+/// If there is no such connection, or the caller may not abort it.
+pub fn abort_connection(device: &str) -> io::Result<()> {
+    let file = open_abort_file(connection_number(device)).ok_or(Errno::NOENT)?;
+    Ok(rustix::io::write(file, b"1").map(drop)?)
 }
 
 /// Opens the file that aborts the connection with this number when it is written. Root gets it

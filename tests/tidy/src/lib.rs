@@ -4,7 +4,8 @@
 //! ```text
 //! hal <- core <- {unikernel, {repair, api} <- hosted <- tests}    tidy depends on none
 //! api <- archive
-//! cluster <- {tests, xtask}
+//! hosted <- csi
+//! cluster <- {tests, xtask, the tests of csi}
 //!
 //! inside core, above arena, crc32c, error, node:
 //!   format <- {block, net, quorum, lock}
@@ -68,6 +69,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("hosted/repair", &["hal", "core"]),
     ("hosted/api", &["core"]),
     ("hosted/archive", &["api"]),
+    ("hosted/csi", &["core", "api", "hosted", "cluster"]),
     ("hosted", &["hal", "core", "repair", "api"]),
     ("tests", &["hal", "core", "repair", "api", "hosted", "cluster"]),
     ("tests/cluster", &[]),
@@ -154,6 +156,7 @@ const UNSAFE_IN: &[&str] = &[
     "core/src/crc32c.rs",
     "core/src/crc32c/",
     "hosted/api/src/sys.rs",
+    "hosted/csi/src/node/bind.rs",
     "hosted/src/platform/disk/discard.rs",
     "hosted/src/platform/disk/geometry.rs",
     "hosted/src/sys/fitrim.rs",

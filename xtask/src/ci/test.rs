@@ -11,17 +11,16 @@ use crate::ci::timetable::Timetable;
 use crate::guest::{FILE, Guest, Machine, Setup};
 use crate::image;
 use crate::tools::{
-    FORMATTERS, FUSERMOUNT, Failure, QEMU, Tools, free_ports, has_fuse, output, root,
+    FORMATTERS, FUSERMOUNT, Failure, QEMU, Tool, Tools, free_ports, has_fuse, output, root,
 };
 use outrider_cluster::machine::Scratch;
-use std::env;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::{Mutex, PoisonError};
-use std::thread;
 use std::time::Duration;
+use std::{env, thread};
 
 /// QEMU's exit status when the image reports success, and failure.
 const STATUS_SUCCESS: i32 = 33;
@@ -65,6 +64,9 @@ impl Tally {
     }
 }
 
+/// The program with which tests kill the Kubernetes driver at a system call.
+const STRACE: Tool = Tool { program: "strace", package: "strace" };
+
 /// Runs the tests whose names contain the filter.
 pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
     let times = Timetable::default();
@@ -106,7 +108,7 @@ pub(crate) fn run_beside(
         });
         scope.spawn(|| {
             // Installs the tools. A test that still lacks one reports that itself.
-            for tool in FORMATTERS.iter().filter(|_| !programs.is_empty()) {
+            for tool in FORMATTERS.iter().chain([&STRACE]).filter(|_| !programs.is_empty()) {
                 tools.have(tool);
             }
             run_programs(true);

@@ -13,7 +13,7 @@ use std::time::Duration;
 use std::{env, fs, io};
 
 /// Programs whose tests start processes and mounts, and mostly wait for them.
-const WAITING: [&str; 3] = ["real", "outrider_hosted", "outrider"];
+const WAITING: [&str; 4] = ["real", "driver", "outrider_hosted", "outrider"];
 
 /// The variable that sets a test program's number of threads, and its value for those that wait.
 const THREADS: &str = "RUST_TEST_THREADS";

@@ -1,0 +1,74 @@
+//! The command line.
+
+use crate::controller::{self, trash};
+use crate::kubernetes::api::Endpoint;
+use crate::kubernetes::objects::check_unused;
+use crate::state::State;
+use crate::{node, server, supervisor};
+use clap::Parser;
+use outrider_hosted::sys::log;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+/// The Kubernetes driver of Outrider. Its Helm chart runs these commands.
+#[derive(Debug, Parser)]
+#[command(name = "outrider-csi", version)]
+enum Command {
+    /// Run a metadata server, after formatting the disk if that is asked for.
+    Server(server::Options),
+    /// Keep the volume mounted on this node.
+    Mount(supervisor::Options),
+    /// Publish claims to the pods of this node, and upgrade its mount.
+    Node(node::Options),
+    /// Create, expand and delete claims.
+    Controller(controller::Options),
+    /// List, restore or remove deleted claims.
+    Trash {
+        #[command(flatten)]
+        state: State,
+        #[command(subcommand)]
+        action: trash::Action,
+    },
+    /// Exit with 0 if a slot's server leads or stands by.
+    ServerReady(server::Slot),
+    /// Exit with 0 if the volume is mounted on this node.
+    MountReady(State),
+    /// Exit with 0 unless the mount has yet to reload this image's program.
+    NodeReady(State),
+    /// Exit with 0 if no PersistentVolume names the driver.
+    Unused {
+        #[command(flatten)]
+        endpoint: Endpoint,
+        /// The name of the CSIDriver object.
+        #[arg(long, env = "OUTRIDER_DRIVER")]
+        driver: String,
+    },
+    #[command(hide = true)]
+    TryProgram { pid: String, program: PathBuf },
+}
+
+/// Runs the command in this process's arguments.
+pub fn run() -> ExitCode {
+    log::init();
+    let result = match Command::parse() {
+        Command::Server(options) => server::run(&options),
+        Command::Mount(options) => supervisor::run(options),
+        Command::Node(options) => node::run(options),
+        Command::Controller(options) => controller::run(options),
+        Command::Trash { state, action } => trash::run(&state, &action),
+        Command::ServerReady(slot) => slot.check_ready(),
+        Command::MountReady(state) => state.volume().map(drop),
+        Command::NodeReady(state) => node::upgrade::check_done(&state),
+        Command::Unused { endpoint, driver } => {
+            endpoint.connect().and_then(|api| check_unused(&api, &driver))
+        }
+        Command::TryProgram { pid, program } => node::upgrade::try_program(&pid, &program),
+    };
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            log::error(error.message());
+            ExitCode::FAILURE
+        }
+    }
+}

@@ -1,0 +1,72 @@
+//! The controller: it creates, expands and deletes claims, and empties the trash.
+//!
+//! It watches the API server itself, and calls the functions of its CSI Controller service.
+
+mod parameters;
+mod provisioner;
+mod service;
+pub(crate) mod trash;
+mod watch;
+
+use crate::error::Result;
+use crate::grpc::Services;
+use crate::kubernetes::api::Endpoint;
+use crate::kubernetes::nodes::Nodes;
+use crate::messages::Capabilities;
+use crate::state::State;
+use provisioner::Provisioner;
+use service::Controller;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+const CREATE_DELETE_VOLUME: i32 = 1;
+const EXPAND_VOLUME: i32 = 9;
+const SINGLE_NODE_MULTI_WRITER: i32 = 13;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    state: State,
+    #[command(flatten)]
+    endpoint: Endpoint,
+    /// The name of the CSIDriver object.
+    #[arg(long, env = "OUTRIDER_DRIVER")]
+    driver: String,
+    /// Serve the CSI Controller service on this socket.
+    #[arg(long)]
+    socket: Option<PathBuf>,
+    /// Do not use the API server, because sidecars call the socket.
+    #[arg(long, requires = "socket")]
+    no_watch: bool,
+    #[command(flatten)]
+    nodes: Nodes,
+    /// How long a deleted claim can be restored.
+    #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
+    trash_time: Duration,
+    /// Serve the driver's metrics at this address and port.
+    #[arg(long)]
+    metrics: Option<SocketAddr>,
+}
+
+pub(crate) fn run(options: Options) -> Result<()> {
+    let Options { state, driver, trash_time, .. } = options;
+    options.metrics.map(crate::metrics::serve).transpose()?;
+    let controller = Arc::new(Controller::new(state.clone()));
+    if !options.no_watch {
+        let (api, controller) = (options.endpoint.connect()?, Arc::clone(&controller));
+        let provisioner = Provisioner::new(api.clone(), &driver, controller, options.nodes);
+        std::thread::spawn(move || watch::run(&api, &provisioner));
+    }
+    let Some(socket) = options.socket else { trash::empty(&state, trash_time) };
+    std::thread::spawn(move || trash::empty(&state, trash_time));
+    let all = [CREATE_DELETE_VOLUME, EXPAND_VOLUME, SINGLE_NODE_MULTI_WRITER];
+    Services::new(&driver, controller)
+        .constant("/csi.v1.Controller/ControllerGetCapabilities", Capabilities::of(&all))
+        .method("/csi.v1.Controller/CreateVolume", Controller::create)
+        .method("/csi.v1.Controller/DeleteVolume", Controller::delete)
+        .method("/csi.v1.Controller/ControllerExpandVolume", Controller::expand)
+        .method("/csi.v1.Controller/ValidateVolumeCapabilities", Controller::validate)
+        .serve(&socket)
+}

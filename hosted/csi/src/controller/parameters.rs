@@ -1,0 +1,55 @@
+//! The size and the parameters of a new claim.
+
+use crate::error::Result;
+use crate::messages::CapacityRange;
+use crate::volume::claims::{Record, Settings};
+use outrider_api::BLOCK_BYTES;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use tonic::Status;
+
+/// The parameters in which a provisioner names the objects.
+pub(super) const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
+pub(super) const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
+const VOLUME_NAME: &str = "csi.storage.k8s.io/pv/name";
+const OBJECT_NAME_BYTES_MAX: usize = 253;
+
+/// The sizes in whole blocks that satisfy a request. There is at least one.
+pub(super) fn sizes(range: &CapacityRange) -> Result<RangeInclusive<u64>> {
+    let limit = if range.limit_bytes == 0 { i64::MAX } else { range.limit_bytes };
+    if !(0..=limit).contains(&range.required_bytes) {
+        return Err(Status::invalid_argument("the size is negative, or above its own limit"));
+    }
+    let least = range.required_bytes.cast_unsigned().max(1).next_multiple_of(BLOCK_BYTES);
+    let most = limit.cast_unsigned() / BLOCK_BYTES * BLOCK_BYTES;
+    if least > most {
+        return Err(Status::out_of_range(format!("a size is a multiple of {BLOCK_BYTES} bytes")));
+    }
+    Ok(least..=most)
+}
+
+/// The record of a claim with these parameters, and no size yet.
+pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
+    let mut settings = Settings { mode: 0o777, bytes_per_inode: 16 << 10 };
+    for (key, value) in parameters {
+        let bad = |why| Status::invalid_argument(format!("parameter {key:?} = {value:?}: {why}"));
+        match key.as_str() {
+            "mode" => {
+                let mode = u32::from_str_radix(value, 8).ok().filter(|mode| *mode <= 0o7777);
+                settings.mode = mode.ok_or_else(|| bad("give octal permissions, such as 0770"))?;
+            }
+            "bytesPerInode" => {
+                let bytes = value.parse().ok().filter(|bytes| *bytes >= 512);
+                settings.bytes_per_inode = bytes.ok_or_else(|| bad("give a number from 512"))?;
+            }
+            CLAIM_NAMESPACE | CLAIM_NAME | VOLUME_NAME => {
+                if value.len() > OBJECT_NAME_BYTES_MAX {
+                    return Err(bad("the name is too long"));
+                }
+            }
+            _ => return Err(bad("the known parameters are mode and bytesPerInode")),
+        }
+    }
+    let [namespace, name] = [CLAIM_NAMESPACE, CLAIM_NAME].map(|key| parameters.get(key).cloned());
+    Ok(Record { bytes: 0, settings, owner: namespace.zip(name) })
+}

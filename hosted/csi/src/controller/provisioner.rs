@@ -1,0 +1,235 @@
+//! The changes that a PersistentVolumeClaim or a PersistentVolume asks for.
+//!
+//! # Invariants
+//!
+//! * Each change is decided from the object as it is read under [`Lock::Controller`]. A watch only
+//!   says which objects to read.
+//! * A directory is deleted only for a PersistentVolume that this driver provisioned, that has the
+//!   directory's name, is `Released`, and has the policy `Delete`. Its finalizer stays until then.
+//! * That name comes from the claim's UID, so a new claim never gets the files of an old one.
+
+use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
+use super::service::Controller;
+use crate::error::Result;
+use crate::kubernetes::api::Api;
+use crate::kubernetes::nodes::Nodes;
+use crate::kubernetes::objects::{
+    self, FINALIZER, PROVISIONED_BY, VOLUMES, is_terminating, items, text,
+};
+use crate::kubernetes::quantity;
+use crate::messages::access_mode::MULTI_NODE_MULTI_WRITER;
+use crate::messages::{
+    CapacityRange, ControllerExpandVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, Empty,
+    Enumerated, MountVolume, VolumeCapability,
+};
+use crate::volume::Lock;
+use crate::volume::id::Name;
+use outrider_hosted::sys::log;
+use serde_json::{Value, json};
+use std::sync::Arc;
+use tonic::{Code, Status};
+
+/// The annotation with which Kubernetes asks a driver for a claim's volume.
+const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
+/// The annotation that older charts still use in place of `storageClassName`.
+const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Provision,
+    Expand,
+    Delete,
+    AddFinalizer,
+    RemoveFinalizer,
+}
+
+pub(super) struct Provisioner {
+    api: Api,
+    driver: String,
+    controller: Arc<Controller>,
+    nodes: Nodes,
+}
+
+impl Provisioner {
+    pub(super) fn new(
+        api: Api,
+        driver: &str,
+        controller: Arc<Controller>,
+        nodes: Nodes,
+    ) -> Provisioner {
+        Provisioner { api, driver: driver.to_owned(), controller, nodes }
+    }
+
+    /// The change that an object asks for, if any.
+    pub(super) fn change(&self, object: &Value) -> Option<Change> {
+        let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
+        let is_own = |annotation| metadata["annotations"][annotation] == self.driver;
+        if object["kind"] == "PersistentVolumeClaim" {
+            let size = quantity::bytes(&status["capacity"]["storage"]);
+            return match text(&spec["volumeName"]) {
+                _ if is_terminating(object) => None,
+                "" => is_own(PROVISIONER).then_some(Change::Provision),
+                _ => (size? < requested(object).ok()?.required_bytes).then_some(Change::Expand),
+            };
+        }
+        if !is_own(PROVISIONED_BY) || spec["csi"]["driver"] != self.driver {
+            return None;
+        }
+        let deletes = spec["persistentVolumeReclaimPolicy"] == "Delete";
+        let has_finalizer = items(&metadata["finalizers"]).contains(&FINALIZER.into());
+        match (deletes, is_terminating(object), text(&status["phase"])) {
+            // Its directory is in the trash, or was restored from there.
+            (_, true, _) if !has_finalizer => None,
+            (true, _, "Released") => Some(Change::Delete),
+            (true, false, _) => (!has_finalizer).then_some(Change::AddFinalizer),
+            (true, true, "Bound") => None,
+            (_, _, _) => has_finalizer.then_some(Change::RemoveFinalizer),
+        }
+    }
+
+    /// Makes the change that the object at this path asks for. A failure becomes an event of it.
+    pub(super) fn reconcile(&self, path: &str) -> Result<()> {
+        let lock = self.controller.state().volume().and_then(|it| it.lock(Lock::Controller));
+        let Some(object) = self.api.get(path)? else { return Ok(()) };
+        let Some(change) = self.change(&object) else { return Ok(()) };
+        let (reason, result) = match change {
+            Change::Provision => {
+                ("ProvisioningFailed", lock.and_then(|_lock| self.provision(&object)))
+            }
+            Change::Expand => {
+                let Some(volume) = self.own_volume(&object)? else { return Ok(()) };
+                ("VolumeResizeFailed", lock.and_then(|_lock| self.expand(&object, &volume)))
+            }
+            Change::Delete => ("VolumeFailedDelete", lock.and_then(|_lock| self.delete(&object))),
+            Change::AddFinalizer | Change::RemoveFinalizer => {
+                return self.set_finalizer(&object, change == Change::AddFinalizer).map(drop);
+            }
+        };
+        if let Err(error) = &result
+            && error.code() != Code::Aborted
+            && let Err(failed) =
+                objects::warn(&self.api, &self.driver, &object, reason, error.message())
+        {
+            log::warn(&format!("cannot record an event: {}", failed.message()));
+        }
+        result
+    }
+
+    fn provision(&self, claim: &Value) -> Result<()> {
+        let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
+        let name = format!("pvc-{}", text(&metadata["uid"]));
+        if self.api.get(&format!("{VOLUMES}/{name}"))?.is_some() {
+            return Ok(());
+        }
+        let class = self.class(claim)?;
+        for field in ["selector", "dataSource", "dataSourceRef", "volumeAttributesClassName"] {
+            if !spec[field].is_null() && spec[field] != "" {
+                return Err(Status::invalid_argument(format!("the driver supports no {field}")));
+            }
+        }
+        let created = self.controller.create(&create_request(&name, claim, &class)?)?;
+        let spec = json!({
+            "accessModes": spec["accessModes"],
+            "claimRef": objects::reference(claim),
+            "nodeAffinity": self.nodes.affinity(),
+        });
+        let volume = created.volume.expect("the reply has it");
+        self.api
+            .create(VOLUMES, &objects::persistent_volume(&class, &name, &volume, spec))
+            .map(drop)
+    }
+
+    /// The StorageClass of a claim.
+    fn class(&self, claim: &Value) -> Result<Value> {
+        let name = claim["metadata"]["annotations"][CLASS].as_str();
+        let name = name.unwrap_or(text(&claim["spec"]["storageClassName"]));
+        objects::class(&self.api, &self.driver, name)
+    }
+
+    /// The PersistentVolume that is bound to a claim, if it is this driver's.
+    fn own_volume(&self, claim: &Value) -> Result<Option<Value>> {
+        let volume = self.api.get(&format!("{VOLUMES}/{}", text(&claim["spec"]["volumeName"])))?;
+        Ok(volume.filter(|it| {
+            it["spec"]["csi"]["driver"] == self.driver
+                && it["spec"]["claimRef"]["uid"] == claim["metadata"]["uid"]
+        }))
+    }
+
+    fn expand(&self, claim: &Value, volume: &Value) -> Result<()> {
+        let expanded = self.controller.expand(&ControllerExpandVolumeRequest {
+            volume_id: text(&volume["spec"]["csi"]["volumeHandle"]).to_owned(),
+            capacity_range: Some(requested(claim)?),
+            volume_capability: None,
+        })?;
+        let field = json!({ "capacity": objects::capacity(expanded.capacity_bytes) });
+        self.api.patch(&objects::path(volume), volume, json!({ "spec": field }))?;
+        let status = format!("{}/status", objects::path(claim));
+        self.api.patch(&status, claim, json!({ "status": field })).map(drop)
+    }
+
+    fn delete(&self, volume: &Value) -> Result<()> {
+        let name = Name::encode(text(&volume["metadata"]["name"]))?;
+        let volume_id = name.volume_id(self.controller.state().uuid());
+        // A copy of a PersistentVolume shares a claim with another namespace, and does not own it.
+        if volume["spec"]["csi"]["volumeHandle"] != volume_id {
+            let why = format!("its handle is not {volume_id}; set its reclaim policy to Retain");
+            return Err(Status::failed_precondition(why));
+        }
+        for other in objects::volumes_of(&self.api, &self.driver)? {
+            let copy = &other["metadata"]["name"];
+            if other["spec"]["csi"]["volumeHandle"] == volume_id
+                && *copy != volume["metadata"]["name"]
+            {
+                let why = format!("PersistentVolume {copy} has the same directory");
+                return Err(Status::failed_precondition(why));
+            }
+        }
+        self.controller.delete(&DeleteVolumeRequest { volume_id })?;
+        let volume = self.set_finalizer(volume, false)?;
+        if is_terminating(&volume) {
+            Ok(())
+        } else {
+            self.api.delete(&objects::path(&volume), &volume)
+        }
+    }
+
+    fn set_finalizer(&self, volume: &Value, is_set: bool) -> Result<Value> {
+        let mut finalizers = items(&volume["metadata"]["finalizers"]).to_vec();
+        finalizers.retain(|it| it != FINALIZER);
+        finalizers.extend(is_set.then(|| FINALIZER.into()));
+        let change = json!({ "metadata": { "finalizers": finalizers } });
+        self.api.patch(&objects::path(volume), volume, change)
+    }
+}
+
+fn requested(claim: &Value) -> Result<CapacityRange> {
+    let size = &claim["spec"]["resources"]["requests"]["storage"];
+    let too_large = || Status::out_of_range(format!("no claim can have the size {size}"));
+    Ok(CapacityRange {
+        required_bytes: quantity::bytes(size).ok_or_else(too_large)?,
+        limit_bytes: 0,
+    })
+}
+
+fn create_request(name: &str, claim: &Value, class: &Value) -> Result<CreateVolumeRequest> {
+    let mount_flags = items(&class["mountOptions"]).iter().map(|it| text(it).to_owned()).collect();
+    let capability = VolumeCapability {
+        block: (claim["spec"]["volumeMode"] == "Block").then_some(Empty {}),
+        mount: Some(MountVolume { mount_flags, ..MountVolume::default() }),
+        // Every claim supports every mode.
+        access_mode: Some(Enumerated { value: MULTI_NODE_MULTI_WRITER }),
+    };
+    let given = class["parameters"].as_object().into_iter().flatten();
+    let owner = [
+        (CLAIM_NAMESPACE, &claim["metadata"]["namespace"]),
+        (CLAIM_NAME, &claim["metadata"]["name"]),
+    ];
+    let all = given.map(|(key, value)| (key.as_str(), value)).chain(owner);
+    Ok(CreateVolumeRequest {
+        name: name.to_owned(),
+        capacity_range: Some(requested(claim)?),
+        volume_capabilities: vec![capability],
+        parameters: all.map(|(key, value)| (key.to_owned(), text(value).to_owned())).collect(),
+        ..CreateVolumeRequest::default()
+    })
+}

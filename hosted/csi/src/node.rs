@@ -1,0 +1,78 @@
+//! The node plugin: it registers with kubelet, serves the Node service, and upgrades the mount. It
+//! keeps no state, so pods do not notice its restart.
+
+mod bind;
+mod statistics;
+mod targets;
+pub(crate) mod upgrade;
+
+use crate::error::{Context, Result};
+use crate::grpc::Services;
+use crate::messages::{Capabilities, Empty, NodeGetInfoResponse, PluginInfo, RegistrationStatus};
+use crate::state::State;
+use outrider_hosted::sys::log;
+use statistics::Statistics;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::Arc;
+use targets::Targets;
+
+const GET_VOLUME_STATS: i32 = 2;
+const VOLUME_CONDITION: i32 = 4;
+const SINGLE_NODE_MULTI_WRITER: i32 = 5;
+/// Kubelet then passes a pod's `fsGroup`, and does not walk the claim to apply it.
+const VOLUME_MOUNT_GROUP: i32 = 6;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    state: State,
+    /// The name of the CSIDriver object.
+    #[arg(long, env = "OUTRIDER_DRIVER")]
+    driver: String,
+    /// The name of this node.
+    #[arg(long)]
+    node: String,
+    /// The socket, in kubelet's directory `plugins_registry`, by its path on the host.
+    ///
+    /// Its name needs an @, as in DRIVER@csi.sock. Kubelet sends the percent-encoded path as the
+    /// HTTP/2 authority, where the server accepts a percent sign only before an @.
+    #[arg(long)]
+    socket: PathBuf,
+    /// Serve the driver's metrics at this address and port.
+    #[arg(long)]
+    metrics: Option<SocketAddr>,
+}
+
+pub(crate) fn run(options: Options) -> Result<()> {
+    let Options { state, driver, node, socket, metrics } = options;
+    metrics.map(crate::metrics::serve).transpose()?;
+    let info = PluginInfo {
+        kind: "CSIPlugin".to_owned(),
+        name: driver.clone(),
+        endpoint: std::path::absolute(&socket).cannot("find the socket")?.display().to_string(),
+        supported_versions: vec!["1.0.0".to_owned()],
+    };
+    let all = [GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP];
+    let (targets, statistics) = (Targets::new(state.clone()), Statistics::new(state.clone()));
+    std::thread::spawn(move || upgrade::run(&state));
+    Services::new(&driver, Arc::new(targets))
+        .constant("/pluginregistration.Registration/GetInfo", info)
+        .method("/pluginregistration.Registration/NotifyRegistrationStatus", on_registration)
+        .constant("/csi.v1.Node/NodeGetInfo", NodeGetInfoResponse { node_id: node })
+        .constant("/csi.v1.Node/NodeGetCapabilities", Capabilities::of(&all))
+        .method("/csi.v1.Node/NodePublishVolume", Targets::publish)
+        .method("/csi.v1.Node/NodeUnpublishVolume", Targets::unpublish)
+        .method("/csi.v1.Node/NodeGetVolumeStats", move |_, request| statistics.read(request))
+        .serve(&socket)
+}
+
+fn on_registration(_: &Targets, status: &RegistrationStatus) -> Result<Empty> {
+    if !status.plugin_registered {
+        // Kubelet tries again only for a new socket, which the restarted container creates.
+        log::error(&format!("kubelet has refused the driver: {}", status.error));
+        std::process::exit(1);
+    }
+    log::notice("registered with kubelet");
+    Ok(Empty {})
+}

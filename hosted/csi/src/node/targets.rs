@@ -1,0 +1,142 @@
+//! Targets: the bind mounts through which pods see their claims.
+//!
+//! # Invariants
+//!
+//! * The mount table is the only record of the targets.
+//! * Unpublishing sends no request to the mount, so it works while that is dead or has no server.
+//!   It removes no file.
+
+use super::bind::bind;
+use crate::error::{Context, Result, unless};
+use crate::grpc::access::Access;
+use crate::grpc::in_progress::InProgress;
+use crate::messages::{Empty, NodePublishVolumeRequest, TargetRequest};
+use crate::state::{PUBLISH_LOCK, State};
+use crate::volume::claims;
+use crate::volume::dir::Dir;
+use crate::volume::id::Source;
+use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve};
+use rustix::fs::{FlockOperation, Mode, mkdir, rmdir};
+use rustix::io::Errno;
+use rustix::mount::{UnmountFlags, unmount};
+use std::path::{Component, Path, PathBuf};
+use std::sync::Mutex;
+use tonic::Status;
+
+pub(super) struct Targets {
+    state: State,
+    calls: InProgress,
+    /// Held from reading the mount table until the new target is in it.
+    attaching: Mutex<()>,
+}
+
+impl Targets {
+    pub(super) fn new(state: State) -> Targets {
+        Targets { state, calls: InProgress::default(), attaching: Mutex::new(()) }
+    }
+
+    pub(super) fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
+        let target = target_path(&self.state, &request.target_path)?;
+        let missing = || Status::invalid_argument("the volume capability is missing");
+        let mut access = Access::parse(request.volume_capability.as_ref().ok_or_else(missing)?)?;
+        access.is_read_only |= request.readonly;
+        let source = Source::parse(&request.volume_id, self.state.uuid())?;
+        let _call = self.calls.begin(&target.to_string_lossy())?;
+        let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)?;
+        let _lock = lock.ok_or_else(stopping)?;
+        let volume = self.state.volume()?;
+        volume.check_open()?;
+        let data = claims::open(&volume, &source)?;
+        if self.is_published(&source, &target, access)? {
+            return Ok(Empty {});
+        }
+        if let (Source::Claim(_), Some(group), false) = (&source, access.group, access.is_read_only)
+        {
+            claims::assign_group(&volume, &data, group)?;
+        }
+        self.attach(&source, &data, &target, access).map(|()| Empty {})
+    }
+
+    /// Fails if the request conflicts with a target that exists.
+    fn is_published(&self, source: &Source, target: &Path, access: Access) -> Result<bool> {
+        let (own, root) =
+            (self.state.mount()?.ok_or_else(stopping)?, Path::new("/").join(source.path()));
+        let is_of_source = |it: &MountEntry| it.device == own.device && it.root == root;
+        let has = |it: &MountEntry, flag| it.flags.split(',').any(|other| other == flag);
+        let has_flags = |it: &MountEntry| {
+            let wanted = [("ro", access.is_read_only), ("noexec", access.is_noexec)];
+            wanted.iter().all(|&(flag, is_set)| has(it, flag) == (is_set || has(&own, flag)))
+        };
+        let table = table()?;
+        match table.iter().rfind(|it| it.path == target) {
+            Some(it) if is_of_source(it) && has_flags(it) => Ok(true),
+            // A target of an earlier mount of this node is dead, and is replaced.
+            Some(it) if !(it.is_outrider() && it.root == root && it.device != own.device) => {
+                Err(Status::already_exists(format!("{target:?} has {:?} ({})", it.root, it.flags)))
+            }
+            _ if access.is_exclusive && table.iter().any(is_of_source) => {
+                Err(Status::failed_precondition(format!("another pod on this node uses {root:?}")))
+            }
+            _ => Ok(false),
+        }
+    }
+
+    fn attach(&self, source: &Source, data: &Dir, target: &Path, access: Access) -> Result<()> {
+        let _attaching = self.attaching.lock().expect("a panic ends the process");
+        if self.is_published(source, target, access)? {
+            return Ok(());
+        }
+        detach(target)?;
+        unless(Errno::EXIST, mkdir(target, Mode::empty())).cannot(format!("create {target:?}"))?;
+        bind(data, target, access).cannot(format!("mount {:?} at {target:?}", data.path()))
+    }
+
+    pub(super) fn unpublish(&self, request: &TargetRequest) -> Result<Empty> {
+        if request.volume_id.is_empty() {
+            return Err(Status::invalid_argument("the volume id is missing"));
+        }
+        let target = target_path(&self.state, &request.path)?;
+        let _call = self.calls.begin(&target.to_string_lossy())?;
+        detach(&target)?;
+        unless(Errno::NOENT, rmdir(&target)).cannot(format!("remove {target:?}"))?;
+        Ok(Empty {})
+    }
+}
+
+fn stopping() -> Status {
+    Status::unavailable("the mount of this node is stopping")
+}
+
+fn table() -> Result<Vec<MountEntry>> {
+    mounts().cannot("read the mount table")
+}
+
+/// What is mounted at a target.
+pub(super) fn mount_at(target: &Path) -> Result<Option<MountEntry>> {
+    Ok(table()?.into_iter().rfind(|it| it.path == target))
+}
+
+fn detach(target: &Path) -> Result<()> {
+    while let Some(found) = mount_at(target)? {
+        if !found.is_outrider() {
+            let why = format!("{target:?} has a file system of type {}", found.kind);
+            return Err(Status::failed_precondition(why));
+        }
+        // A call for statistics may still be waiting in it.
+        unmount(target, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW)
+            .cannot(format!("unmount {target:?}"))?;
+    }
+    Ok(())
+}
+
+/// The path of a target as the mount table would have it.
+pub(super) fn target_path(state: &State, text: &str) -> Result<PathBuf> {
+    let refused = || Status::invalid_argument(format!("{text:?} cannot be the path of a target"));
+    let path = Path::new(text);
+    let is_odd = text.contains('\0') || path.components().any(|it| it == Component::ParentDir);
+    let parts = path.parent().zip(path.file_name()).filter(|_| path.is_absolute() && !is_odd);
+    let (parent, name) = parts.ok_or_else(refused)?;
+    let path = resolve(&table()?, parent).cannot(format!("resolve {parent:?}"))?.join(name);
+    let own = state.mount_point();
+    if path.starts_with(&own) || own.starts_with(&path) { Err(refused()) } else { Ok(path) }
+}

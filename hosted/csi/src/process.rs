@@ -1,0 +1,89 @@
+//! The `outrider` program as a child process, and what its parent needs to supervise it.
+
+use crate::error::{Context, Result};
+use outrider_api::polling::Polling;
+use outrider_hosted::sys::{log, priority};
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use std::path::PathBuf;
+use std::process::{Child, Command, ExitStatus};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tonic::Status;
+
+/// The interval at which a supervisor looks at its child.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The delay before a step that has failed is repeated.
+pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// The path of the `outrider` beside this program.
+pub(crate) fn outrider_path() -> Result<PathBuf> {
+    Ok(std::env::current_exe().cannot("find this program")?.with_file_name("outrider"))
+}
+
+/// A command of that program.
+pub(crate) fn outrider(arguments: &[&str]) -> Result<Command> {
+    let mut command = Command::new(outrider_path()?);
+    command.args(arguments);
+    Ok(command)
+}
+
+/// Runs a command, and returns its output. The error has what it printed.
+pub(crate) fn output(command: &mut Command) -> Result<String> {
+    let name = command.get_program().display().to_string();
+    let output = command.output().cannot(format!("run {name}"))?;
+    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
+    if output.status.success() {
+        return Ok(text(&output.stdout));
+    }
+    let printed = text(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
+    let printed = printed.strip_prefix("outrider: ").unwrap_or(&printed);
+    Err(Status::internal(format!("{printed} ({})", output.status)))
+}
+
+/// The report of a command that takes `--json`.
+pub(crate) fn report(command: &mut Command) -> Result<Value> {
+    serde_json::from_str(&output(command.arg("--json"))?).cannot("parse the report of outrider")
+}
+
+/// Exempts this process and its children. Kubelet gives even a critical pod only -997, and the
+/// kernel would kill all processes of the container, the watchdog among them.
+pub(crate) fn exempt_from_oom_killer() {
+    if let Err(error) = std::fs::write("/proc/self/oom_score_adj", priority::OOM_EXEMPT) {
+        log::warn(&format!("cannot exempt this container from the OOM killer: {error}"));
+    }
+}
+
+/// Asks a child to shut down, and waits for it.
+pub(crate) fn terminate(child: &mut Child) -> Result<ExitStatus> {
+    if child.try_wait().cannot("wait for outrider")?.is_none() {
+        kill_process(Pid::from_child(child), Signal::TERM).cannot("stop outrider")?;
+    }
+    child.wait().cannot("wait for outrider")
+}
+
+/// Whether SIGTERM or SIGINT has arrived. A repeated signal means no more than the first, because
+/// kubelet repeats it after its own restart.
+pub(crate) struct Stop(Arc<AtomicBool>);
+
+impl Stop {
+    pub(crate) fn catch() -> Result<Stop> {
+        let flag = Arc::default();
+        for signal in [SIGTERM, SIGINT] {
+            signal_hook::flag::register(signal, Arc::clone(&flag)).cannot("catch signals")?;
+        }
+        Ok(Stop(flag))
+    }
+
+    pub(crate) fn is_requested(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+
+    /// Sleeps for this long, or until the request.
+    pub(crate) fn sleep(&self, time: Duration) {
+        let polling = Polling::start(time, POLL_INTERVAL);
+        while !self.is_requested() && polling.pause() {}
+    }
+}

@@ -1,0 +1,95 @@
+//! The directory that the pods of one node share.
+//!
+//! | entry | is |
+//! |---|---|
+//! | `mnt` | the mount point of the volume |
+//! | `bin/outrider` | the program that the mount runs, and reloads |
+//! | `publish.lock` | shared while a claim is being published; exclusive for the unmount |
+//! | `install.lock` | exclusive while the program is replaced |
+//! | `supervisor.lock` | exclusive while a supervisor runs |
+
+use crate::error::{Context, Result, unless};
+use crate::volume::Mounted;
+use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
+use rustix::fs::{FlockOperation, Mode, flock, mkdir};
+use rustix::io::Errno;
+use std::fs::{self, File};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use uuid::Uuid;
+
+pub(crate) const PUBLISH_LOCK: &str = "publish.lock";
+pub(crate) const INSTALL_LOCK: &str = "install.lock";
+pub(crate) const SUPERVISOR_LOCK: &str = "supervisor.lock";
+
+#[derive(Debug, Clone, clap::Args)]
+pub(crate) struct State {
+    /// The node's directory for this volume, with the mount point `mnt`.
+    #[arg(long = "state", env = "OUTRIDER_STATE", value_parser = |it: &str| fs::canonicalize(it))]
+    dir: PathBuf,
+    /// The UUID of the volume.
+    #[arg(long, env = "OUTRIDER_UUID", value_parser = parse_uuid)]
+    uuid: Uuid,
+}
+
+pub(crate) fn parse_uuid(text: &str) -> std::result::Result<Uuid, String> {
+    Uuid::parse_str(text).map_err(|error| error.to_string())
+}
+
+impl State {
+    pub(crate) fn uuid(&self) -> Uuid {
+        self.uuid
+    }
+
+    pub(crate) fn mount_point(&self) -> PathBuf {
+        self.dir.join("mnt")
+    }
+
+    pub(crate) fn program(&self) -> PathBuf {
+        self.dir.join("bin/outrider")
+    }
+
+    /// The volume, or UNAVAILABLE without a live mount of it.
+    pub(crate) fn volume(&self) -> Result<Mounted> {
+        Mounted::open(&self.mount_point(), self.uuid)
+    }
+
+    /// The mount as the mount table has it, whether it is alive or not.
+    pub(crate) fn mount(&self) -> Result<Option<MountEntry>> {
+        let (table, at) = (mounts().cannot("read the mount table")?, self.mount_point());
+        Ok(table.into_iter().rfind(|it| it.path == at && it.is_outrider()))
+    }
+
+    pub(crate) fn create_mount_point(&self) -> Result<()> {
+        let at = self.mount_point();
+        unless(Errno::EXIST, mkdir(&at, Mode::RWXU)).map(drop).cannot(format!("create {at:?}"))
+    }
+
+    /// Takes one of the locks until the file is closed. `None` if that would block and must not.
+    pub(crate) fn lock(&self, name: &str, how: FlockOperation) -> Result<Option<File>> {
+        let path = self.dir.join(name);
+        let file = File::options().append(true).create(true).mode(0o600).open(&path);
+        let file = file.cannot(format!("open {path:?}"))?;
+        let locked =
+            unless(Errno::WOULDBLOCK, flock(&file, how)).cannot(format!("lock {path:?}"))?;
+        Ok(locked.map(|()| file))
+    }
+
+    /// Atomically replaces the installed `outrider`, if `check` accepts the copy. The caller
+    /// holds [`INSTALL_LOCK`].
+    pub(crate) fn install(
+        &self,
+        from: &Path,
+        check: impl FnOnce(&Path) -> Result<()>,
+    ) -> Result<()> {
+        let (bin, new) = (self.dir.join("bin"), self.dir.join("bin/outrider.new"));
+        let action = format!("install outrider in {bin:?}");
+        let sync = |path| File::open(path).and_then(|file| file.sync_all()).cannot(&action);
+        fs::DirBuilder::new().recursive(true).mode(0o755).create(&bin).cannot(&action)?;
+        fs::copy(from, &new).cannot(&action)?;
+        sync(&new)?;
+        check(&new)?;
+        fs::rename(&new, self.program()).cannot(&action)?;
+        sync(&bin)
+    }
+}

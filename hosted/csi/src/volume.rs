@@ -1,0 +1,26 @@
+//! The driver's directories on the volume, which are its only state.
+//!
+//! ```text
+//! kubernetes/                   only root can enter it
+//!   claims/NAME/                has the claim's record as an attribute
+//!   claims/NAME/data/           the top of a project, and all that pods see
+//!   trash/NAME@SECONDS/         a claim that was deleted at that time
+//!   expired/NAME@SECONDS/       one whose files are being removed
+//!   *.lock                      see `Lock`
+//! ```
+//!
+//! # Invariants
+//!
+//! * Every access starts at the descriptor in [`Mounted`], which is known to be the root of this
+//!   volume. An unmount therefore never turns a call into one on the node's own disk.
+//! * A change is durable before it is reported, also if an earlier call has made it.
+
+pub(crate) mod claims;
+pub(crate) mod device;
+pub(crate) mod dir;
+pub(crate) mod id;
+mod mounted;
+mod removal;
+pub(crate) mod trash;
+
+pub(crate) use mounted::{Lock, Mounted};

@@ -1,0 +1,128 @@
+//! The creation and growth of claims.
+//!
+//! # Invariants
+//!
+//! * A claim exists once it has its [`Record`]. That is written after its limits are durable, so
+//!   no pod gets a directory without them. A retry completes a directory that has no record.
+//! * `Record::bytes` never falls, and is never above the limit.
+
+use super::dir::Dir;
+use super::id::{CLAIMS, DATA, Name, Source, TOP};
+use super::mounted::{Lock, Mounted};
+use crate::error::{Context, Result};
+use crate::process::{output, outrider};
+use outrider_hosted::sys::log;
+use rustix::fs::{Gid, Mode, fchmod, fchown, fstat};
+use serde::{Deserialize, Serialize};
+use tonic::Status;
+
+pub(super) const RECORD: &str = "trusted.csi.claim";
+/// The inode limit of the smallest claims.
+const INODES_MIN: u64 = 1024;
+
+/// The parameters of a storage class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Settings {
+    /// The first permissions of the directory.
+    pub(crate) mode: u32,
+    /// Metadata is not charged as space, so each claim also has a limit on inodes.
+    pub(crate) bytes_per_inode: u64,
+}
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Record {
+    pub(crate) bytes: u64,
+    pub(crate) settings: Settings,
+    /// The namespace and name of the PersistentVolumeClaim, to find it in the trash.
+    pub(crate) owner: Option<(String, String)>,
+}
+
+/// Creates a claim unless it exists, and returns its record.
+pub(crate) fn create(volume: &Mounted, name: &Name, record: Record) -> Result<Record> {
+    let _lock = volume.lock(Lock::Claims)?;
+    if let Some((claim, existing)) = find(volume, name)? {
+        return claim.sync().map(|()| existing);
+    }
+    check_size(volume, record.bytes)?;
+    let claim = volume.top()?.ensure(CLAIMS)?.ensure(name.as_str())?;
+    let data = claim.ensure(DATA)?;
+    // It may have inherited ACLs and a group from the volume's root.
+    data.remove_attribute("system.posix_acl_default")?;
+    data.remove_attribute("system.posix_acl_access")?;
+    fchown(&data, None, Some(Gid::ROOT)).cannot("set the claim's group")?;
+    fchmod(&data, Mode::from_raw_mode(record.settings.mode)).cannot("set the claim's mode")?;
+    store(&claim, &data, &record)?;
+    log::notice(&format!("created claim {} with {} bytes", name.as_str(), record.bytes));
+    Ok(record)
+}
+
+/// Raises the size of a claim to at least `bytes`, and returns it.
+pub(crate) fn expand(volume: &Mounted, name: &Name, bytes: u64) -> Result<u64> {
+    let _lock = volume.lock(Lock::Claims)?;
+    let source = Source::Claim(name.clone());
+    let (claim, record) = find(volume, name)?.ok_or_else(|| not_found(&source))?;
+    if bytes <= record.bytes {
+        return claim.sync().map(|()| record.bytes);
+    }
+    check_size(volume, bytes)?;
+    store(&claim, &open(volume, &source)?, &Record { bytes, ..record })?;
+    log::notice(&format!("expanded claim {} to {bytes} bytes", name.as_str()));
+    Ok(bytes)
+}
+
+/// The directory that pods see, or NOT_FOUND.
+pub(crate) fn open(volume: &Mounted, source: &Source) -> Result<Dir> {
+    let found = match source {
+        Source::Claim(name) => find(volume, name)?.map_or(Ok(None), |(dir, _)| dir.find(DATA)),
+        Source::Static(path) => volume.root().find(path),
+    };
+    found?.ok_or_else(|| not_found(source))
+}
+
+/// Gives a claim's directory to a pod's `fsGroup`, unless it has a group. Permissions are only
+/// added, so that a second pod does not lock out the first.
+pub(crate) fn assign_group(volume: &Mounted, data: &Dir, group: u32) -> Result<()> {
+    let action = format!("give {:?} to group {group}", data.path());
+    if fstat(data).cannot(&action)?.st_gid != 0 {
+        return Ok(());
+    }
+    let _lock = volume.lock(Lock::Claims)?;
+    let stat = fstat(data).cannot(&action)?;
+    if stat.st_gid == 0 {
+        // The group comes last, so a retry repeats both steps.
+        fchmod(data, Mode::from_raw_mode(stat.st_mode) | Mode::SGID | Mode::RWXG)
+            .cannot(&action)?;
+        fchown(data, None, Some(Gid::from_raw(group))).cannot(&action)?;
+    }
+    data.sync()
+}
+
+fn find(volume: &Mounted, name: &Name) -> Result<Option<(Dir, Record)>> {
+    let path = [TOP, CLAIMS, name.as_str()].join("/");
+    let Some(claim) = volume.root().find(path)? else { return Ok(None) };
+    Ok(claim.attribute(RECORD)?.map(|record| (claim, record)))
+}
+
+fn not_found(source: &Source) -> Status {
+    Status::not_found(format!("{:?} does not exist on the volume", source.path()))
+}
+
+fn check_size(volume: &Mounted, bytes: u64) -> Result<()> {
+    let size = volume.bytes()?;
+    if bytes > size {
+        return Err(Status::out_of_range(format!("the volume has {size} bytes, not {bytes}")));
+    }
+    Ok(())
+}
+
+/// Sets the limits, and then the record.
+fn store(claim: &Dir, data: &Dir, record: &Record) -> Result<()> {
+    let inodes = (record.bytes / record.settings.bytes_per_inode.max(1)).max(INODES_MIN);
+    // Several nodes can exceed a limit a little, and so a slightly higher one too.
+    let mut set = outrider(&["quota", "set", "--force"])?;
+    set.args([format!("--bytes={}", record.bytes), format!("--inodes={inodes}")]);
+    output(set.arg(data.path()))?;
+    data.sync()?;
+    claim.set_attribute(RECORD, record)?;
+    claim.sync()
+}

@@ -1,0 +1,94 @@
+//! Volume ids: `UUID/NAME` for a claim, and `UUID:/PATH` for a static volume.
+//!
+//! # Invariants
+//!
+//! * A [`Name`] is one file name, and different texts give different names.
+//! * A static volume is neither above nor below the driver's own directory.
+
+use crate::error::Result;
+use std::path::PathBuf;
+use tonic::Status;
+use uuid::Uuid;
+
+/// The driver's directory in the volume's root.
+pub(super) const TOP: &str = "kubernetes";
+pub(super) const CLAIMS: &str = "claims";
+pub(super) const DATA: &str = "data";
+/// Leaves room in a file name for the time of the deletion.
+const NAME_BYTES_MAX: usize = 230;
+
+/// The name of a claim's directory.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Name(String);
+
+fn is_plain(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_'
+}
+
+impl Name {
+    /// The name for any text. Unusual bytes are percent-encoded.
+    pub(crate) fn encode(text: &str) -> Result<Name> {
+        let encode = |byte| match is_plain(byte) {
+            true => char::from(byte).to_string(),
+            false => format!("%{byte:02X}"),
+        };
+        Name::parse(&text.bytes().map(encode).collect::<String>())
+            .ok_or_else(|| Status::invalid_argument("the name is empty or too long"))
+    }
+
+    pub(crate) fn parse(name: &str) -> Option<Name> {
+        let is_safe = name.bytes().all(|byte| is_plain(byte) || byte == b'%');
+        (is_safe && (1..=NAME_BYTES_MAX).contains(&name.len())).then(|| Name(name.to_owned()))
+    }
+
+    pub(crate) fn as_str(&self) -> &str {
+        &self.0
+    }
+
+    pub(crate) fn volume_id(&self, uuid: Uuid) -> String {
+        format!("{uuid}/{}", self.0)
+    }
+}
+
+/// What a volume id names.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Source {
+    Claim(Name),
+    /// A directory that the driver never changes, by its path from the volume's root.
+    Static(PathBuf),
+}
+
+impl Source {
+    /// Fails with NOT_FOUND for an id that nothing can have. The id of another volume fails with
+    /// FAILED_PRECONDITION, because its claim may well exist.
+    pub(crate) fn parse(id: &str, uuid: Uuid) -> Result<Source> {
+        if id.is_empty() {
+            return Err(Status::invalid_argument("the volume id is missing"));
+        }
+        let malformed = || Status::not_found(format!("{id:?} is neither UUID/NAME nor UUID:/PATH"));
+        let (head, rest) = id.split_once('/').ok_or_else(malformed)?;
+        let static_uuid = head.strip_suffix(':');
+        if Uuid::parse_str(static_uuid.unwrap_or(head)).map_err(|_| malformed())? != uuid {
+            let why = format!("{id:?} is not on volume {uuid}, which this driver serves");
+            return Err(Status::failed_precondition(why));
+        }
+        if static_uuid.is_none() {
+            return Name::parse(rest).map(Source::Claim).ok_or_else(malformed);
+        }
+        let parts: Vec<&str> = rest.trim_end_matches('/').split('/').collect();
+        let is_odd = |part: &&str| matches!(*part, "" | "." | "..") || part.contains('\0');
+        if parts[0] == TOP || parts.iter().any(is_odd) {
+            let why = format!("{id:?} needs a plain path below the root and outside /{TOP}");
+            return Err(Status::invalid_argument(why));
+        }
+        Ok(Source::Static(parts.iter().collect()))
+    }
+
+    /// The directory that pods see, relative to the volume's root.
+    pub(crate) fn path(&self) -> PathBuf {
+        match self {
+            Source::Claim(name) => [TOP, CLAIMS, name.as_str(), DATA].iter().collect(),
+            Source::Static(path) => path.clone(),
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The server pod: when it formats the disk, and when it refuses.
+
+use crate::api_server::{ApiServer, VOLUMES};
+use crate::node::{DRIVER, OTHER_UUID, PROGRAM, UUID, has_machine_id};
+use outrider_cluster::namespace::unshared;
+use outrider_cluster::process::{Process, until, unused_port};
+use outrider_cluster::volume::Volume;
+use rustix::process::{Signal, kill_process};
+use serde_json::json;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
+use std::process::Command;
+
+const RECORD: &str = "/api/v1/namespaces/own/configmaps/volume";
+const FORMAT: &str = "--device /dev/disk/by-id/disk --slot server-0 --format";
+
+struct Site {
+    volume: Volume,
+    api: ApiServer,
+}
+
+impl Site {
+    fn new() -> Option<Site> {
+        let volume = Volume::empty().filter(|_| has_machine_id())?;
+        let site = Site { api: ApiServer::start(volume.dir()), volume };
+        site.wipe();
+        Some(site)
+    }
+
+    fn wipe(&self) -> File {
+        let disk = File::create(self.volume.device()).unwrap();
+        disk.set_len(64 << 20).unwrap();
+        disk
+    }
+
+    /// Starts a server in a namespace whose `/dev` has the disk under two names.
+    fn start(&self, options: &str) -> Process {
+        self.start_at(unused_port(), options)
+    }
+
+    fn start_at(&self, port: u16, options: &str) -> Process {
+        let script = r#"mkdir -p dev; mount -t tmpfs none dev; mkdir -p dev/disk/by-id dev/shm
+            mount --rbind /dev/shm dev/shm; cp -a /dev/null /dev/urandom dev
+            ln -s "$0" dev/disk/by-id/disk; ln -s "$0" dev/sdb; mount --rbind dev /dev; exec "$@""#;
+        let api = &self.api.options;
+        let words =
+            format!("server --driver {DRIVER} --record volume --ip 127.0.0.1 --port {port}");
+        let mut sh = unshared("sh");
+        sh.current_dir(self.volume.dir()).args(["-ec", script]).arg(self.volume.device());
+        Process::start(sh.arg(PROGRAM).args(format!("{words} {api} {options}").split(' ')))
+    }
+
+    fn refuses(&self, options: &str, why: &str) {
+        let before = fs::read(self.volume.device()).unwrap();
+        self.start(options).expect_line(why);
+        assert!(before == fs::read(self.volume.device()).unwrap(), "{why}: the disk has changed");
+    }
+
+    fn is_ready(&self, slot: &str) -> bool {
+        let mut ready = Command::new(PROGRAM);
+        ready.args(["server-ready", "--slot", slot, "--device"]).arg(self.volume.device());
+        ready.output().unwrap().status.success()
+    }
+}
+
+#[test]
+fn disk_is_formatted_once_and_its_servers_restart() {
+    let Some(site) = Site::new() else { return };
+    assert!(!site.is_ready("0"));
+    let mut servers = [FORMAT, &FORMAT.replace("-0", "-1")].map(|options| site.start(options));
+    until("both servers", || (site.is_ready("0") && site.is_ready("1")).then_some(()));
+    assert!(!site.is_ready("2"));
+    kill_process(servers[0].children_with("--address")[0], Signal::KILL).unwrap();
+    servers[0].expect_line("the server has exited");
+    servers[1].stop();
+    servers[0].expect_line("listens at");
+    servers[0].stop();
+    site.volume.check();
+    let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    site.start_at(taken.local_addr().unwrap().port(), FORMAT).expect_line("cannot listen");
+    assert!(!site.is_ready("0"));
+    site.refuses(&format!("{FORMAT} --uuid {OTHER_UUID}"), "ConfigMap volume records");
+    site.wipe();
+    site.refuses(FORMAT, "does not hold volume");
+}
+
+#[test]
+fn each_doubt_prevents_the_format() {
+    let Some(site) = Site::new() else { return };
+    site.refuses("--device /dev/disk/by-id/disk --slot 0", "set format=true");
+    site.refuses(&FORMAT.replace("-0", "-1"), "waiting for server 0");
+    site.refuses("--device /dev/sdb --slot 0 --format", "only a disk in");
+    site.refuses("--device /dev/disk/by-id/../../sdb --slot 0 --format", "only a disk in");
+    site.refuses(&format!("{FORMAT} --uuid {UUID}"), "does not hold volume");
+    site.refuses(&format!("{FORMAT} --mkfs-option=-f"), "must begin with");
+    site.api.apply(&format!("{VOLUMES}/old"), &json!({ "spec": { "csi": { "driver": DRIVER } } }));
+    site.refuses(FORMAT, "PersistentVolumes of");
+    site.api.store().objects.clear();
+    site.wipe().write_all_at(b"data", 70_000).unwrap();
+    site.refuses(FORMAT, "only a blank disk");
+    site.wipe();
+    site.api.apply(RECORD, &json!({ "data": { "formatter": "127.0.0.2" } }));
+    site.refuses(FORMAT, "has begun to format");
+}
+
+#[test]
+fn existing_volume_is_used_only_by_its_uuid() {
+    let Some(site) = Site::new() else { return };
+    let adopt = format!("{FORMAT} --uuid {UUID}");
+    site.volume.format(1, &["-U", UUID]).unwrap();
+    site.refuses(FORMAT, "only a blank disk");
+    site.refuses(&adopt, "needs the features");
+    site.volume.succeeds(&["tune", "--quotas", "volume"]);
+    // The second case is a server that was killed between mkfs and the record.
+    for (options, data) in [(&*adopt, json!({})), (FORMAT, json!({ "formatting": UUID }))] {
+        site.api.store().objects.clear();
+        site.api.apply(RECORD, &json!({ "data": data }));
+        let mut server = site.start(options);
+        server.expect_line("listens at");
+        server.stop();
+        assert_eq!(site.api.get(RECORD).unwrap()["data"]["uuid"], UUID);
+    }
+}

@@ -1,0 +1,12 @@
+//! Tests of `outrider-csi` with real mounts. They take the places of kubelet and the API server.
+#![allow(clippy::unwrap_used, reason = "helpers of tests")]
+
+mod api_server;
+mod claims;
+mod failures;
+mod formatting;
+mod node;
+mod plugin;
+mod provisioner;
+mod targets;
+mod trash;

@@ -1,0 +1,120 @@
+//! One node with a server, a supervised mount, and both plugins.
+
+use crate::plugin::Plugin;
+use outrider_cluster::process::{Process, program, until};
+use outrider_cluster::volume::Volume;
+use rustix::process::{Pid, Signal};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+pub(crate) const PROGRAM: &str = env!("CARGO_BIN_EXE_outrider-csi");
+pub(crate) const DRIVER: &str = "test.outrider";
+pub(crate) const UUID: &str = "11111111-2222-4333-8444-555555555555";
+pub(crate) const OTHER_UUID: &str = "99999999-2222-4333-8444-555555555555";
+
+pub(crate) struct Node {
+    pub(crate) controller: Plugin,
+    pub(crate) plugin: Plugin,
+    pub(crate) supervisor: Process,
+    pub(crate) server: Process,
+    pub(crate) volume: Volume,
+}
+
+/// A command that runs `program` with the environment of the node's pods.
+pub(crate) fn in_pod(volume: &Volume, program: impl AsRef<Path>) -> Command {
+    let mut command = Command::new(program.as_ref());
+    command.env("OUTRIDER_STATE", volume.dir()).env("OUTRIDER_UUID", UUID);
+    command.env("OUTRIDER_DRIVER", DRIVER).env_remove("KUBERNETES_SERVICE_HOST");
+    command
+}
+
+pub(crate) fn driver(volume: &Volume, words: &str) -> Command {
+    let mut command = in_pod(volume, PROGRAM);
+    command.args(words.split(' '));
+    command
+}
+
+pub(crate) fn supervisor(volume: &Volume) -> Command {
+    driver(volume, &format!("mount --device {}", volume.device().display()))
+}
+
+pub(crate) fn has_machine_id() -> bool {
+    let has = std::fs::read("/etc/machine-id").is_ok_and(|id| id.len() >= 32);
+    if !has {
+        println!("skipped: needs a machine id");
+    }
+    has
+}
+
+impl Node {
+    /// Runs a test, stops the node, and checks the volume.
+    pub(crate) fn test(test: impl FnOnce(&mut Node)) {
+        let options = ["-O", "quotas", "-U", UUID, "--recovery-ms", "11000"];
+        let Some(volume) = Volume::with("256M", 1, &options).filter(|_| has_machine_id()) else {
+            return;
+        };
+        let server = volume.serve();
+        let mut supervisor = Process::start(&mut supervisor(&volume));
+        supervisor.expect_line("the mount is ready");
+        let start =
+            |words, name| Plugin::start(&mut driver(&volume, words), volume.dir().join(name));
+        let (controller, plugin) =
+            (start("controller --no-watch", "c"), start("node --node n", "n"));
+        let mut node = Node { controller, plugin, supervisor, server, volume };
+        test(&mut node);
+        node.controller.process.kill();
+        node.plugin.process.kill();
+        if node.supervisor.is_running() {
+            node.supervisor.stop();
+        }
+        node.server.stop();
+        node.volume.check();
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.volume.dir().join(name)
+    }
+
+    /// The directory that the pods of a claim see.
+    pub(crate) fn data(&self, name: &str) -> PathBuf {
+        self.path(&format!("mnt/kubernetes/claims/{name}/data"))
+    }
+
+    /// Creates a claim, and publishes it at the path with its name.
+    pub(crate) fn published(&self, name: &str) -> (String, PathBuf) {
+        let id = self.controller.create(name).unwrap();
+        self.plugin.publish(&id, &self.path(name)).unwrap();
+        (id, self.path(name))
+    }
+
+    pub(crate) fn restart_controller(&mut self, options: &str) {
+        self.controller.process.kill();
+        let mut command = driver(&self.volume, &format!("controller {options}"));
+        self.controller = Plugin::start(&mut command, self.path("c"));
+    }
+
+    pub(crate) fn mount_pid(&self) -> Pid {
+        let read = || outrider_api::xattr::value(&self.path("mnt"), outrider_api::xattr::PID_XATTR);
+        let text = String::from_utf8(until("a mount", || read().ok())).unwrap();
+        Pid::from_raw(text.parse().unwrap()).unwrap()
+    }
+
+    pub(crate) fn signal_mount(&self, signal: Signal) {
+        rustix::process::kill_process(self.mount_pid(), signal).unwrap();
+    }
+
+    /// Runs a script in the node's directory, and returns its output.
+    #[track_caller]
+    pub(crate) fn sh(&self, script: &str) -> String {
+        let mut sh = in_pod(&self.volume, "timeout");
+        sh.args(["120", "sh", "-ec", script]).env("O", program()).env("CSI", PROGRAM);
+        let output = sh.current_dir(self.volume.dir()).output().unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8(output.stdout).unwrap().trim().to_owned()
+    }
+}
+
+/// The size that `df` shows.
+pub(crate) fn size(path: &Path) -> i64 {
+    rustix::fs::statvfs(path).map(|it| it.f_blocks * it.f_frsize).unwrap().cast_signed()
+}
