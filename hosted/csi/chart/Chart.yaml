@@ -1,0 +1,8 @@
+apiVersion: v2
+name: outrider
+description: ReadWriteMany claims on one shared disk
+type: application
+version: 0.3.0-dev
+appVersion: 0.3.0-dev
+# The servers' preStop hook needs the sleep action.
+kubeVersion: ">=1.30.0-0"

@@ -1,0 +1,77 @@
+# The shared disk, by a path that is the same on every node. Required.
+device: ""
+# Format the disk, once, if it is blank. The path must be below /dev/disk/by-id.
+format: false
+# Use the existing volume with this UUID. It needs the features `quotas` and `settings`.
+uuid: ""
+# The most nodes that can mount a new volume. It cannot be raised later.
+clients: 256
+# Further arguments of `outrider mkfs`, such as --lease-ms=2000.
+mkfsOptions: []
+# Fence dead nodes with SCSI-3 or NVMe persistent reservations. `false` does not turn them off.
+reservations: false
+# Servers whose node is off for good, as slot: "ID". The slot's new pod logs the ID.
+fenced: {}
+
+# The labels of the nodes that have the disk. A claim keeps those that it was created with.
+nodeSelector: {}
+kubeletDir: /var/lib/kubelet
+
+# Default: localhost/outrider:VERSION, the name in the OCI archive.
+image: ""
+imagePullPolicy: IfNotPresent
+imagePullSecrets: []
+
+server:
+  # Each needs a node of its own, and one is enough to serve. With 0, servers run outside the
+  # cluster, and `uuid` is required.
+  replicas: 2
+  # A multiple of 10. Server N listens on this port of its node, plus N.
+  port: 7000
+  # Further arguments of `outrider server`.
+  options: []
+  tolerations: []
+  # Servers and mounts take no limits: throttling costs leases, and a mount container that is
+  # killed for its memory breaks the claims of its node.
+  requests: {cpu: 100m, memory: 64Mi}
+
+# A change here reaches a node when its mount pod is replaced.
+mount:
+  # Further mount options.
+  options: []
+  # Allow pods with user namespaces. Needs Linux 6.12.
+  idmap: false
+  # The SELinux label of all claims, such as system_u:object_r:container_file_t:s0.
+  seLinuxContext: ""
+  requests: {cpu: 100m, memory: 256Mi}
+
+node:
+  requests: {cpu: 10m, memory: 32Mi}
+
+controller:
+  # How long a deleted claim stays in the trash.
+  trashTime: 24h
+  tolerations: []
+  requests: {cpu: 10m, memory: 32Mi}
+
+storageClass:
+  create: true
+  # Default: the release's name.
+  name: ""
+  default: false
+  reclaimPolicy: Delete
+  # Strings: `mode` of a new claim (default "0777"), and `bytesPerInode` (default "16384").
+  parameters: {}
+  # `ro` and `noexec`.
+  mountOptions: []
+
+metrics:
+  # Serve Prometheus metrics, without authentication. Servers and mounts use ports of the node.
+  enabled: false
+  serverPort: 9476
+  mountPort: 9477
+  driverPort: 9478
+  # Objects for the Prometheus Operator, and the labels by which it selects them.
+  podMonitor: false
+  prometheusRule: false
+  labels: {}
