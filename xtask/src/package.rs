@@ -10,6 +10,7 @@
 mod archiver;
 mod image;
 mod licences;
+pub(crate) mod oci;
 mod tree;
 
 use crate::tools::{Failure, Tool, Tools, build_program, output, root, target};
@@ -40,10 +41,17 @@ pub(crate) struct Options {
     /// Also build a Debian package of the server image.
     #[arg(long)]
     image: bool,
+    /// Build only the container image for Kubernetes, as an OCI archive.
+    #[arg(long, conflicts_with_all = ["rpm", "image"])]
+    oci: bool,
 }
 
 /// Builds the packages and prints their paths.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
+    if options.oci {
+        let programs = oci::build_programs(options.dev)?;
+        return print_size(&oci::archive(&target().join("packages"), &programs)?);
+    }
     if options.rpm {
         tools.need(&RPMBUILD)?;
     }
@@ -57,10 +65,12 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     if options.image {
         made.push(image::deb(&dir, options.dev)?);
     }
-    for path in made {
-        let bytes = fs::metadata(&path).map_err(|error| failed(&path, error))?.len();
-        println!("{} ({} KiB)", path.display(), bytes / 1024);
-    }
+    made.iter().try_for_each(|path| print_size(path))
+}
+
+fn print_size(path: &Path) -> Result<(), Failure> {
+    let bytes = fs::metadata(path).map_err(|error| failed(path, error))?.len();
+    println!("{} ({} KiB)", path.display(), bytes / 1024);
     Ok(())
 }
 
