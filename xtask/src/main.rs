@@ -8,6 +8,7 @@ mod ci;
 mod cluster;
 mod guests;
 mod image;
+mod kubernetes;
 mod package;
 mod stress;
 mod tools;
@@ -59,6 +60,8 @@ enum Task {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Run a Kubernetes cluster in namespaces, install the chart, and check it; needs root.
+    Kubernetes(kubernetes::Options),
     /// Simulate clusters under faults.
     #[command(disable_help_flag = true)]
     Sim {
@@ -144,6 +147,7 @@ fn main() -> ExitCode {
         Task::Quick(options) => ci::quick::run(&tools, options),
         Task::Hashes(options) => stress::hashes::run(options),
         Task::Guests { arguments } => guests::run(&tools, arguments),
+        Task::Kubernetes(options) => kubernetes::run(&tools, options),
         Task::Sim { arguments } => stress::simulate::sim(arguments),
         Task::Prove(options) => stress::prove::run(options),
         Task::Crash { arguments } => stress::simulate::crash(arguments),

@@ -101,6 +101,9 @@ pub(crate) const IP: Tool = Tool { program: "ip", package: "iproute2" };
 /// The program with which scripts and examples copy trees.
 pub(crate) const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };
 
+/// The database that tests move between hosts.
+pub(crate) const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
+
 /// The program that unmounts FUSE file systems.
 pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fuse3" };
 

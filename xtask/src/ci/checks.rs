@@ -114,16 +114,19 @@ pub(crate) fn lint_image() -> Result<(), Failure> {
     clippy("cargo clippy of the image", &targets, &[])
 }
 
-/// Lints all Python files, and checks the types of those that control the Linux guests.
+/// Lints all Python files, and checks the types of those that control guests and Kubernetes.
 pub(crate) fn lint_python(tools: &Tools) -> Result<(), Failure> {
     [FLAKE8, MYPY].iter().try_for_each(|tool| tools.need(tool))?;
     let mut flake8 = Command::new(FLAKE8.program);
     // E203 rejects the usual spacing in slices.
     flake8.args(["--max-line-length=100", "--extend-ignore=E203", "tests"]);
     succeed("flake8", flake8.current_dir(root()))?;
-    let mut mypy = Command::new(MYPY.program);
-    mypy.args(["--strict", "--no-error-summary", "--cache-dir=/dev/null", "tests/guests"]);
-    succeed("mypy", mypy.current_dir(root()))
+    // One run each, because both have a module `main`.
+    ["tests/guests", "tests/kubernetes"].iter().try_for_each(|folder| {
+        let mut mypy = Command::new(MYPY.program);
+        mypy.args(["--strict", "--no-error-summary", "--cache-dir=/dev/null", folder]);
+        succeed("mypy", mypy.current_dir(root()))
+    })
 }
 
 fn document() -> Result<(), Failure> {

@@ -64,6 +64,7 @@ fn tasks(minutes: u32, seed: u64) -> Vec<String> {
         "releases".to_owned(),
         format!("soak --minutes {minutes} --seed {seed}"),
         format!("scripts --minutes {minutes} --seed {seed}"),
+        format!("kubernetes --minutes {minutes}"),
         "guests all".to_owned(),
         "guests all --disk iscsi --multipath".to_owned(),
         "guests all --disk nvme --multipath --kernel backports".to_owned(),

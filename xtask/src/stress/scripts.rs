@@ -2,15 +2,14 @@
 
 use crate::cluster::{self, Kind};
 use crate::tools::{
-    Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program, root,
-    succeed, target,
+    Failure, IP, POSTGRES, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program,
+    root, succeed, target,
 };
 use crate::{guests, image};
 use clap::ValueEnum;
 use std::path::PathBuf;
 use std::process::Command;
 
-const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
 const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 const PGREP: Tool = Tool { program: "pgrep", package: "procps" };

@@ -1,0 +1,21 @@
+"""The checks by name, in an order that needs few installs. Each can also run alone."""
+
+from typing import Callable
+
+from checks import claims, faults, isolation, lifecycle, metrics, numbers, page, postgres, values
+from release import Release
+
+CHECKS: dict[str, Callable[[Release], None]] = {
+    "values": values.check,
+    "page": page.check,
+    "claims": claims.check,
+    "access": claims.check_access,
+    "isolation": isolation.check,
+    "metrics": metrics.check,
+    "postgres": postgres.check,
+    "faults": faults.check,
+    "uninstall": lifecycle.check_uninstall,
+    "wiped": lifecycle.check_wiped,
+    "external": lifecycle.check_external,
+    "numbers": numbers.check,
+}

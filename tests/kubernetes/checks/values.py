@@ -1,0 +1,47 @@
+"""The chart's values: those that it refuses, and those that no other check installs."""
+
+from commands import expect, expect_refusal, run
+from disk import DEVICE
+from release import CHART, Release
+
+# Values, and a part of the message.
+REFUSED = {
+    "device=": "device is required",
+    "device=sdb": "does not match pattern",
+    "device=/dev/sdb,format=true": "below /dev/disk/by-id",
+    "device=/dev/disk/by-id/../../sdb,format=true": "below /dev/disk/by-id",
+    "format=true,uuid=00000000-0000-4000-8000-000000000000": "not both",
+    "fromat=true": "'fromat' not allowed",
+    "server.replicas=0": "need uuid",
+    "server.replicas=8": "maximum",
+    "server.port=7001": "multipleOf",
+    "fenced.1=12": "want string",
+    "storageClass.mountOptions={suid}": "must be one of",
+    "metrics.podMonitor=true": "need metrics.enabled",
+}
+# Values, and a part of the manifests.
+ACCEPTED = {
+    "format=true,mkfsOptions={--lease-ms=2000}": "--mkfs-option=--lease-ms=2000",
+    "reservations=true": "--reservations",
+    "fenced.1=12ab": '{"1":"12ab"}',
+    "mount.idmap=true,mount.seLinuxContext=u:r:t:s0": r"--options=idmap,context=\"u:r:t:s0\"",
+    "nodeSelector.disk=san": 'OUTRIDER_NODE_LABELS, value: "disk=san"',
+    "imagePullSecrets[0].name=login": '[{"name":"login"}]',
+    "storageClass.parameters.mode=0750": '{"mode":"0750"}',
+}
+
+
+def render(values: str) -> str:
+    return run("helm", "template", "other", CHART, f"--set=device={DEVICE}", f"--set={values}")
+
+
+def check(_: Release) -> None:
+    for values, reason in REFUSED.items():
+        expect_refusal(reason, render, values)
+    manifests = render(",".join(ACCEPTED))
+    for values, text in ACCEPTED.items():
+        expect(text in manifests, f"{values} does not give {text}")
+    run("kubectl", "create", "--dry-run=server", "-f", "-", stdin=manifests)
+    manifests = render("metrics.enabled=true,metrics.podMonitor=true,metrics.prometheusRule=true")
+    for text in "kind: PodMonitor", "alert: OutriderDown":
+        expect(text in manifests, f"the manifests lack {text}")
