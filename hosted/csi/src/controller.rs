@@ -2,6 +2,7 @@
 //!
 //! It watches the API server itself, and calls the functions of its CSI Controller service.
 
+mod copies;
 mod parameters;
 mod provisioner;
 mod service;

@@ -8,6 +8,7 @@
 //!   directory's name, is `Released`, and has the policy `Delete`. Its finalizer stays until then.
 //! * That name comes from the claim's UID, so a new claim never gets the files of an old one.
 
+use super::copies::Copies;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
 use super::service::Controller;
 use crate::error::Result;
@@ -48,6 +49,7 @@ pub(super) struct Provisioner {
     driver: String,
     controller: Arc<Controller>,
     nodes: Nodes,
+    copies: Copies,
 }
 
 impl Provisioner {
@@ -57,7 +59,7 @@ impl Provisioner {
         controller: Arc<Controller>,
         nodes: Nodes,
     ) -> Provisioner {
-        Provisioner { api, driver: driver.to_owned(), controller, nodes }
+        Provisioner { api, driver: driver.to_owned(), controller, nodes, copies: Copies::default() }
     }
 
     /// The change that an object asks for, if any.
@@ -175,15 +177,7 @@ impl Provisioner {
             let why = format!("its handle is not {volume_id}; set its reclaim policy to Retain");
             return Err(Status::failed_precondition(why));
         }
-        for other in objects::volumes_of(&self.api, &self.driver)? {
-            let copy = &other["metadata"]["name"];
-            if other["spec"]["csi"]["volumeHandle"] == volume_id
-                && *copy != volume["metadata"]["name"]
-            {
-                let why = format!("PersistentVolume {copy} has the same directory");
-                return Err(Status::failed_precondition(why));
-            }
-        }
+        self.copies.check_none(&self.api, &self.driver, volume)?;
         self.controller.delete(&DeleteVolumeRequest { volume_id })?;
         let volume = self.set_finalizer(volume, false)?;
         if is_terminating(&volume) {
