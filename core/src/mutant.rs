@@ -416,8 +416,6 @@ mutants! {
     AbortedWriteLeavesLockClean,
     /// A transaction without items does not wait for write-behind.
     EmptyCommitPassesWrites,
-    /// Each step of an unmount closes the loans again, and so reports more work.
-    UnmountNeverSleeps,
     /// The timer of a farewell stays due while it waits for the answers to earlier requests.
     FarewellStaysDue,
     /// A farewell waits for an orphan that is found when no query can be sent any more.

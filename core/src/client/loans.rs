@@ -70,7 +70,6 @@ use crate::format::wire::message::{
 };
 use crate::format::{BlockNo, Ino};
 use crate::lock::GROUP_KEYS;
-use crate::mutant;
 use crate::store::loans::EXTENTS_MAX;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
@@ -689,9 +688,7 @@ impl<'m> Loans<'m> {
     /// Closes the pools after an unmount or eviction, which voids the loans, or for a read-only
     /// mount. Nothing more is allocated or requested.
     pub fn close(&mut self) {
-        // An unmount calls this in every step. Waking tasks each time would be a busy loop.
         self.wake |= !self.closed;
-        mutant!(UnmountNeverSleeps => self.wake = true);
         self.closed = true;
         self.pending = None;
         self.blocks.close();

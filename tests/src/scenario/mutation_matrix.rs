@@ -38,7 +38,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         BadBlockNotReportedAgain => Script(bad_blocks::WITHOUT_REDUNDANCY),
         FarewellAwaitsLateWork => Script(orphans::FOUND_DURING_UNMOUNT),
         FarewellStaysDue => Script(busy_loops::LATE_ANSWER),
-        UnmountNeverSleeps => Script(busy_loops::UNMOUNT),
         CourtesyIgnoresFileLocks => Script(courtesy::FILE_LOCK_NEEDED),
         LinkDownLeaderStays | LinkDownMountsCount => Script(courtesy::LINK_DOWN),
         CourtesyIgnoresLocks => Script(courtesy::LOCK_NEEDED),
