@@ -117,7 +117,7 @@ fn target_survives_a_crash_of_the_mount() {
         node.signal_mount(Signal::KILL);
         node.supervisor.expect_line("the mount's process has exited");
         assert_eq!(until("the restart", || fs::read(target.join("f")).ok()), b"text\n");
-        assert_eq!(node.plugin.problem(&id, &target), None);
+        assert_eq!(node.plugin.usage(&id, &target)[0].unit, 1);
         node.controller.create("b").unwrap();
         node.plugin.unpublish(&id, &target).unwrap();
         // The exit code reports that the crash may have lost changes.

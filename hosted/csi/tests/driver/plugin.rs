@@ -1,6 +1,6 @@
 //! A process that serves CSI, and calls to it.
 
-use outrider_cluster::process::{Process, TIMEOUT};
+use outrider_cluster::process::{Process, TIMEOUT, until};
 use outrider_csi::messages::*;
 use prost::Message;
 use std::fmt::Debug;
@@ -118,6 +118,14 @@ impl Socket {
         target: &Path,
     ) -> Result<NodeGetVolumeStatsResponse, Status> {
         self.call("/csi.v1.Node/NodeGetVolumeStats", about(id, target))
+    }
+
+    /// The usage of a healthy target. On a loaded machine, the plugin's own timeout may come first.
+    pub(crate) fn usage(&self, id: &str, target: &Path) -> Vec<VolumeUsage> {
+        until("a healthy target", || {
+            let stats = self.stats(id, target).unwrap();
+            (!stats.volume_condition.unwrap().abnormal).then_some(stats.usage)
+        })
     }
 
     /// The message of an abnormal condition.

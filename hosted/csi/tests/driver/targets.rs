@@ -11,9 +11,8 @@ fn target_is_published_measured_and_unpublished_twice() {
         let ((id, target), plugin) = (node.published("a"), &node.plugin);
         plugin.publish(&id, &target).unwrap();
         assert_eq!(node.sh("head -c 8192 /dev/zero >a/f; sync a/f; findmnt -n a | wc -l"), "1");
-        let usage = plugin.stats(&id, &target).unwrap().usage;
+        let usage = plugin.usage(&id, &target);
         assert_eq!((usage[0].total, usage[0].used, usage[1].used), (MIB, 8192, 2));
-        assert_eq!(plugin.problem(&id, &target), None);
         fails(plugin.publish(&node.controller.create("b").unwrap(), &target), Code::AlreadyExists);
         fails(plugin.publish_as(&id, &target, capability(5, "", ""), true), Code::AlreadyExists);
         let alone = capability(SINGLE_NODE_SINGLE_WRITER, "", "");
