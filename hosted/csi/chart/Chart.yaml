@@ -2,7 +2,7 @@ apiVersion: v2
 name: outrider
 description: ReadWriteMany claims on one shared disk
 type: application
-version: 0.3.0-dev
-appVersion: 0.3.0-dev
+version: 0.3.0
+appVersion: 0.3.0
 # The servers' preStop hook needs the sleep action.
 kubeVersion: ">=1.30.0-0"
