@@ -589,6 +589,8 @@ mutants! {
     GrowthUsesReserve,
     /// A mount adds metadata with blocks that it was lent from the delete reserve.
     ReserveServesGrowth,
+    /// After a reload, blocks that were lent from the delete reserve serve any change.
+    ReloadForgetsReserve,
     /// A mount makes changes for which it holds no blocks.
     DirtyWithoutBlocks,
     /// A mount makes changes for whose runs it holds no run ids.

@@ -76,8 +76,9 @@ export_records! {
             key: Key, mode: u8, server_mode: u8, requested: u8, pages: u8, generation: u64,
             revoke: Option<u64>, cached: [u64; 4], epoch: u64,
         }
-        /// The number of the last loan request.
-        5 => Loans { number: u64 }
+        /// The number of the last loan request, and the changes that the blocks for runs serve: 0
+        /// for all, 1 for those that convert or free, and 2 for those that free.
+        5 => Loans { number: u64, serves: u64 }
         /// Unused lent space.
         6 => Lent { pool: u64, extent: Extent }
         /// Space to return, and whether a refused request has listed it.
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn records_keep_their_released_lengths() {
-        let lengths = [7, 8, 4, 15, 1, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 3, 3];
+        let lengths = [7, 8, 4, 15, 2, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 3, 3];
         for (number, len) in (1..).zip(lengths).chain([(40, 17)]) {
             let (ones, mut words) = ([1; 20], Vec::<u64, 20>::new());
             let record = Record::parse(number, &ones[..len]).unwrap().unwrap();

@@ -289,6 +289,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         RepairAdoptsDeadRun => Test("adopted_dead_run_is_caught"),
         DuplicateMachineIdFences => Test("duplicate_machine_id_mutant_is_caught"),
         FreeingIgnored => Test("early_enospc_mutant_is_caught"),
+        ReloadForgetsReserve => Test("reload_that_forgets_the_reserve_is_caught"),
         GrowthUsesReserve
         | ReserveServesGrowth
         | DirtyWithoutBlocks

@@ -1,6 +1,7 @@
 //! Export and import of the loans. The successor is the same client, so everything stays lent.
 
 use super::{JournalLoan, Loans, part};
+use crate::client::fs::pools::admission::Effect;
 use crate::format::BlockNo;
 use crate::format::export::{ImportError, Record, Sink};
 use crate::format::extent::Extent;
@@ -14,6 +15,11 @@ const RETURNED_POOLS: [Pool; 5] =
 
 fn parse_pool(number: u64) -> Result<Pool, ImportError> {
     RETURNED_POOLS.into_iter().find(|pool| *pool as u64 == number).ok_or(ImportError::Unknown)
+}
+
+fn parse_effect(number: u64) -> Result<Effect, ImportError> {
+    let effects = [Effect::Grows, Effect::Converts, Effect::Frees];
+    effects.into_iter().find(|effect| *effect as u64 == number).ok_or(ImportError::Unknown)
 }
 
 impl Loans<'_> {
@@ -35,7 +41,9 @@ impl Loans<'_> {
     pub fn export(&self, sink: &mut Sink<'_>) {
         let number = self.number;
         mutant!(ReloadForgetsLoanNumber => let number = 0);
-        sink(Record::Loans { number });
+        let serves = self.blocks.runs.serves() as u64;
+        mutant!(ReloadForgetsReserve => let serves = 0);
+        sink(Record::Loans { number, serves });
         let pools = [
             (Pool::Data, self.blocks.free_extents()),
             (Pool::Runs, self.runs.extents()),
@@ -63,7 +71,8 @@ impl Loans<'_> {
     /// Imports one of the records that [`export`](Self::export) makes.
     pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
         let is_added = match *record {
-            Record::Loans { number } => {
+            Record::Loans { number, serves } => {
+                self.blocks.runs.restore(parse_effect(serves)?);
                 self.number = number;
                 true
             }

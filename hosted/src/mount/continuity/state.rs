@@ -83,9 +83,11 @@ mod tests {
     #[test]
     fn unknown_and_truncated_records_are_refused() {
         let (mut state, bytes) = (State::default(), |words| Vec::from_iter(field_bytes(words)));
-        state.client.push(export::Record::Loans { number: 7 });
+        state.client.push(export::Record::Loans { number: 7, serves: 0 });
         state.records.push(Record::Acls { first: Ino(64), bits: 5 });
-        assert_eq!(state.to_bytes(), bytes(&[5, 1, 7, 69, 2, 64, 5]));
+        assert_eq!(state.to_bytes(), bytes(&[5, 2, 7, 0, 69, 2, 64, 5]));
+        let of_earlier_release = bytes(&[5, 1, 7, 69, 2, 64, 5]);
+        assert_eq!(State::parse(&of_earlier_release).as_ref(), Ok(&state));
         assert_eq!(State::parse(&state.to_bytes()), Ok(state));
         for invalid in [&[69, 2, 64][..], &[69], &[1 << 40, 0]] {
             assert!(State::parse(&bytes(invalid)).is_err());

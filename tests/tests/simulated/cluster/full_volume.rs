@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::{
     FallocateMode, Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr,
     WriteAt,
@@ -15,6 +16,7 @@ use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, User};
 use outrider_tests::scenario::full::{self, Filler, Plan};
+use outrider_tests::scenario::mount::reloads::try_reload;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;
@@ -448,6 +450,52 @@ fn preallocated_blocks_can_be_written_on_a_full_volume() {
         assert_eq!(mount.execute(&asked(&write)).unwrap().reply, Reply::Count(4096));
     }
     mount.execute(&asked(&Op::Fsync { ino, handle, data_only: false })).unwrap();
+}
+
+/// Tries a create after the reload of a mount that holds blocks of the delete reserve.
+fn create_after_reload() -> Result<(), OpError> {
+    let world = Rc::new(RefCell::new(small_volume(16, 1)));
+    let mut mount = MountHandle { world, host: HostId(1) };
+    mount.mount();
+    let (ino, handle) = create(&mut mount, 0).unwrap();
+    let mut made = 0;
+    fill(&mut mount, &mut made);
+    // Compaction frees some blocks after each refusal, until the volume is full of live metadata.
+    let mut refusals = 0;
+    while refusals < 3 {
+        made += 1;
+        if make(&mut mount, made, 0).is_ok() {
+            refusals = 0;
+            continue;
+        }
+        refusals += 1;
+        let set = SetAttr { permissions: Some(0o600 + refusals), ..SetAttr::default() };
+        mount.execute(&asked(&Op::Setattr { ino, handle: Some(handle), set })).unwrap();
+        mount.world.borrow_mut().run(Duration::from_secs(10)).unwrap();
+    }
+    assert_eq!(make(&mut mount, made + 1, 0), Err(OpError::NoSpace));
+    let is_reloaded = (0..1000).any(|_| {
+        let mut world = mount.world.borrow_mut();
+        world.run(Duration::from_millis(1)).unwrap();
+        try_reload(&mut world, mount.host, MountLimits::small(), true)
+    });
+    assert!(is_reloaded);
+    make(&mut mount, made + 1, 0)
+}
+
+#[test]
+fn reload_keeps_the_delete_reserve_from_new_files() {
+    assert_eq!(create_after_reload(), Err(OpError::NoSpace));
+}
+
+#[cfg(outrider_mutants)]
+#[test]
+fn reload_that_forgets_the_reserve_is_caught() {
+    use outrider_core::mutant::{Mutant, activate};
+    activate(Some(Mutant::ReloadForgetsReserve));
+    let created = create_after_reload();
+    activate(None);
+    assert_eq!(created, Ok(()));
 }
 
 /// Needs `RUSTFLAGS="--cfg outrider_mutants"`.

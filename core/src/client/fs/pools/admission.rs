@@ -14,15 +14,15 @@ use crate::mutant;
 /// Loans after which a change that still does not fit is refused: the free extents are too short.
 const LOANS_MAX: u8 = 4;
 
-/// The effect of a change on the space that live metadata takes.
+/// The effect of a change on the space that live metadata takes. A reload exports the number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     /// It adds metadata.
-    Grows,
+    Grows = 0,
     /// It splits extents of blocks that a file already has, or adds an attribute of the archiver.
-    Converts,
+    Converts = 1,
     /// It adds nothing that compaction does not remove again.
-    Frees,
+    Frees = 2,
 }
 
 impl Effect {
@@ -74,6 +74,16 @@ impl Admission {
     pub fn admits(&self, effect: Effect) -> bool {
         mutant!(ReserveServesGrowth => return true);
         effect >= self.serves
+    }
+
+    /// The first effect that the pool serves.
+    pub(in crate::client) fn serves(&self) -> Effect {
+        self.serves
+    }
+
+    /// Takes over what the pool served before a reload.
+    pub(in crate::client) fn restore(&mut self, serves: Effect) {
+        self.serves = serves;
     }
 
     /// Registers a change that needs a loan. Returns whether it fails for lack of space.
