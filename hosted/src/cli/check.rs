@@ -223,7 +223,7 @@ pub(super) fn text(device: &Path, checked: &Checked) -> String {
             plural(counts.nodes, "node"),
             counts.blocks[Holder::Free as usize]
         ),
-        errors => format!("{name} has {errors} errors; none were repaired\n"),
+        errors => format!("{name} has {}; none were repaired\n", plural(errors, "error")),
     };
     text
 }

@@ -4,6 +4,7 @@ use super::names::duration;
 use crate::admin::bad_blocks::BadBlockList;
 use crate::volume::device::corruption_name;
 use crate::volume::reader::Volume;
+use outrider_api::plural::plural;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
@@ -39,7 +40,8 @@ pub(super) fn problems(device: &str, list: &BadBlockList) -> Vec<String> {
         problems.push(format!("{blocks}. {effect}; {}", repair(device)));
     } else if let errors @ 1.. = list.summary.scrub_findings.get() {
         problems.push(format!(
-            "the last scrub found {errors} errors, which `outrider check {device}` lists; {}",
+            "the last scrub found {}, which `outrider check {device}` lists; {}",
+            plural(errors, "error"),
             repair(device)
         ));
     }
@@ -106,7 +108,8 @@ pub(super) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
         None => "Last scrub: none that this leader knows of.\n".to_owned(),
         Some(ms) => {
             let age = duration(Duration::from_millis(clock_ms.saturating_sub(ms)));
-            format!("Last scrub: {age} ago, {} errors to repair.\n", list.summary.scrub_findings)
+            let errors = plural(list.summary.scrub_findings, "error");
+            format!("Last scrub: {age} ago, {errors} to repair.\n")
         }
     }
 }
