@@ -128,11 +128,12 @@ impl Process {
         teardown::enroll();
         let mut child = command.stderr(Stdio::piped()).spawn().unwrap();
         let (sender, lines) = channel();
-        let stderr = BufReader::new(child.stderr.take().unwrap());
+        let (pid, stderr) = (child.id(), BufReader::new(child.stderr.take().unwrap()));
         thread::spawn(move || {
-            for line in stderr.lines() {
+            for line in stderr.lines().map(Result::unwrap) {
+                teardown::record_line(pid, &line);
                 // Keep draining the pipe after the receiver is dropped.
-                let _ = sender.send(line.unwrap());
+                let _ = sender.send(line);
             }
         });
         Process { child, lines, listening: Arc::default() }

@@ -13,21 +13,29 @@
 //! * Aborted mounts are not detached here until the test's thread ends, so that a thread that still
 //!   works on one gets an error, not the directory below it.
 //! * A test that passes is left alone.
+//! * A test that exceeds its time limit fails, with the last lines that its processes have printed.
+//!   It would otherwise wait forever and silently, for example if its only server has died.
 
 use crate::machine::{self, MountEntry, mounts_of};
 use rustix::fs::{Mode, OFlags};
 use rustix::mount::{FsMountFlags, FsOpenFlags, MountAttrFlags, UnmountFlags};
 use rustix::process::{Pid, Signal, getpid, kill_process};
 use std::cell::OnceCell;
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+/// The time limit of a test. Like that of a whole program, `OUTRIDER_TRIALS` multiplies it.
+const TIME_LIMIT: Duration = Duration::from_secs(15 * 60);
+/// The number of lines that a test keeps from the standard error of its processes.
+const LINES_MAX: usize = 40;
 /// A failed test that has not ended after this long ends the whole program.
 const END_TIMEOUT: Duration = Duration::from_secs(45);
 /// How long killed processes get to exit.
@@ -60,7 +68,25 @@ pub fn enroll() {
         }));
     });
     locked(&TESTS).push(Arc::clone(&test));
-    ENROLLMENT.with(|enrollment| drop(enrollment.set(Enrollment(test))));
+    let ((time_limit, limits), watched) = (channel(), Arc::clone(&test));
+    thread::spawn(move || watched.enforce_time_limit(&limits));
+    ENROLLMENT.with(|enrollment| drop(enrollment.set(Enrollment { test, time_limit })));
+}
+
+/// Gives the calling test this much more time. Only the thread that has enrolled it may call this.
+pub fn set_time_limit(limit: Duration) {
+    let sent = ENROLLMENT.with(|it| it.get().expect("it is enrolled").time_limit.send(limit));
+    sent.expect("the former limit has not passed");
+}
+
+/// Keeps a line that a process of the calling test has printed.
+pub(crate) fn record_line(pid: u32, line: &str) {
+    let Some(test) = Test::current() else { return };
+    let mut lines = locked(&test.lines);
+    if lines.len() == LINES_MAX {
+        lines.pop_front();
+    }
+    lines.push_back(format!("{pid}: {line}"));
 }
 
 /// Like [`enroll`], and makes the test the owner of all mounts below its temporary directory.
@@ -89,6 +115,7 @@ struct Test {
     /// Keeps that number from being reused.
     _namespace_file: File,
     dirs: Mutex<Vec<PathBuf>>,
+    lines: Mutex<VecDeque<String>>,
     has_failed: AtomicBool,
 }
 
@@ -103,6 +130,7 @@ impl Test {
             namespace: file.metadata()?.ino(),
             _namespace_file: file,
             dirs: Mutex::default(),
+            lines: Mutex::default(),
             has_failed: AtomicBool::new(false),
         })
     }
@@ -110,6 +138,22 @@ impl Test {
     fn current() -> Option<Arc<Test>> {
         let namespace = fs::metadata(OWN_NAMESPACE).ok()?.ino();
         locked(&TESTS).iter().find(|test| test.namespace == namespace).cloned()
+    }
+
+    /// Panics unless the test ends, which closes `limits`, within the last limit that it has sent.
+    fn enforce_time_limit(&self, limits: &Receiver<Duration>) {
+        let trials = std::env::var("OUTRIDER_TRIALS").ok().and_then(|it| it.parse().ok());
+        let mut limit = TIME_LIMIT * trials.unwrap_or(1_u32).max(1);
+        loop {
+            match limits.recv_timeout(limit) {
+                Ok(new) => limit = new,
+                Err(RecvTimeoutError::Disconnected) => return,
+                Err(RecvTimeoutError::Timeout) => {
+                    let lines = locked(&self.lines).clone();
+                    panic!("{} has not ended in {limit:?}. Last output: {lines:#?}", self.name);
+                }
+            }
+        }
     }
 
     fn fail(self: Arc<Test>, message: String) {
@@ -181,14 +225,17 @@ impl Test {
 }
 
 /// Dropped when the test's thread ends, after all of the test's variables.
-struct Enrollment(Arc<Test>);
+struct Enrollment {
+    test: Arc<Test>,
+    time_limit: Sender<Duration>,
+}
 
 impl Drop for Enrollment {
     fn drop(&mut self) {
-        if self.0.has_failed.load(Ordering::SeqCst) {
-            self.0.remove();
+        if self.test.has_failed.load(Ordering::SeqCst) {
+            self.test.remove();
         }
-        locked(&TESTS).retain(|test| test.namespace != self.0.namespace);
+        locked(&TESTS).retain(|test| test.namespace != self.test.namespace);
     }
 }
 

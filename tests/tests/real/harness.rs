@@ -16,15 +16,20 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::{Arc, Barrier, OnceLock};
 use std::thread;
+use std::time::Duration;
 
 /// What a test has when it fails: its directory and its processes.
 #[derive(Default)]
 struct Failure(OnceLock<(PathBuf, Vec<Pid>)>);
 
 impl Failure {
-    fn raise(&self, volume: &Volume) -> ! {
+    fn record(&self, volume: &Volume) {
         let dir = volume.device().parent().unwrap().to_owned();
         self.0.set((dir, teardown::processes())).unwrap();
+    }
+
+    fn raise(&self, volume: &Volume) -> ! {
+        self.record(volume);
         panic!("the expected failure");
     }
 }
@@ -108,6 +113,21 @@ fn failure_of_a_second_thread_ends_waits_and_daemons() {
             scope.spawn(|| failure.raise(volume));
             until("a file appears that is never created", || fs::metadata(at.join("never")).ok());
         });
+    });
+}
+
+#[test]
+fn wait_for_a_server_that_its_watchdog_has_killed_ends_at_the_time_limit() {
+    assert_fails_cleanly(|volume, failure| {
+        let server = volume.serve();
+        let (mut mount, at) = volume.mount("at");
+        server.signal(Signal::STOP);
+        mount.process.expect_line("requests are blocked");
+        failure.record(volume);
+        teardown::set_time_limit(Duration::from_secs(2));
+        // Only the teardown may end the call. Returning from here fails the outer test.
+        let result = fs::create_dir(at.join("blocked"));
+        assert!(result.is_ok() || !teardown::has_failed(), "the expected failure");
     });
 }
 

@@ -107,7 +107,8 @@ fn watch(dir: &Path, all: &[Changing], over: &AtomicBool) -> u64 {
 #[test]
 fn changes_are_visible_at_once_on_the_other_mount() {
     let Some(volume) = Volume::make("256M") else { return };
-    let _server = volume.serve();
+    // The watchers spin. Nothing would restart a server that they starve and its watchdog kills.
+    let _server = volume.serve_with(&["--courtesy-ms", "0", "--no-watchdog"]);
     let (one, at_one) = volume.mount_with("one", "cache");
     let (other, at_other) = volume.mount_with("other", "cache");
     let dirs = [at_one.join("shared"), at_other.join("shared")];
