@@ -408,12 +408,16 @@ mutants! {
     ReadaheadOutlivesZeroing,
     /// A cached block is used although a failed flush may have lost its write.
     CacheOutlivesFailedFlush,
-    /// Blocks are committed as written although the platform has lost their allocating write.
+    /// Blocks are committed as written although the platform has lost their initializing write.
     LostAllocationCommitted,
     /// Blocks are committed as written although a failed flush may have lost their data.
     UnflushedAllocationCommitted,
-    /// A failed flush does not count against an allocating write that is still in flight.
+    /// A failed flush does not count against an initializing write that is still in flight.
     AllocationInFlightIgnored,
+    /// A file's size is committed although an append within its last block was lost.
+    AppendTakenForOverwrite,
+    /// A file's size is committed although a failed flush may have lost the zeroing of its tail.
+    LostZeroingCommitted,
     /// A write that fails after its transfer leaves its lock clean.
     AbortedWriteLeavesLockClean,
     /// A transaction without items does not wait for write-behind.

@@ -433,6 +433,16 @@ impl<'m> Fs<'m> {
         self.table.has_lost_lock(handle)
     }
 
+    /// Updates the number of write errors so far, as each attempt does.
+    pub fn note_write_errors(&mut self, errors: u64) {
+        self.table.note_write_errors(errors);
+    }
+
+    /// The written inodes that have a write error to report.
+    pub fn inodes_with_write_error(&self) -> impl Iterator<Item = Ino> {
+        self.table.inodes_with_write_error()
+    }
+
     /// Counts one more write error as reported, so that files that are opened later do not.
     pub fn dismiss_write_error(&mut self) {
         self.table.dismiss_write_error();

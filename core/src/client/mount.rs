@@ -8,7 +8,7 @@
 //!            lease has expired  Suspended
 //!                                |
 //!                                |   the leader has evicted the client, or the
-//!                                |   device has lost an allocating write
+//!                                |   device has lost an initializing write
 //!                                +----------------------------------------> Evicted
 //!                                |   the leader keeps refusing its requests
 //!                                +----------------------------------------> Refused
@@ -90,7 +90,7 @@ use space::Space;
 use space::statfs::StatfsCache;
 use trimmer::Trimmer;
 use waiters::Waiters;
-use write_errors::AllocatingWrites;
+use write_errors::InitializingWrites;
 
 mod attempts;
 mod bad_blocks;
@@ -170,7 +170,7 @@ pub struct Mount<'m> {
     // The interface to the platform.
     actions: ActionQueue<'m>,
     flushes: Flushes,
-    allocating: AllocatingWrites,
+    initializing: InitializingWrites,
     reload: Reload,
     trace: trace::MountTrace,
     /// Attempts on the fast path since the last step.
@@ -219,7 +219,7 @@ impl<'m> Mount<'m> {
             snapshot: None,
             actions: ActionQueue::default(),
             flushes: Flushes::default(),
-            allocating: AllocatingWrites::default(),
+            initializing: InitializingWrites::default(),
             reload: Reload::default(),
             trace: trace::MountTrace::default(),
             fast_streak: 0,

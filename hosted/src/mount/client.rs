@@ -40,7 +40,7 @@ pub trait Client {
     fn note_write_behind(&mut self, has_pending: bool);
 
     /// Reports that write-behind has given up a write. See [`Mount::handle_lost_write`].
-    fn note_lost_write(&mut self, now: Instant, is_allocating: bool);
+    fn note_lost_write(&mut self, now: Instant, is_initializing: bool);
 
     /// Submits a file lock request. Returns false if there is no slot for it.
     fn request_file_lock(
@@ -166,8 +166,8 @@ impl Client for MountNode {
         Mount::set_write_behind(self, has_pending);
     }
 
-    fn note_lost_write(&mut self, now: Instant, is_allocating: bool) {
-        Mount::handle_lost_write(self, now, is_allocating);
+    fn note_lost_write(&mut self, now: Instant, is_initializing: bool) {
+        Mount::handle_lost_write(self, now, is_initializing);
     }
 
     fn request_file_lock(

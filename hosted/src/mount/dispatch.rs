@@ -168,8 +168,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                     |id, data, result| {
                         this.handle_answers(&mut this.end_transfer(id, Some(data), result));
                     },
-                    |is_allocating| {
-                        this.drive_client(|client, now| client.note_lost_write(now, is_allocating));
+                    |is_initializing| {
+                        this.drive_client(|client, now| {
+                            client.note_lost_write(now, is_initializing)
+                        });
                     },
                     || {
                         this.drive_client(|client, _| {

@@ -192,6 +192,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         WaiterNewsForgotten | AwaitMissesEarlierWaiter => Script(waiters::AWAITED),
         WaitersToldOnce => Script(waiters::LISTED),
         LostAllocationCommitted => Script(write_errors::ALLOCATION_LOST),
+        AppendTakenForOverwrite => Script(write_errors::APPEND_LOST),
+        LostZeroingCommitted => Script(write_errors::FLUSH_FAILS_AFTER_ZEROING),
         AllocationInFlightIgnored => Script(write_errors::FLUSH_FAILS_IN_ALLOCATION),
         UnflushedAllocationCommitted => Script(write_errors::FLUSH_LOSES_ALLOCATION),
         AclNotRecorded => Seed(&coherence::SCENARIO, 2),

@@ -211,6 +211,8 @@ pub const ALL: &[Script] = &[
     write_errors::OVERWRITE_LOST,
     write_errors::FLUSH_LOSES_ALLOCATION,
     write_errors::FLUSH_FAILS_IN_ALLOCATION,
+    write_errors::APPEND_LOST,
+    write_errors::FLUSH_FAILS_AFTER_ZEROING,
     courtesy::RETURNS,
     courtesy::LOCK_NEEDED,
     courtesy::RECOVERY_NEEDED,

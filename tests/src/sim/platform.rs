@@ -100,6 +100,8 @@ struct BlockIo {
     blkno: Option<BlockNo>,
     within: Range<usize>,
     fresh: bool,
+    /// See [`Transfer::extends`].
+    extends: bool,
     direction: Direction,
     epochs: Option<Epochs>,
 }
@@ -559,6 +561,7 @@ fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
                 blkno,
                 within: start..start + count,
                 fresh,
+                extends: transfer.extends,
                 direction,
                 epochs,
             });

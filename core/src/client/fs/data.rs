@@ -94,7 +94,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if from - at == u64::from(len) {
             self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, (at, len));
         }
-        Err(self.start_transfer(ino, Direction::Read, ranges, start, from))
+        Err(self.start_transfer(ino, Direction::Read, ranges, from - start, false))
     }
 
     pub(super) fn read_pages(
@@ -128,7 +128,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
                 let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
-                Err(self.start_transfer(ino, Direction::Read, hole, at, at))
+                Err(self.start_transfer(ino, Direction::Read, hole, 0, false))
             }
             reply => Ok(reply),
         }
@@ -155,12 +155,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         ino: Ino,
         direction: Direction,
         ranges: IoRanges,
-        from: u64,
-        to: u64,
+        bytes: u64,
+        extends: bool,
     ) -> Stop {
-        self.task.transfer_state = TransferState::InFlight((to - from) as u32);
+        mutant!(AppendTakenForOverwrite => let extends = false);
+        self.task.transfer_state = TransferState::InFlight(bytes as u32);
         let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
-        self.task.transfer = Some(Transfer { direction, ranges, epochs });
+        self.task.transfer = Some(Transfer { direction, ranges, epochs, extends });
         Stop::Transfer
     }
 
@@ -235,7 +236,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                         if is_disk && to == end {
                             self.share_claim(ino, inode.size, (at, len));
                         }
-                        return Err(self.start_transfer(ino, Direction::Write, ranges, from, to));
+                        let (bytes, extends) = (to - from, to > inode.size);
+                        let stop =
+                            self.start_transfer(ino, Direction::Write, ranges, bytes, extends);
+                        return Err(stop);
                     }
                     Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),

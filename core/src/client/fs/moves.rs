@@ -107,7 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.drop_capabilities(ino)?;
                     self.unseal(ino, inode)?;
                 }
-                self.fs.table.note_written(target);
+                self.fs.table.note_moved(source, target);
                 let old_size = into.size;
                 mutant!(MovedTailShown => let old_size = old_size.next_multiple_of(BLOCK));
                 self.clear_tail(target, old_size, end)?;

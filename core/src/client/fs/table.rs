@@ -477,6 +477,12 @@ impl<'m> Table<'m> {
         self.errors_seen += 1;
     }
 
+    /// The written inodes that have a write error to report.
+    pub(super) fn inodes_with_write_error(&self) -> impl Iterator<Item = Ino> {
+        let used = self.slots.iter().take_while(|_| self.errors > 0).filter(|it| it.ino != Ino(0));
+        used.filter(|it| it.errors_seen.is_some_and(|seen| seen < self.errors)).map(|it| it.ino)
+    }
+
     /// Takes over the write error counts of an earlier mount's table.
     pub(super) fn inherit(&mut self, earlier: &Table<'_>) {
         (self.errors, self.errors_seen) = (earlier.errors, earlier.errors_seen);
@@ -539,6 +545,19 @@ impl<'m> Table<'m> {
     pub(super) fn note_written(&mut self, ino: Ino) {
         if let Some(id) = self.find(ino) {
             self.slots[id as usize].errors_seen.get_or_insert(self.errors);
+        }
+    }
+
+    /// Records a move of blocks: the target has the write errors that the source has not reported.
+    pub(super) fn note_moved(&mut self, source: Ino, target: Ino) {
+        self.note_written(target);
+        let seen = self.get(source).and_then(|slot| slot.errors_seen).unwrap_or(self.errors);
+        if let Some(id) = self.find(target).filter(|_| seen < self.errors) {
+            let slot = &mut self.slots[id as usize];
+            slot.errors_seen = slot.errors_seen.min(Some(seen));
+            for opened in self.handles.iter_mut().filter(|opened| opened.ino == target) {
+                opened.errors_seen = opened.errors_seen.min(seen);
+            }
         }
     }
 

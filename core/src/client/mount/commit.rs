@@ -9,7 +9,7 @@
 //! | a sync that the journal cannot serve | fsync, syncfs or idle sync: see `syncs` |
 //! | its half of the journal is nearly full | logging continues in the other half |
 //! | a change feed is read on this client | the feed must show what was synced |
-//! | half of an account's allowance is used | other clients must see it: see `fs::accounts` |
+//! | half of an account's allowance is used | other clients must see it: `fs::quotas::accounts` |
 //! | a lock is revoked | its dirty items must be committed first |
 //! | half of the dirty budget is used | changes continue while that half is written |
 //! | the used or freed extents nearly fill a transaction | no change has to wait |

@@ -68,6 +68,7 @@ impl<'m> Mount<'m> {
             } else if let Some(request) =
                 writes.then(|| self.engine.zeroing.poll_request()).flatten()
             {
+                self.initializing.on_zeroing_submitted(&request.op);
                 Action::Block(tagged(request, TAG_ZEROING))
             } else if let Some(request) =
                 writes.then(|| self.engine.compactor.poll_request()).flatten()
@@ -83,7 +84,7 @@ impl<'m> Mount<'m> {
             }
             if let Action::Block(BlockRequest { op: BlockOp::Flush, .. }) = action {
                 self.flushes.in_flight += 1;
-                self.allocating.on_flush_submitted();
+                self.initializing.on_flush_submitted();
             }
             self.actions.push(action);
         }
@@ -108,7 +109,7 @@ impl<'m> Mount<'m> {
         if self.flushes.in_flight > 0 {
             return;
         }
-        self.allocating.on_flushes_completed();
+        self.initializing.on_flushes_completed();
         while let Some(tag) = self.flushes.done.pop() {
             self.dispatch_completion(now, Completion { tag, op: BlockOp::Flush, result: Ok(()) });
         }
@@ -136,6 +137,7 @@ impl<'m> Mount<'m> {
                 }
             }
             TAG_ZEROING..TAG_COMPACT => {
+                self.initializing.on_zeroing_completed(&done);
                 self.engine.zeroing.handle_completion(untagged(done, TAG_ZEROING));
             }
             TAG_COMPACT.. => self.engine.compactor.handle_completion(untagged(done, TAG_COMPACT)),

@@ -53,38 +53,41 @@ impl<'m> Mount<'m> {
     }
 
     /// Reports that the platform has given up a [write-behind](Self::set_write_behind) write.
-    /// `is_allocating` is true if any part of it [was](crate::client::op::Transfer::is_allocating).
+    /// `is_initializing` is true if any part of it
+    /// [was](crate::client::op::Transfer::is_initializing).
     ///
     /// Call it before anything that is ordered after the write proceeds: a flush, or a transfer of
     /// the same blocks.
-    pub fn handle_lost_write(&mut self, now: Instant, is_allocating: bool) {
+    pub fn handle_lost_write(&mut self, now: Instant, is_initializing: bool) {
         // A mount that has ended drops its pending writes together with its other changes.
         if !self.has_ended() {
-            mutant!(LostAllocationCommitted => let is_allocating = false);
-            self.on_data_lost(now, is_allocating);
+            mutant!(LostAllocationCommitted => let is_initializing = false);
+            self.on_data_lost(now, is_initializing);
         }
     }
 
     /// Handles the file data that a failed flush may have lost.
     pub(super) fn on_flush_failed(&mut self, now: Instant) {
-        let is_at_risk = self.allocating.is_at_risk();
+        let is_at_risk = self.initializing.is_at_risk();
         mutant!(UnflushedAllocationCommitted => let is_at_risk = false);
         self.on_data_lost(now, is_at_risk);
     }
 
-    fn on_data_lost(&mut self, now: Instant, is_allocating: bool) {
-        mutant!(CacheOutlivesFailedFlush if !is_allocating => {
+    fn on_data_lost(&mut self, now: Instant, is_initializing: bool) {
+        mutant!(CacheOutlivesFailedFlush if !is_initializing => {
             self.engine.counters.flushes_failed += 1;
             return;
         });
         self.engine.locks.invalidate_copies();
-        if is_allocating {
+        if is_initializing {
             self.refuse(now, Refusal::LostWrite);
         }
         self.engine.counters.flushes_failed += 1;
         if self.has_ended() {
             // The successor's platform reports this loss for each unsynced inode, and no others.
             self.engine.fs.dismiss_write_error();
+        } else {
+            self.engine.fs.note_write_errors(self.engine.counters.flushes_failed);
         }
     }
 
@@ -102,6 +105,11 @@ impl<'m> Mount<'m> {
     #[must_use]
     pub fn has_lost_lock(&self, handle: Handle) -> bool {
         self.engine.fs.has_lost_lock(handle)
+    }
+
+    /// The inodes that may have lost an overwrite, which no fsync of theirs has reported.
+    pub fn inodes_with_write_error(&self) -> impl Iterator<Item = Ino> {
+        self.engine.fs.inodes_with_write_error()
     }
 
     /// The inodes that may have changes that are not durable, in ascending order.

@@ -71,8 +71,8 @@ pub enum Refusal {
     },
     /// The volume's settings have these features, which this program does not support.
     UnknownFeatures(u64),
-    /// The device may have lost an [allocating write](crate::client::op::Transfer::is_allocating),
-    /// so the client has withdrawn. Its state is `Evicted`, because a new client can replace it.
+    /// The device may have lost an [initializing](crate::client::op::Transfer::is_initializing)
+    /// write, so the client has withdrawn. Its state is `Evicted`: a new client can replace it.
     LostWrite,
 }
 

@@ -87,9 +87,9 @@ impl<'m> Mount<'m> {
         }
         let answer = match pending_answer {
             PendingAnswer::Transfer(transfer) => {
-                if transfer.is_allocating() {
-                    self.engine.slots.body(at).is_allocating = true;
-                    self.allocating.on_issued();
+                if transfer.is_initializing() {
+                    self.engine.slots.body(at).is_initializing = true;
+                    self.initializing.on_issued();
                 }
                 self.engine.slots.set_stage(at, Stage::Transferring);
                 Answer::Transfer(transfer)
@@ -126,8 +126,8 @@ impl<'m> Mount<'m> {
         };
         match (self.engine.slots.stage(at), resume) {
             (Stage::Transferring, Resume::Transferred(result)) => {
-                if core::mem::take(&mut self.engine.slots.body(at).is_allocating) {
-                    self.allocating.on_completed(result.is_ok());
+                if core::mem::take(&mut self.engine.slots.body(at).is_initializing) {
+                    self.initializing.on_completed(result.is_ok());
                 }
                 self.engine.slots.body(at).task.transferred(result.is_ok());
                 self.engine.slots.set_stage(at, Stage::Ready);

@@ -132,7 +132,7 @@ impl Mount<'_> {
             snapshot: _,
             actions: _,
             flushes: _,
-            allocating: _,
+            initializing: _,
             reload: _,
             trace: _,
             fast_streak: _,

@@ -323,8 +323,8 @@ pub(super) struct Body<'m> {
     pub(super) deletes: Option<Ino>,
     /// The range to be zeroed on the device.
     pub(super) zero: Option<IoRange>,
-    /// The platform is executing an allocating write for it.
-    pub(super) is_allocating: bool,
+    /// The platform is executing an initializing write for it.
+    pub(super) is_initializing: bool,
     /// Number of read failures so far.
     pub(super) failures: u8,
 }
@@ -342,7 +342,7 @@ impl Body<'_> {
             has_awaited_lock: false,
             deletes: None,
             zero: None,
-            is_allocating: false,
+            is_initializing: false,
             failures: 0,
         }
     }

@@ -1,23 +1,28 @@
 //! The response to file data that was acknowledged and may not have reached the device.
 //!
-//! An *allocating* write fills unwritten blocks, which the file's extents then mark as written. If
-//! it is lost, the file shows what those blocks held before: possibly the data of another user. The
-//! mount has no copy to write again, so it *withdraws*: it drops its unsynced changes and reports
-//! itself as evicted, and its platform may replace it. A lost overwrite leaves the file's own older
-//! data. The mount then continues, and the next sync of each written file fails.
+//! An *initializing* write replaces bytes that the file must never show. Unwritten blocks may hold
+//! the data of another user, and the last block may hold truncated data past the end of the file.
+//! So first writes, appends and the zeroing of part of a block are initializing.
+//!
+//! If one is lost, the mount has no copy to write again, so it *withdraws*: it drops its unsynced
+//! changes and reports itself as evicted, and its platform may replace it. A lost overwrite leaves
+//! the file's own older data. The mount then continues, and the next sync of each written file
+//! fails.
 //!
 //! # Invariants
 //!
-//! * No transaction or journal entry marks a block as written unless a successful flush has covered
-//!   the block's allocating write, and no failure was reported in between.
-//! * No read returns data after the loss of an allocating write was reported.
+//! * No transaction or journal entry marks a block as written, or grows a file within its last
+//!   block, unless a successful flush has covered the initializing write, and no failure was
+//!   reported in between.
+//! * No read returns data after the loss of an initializing write was reported.
 
 use crate::mutant;
+use outrider_hal::{BlockOp, Completion};
 
-/// The allocating writes that no successful flush has covered.
+/// The initializing writes that no successful flush has covered.
 #[derive(Debug, Default)]
-pub(super) struct AllocatingWrites {
-    /// Number of transfers that the platform has not completed.
+pub(super) struct InitializingWrites {
+    /// Number of writes that the platform has not completed.
     in_flight: u32,
     /// One has completed since the last flush was submitted.
     has_unflushed: bool,
@@ -25,16 +30,30 @@ pub(super) struct AllocatingWrites {
     has_flushing: bool,
 }
 
-impl AllocatingWrites {
-    /// The platform has received an allocating write.
+impl InitializingWrites {
+    /// The platform has received an initializing write.
     pub(super) fn on_issued(&mut self) {
         self.in_flight += 1;
     }
 
-    /// It has completed. The blocks of a failed one stay unwritten.
+    /// It has completed. A failed one changes no extent and no size.
     pub(super) fn on_completed(&mut self, is_ok: bool) {
         self.in_flight -= 1;
         self.has_unflushed |= is_ok;
+    }
+
+    /// A request that zeroes part of a block is submitted.
+    pub(super) fn on_zeroing_submitted(&mut self, op: &BlockOp<'_>) {
+        if matches!(op, BlockOp::Write(..)) {
+            self.on_issued();
+        }
+    }
+
+    pub(super) fn on_zeroing_completed(&mut self, done: &Completion<'_>) {
+        if matches!(done.op, BlockOp::Write(..)) {
+            mutant!(LostZeroingCommitted => return self.on_completed(false));
+            self.on_completed(done.result.is_ok());
+        }
     }
 
     pub(super) fn on_flush_submitted(&mut self) {

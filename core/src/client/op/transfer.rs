@@ -16,15 +16,17 @@ pub struct Transfer {
     pub ranges: Vec<IoRange, IO_RANGES_MAX>,
     /// The lock epochs by which the platform may cache the blocks and use cached ones, if any.
     pub epochs: Option<Epochs>,
+    /// It is a write that ends past the end of the file.
+    pub extends: bool,
 }
 
 impl Transfer {
-    /// Whether it writes to [unwritten](Place::Unwritten) blocks, whose old contents must never be
-    /// read.
+    /// Whether it writes to [unwritten](Place::Unwritten) blocks or past the end of the file. What
+    /// the device held there before must never be read.
     #[must_use]
-    pub fn is_allocating(&self) -> bool {
-        self.direction == Direction::Write
-            && self.ranges.iter().any(|range| matches!(range.place, Place::Unwritten(_)))
+    pub fn is_initializing(&self) -> bool {
+        let is_unwritten = |range: &IoRange| matches!(range.place, Place::Unwritten(_));
+        self.direction == Direction::Write && (self.extends || self.ranges.iter().any(is_unwritten))
     }
 }
 

@@ -184,7 +184,8 @@ pub(super) fn serve(
 
 /// The inodes whose first fsync must fail after a crash.
 fn inodes_at_risk(client: &mut MountNode) -> Vec<Ino> {
-    let unreported: Vec<Ino> = client.rejoin().unreported().collect();
+    let mut unreported: Vec<Ino> = client.rejoin().unreported().collect();
+    unreported.extend(client.inodes_with_write_error());
     client.unsynced_inodes().chain(unreported).collect()
 }
 

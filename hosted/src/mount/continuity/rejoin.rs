@@ -316,7 +316,8 @@ impl<'m> Rejoin<'m> {
     }
 
     fn on_evicted(&mut self, mount: &mut Mount<'m>) {
-        let unsynced: BTreeSet<Ino> = mount.unsynced_inodes().collect();
+        let mut unsynced: BTreeSet<Ino> = mount.unsynced_inodes().collect();
+        unsynced.extend(mount.inodes_with_write_error());
         for (handle, mut file) in self.handles.iter().collect::<Vec<_>>() {
             file.has_error |= unsynced.contains(&file.ino);
             if let FileState::Open(former) = file.state {

@@ -85,11 +85,11 @@ enum Work {
 }
 
 impl Work {
-    /// Whether it is a write-behind write to unwritten blocks.
-    fn is_allocating(&self) -> bool {
+    /// Whether it is a write-behind write to unwritten blocks, or past the end of a file.
+    fn is_initializing(&self) -> bool {
         match self {
-            Work::WriteBehind(transfer, _) => transfer.is_allocating(),
-            Work::Small(patch) => patch.is_allocating,
+            Work::WriteBehind(transfer, _) => transfer.is_initializing(),
+            Work::Small(patch) => patch.is_initializing,
             Work::Sync(_) | Work::Readahead(..) => false,
         }
     }
@@ -350,7 +350,7 @@ impl IoPool {
             self.enqueue(Queued { work: Work::Small(patch), seq, extents });
             return Ok(None);
         }
-        let patch = small.and_then(|range| SmallWrite::new(range, transfer.epochs, bytes));
+        let patch = small.and_then(|range| SmallWrite::new(range, transfer, bytes));
         if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
             return Ok(Some(data));
         }
@@ -534,7 +534,7 @@ impl IoPool {
     }
 
     /// The main loop of a worker. Calls `on_done` for each job, `on_lost` before it gives up a
-    /// write-behind write (with true for an allocating one), and `on_drained` when the last pending
+    /// write-behind write (true if it is initializing), and `on_drained` when the last pending
     /// one has finished.
     pub(in crate::mount) fn run(
         &self,
@@ -589,7 +589,7 @@ impl IoPool {
                         failed.push(queued);
                         continue;
                     }
-                    on_lost(queued.work.is_allocating());
+                    on_lost(queued.work.is_initializing());
                 }
                 // This thread next finds any job that was waiting for the write.
                 if write_behind.end(queued.seq) {
@@ -656,7 +656,7 @@ mod tests {
             from = to;
         }
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        Transfer { direction, ranges: io_ranges.into_iter().collect(), epochs }
+        Transfer { direction, ranges: io_ranges.into_iter().collect(), epochs, extends: false }
     }
 
     #[test]
@@ -668,7 +668,8 @@ mod tests {
         let pool = IoPool::new(device.with_write_behind(Arc::default()));
         let range = IoRange { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
         let ranges = [range].into_iter().collect();
-        let transfer = Transfer { direction: Direction::Write, ranges, epochs: None };
+        let transfer =
+            Transfer { direction: Direction::Write, ranges, epochs: None, extends: false };
         assert!(pool.write_behind(&transfer, Buffer::new(4096), 0).is_err());
     }
 

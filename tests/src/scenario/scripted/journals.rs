@@ -118,7 +118,7 @@ fn flush_fails() -> Result<(), Violation> {
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);
     let sent = writer(&stage.world).counters().transactions;
     for name in ["second", "third"] {
-        // The files stay empty, because the loss of an allocating write would end the mount.
+        // The files stay empty, because the loss of an initializing write would end the mount.
         let file = create_named(&mut stage.world, WRITER, name)?;
         let asked = begin(&mut stage.world, WRITER, fsync(file));
         if let Some(Ok(_)) = outcome(&mut stage.world, WRITER, asked, SECOND / 2)? {

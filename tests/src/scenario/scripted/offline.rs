@@ -284,7 +284,7 @@ fn flush_fails() -> Result<(), Violation> {
     let sealed = stage.released(WRITER, "file", &data)?;
     run(&mut stage.world, SECOND * 2)?;
     let source = stage.source(WRITER, &data)?;
-    // The loss of an allocating write would end the mount.
+    // The loss of an initializing write would end the mount.
     call(&mut stage.world, WRITER, fsync(source))?;
     write(&mut stage.world, source, 0, &data)?;
     stage.world.with(WRITER, |at: &mut Platform, _| at.flushes_to_fail = 1);

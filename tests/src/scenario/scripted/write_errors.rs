@@ -1,5 +1,5 @@
 //! Scripts in which the device fails or loses writes of file data. No file may then show blocks
-//! that were never written for it.
+//! that were never written for it, or bytes that were truncated.
 
 use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
 use super::journals::stage::{OTHER, WRITER, writer};
@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{Op, OpError, WriteAt};
+use outrider_core::client::op::{Op, OpError, SetAttr, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
 
 /// A file of one block, which is durable in the journal or in a transaction.
@@ -66,9 +66,9 @@ fn transient() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// An allocating write fails for good, while a read of its block waits for it.
+/// An initializing write fails for good, while a read of its block waits for it.
 pub const ALLOCATION_LOST: Script =
-    Script { name: "an allocating write is lost", run: allocation_lost };
+    Script { name: "an initializing write is lost", run: allocation_lost };
 
 fn allocation_lost() -> Result<(), Violation> {
     let (mut stage, file @ File { ino, handle, .. }) = start()?;
@@ -80,7 +80,7 @@ fn allocation_lost() -> Result<(), Violation> {
     audit_withdrawal(&mut stage)
 }
 
-/// An overwrite fails for good, beside an allocating write that succeeds.
+/// An overwrite fails for good, beside an initializing write that succeeds.
 pub const OVERWRITE_LOST: Script = Script { name: "an overwrite is lost", run: overwrite_lost };
 
 fn overwrite_lost() -> Result<(), Violation> {
@@ -96,10 +96,10 @@ fn overwrite_lost() -> Result<(), Violation> {
     stage.crash_and_audit()
 }
 
-/// The device drops an allocating write from its cache, and fails the flush of a journal entry or
+/// The device drops an initializing write from its cache, and fails the flush of a journal entry or
 /// of a transaction.
 pub const FLUSH_LOSES_ALLOCATION: Script =
-    Script { name: "a failed flush loses an allocating write", run: flush_loses_allocation };
+    Script { name: "a failed flush loses an initializing write", run: flush_loses_allocation };
 
 fn flush_loses_allocation() -> Result<(), Violation> {
     for syncs in [true, false] {
@@ -116,9 +116,9 @@ fn flush_loses_allocation() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A flush fails when some blocks of an allocating write have reached the device's cache.
+/// A flush fails when some blocks of an initializing write have reached the device's cache.
 pub const FLUSH_FAILS_IN_ALLOCATION: Script =
-    Script { name: "a flush fails during an allocating write", run: flush_fails_in_allocation };
+    Script { name: "a flush fails during an initializing write", run: flush_fails_in_allocation };
 
 fn flush_fails_in_allocation() -> Result<(), Violation> {
     let (mut stage, File { ino, handle, .. }) = start()?;
@@ -134,5 +134,49 @@ fn flush_fails_in_allocation() -> Result<(), Violation> {
     stage.until("the flush fails", |world| writer(world).counters().flushes_failed > 0)?;
     set_fault(&mut stage, None);
     expect_eio(&mut stage, "the write fails", written)?;
+    audit_withdrawal(&mut stage)
+}
+
+fn resize(stage: &mut Cluster, file: File, size: u64) -> Result<(), Violation> {
+    let set = SetAttr { size: Some(size), ..SetAttr::default() };
+    call(&mut stage.world, WRITER, Op::Setattr { ino: file.ino, handle: None, set }).map(drop)
+}
+
+/// A durable file of 8 bytes, whose block still holds the bytes that were truncated.
+fn start_truncated() -> Result<(Cluster, File), Violation> {
+    let (mut stage, file) = start()?;
+    resize(&mut stage, file, 8)?;
+    call(&mut stage.world, WRITER, fsync(file))?;
+    stage.expect_file("file", &[1; 8]);
+    Ok((stage, file))
+}
+
+/// An append within the last block fails for good, or is dropped before a flush that fails.
+pub const APPEND_LOST: Script =
+    Script { name: "an append within a block is lost", run: append_lost };
+
+fn append_lost() -> Result<(), Violation> {
+    for fault in [WriteFault::Fails, WriteFault::Dropped] {
+        let (mut stage, file) = start_truncated()?;
+        set_fault(&mut stage, Some(fault));
+        write(&mut stage.world, file, 8, &[2; 8])?;
+        if fault == WriteFault::Dropped {
+            fail_flush(&mut stage);
+        }
+        let synced = begin(&mut stage.world, WRITER, fsync(file));
+        expect_eio(&mut stage, "fsync fails", synced)?;
+        audit_withdrawal(&mut stage)?;
+    }
+    Ok(())
+}
+
+/// A file grows within its last block, and the flush after the zeroing of those bytes fails.
+pub const FLUSH_FAILS_AFTER_ZEROING: Script =
+    Script { name: "a flush fails after a tail is zeroed", run: flush_fails_after_zeroing };
+
+fn flush_fails_after_zeroing() -> Result<(), Violation> {
+    let (mut stage, file) = start_truncated()?;
+    resize(&mut stage, file, 16)?;
+    fail_flush(&mut stage);
     audit_withdrawal(&mut stage)
 }

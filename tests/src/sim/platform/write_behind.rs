@@ -158,8 +158,9 @@ impl Platform {
     fn end_deferred_write(&mut self, now: Instant, is_lost: bool) {
         let write = self.write_behind.queue.pop_front().expect("a write is pending");
         if is_lost {
-            self.has_lost_overwrite |= !write.block_io.fresh;
-            self.mount.handle_lost_write(now, write.block_io.fresh);
+            let is_initializing = write.block_io.fresh || write.block_io.extends;
+            self.has_lost_overwrite |= !is_initializing;
+            self.mount.handle_lost_write(now, is_initializing);
         }
         if self.write_behind.is_empty() {
             self.write_behind = WriteBehind::default();

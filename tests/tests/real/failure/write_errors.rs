@@ -5,6 +5,7 @@
 
 use crate::process::program;
 use crate::volume::{Mount, Volume};
+use outrider_api::ByteRange;
 use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::fs::{self, File};
@@ -65,7 +66,7 @@ fn transient_write_error_loses_nothing() {
 }
 
 #[test]
-fn lost_allocating_write_is_not_committed() {
+fn lost_first_write_is_not_committed() {
     let work = |mount: &mut Mount| {
         let mut file = synced_file(mount, "file", &[1; BYTES]);
         fail_writes(mount, true);
@@ -81,6 +82,21 @@ fn lost_allocating_write_is_not_committed() {
 }
 
 #[test]
+fn lost_append_within_a_block_shows_no_truncated_data() {
+    let work = |mount: &mut Mount| {
+        let file = synced_file(mount, "file", b"kept, truncated");
+        file.set_len(4).and_then(|()| file.sync_all()).unwrap();
+        fail_writes(mount, true);
+        file.write_all_at(b" and append", 4).unwrap();
+        mount.process.expect_line("has withdrawn after a lost write, and rejoins");
+        fail_writes(mount, false);
+        mount.process.expect_line("rejoined the volume");
+        assert!(is_eio(file.sync_all()));
+    };
+    on_failing_mount(work, |data| assert_eq!(data, b"kept"));
+}
+
+#[test]
 fn lost_overwrite_fails_one_fsync() {
     let work = |mount: &mut Mount| {
         let file = synced_file(mount, "file", &[1; BYTES]);
@@ -92,4 +108,50 @@ fn lost_overwrite_fails_one_fsync() {
         file.write_all_at(&[3; 4096], 4096).and_then(|()| file.sync_all()).unwrap();
     };
     on_failing_mount(work, |data| assert!(data == [[1; 4096], [3; 4096], [1; 4096]].concat()));
+}
+
+/// Loses an overwrite of `file`, which is then closed. Only another file's fsync reports that.
+fn lose_overwrite(mount: &mut Mount) {
+    let (file, other) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "other", &[]));
+    fail_writes(mount, true);
+    file.write_all_at(&[2; 4096], 0).unwrap();
+    drop(file);
+    mount.process.expect_line("file data was lost");
+    fail_writes(mount, false);
+    assert!(is_eio(other.sync_all()));
+    other.sync_all().unwrap();
+}
+
+#[test]
+fn lost_overwrite_is_reported_after_a_rejoin() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite(mount);
+        let mut log = synced_file(mount, "log", &[]);
+        // A freeze commits what the journal holds, so that the file's inode is clean.
+        let mut freeze = Command::new(program());
+        assert!(
+            freeze.arg("freeze").arg(&mount.at).args(["--", "true"]).status().unwrap().success()
+        );
+        fail_writes(mount, true);
+        log.write_all(&[3; BYTES]).unwrap();
+        mount.process.expect_line("has withdrawn after a lost write, and rejoins");
+        fail_writes(mount, false);
+        mount.process.expect_line("rejoined the volume");
+        assert!(is_eio(log.sync_all()));
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+    };
+    on_failing_mount(work, |data| assert!(data == [1; BYTES]));
+}
+
+#[test]
+fn lost_overwrite_is_reported_for_the_target_of_a_move() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite(mount);
+        let source = File::options().read(true).write(true).open(mount.at.join("file")).unwrap();
+        let target = synced_file(mount, "target", &[]);
+        let volume = outrider_api::Volume::open(&mount.at).unwrap();
+        volume.move_blocks(&source, ByteRange { at: 0, len: 4096 }, &target, 0).unwrap();
+        assert!(is_eio(target.sync_all()));
+    };
+    on_failing_mount(work, |data| assert!(data[4096..] == [1; BYTES - 4096]));
 }

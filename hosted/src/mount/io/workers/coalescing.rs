@@ -27,15 +27,15 @@ pub(super) struct SmallWrite {
     dirty: Range<usize>,
     /// Those of the first write that it holds.
     pub(super) epochs: Option<Epochs>,
-    /// One of the writes that it holds was to unwritten blocks.
-    pub(super) is_allocating: bool,
+    /// One of the writes that it holds was [initializing](Transfer::is_initializing).
+    pub(super) is_initializing: bool,
     /// It has been offered to the ring. Only a worker retries it.
     pub(super) was_offered: bool,
 }
 
 impl SmallWrite {
-    /// Copies a write. `None` for a hole.
-    pub(super) fn new(range: &IoRange, epochs: Option<Epochs>, data: &[u8]) -> Option<SmallWrite> {
+    /// Copies a write that has this one range. `None` for a hole.
+    pub(super) fn new(range: &IoRange, transfer: &Transfer, data: &[u8]) -> Option<SmallWrite> {
         let start = (range.at % BLOCK_BYTES as u64) as usize;
         let len = range.blocks() as usize * BLOCK_BYTES;
         let blocks = if data.len() == len {
@@ -50,19 +50,19 @@ impl SmallWrite {
             Place::Blocks(first) => (first, start..start + data.len()),
             Place::Hole => return None,
         };
-        let is_allocating = matches!(range.place, Place::Unwritten(_));
-        Some(SmallWrite { first, blocks, dirty, epochs, is_allocating, was_offered: false })
+        let (epochs, is_initializing) = (transfer.epochs, transfer.is_initializing());
+        Some(SmallWrite { first, blocks, dirty, epochs, is_initializing, was_offered: false })
     }
 
     /// A write of whole blocks that keeps their buffer.
     pub(super) fn of_blocks(first: BlockNo, transfer: &Transfer, blocks: Buffer) -> SmallWrite {
-        let (epochs, is_allocating) = (transfer.epochs, transfer.is_allocating());
+        let (epochs, is_initializing) = (transfer.epochs, transfer.is_initializing());
         SmallWrite {
             first,
             dirty: 0..blocks.len(),
             blocks,
             epochs,
-            is_allocating,
+            is_initializing,
             was_offered: false,
         }
     }
@@ -85,7 +85,7 @@ impl SmallWrite {
         if fits {
             self.blocks[start..end].copy_from_slice(later.written().1);
             self.dirty = self.dirty.start.min(start)..self.dirty.end.max(end);
-            self.is_allocating |= later.is_allocating;
+            self.is_initializing |= later.is_initializing;
         }
         fits
     }

@@ -230,7 +230,8 @@ impl Soak<'_> {
             let has_failed = work.failing[host].holds();
             if has_failed {
                 work.hang_up(host);
-                self.run(host, &format!("{REMOVE_EXPORTS}\n{COLLECT_ERRORS}"))?;
+                // A file can have one error from a rejoin, and one from the new client.
+                self.run(host, &format!("{REMOVE_EXPORTS}\n{COLLECT_ERRORS}\n{COLLECT_ERRORS}"))?;
             }
             let client = super::client_of(&*self.hosts, host)?;
             match (std::mem::replace(&mut self.clients[host], client) == client, has_failed) {
