@@ -170,7 +170,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                     },
                     |is_initializing| {
                         this.drive_client(|client, now| {
-                            client.note_lost_write(now, is_initializing)
+                            client.note_lost_write(now, is_initializing);
                         });
                     },
                     || {
