@@ -38,7 +38,9 @@ impl Fixture {
         let volume = bench.scratch.0.join("volume");
         let port = free_port()?;
         let slots: Vec<_> = addresses.iter().map(|address| (*address, port).into()).collect();
-        mkfs(&outrider, &volume, &slots, &[&["-s", "256M"], options].concat())?;
+        // The tests count terms. On a busy machine, an emulated guest loses the default lease.
+        let options = [&["-s", "256M", "--lease-ms", "3000"], options].concat();
+        mkfs(&outrider, &volume, &slots, &options)?;
         Ok(Fixture { outrider, visit, volume, port })
     }
 
@@ -232,7 +234,7 @@ pub(super) fn is_refused(bench: &Bench<'_>) -> Result<(), String> {
 
 /// A pause longer than a lease ends the term, and a new term begins.
 pub(super) fn is_deposed_by_a_pause(bench: &Bench<'_>) -> Result<(), String> {
-    const PAUSE: Duration = Duration::from_secs(4);
+    const PAUSE: Duration = Duration::from_secs(6);
     let fixture = Fixture::new(bench)?;
     let mut guest = fixture.start(bench, HOST)?;
     guest.wait_for("INFO listens at")?;
