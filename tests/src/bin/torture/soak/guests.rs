@@ -95,7 +95,8 @@ impl Hosts for Guests {
             (Outage::Power, false) => guest.reboot()?,
             (Outage::Network, _) => guest.switch("cluster", !begins)?,
             (Outage::Pause, _) => guest.monitor(if begins { "stop" } else { "cont" })?,
-            (Outage::ServerKilled, true) => server("kill --signal=KILL")?,
+            // Listing the other processes of the unit can fail while the main one exits.
+            (Outage::ServerKilled, true) => server("kill --signal=KILL --kill-whom=main")?,
             (Outage::ServerStopped, true) => server("stop")?,
             (Outage::ServerKilled | Outage::ServerStopped, false) => server("start")?,
             (Outage::OnePath, true) => drop(guest.storage("fail_path")?),
