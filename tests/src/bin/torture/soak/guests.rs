@@ -95,8 +95,11 @@ impl Hosts for Guests {
             (Outage::Power, false) => guest.reboot()?,
             (Outage::Network, _) => guest.switch("cluster", !begins)?,
             (Outage::Pause, _) => guest.monitor(if begins { "stop" } else { "cont" })?,
-            // Listing the other processes of the unit can fail while the main one exits.
-            (Outage::ServerKilled, true) => server("kill --signal=KILL --kill-whom=main")?,
+            (Outage::ServerKilled, true) => {
+                // `systemctl kill` can fail to list the unit's other processes while one exits.
+                let pid = format!("pid=$(systemctl show -P MainPID outrider-server@{slot})");
+                guest.sh(&format!("{pid}; [ $pid != 0 ] && kill -KILL $pid"))?;
+            }
             (Outage::ServerStopped, true) => server("stop")?,
             (Outage::ServerKilled | Outage::ServerStopped, false) => server("start")?,
             (Outage::OnePath, true) => drop(guest.storage("fail_path")?),
