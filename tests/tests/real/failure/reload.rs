@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use super::restart::assert_eio;
 use crate::process::{Process, copy_program, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
@@ -187,6 +188,46 @@ fn signal_during_a_reload_ends_the_mount() {
         assert!(mount.process.wait().success(), "{:?}", mount.process.take_lines());
         reload.wait();
     }
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn reload_that_stalls_in_the_new_program_ends_in_a_restart() {
+    let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
+    let (mut server, installed) = (volume.serve(), Installed::new());
+    let (mut mount, at) = installed.mount(&volume, "rw");
+    let written = File::create(at.join("file")).unwrap();
+    written.write_all_at(b"unsynced", 0).unwrap();
+    let process = PathBuf::from(format!("/proc/{}", mount.process.id()));
+    let is_new = || fs::read_link(process.join("exe")).is_ok_and(|file| file == installed.path);
+    let is_stopped = || fs::read_to_string(process.join("stat")).unwrap().contains(") T ");
+    let mut reload = until("the new program is stopped before it has a watchdog", || {
+        // The watchdog learns how to restart the mount in the turns of a commit.
+        fs::create_dir(at.join("turns")).and_then(|()| fs::remove_dir(at.join("turns"))).unwrap();
+        installed.replace_with(program());
+        let previous = mount.process.children_with("watchdog");
+        let mut command = Command::new(program());
+        let mut reload = Process::start(command.arg("reload").arg(&at).stdout(Stdio::null()));
+        while !is_new() && reload.is_running() {}
+        mount.process.signal(Signal::STOP);
+        until("it is stopped", || is_stopped().then_some(()));
+        if is_new() && mount.process.children_with("watchdog") == previous {
+            return Some(reload);
+        }
+        mount.process.signal(Signal::CONT);
+        assert!(reload.wait().success(), "{:?}", reload.take_lines());
+        None
+    });
+
+    mount.process.expect_line("watchdog killed process");
+    reload.expect_line("its process has exited");
+    assert_eq!(reload.wait().code(), Some(1));
+    assert_eq!(fs::read(at.join("file")).unwrap(), b"unsynced", "the reload has committed it");
+    assert_eio(written.write_at(b"late", 0));
+    drop(written);
+    let (follower, _) = installed.mount(&volume, "rw");
+    follower.stop();
     server.stop();
     volume.check();
 }

@@ -37,7 +37,7 @@ pub(crate) fn crash(at: &Path) -> bool {
 }
 
 #[track_caller]
-fn assert_eio<T: std::fmt::Debug>(result: io::Result<T>) {
+pub(super) fn assert_eio<T: std::fmt::Debug>(result: io::Result<T>) {
     assert_eq!(result.unwrap_err().raw_os_error(), Some(Errno::IO.raw_os_error()));
 }
 
