@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::restart::assert_eio;
-use crate::process::{Process, copy_program, program, until};
+use crate::process::{Process, copy_program, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
 use std::fs::{self, File, TryLockError};
@@ -194,17 +194,22 @@ fn signal_during_a_reload_ends_the_mount() {
 
 #[test]
 fn reload_that_stalls_in_the_new_program_ends_in_a_restart() {
+    // The children of other tests would wait for the stopped mount when they close its file.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let (mut server, installed) = (volume.serve(), Installed::new());
     let (mut mount, at) = installed.mount(&volume, "rw");
     let written = File::create(at.join("file")).unwrap();
-    written.write_all_at(b"unsynced", 0).unwrap();
     let process = PathBuf::from(format!("/proc/{}", mount.process.id()));
     let is_new = || fs::read_link(process.join("exe")).is_ok_and(|file| file == installed.path);
     let is_stopped = || fs::read_to_string(process.join("stat")).unwrap().contains(") T ");
     let mut reload = until("the new program is stopped before it has a watchdog", || {
         // The watchdog learns how to restart the mount in the turns of a commit.
         fs::create_dir(at.join("turns")).and_then(|()| fs::remove_dir(at.join("turns"))).unwrap();
+        File::open(&at).unwrap().sync_all().unwrap();
+        written.write_all_at(b"unsynced", 0).unwrap();
         installed.replace_with(program());
         let previous = mount.process.children_with("watchdog");
         let mut command = Command::new(program());
@@ -216,7 +221,8 @@ fn reload_that_stalls_in_the_new_program_ends_in_a_restart() {
             return Some(reload);
         }
         mount.process.signal(Signal::CONT);
-        assert!(reload.wait().success(), "{:?}", reload.take_lines());
+        // The signal came too late, or the reload was refused.
+        reload.wait();
         None
     });
 
