@@ -110,7 +110,7 @@ impl LinuxCluster {
         if let Some(target) = self.guests.get(self.hosts().len()) {
             target.storage("serve")?;
         }
-        let devices = self.each(|host| host.storage("attach"))?;
+        let devices = self.each(LinuxGuest::attach)?;
         self.use_device(devices[0].lines().last().unwrap_or_default())
     }
 

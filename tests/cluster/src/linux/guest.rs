@@ -148,8 +148,15 @@ impl LinuxGuest {
     pub fn reboot(&mut self) -> Result<(), Failure> {
         self.power_on()?;
         self.wait_booted()?;
-        self.storage("attach")?;
+        self.attach()?;
         self.start()
+    }
+
+    /// Connects a host that has just booted to the disk. The last line of output names the device.
+    pub(super) fn attach(&self) -> Result<String, Failure> {
+        // Under emulation, the events of the boot can keep udev from the disk's for minutes.
+        self.sh(&format!("udevadm settle --timeout {}", TIMEOUT.as_secs()))?;
+        self.storage("attach")
     }
 
     /// Starts its server and its mount.
