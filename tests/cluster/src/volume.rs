@@ -1,7 +1,7 @@
 //! A volume, and the servers and mounts that a test starts on it.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
-use super::process::{Process, memory_dir, program};
+use super::process::{Process, memory_dir, program, until};
 use crate::machine::{Scratch, detach, free_addresses};
 use crate::{Failure, output};
 use serde_json::Value;
@@ -173,6 +173,25 @@ impl Volume {
         let code = self.fails(args, expected);
         assert!(fs::read(&self.device).unwrap() == before, "{args:?} wrote");
         code
+    }
+
+    /// The `leader` field of `status --json`.
+    pub fn leader(&self) -> Value {
+        let output = self.command(&["status", "--json"]).arg(&self.device).output().unwrap();
+        let status = serde_json::from_slice::<Value>(&output.stdout);
+        status.unwrap_or_else(|_| panic!("{output:?}"))["leader"].take()
+    }
+
+    /// Copies its file to a sibling of this name. The copy is not atomic, and commits reuse the
+    /// blocks of earlier ones, so it is repeated until no commit has overlapped it.
+    pub fn copy(&self, name: &str) -> PathBuf {
+        let copy = self.device.with_file_name(name);
+        until("a copy lies between two commits", || {
+            let before = self.leader()["commit"].take();
+            fs::copy(&self.device, &copy).unwrap();
+            (self.leader()["commit"] == before).then_some(())
+        });
+        copy
     }
 
     /// Starts the server of a slot, without waiting for it.

@@ -72,7 +72,7 @@ fn frozen_device_is_unchanged_and_its_copy_mounts() {
 }
 
 fn is_frozen(volume: &Volume) -> bool {
-    status(volume)["leader"]["health"]["frozen_ms"].as_u64().is_some_and(|ms| ms > 0)
+    volume.leader()["health"]["frozen_ms"].as_u64().is_some_and(|ms| ms > 0)
 }
 
 fn freeze_for_token(path: &Path) -> String {
@@ -279,6 +279,9 @@ fn courtesy_client_is_shown_and_returns() {
     let mut server = volume.serve_with(&[]);
     let (mount, at) = volume.mount_with("at", "nowatchdog,rejoin=never");
     fs::write(at.join("file"), "not synced").unwrap();
+    until("the mount has reported its path", || {
+        volume.leader()["mounts"][0]["mounted_at"].is_string().then_some(())
+    });
     mount.process.signal(Signal::STOP);
     server.expect_line("is silent; it keeps its locks");
     let shown = status(&volume);
@@ -287,8 +290,8 @@ fn courtesy_client_is_shown_and_returns() {
     assert_fails(run("freeze", &volume.device(), &[]), &named);
     mount.process.signal(Signal::CONT);
     assert_eq!(fs::read(at.join("file")).unwrap(), b"not synced");
-    until("it is active", || (status(&volume)["leader"]["clients_connected"] == 1).then_some(()));
-    assert_eq!(status(&volume)["leader"]["health"]["evictions"], 0);
+    until("it is active", || (volume.leader()["clients_connected"] == 1).then_some(()));
+    assert_eq!(volume.leader()["health"]["evictions"], 0);
     mount.stop();
     server.stop();
     volume.check();

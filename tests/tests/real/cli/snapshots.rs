@@ -25,21 +25,9 @@ fn json(args: &[&str], path: &Path) -> Value {
     serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{args:?}: {output:?}"))
 }
 
-/// The `leader` field of `status --json`.
-fn leader(volume: &Volume) -> Value {
-    json(&["status", "--json"], &volume.device())["leader"].take()
-}
-
 /// Makes a read-only copy of the volume, between two commits.
 fn snapshot(volume: &Volume, name: &str) -> PathBuf {
-    let copy = volume.device().with_file_name(name);
-    loop {
-        let before = leader(volume)["commit"].take();
-        fs::copy(volume.device(), &copy).unwrap();
-        if leader(volume)["commit"] == before {
-            break;
-        }
-    }
+    let copy = volume.copy(name);
     fs::set_permissions(&copy, Permissions::from_mode(0o400)).unwrap();
     copy
 }
@@ -98,7 +86,7 @@ fn snapshots_are_readable_beside_the_live_volume() {
     drop(write_durably(at.join("small"), "otherwise"));
     let second = list(&at);
     let other = snapshot(&volume, "other");
-    let clients = leader(&volume)["clients"].take();
+    let clients = volume.leader()["clients"].take();
     let before = [&one, &other].map(|copy| fs::read(copy).unwrap());
 
     let mount = read(&one, volume.at("read"));
@@ -116,7 +104,7 @@ fn snapshots_are_readable_beside_the_live_volume() {
 
     // The original is unaffected.
     write_durably(at.join("after"), "text").write_all_at(b"more", 0).unwrap();
-    assert_eq!(leader(&volume)["clients"], clients);
+    assert_eq!(volume.leader()["clients"], clients);
     // The original's server is not mistaken for a server of the copy.
     let status = json(&["status", "--json"], &one);
     let printed = status["trouble"].as_str().unwrap_or_default();

@@ -11,13 +11,6 @@ use std::process::Command;
 
 const REFUSED: &str = "serves this volume on another device";
 
-/// Copies the volume's device.
-fn copy_of(volume: &Volume, name: &str) -> PathBuf {
-    let copy = volume.device().with_file_name(name);
-    fs::copy(volume.device(), &copy).unwrap();
-    copy
-}
-
 fn mount(device: &Path, at: &Path) -> Process {
     Process::start(Command::new(program()).args(["mount", "-f"]).arg(device).arg(at))
 }
@@ -28,21 +21,14 @@ fn write(path: PathBuf, text: &str) {
     file.sync_all().unwrap();
 }
 
-/// The leader's number of clients.
-fn clients(volume: &Volume) -> u64 {
-    let output = Command::new(program()).args(["status", "--json"]).arg(volume.device()).output();
-    let status: serde_json::Value = serde_json::from_slice(&output.unwrap().stdout).unwrap();
-    status["leader"]["clients"].as_u64().unwrap()
-}
-
 #[test]
 fn a_copy_is_not_served_by_the_server_of_its_original() {
     let Some(volume) = Volume::make("64M") else { return };
-    let at_rest = copy_of(&volume, "at rest");
+    let at_rest = volume.copy("at rest");
     let mut server = volume.serve();
     let (used, dir) = volume.mount("used");
     write(dir.join("file"), "original");
-    let in_use = copy_of(&volume, "in use");
+    let in_use = volume.copy("in use");
     for copy in [in_use, at_rest] {
         let mut refused = mount(&copy, &volume.at("copy"));
         let printed = refused.lines_until(REFUSED);
@@ -50,7 +36,7 @@ fn a_copy_is_not_served_by_the_server_of_its_original() {
         assert!(!refused.wait().success());
         fs::remove_file(copy).unwrap();
     }
-    assert_eq!(clients(&volume), 1);
+    assert_eq!(volume.leader()["clients"], 1);
     assert_eq!(fs::read_to_string(dir.join("file")).unwrap(), "original");
     used.stop();
     server.stop();
@@ -64,7 +50,7 @@ fn mounts_of_the_original_ignore_the_server_of_a_copy() {
     // Without a journal, each sync needs a server.
     let (used, dir) = volume.mount_with("used", "nojournal");
     write(dir.join("file"), "original");
-    let copy = copy_of(&volume, "device");
+    let copy = volume.copy("device");
     server.kill();
     // The copy's server takes the same address and slot, like a restarted server of the original.
     let mut other =
@@ -99,7 +85,7 @@ fn mounts_of_the_original_ignore_the_server_of_a_copy() {
 fn a_copy_that_is_mounted_before_its_original_is_refused_on_this_host_and_on_another() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
-    let copies = [copy_of(&volume, "here"), copy_of(&volume, "there")];
+    let copies = [volume.copy("here"), volume.copy("there")];
     server.stop();
     let before = copies.each_ref().map(|copy| fs::read(copy).unwrap());
     let Some(device) = LoopDevice::over(&copies[1]) else { return };
@@ -109,7 +95,7 @@ fn a_copy_that_is_mounted_before_its_original_is_refused_on_this_host_and_on_ano
         refused.expect_line(REFUSED);
         assert!(!refused.wait().success());
     }
-    assert_eq!(clients(&volume), 0);
+    assert_eq!(volume.leader()["clients"], 0);
     let (used, dir) = volume.mount("used");
     write(dir.join("file"), "original");
     used.stop();

@@ -5,7 +5,6 @@
 
 use crate::process::{until, write_script};
 use crate::volume::{Mount, Volume};
-use serde_json::Value;
 use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -21,13 +20,6 @@ pub(super) fn written(volume: &Volume, name: &str, options: &str) -> Mount {
 pub(super) fn unmount(mut mount: Mount) {
     assert!(Command::new("umount").arg(&mount.at).status().unwrap().success());
     assert!(mount.process.wait().success());
-}
-
-/// The `leader` field of `status --json`.
-fn leader_of(volume: &Volume) -> Value {
-    let output = volume.outrider(&["status", "--json", "volume"]);
-    let mut status: Value = serde_json::from_slice(&output.stdout).unwrap();
-    status["leader"].take()
 }
 
 /// The ID of the only client.
@@ -54,13 +46,13 @@ fn fence_program_frees_the_loans_of_a_dead_client() {
     mount.process.kill();
     server.expect_line(&format!("client {client} is evicted"));
     server.expect_line(&format!("client {client} is not fenced"));
-    let leader = leader_of(&volume);
+    let leader = volume.leader();
     assert_eq!(leader["clients_quarantined"], 1, "{leader}");
     assert_ne!(leader["blocks_quarantined"], 0, "{leader}");
     fs::write(volume.dir().join("looked"), "").unwrap();
     server.expect_line(&format!("client {client} is fenced"));
     server.expect_line(&format!("client {client} has left the volume"));
-    let leader = leader_of(&volume);
+    let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&0.into(), &0.into()));
     let asked = fs::read_to_string(volume.dir().join("asked")).unwrap();
     assert_eq!(asked, format!("{client}\n{client}\n"));
@@ -84,7 +76,7 @@ fn watchdog_confirms_the_death_of_a_killed_mount() {
     fs::write(other.at.join("file"), [8; 10_000]).unwrap();
     assert_eq!(fs::read(other.at.join("file")).unwrap(), [8; 10_000]);
     assert!(began.elapsed() < Duration::from_secs(20), "it took {:?}", began.elapsed());
-    let leader = leader_of(&volume);
+    let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&1.into(), &0.into()));
     volume.fails(&["fenced", "volume", &client], "has no client");
     drop(killed);
@@ -111,12 +103,10 @@ fn manual_fence_releases_a_dead_client() {
     volume.fails(&["fenced", "volume", &client], "is connected");
     volume.fails(&["fenced", "volume", "4711"], "has no client 4711");
     mount.process.kill();
-    until("its connection has ended", || {
-        (leader_of(&volume)["clients_connected"] == 0).then_some(())
-    });
+    until("its connection has ended", || (volume.leader()["clients_connected"] == 0).then_some(()));
     volume.succeeds(&["fenced", "volume", &client]);
     // There was no wait for the recovery window, and nothing is quarantined.
-    let leader = leader_of(&volume);
+    let leader = volume.leader();
     assert_eq!((&leader["clients"], &leader["blocks_quarantined"]), (&0.into(), &0.into()));
     volume.fails(&["fenced", "volume", &client], "has no client");
     server.stop();
