@@ -14,6 +14,7 @@ pub mod priority;
 pub mod procfs;
 pub mod sd_notify;
 pub mod signals;
+pub mod timed_call;
 pub mod unix_diag;
 
 pub use outrider_api::escape;

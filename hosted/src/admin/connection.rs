@@ -28,11 +28,10 @@ use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve, status_xattr_name};
+use outrider_hosted::sys::timed_call::with_timeout;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::channel;
-use std::thread;
 use std::time::Duration;
 
 /// Timeout for connecting to the leader, and for each reply.
@@ -92,15 +91,13 @@ impl Target {
 /// Whether the mount at `at` is a snapshot mount. A mount that does not reply at once is not,
 /// because a snapshot mount never waits for a server.
 fn is_snapshot(at: &Path) -> bool {
-    let (sender, answer) = channel();
     let at = at.to_owned();
-    thread::spawn(move || {
+    let ask = move || {
         let mut value = [0; 1];
         let len = rustix::fs::getxattr(&at, status_xattr_name(&at, SNAPSHOT_XATTR), &mut value);
-        // The receiver may have timed out.
-        let _ = sender.send(len == Ok(1) && value == *b"1");
-    });
-    answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or(false)
+        len == Ok(1) && value == *b"1"
+    };
+    with_timeout(MOUNT_TIMEOUT, ask).unwrap_or(false)
 }
 
 /// Reads the leader from the quorum blocks.

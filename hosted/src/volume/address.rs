@@ -9,8 +9,9 @@
 use crate::failure::Failure;
 use outrider_core::format::address::{Address, HostName};
 use outrider_hal::Endpoint;
+use outrider_hosted::sys::timed_call::with_timeout;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, ToSocketAddrs};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// Timeout for the system's resolver.
@@ -93,13 +94,14 @@ impl GivenAddress {
     }
 }
 
-/// Asks the system's resolver on another thread, because that call has no timeout.
+/// Asks the system's resolver.
 fn system_resolver(name: &HostName) -> Result<Vec<IpAddr>, String> {
-    let (name, (sender, receiver)) = (*name, channel());
-    let ask = move || drop(sender.send((name.as_str(), 0).to_socket_addrs()));
-    let thread = std::thread::Builder::new().name("resolver".to_owned()).spawn(ask);
-    thread.map_err(|error| error.to_string())?;
-    let found = receiver.recv_timeout(RESOLVE_TIMEOUT).map_err(|_| "the resolver timed out")?;
+    let name = *name;
+    let found = with_timeout(RESOLVE_TIMEOUT, move || (name.as_str(), 0).to_socket_addrs());
+    let found = found.map_err(|error| match error.kind() {
+        ErrorKind::TimedOut => "the resolver timed out".to_owned(),
+        _ => error.to_string(),
+    })?;
     Ok(found.map_err(|error| error.to_string())?.map(|found| found.ip()).collect())
 }
 

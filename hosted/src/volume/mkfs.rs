@@ -11,6 +11,7 @@ use crate::size;
 use crate::volume::device::{DeviceReader, carved, corruption_name, drive, system_error};
 use crate::volume::exclusive::acquire::open_exclusive;
 use crate::volume::exclusive::in_use;
+use crate::volume::random::random;
 use crate::volume::reservation::refused_write;
 use crate::volume::{search, signature};
 use outrider_core::error::Error;
@@ -19,8 +20,7 @@ use outrider_core::format::item::Time;
 use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::{ClusterLimits, Identity, Super, SuperError, Unverified};
 use outrider_core::mkfs::{Mkfs, MkfsParams};
-use outrider_hal::{BLOCK_BYTES, Block, Endpoint, Entropy};
-use outrider_hosted::platform::clock::SystemEntropy;
+use outrider_hal::{BLOCK_BYTES, Block, Endpoint};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use std::os::unix::fs::FileExt;
@@ -180,37 +180,26 @@ fn check_size(bytes: u64, what: &str) -> Result<(), Failure> {
 }
 
 fn identity(config: &Config, blocks: u64) -> Result<Identity, Failure> {
-    let mut entropy = SystemEntropy::open()
-        .map_err(|error| Failure::new(format!("cannot open /dev/urandom: {error}")))?;
-    let mut identity = Identity {
-        fsid: 0,
-        uuid: [0; 16],
+    // Neither may be 0.
+    let (mut fsid, mut crc_seed) = (0, 0);
+    while fsid == 0 || crc_seed == 0 {
+        (fsid, crc_seed) = (u64::from_le_bytes(random()?), u32::from_le_bytes(random()?));
+    }
+    let uuid = match config.uuid {
+        Some(uuid) => uuid,
+        None => Builder::from_random_bytes(random()?).into_uuid(),
+    };
+    Ok(Identity {
+        fsid,
+        uuid: uuid.into_bytes(),
         label: config.label,
         blocks,
-        crc_seed: 0,
-        name_key: [0; 16],
-        cluster_key: [0; 32],
+        crc_seed,
+        name_key: random()?,
+        cluster_key: random()?,
         voters: config.voters,
         limits: config.limits,
-    };
-    // Neither may be 0.
-    while identity.fsid == 0 || identity.crc_seed == 0 {
-        let (mut fsid, mut seed) = ([0; 8], [0; 4]);
-        entropy.fill(&mut fsid);
-        entropy.fill(&mut seed);
-        identity.fsid = u64::from_le_bytes(fsid);
-        identity.crc_seed = u32::from_le_bytes(seed);
-    }
-    entropy.fill(&mut identity.name_key);
-    entropy.fill(&mut identity.cluster_key);
-    match config.uuid {
-        Some(uuid) => identity.uuid = uuid.into_bytes(),
-        None => {
-            entropy.fill(&mut identity.uuid);
-            identity.uuid = Builder::from_random_bytes(identity.uuid).into_uuid().into_bytes();
-        }
-    }
-    Ok(identity)
+    })
 }
 
 fn format(path: &Path, identity: Identity, features: u64) -> Result<(), Failure> {

@@ -12,8 +12,8 @@ use crate::state::State;
 use crate::volume::claims;
 use crate::volume::id::Source;
 use outrider_hosted::sys::mountinfo::MountEntry;
+use outrider_hosted::sys::timed_call::with_timeout;
 use std::path::Path;
-use std::sync::mpsc;
 use std::time::Duration;
 use tonic::Status;
 
@@ -48,14 +48,12 @@ impl Statistics {
     fn usage_in_time(&self, source: Source, target: MountEntry) -> Result<Vec<VolumeUsage>> {
         let blocked = || Status::unavailable("the volume does not respond; see outrider status");
         let reader = self.readers.begin(&target.path.to_string_lossy()).map_err(|_| blocked())?;
-        let (state, (sender, receiver)) = (self.state.clone(), mpsc::channel());
-        std::thread::spawn(move || {
-            let result = usage_of(&state, &source, &target);
-            drop(reader);
-            // The call may have timed out.
-            let _ = sender.send(result);
-        });
-        receiver.recv_timeout(TIMEOUT).map_err(|_| blocked())?
+        let state = self.state.clone();
+        let read = move || {
+            let _reader = reader;
+            usage_of(&state, &source, &target)
+        };
+        with_timeout(TIMEOUT, read).map_err(|_| blocked())?
     }
 }
 

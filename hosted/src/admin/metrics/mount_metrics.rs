@@ -13,11 +13,9 @@ use outrider_api::quota::Listing;
 use outrider_core::metrics::definitions as m;
 use outrider_hosted::mount::{COUNTERS_XATTR, LATENCIES_XATTR, LATENCY_BUCKETS};
 use outrider_hosted::sys::mountinfo::status_xattr_name;
+use outrider_hosted::sys::timed_call::RepeatedCall;
 use rustix::io::Errno;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::channel;
-use std::thread;
 use std::time::Duration;
 
 /// Timeout for the mount's reply.
@@ -38,20 +36,10 @@ pub(crate) struct MountMetrics {
 impl MountMetrics {
     /// Queries the mount at `at`.
     pub(crate) fn query(at: &Path) -> Result<MountMetrics, Failure> {
-        /// Set while a query is in flight, so that a hung mount blocks at most one thread.
-        static IN_FLIGHT: AtomicBool = AtomicBool::new(false);
-        if IN_FLIGHT.swap(true, Ordering::SeqCst) {
-            return Ok(MountMetrics::state_only(HANGS));
-        }
-        let (sender, answer) = channel();
+        static QUERY: RepeatedCall = RepeatedCall::new();
         let at = at.to_owned();
-        thread::spawn(move || {
-            let answer = MountMetrics::read(&at);
-            IN_FLIGHT.store(false, Ordering::SeqCst);
-            // The receiver may have timed out.
-            let _ = sender.send(answer);
-        });
-        answer.recv_timeout(MOUNT_TIMEOUT).unwrap_or_else(|_| Ok(MountMetrics::state_only(HANGS)))
+        let answer = QUERY.with_timeout(MOUNT_TIMEOUT, move || MountMetrics::read(&at));
+        answer.unwrap_or_else(|_| Ok(MountMetrics::state_only(HANGS)))
     }
 
     fn read(at: &Path) -> Result<MountMetrics, Failure> {

@@ -9,9 +9,8 @@ use super::{bytes, float};
 use crate::admin::quotas::Quotas;
 use outrider_api::quota::{AccountState, Listing};
 use outrider_core::metrics::definitions as m;
+use outrider_hosted::sys::timed_call::RepeatedCall;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::channel;
 use std::time::Duration;
 
 /// Timeout for the listing.
@@ -19,19 +18,9 @@ const TIMEOUT: Duration = Duration::from_secs(1);
 
 /// All accounts, if the volume of the mount at `at` has quotas and the mount lists them in time.
 pub(super) fn query(at: &Path) -> Option<Listing> {
-    /// Set while a listing is in flight, so that at most one thread waits for it.
-    static IN_FLIGHT: AtomicBool = AtomicBool::new(false);
-    if IN_FLIGHT.swap(true, Ordering::SeqCst) {
-        return None;
-    }
-    let ((sender, answer), quotas) = (channel(), Quotas { at: at.to_owned() });
-    std::thread::spawn(move || {
-        let listing = quotas.list(0, u64::MAX).ok();
-        IN_FLIGHT.store(false, Ordering::SeqCst);
-        // The receiver may have timed out.
-        let _ = sender.send(listing);
-    });
-    answer.recv_timeout(TIMEOUT).ok()?
+    static LISTING: RepeatedCall = RepeatedCall::new();
+    let quotas = Quotas { at: at.to_owned() };
+    LISTING.with_timeout(TIMEOUT, move || quotas.list(0, u64::MAX).ok()).ok()?
 }
 
 pub(super) fn show(page: &mut Page, listing: &Listing) {

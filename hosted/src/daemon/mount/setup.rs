@@ -6,16 +6,17 @@ use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
 use crate::volume::closed;
 use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
-use outrider_hal::{BLOCK_BYTES, Clock, Entropy};
+use outrider_hal::{BLOCK_BYTES, Clock};
 use outrider_hosted::fuse::{self, Fuseblk, Mount};
 use outrider_hosted::mount::rejoin::handles::Handles;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
 use outrider_hosted::mount::{CrashState, DataDevice, MountNode, NewClient, State};
-use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
+use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::disk::{Access, FileDevice, discard_unit};
 use outrider_hosted::platform::memory::measured_region;
 use outrider_hosted::platform::net::TcpNetwork;
@@ -90,13 +91,7 @@ pub(super) fn build_node(
 
 /// The nonce and the secret of a new client.
 pub(super) fn draw_identity() -> Result<([u8; 16], [u8; 32]), Failure> {
-    let entropy = SystemEntropy::open();
-    let mut entropy =
-        entropy.map_err(|error| Failure::new(format!("cannot read /dev/urandom: {error}")))?;
-    let (mut nonce, mut secret) = ([0; 16], [0; 32]);
-    entropy.fill(&mut nonce);
-    entropy.fill(&mut secret);
-    Ok((nonce, secret))
+    Ok((random()?, random()?))
 }
 
 fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<MountConfig, Failure> {

@@ -6,6 +6,7 @@ use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
@@ -14,7 +15,7 @@ use outrider_core::net;
 use outrider_core::pump::PumpLimits;
 use outrider_core::quorum::{Exclusion, Identity, ManualFence, Timing};
 use outrider_core::server::{Server, ServerConfig, ServerLimits, ServerTiming, StartError};
-use outrider_hal::{Endpoint, Entropy};
+use outrider_hal::Endpoint;
 use outrider_hosted::platform::clock::{BootClock, Polling, SystemEntropy};
 use outrider_hosted::platform::disk::{Access, FileDevice};
 use outrider_hosted::platform::memory::measured_region;
@@ -96,10 +97,7 @@ pub(super) fn node_config(
     identity: Identity,
     lifetime: &IoLifetime,
 ) -> Result<ServerConfig, Failure> {
-    let failed = |error| Failure::new(format!("cannot open /dev/urandom: {error}"));
-    let mut entropy = SystemEntropy::open().map_err(failed)?;
-    let mut secret = [0; 32];
-    entropy.fill(&mut secret);
+    let secret = random()?;
     let courtesy = config.courtesy_ms.map(|ms| Duration::from_millis(ms.into()));
     let courtesy = courtesy.unwrap_or(ServerTiming::NORMAL.courtesy);
     Ok(ServerConfig {
