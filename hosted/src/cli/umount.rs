@@ -19,9 +19,9 @@ use std::path::PathBuf;
 /// /sbin/umount.fuse.outrider. Without that, umount(8) and fusermount3 -u report no loss; they wait
 /// up to sync_timeout for a fuseblk.outrider mount, and not at all for a fuse.outrider mount.
 ///
-/// The changes that count as lost include those that an earlier eviction or crash may have lost,
-/// unless an fsync has reported each. Other namespaces get 5 s to let go; the client leaves when
-/// they do.
+/// The changes that count as lost include those that an earlier eviction, crash or failed write may
+/// have lost, unless an fsync has reported each. Other namespaces get 5 s to let go; the client
+/// leaves when they do.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Detach the mount now, even if it is in use, and do not wait. The client leaves the volume

@@ -19,8 +19,7 @@ const NAME: &str = "outrider-last-word";
 /// The report of a client that has left the volume: nothing is lost.
 pub(crate) const LEFT: &str = "left";
 /// The end of the report of one that has left too, after a loss that no fsync has reported.
-pub(crate) const LEFT_AFTER_LOSS: &str =
-    "unmounted, but an earlier eviction or crash may have lost changes; see the mount's log";
+pub(crate) const LEFT_AFTER_LOSS: &str = "may have lost changes; see the mount's log";
 
 /// The exit report of this process or of another one.
 #[derive(Debug)]

@@ -249,12 +249,12 @@ pub(crate) fn run_checked(
     node.with(|node, now| node.leave(now));
     let left = phases::leave(device, &shared, &mut signals);
     // Without a report, `outrider umount` still sees that the process has exited.
-    let _ = exit_report.write(&match &left {
-        Err(failure) => failure.what.clone(),
-        Ok(()) if node.with(|client, _| client.rejoin().unreported().next().is_some()) => {
-            format!("{}: {LEFT_AFTER_LOSS}", config.dir.display())
+    let _ = exit_report.write(&match (&left, node.with(|client, _| cause_of_loss(client))) {
+        (Err(failure), _) => failure.what.clone(),
+        (Ok(()), Some(cause)) => {
+            format!("{}: unmounted, but {cause} {LEFT_AFTER_LOSS}", config.dir.display())
         }
-        Ok(()) => LEFT.to_owned(),
+        (Ok(()), None) => LEFT.to_owned(),
     });
     shared.stop.store(true, Ordering::SeqCst);
     node.wake();
@@ -266,6 +266,14 @@ pub(crate) fn run_checked(
     }
     control.finish_calls();
     served.and(left)
+}
+
+/// What may have lost changes that no fsync has reported.
+fn cause_of_loss(client: &mut MountNode) -> Option<&'static str> {
+    if client.rejoin().unreported().next().is_some() {
+        return Some("an earlier eviction or crash");
+    }
+    client.has_unreported_write_error().then_some("a failed write")
 }
 
 /// Does what remains once requests are read: prepares the watchdog, and adapts to the kernel.

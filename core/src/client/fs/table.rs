@@ -483,6 +483,11 @@ impl<'m> Table<'m> {
         used.filter(|it| it.errors_seen.is_some_and(|seen| seen < self.errors)).map(|it| it.ino)
     }
 
+    /// Whether a write error was reported to no file, or not to each written inode in the table.
+    pub(super) fn has_unreported_write_error(&self) -> bool {
+        self.errors_seen < self.errors || self.inodes_with_write_error().next().is_some()
+    }
+
     /// Takes over the write error counts of an earlier mount's table.
     pub(super) fn inherit(&mut self, earlier: &Table<'_>) {
         (self.errors, self.errors_seen) = (earlier.errors, earlier.errors_seen);
@@ -663,6 +668,20 @@ mod tests {
             assert!(table.take_write_error(of_written) && !table.take_write_error(of_read));
             let later = table.open(written, 0).unwrap();
             assert!(!table.take_write_error(later));
+        });
+    }
+
+    #[test]
+    fn write_error_of_a_forgotten_inode_stays_unreported() {
+        with_table(|table| {
+            let handle = table.open(Ino(1), 0).unwrap();
+            table.note_written(Ino(1));
+            table.close(handle);
+            assert!(table.inodes_used() == 0 && !table.has_unreported_write_error());
+            table.note_write_errors(1);
+            assert!(table.has_unreported_write_error());
+            let handle = table.open(Ino(1), 0).unwrap();
+            assert!(table.take_write_error(handle) && !table.has_unreported_write_error());
         });
     }
 

@@ -112,6 +112,13 @@ impl<'m> Mount<'m> {
         self.engine.fs.inodes_with_write_error()
     }
 
+    /// Whether some file may have lost an overwrite, which no fsync has reported. Its inode need
+    /// not be cached any more.
+    #[must_use]
+    pub fn has_unreported_write_error(&self) -> bool {
+        self.engine.fs.has_unreported_write_error()
+    }
+
     /// The inodes that may have changes that are not durable, in ascending order.
     pub fn unsynced_inodes(&mut self) -> impl Iterator<Item = Ino> {
         let mut next = self.engine.has_unsynced_changes().then_some(Ino(0));

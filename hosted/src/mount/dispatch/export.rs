@@ -46,6 +46,7 @@ impl MountNode {
         state.import_client(|record| self.mount.import(now, record))?;
         state.records.iter().for_each(|record| self.rejoin.import(record));
         self.rejoin.set_crash_state(crash_state);
+        self.mount.inodes_with_write_error().for_each(|ino| crash_state.note_change(ino));
         Ok(())
     }
 }

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use super::restart::crash;
 use crate::process::program;
 use crate::volume::{Mount, Volume};
 use outrider_api::ByteRange;
@@ -122,22 +123,32 @@ fn lose_overwrite(mount: &mut Mount) {
     other.sync_all().unwrap();
 }
 
+/// Loses an append to another file, whose fsync reports that.
+fn withdraw_and_rejoin(mount: &mut Mount) {
+    let mut log = synced_file(mount, "log", &[]);
+    // A freeze commits what the journal holds, so that the file's inode is clean.
+    let mut freeze = Command::new(program());
+    assert!(freeze.arg("freeze").arg(&mount.at).args(["--", "true"]).status().unwrap().success());
+    fail_writes(mount, true);
+    log.write_all(&[3; BYTES]).unwrap();
+    mount.process.expect_line("has withdrawn after a lost write, and rejoins");
+    fail_writes(mount, false);
+    mount.process.expect_line("rejoined the volume");
+    assert!(is_eio(log.sync_all()));
+}
+
+/// Moves the first block of `file` to `target`.
+fn move_first_block(mount: &Mount, target: &File) -> outrider_api::Result<u64> {
+    let source = File::options().read(true).write(true).open(mount.at.join("file")).unwrap();
+    let volume = outrider_api::Volume::open(&mount.at).unwrap();
+    volume.move_blocks(&source, ByteRange { at: 0, len: 4096 }, target, 0)
+}
+
 #[test]
 fn lost_overwrite_is_reported_after_a_rejoin() {
     let work = |mount: &mut Mount| {
         lose_overwrite(mount);
-        let mut log = synced_file(mount, "log", &[]);
-        // A freeze commits what the journal holds, so that the file's inode is clean.
-        let mut freeze = Command::new(program());
-        assert!(
-            freeze.arg("freeze").arg(&mount.at).args(["--", "true"]).status().unwrap().success()
-        );
-        fail_writes(mount, true);
-        log.write_all(&[3; BYTES]).unwrap();
-        mount.process.expect_line("has withdrawn after a lost write, and rejoins");
-        fail_writes(mount, false);
-        mount.process.expect_line("rejoined the volume");
-        assert!(is_eio(log.sync_all()));
+        withdraw_and_rejoin(mount);
         assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
     };
     on_failing_mount(work, |data| assert!(data == [1; BYTES]));
@@ -147,11 +158,77 @@ fn lost_overwrite_is_reported_after_a_rejoin() {
 fn lost_overwrite_is_reported_for_the_target_of_a_move() {
     let work = |mount: &mut Mount| {
         lose_overwrite(mount);
-        let source = File::options().read(true).write(true).open(mount.at.join("file")).unwrap();
         let target = synced_file(mount, "target", &[]);
-        let volume = outrider_api::Volume::open(&mount.at).unwrap();
-        volume.move_blocks(&source, ByteRange { at: 0, len: 4096 }, &target, 0).unwrap();
+        move_first_block(mount, &target).unwrap();
         assert!(is_eio(target.sync_all()));
     };
     on_failing_mount(work, |data| assert!(data[4096..] == [1; BYTES - 4096]));
+}
+
+#[test]
+fn move_after_a_rejoin_fails_until_the_loss_is_reported() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite(mount);
+        withdraw_and_rejoin(mount);
+        let target = synced_file(mount, "target", &[]);
+        move_first_block(mount, &target).unwrap_err();
+        assert_eq!(target.metadata().unwrap().len(), 0);
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+        move_first_block(mount, &target).unwrap();
+        target.sync_all().unwrap();
+    };
+    on_failing_mount(work, |data| assert!(data[4096..] == [1; BYTES - 4096]));
+}
+
+/// Runs `work` on a mount. Returns the exit code and the message of its unmount.
+fn umount_after(work: impl FnOnce(&mut Mount)) -> Option<(i32, String)> {
+    let volume = Volume::make("64M")?;
+    let (mut server, mut failing) = (volume.serve(), mount(&volume));
+    work(&mut failing);
+    let output = volume.outrider(&["umount", "failing"]);
+    server.stop();
+    volume.check();
+    Some((output.status.code().unwrap(), String::from_utf8(output.stderr).unwrap()))
+}
+
+fn assert_umount_reports_loss(work: impl FnOnce(&mut Mount)) {
+    let Some((code, message)) = umount_after(work) else { return };
+    assert!(code == 1 && message.contains("a failed write may have lost"), "{code}: {message}");
+}
+
+#[test]
+fn umount_reports_a_lost_overwrite_that_only_another_file_has_reported() {
+    assert_umount_reports_loss(lose_overwrite);
+}
+
+#[test]
+fn umount_reports_a_lost_overwrite_that_no_fsync_has_reported() {
+    assert_umount_reports_loss(|mount| {
+        let file = synced_file(mount, "file", &[1; BYTES]);
+        fail_writes(mount, true);
+        file.write_all_at(&[2; 4096], 0).unwrap();
+        drop(file);
+        mount.process.expect_line("file data was lost");
+        fail_writes(mount, false);
+    });
+}
+
+#[test]
+fn lost_overwrite_is_reported_after_a_reload_and_a_crash() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite(mount);
+        assert!(Command::new(program()).arg("reload").arg(&mount.at).status().unwrap().success());
+        assert!(crash(&mount.at));
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+    };
+    umount_after(work);
+}
+
+#[test]
+fn umount_succeeds_once_each_loss_is_reported() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite(mount);
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+    };
+    assert!(umount_after(work).is_none_or(|ended| ended == (0, String::new())));
 }

@@ -333,6 +333,8 @@ impl<'m> Rejoin<'m> {
             {
                 FAIL
             }
+            // The new client does not know of the source's loss, so it cannot pass the error on.
+            Op::Archive(ArchiveOp::Move { source, .. }) if self.unreported.contains(source) => FAIL,
             _ if self.is_between_clients() => Route::Hold,
             _ if self.handles.lost_locks().len() == 0 => Route::Client(None),
             _ => {

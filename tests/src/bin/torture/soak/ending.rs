@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 /// Each inode once: its number, owner, type and sectors.
 const INODES: &str = "find $MOUNT -printf '%i %U %y %b\\n' | sort -u";
 const UNMOUNT_AFTER_LOSS: &str = "said=$(outrider umount $MOUNT 2>&1) ||
-    [[ $said == *'unmounted, but an earlier'* ]] || { echo $said >&2; false; }";
+    [[ $said == *'unmounted, but'*'may have lost'* ]] || { echo $said >&2; false; }";
 /// The runs and tree nodes of an empty volume, at most.
 const EMPTY_BLOCKS: u64 = 32;
 
