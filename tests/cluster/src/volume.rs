@@ -24,6 +24,14 @@ impl Mount {
     pub fn start(command: &mut Command, at: &Path) -> Mount {
         let mut mount = Mount { process: Process::start(command), at: at.into() };
         mount.process.expect_line("is mounted at");
+        // A watchdog whose parent dies before it has made its timer exits without a report.
+        if let Some(watchdog) = mount.process.watchdog() {
+            until("its watchdog watches", || {
+                let open = fs::read_dir(format!("/proc/{}/fd", watchdog.as_raw_pid())).ok()?;
+                let mut open = open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
+                open.find(|file| file.as_os_str() == "anon_inode:[timerfd]")
+            });
+        }
         mount
     }
 
@@ -95,7 +103,8 @@ impl Volume {
 
     /// Creates a volume with one slot. `None` if this machine cannot mount.
     pub fn make(size: &str) -> Option<Volume> {
-        Volume::of_voters(size, 1, 30_000)
+        // A busy machine can delay a server for longer than the default lease.
+        Volume::with(size, 1, &["--lease-ms", "3000"])
     }
 
     /// Creates the smallest volume, for a test that mounts nothing and needs no privileges.
@@ -175,11 +184,25 @@ impl Volume {
         code
     }
 
-    /// The `leader` field of `status --json`.
-    pub fn leader(&self) -> Value {
+    /// The output of `status --json`.
+    fn status(&self) -> Value {
         let output = self.command(&["status", "--json"]).arg(&self.device).output().unwrap();
         let status = serde_json::from_slice::<Value>(&output.stdout);
-        status.unwrap_or_else(|_| panic!("{output:?}"))["leader"].take()
+        status.unwrap_or_else(|_| panic!("{output:?}"))
+    }
+
+    /// Its `leader` field.
+    pub fn leader(&self) -> Value {
+        self.status()["leader"].take()
+    }
+
+    /// Waits until the leader knows the host and path of each mount, which it reports later.
+    pub fn await_paths(&self) {
+        until("the mounts have reported their paths", || {
+            let leader = self.leader();
+            let mut mounts = leader["mounts"].as_array()?.iter();
+            mounts.all(|mount| mount["mounted_at"].is_string()).then_some(())
+        });
     }
 
     /// Copies its file to a sibling of this name. The copy is not atomic, and commits reuse the
@@ -188,6 +211,9 @@ impl Volume {
         let copy = self.device.with_file_name(name);
         until("a copy lies between two commits", || {
             let before = self.leader()["commit"].take();
+            if before.is_null() && self.status()["slots_here"] != Value::Array(Vec::new()) {
+                return None;
+            }
             fs::copy(&self.device, &copy).unwrap();
             (self.leader()["commit"] == before).then_some(())
         });

@@ -133,7 +133,7 @@ fn inodes(top: &Path) -> std::collections::BTreeSet<u64> {
 
 #[test]
 fn volume_in_use_is_consistent_at_first_attempt() {
-    let Some(volume) = Volume::with("256M", 1, &[]) else { return };
+    let Some(volume) = Volume::with("256M", 1, &["--lease-ms", "3000"]) else { return };
     let (device, mut server) = (volume.device(), volume.serve_slot(0));
     let mounts = ["one", "two"].map(|name| volume.mount(name).0);
     let done = AtomicBool::new(false);

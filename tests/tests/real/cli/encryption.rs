@@ -80,6 +80,7 @@ fn enabling_is_refused_while_a_mount_does_not_encrypt() {
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, _)) = (volume.mount("one"), volume.mount_with("two", "noencrypt"));
+    volume.await_paths();
     assert_eq!(encrypted(&volume), [true, false]);
     let enable = ["enable", "wire-encryption", "volume"];
     volume.fails(&enable, "two) does not encrypt its connection; unmount it, and omit noencrypt");

@@ -153,6 +153,7 @@ fn reports_keep_their_released_fields() {
     let (mut server, (mount, at)) = (volume.serve(), volume.mount_with("one", "nojournal"));
     fs::write(at.join("f"), "x").unwrap();
     fs::File::open(at.join("f")).unwrap().sync_all().unwrap();
+    volume.await_paths();
     let mut missing: BTreeSet<&str> =
         include_str!("../../../releases/json-fields.txt").lines().collect();
     for command in ["status", "df", "stat", "statfs", "locks", "print", "check", "scrub"] {

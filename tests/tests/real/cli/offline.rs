@@ -192,7 +192,8 @@ fn briefly_locked_device_is_waited_for() {
         rustix::fs::flock(&looked_at, how).unwrap();
         thread::spawn(move || {
             thread::sleep(MOMENT);
-            drop(looked_at);
+            // A fork by another test may have the descriptor too.
+            rustix::fs::flock(&looked_at, FlockOperation::Unlock).unwrap();
         });
         began
     };

@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::program;
+use crate::process::{is_alone, program};
 use crate::volume::Volume;
 use std::fs;
 use std::io::ErrorKind::ReadOnlyFilesystem;
@@ -24,6 +24,10 @@ fn remount(volume: &Volume, at: &Path, options: &str) -> Result<(), String> {
 
 #[test]
 fn remount_switches_between_ro_and_rw() {
+    // A fork by another test would keep the file open for writing.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((mount, at), (reader, there)) = (volume.mount("at"), volume.mount_with("there", "ro"));

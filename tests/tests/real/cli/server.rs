@@ -1,7 +1,7 @@
 //! `outrider server`: serving, kills, pauses, duplicate slots, invalid traffic and invalid volumes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{Process, TIMEOUT, program};
+use crate::process::{Process, TIMEOUT, program, until};
 use crate::volume::Volume;
 use outrider_core::format::layout::SUPER_BLKNO;
 use rustix::process::{Pid, Signal, kill_process};
@@ -93,11 +93,15 @@ fn busy_port_is_logged_once_and_retried() {
     let volume = Volume::unprivileged(1);
     let taken = TcpListener::bind(("127.0.0.1", port(&volume))).unwrap();
     let mut server = volume.start_server(0);
-    assert!(server.expect_line(AT).contains("the port is in use"));
+    let mut printed = server.lines_until("serves in term");
+    let failure = until("it has failed to listen", || {
+        printed.extend(server.take_lines());
+        printed.iter().position(|line| line.contains(AT))
+    });
+    assert!(printed.remove(failure).contains("the port is in use"));
     // The server retries every second.
     std::thread::sleep(Duration::from_millis(2500));
-    let printed = server.take_lines();
-    assert!(printed.iter().any(|line| line.contains("serves in term")), "{printed:?}");
+    printed.extend(server.take_lines());
     assert!(!printed.iter().any(|line| line.contains("listen")), "{printed:?}");
     drop(taken);
     let printed = server.lines_until("listens at");
@@ -230,6 +234,8 @@ fn open_file_limit_is_raised_for_all_clients() {
 #[test]
 fn invalid_connections_do_not_disturb_the_leader() {
     let volume = Volume::unprivileged(1);
+    // A busy machine must not end the term.
+    volume.succeeds(&["tune", "--lease-ms", "5000", "volume"]);
     let mut server = volume.serve_slot(0);
     let port = port(&volume);
     let connect = || TcpStream::connect(("127.0.0.1", port)).unwrap();

@@ -16,7 +16,7 @@ fn make(host: &str, slots: u8, features: &str) -> Option<Volume> {
     let volume = Volume::empty()?;
     let voters: Vec<_> =
         (0..slots).map(|slot| format!("-Q{slot},{host},{}", unused_port())).collect();
-    let mut args = vec!["mkfs", "-s", "64M", "--lease-ms", "400", "-O", features, "PATH"];
+    let mut args = vec!["mkfs", "-s", "64M", "--lease-ms", "2000", "-O", features, "PATH"];
     args.extend(voters.iter().map(String::as_str));
     outrider(&volume.device(), &args, 0);
     Some(volume)

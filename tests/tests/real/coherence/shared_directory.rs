@@ -123,7 +123,10 @@ fn changes_are_visible_at_once_on_the_other_mount() {
         let watchers: Vec<_> =
             dirs.iter().map(|dir| scope.spawn(move || watch(dir, all, over))).collect();
         let end = Instant::now() + TIME;
-        while Instant::now() < end && !changers.iter().any(|changer| changer.is_finished()) {
+        let changes = || all.iter().map(|at| at.version.load(Ordering::SeqCst) / 2).sum::<u64>();
+        while (Instant::now() < end || changes() <= FILES)
+            && !changers.iter().any(|changer| changer.is_finished())
+        {
             thread::sleep(Duration::from_millis(20));
         }
         over.store(true, Ordering::SeqCst);

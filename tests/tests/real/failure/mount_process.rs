@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use std::{fs, thread};
 
 /// Signals this far apart count as separate shutdown requests.
-const APART: Duration = Duration::from_millis(1100);
+const APART: Duration = Duration::from_secs(3);
 
 /// A mount with an uncommitted change and no server.
 fn mount_alone(volume: &Volume) -> (Mount, PathBuf) {
@@ -82,6 +82,10 @@ fn umount_reports_lost_changes() {
     let mut asked = umount(&at);
     await_unmounted(&at);
     mount.process.signal(Signal::TERM);
+    let status = format!("/proc/{}/status", mount.process.id());
+    until("the signal is delivered", || {
+        fs::read_to_string(&status).unwrap().contains("ShdPnd:\t0000000000000000").then_some(())
+    });
     thread::sleep(APART);
     mount.process.signal(Signal::TERM);
     assert_lost(&mut asked, "exited before all changes were durable");

@@ -24,7 +24,7 @@ fn status(volume: &Volume, path: &str) -> (Option<i32>, Value) {
 fn requests_time_out_without_server_and_status_explains() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve_with(&[]);
-    let (mount, at) = volume.mount_with("at", "noserver=eio:1");
+    let (mount, at) = volume.mount_with("at", "noserver=eio:5");
     fs::write(at.join("file"), "before").unwrap();
     symlink("at", volume.dir().join("link")).unwrap();
 

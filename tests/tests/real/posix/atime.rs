@@ -1,7 +1,7 @@
 //! Access times: kept with `relatime`, and not claimed without it.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{program, until};
+use crate::process::{is_alone, program, until};
 use crate::volume::Volume;
 use rustix::fs::{AtFlags, CWD, OFlags, StatxFlags, Timespec, Timestamps, statx, utimensat};
 use std::fs::{self, File};
@@ -99,6 +99,10 @@ fn relatime_records_reads_and_changes_nothing_else() {
 
 #[test]
 fn exempt_reads_keep_the_access_time_and_a_full_volume_can_be_read() {
+    // A fork by another test would keep the filler open for writing during the remount.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     // With one mount, which holds the locks, an update is applied before the read is answered.

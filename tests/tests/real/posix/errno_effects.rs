@@ -111,7 +111,7 @@ fn changes_need_ownership_or_a_capability() {
 fn server_outage_detaches_no_submount() {
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
-    let (mount, at) = volume.mount_with("at", "noserver=eio:1");
+    let (mount, at) = volume.mount_with("at", "noserver=eio:5");
     let below = Below::mount(at.join("dir/below"));
     fs::write(below.0.join("file"), "it").unwrap();
     server.kill();

@@ -4,7 +4,7 @@
 //! /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{program, until};
+use crate::process::{is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
@@ -74,11 +74,14 @@ fn whole_files_are_locked_on_all_hosts() {
     assert!(try_whole(&here, NonBlockingLockShared));
     assert!(try_whole(&there, NonBlockingLockShared));
     assert!(!try_whole(&there, NonBlockingLockExclusive));
+    let (started, has_started) = std::sync::mpsc::channel();
     let waiter = thread::spawn(move || {
         let began = Instant::now();
+        started.send(()).unwrap();
         flock(&there, LockExclusive).unwrap();
         (there, began.elapsed())
     });
+    has_started.recv().unwrap();
     thread::sleep(HALF_SECOND);
     flock(&here, Unlock).unwrap();
     let (there, waited) = waiter.join().unwrap();
@@ -213,6 +216,10 @@ fn deadlock_across_hosts_returns_edeadlk() {
 #[test]
 fn locks_outlive_the_leader_but_not_their_mount() {
     use FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared, Unlock};
+    // The children of other tests would wait for the stopped mount when they close its files.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     let mut server = volume.serve();
     let (one, a) = volume.mount("a");
@@ -277,6 +284,7 @@ fn holders_and_waiters_are_listed_on_every_host() {
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mounts, [a, b]) = two(&volume);
+    volume.await_paths();
     let run = |path: &Path, more: &[&str]| {
         Command::new(program()).args(["locks", "--holders"]).args(more).arg(path).output().unwrap()
     };
