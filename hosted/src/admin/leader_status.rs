@@ -71,13 +71,7 @@ impl LeaderStatus {
         }
         let client_infos = client_infos(&mut connection)?;
         let bad_blocks = BadBlockList::query(&mut connection)?;
-        let take = |answer: &ServerAnswer<'_>| match answer {
-            ServerAnswer::Health(health) => Some(*health),
-            _ => None,
-        };
-        let has_health = connection.knows(Kind::Health);
-        let health = has_health.then(|| connection.request(&ClientRequest::Health, take));
-        let health = health.transpose()?;
+        let health = health(&mut connection)?;
         Ok(LeaderStatus {
             status,
             space,
@@ -127,4 +121,14 @@ pub(crate) fn client_infos(
         client_infos.extend(more);
     }
     Ok(client_infos)
+}
+
+/// The leader's health report; `None` if it is too old to have one.
+pub(crate) fn health(connection: &mut AdminConnection<'_>) -> Result<Option<Health>, String> {
+    let take = |answer: &ServerAnswer<'_>| match answer {
+        ServerAnswer::Health(health) => Some(*health),
+        _ => None,
+    };
+    let has_health = connection.knows(Kind::Health);
+    has_health.then(|| connection.request(&ClientRequest::Health, take)).transpose()
 }

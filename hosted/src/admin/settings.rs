@@ -4,11 +4,13 @@
 //!
 //! * A request names the settings that it replaces. After a lost answer or a change of the leader,
 //!   the settings are read and edited again, so nothing is applied twice.
+//! * No change is requested during a freeze. The leader would apply it at the thaw, even if the
+//!   command had failed or was interrupted by then.
 //! * The feature `settings` is requested only when every running server has shown that it knows it.
 //!   The leader checks the mounts.
 
 use super::connection::{self, AdminConnection, Target};
-use super::leader_status::client_infos;
+use super::leader_status::{client_infos, health};
 use super::retries::{Retries, Setback};
 use crate::failure::Failure;
 use crate::size;
@@ -29,6 +31,7 @@ use outrider_core::quorum::Leader;
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use std::time::Duration;
 
 /// Timeout for the leader's answer. It waits up to 10 s for the other nodes.
@@ -56,7 +59,13 @@ pub(crate) fn change(
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
     let path = plain(target.mounted.as_ref().unwrap_or(&target.device).display());
-    let mut change = Change { reader: &reader, volume: &volume, path, before: None };
+    let mut change = Change {
+        reader: &reader,
+        volume: &volume,
+        path,
+        before: None,
+        progress: Progress::Nothing,
+    };
     let retries = Retries::begin(&volume);
     loop {
         let why = match change.attempt(&mut edit) {
@@ -66,9 +75,11 @@ pub(crate) fn change(
         };
         if !retries.pause(change.before.is_some()) {
             let name = reader.name();
+            let is_sent = change.progress == Progress::Sent;
+            let pending = if is_sent { ", but it may still take effect" } else { "" };
             return Err(Failure::new(format!(
-                "the leader of {name} did not confirm the change: {why}; see outrider status, then \
-                 repeat the command"
+                "the leader of {name} did not confirm the change: {why}{pending}; see outrider \
+                 status, then repeat the command"
             )));
         }
     }
@@ -94,6 +105,17 @@ struct Change<'a> {
     path: String,
     /// The settings according to the first leader that answered.
     before: Option<Settings>,
+    progress: Progress,
+}
+
+/// How far the attempts have got.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Progress {
+    Nothing,
+    /// The operator has been told of a freeze.
+    AwaitsThaw,
+    /// A leader may have received the request.
+    Sent,
 }
 
 impl Change<'_> {
@@ -119,6 +141,15 @@ impl Change<'_> {
         if current.features & INCOMPAT_SETTINGS == 0 {
             self.check_enabling(&after, &leader)?;
         }
+        let health = health(&mut connection).map_err(Setback::Retry)?;
+        if after != current && health.is_some_and(|health| health.frozen_ms > 0) {
+            if self.progress == Progress::Nothing {
+                log::notice(&format!("{name} is frozen; waiting for the thaw"));
+                self.progress = Progress::AwaitsThaw;
+            }
+            return Err(Setback::Retry("the volume is frozen".to_owned()));
+        }
+        self.progress = Progress::Sent;
         let take = |answer: &ServerAnswer<'_>| match answer {
             ServerAnswer::Configure(list) => Some(list.iter().collect::<Vec<_>>()),
             _ => None,

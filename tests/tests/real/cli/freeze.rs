@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use super::online::grow_device;
 use crate::loop_device::LoopDevice;
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::Volume;
@@ -116,6 +117,25 @@ fn cache_that_cannot_be_dropped_is_reported() {
     let (code, warning) = run("freeze", &device.0, &["--", "true"]);
     assert!(code == 0 && warning.contains("iflag=direct"), "{code}: {warning}");
     server.stop();
+}
+
+#[test]
+fn resize_says_that_it_waits_for_a_thaw_and_leaves_no_request_behind() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let (mut server, device) = (volume.serve(), volume.device());
+    grow_device(&volume, 256 << 20);
+    freeze_for_token(&device);
+    let [mut abandoned, mut waiting] = ["256M", "128M"].map(|size| {
+        let mut resize = Process::start(&mut volume.command(&["resize", "volume", size]));
+        resize.expect_line("is frozen; waiting");
+        resize
+    });
+    abandoned.kill();
+    assert_eq!(run("thaw", &device, &[]), (0, String::new()));
+    assert!(waiting.wait().success());
+    assert_eq!(volume.leader()["blocks"], (128 << 20) / 4096);
+    server.stop();
+    volume.check();
 }
 
 #[test]
@@ -279,9 +299,7 @@ fn courtesy_client_is_shown_and_returns() {
     let mut server = volume.serve_with(&[]);
     let (mount, at) = volume.mount_with("at", "nowatchdog,rejoin=never");
     fs::write(at.join("file"), "not synced").unwrap();
-    until("the mount has reported its path", || {
-        volume.leader()["mounts"][0]["mounted_at"].is_string().then_some(())
-    });
+    volume.await_paths();
     mount.process.signal(Signal::STOP);
     server.expect_line("is silent; it keeps its locks");
     let shown = status(&volume);
