@@ -63,8 +63,8 @@ pub(crate) fn watch_slots(
 ) -> Result<Vec<ServerSlot>, Failure> {
     // A running server writes every half lease; a whole lease allows for delays.
     let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
-    let polling = Polling::start(lease, POLL_INTERVAL);
     let first = QuorumBlocks::read(reader)?;
+    let polling = Polling::start(lease, POLL_INTERVAL);
     let mut voters = Vec::new();
     for (slot, block) in first.iter().filter(|(slot, _)| slots.contains(*slot)) {
         let at = first.address(volume, slot).map_or(UNKNOWN, |address| address.endpoint);
@@ -81,7 +81,10 @@ pub(crate) fn watch_slots(
     }
     let is_awaited =
         |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);
-    while voters.iter().any(is_awaited) && polling.pause() {
+    // The last read begins a whole lease after the first, however long this process is delayed.
+    let mut is_last = false;
+    while voters.iter().any(is_awaited) && !is_last {
+        is_last = !polling.pause();
         let now = QuorumBlocks::read(reader)?;
         for ((slot, before), (_, after)) in first.iter().zip(now.iter()) {
             if before.0 != after.0
