@@ -119,6 +119,25 @@ impl Soak<'_> {
             let fenced = format!("outrider fenced $DEVICE {} 2>&1 || true", self.clients[slot]);
             self.run(slot, &fenced)?;
         }
+        if is_host && outage == Outage::Pause && self.options.hosts == HostKind::Processes {
+            self.restart_if_killed(slot)?;
+        }
+        Ok(())
+    }
+
+    /// After a pause, a watchdog that resumes before its server may kill it. These hosts have no
+    /// service manager to start it again.
+    fn restart_if_killed(&mut self, slot: usize) -> Result<(), Failure> {
+        let is_killed =
+            self.wait("the server resumes or is killed", "status $DEVICE", |status| {
+                let is_killed = !usage::sample(&*self.hosts, slot).ok()?.contains_key("server");
+                let runs = array(&status["slots_running"]).contains(&slot.into());
+                (is_killed || runs).then_some(is_killed)
+            })?;
+        if is_killed {
+            self.count("(servers killed after a pause)");
+            self.hosts.set_outage(slot, Outage::ServerKilled, false)?;
+        }
         Ok(())
     }
 
