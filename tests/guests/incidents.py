@@ -14,7 +14,7 @@ from functools import partial
 import devices
 from devices import IQN, PORTALS
 from guest import Failure, Guest, Job, until
-from hosts import MOUNT, PACKAGE, Cluster, Stopwatch, Storage, each
+from hosts import MOUNT, Cluster, Stopwatch, Storage, each
 from image import DATABASE
 from relay import Relay
 
@@ -387,50 +387,10 @@ tar -C {DATABASE} --exclude=./base/1 --exclude=./base/4 -c . | tar -C pg -x
 runuser -u postgres -- pg_ctl -w -t 250 -D pg -l pg/log -o --autovacuum=off start
 psql -U postgres -c 'CREATE TABLE numbers (number serial PRIMARY KEY, count int)'
 echo 'INSERT INTO numbers (count) VALUES (0); SELECT sum(count) FROM numbers;' > /tmp/sql"""
-PGBENCH = "pgbench -U postgres -n -f /tmp/sql -c 2 -R 2 -T 3600 -P 1 postgres"
 BUILD = f"""mkdir {MOUNT}/build; cd {MOUNT}/build
 for n in a b c; do echo "int $n(void) {{ return 1; }}" > $n.c; done
 echo 'int a(void), b(void), c(void); int main(void) {{ return a() + b() + c() - 3; }}' > main.c
 printf 'main: main.o a.o b.o c.o\\n' > Makefile"""
-
-
-def upgrade(cluster: Cluster) -> None:
-    """The package is upgraded, and the mount reloaded, under PostgreSQL and a build."""
-    cluster.create_volume()
-    host, other = cluster.choose(leader=False)
-    host.sh(POSTGRES)
-    host.sh(BUILD)
-    load = Workload(host)
-    loop = f"cd {MOUNT}/build; while make -Bs && ./main; do echo built it; done"
-    build = Job(host, f"sh -c '{loop}'")
-    bench = Job(host, PGBENCH)
-
-    def require_progress() -> None:
-        for job, word in (build, "built"), (bench, "progress:"):
-            before = len(job.said(word))
-            until(f"a program says {word}", lambda: job.ended or len(job.said(word)) > before)
-            require(not job.ended, f"a program has failed: {job.output[-3:]}")
-
-    require_progress()
-    report("the longest wait of a reader before", float(load.reader.said("waited")[-1]))
-    for command in f"dpkg -i {PACKAGE}", f"outrider reload {MOUNT}", f"outrider reload {MOUNT}":
-        for line in host.sh(command).splitlines():
-            if "reload" in line:
-                print(" ", line)
-        require_progress()
-        program = host.sh(f"readlink /proc/{mount_pid(host)}/exe")
-        require(program == "/usr/bin/outrider", f"the mount still runs {program}")
-    report("the longest wait of a reader in 3 reloads", float(load.reader.said("waited")[-1]), 2)
-    load.require_progress()
-    bench.stop()
-    build.stop()
-    load.stop()
-    errors = host.attempt(f"grep -E 'ERROR|PANIC|could not (read|write|fsync|open)' {MOUNT}/pg/log")
-    require(errors[0] == 1, f"PostgreSQL has logged: {errors[1]}")
-    stop = f"runuser -u postgres -- /usr/lib/postgresql/*/bin/pg_ctl -t 250 -D {MOUNT}/pg stop"
-    host.sh(f"cd /; {stop}; timeout 60 sh -c 'while pgrep -x make; do sleep 1; done'")
-    host.sh(f"/usr/lib/postgresql/*/bin/pg_checksums -D {MOUNT}/pg")
-    load.verify(other)
 
 
 def overload(cluster: Cluster, minutes: int = 5) -> None:
@@ -486,7 +446,6 @@ INCIDENTS = {
     "power": Incident(partial(power_cut, leader=False)),
     "power-leader": Incident(partial(power_cut, leader=True)),
     "crash": Incident(crash),
-    "upgrade": Incident(upgrade),
     "overload": Incident(overload),
     "slow-trim": Incident(slow_trim, device=devices.slow_discards),
     "power-reserved": Incident(partial(power_cut, leader=False, reserve=True), True),

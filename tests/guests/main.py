@@ -1,7 +1,7 @@
 """A cluster of Linux guests on a shared disk. `cargo xtask guests` runs this; it needs root.
 
-With incidents or --compare, it runs them and exits. Otherwise it mounts a volume at /data in each
-host, and runs a command or stays until Ctrl-C.
+With incidents, --upgrade-from or --compare, it runs them and exits. Otherwise it mounts a volume at
+/data in each host, and runs a command or stays until Ctrl-C.
 """
 
 import argparse
@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import tempfile
+from functools import partial
 from pathlib import Path
 
 import control
@@ -18,9 +19,10 @@ from comparison import compare
 from guest import Failure
 from hosts import Cluster, Stopwatch, Storage
 from image import KERNELS, Image
-from incidents import INCIDENTS as FAULTS
+from incidents import INCIDENTS as FAULTS, Incident
+from upgrades import UPGRADES, upgrade_from
 
-INCIDENTS = FAULTS | SERVICES
+INCIDENTS = FAULTS | UPGRADES | SERVICES
 
 
 def parse() -> argparse.Namespace:
@@ -37,6 +39,7 @@ def parse() -> argparse.Namespace:
     add("--mkfs", default="", metavar="OPTIONS", help="further options for `outrider mkfs`")
     add("--run", metavar="COMMAND", help="run this with sh; $GUEST acts on the guests")
     add("--compare", type=int, metavar="ROUNDS", help="benchmark beside OCFS2 and GFS2")
+    add("--upgrade-from", type=Path, metavar="PACKAGE", help="upgrade a cluster of this package")
     add("--package", type=Path, help="install this Debian package, instead of building one")
     add("--program", type=Path, help="replace the package's program with this one")
     add("--server-image", type=Path, help="use this server image, instead of building it")
@@ -52,6 +55,8 @@ def parse() -> argparse.Namespace:
             parser.error(f"{name} is not an incident: see --help")
         if lacking := INCIDENTS[name].lacks(storage):
             parser.error(f"{name} needs {lacking}")
+    if options.upgrade_from and not options.upgrade_from.is_file():
+        parser.error(f"{options.upgrade_from} is not a file")
     if virtio and options.multipath:
         parser.error("--multipath needs --disk iscsi or --disk nvme")
     if options.compare is not None and (options.compare < 1 or options.hosts != 2):
@@ -61,16 +66,17 @@ def parse() -> argparse.Namespace:
     return options
 
 
-def run_incidents(cluster: Cluster, names: list[str], logs: Path) -> int:
+def run_incidents(cluster: Cluster, incidents: list[tuple[str, Incident]], logs: Path) -> int:
     """Runs the incidents, with a power cycle after each failure. Returns the exit status."""
     failed: list[str] = []
-    for before, name in zip([""] + names, names):
+    names = [name for name, _ in incidents]
+    for before, (name, incident) in zip([""] + names, incidents):
         if before in failed:
             cluster.reset()
         print(f"{name}, on {cluster.storage}", flush=True)
         try:
-            with INCIDENTS[name].device(cluster):
-                INCIDENTS[name].run(cluster)
+            with incident.device(cluster):
+                incident.run(cluster)
                 cluster.stop_volume()
             print("  check is clean", flush=True)
         except Failure as failure:
@@ -109,9 +115,13 @@ def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> in
         if options.compare:
             compare(cluster, options.compare)
             return 0
-        if not options.incidents:
+        incidents = [(name, INCIDENTS[name]) for name in options.incidents]
+        # It is the last, because its failure can leave the old package installed.
+        if old := options.upgrade_from:
+            incidents.append(("upgrade-from", Incident(partial(upgrade_from, old.resolve()))))
+        if not incidents:
             return run_command(cluster, options.run, directory / "control")
-        return run_incidents(cluster, options.incidents, logs)
+        return run_incidents(cluster, incidents, logs)
     except Failure as failure:
         print(f"FAILED: {failure}", file=sys.stderr)
         return 1
