@@ -24,7 +24,8 @@ METADATA_START = 256 * 4096
 WORK = f"{MOUNT}/work"
 # Nothing here needs the ranges that the writer can still overwrite.
 UNAFFECTED = {
-    "ls -l": f"ls -l {WORK}",
+    # It may run beside the rename below.
+    "ls -l": f"ls -l --ignore=new {WORK}",
     "read of the overwritten file": f"cat {WORK}/database {WORK}/log {WORK}/file1",
     "create and rename": f"echo x > {WORK}/new; mv {WORK}/new {WORK}/renamed; sync {WORK}",
     "flock": f"flock {WORK}/lock true",
