@@ -121,6 +121,8 @@ mutants! {
     SmallVoterLeads,
     /// A leader sends no notice while the settings have never changed.
     UnconfirmedKept,
+    /// A change of the settings is answered while its notice is still on the way to a mount.
+    AnsweredBeforeMountsKnow,
     /// A node's mirror is allocated but not written.
     MirrorNotWritten,
     /// The failure of a node's write from a copy is ignored.

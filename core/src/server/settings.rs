@@ -25,7 +25,9 @@
 //!   for torn, is therefore not elected after the commit is confirmed.
 //! * A new spare super block is written only after its size is confirmed. Each leader of a volume
 //!   that has grown writes it again.
-//! * A change is answered when the leader's quorum block durably shows it.
+//! * A change is answered when the leader's quorum block durably shows it, and every mount has
+//!   answered the notice of it. So the operator's next command finds it in effect on any host. The
+//!   wait for a silent mount ends at the timeout; a change of the voters waits for no mount.
 
 mod notices;
 mod rules;
@@ -57,7 +59,7 @@ use heapless::Vec;
 use outrider_hal::{BlockOp, Completion, Instant};
 use super_writer::{Job, SuperWriter};
 
-/// The time after which a change that some node has not accepted is refused.
+/// How long a change waits for the nodes. It is refused if one has not accepted it by then.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between scans of the quorum blocks while a change waits for a voter.
 const SCAN_INTERVAL: Duration = Duration::from_millis(25);
@@ -81,6 +83,8 @@ struct Change {
     proposed: Settings,
     stage: Stage,
     began: Instant,
+    /// It is answered only when the mounts know of it.
+    concerns_mounts: bool,
     /// The time of the next scan.
     scan_at: Instant,
     /// The sequence numbers of the quorum blocks in the first scan after `began`.
@@ -151,8 +155,15 @@ impl<'m> SettingsState<'m> {
             false => Stage::Asking,
         };
         let proposed = Settings { sequence: current.sequence + 1, ..*wanted };
-        self.change =
-            Some(Change { asked, proposed, stage, began: now, scan_at: now, first_seqs: None });
+        self.change = Some(Change {
+            asked,
+            proposed,
+            stage,
+            began: now,
+            concerns_mounts: voters::changed_slot(volume, &proposed).is_none(),
+            scan_at: now,
+            first_seqs: None,
+        });
         self.notice += u64::from(!is_done);
         self.is_spare_due |= is_done && volume.has_grown();
         // The write of the quorum block measures the device.
@@ -184,7 +195,7 @@ impl<'m> SettingsState<'m> {
                 self.set_stage(Stage::Asking);
             }
             Some(Stage::Publishing(writes)) if voter.has_written(writes) && is_idle => {
-                self.end_change(Ok(&[]), clients);
+                next = self.step_published(now, clients);
             }
             Some(
                 Stage::Enabling(_) | Stage::Probing | Stage::Committing | Stage::Publishing(_),
@@ -226,6 +237,19 @@ impl<'m> SettingsState<'m> {
             self.end_change(Ok(&obstacles), clients);
         }
         Next::At(change.scan_at)
+    }
+
+    /// Answers a published change, once the mounts know of it.
+    fn step_published(&mut self, now: Instant, clients: &mut Clients<'_>) -> Next {
+        let Some(change) = self.change else { return Next::Idle };
+        let deadline = change.began.plus(TIMEOUT);
+        let waits = change.concerns_mounts && self.has_unanswered_notice(&clients.members);
+        mutant!(AnsweredBeforeMountsKnow => let waits = false);
+        if waits && now < deadline {
+            return Next::At(deadline);
+        }
+        self.end_change(Ok(&[]), clients);
+        Next::Idle
     }
 
     /// The nodes that cannot follow the proposal, or have not yet shown that they can.

@@ -170,6 +170,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         FieldsBeforeBit => Script(settings::ENABLED),
         BoundRaisedLate => Script(settings::FULL),
         UnconfirmedKept => Script(settings::NEVER_CONFIRMED),
+        AnsweredBeforeMountsKnow => Script(settings::LATE_NOTICE),
         SmallVoterLeads => Script(settings::OLD_SIZE),
         GrowBeforeAllSee | SpareBeforeCommit | OldSpareFreed => Script(settings::RESCANS),
         EncryptionNotRequired | UnencryptedMountAgrees | RefusedMountNeverEncrypts => {

@@ -198,6 +198,7 @@ pub const ALL: &[Script] = &[
     waiters::LISTED,
     waiters::AWAITED,
     settings::NEVER_CONFIRMED,
+    settings::LATE_NOTICE,
     orphans::LINKED_TMPFILE,
     orphans::RELOAD_CANCELLED,
     orphans::FOUND_DURING_UNMOUNT,

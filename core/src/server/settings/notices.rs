@@ -12,6 +12,7 @@ use crate::format::super_block::Super;
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerRequest, SettingsNotice};
 use crate::server::clients::Clients;
+use crate::server::clients::members::Members;
 use outrider_hal::StreamId;
 
 impl SettingsState<'_> {
@@ -44,6 +45,13 @@ impl SettingsState<'_> {
         (needs_notices && sessions.knows(stream, Kind::SettingsNotify) != Some(true))
             || (needs_encryption && sessions.greets_unencrypted(stream))
             || sessions.check_encryption(stream).is_err()
+    }
+
+    /// Whether a mount that understands notices has yet to answer the current one.
+    pub(super) fn has_unanswered_notice(&self, members: &Members<'_>) -> bool {
+        let mounts = members.all().iter().filter(|member| member.is_mounted());
+        let mut notices = mounts.map(|member| &member.notices).filter(|it| !it.is_too_old);
+        self.notice != 0 && notices.any(|it| it.answer_to(self.notice).is_none())
     }
 
     /// Sends the current notice to each client that lacks it and can take it.

@@ -313,6 +313,40 @@ fn enabled() -> Result<(), Violation> {
     cluster.audit_and_settle()
 }
 
+/// The notice of a confirmed change reaches one mount late, or never.
+pub const LATE_NOTICE: Script =
+    Script { name: "a mount is told of a change late", run: late_notice };
+
+fn late_notice() -> Result<(), Violation> {
+    let committed = |wanted: Wanted| {
+        let mut cluster = Cluster::before_rescan(image(true))?;
+        let ino = create_named(&mut cluster.world, WRITER, "file")?.ino;
+        cluster.rescan(LARGE, None);
+        let (before, volume) = (cluster.stored(), cluster.volume);
+        cluster.ask(wanted);
+        let stored = |world: &World| *amended(&world.disk().image(), &volume).settings();
+        cluster.until("the change is stored", |world| stored(world) != before)?;
+        let is_told = *cluster.mount(WRITER).settings() != before;
+        cluster.require("the mount has not been told", !is_told).map(|()| (cluster, ino))
+    };
+    let quotas = Wanted { blocks: 0, features: INCOMPAT_QUOTAS };
+    for wanted in [quotas, GROW] {
+        let (mut cluster, ino) = committed(wanted)?;
+        cluster.world.block(cluster.leader(), WRITER, MILLI * 300);
+        let is_made = cluster.obstacles()?.is_empty();
+        let is_told = *cluster.mount(WRITER).settings() == cluster.stored();
+        cluster.require("the mount knows what the operator was told", is_made && is_told)?;
+        if wanted.features == INCOMPAT_QUOTAS {
+            call(&mut cluster.world, WRITER, Op::Quota(QuotaOp::Project { ino }))?;
+        }
+        cluster.audit_and_settle()?;
+    }
+    let (mut cluster, _) = committed(quotas)?;
+    cluster.world.pause(WRITER, MINUTE * 10);
+    let is_made = cluster.obstacles()?.is_empty();
+    cluster.require("a silent mount only delays the answer", is_made)
+}
+
 /// The newest root is of a later version, and no quorum block shows its commit.
 pub const UNKNOWN_ROOT: Script =
     Script { name: "the newest root has an unknown feature", run: unknown_root };
