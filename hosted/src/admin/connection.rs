@@ -138,8 +138,6 @@ pub(crate) fn verify_leader(
         return Ok(VerifiedLeader(*leader));
     };
     let polling = Polling::start(timeout, POLL_INTERVAL);
-    // The last read begins after the timeout, however long this process is delayed.
-    let mut is_last = false;
     loop {
         let block = reader.read(slot.blkno(QUORUM_BLKNO)).map_err(|failure| failure.what)?;
         let record = parse(&block, &volume.volume(), QUORUM_BLKNO, slot).ok().flatten();
@@ -148,10 +146,9 @@ pub(crate) fn verify_leader(
         }) {
             return Ok(VerifiedLeader(*leader));
         }
-        if is_last {
+        if !polling.pause() {
             break;
         }
-        is_last = !polling.pause();
     }
     Err(format!(
         "it has not written to {} for {} ms: either it is down (start a server with outrider \

@@ -81,10 +81,7 @@ pub(crate) fn watch_slots(
     }
     let is_awaited =
         |voter: &ServerSlot| matches!(voter.state, SlotState::Down | SlotState::Corrupt);
-    // The last read begins a whole lease after the first, however long this process is delayed.
-    let mut is_last = false;
-    while voters.iter().any(is_awaited) && !is_last {
-        is_last = !polling.pause();
+    while voters.iter().any(is_awaited) && polling.pause() {
         let now = QuorumBlocks::read(reader)?;
         for ((slot, before), (_, after)) in first.iter().zip(now.iter()) {
             if before.0 != after.0
