@@ -12,6 +12,7 @@ use crate::volume::device::system_error;
 use clap::Args;
 use outrider_api::{BLOCK_BYTES, ByteRange, Error, FileKind, Ino, OFlags, Restored, Time, Volume};
 use outrider_hosted::platform::clock::Polling;
+use rustix::io::Errno;
 use serde_json::json;
 use std::fs::File;
 use std::io::{Read, Write};
@@ -325,6 +326,10 @@ pub(crate) fn move_blocks(options: &MoveOptions) -> Result<(), Failure> {
              become its end; see outrider stat --extents",
         ),
         Error::NotOutrider => target.refuse("it is in another mount; specify files of one mount"),
+        Error::Os(Errno::IO) => source.refuse(format!(
+            "{error}; if an eviction or a crash may have lost changes of this file, run sync on \
+             it, check its contents, and repeat the command"
+        )),
         error => target.refuse(error),
     })?;
     target.report(options.json, blocks)
