@@ -567,6 +567,8 @@ mutants! {
     ShareWithoutReserve,
     /// Orphans that wait to be deleted keep their slots when the inode table is full.
     OrphansFillInodeTable,
+    /// The write error of a file is dropped with its slot in the inode table.
+    WriteErrorForgotten,
     /// A request that waits for another host counts against the limit of active requests.
     WaiterStaysActive,
     /// A request that was woken for an inode does not wake the next one that waits for it.

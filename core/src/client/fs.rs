@@ -443,12 +443,6 @@ impl<'m> Fs<'m> {
         self.table.inodes_with_write_error()
     }
 
-    /// Whether a write error is still to be reported for some file.
-    #[must_use]
-    pub fn has_unreported_write_error(&self) -> bool {
-        self.table.has_unreported_write_error()
-    }
-
     /// Counts one more write error as reported, so that files that are opened later do not.
     pub fn dismiss_write_error(&mut self) {
         self.table.dismiss_write_error();

@@ -128,6 +128,9 @@ export_records! {
         23 => Retained { files: FileRange, is_older: bool }
         /// Such files under one lock. They are not retained if it has been held since the epoch.
         24 => RetainedExempt { files: FileRange, epoch: u64 }
+        /// A write error may concern a file that has no [`Inode`](Self::Inode) record. It follows
+        /// [`WriteErrors`](Self::WriteErrors).
+        25 => ForgottenWriteError {}
         /// The first inode of a held group, and a bit for each inode that its grant excludes.
         40 => Exclusions { first: Ino, bits: [u64; Exclusions::WORDS] }
     }
@@ -244,7 +247,7 @@ mod tests {
     #[test]
     fn records_keep_their_released_lengths() {
         let lengths = [7, 8, 4, 15, 2, 3, 4, 3, 4, 9, 2, 7, 6, 1, 3, 10, 4, 19, 2, 1, 2, 3, 3, 3];
-        for (number, len) in (1..).zip(lengths).chain([(40, 17)]) {
+        for (number, len) in (1..).zip(lengths).chain([(25, 0), (40, 17)]) {
             let (ones, mut words) = ([1; 20], Vec::<u64, 20>::new());
             let record = Record::parse(number, &ones[..len]).unwrap().unwrap();
             assert_eq!((record.emit(&mut words), &words[..]), (number, &ones[..len]));

@@ -20,8 +20,9 @@ use std::path::PathBuf;
 /// up to sync_timeout for a fuseblk.outrider mount, and not at all for a fuse.outrider mount.
 ///
 /// The changes that count as lost include those that an earlier eviction, crash or failed write may
-/// have lost, unless an fsync has reported each. Other namespaces get 5 s to let go; the client
-/// leaves when they do.
+/// have lost, unless an fsync has reported each. A failed write counts for every file that was
+/// written through the mount before it. Other namespaces get 5 s to let go; the client leaves when
+/// they do.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Detach the mount now, even if it is in use, and do not wait. The client leaves the volume

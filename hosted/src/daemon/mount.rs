@@ -273,7 +273,7 @@ fn cause_of_loss(client: &mut MountNode) -> Option<&'static str> {
     if client.rejoin().unreported().next().is_some() {
         return Some("an earlier eviction or crash");
     }
-    client.has_unreported_write_error().then_some("a failed write")
+    client.inodes_with_write_error().next().map(|_| "a failed write")
 }
 
 /// Does what remains once requests are read: prepares the watchdog, and adapts to the kernel.

@@ -232,6 +232,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Core("a_leader_that_answers_before_it_rereads_the_claims_loses_a_commit")
         }
         OrphansFillInodeTable => Core("backlog_of_orphans_does_not_fail_lookups"),
+        WriteErrorForgotten => Core("write_error_of_a_forgotten_inode_stays_unreported"),
         BadFilterExcludes => Core("bad_filter_excluding_keys_caught"),
         ReturnedUnwritten => Core("blocks_are_not_returned_during_write_behind"),
         ClaimWithoutLease => Core("claim_is_abandoned_when_its_lease_expires"),

@@ -24,6 +24,8 @@
 //!   reports the last error if no handle has yet, or if the file was written before the error and
 //!   none of its handles has: the writer may have closed the file and left the sync to another
 //!   process.
+//! * A write error that may concern a file whose slot is gone stays unreported for good: no handle
+//!   can tell that it belongs to that file.
 
 use super::Limits;
 use super::Orphan;
@@ -37,6 +39,8 @@ use crate::mutant;
 mod export;
 
 const NONE: u32 = u32::MAX;
+/// Stands for the written inodes whose slots are gone. No file has this number.
+const FORGOTTEN: Ino = Ino(0);
 
 #[derive(Debug, Clone, Copy)]
 struct Slot {
@@ -131,6 +135,8 @@ pub(super) struct Table<'m> {
     /// Number of write errors so far, and the count at the last report through any handle.
     errors: u64,
     errors_seen: u64,
+    /// The least [`Slot::errors_seen`] of the slots that are gone.
+    forgotten_seen: Option<u64>,
 }
 
 impl<'m> Table<'m> {
@@ -156,6 +162,7 @@ impl<'m> Table<'m> {
             reached: LimitLog::default(),
             errors: 0,
             errors_seen: 0,
+            forgotten_seen: None,
         })
     }
 
@@ -245,7 +252,9 @@ impl<'m> Table<'m> {
 
     /// Frees a slot that is in use.
     fn remove(&mut self, id: u32) {
-        let Slot { ino, next, .. } = self.slots[id as usize];
+        let Slot { ino, next, errors_seen, .. } = self.slots[id as usize];
+        mutant!(WriteErrorForgotten => let errors_seen = None);
+        self.forgotten_seen = self.forgotten_seen.into_iter().chain(errors_seen).min();
         let chain = self.chain(ino);
         let (mut link, slots) = (&mut self.chains[chain], &mut *self.slots);
         while *link != id {
@@ -477,15 +486,16 @@ impl<'m> Table<'m> {
         self.errors_seen += 1;
     }
 
-    /// The written inodes that have a write error to report.
+    /// The written inodes that have a write error to report, which may include [`FORGOTTEN`].
     pub(super) fn inodes_with_write_error(&self) -> impl Iterator<Item = Ino> {
         let used = self.slots.iter().take_while(|_| self.errors > 0).filter(|it| it.ino != Ino(0));
-        used.filter(|it| it.errors_seen.is_some_and(|seen| seen < self.errors)).map(|it| it.ino)
+        let failed = used.filter(|it| it.errors_seen.is_some_and(|seen| seen < self.errors));
+        failed.map(|it| it.ino).chain(self.has_forgotten_error().then_some(FORGOTTEN))
     }
 
-    /// Whether a write error was reported to no file, or not to each written inode in the table.
-    pub(super) fn has_unreported_write_error(&self) -> bool {
-        self.errors_seen < self.errors || self.inodes_with_write_error().next().is_some()
+    /// Whether a write error may concern a file whose slot is gone.
+    fn has_forgotten_error(&self) -> bool {
+        self.forgotten_seen.is_some_and(|seen| seen < self.errors)
     }
 
     /// Takes over the write error counts of an earlier mount's table.
@@ -607,7 +617,7 @@ impl<'m> Table<'m> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Ino, Limits, OpError, Table};
+    use super::{FORGOTTEN, Ino, Limits, OpError, Table};
     use crate::arena::tests::carved;
     use crate::fair_share::{Limit, LimitReached};
     use crate::mutant::{Mutant, activate};
@@ -673,16 +683,20 @@ mod tests {
 
     #[test]
     fn write_error_of_a_forgotten_inode_stays_unreported() {
-        with_table(|table| {
-            let handle = table.open(Ino(1), 0).unwrap();
-            table.note_written(Ino(1));
-            table.close(handle);
-            assert!(table.inodes_used() == 0 && !table.has_unreported_write_error());
-            table.note_write_errors(1);
-            assert!(table.has_unreported_write_error());
-            let handle = table.open(Ino(1), 0).unwrap();
-            assert!(table.take_write_error(handle) && !table.has_unreported_write_error());
-        });
+        for (mutant, is_kept) in [(None, true), (Some(Mutant::WriteErrorForgotten), false)] {
+            with_table(|table| {
+                let handle = table.open(Ino(1), 0).unwrap();
+                table.note_written(Ino(1));
+                activate(mutant);
+                table.close(handle);
+                activate(None);
+                assert!(table.inodes_used() == 0 && table.inodes_with_write_error().count() == 0);
+                table.note_write_errors(1);
+                let other = table.open(Ino(2), 0).unwrap();
+                assert!(table.take_write_error(other));
+                assert!(table.inodes_with_write_error().eq(is_kept.then_some(FORGOTTEN)));
+            });
+        }
     }
 
     /// The kernel may cache an unlinked inode indefinitely if it had two links.

@@ -107,16 +107,10 @@ impl<'m> Mount<'m> {
         self.engine.fs.has_lost_lock(handle)
     }
 
-    /// The inodes that may have lost an overwrite, which no fsync of theirs has reported.
+    /// The inodes that may have lost an overwrite, which no fsync of theirs has reported. Inode 0
+    /// stands for those that are no longer cached.
     pub fn inodes_with_write_error(&self) -> impl Iterator<Item = Ino> {
         self.engine.fs.inodes_with_write_error()
-    }
-
-    /// Whether some file may have lost an overwrite, which no fsync has reported. Its inode need
-    /// not be cached any more.
-    #[must_use]
-    pub fn has_unreported_write_error(&self) -> bool {
-        self.engine.fs.has_unreported_write_error()
     }
 
     /// The inodes that may have changes that are not durable, in ascending order.

@@ -212,6 +212,7 @@ impl Mount<'_> {
                 engine.lend_journal(link.leader.session.client());
             }
             Record::WriteErrors { .. }
+            | Record::ForgottenWriteError {}
             | Record::Handle { .. }
             | Record::Inode { .. }
             | Record::Preallocated { .. } => engine.fs.import(record)?,

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::restart::crash;
-use crate::process::program;
+use crate::process::{is_alone, program};
 use crate::volume::{Mount, Volume};
 use outrider_api::ByteRange;
 use rustix::io::Errno;
@@ -125,7 +125,12 @@ fn lose_overwrite(mount: &mut Mount) {
 
 /// Loses an append to another file, whose fsync reports that.
 fn withdraw_and_rejoin(mount: &mut Mount) {
-    let mut log = synced_file(mount, "log", &[]);
+    let log = synced_file(mount, "log", &[]);
+    lose_append(mount, &log);
+    assert!(is_eio(log.sync_all()));
+}
+
+fn lose_append(mount: &mut Mount, mut log: &File) {
     // A freeze commits what the journal holds, so that the file's inode is clean.
     let mut freeze = Command::new(program());
     assert!(freeze.arg("freeze").arg(&mount.at).args(["--", "true"]).status().unwrap().success());
@@ -134,7 +139,6 @@ fn withdraw_and_rejoin(mount: &mut Mount) {
     mount.process.expect_line("has withdrawn after a lost write, and rejoins");
     fail_writes(mount, false);
     mount.process.expect_line("rejoined the volume");
-    assert!(is_eio(log.sync_all()));
 }
 
 /// Moves the first block of `file` to `target`.
@@ -182,6 +186,10 @@ fn move_after_a_rejoin_fails_until_the_loss_is_reported() {
 
 /// Runs `work` on a mount. Returns the exit code and the message of its unmount.
 fn umount_after(work: impl FnOnce(&mut Mount)) -> Option<(i32, String)> {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return None;
+    }
     let volume = Volume::make("64M")?;
     let (mut server, mut failing) = (volume.serve(), mount(&volume));
     work(&mut failing);
@@ -222,6 +230,51 @@ fn lost_overwrite_is_reported_after_a_reload_and_a_crash() {
         assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
     };
     umount_after(work);
+}
+
+/// Loses an overwrite of a file that leaves the caches. Only another file's fsync reports that.
+fn lose_overwrite_of_uncached_file(mount: &mut Mount) {
+    lose_overwrite(mount);
+    let remount = Command::new("mount").args(["-i", "-o", "remount"]).arg(&mount.at).status();
+    assert!(remount.unwrap().success());
+}
+
+#[test]
+fn umount_reports_a_lost_overwrite_of_an_uncached_file() {
+    assert_umount_reports_loss(lose_overwrite_of_uncached_file);
+}
+
+#[test]
+fn umount_reports_a_lost_overwrite_of_an_uncached_file_after_a_reload_and_a_crash() {
+    let work = |mount: &mut Mount| {
+        lose_overwrite_of_uncached_file(mount);
+        // The next process puts only its write errors into the crash state.
+        assert!(Command::new(program()).arg("reload").arg(&mount.at).status().unwrap().success());
+        assert!(crash(&mount.at));
+        // Whether the directories that `crash` has changed count as lost depends on its timing.
+        let entries = fs::read_dir(&mount.at).unwrap().map(|entry| entry.unwrap().path());
+        for dir in entries.chain([mount.at.clone()]).filter(|path| path.is_dir()) {
+            let _ = File::open(dir).unwrap().sync_all();
+        }
+    };
+    let Some((code, message)) = umount_after(work) else { return };
+    assert!(code == 1 && message.contains("may have lost"), "{code}: {message}");
+}
+
+#[test]
+fn umount_succeeds_once_each_loss_is_reported_after_a_rejoin() {
+    let work = |mount: &mut Mount| {
+        let (file, log) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "log", &[]));
+        fail_writes(mount, true);
+        file.write_all_at(&[2; 4096], 0).unwrap();
+        drop(file);
+        mount.process.expect_line("file data was lost");
+        fail_writes(mount, false);
+        lose_append(mount, &log);
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+        assert!(is_eio(File::open(mount.at.join("log")).unwrap().sync_all()));
+    };
+    assert_eq!(umount_after(work).unwrap_or_default(), (0, String::new()));
 }
 
 #[test]

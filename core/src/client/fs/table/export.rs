@@ -32,6 +32,9 @@ impl Fs<'_> {
             needed_for_data: _,
         } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });
+        if table.has_forgotten_error() {
+            sink(Record::ForgottenWriteError {});
+        }
         // Handles come first: open inodes do not count against the limit on inodes.
         for (id, it) in (0..).zip(table.handles.iter()).filter(|(_, it)| it.ino != Ino(0)) {
             let Opened {
@@ -76,7 +79,10 @@ impl Fs<'_> {
         match *record {
             Record::WriteErrors { errors, seen } => {
                 (self.table.errors, self.table.errors_seen) = (errors, seen);
+                // The export does not say whether written files have lost their slots.
+                self.table.forgotten_seen = Some(seen);
             }
+            Record::ForgottenWriteError {} => self.table.forgotten_seen = Some(0),
             Record::Inode { ino: Ino(0), .. } => return Err(ImportError::Invalid),
             Record::Inode { ino, lookups, unlinked, tmpfile, scanned, errors_seen } => {
                 let slot = self.table.slot(ino).map_err(|_| ImportError::Full)?;
