@@ -3,6 +3,7 @@
 use crate::Failure;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
+use rustix::net::{Shutdown, shutdown};
 use rustix::process::Pid;
 use std::env;
 use std::fmt::Display;
@@ -11,20 +12,36 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 use tempfile::TempDir;
+
+/// The variable with the position in the sequence of ports at which a process starts.
+const FIRST_PORT: &str = "OUTRIDER_TEST_FIRST_PORT";
+
+/// Takes `count` positions in the sequence of ports, and returns the first.
+fn take_port_positions(count: u32) -> u32 {
+    static TAKEN: AtomicU32 = AtomicU32::new(0);
+    let given = env::var(FIRST_PORT).ok().and_then(|first| first.parse().ok());
+    // Unrelated processes start at different ports.
+    let first: u32 = given.unwrap_or(std::process::id().wrapping_mul(61));
+    first.wrapping_add(TAKEN.fetch_add(count, Ordering::Relaxed))
+}
+
+/// Gives a child that runs one test a range of ports that this process does not use.
+pub(crate) fn reserve_ports_for(child: &mut Command) {
+    child.env(FIRST_PORT, take_port_positions(32).to_string());
+}
 
 /// Ports of 127.0.0.1 that were free a moment ago. They are below the ephemeral range, so outgoing
 /// connections do not take them.
 pub fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
     const PORTS: Range<u16> = 10_000..32_000;
-    static ASKED: AtomicU16 = AtomicU16::new(0);
-    // Concurrent processes start at different ports.
-    let first = std::process::id().wrapping_mul(61);
-    let asked = || first.wrapping_add(ASKED.fetch_add(1, Ordering::Relaxed).into());
     let port = |nth: u32| PORTS.start + (nth % u32::from(PORTS.end - PORTS.start)) as u16;
-    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).is_ok();
-    let free: Vec<u16> = PORTS.map(|_| port(asked())).filter(is_free).take(count).collect();
+    // After a mere close, a child that another thread has forked would go on listening.
+    let stop = |probe: TcpListener| shutdown(probe, Shutdown::Both);
+    let is_free = |port: &u16| TcpListener::bind((Ipv4Addr::LOCALHOST, *port)).map(stop).is_ok();
+    let free: Vec<u16> =
+        PORTS.map(|_| port(take_port_positions(1))).filter(is_free).take(count).collect();
     if free.len() < count {
         return Err(Failure::new("no free port"));
     }

@@ -3,7 +3,7 @@
 
 mod supervised;
 
-use crate::machine::{children, free_ports, process_file};
+use crate::machine::{children, free_ports, process_file, reserve_ports_for};
 use crate::{teardown, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -89,6 +89,7 @@ pub fn is_alone() -> bool {
     }
     let mut test = Command::new(std::env::current_exe().unwrap());
     test.args(["--exact", "--nocapture", thread::current().name().unwrap()]).env(MARK, "1");
+    reserve_ports_for(&mut test);
     let output = test.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
     printed.lines().filter(|line| line.contains("skipped: ")).for_each(|line| println!("{line}"));

@@ -185,7 +185,7 @@ impl Volume {
     }
 
     /// The output of `status --json`.
-    fn status(&self) -> Value {
+    pub fn status(&self) -> Value {
         let output = self.command(&["status", "--json"]).arg(&self.device).output().unwrap();
         let status = serde_json::from_slice::<Value>(&output.stdout);
         status.unwrap_or_else(|_| panic!("{output:?}"))

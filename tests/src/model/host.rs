@@ -55,7 +55,7 @@ impl Host {
     #[must_use]
     pub fn can_zero(&self) -> bool {
         let path = self.root.join("probe");
-        let flags = OFlags::CREATE | OFlags::RDWR;
+        let flags = OFlags::CREATE | OFlags::RDWR | OFlags::CLOEXEC;
         let Ok(file) = fs::open(&path, flags, Mode::RWXU) else { return false };
         let can = fs::fallocate(&file, FallocateFlags::ZERO_RANGE, 0, 4096).is_ok();
         let removed = fs::unlink(&path);
@@ -194,7 +194,7 @@ impl Host {
     }
 
     fn list(&self, path: &Path) -> Done<Value> {
-        let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW;
+        let flags = OFlags::DIRECTORY | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let directory = fs::open(self.at(path), flags, Mode::empty())?;
         let mut names = BTreeMap::new();
         for entry in fs::Dir::new(directory)? {
@@ -212,7 +212,7 @@ impl Host {
             (false, true) => OFlags::WRONLY,
             (_, _) => OFlags::RDWR,
         };
-        flags |= OFlags::NOFOLLOW;
+        flags |= OFlags::NOFOLLOW | OFlags::CLOEXEC;
         for (on, flag) in [(how.truncate, OFlags::TRUNC), (how.append, OFlags::APPEND)] {
             flags.set(flag, on);
         }

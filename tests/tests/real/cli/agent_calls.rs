@@ -178,9 +178,10 @@ fn names_and_children_work_at_any_depth_and_in_any_number() {
     Volume::on_two_hosts(|here, there| {
         let (agent, long) = (api::Volume::open(there).unwrap(), "d".repeat(255));
         let mut dir = File::open(here).unwrap();
+        let flags = OFlags::RDONLY | OFlags::CLOEXEC;
         for _ in 0..260 {
             rustix::fs::mkdirat(&dir, &long, Mode::RWXU).unwrap();
-            dir = rustix::fs::openat(&dir, &long, OFlags::RDONLY, Mode::empty()).unwrap().into();
+            dir = rustix::fs::openat(&dir, &long, flags, Mode::empty()).unwrap().into();
         }
         fs::write(here.join("f"), "").unwrap();
         let names: Vec<OsString> = (0..500).map(|at| format!("{at:0100}").into()).collect();

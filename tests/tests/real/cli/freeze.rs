@@ -11,7 +11,6 @@ use outrider_core::format::layout::EVICTION_EPOCH_BLKNO;
 use outrider_core::format::wire::message::FreezeReportRecord;
 use outrider_core::format::wire::{FrameHeader, RECORD_MAGIC};
 use rustix::process::Signal;
-use serde_json::Value;
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::Path;
@@ -31,11 +30,6 @@ fn assert_fails((code, error): (i32, String), words: &str) {
     assert!(code == 1 && error.contains(words) && error.lines().count() == 1, "{code}: {error}");
 }
 
-fn status(volume: &Volume) -> Value {
-    let output = Command::new(program()).args(["status", "--json"]).arg(volume.device()).output();
-    serde_json::from_slice(&output.unwrap().stdout).unwrap()
-}
-
 #[test]
 fn frozen_device_is_unchanged_and_its_copy_mounts() {
     let (Some(volume), Some(copy)) = (Volume::make("64M"), Volume::empty()) else { return };
@@ -47,7 +41,7 @@ fn frozen_device_is_unchanged_and_its_copy_mounts() {
     let path = here.join("later");
     let writer = thread::spawn(|| fs::write(path, "later").unwrap());
     assert_eq!(fs::read(there.join("file")).unwrap(), b"not synced");
-    let shown = status(&volume);
+    let shown = volume.status();
     assert!(shown["state"] == "degraded" && shown["leader"]["health"]["frozen_ms"].is_u64());
     assert_fails(run("freeze", &there, &[]), "already frozen");
     let past_quorum = EVICTION_EPOCH_BLKNO.0 as usize * 4096;
@@ -302,7 +296,7 @@ fn courtesy_client_is_shown_and_returns() {
     volume.await_paths();
     mount.process.signal(Signal::STOP);
     server.expect_line("is silent; it keeps its locks");
-    let shown = status(&volume);
+    let shown = volume.status();
     assert!(shown["state"] == "degraded" && shown["leader"]["mounts"][0]["courtesy"] == true);
     let named = format!(":{}; restore the connection", at.display());
     assert_fails(run("freeze", &volume.device(), &[]), &named);

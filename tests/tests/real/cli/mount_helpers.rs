@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 
 use crate::namespace::Namespace;
-use crate::process::{Process, program, until};
+use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
@@ -240,6 +240,10 @@ fn umount_reports_a_lazily_unmounted_bind_mount_that_is_still_in_use() {
 
 #[test]
 fn umount_waits_for_a_daemon_in_another_pid_namespace() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let at = volume.at("at");

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, program};
+use crate::process::{Process, is_alone, program};
 use outrider_core::format::layout::{MARKER_BLKNO, spare_blkno};
 use rustix::fs::FlockOperation;
 use serde_json::Value;
@@ -183,6 +183,10 @@ fn mkfs_rejects_occupied_small_or_busy_device() {
 #[test]
 fn briefly_locked_device_is_waited_for() {
     const MOMENT: Duration = Duration::from_secs(1);
+    // A fork by another test would be named as a user of the device.
+    if !is_alone() {
+        return;
+    }
     let dir = made();
     let dir = dir.path();
     let Some(device) = LoopDevice::over(&dir.join("v")) else { return };
@@ -192,7 +196,6 @@ fn briefly_locked_device_is_waited_for() {
         rustix::fs::flock(&looked_at, how).unwrap();
         thread::spawn(move || {
             thread::sleep(MOMENT);
-            // A fork by another test may have the descriptor too.
             rustix::fs::flock(&looked_at, FlockOperation::Unlock).unwrap();
         });
         began

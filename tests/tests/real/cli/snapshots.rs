@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, program};
+use crate::process::{Process, is_alone, program};
 use crate::volume::{Mount, Volume};
 use rustix::io::Errno;
 use serde_json::Value;
@@ -178,6 +178,10 @@ fn snapshot_mount_errors_name_the_cause() {
 
 #[test]
 fn snapshot_mount_fails_once_a_server_starts() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (used, at) = volume.mount("used");

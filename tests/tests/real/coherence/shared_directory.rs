@@ -151,7 +151,7 @@ fn submount_survives_remote_change_in_its_directory() {
     fs::create_dir(&below).unwrap();
     let tmpfs = Command::new("mount").args(["-t", "tmpfs", "tmpfs"]).arg(&below).status().unwrap();
     assert!(tmpfs.success());
-    fs::write(below.join("there"), "x").unwrap();
+    fs::create_dir(below.join("there")).unwrap();
     for round in 0..3 {
         thread::sleep(Duration::from_millis(150));
         assert!(below.join("there").exists(), "unmounted in round {round}");

@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-use crate::process::{program, until};
+use crate::process::{is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -72,6 +72,10 @@ fn stop_promptly(mount: Mount) {
 
 #[test]
 fn a_mount_serves_itself_and_is_unmounted_while_it_leads() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("256M", 1, RECOVERY_MS) else { return };
     let (mount, at) = mount_with_server(&volume, 0);
     await_leader(&volume, 0);

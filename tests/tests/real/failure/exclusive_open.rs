@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
-use crate::process::{Process, program, until, unused_port};
+use crate::process::{Process, is_alone, program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use rustix::fs::OFlags;
 use rustix::process::Signal;
@@ -53,6 +53,10 @@ pub(crate) fn is_free(device: &Path) -> bool {
 
 #[test]
 fn device_is_held_from_first_user_to_last() {
+    // A fork by another test would keep the exclusive open of `is_free`.
+    if !is_alone() {
+        return;
+    }
     let Some((device, volume)) = made() else { return };
     assert!(is_free(&device.0));
     let server = serve(&device);
@@ -106,6 +110,10 @@ fn server_in_another_namespace_runs_with_a_warning() {
 
 #[test]
 fn a_server_is_refused_where_another_program_has_the_device() {
+    // A fork by another test would hold the device too.
+    if !is_alone() {
+        return;
+    }
     let Some((device, _volume)) = made() else { return };
     let flags = OFlags::EXCL.bits().cast_signed();
     let taken = OpenOptions::new().read(true).custom_flags(flags).open(&device.0).unwrap();

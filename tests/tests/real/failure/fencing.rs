@@ -3,7 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{until, write_script};
+use crate::process::{is_alone, until, write_script};
 use crate::volume::{Mount, Volume};
 use std::fs;
 use std::process::Command;
@@ -64,6 +64,10 @@ fn fence_program_frees_the_loans_of_a_dead_client() {
 /// lifetime.
 #[test]
 fn watchdog_confirms_the_death_of_a_killed_mount() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("64M", 1, 60_000) else { return };
     let mut server = volume.serve_with(&[]);
     let mut killed = written(&volume, "killed", "rw");

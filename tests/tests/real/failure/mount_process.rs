@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
-use crate::process::{Process, program, until};
+use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::Write;
@@ -57,6 +57,10 @@ fn signal_unmounts_a_mount_that_has_moved() {
 
 #[test]
 fn single_shutdown_request_loses_no_changes() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let (mut mount, at) = mount_alone(&volume);
     // umount(8) calls statfs first, which needs no server. umount(2) returns at the sync timeout.
@@ -77,6 +81,10 @@ fn single_shutdown_request_loses_no_changes() {
 
 #[test]
 fn umount_reports_lost_changes() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let (mut mount, at) = mount_alone(&volume);
     let mut asked = umount(&at);
@@ -278,6 +286,10 @@ fn device_path_through_the_mount_point_hangs_no_reload_or_restart() {
 
 #[test]
 fn restarted_mount_is_followed_if_its_device_path_leads_through_it() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let _server = volume.serve();
     let (at, mut command) = (volume.at("at"), Command::new(program()));

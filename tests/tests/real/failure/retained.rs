@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::fencing::{only_client, unmount, written};
-use crate::process::until;
+use crate::process::{is_alone, until};
 use crate::volume::Volume;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -15,6 +15,10 @@ use std::process::Command;
 /// hour, so whatever ends has not waited for it.
 #[test]
 fn only_writes_to_the_open_file_of_a_dead_host_wait() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("64M", 1, 11_000) else { return };
     assert!(volume.outrider(&["tune", "--io-lifetime-ms", "3600000", "volume"]).status.success());
     let mut server = volume.serve_with(&[]);

@@ -4,7 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
-use crate::process::{Process, is_linux_at_least, program, until};
+use crate::process::{Process, is_alone, is_linux_at_least, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::fs::syncfs;
 use rustix::io::Errno;
@@ -89,6 +89,10 @@ fn syncfs_without_a_server_times_out_and_keeps_the_changes() {
 
 #[test]
 fn umount_syscall_waits_until_the_daemon_has_committed_and_exited() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = volume_with_loop_devices() else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount_with("at", "nojournal,sync_timeout=300");
@@ -123,6 +127,10 @@ fn lazy_umount_command_does_not_wait_for_a_server() {
 
 #[test]
 fn clean_client_exits_when_no_server_is_left() {
+    // A fork by another test would keep a closed file open, and so the mount busy.
+    if !is_alone() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount_with("at", "nojournal");

@@ -17,7 +17,8 @@ fn tmpfile_is_linked_or_deleted() {
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
     let make = |bytes: &[u8]| {
         let mode = Mode::RUSR | Mode::WUSR;
-        let mut file = File::from(open(&here, OFlags::TMPFILE | OFlags::RDWR, mode).unwrap());
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+        let mut file = File::from(open(&here, flags, mode).unwrap());
         file.write_all(bytes).unwrap();
         file
     };
