@@ -27,7 +27,8 @@
 //!   that has grown writes it again.
 //! * A change is answered when the leader's quorum block durably shows it, and every mount has
 //!   answered the notice of it. So the operator's next command finds it in effect on any host. The
-//!   wait for a silent mount ends at the timeout; a change of the voters waits for no mount.
+//!   wait for a silent mount ends at the timeout. A change of the voters waits for no mount, but a
+//!   request that changes nothing does: it may repeat a change whose answer was lost.
 
 mod notices;
 mod rules;

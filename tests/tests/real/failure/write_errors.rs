@@ -278,6 +278,16 @@ fn umount_succeeds_once_each_loss_is_reported_after_a_rejoin() {
 }
 
 #[test]
+fn umount_succeeds_once_each_loss_is_reported_after_a_reload() {
+    let work = |mount: &mut Mount| {
+        assert!(Command::new(program()).arg("reload").arg(&mount.at).status().unwrap().success());
+        lose_overwrite(mount);
+        assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
+    };
+    assert_eq!(umount_after(work).unwrap_or_default(), (0, String::new()));
+}
+
+#[test]
 fn umount_succeeds_once_each_loss_is_reported() {
     let work = |mount: &mut Mount| {
         lose_overwrite(mount);

@@ -32,6 +32,7 @@ impl Fs<'_> {
             needed_for_data: _,
         } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });
+        // All data is durable, so no later error concerns the files whose slots are gone.
         if table.has_forgotten_error() {
             sink(Record::ForgottenWriteError {});
         }
@@ -79,8 +80,6 @@ impl Fs<'_> {
         match *record {
             Record::WriteErrors { errors, seen } => {
                 (self.table.errors, self.table.errors_seen) = (errors, seen);
-                // The export does not say whether written files have lost their slots.
-                self.table.forgotten_seen = Some(seen);
             }
             Record::ForgottenWriteError {} => self.table.forgotten_seen = Some(0),
             Record::Inode { ino: Ino(0), .. } => return Err(ImportError::Invalid),
