@@ -59,9 +59,10 @@ impl MachineClock {
     /// Starts the clock at zero, with a rough frequency that is good enough for timeouts. `None` if
     /// the TSC frequency cannot be determined.
     pub(crate) fn new(measurement: Measurement) -> Option<MachineClock> {
-        let last = measurement.sample_after(FIRST_WINDOW_MICROS, None)?;
+        let expected = Some(measurement.estimate()?);
+        let last = measurement.sample_after(FIRST_WINDOW_MICROS, expected)?;
         let first = &measurement.first;
-        let counter_hertz = measurement.counter_hertz(&last, None)?;
+        let counter_hertz = measurement.counter_hertz(&last, expected)?;
         let timer_rate = (u64::from(first.timer - last.timer), last.counter - first.counter);
         Some(MachineClock {
             measurement,
@@ -223,6 +224,20 @@ impl Measurement {
         arm_timer(u32::MAX);
         start_pit();
         Some(Measurement { first: sample()?, known: counter_hertz_from_cpuid() })
+    }
+
+    /// A frequency that is good enough to count the wraps of the PIT, on a host that stalls the
+    /// guest. A missed wrap only raises the result of a window, so the least of several counts.
+    fn estimate(&self) -> Option<u64> {
+        const WINDOWS: u32 = 5;
+        const MICROS: u64 = 500;
+        if let Some((hertz, _)) = self.known {
+            return Some(hertz);
+        }
+        (0..WINDOWS).try_fold(u64::MAX, |least, _| {
+            let window = Measurement { first: sample()?, known: None };
+            Some(least.min(window.counter_hertz(&window.sample_after(MICROS, None)?, None)?))
+        })
     }
 
     /// Samples the timers once `micros` have passed since the start. `None` if they do not advance.
