@@ -87,8 +87,12 @@ def states():
         shutil.rmtree(tree)
         site.sync(old)
 
+        # A later catalog may have the link.
+        gone = f"--at=@{time.time():.3f}"
+        time.sleep(0.01)
         tree.symlink_to("team")
-        assert "is not in catalog" in site.archive("restore", tree, "--to", old.at, codes=(1,))
+        refusal = site.archive("restore", tree, gone, "--to", old.at, codes=(1,))
+        assert "is not in catalog" in refusal, refusal
         try:
             site.archive("restore", tree, at, "--to", elsewhere)
             found = subtree(elsewhere / "tree")
