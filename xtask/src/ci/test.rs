@@ -15,6 +15,7 @@ use crate::tools::{
     FORMATTERS, FUSERMOUNT, Failure, QEMU, Tool, Tools, free_ports, has_fuse, is_root, output, root,
 };
 use outrider_cluster::machine::Scratch;
+use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::path::Path;
@@ -154,7 +155,7 @@ struct Bench<'a> {
 /// The test that mounts what a guest serves.
 const MOUNTED: &str = "server_mounted";
 
-const GUEST_TESTS: [(&str, GuestTest); 23] = [
+const GUEST_TESTS: [(&str, GuestTest); 24] = [
     ("disk", disk),
     ("echo", echo),
     ("client", client),
@@ -166,6 +167,7 @@ const GUEST_TESTS: [(&str, GuestTest); 23] = [
     ("foreign_disk", foreign_disk),
     ("entropy", entropy),
     ("pause", pause),
+    ("stalled_boot", stalled_boot),
     ("server", serving::serves_and_shuts_down),
     ("server_killed", serving::restarts_after_kill),
     ("server_refused", serving::is_refused),
@@ -492,4 +494,27 @@ fn pause(bench: &Bench<'_>) -> Result<(), String> {
     thread::sleep(PAUSE);
     guest.control(&["cont"])?;
     expect(guest, STATUS_SUCCESS, &["the machine was paused for", "selftest: passed"])
+}
+
+/// The frequency of the TSC is measured correctly although the host stalls the guest meanwhile.
+fn stalled_boot(bench: &Bench<'_>) -> Result<(), String> {
+    const RESULT: &str = "INFO clock: ";
+    // In each stall, the PIT wraps several times.
+    const PHASES: [(Signal, u64); 2] = [(Signal::STOP, 250), (Signal::CONT, 1)];
+    let kilohertz = |stalls: usize| -> Result<u64, String> {
+        let mut guest = bench.start(&bench.setup("selftest"))?;
+        let pid = Pid::from_raw(guest.pid().cast_signed()).ok_or("the guest has no process")?;
+        guest.wait_for("outrider: unikernel")?;
+        for (signal, millis) in PHASES.repeat(stalls) {
+            kill_process(pid, signal).map_err(|error| error.to_string())?;
+            thread::sleep(Duration::from_millis(millis));
+        }
+        guest.wait_for(RESULT)?;
+        let output = guest.output();
+        let number = output.split(RESULT).nth(1).and_then(|rest| rest.split(' ').next());
+        number.and_then(|it| it.parse().ok()).ok_or(format!("no frequency in:\n{output}"))
+    };
+    let (calm, stalled) = (kilohertz(0)?, kilohertz(20)?);
+    let agree = stalled.abs_diff(calm) <= calm / 50;
+    agree.then_some(()).ok_or(format!("{stalled} kHz with stalls, and {calm} kHz without"))
 }
