@@ -499,8 +499,9 @@ fn pause(bench: &Bench<'_>) -> Result<(), String> {
 /// The frequency of the TSC is measured correctly although the host stalls the guest meanwhile.
 fn stalled_boot(bench: &Bench<'_>) -> Result<(), String> {
     const RESULT: &str = "INFO clock: ";
-    // In each stall, the PIT wraps several times.
-    const PHASES: [(Signal, u64); 2] = [(Signal::STOP, 250), (Signal::CONT, 1)];
+    // In each stall, the PIT wraps several times. Between two, several windows of the guest's
+    // first estimate fit, of which it needs one.
+    const PHASES: [(Signal, u64); 2] = [(Signal::STOP, 250), (Signal::CONT, 3)];
     let kilohertz = |stalls: usize| -> Result<u64, String> {
         let mut guest = bench.start(&bench.setup("selftest"))?;
         let pid = Pid::from_raw(guest.pid().cast_signed()).ok_or("the guest has no process")?;
