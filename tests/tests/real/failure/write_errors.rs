@@ -111,14 +111,18 @@ fn lost_overwrite_fails_one_fsync() {
     on_failing_mount(work, |data| assert!(data == [[1; 4096], [3; 4096], [1; 4096]].concat()));
 }
 
-/// Loses an overwrite of `file`, which is then closed. Only another file's fsync reports that.
-fn lose_overwrite(mount: &mut Mount) {
-    let (file, other) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "other", &[]));
+fn lose_overwrite_and_close(mount: &mut Mount, file: File) {
     fail_writes(mount, true);
     file.write_all_at(&[2; 4096], 0).unwrap();
     drop(file);
     mount.process.expect_line("file data was lost");
     fail_writes(mount, false);
+}
+
+/// Loses an overwrite of `file`, which is then closed. Only another file's fsync reports that.
+fn lose_overwrite(mount: &mut Mount) {
+    let (file, other) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "other", &[]));
+    lose_overwrite_and_close(mount, file);
     assert!(is_eio(other.sync_all()));
     other.sync_all().unwrap();
 }
@@ -213,11 +217,7 @@ fn umount_reports_a_lost_overwrite_that_only_another_file_has_reported() {
 fn umount_reports_a_lost_overwrite_that_no_fsync_has_reported() {
     assert_umount_reports_loss(|mount| {
         let file = synced_file(mount, "file", &[1; BYTES]);
-        fail_writes(mount, true);
-        file.write_all_at(&[2; 4096], 0).unwrap();
-        drop(file);
-        mount.process.expect_line("file data was lost");
-        fail_writes(mount, false);
+        lose_overwrite_and_close(mount, file);
     });
 }
 
@@ -265,11 +265,7 @@ fn umount_reports_a_lost_overwrite_of_an_uncached_file_after_a_reload_and_a_cras
 fn umount_succeeds_once_each_loss_is_reported_after_a_rejoin() {
     let work = |mount: &mut Mount| {
         let (file, log) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "log", &[]));
-        fail_writes(mount, true);
-        file.write_all_at(&[2; 4096], 0).unwrap();
-        drop(file);
-        mount.process.expect_line("file data was lost");
-        fail_writes(mount, false);
+        lose_overwrite_and_close(mount, file);
         lose_append(mount, &log);
         assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
         assert!(is_eio(File::open(mount.at.join("log")).unwrap().sync_all()));
