@@ -79,13 +79,19 @@ impl MachineClock {
     }
 
     /// Switches to a frequency on which two measurements agree. The second runs from the start of
-    /// the first, so a later call is more exact and waits less. `None` if no two agree.
+    /// the first, so a later call is more exact and waits less, up to [`WINDOW_SECONDS_MAX`].
+    /// `None` if no two agree.
     pub(crate) fn settle(&mut self) -> Option<Rates> {
-        /// Measurements that may disagree with the one before.
+        /// Measurements that may be too long, or disagree with the one before.
         const TRIES: u32 = 8;
         for _ in 0..TRIES {
             let last = self.counter_hertz;
             let sample = self.measurement.sample_after(WINDOW_MICROS, Some(last))?;
+            let ticks = sample.counter - self.measurement.first.counter;
+            if self.measurement.known.is_none() && ticks / last >= WINDOW_SECONDS_MAX {
+                self.measurement = Measurement::start()?;
+                continue;
+            }
             let next = self.measurement.counter_hertz(&sample, Some(last))?;
             self.run_at(next)?;
             if next.abs_diff(last) <= next / 500 {
@@ -210,6 +216,8 @@ fn counter_hertz_from_cpuid() -> Option<(u64, &'static str)> {
 const FIRST_WINDOW_MICROS: u64 = 3_000;
 /// The window of the final measurement.
 const WINDOW_MICROS: u64 = 10_000;
+/// A longer window would only confirm the rough frequency, whose error miscounts the PIT's wraps.
+const WINDOW_SECONDS_MAX: u64 = 1;
 
 /// A frequency measurement in progress.
 pub(crate) struct Measurement {
@@ -229,15 +237,25 @@ impl Measurement {
     /// A frequency that is good enough to count the wraps of the PIT, on a host that stalls the
     /// guest. A missed wrap only raises the result of a window, so the least of several counts.
     fn estimate(&self) -> Option<u64> {
-        const WINDOWS: u32 = 5;
+        /// The windows that must end on time. One with a stall rarely seems to.
+        const PUNCTUAL: u32 = 5;
+        const WINDOWS_MAX: u32 = 64;
         const MICROS: u64 = 500;
         if let Some((hertz, _)) = self.known {
             return Some(hertz);
         }
-        (0..WINDOWS).try_fold(u64::MAX, |least, _| {
+        let (mut least, mut punctual) = (u64::MAX, 0);
+        for _ in 0..WINDOWS_MAX {
             let window = Measurement { first: sample()?, known: None };
-            Some(least.min(window.counter_hertz(&window.sample_after(MICROS, None)?, None)?))
-        })
+            let end = window.sample_after(MICROS, None)?;
+            least = least.min(window.counter_hertz(&end, None)?);
+            let micros = window.pit_ticks(&end, None) * 1_000_000 / PIT_HERTZ;
+            punctual += u32::from(micros < 2 * MICROS);
+            if punctual == PUNCTUAL {
+                break;
+            }
+        }
+        Some(least)
     }
 
     /// Samples the timers once `micros` have passed since the start. `None` if they do not advance.
