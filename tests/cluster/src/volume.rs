@@ -2,8 +2,9 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use super::process::{Process, memory_dir, program, until};
-use crate::machine::{Scratch, detach, free_addresses};
+use crate::machine::{Scratch, children, detach, free_addresses, process_file};
 use crate::{Failure, output};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fs;
 use std::net::SocketAddr;
@@ -27,12 +28,17 @@ impl Mount {
         // A watchdog whose parent dies before it has made its timer exits without a report.
         if let Some(watchdog) = mount.process.watchdog() {
             until("its watchdog watches", || {
-                let open = fs::read_dir(format!("/proc/{}/fd", watchdog.as_raw_pid())).ok()?;
-                let mut open = open.filter_map(|fd| fs::read_link(fd.ok()?.path()).ok());
-                open.find(|file| file.as_os_str() == "anon_inode:[timerfd]")
+                has_open(watchdog, "anon_inode:[timerfd]").then_some(())
             });
         }
         mount
+    }
+
+    /// Kills its process once its watchdog can restart it.
+    pub fn crash(&self) {
+        let pid = Pid::from_raw(self.process.id().cast_signed()).unwrap();
+        await_restartable(pid);
+        kill_process(pid, Signal::KILL).unwrap();
     }
 
     /// Kills its process for good.
@@ -44,6 +50,23 @@ impl Mount {
     pub fn stop(mut self) {
         self.process.stop();
     }
+}
+
+/// Waits until a mount's watchdog has what it needs for a restart. That arrives a moment after the
+/// mount, the reload or the previous restart has become visible.
+pub fn await_restartable(mount: Pid) {
+    let has_state = |child| has_open(child, "/memfd:outrider-crash-state (deleted)");
+    // Any other child has the state for a moment, between its fork and its execve(2).
+    let is_watchdog = |child: &Pid| process_file(child, "cmdline").contains("\0watchdog\0");
+    until("its watchdog can restart it", || {
+        children(mount).filter(is_watchdog).any(has_state).then_some(())
+    });
+}
+
+/// Whether a descriptor of the process has this target.
+fn has_open(pid: Pid, target: &str) -> bool {
+    let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
+    links.filter_map(|link| fs::read_link(link.path()).ok()).any(|it| it.as_os_str() == target)
 }
 
 impl Drop for Mount {

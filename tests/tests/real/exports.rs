@@ -321,7 +321,7 @@ fn crash_keeps_flushed_writes_and_ends_the_export() {
     let Some(mut site) = Site::new() else { return };
     let mut guest = Guest::on(&site.export("one", &[]));
     guest.run(WRITE, 4096, &[1; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
-    site.sh(&format!("kill -9 {}", site.one.process.id()));
+    site.one.crash();
     site.one.process.expect_line("reported the exit");
     assert_eq!(site.sh("cat two/image")[4096..8192], [1; 4096]);
     site.sh("touch one/other");

@@ -5,12 +5,13 @@
 
 use crate::namespace::Namespace;
 use crate::process::{Process, build, program, unused_port};
-use crate::volume::Volume;
+use crate::volume::{Volume, await_restartable};
 use outrider_core::format::layout::{
     QUORUM_BLKNO, ROOT_BLKNO, SUPER_BLKNO, default_mirror_ring, spare_blkno,
 };
 use outrider_core::format::super_block::{Changes, Unverified};
 use outrider_hal::Block;
+use rustix::process::Pid;
 use serde_json::Value;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -121,9 +122,13 @@ fn every_kind_of_mount_serves_only_root() {
     namespace.sh(r#"python3 -c 'import mmap, os, sys
 fd = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT); os.write(fd, b"old")
 mapped = mmap.mmap(fd, 3); mapped[:] = b"new"; mapped.flush()' $D/at/mapped; sync -f $D/at"#);
-    namespace.sh(r#"pid=$(python3 -c 'import os, sys
-print(os.getxattr(sys.argv[1], "outrider.pid").decode())' $D/at); kill -KILL $pid
-        while kill -0 $pid || ! cat $D/bound/file; do sleep 0.1; done"#);
+    let pid = namespace.sh(r#"python3 -c 'import os, sys
+print(os.getxattr(sys.argv[1], "outrider.pid").decode())' $D/at"#);
+    let pid = Pid::from_raw(pid.trim().parse().unwrap()).unwrap();
+    await_restartable(pid);
+    namespace.sh(&format!(
+        "kill -KILL {pid}; while kill -0 {pid} || ! cat $D/bound/file; do sleep 0.1; done"
+    ));
     serves_only_root(&namespace, "$D/bound");
     namespace.sh("umount $D/bound $D/at");
     server.stop();

@@ -6,7 +6,7 @@
 use crate::namespace::Namespace;
 use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::Signal;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -279,7 +279,7 @@ fn device_path_through_the_mount_point_hangs_no_reload_or_restart() {
     let mut mount =
         Mount::start(command.args(["mount", "-f"]).arg(at.join("hidden")).arg(&at), &at);
     volume.fails(&["reload", "at"], "no longer leads to the device");
-    kill_process(Pid::from_raw(mount.process.id().cast_signed()).unwrap(), Signal::KILL).unwrap();
+    mount.crash();
     mount.process.expect_line("hides its device");
     mount.process.expect_line("is not restarted");
 }
@@ -295,7 +295,7 @@ fn restarted_mount_is_followed_if_its_device_path_leads_through_it() {
     let (at, mut command) = (volume.at("at"), Command::new(program()));
     command.args(["mount", "-f"]).arg(at.join("../volume")).arg(&at);
     let mut mount = Mount::start(&mut command, &at);
-    kill_process(Pid::from_raw(mount.process.id().cast_signed()).unwrap(), Signal::KILL).unwrap();
+    mount.crash();
     mount.process.expect_line("starting another");
     fs::write(at.join("file"), "served").unwrap();
     let mut follower = Process::start(&mut command);

@@ -5,8 +5,8 @@
 
 use super::restart::assert_eio;
 use crate::process::{Process, copy_program, is_alone, program, until};
-use crate::volume::{Mount, Volume};
-use rustix::process::Signal;
+use crate::volume::{Mount, Volume, await_restartable};
+use rustix::process::{Pid, Signal};
 use std::fs::{self, File, TryLockError};
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::{Path, PathBuf};
@@ -206,8 +206,7 @@ fn reload_that_stalls_in_the_new_program_ends_in_a_restart() {
     let is_new = || fs::read_link(process.join("exe")).is_ok_and(|file| file == installed.path);
     let is_stopped = || fs::read_to_string(process.join("stat")).unwrap().contains(") T ");
     let mut reload = until("the new program is stopped before it has a watchdog", || {
-        // The watchdog learns how to restart the mount in the turns of a commit.
-        fs::create_dir(at.join("turns")).and_then(|()| fs::remove_dir(at.join("turns"))).unwrap();
+        await_restartable(Pid::from_raw(mount.process.id().cast_signed()).unwrap());
         File::open(&at).unwrap().sync_all().unwrap();
         written.write_all_at(b"unsynced", 0).unwrap();
         installed.replace_with(program());

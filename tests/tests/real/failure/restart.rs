@@ -6,7 +6,7 @@
 use super::reload::wait_for_lock;
 use crate::namespace::Namespace;
 use crate::process::{is_linux_at_least, program, until};
-use crate::volume::{Mount, Volume};
+use crate::volume::{Mount, Volume, await_restartable};
 use outrider_hosted::mount::PID_XATTR;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
@@ -23,10 +23,15 @@ fn pid_of(at: &Path) -> rustix::io::Result<Pid> {
     Ok(Pid::from_raw(str::from_utf8(&text[..len]).unwrap().parse().unwrap()).unwrap())
 }
 
-/// Kills the mount's process, and waits for the next. Returns false if there is none.
+/// Like [`commit_and_kill`], once the watchdog can restart the mount.
 pub(crate) fn crash(at: &Path) -> bool {
+    await_restartable(pid_of(at).unwrap());
+    commit_and_kill(at)
+}
+
+/// Commits, kills the mount's process, and waits for the next. Returns false if there is none.
+fn commit_and_kill(at: &Path) -> bool {
     let pid = pid_of(at).unwrap();
-    // A commit takes turns of the node, in which the watchdog is told how to restart it.
     fs::create_dir(at.join(pid.as_raw_pid().to_string())).unwrap();
     let _ = File::open(at).unwrap().sync_all();
     kill_process(pid, Signal::KILL).unwrap();
@@ -61,7 +66,7 @@ fn survives_a_crash(has_resend: bool) {
     let namespace = Namespace::new(&volume);
     namespace.sh("mkdir $D/bound; mount --bind $D/at $D/bound");
     fs::write(at.join("closed"), "unsynced").unwrap();
-    kill_process(pid_of(&at).unwrap(), Signal::KILL).unwrap();
+    mount.crash();
 
     let expected = if has_resend { "Input/output error" } else { "connection abort" };
     let printed = waiter.expect_line("flock");
@@ -117,5 +122,5 @@ fn embedded_server_returns_and_a_crash_loop_ends() {
 fn mount_that_never_rejoins_is_not_restarted() {
     let Some(volume) = Volume::make("64M") else { return };
     let (_server, (_mount, at)) = (volume.serve(), volume.mount_with("at", "rejoin=never"));
-    assert!(!crash(&at));
+    assert!(!commit_and_kill(&at));
 }
