@@ -64,7 +64,8 @@ pub fn await_restartable(mount: Pid) {
 }
 
 /// Whether a descriptor of the process has this target.
-fn has_open(pid: Pid, target: &str) -> bool {
+#[must_use]
+pub fn has_open(pid: Pid, target: &str) -> bool {
     let links = fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
     links.filter_map(|link| fs::read_link(link.path()).ok()).any(|it| it.as_os_str() == target)
 }

@@ -7,7 +7,7 @@
 //!
 //! * The clock is monotonic, also when its calibration changes.
 //! * The final frequency comes from two measurements that agree. Boot continues while they run, so
-//!   only the rest of a measurement's window is waited for.
+//!   a boot of less than a second only waits for the rest of a measurement's window.
 //! * The RTC is read at most once in [`RTC_INTERVAL`] of TSC time, because each register access is
 //!   a VM exit.
 
@@ -237,7 +237,7 @@ impl Measurement {
     /// A frequency that is good enough to count the wraps of the PIT, on a host that stalls the
     /// guest. A missed wrap only raises the result of a window, so the least of several counts.
     fn estimate(&self) -> Option<u64> {
-        /// The windows that must end on time. One with a stall rarely seems to.
+        /// The windows that must end on time. A stall almost always makes its window late.
         const PUNCTUAL: u32 = 5;
         const WINDOWS_MAX: u32 = 64;
         const MICROS: u64 = 500;

@@ -3,6 +3,7 @@
 use crate::node::{Node, OTHER_UUID, PROGRAM, UUID, driver, in_pod, size, supervisor};
 use crate::plugin::{MIB, Plugin, Socket, capability, fails};
 use outrider_cluster::process::{Process, until};
+use outrider_cluster::volume::await_restartable;
 use rustix::process::Signal;
 use std::io::Write;
 use std::{fs, thread};
@@ -114,6 +115,7 @@ fn target_survives_a_crash_of_the_mount() {
     Node::test(|node| {
         let (id, target) = node.published("a");
         node.sh("echo text >a/f; sync a/f");
+        await_restartable(node.mount_pid());
         node.signal_mount(Signal::KILL);
         node.supervisor.expect_line("the mount's process has exited");
         assert_eq!(until("the restart", || fs::read(target.join("f")).ok()), b"text\n");

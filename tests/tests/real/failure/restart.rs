@@ -59,6 +59,7 @@ fn survives_a_crash(has_resend: bool) {
     File::open(&at).unwrap().sync_all().unwrap();
     // The state for a restart passes through a reload.
     assert!(Command::new(program()).arg("reload").arg(&at).output().unwrap().status.success());
+    await_restartable(pid_of(&at).unwrap());
     let (read, locked) = (File::open(at.join("read")).unwrap(), File::open(at.join("locked")));
     let (locked, written) = (locked.unwrap(), File::options().write(true).open(at.join("written")));
     locked.lock().unwrap();
@@ -66,7 +67,7 @@ fn survives_a_crash(has_resend: bool) {
     let namespace = Namespace::new(&volume);
     namespace.sh("mkdir $D/bound; mount --bind $D/at $D/bound");
     fs::write(at.join("closed"), "unsynced").unwrap();
-    mount.crash();
+    kill_process(pid_of(&at).unwrap(), Signal::KILL).unwrap();
 
     let expected = if has_resend { "Input/output error" } else { "connection abort" };
     let printed = waiter.expect_line("flock");

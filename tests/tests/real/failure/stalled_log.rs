@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::process::{Process, program, until};
-use crate::volume::{Mount, Volume};
+use crate::volume::{Mount, Volume, has_open};
 use rustix::fs::{Mode, OFlags, mkfifoat};
 use rustix::process::Signal;
 use std::fs::{self, File};
@@ -77,7 +77,9 @@ fn mount_and_watchdog_work_while_their_log_is_stalled() {
     // The node's thread logs the restart of its watchdog.
     let first = mount.process.watchdog().unwrap();
     rustix::process::kill_process(first, Signal::KILL).unwrap();
-    until("a new watchdog runs", || mount.process.watchdog().filter(|pid| *pid != first));
+    until("a new watchdog has the connection", || {
+        mount.process.watchdog().filter(|pid| *pid != first && has_open(*pid, "/dev/fuse"))
+    });
     assert_syncs(&at);
     // The watchdog logs its kill before it reports the exit.
     mount.process.signal(Signal::STOP);
