@@ -5,6 +5,7 @@
 //! * `tests/releases/example.sh` has the setting and the check of each example.
 //! * `tests/releases/VERSION.sed` adapts old tests to the intended differences. Each of its
 //!   paragraphs quotes the words of `docs/upgrade.md` that announce one.
+//! * `tests/releases/races.sed` removes races from old tests, and changes none of their assertions.
 
 use crate::stress::upgrade::RELEASES;
 use crate::tools::{
@@ -49,7 +50,7 @@ const SUITES: [Suite; RELEASES.len()] = [
                   snapshots::",
     },
     Suite { edits: "0.2.sed", targets: "real", filters: "cli::" },
-    Suite { edits: "0.2.sed", targets: "real", filters: "cli::" },
+    Suite { edits: "0.2.sed races.sed", targets: "real", filters: "cli::" },
 ];
 
 #[derive(Debug, clap::Args)]

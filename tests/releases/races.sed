@@ -1,0 +1,3 @@
+# The agent may write a catalog with the new link before the restore, so name an earlier state.
+s/^\( *\)tree.symlink_to("team")$/\1gone = f"--at=@{time.time():.3f}"; time.sleep(0.01)\n&/
+s/\("is not in catalog" in site.archive("restore", tree,\) "--to", old.at/\1 gone, "--to", old.at/
