@@ -63,6 +63,8 @@ struct Play<'m> {
     opens: Vec<Open>,
     /// Inodes and handles in use by requests in flight.
     used: BTreeMap<u64, (Vec<Ino>, Option<Handle>)>,
+    /// The model's handles through which each file was written.
+    writers: BTreeMap<Ino, BTreeSet<Handle>>,
     phase: Phase,
     left: u64,
     clock: i64,
@@ -140,6 +142,7 @@ impl<'m> Play<'m> {
             known: vec![BTreeMap::from([(ROOT, (FileKind::Directory, 1))]); mounts],
             opens: Vec::new(),
             used: BTreeMap::new(),
+            writers: BTreeMap::new(),
             phase: Phase::Names,
             left: 0,
             clock: 1000,
@@ -531,6 +534,11 @@ impl<'m> Play<'m> {
             let open = self.opens.iter().find(|open| (open.mount, open.handle) == (mount, *handle));
             *handle = open.unwrap().model;
         }
+        if let (Op::Write { ino, .. }, Op::Write { handle, .. }, Ok(_)) =
+            (&running.op, &op, &result)
+        {
+            self.writers.entry(*ino).or_default().insert(*handle);
+        }
         let (uid, gid) = (running.caller.uid, running.caller.gid);
         let user = User { uid, gid, groups: running.groups.clone() };
         let brings = matches!(op, Op::Symlink { .. } | Op::Setxattr { .. });
@@ -693,8 +701,11 @@ fn play(mounts: usize, seeds: std::ops::Range<u64>, operations: u64) {
             play.step();
         }
         play.finish();
-        inodes += audit(&play.world);
-        assert_eq!(audit(&play.world), play.model.count_inodes());
+        // A file becomes a log when two handles have extended it.
+        let reopened = play.writers.iter().filter(|(_, handles)| handles.len() >= 2);
+        let left = audit(&play.world, &reopened.map(|(ino, _)| *ino).collect::<Vec<_>>());
+        assert_eq!(left, play.model.count_inodes());
+        inodes += left;
         total.add(&play.world.counts);
         for (error, count) in play.errors {
             *errors.entry(error).or_insert(0) += count;
@@ -977,7 +988,7 @@ fn a_rename_holds_the_locks_of_all_that_it_changes() {
         world.step();
     }
     world.sync();
-    assert_eq!(audit(&world), tree.len());
+    assert_eq!(audit(&world, &[]), tree.len());
 }
 
 /// During each wait, other creates take the inode number that this one would get. The next number
@@ -1014,5 +1025,5 @@ fn a_create_that_waits_long_holds_only_its_own_locks() {
     };
     assert!(matches!(ended.result, Ok(Reply::Entry(_))), "{:?}", ended.result);
     world.sync();
-    assert_eq!(audit(&world), names + 3);
+    assert_eq!(audit(&world, &[]), names + 3);
 }

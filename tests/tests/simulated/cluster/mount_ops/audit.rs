@@ -8,8 +8,12 @@ use outrider_tests::model::mount_ops::World;
 use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::FromBytes;
 
-/// Checks that the items form a consistent file system. Returns the number of inodes.
-pub(super) fn audit(world: &World<'_>) -> usize {
+/// The most blocks that a closed log keeps past its end.
+const LOG_BLOCKS_MAX: u64 = 256;
+
+/// Checks that the items form a consistent file system, in which all files are closed. Only `logs`
+/// may have speculative preallocation. Returns the number of inodes.
+pub(super) fn audit(world: &World<'_>, logs: &[Ino]) -> usize {
     let mut inodes = BTreeMap::new();
     let mut entries = BTreeMap::new();
     let mut twins = BTreeSet::new();
@@ -59,7 +63,7 @@ pub(super) fn audit(world: &World<'_>) -> usize {
     assert!(twins.is_empty(), "entries without their twins");
     assert!(xattrs.iter().all(|ino| inodes.contains_key(ino)));
     check_inodes(&inodes, &entries, &metas, &datas);
-    check_blocks(world, &inodes, &extents);
+    check_blocks(world, &inodes, &extents, logs);
     inodes.len()
 }
 
@@ -100,16 +104,18 @@ fn check_blocks(
     world: &World<'_>,
     inodes: &BTreeMap<Ino, Inode>,
     extents: &BTreeMap<Ino, Vec<FileExtent>>,
+    logs: &[Ino],
 ) {
     let mut mapped = BTreeSet::new();
     for (ino, extents) in extents {
         let mut online = 0;
-        let mut next = 0;
+        let (mut next, end) = (0, inodes[ino].size.div_ceil(4096));
         for extent in extents {
             assert!(extent.first().0 >= next, "extents overlap");
             next = extent.last.0 + 1;
             let at = match extent.mapping {
                 Mapping::Data(at) => {
+                    assert!(next <= end, "{ino} has data past EOF");
                     online += extent.len;
                     at
                 }
@@ -121,8 +127,8 @@ fn check_blocks(
             }
         }
         assert_eq!(inodes[ino].online_blocks, online, "{ino}");
-        let end = inodes[ino].size.div_ceil(4096);
-        assert!(next <= end || inodes[ino].preallocated, "{ino} has blocks past EOF");
+        let kept = if logs.contains(ino) { end.min(LOG_BLOCKS_MAX) } else { 0 };
+        assert!(next <= end + kept || inodes[ino].preallocated, "{ino} has blocks past EOF");
     }
     let counted = inodes.iter().filter(|(ino, _)| !extents.contains_key(ino));
     assert!(counted.clone().all(|(_, inode)| inode.online_blocks == 0));
