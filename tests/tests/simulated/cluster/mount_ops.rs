@@ -404,7 +404,11 @@ impl<'m> Play<'m> {
         let inos: Vec<Ino> = inos_of(&mut op).into_iter().map(|ino| *ino).collect();
         let handle = handle_of(&mut op).map(|handle| *handle);
         let busy = self.used.values().any(|(used, _)| used.iter().any(|ino| inos.contains(ino)));
-        if self.phase == Phase::Data && busy {
+        // The kernel lists through a handle with one request at a time. Another that starts a
+        // listing would move the end of this one, even while it waits.
+        let is_listing =
+            matches!(op, Op::Readdir { .. }) && self.used.values().any(|(_, used)| *used == handle);
+        if self.phase == Phase::Data && busy || is_listing {
             return;
         }
         self.left -= 1;
