@@ -63,8 +63,8 @@ struct Play<'m> {
     opens: Vec<Open>,
     /// Inodes and handles in use by requests in flight.
     used: BTreeMap<u64, (Vec<Ino>, Option<Handle>)>,
-    /// The model's handles through which each file was written.
-    writers: BTreeMap<Ino, BTreeSet<Handle>>,
+    /// The model's handles through which each mount has written each file.
+    writers: BTreeMap<(usize, Ino), BTreeSet<Handle>>,
     phase: Phase,
     left: u64,
     clock: i64,
@@ -541,7 +541,7 @@ impl<'m> Play<'m> {
         if let (Op::Write { ino, .. }, Op::Write { handle, .. }, Ok(_)) =
             (&running.op, &op, &result)
         {
-            self.writers.entry(*ino).or_default().insert(*handle);
+            self.writers.entry((mount, *ino)).or_default().insert(*handle);
         }
         let (uid, gid) = (running.caller.uid, running.caller.gid);
         let user = User { uid, gid, groups: running.groups.clone() };
@@ -705,9 +705,9 @@ fn play(mounts: usize, seeds: std::ops::Range<u64>, operations: u64) {
             play.step();
         }
         play.finish();
-        // A file becomes a log when two handles have extended it.
+        // A file becomes a log when two handles of one mount have extended it.
         let reopened = play.writers.iter().filter(|(_, handles)| handles.len() >= 2);
-        let left = audit(&play.world, &reopened.map(|(ino, _)| *ino).collect::<Vec<_>>());
+        let left = audit(&play.world, &reopened.map(|((_, ino), _)| *ino).collect::<Vec<_>>());
         assert_eq!(left, play.model.count_inodes());
         inodes += left;
         total.add(&play.world.counts);
