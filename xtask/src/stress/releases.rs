@@ -5,7 +5,7 @@
 //! * `tests/releases/example.sh` has the setting and the check of each example.
 //! * `tests/releases/VERSION.sed` adapts old tests to the intended differences. Each of its
 //!   paragraphs quotes the words of `docs/upgrade.md` that announce one.
-//! * `tests/releases/races.sed` removes races from old tests, and changes none of their assertions.
+//! * `tests/releases/races.sed` narrows races in old tests, which still expect the same results.
 
 use crate::stress::upgrade::RELEASES;
 use crate::tools::{
