@@ -30,7 +30,7 @@
 //! * Space that an entry lists as used is not returned before that commit.
 //! * Only a commit cleans dirty items or lets a lock be released; an entry does not.
 
-mod export;
+mod reload;
 mod stack;
 mod writer;
 

@@ -75,8 +75,8 @@ use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
 use core::fmt;
 use heapless::Vec;
 
-mod export;
 mod named;
+mod reload;
 mod runs;
 
 pub(super) use runs::RunReservation;

@@ -520,7 +520,7 @@ impl<'m> Transactions<'m> {
         for run in &self.runs[..self.runs_len] {
             loans.restore_run(run.entry.run(), run.entry.extent());
         }
-        loans.restore(&self.used[..self.used_len], &self.freed[..self.freed_len]);
+        loans.reopen_lists(&self.used[..self.used_len], &self.freed[..self.freed_len]);
         self.blocks.clear();
         self.phase = Phase::Idle;
         self.failure = Some(failure);

@@ -42,7 +42,7 @@ use heapless::Vec;
 use outrider_hal::Instant;
 use requests::{Next, Request, Requests, Stage};
 
-mod export;
+mod reload;
 mod requests;
 
 /// The delay before a refused flock is retried, to let another host's release reach the leader.

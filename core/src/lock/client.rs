@@ -59,13 +59,13 @@ use outrider_hal::Instant;
 use pages::Pages;
 
 pub mod epochs;
-mod export;
 mod history;
 pub mod kernel_cache;
 mod limits;
 mod messages;
 mod narrowing;
 pub mod pages;
+mod reload;
 mod trace;
 
 pub use limits::{Limits, LimitsError};

@@ -5,7 +5,7 @@
 //! * A key belongs to one direction of one connection. It is derived from the cluster key and the
 //!   welcome's MAC, which covers the whole greeting, and so a random number of each side.
 //! * A record's nonce is its number in that direction, so no nonce repeats under one key.
-//! * A key is never exported. A resumed session and a reloaded mount greet again, and encrypt their
+//! * A key is never saved. A resumed session and a reloaded mount greet again, and encrypt their
 //!   queued messages with the new keys.
 //! * A body is decrypted only after its tag has been verified.
 //!

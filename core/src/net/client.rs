@@ -39,7 +39,7 @@ use crate::format::{ClientId, Term};
 use crate::mutant;
 use outrider_hal::{Instant, StreamId};
 
-mod export;
+mod reload;
 
 /// Sizes of a client's session and its connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

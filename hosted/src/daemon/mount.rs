@@ -167,7 +167,7 @@ pub(crate) fn run_checked(
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let build = || setup::build_node(config, &node_waker, inheritance.nonce());
     let (mut pump, data) = priority::with_raised(build)?;
-    inheritance.import(config, pump.node_mut())?;
+    inheritance.restore(config, pump.node_mut())?;
     let opened = (!options.read_only).then(|| data.open_async_writer());
     let log = |error| log::info(&format!("all writes will be blocking calls: {error}"));
     let (writer, probe) = opened.and_then(|opened| opened.map_err(log).ok()).unzip();
@@ -217,8 +217,8 @@ pub(crate) fn run_checked(
         }
         let state = std::mem::take(&mut inheritance.state);
         let inherited = inheritance.is_successor().then_some(&mut inheritance.inherited);
-        let imported = (&state, &inheritance.crash_state);
-        let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, imported)?;
+        let restored = (&state, &inheritance.crash_state);
+        let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, restored)?;
         drop((state, lock));
         connect();
         DiskExports::unpack(&requests, &inheritance.inherited);

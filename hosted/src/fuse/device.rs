@@ -40,10 +40,10 @@ use superblock::Superblock;
 use zerocopy::IntoBytes;
 
 mod clone;
-mod export;
 mod negotiate;
 mod reader;
 mod reader_pause;
+mod reload;
 mod superblock;
 
 pub use reader::wall_clock;

@@ -475,20 +475,20 @@ impl Coherence {
         Work::InvalidateAll.into()
     }
 
-    /// Exports the records. No request or task is in progress, and `now` is the kernel's time.
-    pub fn export(&self, now: Instant, records: &mut Vec<Record>) {
+    /// Saves the records. No request or task is in progress, and `now` is the kernel's time.
+    pub fn save(&self, now: Instant, records: &mut Vec<Record>) {
         // A late drop has a task.
         let Coherence { metadata, pages, listings, late_drops: _, crash_state: _ } = self;
-        metadata.export(now, records);
-        locked(pages).export(records);
-        locked(listings).export(records);
+        metadata.save(now, records);
+        locked(pages).save(records);
+        locked(listings).save(records);
     }
 
-    /// Imports a record, if it is one of those.
-    pub fn import(&self, record: &Record) {
-        self.metadata.import(record);
-        locked(&self.pages).import(record);
-        locked(&self.listings).import(record);
+    /// Restores a record, if it is one of those.
+    pub fn restore(&self, record: &Record) {
+        self.metadata.restore(record);
+        locked(&self.pages).restore(record);
+        locked(&self.listings).restore(record);
     }
 
     /// Keeps the inodes with pages or changes in this crash state. Call it once, before any record.

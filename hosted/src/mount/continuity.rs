@@ -3,17 +3,17 @@
 //! | after | the next client | learns of them from |
 //! |---|---|---|
 //! | an eviction | is new, in the same process | [`rejoin`], which holds the open files |
-//! | a reload | is the same, in a new program | a [`State`] that was exported |
+//! | a reload | is the same, in a new program | a [`State`] that was saved |
 //! | a crash | is new, in a new process | a [`State`] that is read from the [`CrashState`] |
 //!
-//! Both states consist of [`Record`]s, and are imported by the same code. To keep something more,
-//! declare a record, and add it to the `export` and `import` of the part that holds it.
+//! Both states consist of [`Record`]s, and are restored by the same code. To keep something more,
+//! declare a record, and add it to the `save` and `restore` of the part that holds it.
 //!
 //! # Invariants
 //!
-//! * Each `export` names all fields of its part, so a new field does not compile until it is
-//!   exported or explicitly left out.
-//! * A record is checked when it is parsed. Its import cannot fail.
+//! * Each `save` names all fields of its part, so a new field does not compile until it is
+//!   saved or explicitly left out.
+//! * A record is checked when it is parsed. Its restore cannot fail.
 
 mod crash_state;
 mod open_file;

@@ -70,17 +70,17 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
-mod export;
 pub(super) mod internal;
 mod invalidation;
 mod offline;
 mod pending;
+mod reload;
 mod reply;
 mod transfers;
 mod trim;
 mod virtual_xattrs;
 
-pub use export::Busy;
+pub use reload::Busy;
 
 /// A transfer that waits for a buffer.
 struct Starved {

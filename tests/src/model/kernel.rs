@@ -183,8 +183,8 @@ pub struct Counts {
     pub stalls: u64,
     /// Invalidations that the client has asked for.
     pub invalidations: u64,
-    /// Reloads at which the records of the caches were exported and imported.
-    pub exports: u64,
+    /// Reloads at which the records of the caches were saved and restored.
+    pub reloads: u64,
 }
 
 /// One kernel's state for one mount.

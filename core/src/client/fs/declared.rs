@@ -24,8 +24,8 @@
 //!   with it. So a pass over any number of files waits for a bounded number of commits per period.
 
 use super::{Fs, OpAttempt, Stop, Wait};
-use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::{FileRange, FileRanges, FileSet};
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::{Ino, Seq};
 use crate::lock::GROUP_KEYS;
 use crate::mutant;
@@ -127,24 +127,27 @@ impl Declared {
         self.recorded.as_ref().is_some_and(|recorded| !recorded.is_empty())
     }
 
-    /// Exports the declaration. No request is unanswered, and every write is flushed.
-    pub(in crate::client) fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves the declaration. No request is unanswered, and every write is flushed.
+    pub(in crate::client) fn save(&self, sink: &mut Sink<'_>) {
         sink(Record::Declarations { is_recorded: self.recorded.is_some() });
         for range in self.recorded.iter().flat_map(|files| files.ranges().records()) {
             sink(Record::Declared { files: *range });
         }
     }
 
-    /// Imports a [`Record::Declarations`].
-    pub(in crate::client) fn import(&mut self, is_recorded: bool) {
+    /// Restores a [`Record::Declarations`].
+    pub(in crate::client) fn restore(&mut self, is_recorded: bool) {
         self.recorded = is_recorded.then_some(FileSet::EMPTY);
         self.is_durable = is_recorded;
         self.has_created = true;
     }
 
-    /// Imports a [`Record::Declared`]. Its files count as written in the current period.
-    pub(in crate::client) fn import_range(&mut self, range: FileRange) -> Result<(), ImportError> {
-        self.recorded.as_mut().ok_or(ImportError::Invalid)?.add_if_exact(range);
+    /// Restores a [`Record::Declared`]. Its files count as written in the current period.
+    pub(in crate::client) fn restore_range(
+        &mut self,
+        range: FileRange,
+    ) -> Result<(), RestoreError> {
+        self.recorded.as_mut().ok_or(RestoreError::Invalid)?.add_if_exact(range);
         self.periods[self.current].files.add(range);
         Ok(())
     }

@@ -18,9 +18,9 @@
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::Ino;
-use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::{FileRange, FileSet};
 use crate::format::key::FileBlock;
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::wire::message::Exclusions;
 use crate::lock::client::LockClient;
 use crate::lock::client::epochs::{Epoch, InodeGrant};
@@ -42,8 +42,8 @@ pub(in crate::client) struct Retained<'m> {
     files: FileSet,
     /// By the lock's slot. A grant without an entry is newer than the set, and retains all of it.
     by_lock: LazyVec<'m, UnderGrant>,
-    /// During an import, the epochs of the [`Record::Retention`].
-    imported: [Epoch; 2],
+    /// During a restore, the epochs of the [`Record::Retention`].
+    restored: [Epoch; 2],
     /// The kernel has been given pages of a retained file.
     has_pages: bool,
     /// Such pages must be dropped.
@@ -65,7 +65,7 @@ impl<'m> Retained<'m> {
         Ok(Retained {
             files: FileSet::EMPTY,
             by_lock: arena.lazy(locks)?,
-            imported: [Epoch(0); 2],
+            restored: [Epoch(0); 2],
             has_pages: false,
             has_stale_pages: false,
         })
@@ -113,8 +113,8 @@ impl<'m> Retained<'m> {
         core::mem::take(&mut self.has_stale_pages)
     }
 
-    /// Exports the set, and the files in it that are not retained.
-    pub(in crate::client) fn export(&self, locks: &LockClient<'_>, sink: &mut Sink<'_>) {
+    /// Saves the set, and the files in it that are not retained.
+    pub(in crate::client) fn save(&self, locks: &LockClient<'_>, sink: &mut Sink<'_>) {
         sink(Record::Retention { epochs: [0, 0], has_pages: self.has_pages });
         let ranges = self.files.ranges().records();
         for range in ranges {
@@ -138,17 +138,17 @@ impl<'m> Retained<'m> {
         }
     }
 
-    /// Imports one of those records, after the locks.
-    pub(in crate::client) fn import(
+    /// Restores one of those records, after the locks.
+    pub(in crate::client) fn restore(
         &mut self,
         locks: &LockClient<'_>,
         record: &Record,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), RestoreError> {
         match *record {
             Record::Retention { epochs, has_pages } => {
-                (self.imported, self.has_pages) = (epochs.map(Epoch), has_pages);
+                (self.restored, self.has_pages) = (epochs.map(Epoch), has_pages);
             }
-            Record::Retained { files, is_older } => self.import_range(locks, files, is_older),
+            Record::Retained { files, is_older } => self.restore_range(locks, files, is_older),
             Record::RetainedExempt { files: range, epoch } => {
                 let first = range.first.get();
                 if let Some(grant) = locks.grant_of(Ino(first)).filter(|it| it.epoch.0 <= epoch) {
@@ -157,18 +157,18 @@ impl<'m> Retained<'m> {
                     exempt.for_each(|ino| retained.remove(ino));
                 }
             }
-            _ => return Err(ImportError::Unknown),
+            _ => return Err(RestoreError::Unknown),
         }
         Ok(())
     }
 
     /// Retains the files of a range under the grants that are newer than its epoch.
-    fn import_range(&mut self, locks: &LockClient<'_>, range: FileRange, is_older: bool) {
+    fn restore_range(&mut self, locks: &LockClient<'_>, range: FileRange, is_older: bool) {
         let mut files = self.files;
         if !is_older {
             files.add(range);
         }
-        let since = self.imported[usize::from(is_older)];
+        let since = self.restored[usize::from(is_older)];
         for grant in locks.inode_grants() {
             let retained = self.under(&grant);
             if grant.epoch > since {

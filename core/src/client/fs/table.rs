@@ -36,7 +36,7 @@ use crate::format::Ino;
 use crate::list::{Link, List};
 use crate::mutant;
 
-mod export;
+mod reload;
 
 const NONE: u32 = u32::MAX;
 /// Stands for the written inodes whose slots are gone. No file has this number.

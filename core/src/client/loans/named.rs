@@ -62,7 +62,11 @@ impl Loans<'_> {
     }
 
     /// Reopens the lists of a failed transaction, so that the next one reports them.
-    pub(in crate::client) fn restore(&mut self, used: &[PoolPartRecord], freed: &[PoolPartRecord]) {
+    pub(in crate::client) fn reopen_lists(
+        &mut self,
+        used: &[PoolPartRecord],
+        freed: &[PoolPartRecord],
+    ) {
         self.blocks.used.restore(extents(used, Pool::Data));
         // Its closing entry may list any of these.
         if self.journal.is_some() {

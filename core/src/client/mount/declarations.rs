@@ -13,8 +13,8 @@ use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::Park;
-use crate::format::export::{ImportError, Record, Sink};
 use crate::format::file_set::FileSet;
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::wire::message::ClientRequest;
 use crate::node::Next;
 use core::time::Duration;
@@ -100,25 +100,25 @@ impl Declarations {
         has_released
     }
 
-    /// Exports the declaration and the retained files.
-    pub(super) fn export(&self, engine: &Engine<'_>, sink: &mut Sink<'_>) {
+    /// Saves the declaration and the retained files.
+    pub(super) fn save(&self, engine: &Engine<'_>, sink: &mut Sink<'_>) {
         if self.is_enabled {
-            engine.fs.declared.export(sink);
-            engine.fs.retained.export(&engine.locks, sink);
+            engine.fs.declared.save(sink);
+            engine.fs.retained.save(&engine.locks, sink);
         }
     }
 
-    /// Imports one of those records.
-    pub(super) fn import(
+    /// Restores one of those records.
+    pub(super) fn restore(
         &mut self,
         record: &Record,
         engine: &mut Engine<'_>,
-    ) -> Result<(), ImportError> {
+    ) -> Result<(), RestoreError> {
         self.is_enabled = true;
         match *record {
-            Record::Declarations { is_recorded } => engine.fs.declared.import(is_recorded),
-            Record::Declared { files } => engine.fs.declared.import_range(files)?,
-            _ => engine.fs.retained.import(&engine.locks, record)?,
+            Record::Declarations { is_recorded } => engine.fs.declared.restore(is_recorded),
+            Record::Declared { files } => engine.fs.declared.restore_range(files)?,
+            _ => engine.fs.retained.restore(&engine.locks, record)?,
         }
         Ok(())
     }

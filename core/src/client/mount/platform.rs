@@ -107,7 +107,7 @@ impl<'m> Mount<'m> {
                     false => reply_ttl.delivered_at(self.engine.locks.invalidations()),
                 };
                 let buffer = self.engine.slots.end(at);
-                self.next |= Next::again_if(self.is_exporting());
+                self.next |= Next::again_if(self.is_saving());
                 Answer::Done { result, buffer, ttl }
             }
         };
@@ -199,7 +199,7 @@ impl<'m> Mount<'m> {
     /// The next invalidation of the kernel's caches under a lock. Poll it after each
     /// [`poll_answer`](Self::poll_answer).
     pub fn poll_invalidation(&mut self) -> Option<Invalidation> {
-        if self.is_exporting() {
+        if self.is_saving() {
             return None;
         }
         self.engine

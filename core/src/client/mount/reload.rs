@@ -1,9 +1,9 @@
 //! Reload: a mount passes its state to a new mount, which continues as the same client.
 //!
 //! ```text
-//!   old:  Mounted ---prepare_export---> commits, starts nothing --no obstacle--> export
-//!                <---cancel_export----                                             |
-//!   new:  carve --> import --> Joining --greeted, root known--> Mounted  <---------+
+//!   old:  Mounted ----prepare_save----> commits, starts nothing --no obstacle--> save
+//!                <----cancel_save-----                                             |
+//!   new:  carve --> restore --> Joining --greeted, root known--> Mounted  <--------+
 //! ```
 //!
 //! To the leader a reload is a lost connection. The client keeps its session, cluster locks,
@@ -11,20 +11,20 @@
 //!
 //! # Invariants
 //!
-//! * At an export, every change is committed, no write is in flight, and every message is answered
+//! * At a save, every change is committed, no write is in flight, and every message is answered
 //!   and acknowledged. The only requests in progress are those for file locks.
-//! * An export changes nothing. The old mount may go on, as long as the new one has not been
+//! * A save changes nothing. The old mount may go on, as long as the new one has not been
 //!   stepped. Once it has, the old one must never be stepped again.
 //! * The new mount inherits the lease, and so knows when the kernel's caches lose their cover. It
 //!   executes nothing until a leader has admitted it.
 
 use super::engine::Engine;
 use super::{Lifecycle, Mount};
-use crate::format::export::{ImportError, Record, Sink};
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::node::Next;
 use outrider_hal::Instant;
 
-/// The reason why a mount cannot be exported now.
+/// The reason why a mount cannot be saved now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
     /// It is a snapshot mount.
@@ -44,31 +44,31 @@ pub enum Obstacle {
 /// State of a reload.
 #[derive(Debug, Default)]
 pub(super) struct Reload {
-    /// An export is wanted.
+    /// A save is wanted.
     pub(super) is_preparing: bool,
-    /// The mount was imported.
+    /// The mount was restored.
     is_successor: bool,
 }
 
 impl Mount<'_> {
-    /// Starts to remove the [obstacles](Self::export_obstacle) to an export. Requests are still
+    /// Starts to remove the [obstacles](Self::save_obstacle) to a save. Requests are still
     /// executed, so the platform must hold back new ones for a while.
-    pub fn prepare_export(&mut self) {
+    pub fn prepare_save(&mut self) {
         self.next = Next::Again;
         self.reload.is_preparing = true;
         self.engine.compactor.set_paused(true);
     }
 
-    /// Undoes [`prepare_export`](Self::prepare_export).
-    pub fn cancel_export(&mut self) {
+    /// Undoes [`prepare_save`](Self::prepare_save).
+    pub fn cancel_save(&mut self) {
         self.next = Next::Again;
         self.reload.is_preparing = false;
         self.engine.compactor.set_paused(false);
     }
 
-    /// What prevents an export now, if anything.
+    /// What prevents a save now, if anything.
     #[must_use]
-    pub fn export_obstacle(&self) -> Option<Obstacle> {
+    pub fn save_obstacle(&self) -> Option<Obstacle> {
         let is_served = self.link.reaches_leader() && self.engine.locks.is_live();
         let is_idle = self.is_drained()
             && self.actions.is_empty()
@@ -97,16 +97,16 @@ impl Mount<'_> {
         }
     }
 
-    /// The number of file lock requests that await their answer. An export includes them.
+    /// The number of file lock requests that await their answer. A save includes them.
     #[must_use]
     pub fn file_lock_calls(&self) -> usize {
         self.engine.file_locks.calls()
     }
 
     /// Passes the state to `sink`, or nothing if there is an obstacle.
-    pub fn export(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
-        self.export_obstacle().map_or(Ok(()), Err)?;
-        // A new part does not compile until it is exported or left out here.
+    pub fn save(&self, sink: &mut Sink<'_>) -> Result<(), Obstacle> {
+        self.save_obstacle().map_or(Ok(()), Err)?;
+        // A new part does not compile until it is saved or left out here.
         let Mount {
             engine,
             link,
@@ -166,26 +166,26 @@ impl Mount<'_> {
             flushes_failed: counters.flushes_failed,
             compacts: compactor.is_announced(),
         });
-        link.leader.session.export(sink);
-        locks.export(sink);
-        loans.export(sink);
-        journal.export(sink);
-        fs.export(sink);
-        declarations.export(engine, sink);
-        file_locks.export(sink);
-        retries.export(sink);
+        link.leader.session.save(sink);
+        locks.save(sink);
+        loans.save(sink);
+        journal.save(sink);
+        fs.save(sink);
+        declarations.save(engine, sink);
+        file_locks.save(sink);
+        retries.save(sink);
         Ok(())
     }
 
-    /// Imports the next record of an export. The mount has the exporter's nonce, and has never been
-    /// stepped. After an error it must be discarded.
-    pub fn import(&mut self, now: Instant, record: &Record) -> Result<(), ImportError> {
+    /// Restores the next record of a saved state. The mount has the predecessor's nonce, and has
+    /// never been stepped. After an error it must be discarded.
+    pub fn restore(&mut self, now: Instant, record: &Record) -> Result<(), RestoreError> {
         let identity = (self.engine.config.volume.fsid(), self.nonce_words());
         let Mount { engine, link, .. } = self;
         match *record {
             Record::Client { fsid, nonce, lease_end, transaction, flushes_failed, compacts } => {
                 if (fsid, nonce) != identity || self.reload.is_successor {
-                    return Err(ImportError::Invalid);
+                    return Err(RestoreError::Invalid);
                 }
                 self.reload.is_successor = true;
                 link.lease.grant_locally(lease_end);
@@ -197,34 +197,34 @@ impl Mount<'_> {
                     engine.compactor.assume_announced();
                 }
             }
-            _ if !self.reload.is_successor => return Err(ImportError::Invalid),
-            Record::Session { .. } => link.leader.session.import(record)?,
+            _ if !self.reload.is_successor => return Err(RestoreError::Invalid),
+            Record::Session { .. } => link.leader.session.restore(record)?,
             Record::Locks { .. } | Record::Lock { .. } | Record::Exclusions { .. } => {
-                engine.locks.import(now, record)?;
+                engine.locks.restore(now, record)?;
             }
             Record::Loans { .. }
             | Record::Lent { .. }
             | Record::Returned { .. }
             | Record::InodeGroup { .. }
-            | Record::JournalLoan { .. } => engine.loans.import(record)?,
+            | Record::JournalLoan { .. } => engine.loans.restore(record)?,
             Record::Journal { .. } => {
-                engine.journal.import(record)?;
+                engine.journal.restore(record)?;
                 engine.lend_journal(link.leader.session.client());
             }
             Record::WriteErrors { .. }
             | Record::ForgottenWriteError {}
             | Record::Handle { .. }
             | Record::Inode { .. }
-            | Record::Preallocated { .. } => engine.fs.import(record)?,
+            | Record::Preallocated { .. } => engine.fs.restore(record)?,
             Record::FileLocks { .. }
             | Record::FileLock { .. }
             | Record::Delegation { .. }
-            | Record::FileLockRequest { .. } => engine.file_locks.import(record)?,
+            | Record::FileLockRequest { .. } => engine.file_locks.restore(record)?,
             Record::Declarations { .. }
             | Record::Declared { .. }
             | Record::Retention { .. }
             | Record::Retained { .. }
-            | Record::RetainedExempt { .. } => self.declarations.import(record, engine)?,
+            | Record::RetainedExempt { .. } => self.declarations.restore(record, engine)?,
             Record::StaleRetry { pid, at } => self.retries.expect_retry(at, pid),
         }
         Ok(())
@@ -242,9 +242,9 @@ impl Mount<'_> {
             && !self.link.lease.is_expired()
     }
 
-    /// Whether an export is wanted and no operation is left. Then the mount commits, and starts no
+    /// Whether a save is wanted and no operation is left. Then the mount commits, and starts no
     /// invalidation: that could wait for a request which the platform holds back.
-    pub(super) fn is_exporting(&self) -> bool {
+    pub(super) fn is_saving(&self) -> bool {
         self.reload.is_preparing && self.engine.slots.used() == 0
     }
 }

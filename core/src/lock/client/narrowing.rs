@@ -18,8 +18,8 @@
 
 use super::{Class, HoldState, LockClient, NONE, OpId, Reply, Violation};
 use crate::arena::{Arena, ArenaFull};
-use crate::format::export::{ImportError, Record, Sink};
 use crate::format::key::KeyRange;
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::wire::message::Exclusions;
 use crate::format::{Ino, Term};
 use crate::lock::{GROUP_KEYS, LockName, Mode, Scope, ToClient};
@@ -170,8 +170,8 @@ impl LockClient<'_> {
         self.spans(&self.lock_of(ino)).find(|span| span.covers(&keys)).unwrap_or(keys)
     }
 
-    /// Exports the exclusions of a lock, after the lock itself.
-    pub(super) fn export_exclusions(&self, name: &LockName, sink: &mut Sink<'_>) {
+    /// Saves the exclusions of a lock, after the lock itself.
+    pub(super) fn save_exclusions(&self, name: &LockName, sink: &mut Sink<'_>) {
         mutant!(ReloadForgetsExclusions => return);
         let excluded = self.exclusions(name);
         if excluded != Exclusions::NONE {
@@ -179,13 +179,13 @@ impl LockClient<'_> {
         }
     }
 
-    /// Imports the exclusions of the group with this first inode.
-    pub(super) fn import_exclusions(
+    /// Restores the exclusions of the group with this first inode.
+    pub(super) fn restore_exclusions(
         &mut self,
         first: Ino,
         excluded: &Exclusions,
-    ) -> Result<(), ImportError> {
-        let slot = self.held(&LockName::inode(first)).ok_or(ImportError::Invalid)?;
+    ) -> Result<(), RestoreError> {
+        let slot = self.held(&LockName::inode(first)).ok_or(RestoreError::Invalid)?;
         self.excluded[slot] = *excluded;
         Ok(())
     }

@@ -73,7 +73,7 @@ pub(crate) struct Inheritance {
     pub(super) arguments: Vec<OsString>,
     /// Empty in the first process.
     pub(super) inherited: Bundle,
-    /// The inherited records, until they are imported.
+    /// The inherited records, until they are restored.
     pub(super) state: State,
     pub(super) crash_state: CrashState,
     /// Present if the mount is to be restarted after a crash.
@@ -158,7 +158,7 @@ impl Inheritance {
     }
 
     /// Passes the inherited state to a new node, and starts the crash state.
-    pub(super) fn import(
+    pub(super) fn restore(
         &mut self,
         config: &Config<'_>,
         node: &mut MountNode,
@@ -183,7 +183,7 @@ impl Inheritance {
             let (crash_state, file) = CrashState::new(epoch).map_err(invalid)?;
             (self.crash_state, self.crash_state_file) = (crash_state, Some(file));
         }
-        node.import(BootClock.now(), &self.state, &self.crash_state).map_err(invalid)
+        node.restore(BootClock.now(), &self.state, &self.crash_state).map_err(invalid)
     }
 
     /// Takes over for good: there is no way back to the previous program, or to another restart by
@@ -256,7 +256,7 @@ pub(super) fn release_standard_input() -> io::Result<()> {
     Ok(rustix::stdio::dup2_stdin(File::open("/dev/null")?)?)
 }
 
-/// Proves to the mount that this program could take over: builds a node, and imports the state.
+/// Proves to the mount that this program could take over: builds a node, and restores the state.
 pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Result<(), Failure> {
     let report = || rustix::io::write(io::stdin(), DEFERS_AND_READY).map(drop).map_err(invalid);
     drop(Bundle::receive(io::stdin()).map_err(invalid)?);
@@ -264,7 +264,7 @@ pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Re
     let (mut pump, ..) = setup::build_node(config, &waker, inheritance.nonce())?;
     report()?;
     inheritance.inherited = Bundle::receive(io::stdin()).map_err(invalid)?;
-    inheritance.import(config, pump.node_mut())?;
+    inheritance.restore(config, pump.node_mut())?;
     report()
 }
 

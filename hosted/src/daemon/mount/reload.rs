@@ -1,7 +1,7 @@
 //! The previous program's side of a reload.
 //!
 //! ```text
-//!   request --> start a trial --> sync --> pause, export --> the trial imports --> execve(2)
+//!   request --> start a trial --> sync --> pause, save ---> the trial restores --> execve(2)
 //!                    |                      |     ^ busy          |                   |
 //!                    +------- failure ------+-----+---------------+-------------------+--> go on
 //! ```
@@ -14,7 +14,7 @@
 //! * The process keeps its pid, parent and control group, so its supervisor notices nothing.
 //! * A signal either ends the attempt, or stays pending for the new program.
 //! * The watchdog runs throughout. If the new program crashes, that is a crash like any other.
-//! * The client is locked from the export on, so the trial's check has less time than the lease.
+//! * The client is locked from the save on, so the trial's check has less time than the lease.
 //! * Reading is paused for a bounded time. It resumes briefly when an invalidation may be waiting
 //!   for an unread request.
 
@@ -191,7 +191,7 @@ impl Attempt<'_> {
             if node.with(|client, _| client.is_freezing()) {
                 return Err("the volume is frozen; try again after outrider thaw".to_owned());
             }
-            let waits_for = node.with(|client, _| match client.export_obstacle() {
+            let waits_for = node.with(|client, _| match client.save_obstacle() {
                 Some(obstacle @ (Obstacle::NoLeader | Obstacle::Ended)) => Some(obstacle),
                 _ => client.poll_sync(ticket).is_none().then_some(Obstacle::Commit),
             });
@@ -229,14 +229,13 @@ impl Attempt<'_> {
     ) -> Result<Busy, String> {
         let (requests, replies) = (self.parts.requests, self.mount.replies());
         let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
-        requests.client().with(|client, _| client.prepare_export());
+        requests.client().with(|client, _| client.prepare_save());
         loop {
             // A guest's request may need the kernel's to be served.
             let has_paused_disks = requests.disks().pause(true);
             replies.pause_reading(has_paused_disks);
-            let exported =
-                has_paused_disks.then(|| requests.export(|state| take_over(self, state)));
-            let busy = match exported.unwrap_or(Err(Busy::Disks)) {
+            let saved = has_paused_disks.then(|| requests.save(|state| take_over(self, state)));
+            let busy = match saved.unwrap_or(Err(Busy::Disks)) {
                 Ok(result) => return result.map(|()| Busy::Invalidating),
                 Err(busy) => busy,
             };
@@ -256,7 +255,7 @@ impl Attempt<'_> {
     }
 
     fn resume(&self) {
-        self.parts.requests.client().with(|client, _| client.cancel_export());
+        self.parts.requests.client().with(|client, _| client.cancel_save());
         self.mount.replies().pause_reading(false);
         self.parts.requests.disks().pause(false);
     }
@@ -365,7 +364,7 @@ impl Trial {
         trial.await_ready(START_TIMEOUT).map(|()| trial)
     }
 
-    /// Has it import a state.
+    /// Has it restore a state.
     fn check(&mut self, bundle: &Bundle, timeout: Duration) -> Result<(), String> {
         // If it has exited, its output explains more than this error.
         let _ = bundle.send(&self.socket);

@@ -197,8 +197,8 @@ impl Barrier {
         self.threads.retain(|_, last| now < last.deadline);
     }
 
-    /// Exports the records. All their replies have been written.
-    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+    /// Saves the records. All their replies have been written.
+    pub(super) fn save(&self, now: Instant, records: &mut Vec<Record>) {
         let Barrier { threads, current: _, serials: _ } = self;
         for (&thread, last) in threads.iter().filter(|(_, last)| now < last.deadline) {
             let (ino, deadline) =
@@ -212,8 +212,8 @@ impl Barrier {
         }
     }
 
-    /// Imports one of them. Its reply is never taken to be discardable.
-    pub(super) fn import(&mut self, record: &Record) {
+    /// Restores one of them. Its reply is never taken to be discardable.
+    pub(super) fn restore(&mut self, record: &Record) {
         let Record::Unapplied { thread, deadline, ino, first, is_entry } = *record else { return };
         let inode = SentInode { ino, grant: Epoch(0), is_prompt: false, is_discardable: false };
         let sent = Sent { inode: (ino != Ino(0)).then_some(inode), ..Sent::default() };

@@ -32,7 +32,7 @@ impl FailedWrites {
         self.threads().insert((handle, pid));
     }
 
-    pub(in crate::mount) fn export(&self, records: &mut Vec<Record>) {
+    pub(in crate::mount) fn save(&self, records: &mut Vec<Record>) {
         let record = |&(handle, thread): &_| Record::FailedWrite { handle, thread };
         records.extend(self.threads().iter().map(record));
     }

@@ -379,16 +379,16 @@ impl Listings {
         self.dirs.range_mut(range).filter_map(|(ino, dir)| dir.outdate().then_some(*ino)).collect()
     }
 
-    pub(super) fn export(&self, records: &mut Vec<Record>) {
-        // The rest concerns kept listings, and an import keeps none.
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
+        // The rest concerns kept listings, and a restore keeps none.
         let Listings { dirs, opens: _, bare_readers: _, next_sweep: _, crash_state: _ } = self;
         for (&dir, state) in dirs {
             records.extend(state.handles.keys().map(|&handle| Record::Listing { dir, handle }));
         }
     }
 
-    /// Imports a caching handle, of which the worst is assumed.
-    pub(super) fn import(&mut self, record: &Record) {
+    /// Restores a caching handle, of which the worst is assumed.
+    pub(super) fn restore(&mut self, record: &Record) {
         let Record::Listing { dir: ino, handle } = *record else { return };
         let dir = self.dirs.entry(ino).or_default();
         dir.handles.insert(handle, Open { is_busy: true, is_behind: true });

@@ -286,7 +286,7 @@ impl Metadata {
         kernel.sleep(expiry.since(kernel.now())).await;
     }
 
-    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+    pub(super) fn save(&self, now: Instant, records: &mut Vec<Record>) {
         let State {
             records: cached,
             barrier,
@@ -296,14 +296,14 @@ impl Metadata {
             expiring: _,
             next_sweep: _,
         } = &*locked(&self.0);
-        cached.export(now, records);
-        barrier.export(now, records);
+        cached.save(now, records);
+        barrier.save(now, records);
     }
 
-    pub(super) fn import(&self, record: &Record) {
+    pub(super) fn restore(&self, record: &Record) {
         let mut state = locked(&self.0);
-        state.records.import(record);
-        state.barrier.import(record);
+        state.records.restore(record);
+        state.barrier.restore(record);
     }
 
     /// Whether observing a reply's thread proves that it has applied the reply.

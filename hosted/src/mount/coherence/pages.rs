@@ -196,8 +196,8 @@ impl Pages {
         self.cached.crash_state = crash_state;
     }
 
-    /// Exports the files with pages, and then the open ones: their pages may be padded anywhere.
-    pub(super) fn export(&self, records: &mut Vec<Record>) {
+    /// Saves the files with pages, and then the open ones: their pages may be padded anywhere.
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
         let Pages {
             cached,
             files,
@@ -205,20 +205,20 @@ impl Pages {
             invalidations: _,
             invalidations_begun: _,
             write_backs: _,
-            // An import assumes the worst.
+            // A restore assumes the worst.
             unwritten: _,
         } = self;
-        cached.export(records);
+        cached.save(records);
         for (&ino, file) in files {
             let user = |(&handle, &access)| Record::PageUser { ino, handle, access };
             records.extend(file.handles.iter().map(user));
         }
     }
 
-    pub(super) fn import(&mut self, record: &Record) {
+    pub(super) fn restore(&mut self, record: &Record) {
         match *record {
             Record::Pages { first, cached, writable } => {
-                self.cached.import(first, cached, writable);
+                self.cached.restore(first, cached, writable);
                 // The earlier process may have failed to write back any page that could be dirty.
                 self.unwritten.extend(inodes(first.0 / WORD, cached & writable));
             }

@@ -238,7 +238,7 @@ impl Records {
         taken
     }
 
-    pub(super) fn export(&self, now: Instant, records: &mut Vec<Record>) {
+    pub(super) fn save(&self, now: Instant, records: &mut Vec<Record>) {
         let Records { locks, acls, longest_ttl, expires_by, entry_count: _, renaming: _ } = self;
         let ttl_ns = longest_ttl.as_nanos() as u64;
         records.push(Record::LongestTtl { ttl_ns, expires_by: *expires_by });
@@ -256,7 +256,7 @@ impl Records {
         }
     }
 
-    pub(super) fn import(&mut self, record: &Record) {
+    pub(super) fn restore(&mut self, record: &Record) {
         match *record {
             Record::LongestTtl { ttl_ns, expires_by } => {
                 (self.longest_ttl, self.expires_by) = (Duration::from_nanos(ttl_ns), expires_by);

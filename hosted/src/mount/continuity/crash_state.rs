@@ -1,7 +1,7 @@
 //! The crash state: the little that a new process must know after this one has crashed.
 //!
 //! It is a memfd, which the watchdog keeps. Each slot is zeros, or the number and the fields of a
-//! [`Record`] as the next process imports it. Only the program that wrote it reads it.
+//! [`Record`] as the next process restores it. Only the program that wrote it reads it.
 //!
 //! # Invariants
 //!
@@ -20,7 +20,7 @@ use super::state::State;
 use crate::sync::locked;
 use outrider_core::client::op::{Handle, OpenAccess};
 use outrider_core::format::Ino;
-use outrider_core::format::export::byte_fields;
+use outrider_core::format::reload::byte_fields;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -92,7 +92,7 @@ impl CrashState {
             }
             state.records.extend(record);
         }
-        // These follow the pages, as in an export.
+        // These follow the pages, as in a reload.
         state.records.extend(mappable);
         Some((epoch, state))
     }

@@ -1,6 +1,6 @@
 //! The records of what the kernel holds.
 //!
-//! They follow the rules of [the client's records](outrider_core::format::export), which have the
+//! They follow the rules of [the client's records](outrider_core::format::reload), which have the
 //! numbers below 64.
 
 use super::open_file::{FileState, OpenFile, Usage};
@@ -8,10 +8,10 @@ use outrider_core::client::op::{Caller, Handle, Op, OpenAccess, OpenHow, Request
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
-use outrider_core::format::export::{Field, ImportError, byte_fields, field_bytes, narrow, take};
+use outrider_core::format::reload::{Field, RestoreError, byte_fields, field_bytes, narrow, take};
 use outrider_hal::Instant;
 
-outrider_core::export_records! {
+outrider_core::reload_records! {
     /// A record. A bitmap has a bit for each of 64 inodes, from `first` on.
     pub enum Record {
         /// An open file, under the kernel's handle.
@@ -58,7 +58,7 @@ outrider_core::export_records! {
     }
 }
 
-type Parsed<T> = Result<T, ImportError>;
+type Parsed<T> = Result<T, RestoreError>;
 
 macro_rules! one_word {
     ($( $type:ty: |$it:ident| $emit:expr, $parse:expr; )*) => { $(
@@ -97,7 +97,7 @@ fn access_number(access: OpenAccess) -> u64 {
 }
 
 fn parse_access(number: u64) -> Parsed<OpenAccess> {
-    ACCESSES.get(narrow::<usize>(number)?).copied().ok_or(ImportError::Unknown)
+    ACCESSES.get(narrow::<usize>(number)?).copied().ok_or(RestoreError::Unknown)
 }
 
 /// A name, which takes the rest of its record.
@@ -128,7 +128,7 @@ impl Field<Record> for OpenFile {
             0 => FileState::Open(Handle(own)),
             1 => FileState::Detached,
             2 | 3 => FileState::Lost { held_lock: state == 3 },
-            _ => return Err(ImportError::Unknown),
+            _ => return Err(RestoreError::Unknown),
         };
         let (has_locked, has_error) = (has_locked != 0, has_error != 0);
         Ok(OpenFile { ino: Ino(ino), user: narrow(user)?, has_locked, has_error, state })
@@ -237,6 +237,6 @@ mod tests {
             assert_eq!(Record::parse(words[0], &words[1..]), Ok(Some(record)));
         }
         assert_eq!(Record::parse(69, &[64]), Ok(Some(Record::Acls { first, bits: 0 })));
-        assert_eq!(Record::parse(69, &[64, 3, 1]), Err(ImportError::Unknown));
+        assert_eq!(Record::parse(69, &[64, 3, 1]), Err(RestoreError::Unknown));
     }
 }

@@ -40,8 +40,8 @@ use routing::{Clearance, Held, Opening};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-mod export;
 pub mod handles;
+mod reload;
 mod routing;
 
 /// The least time between two rejoins. It doubles with each, up to [`PAUSE_MAX`].

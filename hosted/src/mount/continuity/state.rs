@@ -3,12 +3,12 @@
 //! As bytes, each is its number, the count of its fields, and the fields: 64-bit, little-endian.
 
 use super::record::Record;
-use outrider_core::format::export::{self, ImportError, byte_fields, field_bytes};
+use outrider_core::format::reload::{self, RestoreError, byte_fields, field_bytes};
 
 /// The client's records, and those of what the kernel holds.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub struct State {
-    pub(in crate::mount) client: Vec<export::Record>,
+    pub(in crate::mount) client: Vec<reload::Record>,
     pub(in crate::mount) records: Vec<Record>,
 }
 
@@ -20,8 +20,8 @@ impl State {
             match Record::parse(number, fields)? {
                 Some(record) => state.records.push(record),
                 None => {
-                    let record = export::Record::parse(number, fields)?;
-                    state.client.push(record.ok_or(ImportError::Unknown)?);
+                    let record = reload::Record::parse(number, fields)?;
+                    state.client.push(record.ok_or(RestoreError::Unknown)?);
                 }
             }
             Ok(())
@@ -38,13 +38,13 @@ impl State {
         field_bytes(&words).collect()
     }
 
-    /// Passes each record of the client to `import`. An error names the record that was refused.
-    pub(in crate::mount) fn import_client(
+    /// Passes each record of the client to `restore`. An error names the record that was refused.
+    pub(in crate::mount) fn restore_client(
         &self,
-        mut import: impl FnMut(&export::Record) -> Result<(), ImportError>,
+        mut restore: impl FnMut(&reload::Record) -> Result<(), RestoreError>,
     ) -> Result<(), String> {
         self.client.iter().try_for_each(|record| {
-            import(record).map_err(|error| refusal(record.emit(&mut Vec::new()), error))
+            restore(record).map_err(|error| refusal(record.emit(&mut Vec::new()), error))
         })
     }
 }
@@ -55,20 +55,20 @@ fn push(words: &mut Vec<u64>, emit: impl FnOnce(&mut Vec<u64>) -> u64) {
     words.extend(fields);
 }
 
-fn refusal(number: u64, error: ImportError) -> String {
+fn refusal(number: u64, error: RestoreError) -> String {
     format!("a record of type {number} in the state {error}")
 }
 
 fn for_each(
     mut words: &[u64],
-    mut visit: impl FnMut(u64, &[u64]) -> Result<(), ImportError>,
+    mut visit: impl FnMut(u64, &[u64]) -> Result<(), RestoreError>,
 ) -> Result<(), String> {
     while let [number, after @ ..] = words {
         let refused = |error| refusal(*number, error);
         let parts = after
             .split_first()
             .and_then(|(len, fields)| fields.split_at_checked(usize::try_from(*len).ok()?));
-        let (fields, next) = parts.ok_or_else(|| refused(ImportError::Invalid))?;
+        let (fields, next) = parts.ok_or_else(|| refused(RestoreError::Invalid))?;
         visit(*number, fields).map_err(refused)?;
         words = next;
     }
@@ -77,13 +77,13 @@ fn for_each(
 
 #[cfg(test)]
 mod tests {
-    use super::{Record, State, export, field_bytes};
+    use super::{Record, State, field_bytes, reload};
     use outrider_core::format::Ino;
 
     #[test]
     fn unknown_and_truncated_records_are_refused() {
         let (mut state, bytes) = (State::default(), |words| Vec::from_iter(field_bytes(words)));
-        state.client.push(export::Record::Loans { number: 7, serves: 0 });
+        state.client.push(reload::Record::Loans { number: 7, serves: 0 });
         state.records.push(Record::Acls { first: Ino(64), bits: 5 });
         assert_eq!(state.to_bytes(), bytes(&[5, 2, 7, 0, 69, 2, 64, 5]));
         let of_earlier_release = bytes(&[5, 1, 7, 69, 2, 64, 5]);

@@ -107,7 +107,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     /// The record of a waiting request. `None` if it cannot be passed on.
-    pub(super) fn export_waiter(&self, id: RequestId) -> Option<Record> {
+    pub(super) fn save_waiter(&self, id: RequestId) -> Option<Record> {
         let is_direct = self.replies.get()?.is_direct(id);
         let all = locked(&self.pending);
         let pending = all.get(&id)?;
@@ -123,7 +123,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     /// Takes over a request that has waited in the previous program.
-    pub(super) fn import_waiter(&self, record: &Record) {
+    pub(super) fn restore_waiter(&self, record: &Record) {
         let Record::Waiter { id, op, caller, waited_ms, has_signal, is_direct } = record.clone()
         else {
             return;

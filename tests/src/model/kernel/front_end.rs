@@ -184,12 +184,12 @@ impl FrontEnd {
         }
     }
 
-    /// Replaces the coherence code by one that has only the exported records.
+    /// Replaces the coherence code by one that has only the saved records.
     fn reload(&mut self, now: Instant) {
         let mut records = Vec::new();
-        std::mem::take(&mut self.coherence).export(now, &mut records);
-        records.iter().for_each(|record| self.coherence.import(record));
-        self.kernel.0.borrow().counts.borrow_mut().exports += 1;
+        std::mem::take(&mut self.coherence).save(now, &mut records);
+        records.iter().for_each(|record| self.coherence.restore(record));
+        self.kernel.0.borrow().counts.borrow_mut().reloads += 1;
     }
 
     fn write_replies(&mut self, now: Instant) {

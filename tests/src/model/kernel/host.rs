@@ -90,7 +90,7 @@ impl Checker for Kernels {
             (LISTING_HITS, counts.listing_hits),
             (STALLS, counts.stalls),
             (INVALIDATIONS, counts.invalidations),
-            ("cache records exported", counts.exports),
+            ("cache records saved", counts.reloads),
         ]
     }
 }

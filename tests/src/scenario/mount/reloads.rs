@@ -25,8 +25,8 @@ const TICKS_MAX: u32 = 1000;
 pub fn try_reload(world: &mut World, host: HostId, limits: MountLimits, holds_calls: bool) -> bool {
     let successor = world.with(host, |platform: &mut Platform, _| {
         platform.holds_calls = holds_calls;
-        platform.mount.prepare_export();
-        platform.export(limits)
+        platform.mount.prepare_save();
+        platform.save(limits)
     });
     successor.flatten().map(|successor| world.replace_process(host, successor)).is_some()
 }
@@ -65,7 +65,7 @@ impl Workload for Reloads {
         };
         let give_up = |platform: &mut Platform, _| {
             platform.holds_calls = false;
-            platform.mount.cancel_export();
+            platform.mount.cancel_save();
         };
         if ticks >= TICKS_MAX {
             // A paused mount cannot be told yet.

@@ -42,10 +42,10 @@ fn reload_cancelled() -> Result<(), Violation> {
     let (mut stage, _, scanner) = scanner_of_linked_tmpfile()?;
     let tasks = |world: &World| world.guest(scanner).map(|at: &Platform| at.mount.requests());
     stage.until("it checks the orphan", |world| tasks(world) == Some(1))?;
-    stage.world.with(scanner, |at: &mut Platform, _| at.mount.prepare_export());
+    stage.world.with(scanner, |at: &mut Platform, _| at.mount.prepare_save());
     stage.until("the check is abandoned", |world| tasks(world) == Some(0))?;
     stage.world.with(scanner, |at: &mut Platform, now| {
-        at.mount.cancel_export();
+        at.mount.cancel_save();
         at.mount.leave(now);
     });
     stage.await_state(scanner, MountState::Left)

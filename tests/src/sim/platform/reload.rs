@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * The new mount gets nothing from the old one but the exported records. Calls, results and
+//! * The new mount gets nothing from the old one but the saved records. Calls, results and
 //!   invalidations stay, because they stand for the kernel.
 
 use super::{Call, Platform, Running, Visibility};
@@ -13,8 +13,8 @@ use outrider_core::client::mount::{MountConfig, MountLimits};
 use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::format::export::Record;
 use outrider_core::format::item::Time;
+use outrider_core::format::reload::Record;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::cell::RefCell;
@@ -34,7 +34,7 @@ struct Kept {
     protected_regular: u8,
 }
 
-/// The program that takes over from an exported mount.
+/// The program that takes over from a saved mount.
 pub struct Successor {
     config: MountConfig,
     limits: MountLimits,
@@ -69,9 +69,9 @@ impl Platform {
         self.ids
     }
 
-    /// Exports the mount, if nothing prevents that. The node must then be
+    /// Saves the mount, if nothing prevents that. The node must then be
     /// [replaced](crate::sim::world::World::replace_process) at once.
-    pub fn export(&mut self, limits: MountLimits) -> Option<Successor> {
+    pub fn save(&mut self, limits: MountLimits) -> Option<Successor> {
         let mut records = Vec::new();
         if self.running.len() != self.mount.file_lock_calls() {
             return None;
@@ -80,7 +80,7 @@ impl Platform {
             let mut fields = Vec::new();
             records.push((record.emit(&mut fields), fields));
         };
-        self.mount.export(&mut sink).ok()?;
+        self.mount.save(&mut sink).ok()?;
         let kept = Kept {
             waiting: take(&mut self.waiting),
             running: take(&mut self.running),
@@ -108,9 +108,9 @@ impl Program for Successor {
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut new = Platform::carve(&mut arena, &self.limits, &config).expect("the same limits");
         for (number, fields) in &self.records {
-            let record = Record::parse(*number, fields).ok().flatten().expect("it was exported");
-            let imported = new.mount.import(boot.now, &record);
-            imported.unwrap_or_else(|error| panic!("{record:?} {error}"));
+            let record = Record::parse(*number, fields).ok().flatten().expect("it was saved");
+            let restored = new.mount.restore(boot.now, &record);
+            restored.unwrap_or_else(|error| panic!("{record:?} {error}"));
         }
         let kept = self.kept.take().expect("it starts once");
         (new.waiting, new.running, new.done) = (kept.waiting, kept.running, kept.done);

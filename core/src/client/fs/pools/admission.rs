@@ -14,7 +14,7 @@ use crate::mutant;
 /// Loans after which a change that still does not fit is refused: the free extents are too short.
 const LOANS_MAX: u8 = 4;
 
-/// The effect of a change on the space that live metadata takes. A reload exports the number.
+/// The effect of a change on the space that live metadata takes. A reload saves the number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Effect {
     /// It adds metadata.

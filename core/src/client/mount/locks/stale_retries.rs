@@ -15,7 +15,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::mount::slots::{Body, Park, Stage};
 use crate::client::op::{Op, OpError, Reply, Request};
 use crate::format::Ino;
-use crate::format::export::{Record, Sink};
+use crate::format::reload::{Record, Sink};
 use crate::lock::client::LockClient;
 use crate::mutant;
 use core::time::Duration;
@@ -57,8 +57,8 @@ impl StaleRetries {
         let _ = self.0.push_back(StaleRetry { pid, at: now, from: None });
     }
 
-    /// Exports the threads that have used their retry.
-    pub(crate) fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves the threads that have used their retry.
+    pub(crate) fn save(&self, sink: &mut Sink<'_>) {
         self.0.iter().for_each(|it| sink(Record::StaleRetry { pid: it.pid, at: it.at }));
     }
 

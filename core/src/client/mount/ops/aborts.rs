@@ -51,7 +51,7 @@ pub(crate) fn fail_all(now: Instant, engine: &mut Engine<'_>) {
     }
 }
 
-/// Abandons deletions and releases, which can take long, while an export is wanted. Each of their
+/// Abandons deletions and releases, which can take long, while a save is wanted. Each of their
 /// changes is complete in itself, and a later scan finds what is left.
 pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &mut Engine<'_>) {
     let rests = |stage: Stage| match stage {

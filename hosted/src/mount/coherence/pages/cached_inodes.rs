@@ -44,14 +44,14 @@ impl CachedInodes {
         }
     }
 
-    pub(super) fn export(&self, records: &mut Vec<Record>) {
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
         let CachedInodes { words, crash_state: _ } = self;
         for (word, &Bits { cached, writable }) in words {
             records.push(Record::Pages { first: Ino(word * WORD), cached, writable });
         }
     }
 
-    pub(super) fn import(&mut self, first: Ino, cached: u64, writable: u64) {
+    pub(super) fn restore(&mut self, first: Ino, cached: u64, writable: u64) {
         inodes(first.0 / WORD, cached).for_each(|ino| self.add(ino, writable & bit(ino) != 0));
     }
 

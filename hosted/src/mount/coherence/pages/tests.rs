@@ -122,8 +122,8 @@ fn pages_whose_write_back_failed_are_dropped_after_a_reload() {
         old.write_backs.extend(is_dropped.then_some((RequestId(2), FILE)));
         old.end_write_back(RequestId(2), false);
         let mut records = Vec::new();
-        old.export(&mut records);
-        records.iter().for_each(|record| new.import(record));
+        old.save(&mut records);
+        records.iter().for_each(|record| new.restore(record));
         assert!(new.has(FILE));
         assert_eq!(new.drop_unwritten(FILE).is_some(), is_dropped);
     }

@@ -66,8 +66,8 @@ impl Handles {
         Handles { serial, ..Handles::new(epoch) }
     }
 
-    pub(super) fn export(&self, records: &mut Vec<Record>) {
-        // An import counts the files again.
+    pub(super) fn save(&self, records: &mut Vec<Record>) {
+        // A restore counts the files again.
         let Handles { epoch, serial, ref files, lost: _, mappable: _, locked: _, crash_state: _ } =
             *self;
         records.push(Record::KernelHandles { epoch, serial });

@@ -69,7 +69,7 @@ impl Host {
     /// A host with a complete listing of [`DIR`] open.
     fn new() -> Host {
         let host = Host::default();
-        host.coherence.import(&Record::Listing { dir: DIR, handle: Handle(1) });
+        host.coherence.restore(&Record::Listing { dir: DIR, handle: Handle(1) });
         host
     }
 

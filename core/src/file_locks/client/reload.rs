@@ -1,4 +1,4 @@
-//! Export and import of a client's file locks, delegations and waiting requests.
+//! Saving and restoring a client's file locks, delegations and waiting requests.
 //!
 //! # Invariants
 //!
@@ -8,7 +8,7 @@
 use super::requests::{Request, Stage};
 use super::{CallId, Delegation, FileLockClient, Leader, LockCommand};
 use crate::file_locks::{Family, File, FileLock, Kind, Owner, Span};
-use crate::format::export::{Field, ImportError, Record, Sink, narrow, take};
+use crate::format::reload::{Field, Record, RestoreError, Sink, narrow, take};
 use crate::format::{ClientId, Ino};
 use crate::mutant;
 
@@ -24,8 +24,8 @@ fn number_of<T: PartialEq>(all: &[T], value: &T) -> u64 {
     all.iter().position(|other| other == value).unwrap_or(0) as u64
 }
 
-fn value_of<T: Copy>(all: &[T], number: u64) -> Result<T, ImportError> {
-    all.get(narrow::<usize>(number)?).copied().ok_or(ImportError::Unknown)
+fn value_of<T: Copy>(all: &[T], number: u64) -> Result<T, RestoreError> {
+    all.get(narrow::<usize>(number)?).copied().ok_or(RestoreError::Unknown)
 }
 
 fn lock_fields(lock: &FileLock) -> [u64; 8] {
@@ -34,7 +34,7 @@ fn lock_fields(lock: &FileLock) -> [u64; 8] {
     [file.ino.0, family, owner.id, kind, span.first, span.last, pid.into(), handle]
 }
 
-fn parse_lock(fields: [u64; 8]) -> Result<FileLock, ImportError> {
+fn parse_lock(fields: [u64; 8]) -> Result<FileLock, RestoreError> {
     let [ino, family, id, kind, first, last, pid, handle] = fields;
     let lock = FileLock {
         file: File { ino: Ino(ino), family: value_of(&FAMILIES, family)? },
@@ -44,7 +44,7 @@ fn parse_lock(fields: [u64; 8]) -> Result<FileLock, ImportError> {
         pid: narrow(pid)?,
         handle,
     };
-    if first <= last { Ok(lock) } else { Err(ImportError::Invalid) }
+    if first <= last { Ok(lock) } else { Err(RestoreError::Invalid) }
 }
 
 impl<R> Field<R> for (LockCommand, FileLock) {
@@ -53,7 +53,7 @@ impl<R> Field<R> for (LockCommand, FileLock) {
         words.extend([number_of(&COMMANDS, &self.0)]);
     }
 
-    fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+    fn parse(words: &mut &[u64]) -> Result<Self, RestoreError> {
         let [lock @ .., want] = take::<9>(words);
         Ok((value_of(&COMMANDS, want)?, parse_lock(lock)?))
     }
@@ -73,8 +73,8 @@ impl FileLockClient<'_> {
         self.requests.calls()
     }
 
-    /// Exports a client that is [at rest](Self::is_at_rest).
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves a client that is [at rest](Self::is_at_rest).
+    pub fn save(&self, sink: &mut Sink<'_>) {
         sink(Record::FileLocks {
             number: self.requests.last_number(),
             is_unsupported: self.leader == Leader::Unsupported,
@@ -107,8 +107,8 @@ impl FileLockClient<'_> {
         }
     }
 
-    /// Imports one of the records that [`export`](Self::export) makes.
-    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+    /// Restores one of the records that [`save`](Self::save) makes.
+    pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         match *record {
             Record::FileLocks { number, is_unsupported, is_large } => {
                 self.requests.continue_from(number);
@@ -118,18 +118,18 @@ impl FileLockClient<'_> {
             }
             Record::FileLock { lock, user, is_unreported } => {
                 let restored = self.held.restore(&parse_lock(lock)?, user, is_unreported);
-                restored.map_err(|_| ImportError::Full)
+                restored.map_err(|_| RestoreError::Full)
             }
             Record::Delegation { ino, family, since, is_returning } => {
                 let file = File { ino, family: value_of(&FAMILIES, family)? };
                 let delegation = Delegation { file, since, is_returning, is_reported: true };
-                self.delegations.insert(delegation).map(drop).ok_or(ImportError::Full)
+                self.delegations.insert(delegation).map(drop).ok_or(RestoreError::Full)
             }
-            _ => self.import_request(record),
+            _ => self.restore_request(record),
         }
     }
 
-    fn import_request(&mut self, record: &Record) -> Result<(), ImportError> {
+    fn restore_request(&mut self, record: &Record) -> Result<(), RestoreError> {
         let Record::FileLockRequest {
             lock,
             user,
@@ -145,7 +145,7 @@ impl FileLockClient<'_> {
             is_downgraded,
         } = *record
         else {
-            return Err(ImportError::Unknown);
+            return Err(RestoreError::Unknown);
         };
         let request = Request {
             id: has_call.then_some(CallId(id)),
@@ -160,6 +160,6 @@ impl FileLockClient<'_> {
             is_leader_full,
             is_downgraded,
         };
-        self.requests.restore(request).ok_or(ImportError::Full)
+        self.requests.restore(request).ok_or(RestoreError::Full)
     }
 }

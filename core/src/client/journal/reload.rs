@@ -1,4 +1,4 @@
-//! Export and import of the journal, all of whose entries are void.
+//! Saving and restoring the journal, all of whose entries are void.
 //!
 //! # Invariants
 //!
@@ -7,8 +7,8 @@
 //!   that it read itself could be the one that announces its eviction.
 
 use super::{Journal, Open};
-use crate::format::export::{ImportError, Record, Sink, byte_fields, field_bytes};
 use crate::format::journal::EvictionEpoch;
+use crate::format::reload::{Record, RestoreError, Sink, byte_fields, field_bytes};
 use crate::mutant;
 use zerocopy::{FromZeros, IntoBytes};
 
@@ -19,8 +19,8 @@ impl Journal<'_> {
         self.closed.is_none() && self.number == self.void && !self.open.is_unloggable
     }
 
-    /// Exports a journal that is [void](Self::is_void) and [ready](Self::is_ready).
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves a journal that is [void](Self::is_void) and [ready](Self::is_ready).
+    pub fn save(&self, sink: &mut Sink<'_>) {
         if self.lent.is_none() {
             return;
         }
@@ -37,13 +37,13 @@ impl Journal<'_> {
         });
     }
 
-    /// Imports it into a journal that has submitted no request.
-    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+    /// Restores it into a journal that has submitted no request.
+    pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         let Record::Journal { number, half, has_epoch, epoch: words } = *record else {
-            return Err(ImportError::Unknown);
+            return Err(RestoreError::Unknown);
         };
         if half > 1 {
-            return Err(ImportError::Invalid);
+            return Err(RestoreError::Invalid);
         }
         (self.number, self.void) = (number, number);
         self.open = Open { half, base: number, ..Open::default() };

@@ -1,9 +1,9 @@
-//! Export and import of a mount's state: the client's, the open files, the records of the
+//! Saving and restoring a mount's state: the client's, the open files, the records of the
 //! kernel's caches, and the requests that wait for file locks or offline data.
 //!
 //! # Invariants
 //!
-//! * At an export no thread is reading, handling or answering a request, and none is invalidating.
+//! * At a save no thread is reading, handling or answering a request, and none is invalidating.
 //!   Nor can one begin to, so none is in a call that waits for this mount, and execve(2) can end
 //!   them all.
 //! * The only requests without a reply are those that wait in the client for a file lock, and
@@ -21,7 +21,7 @@ use outrider_core::client::op::RequestId;
 use outrider_hal::Instant;
 use std::sync::atomic::Ordering;
 
-/// The reason why the state cannot be exported now.
+/// The reason why the state cannot be saved now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Busy {
     /// The client is not ready, or requests are on their way to it or from it.
@@ -35,16 +35,16 @@ pub enum Busy {
 }
 
 impl MountNode {
-    /// Imports a node's part of a state; [`Dispatcher::import`] takes the rest.
+    /// Restores a node's part of a state; [`Dispatcher::restore`] takes the rest.
     /// The node has never been stepped. After an error it must be discarded.
-    pub fn import(
+    pub fn restore(
         &mut self,
         now: Instant,
         state: &State,
         crash_state: &CrashState,
     ) -> Result<(), String> {
-        state.import_client(|record| self.mount.import(now, record))?;
-        state.records.iter().for_each(|record| self.rejoin.import(record));
+        state.restore_client(|record| self.mount.restore(now, record))?;
+        state.records.iter().for_each(|record| self.rejoin.restore(record));
         self.rejoin.set_crash_state(crash_state);
         self.mount.inodes_with_write_error().for_each(|ino| crash_state.note_change(ino));
         Ok(())
@@ -52,9 +52,9 @@ impl MountNode {
 }
 
 impl Dispatcher<Handle<MountNode>> {
-    /// Exports the state, if nothing is in progress, and calls `then` while nothing can change it.
+    /// Saves the state, if nothing is in progress, and calls `then` while nothing can change it.
     /// The readers must be [paused](crate::fuse::Replies::pause_reading), and so must the disks.
-    pub fn export<R>(&self, then: impl FnOnce(&State) -> R) -> Result<R, Busy> {
+    pub fn save<R>(&self, then: impl FnOnce(&State) -> R) -> Result<R, Busy> {
         let Dispatcher {
             client,
             replies,
@@ -73,7 +73,7 @@ impl Dispatcher<Handle<MountNode>> {
             starved: _,
             own_listing: _,
             is_step_owed: _,
-            // An import derives these.
+            // A restore derives these.
             interrupts: _,
             has_locked: _,
             // These start again in the next program.
@@ -91,11 +91,11 @@ impl Dispatcher<Handle<MountNode>> {
         client.with(|client, _| {
             waiters.hold(|waiters| {
                 let _held = pool.hold().ok_or(Busy::Invalidating)?;
-                if let Some(obstacle) = client.export_obstacle() {
+                if let Some(obstacle) = client.save_obstacle() {
                     return Err(Busy::Client(obstacle));
                 }
                 let (mut state, calls) = (State::default(), client.file_lock_calls());
-                let waiting = waiters.iter().map(|id| self.export_waiter(*id).ok_or(Busy::Offline));
+                let waiting = waiters.iter().map(|id| self.save_waiter(*id).ok_or(Busy::Offline));
                 let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
                 if replies.unanswered() != Some(calls + waiters.len())
                     || !client.rejoin.is_at_rest()
@@ -103,11 +103,11 @@ impl Dispatcher<Handle<MountNode>> {
                     return Err(Busy::Client(Obstacle::Requests));
                 }
                 let sink = &mut |record| state.client.push(record);
-                client.mount.export(sink).map_err(Busy::Client)?;
+                client.mount.save(sink).map_err(Busy::Client)?;
                 let records = &mut state.records;
-                client.rejoin.export(records);
-                coherence.export(kernel.now(), records);
-                failed_writes.export(records);
+                client.rejoin.save(records);
+                coherence.save(kernel.now(), records);
+                failed_writes.save(records);
                 records.extend(
                     (disks.count() > 0).then_some(Record::DiskExports { count: disks.count() }),
                 );
@@ -117,14 +117,14 @@ impl Dispatcher<Handle<MountNode>> {
                         records.push(Record::LockCall { id, thread: pending.pid, has_signal });
                     }
                 }
-                // Last, because the successor submits them as it imports them.
+                // Last, because the successor submits them as it restores them.
                 records.extend(waiting);
                 Ok(then(&state))
             })
         })
     }
 
-    /// Imports the rest of a state that [`MountNode::import`] has accepted. Call it after
+    /// Restores the rest of a state that [`MountNode::restore`] has accepted. Call it after
     /// [`attach`](Self::attach), and before any request or answer is handled.
     pub fn import(&self, state: &State, crash_state: &CrashState) {
         self.coherence.set_crash_state(crash_state);
@@ -136,8 +136,8 @@ impl Dispatcher<Handle<MountNode>> {
                     self.expect_lock(id, thread, has_signal);
                 }
                 Record::FailedWrite { handle, thread } => self.failed_writes.add(handle, thread),
-                Record::Waiter { .. } => self.import_waiter(record),
-                _ => self.coherence.import(record),
+                Record::Waiter { .. } => self.restore_waiter(record),
+                _ => self.coherence.restore(record),
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The export format: the state that a mount's process passes to its successor in a reload.
+//! The reload format: the state that a mount's process passes to its successor in a reload.
 //!
 //! The state is a sequence of records. A record is a number and a list of 64-bit fields. It never
 //! reaches the device or another host, but it does cross releases of the program.
@@ -21,7 +21,7 @@ use outrider_hal::{BlockNo, Instant};
 
 /// Declares an enum of records. Fields are stored in the order of their declaration.
 #[macro_export]
-macro_rules! export_records {
+macro_rules! reload_records {
     ($(#[$meta:meta])* pub enum $enum:ident {
         $( $(#[$doc:meta])* $number:literal => $name:ident { $($field:ident: $type:ty),* $(,)? } )*
     }) => {
@@ -42,7 +42,7 @@ macro_rules! export_records {
             }
 
             /// The record with this number and these fields; `None` for another number.
-            pub fn parse(number: u64, mut words: &[u64]) -> Result<Option<$enum>, ImportError> {
+            pub fn parse(number: u64, mut words: &[u64]) -> Result<Option<$enum>, RestoreError> {
                 let record = match number {
                     $( $number => $enum::$name {
                         $( $field: Field::<$enum>::parse(&mut words)?, )*
@@ -50,13 +50,13 @@ macro_rules! export_records {
                     _ => return Ok(None),
                 };
                 let is_known = words.iter().all(|word| *word == 0);
-                is_known.then_some(Some(record)).ok_or(ImportError::Unknown)
+                is_known.then_some(Some(record)).ok_or(RestoreError::Unknown)
             }
         }
     };
 }
 
-export_records! {
+reload_records! {
     /// A record of the client. The numbers from 64 on are the platform's.
     pub enum Record {
         /// The client, with the number of its last transaction, and whether the leader knows that
@@ -136,12 +136,12 @@ export_records! {
     }
 }
 
-/// The receiver of exported records.
+/// The receiver of saved records.
 pub type Sink<'s> = dyn FnMut(Record) + 's;
 
-/// The reason why a record cannot be imported.
+/// The reason why a record cannot be restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ImportError {
+pub enum RestoreError {
     /// It has a number or a field that this release does not know.
     Unknown,
     /// A field has an invalid value, or contradicts another record.
@@ -150,12 +150,12 @@ pub enum ImportError {
     Full,
 }
 
-impl fmt::Display for ImportError {
+impl fmt::Display for RestoreError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ImportError::Unknown => "is unknown to this version",
-            ImportError::Invalid => "is invalid",
-            ImportError::Full => "exceeds this version's limits",
+            RestoreError::Unknown => "is unknown to this version",
+            RestoreError::Invalid => "is invalid",
+            RestoreError::Full => "exceeds this version's limits",
         })
     }
 }
@@ -166,7 +166,7 @@ pub trait Field<R>: Sized {
     fn emit(&self, words: &mut impl Extend<u64>);
 
     /// Removes its words from the front.
-    fn parse(words: &mut &[u64]) -> Result<Self, ImportError>;
+    fn parse(words: &mut &[u64]) -> Result<Self, RestoreError>;
 }
 
 /// Removes the next words. Missing ones read as 0.
@@ -179,7 +179,7 @@ impl<R, const N: usize> Field<R> for [u64; N] {
         words.extend(*self);
     }
 
-    fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+    fn parse(words: &mut &[u64]) -> Result<Self, RestoreError> {
         Ok(take(words))
     }
 }
@@ -192,7 +192,7 @@ macro_rules! fields {
                 words.extend($emit);
             }
 
-            fn parse(words: &mut &[u64]) -> Result<Self, ImportError> {
+            fn parse(words: &mut &[u64]) -> Result<Self, RestoreError> {
                 let $words = take(words);
                 $parse
             }
@@ -210,11 +210,11 @@ fields! {
     Ino: |it| [it.0], |[it]| Ok(Ino(it));
     Instant: |it| [it.0], |[it]| Ok(Instant(it));
     FileRange: |it| [it.first.get(), it.last.get()], |[first, last]| {
-        (first <= last).then(|| FileRange::new(Ino(first), Ino(last))).ok_or(ImportError::Invalid)
+        (first <= last).then(|| FileRange::new(Ino(first), Ino(last))).ok_or(RestoreError::Invalid)
     };
     Extent: |it| [it.start().0, it.len()], |[start, len]| {
         let extent = Extent::new(BlockNo(start), narrow::<u32>(len)?.into());
-        (len > 0 && extent.checked_end().is_some()).then_some(extent).ok_or(ImportError::Invalid)
+        (len > 0 && extent.checked_end().is_some()).then_some(extent).ok_or(RestoreError::Invalid)
     };
     // The first key of a lock, whose other components are 0.
     Key: |it| [it.zone.into(), it.first, it.kind.into(), it.second], |[zone, first, kind, second]| {
@@ -223,8 +223,8 @@ fields! {
 }
 
 /// A field as a narrower number.
-pub fn narrow<T: TryFrom<u64>>(field: u64) -> Result<T, ImportError> {
-    T::try_from(field).map_err(|_| ImportError::Invalid)
+pub fn narrow<T: TryFrom<u64>>(field: u64) -> Result<T, RestoreError> {
+    T::try_from(field).map_err(|_| RestoreError::Invalid)
 }
 
 /// Bytes as fields: eight in each, little-endian, and the last padded with zeros.
@@ -241,7 +241,7 @@ pub fn field_bytes(fields: &[u64]) -> impl Iterator<Item = u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::{ImportError, Record};
+    use super::{Record, RestoreError};
     use heapless::Vec;
 
     #[test]
@@ -251,7 +251,7 @@ mod tests {
             let (ones, mut words) = ([1; 20], Vec::<u64, 20>::new());
             let record = Record::parse(number, &ones[..len]).unwrap().unwrap();
             assert_eq!((record.emit(&mut words), &words[..]), (number, &ones[..len]));
-            assert_eq!(Record::parse(number, &ones[..=len]), Err(ImportError::Unknown));
+            assert_eq!(Record::parse(number, &ones[..=len]), Err(RestoreError::Unknown));
         }
     }
 
@@ -261,7 +261,7 @@ mod tests {
         for (number, words) in
             [(6, [1, 9, 0]), (6, [1, u64::MAX, 2]), (19, [1 << 32, 0, 0]), (21, [2, 1, 0])]
         {
-            assert_eq!(Record::parse(number, &words), Err(ImportError::Invalid), "{number}");
+            assert_eq!(Record::parse(number, &words), Err(RestoreError::Invalid), "{number}");
         }
     }
 }

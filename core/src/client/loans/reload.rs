@@ -1,11 +1,11 @@
-//! Export and import of the loans. The successor is the same client, so everything stays lent.
+//! Saving and restoring the loans. The successor is the same client, so everything stays lent.
 
 use super::{JournalLoan, Loans, part};
 use crate::client::fs::pools::admission::Effect;
 use crate::format::BlockNo;
-use crate::format::export::{ImportError, Record, Sink};
 use crate::format::extent::Extent;
 use crate::format::records::Pool;
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::wire::message::PoolPartRecord;
 use crate::mutant;
 
@@ -13,13 +13,13 @@ use crate::mutant;
 const RETURNED_POOLS: [Pool; 5] =
     [Pool::Data, Pool::Runs, Pool::Inodes, Pool::RunIds, Pool::Journal];
 
-fn parse_pool(number: u64) -> Result<Pool, ImportError> {
-    RETURNED_POOLS.into_iter().find(|pool| *pool as u64 == number).ok_or(ImportError::Unknown)
+fn parse_pool(number: u64) -> Result<Pool, RestoreError> {
+    RETURNED_POOLS.into_iter().find(|pool| *pool as u64 == number).ok_or(RestoreError::Unknown)
 }
 
-fn parse_effect(number: u64) -> Result<Effect, ImportError> {
+fn parse_effect(number: u64) -> Result<Effect, RestoreError> {
     let effects = [Effect::Grows, Effect::Converts, Effect::Frees];
-    effects.into_iter().find(|effect| *effect as u64 == number).ok_or(ImportError::Unknown)
+    effects.into_iter().find(|effect| *effect as u64 == number).ok_or(RestoreError::Unknown)
 }
 
 impl Loans<'_> {
@@ -37,8 +37,8 @@ impl Loans<'_> {
         self.pending.is_some()
     }
 
-    /// Exports the loans. Nothing is uncommitted, and no request is outstanding.
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves the loans. Nothing is uncommitted, and no request is outstanding.
+    pub fn save(&self, sink: &mut Sink<'_>) {
         let number = self.number;
         mutant!(ReloadForgetsLoanNumber => let number = 0);
         let serves = self.blocks.runs.serves() as u64;
@@ -68,8 +68,8 @@ impl Loans<'_> {
         }
     }
 
-    /// Imports one of the records that [`export`](Self::export) makes.
-    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+    /// Restores one of the records that [`save`](Self::save) makes.
+    pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         let is_added = match *record {
             Record::Loans { number, serves } => {
                 self.blocks.runs.restore(parse_effect(serves)?);
@@ -80,7 +80,7 @@ impl Loans<'_> {
                 Pool::Data => self.blocks.add_loan(extent),
                 Pool::Runs => self.runs.add(extent).is_ok(),
                 Pool::RunIds => self.ids.add(extent).is_ok(),
-                _ => return Err(ImportError::Invalid),
+                _ => return Err(RestoreError::Invalid),
             },
             Record::Returned { pool, extent, is_listed } => {
                 let returned = part(parse_pool(pool)?, &extent);
@@ -91,7 +91,7 @@ impl Loans<'_> {
             }
             Record::InodeGroup { dir, first, end } => {
                 if first >= end || self.inos.has_some_of(first, end) {
-                    return Err(ImportError::Invalid);
+                    return Err(RestoreError::Invalid);
                 }
                 self.inos.restore_group(dir, first..end)
             }
@@ -99,8 +99,8 @@ impl Loans<'_> {
                 (self.journal, self.journal_wanted) = (Some(JournalLoan { blocks, run_ids }), 0);
                 true
             }
-            _ => return Err(ImportError::Unknown),
+            _ => return Err(RestoreError::Unknown),
         };
-        is_added.then_some(()).ok_or(ImportError::Full)
+        is_added.then_some(()).ok_or(RestoreError::Full)
     }
 }

@@ -1,4 +1,4 @@
-//! Export and import of the inode and handle tables.
+//! Saving and restoring the inode and handle tables.
 //!
 //! # Invariants
 //!
@@ -8,16 +8,16 @@
 use super::{NONE, Opened, Table};
 use crate::client::fs::Fs;
 use crate::format::Ino;
-use crate::format::export::{ImportError, Record, Sink};
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::mutant;
 
 impl Fs<'_> {
-    /// Exports the tables. No task is in progress.
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves the tables. No task is in progress.
+    pub fn save(&self, sink: &mut Sink<'_>) {
         let Fs {
             table,
             prealloc,
-            // Exported with the mount's declarations.
+            // Saved with the mount's declarations.
             declared: _,
             retained: _,
             // These start again in the new mount.
@@ -75,16 +75,16 @@ impl Fs<'_> {
         prealloc.files().iter().for_each(|&ino| sink(Record::Preallocated { ino }));
     }
 
-    /// Imports one of the records that [`export`](Self::export) makes.
-    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+    /// Restores one of the records that [`save`](Self::save) makes.
+    pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         match *record {
             Record::WriteErrors { errors, seen } => {
                 (self.table.errors, self.table.errors_seen) = (errors, seen);
             }
             Record::ForgottenWriteError {} => self.table.forgotten_seen = Some(0),
-            Record::Inode { ino: Ino(0), .. } => return Err(ImportError::Invalid),
+            Record::Inode { ino: Ino(0), .. } => return Err(RestoreError::Invalid),
             Record::Inode { ino, lookups, unlinked, tmpfile, scanned, errors_seen } => {
-                let slot = self.table.slot(ino).map_err(|_| ImportError::Full)?;
+                let slot = self.table.slot(ino).map_err(|_| RestoreError::Full)?;
                 (slot.lookups, slot.errors_seen) = (lookups, errors_seen);
                 (slot.unlinked, slot.tmpfile, slot.scanned) = (unlinked, tmpfile, scanned);
             }
@@ -94,27 +94,27 @@ impl Fs<'_> {
                     self.prealloc.insert(ino);
                 }
             }
-            _ => self.table.import_handle(record)?,
+            _ => self.table.restore_handle(record)?,
         }
         Ok(())
     }
 }
 
 impl Table<'_> {
-    fn import_handle(&mut self, record: &Record) -> Result<(), ImportError> {
+    fn restore_handle(&mut self, record: &Record) -> Result<(), RestoreError> {
         let Record::Handle { handle, ino, user, reserved, speculative, errors_seen, list_end } =
             *record
         else {
-            return Err(ImportError::Unknown);
+            return Err(RestoreError::Unknown);
         };
         let id = handle as u32 as usize;
         if id < self.handles.len() || ino == Ino(0) {
-            return Err(ImportError::Invalid);
+            return Err(RestoreError::Invalid);
         }
         if id >= self.handles.capacity() {
-            return Err(ImportError::Full);
+            return Err(RestoreError::Full);
         }
-        let slot = self.slot(ino).map_err(|_| ImportError::Full)?;
+        let slot = self.slot(ino).map_err(|_| RestoreError::Full)?;
         let is_first = slot.opens == 0;
         slot.opens += 1;
         mutant!(ReloadForgetsOpenInodes => slot.opens -= 1);

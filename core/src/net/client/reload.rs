@@ -1,7 +1,7 @@
-//! Export and import of a session. The successor resumes it as after a lost connection.
+//! Saving and restoring a session. The successor resumes it as after a lost connection.
 
 use super::ClientSession;
-use crate::format::export::{ImportError, Record, Sink};
+use crate::format::reload::{Record, RestoreError, Sink};
 use crate::format::{ClientId, Term};
 use zerocopy::little_endian::U64;
 
@@ -12,8 +12,8 @@ impl ClientSession<'_> {
         self.is_up() && self.up.is_none() && self.session.numbers().is_some()
     }
 
-    /// Exports a session that is [at rest](Self::is_at_rest).
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves a session that is [at rest](Self::is_at_rest).
+    pub fn save(&self, sink: &mut Sink<'_>) {
         let (Some(client), Some(numbers)) = (self.client, self.session.numbers()) else { return };
         let (term, greeting) = (U64::from(self.term).get(), self.attempt);
         sink(Record::Session {
@@ -25,14 +25,14 @@ impl ClientSession<'_> {
         });
     }
 
-    /// Imports it into a session that has never connected.
-    pub fn import(&mut self, record: &Record) -> Result<(), ImportError> {
+    /// Restores it into a session that has never connected.
+    pub fn restore(&mut self, record: &Record) -> Result<(), RestoreError> {
         let Record::Session { client, term, greeting, features, numbers } = *record else {
-            return Err(ImportError::Unknown);
+            return Err(RestoreError::Unknown);
         };
         let term = Term::from(U64::new(term));
         if client == 0 || term == Term::NONE || self.client.is_some() {
-            return Err(ImportError::Invalid);
+            return Err(RestoreError::Invalid);
         }
         (self.client, self.attempt, self.features) = (Some(ClientId(client)), greeting, features);
         (self.term, self.session_term) = (term, term);

@@ -1,4 +1,4 @@
-//! Export and import of the kernel's open files.
+//! Saving and restoring the kernel's open files.
 
 use super::handles::Handles;
 use super::{Phase, Rejoin, RejoinPolicy};
@@ -6,7 +6,7 @@ use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
 
 impl Rejoin<'_> {
-    /// Whether the client has all requests, so that an export is possible.
+    /// Whether the client has all requests, so that a save is possible.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         matches!(self.phase, Phase::Serving | Phase::Final)
@@ -29,8 +29,8 @@ impl Rejoin<'_> {
         self.unreported.iter().copied()
     }
 
-    /// Exports the state, which is [at rest](Self::is_at_rest).
-    pub fn export(&self, records: &mut Vec<Record>) {
+    /// Saves the state, which is [at rest](Self::is_at_rest).
+    pub fn save(&self, records: &mut Vec<Record>) {
         let Rejoin {
             handles,
             unreported,
@@ -54,14 +54,14 @@ impl Rejoin<'_> {
             pause: _,
             counters: _,
         } = self;
-        handles.export(records);
+        handles.save(records);
         records.extend(unreported.iter().map(|&first| Record::Unreported { first, bits: 1 }));
         records
             .extend(locking.iter().map(|(&id, &request)| Record::RepeatableLock { request, id }));
     }
 
-    /// Imports a record, if it is one of those.
-    pub fn import(&mut self, record: &Record) {
+    /// Restores a record, if it is one of those.
+    pub fn restore(&mut self, record: &Record) {
         match *record {
             Record::KernelHandles { epoch, serial } => {
                 self.handles = Handles::continuing(epoch, serial);

@@ -1,4 +1,4 @@
-//! Export and import of the cluster locks, with what the kernel caches under them.
+//! Saving and restoring the cluster locks, with what the kernel caches under them.
 //!
 //! # Invariants
 //!
@@ -7,15 +7,15 @@
 
 use super::kernel_cache::CachedState;
 use super::{LockClient, Phase, SessionState};
-use crate::format::export::{ImportError, Record, Sink, narrow};
+use crate::format::reload::{Record, RestoreError, Sink, narrow};
 use crate::format::wire::message::Exclusions;
 use crate::lock::{LockName, Mode};
 use crate::mutant;
 use outrider_hal::Instant;
 use zerocopy::little_endian::U64;
 
-fn parse_mode(field: u8) -> Result<Mode, ImportError> {
-    Mode::parse(field).map_err(|_| ImportError::Invalid)
+fn parse_mode(field: u8) -> Result<Mode, RestoreError> {
+    Mode::parse(field).map_err(|_| RestoreError::Invalid)
 }
 
 impl LockClient<'_> {
@@ -25,8 +25,8 @@ impl LockClient<'_> {
         self.session_state == SessionState::Live
     }
 
-    /// Exports the locks. They are [live](Self::is_live) and clean, and no operation uses them.
-    pub fn export(&self, sink: &mut Sink<'_>) {
+    /// Saves the locks. They are [live](Self::is_live) and clean, and no operation uses them.
+    pub fn save(&self, sink: &mut Sink<'_>) {
         let term = U64::from(self.term).get();
         let LockClient { refresh: epoch, invalidations, cached_until, .. } = *self;
         sink(Record::Locks { term, epoch, invalidations, cached_until });
@@ -47,12 +47,12 @@ impl LockClient<'_> {
                 cached: cached.fields(),
                 epoch: lock.refresh,
             });
-            self.export_exclusions(&name, sink);
+            self.save_exclusions(&name, sink);
         }
     }
 
-    /// Imports one of those records.
-    pub fn import(&mut self, now: Instant, record: &Record) -> Result<(), ImportError> {
+    /// Restores one of those records.
+    pub fn restore(&mut self, now: Instant, record: &Record) -> Result<(), RestoreError> {
         match *record {
             Record::Locks { term, epoch, invalidations, cached_until } => {
                 (self.term, self.session_state) = (U64::new(term).into(), SessionState::Live);
@@ -60,12 +60,12 @@ impl LockClient<'_> {
                 self.cached_until = cached_until;
                 Ok(())
             }
-            Record::Exclusions { first, bits } => self.import_exclusions(first, &Exclusions(bits)),
-            _ => self.import_lock(now, record),
+            Record::Exclusions { first, bits } => self.restore_exclusions(first, &Exclusions(bits)),
+            _ => self.restore_lock(now, record),
         }
     }
 
-    fn import_lock(&mut self, now: Instant, record: &Record) -> Result<(), ImportError> {
+    fn restore_lock(&mut self, now: Instant, record: &Record) -> Result<(), RestoreError> {
         let Record::Lock {
             key,
             mode,
@@ -78,11 +78,12 @@ impl LockClient<'_> {
             epoch,
         } = *record
         else {
-            return Err(ImportError::Unknown);
+            return Err(RestoreError::Unknown);
         };
         let name = LockName::parse(&key);
         let name = name.ok().filter(|name| self.table.find(name).is_none());
-        let slot = self.table.insert(name.ok_or(ImportError::Invalid)?).ok_or(ImportError::Full)?;
+        let slot =
+            self.table.insert(name.ok_or(RestoreError::Invalid)?).ok_or(RestoreError::Full)?;
         self.grow_locks(slot);
         let lock = &mut self.locks[slot as usize];
         (lock.mode, lock.server_mode) = (parse_mode(mode)?, parse_mode(server_mode)?);
