@@ -53,7 +53,8 @@ impl Target {
         let (reader, target) = Target::open(path)?;
         let offline = Offline::take(path, &target.volume)?;
         let mut device = DirectDevice::open(path, &target.volume, Access::ReadWrite)?;
-        reader.unless_failing(offline.check_servers(&reader, &target.volume, fenced))?;
+        let servers = offline.check_servers(&reader, &target.volume, fenced);
+        reader.unless_failing(servers.map_err(Failure::from))?;
         let found = survey(&mut device).map_err(|error| explain(path, &error))?;
         offline.check_clients(&found, fenced)?;
         Ok(Target { device, _offline: Some(offline), ..target })

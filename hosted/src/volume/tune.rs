@@ -15,7 +15,7 @@
 use crate::failure::Failure;
 use crate::volume::device::{carved, corruption_name};
 use crate::volume::direct_device::DirectDevice;
-use crate::volume::exclusive::offline::{Offline, StoppedSlot};
+use crate::volume::exclusive::offline::{Offline, StoppedSlot, Unproven};
 use crate::volume::random::random;
 use crate::volume::reader::Volume;
 use crate::volume::repair::{self, explain, scratch_file};
@@ -59,7 +59,7 @@ impl<'a> Unused<'a> {
         path: &'a Path,
         volume: Volume,
         overrides: &'a Overrides<'a>,
-    ) -> Result<Unused<'a>, Failure> {
+    ) -> Result<Unused<'a>, Unproven> {
         let offline = Offline::take(path, &volume.super_block)?;
         let device = DirectDevice::open(path, &volume.super_block, Access::ReadWrite)?;
         let slots = offline.check_servers(&volume.device, &volume.super_block, overrides.fenced);
@@ -70,7 +70,9 @@ impl<'a> Unused<'a> {
             },
         )?;
         let slots = slots?;
-        volume.device.unless_failing(check_clients(path, &volume, overrides))?;
+        let clients = check_clients(path, &volume, overrides);
+        volume.device.check_up()?;
+        clients?;
         Ok(Unused { path, volume, overrides, offline, device, slots })
     }
 
@@ -130,7 +132,7 @@ impl<'a> Unused<'a> {
     }
 }
 
-fn check_clients(path: &Path, volume: &Volume, overrides: &Overrides<'_>) -> Result<(), Failure> {
+fn check_clients(path: &Path, volume: &Volume, overrides: &Overrides<'_>) -> Result<(), Unproven> {
     let name = path.display();
     let recorded = volume.recorded_clients()?;
     let all_fenced = overrides.fenced.contains(&ManualFence::All);
@@ -142,7 +144,7 @@ fn check_clients(path: &Path, volume: &Volume, overrides: &Overrides<'_>) -> Res
             }
             true => "make sure that every client has exited, then confirm with --fenced any",
         };
-        return Err(Failure::new(format!(
+        return Err(Unproven::Unfenced(format!(
             "client {client} of {name} is recorded as {state} ({} in total); {remedy}",
             recorded.len()
         )));

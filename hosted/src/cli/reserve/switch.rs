@@ -15,6 +15,7 @@ use crate::admin::settings;
 use crate::cli::output;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use crate::volume::exclusive::offline::Unproven;
 use crate::volume::reader::Volume;
 use crate::volume::reservation::{device_error, find_volume, open_host, volume_if_any};
 use crate::volume::tune::{Overrides, Unused};
@@ -233,11 +234,11 @@ fn turn_off(
     let volume = Volume { super_block: device.volume_to_use()?, device };
     let switches = Some(Mode::Off.applied_to(volume.super_block.settings().switches));
     let overrides = Overrides { fenced: &[], forget_commits: false };
-    let unused = Unused::prove(path, volume, &overrides).map_err(|failure| {
+    let unused = Unused::prove(path, volume, &overrides).map_err(|unproven| {
         let remedy = "outrider reserve off lacks that option: start a server first, or use --force";
-        match failure.what.contains("--fenced") {
-            true => Failure::new(format!("{} ({remedy})", failure.what)),
-            false => failure,
+        match unproven {
+            Unproven::Unfenced(what) => Failure::new(format!("{what} ({remedy})")),
+            Unproven::Failed(failure) => failure,
         }
     })?;
     clear()?;

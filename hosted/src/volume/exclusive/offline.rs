@@ -47,6 +47,30 @@ pub(crate) struct Offline {
     path: PathBuf,
 }
 
+/// The reason why a volume is not proven to be unused.
+#[derive(Debug)]
+pub(crate) enum Unproven {
+    /// A node may still run. The message asks for a confirmation with `--fenced`.
+    Unfenced(String),
+    /// No confirmation would help.
+    Failed(Failure),
+}
+
+impl From<Failure> for Unproven {
+    fn from(failure: Failure) -> Unproven {
+        Unproven::Failed(failure)
+    }
+}
+
+impl From<Unproven> for Failure {
+    fn from(unproven: Unproven) -> Failure {
+        match unproven {
+            Unproven::Unfenced(what) => Failure::new(what),
+            Unproven::Failed(failure) => failure,
+        }
+    }
+}
+
 /// A slot whose last server is gone.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct StoppedSlot {
@@ -96,13 +120,13 @@ impl Offline {
         reader: &DeviceReader,
         volume: &Super,
         fenced: &[ManualFence],
-    ) -> Result<[StoppedSlot; SLOTS], Failure> {
+    ) -> Result<[StoppedSlot; SLOTS], Unproven> {
         let watched = QuorumBlocks::read_or_zero(reader).watch(reader, volume);
         let blocks = watched.map_err(|slot| server_is_running(reader, slot))?;
         let mut fenced = fenced.to_vec();
         fenced.extend(self.excludes_all().then_some(ManualFence::All));
         if let Some(slot) = blocks.unreadable().find(|_| !fenced.contains(&ManualFence::All)) {
-            return Err(Failure::new(format!(
+            return Err(Unproven::Unfenced(format!(
                 "{}; see the system log and, if no server of that slot is running, confirm with \
                  --fenced any",
                 unreadable(reader, slot)
@@ -197,8 +221,8 @@ pub(crate) fn server_is_running(reader: &DeviceReader, slot: Slot) -> Failure {
     Failure::new(format!("the server of slot {slot} of {name} is running; stop it first"))
 }
 
-fn explain(obstacle: Obstacle, note: &str) -> Failure {
-    Failure::new(match obstacle {
+fn explain(obstacle: Obstacle, note: &str) -> Unproven {
+    Unproven::Unfenced(match obstacle {
         Obstacle::Unfenced { slot, state, incarnation } => format!(
             "the server of slot {slot} was not shut down cleanly{note}{}; start and stop it or, if \
              it is fenced, confirm with --fenced {}",
@@ -215,7 +239,7 @@ fn explain(obstacle: Obstacle, note: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
-    use super::{DeviceReader, FileLock, ManualFence, Offline, QUORUM_BLKNO};
+    use super::{DeviceReader, FileLock, ManualFence, Offline, QUORUM_BLKNO, Unproven};
     use crate::volume::mkfs::{Config, create};
     use outrider_core::format::super_block::ClusterLimits;
     use outrider_hal::{BLOCK_BYTES, Endpoint};
@@ -235,7 +259,9 @@ mod tests {
         let files = vec![FileLock::Unproven];
         let offline = Offline { files, ..Offline::take(file.path(), &volume).unwrap() };
         file.as_file().set_len((QUORUM_BLKNO.0 + 6) * BLOCK_BYTES as u64).unwrap();
-        let refusal = offline.check_servers(&reader, &volume, &[]).err().unwrap().what;
+        let Err(Unproven::Unfenced(refusal)) = offline.check_servers(&reader, &volume, &[]) else {
+            panic!("no confirmation is asked for")
+        };
         assert!(refusal.contains("slot 6") && refusal.contains("is unreadable"), "{refusal}");
         assert!(offline.check_servers(&reader, &volume, &[ManualFence::All]).is_ok());
     }
