@@ -4,6 +4,7 @@
 //! the request, and runs the same function again from the top once the awaited event has occurred.
 //! Such a function makes no externally visible change before its last `?`.
 
+use core::fmt;
 use outrider_hal::{BlockNo, IoError};
 
 /// The reason why a restartable function did not finish.
@@ -78,6 +79,24 @@ pub enum Corruption {
     Value,
     /// Two structures that must agree are inconsistent.
     Mismatch,
+}
+
+impl fmt::Display for Corruption {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Corruption::Checksum => "wrong checksum",
+            Corruption::Kind => "wrong kind of block",
+            Corruption::Volume => "block of another volume",
+            Corruption::Misdirected => "misdirected write",
+            Corruption::Stale => "wrong version",
+            Corruption::Bounds => "field out of bounds",
+            Corruption::Order => "keys out of order",
+            Corruption::Level => "wrong tree level",
+            Corruption::Reserved => "reserved byte in use",
+            Corruption::Value => "invalid value",
+            Corruption::Mismatch => "inconsistent structures",
+        })
+    }
 }
 
 impl Corruption {

@@ -262,6 +262,22 @@ pub enum ProtocolViolation {
     NotForAdmin,
 }
 
+impl fmt::Display for ProtocolViolation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ProtocolViolation::Gap => "gap in the sequence numbers",
+            ProtocolViolation::Ack => "invalid acknowledgement",
+            ProtocolViolation::RequestOrder => "requests out of order",
+            ProtocolViolation::WrongSender => "request from the wrong side",
+            ProtocolViolation::Window => "too many unanswered requests",
+            ProtocolViolation::UnexpectedAnswer => "answer without a request",
+            ProtocolViolation::Resume => "wrong session resumed",
+            ProtocolViolation::Identity => "wrong client id",
+            ProtocolViolation::NotForAdmin => "client request on an admin connection",
+        })
+    }
+}
+
 impl From<BadRecord> for End {
     fn from(bad: BadRecord) -> End {
         End::Record(bad)

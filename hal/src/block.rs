@@ -95,6 +95,16 @@ pub enum IoError {
     Unsupported,
 }
 
+impl fmt::Display for IoError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            IoError::OutOfRange => "beyond the end of the device",
+            IoError::Device => "device error",
+            IoError::Unsupported => "not supported by the device",
+        })
+    }
+}
+
 /// A block device with several requests in flight.
 pub trait BlockDevice<'m> {
     /// Returns the size of the device in whole blocks.

@@ -35,7 +35,9 @@ pub(crate) fn open_card(platform: &mut Platform, arena: &mut Arena<'static>) -> 
         Err(CardError::Memory) => {
             refuse!("not enough memory for the network; give the machine 32 MiB")
         }
-        Err(error) => refuse!("the network card can't be used: {error:?}"),
+        Err(CardError::Features) => refuse!("the network card lacks a feature or a MAC address"),
+        Err(CardError::Ring) => refuse!("the network card's rings can't be set up"),
+        Err(CardError::Config) => refuse!("the network card's configuration can't be read"),
     }
 }
 
@@ -56,7 +58,10 @@ pub(crate) fn open_network(
         Err(StackError::Memory) => {
             refuse!("not enough memory for the network; give the machine 32 MiB")
         }
-        Err(error) => refuse!("the network can't be set up: {error:?}"),
+        Err(StackError::Limits) => refuse!("the network can't be set up: inconsistent limits"),
+        Err(StackError::Addresses) => {
+            refuse!("the network can't be set up: too many addresses, or a multicast MAC address")
+        }
     };
     info!("net: {}, {} sockets", EthernetAddress(mac), limits.slots());
     stack

@@ -43,6 +43,7 @@ pub use code::ErrorCode;
 pub use message::{Kind, Party, Window};
 
 use crate::record;
+use core::fmt;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
 
@@ -133,6 +134,20 @@ pub enum Malformed {
     Range,
     /// The kind is unknown, or this party does not send such requests.
     Kind,
+}
+
+impl fmt::Display for Malformed {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Malformed::Length => "wrong length",
+            Malformed::Count => "count too high",
+            Malformed::Reserved => "reserved byte in use",
+            Malformed::Value => "invalid value",
+            Malformed::Zero => "identifier is 0",
+            Malformed::Range => "invalid range",
+            Malformed::Kind => "unexpected kind",
+        })
+    }
 }
 
 /// A frame with a verified header and an unparsed payload.

@@ -15,6 +15,7 @@ use super::cipher::RecordKey;
 use crate::crc32c::update;
 use crate::format::wire::{CipherHeader, RECORD_MAGIC, RecordHeader};
 use crate::mutant;
+use core::fmt;
 use zerocopy::{FromBytes, IntoBytes};
 
 /// The reason why a record is invalid.
@@ -28,6 +29,17 @@ pub enum BadRecord {
     Checksum,
     /// The tag of an encrypted record does not match.
     Tag,
+}
+
+impl fmt::Display for BadRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            BadRecord::Magic => "wrong magic number",
+            BadRecord::Length => "wrong length",
+            BadRecord::Checksum => "wrong checksum",
+            BadRecord::Tag => "wrong authentication tag",
+        })
+    }
 }
 
 /// The protection of the records in one direction.

@@ -61,6 +61,7 @@ use crate::format::quorum::{BootId, HostId, Incarnation, ROUND_MAX, Slot, State}
 use crate::format::super_block::Super;
 use crate::format::{CommitNo, Term};
 use crate::mutant;
+use core::fmt;
 use device_check::DeviceCheck;
 use heapless::Deque;
 use outrider_hal::{
@@ -191,6 +192,15 @@ pub enum ConfigError {
     NotAVoter,
     /// The timing parameters are inconsistent.
     Timing(TimingError),
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ConfigError::NotAVoter => "the slot is not configured, or has no address",
+            ConfigError::Timing(_) => "the election's timeouts are inconsistent",
+        })
+    }
 }
 
 /// The reason why a voter cannot take part in the election. A refusal is final, but the owner may

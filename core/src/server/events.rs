@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
+use crate::format::features::FEATURES;
 use crate::format::quorum::Slot;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
@@ -231,11 +232,13 @@ impl fmt::Display for ServerEvent {
             ServerEvent::CompactionFailed(client, error) => {
                 write!(f, "a compaction by client {client} failed: {error}")
             }
-            ServerEvent::RunUnreadable(run, error) => write!(
-                f,
-                "run {run} cannot be compacted ({error:?}); its other blocks stay readable, and \
-                 all other runs are still compacted"
-            ),
+            ServerEvent::RunUnreadable(run, error) => {
+                write!(f, "run {run} cannot be compacted: ")?;
+                write_error(f, error)?;
+                f.write_str(
+                    "; its other blocks stay readable, and all other runs are still compacted",
+                )
+            }
             ServerEvent::BadBlock(bad) if bad.is_recovered => {
                 write!(f, "{bad}; its contents are available from other blocks")
             }
@@ -260,11 +263,7 @@ impl fmt::Display for ServerEvent {
                 write!(f, "resigning: the client records cannot be loaded: {error}")
             }
             ServerEvent::GaveUp(bad) => write!(f, "cannot serve the volume: {bad}; {REPAIR}"),
-            ServerEvent::Configured(Settings { sequence, blocks, features, voters, .. }) => write!(
-                f,
-                "committed settings {sequence}: {blocks} blocks, features {features:#x}, slots \
-                 {voters:#09b}"
-            ),
+            ServerEvent::Configured(settings) => write_settings(f, &settings),
             ServerEvent::SpareNotWritten(blkno) => write!(
                 f,
                 "cannot write the spare super block to block {blkno}; check the device, then \
@@ -293,11 +292,28 @@ impl fmt::Display for ServerEvent {
             ServerEvent::Stopped(Ok(())) => f.write_str("stopped and released the slot"),
             ServerEvent::Stopped(Err(error)) => write!(
                 f,
-                "stopped, but could not record that in the slot ({error:?}); the next start on \
+                "stopped, but could not record that in the slot ({error}); the next start on \
                  another host needs the fenced option"
             ),
         }
     }
+}
+
+fn write_settings(f: &mut fmt::Formatter<'_>, settings: &Settings) -> fmt::Result {
+    let Settings { sequence, blocks, features, voters, .. } = *settings;
+    write!(f, "committed settings {sequence}: {blocks} blocks, features ")?;
+    write_list(f, FEATURES.iter().filter(|it| features & it.bit != 0).map(|it| it.name))?;
+    f.write_str(", slots ")?;
+    write_list(f, Slot::ALL.iter().filter(|slot| voters & (1 << slot.number()) != 0))
+}
+
+fn write_list(
+    f: &mut fmt::Formatter<'_>,
+    mut items: impl Iterator<Item: fmt::Display>,
+) -> fmt::Result {
+    let Some(first) = items.next() else { return f.write_str("none") };
+    write!(f, "{first}")?;
+    items.try_for_each(|item| write!(f, ",{item}"))
 }
 
 fn write_thawed(f: &mut fmt::Formatter<'_>, result: FreezeResult) -> fmt::Result {
@@ -311,11 +327,12 @@ fn write_thawed(f: &mut fmt::Formatter<'_>, result: FreezeResult) -> fmt::Result
 
 fn write_error(f: &mut fmt::Formatter<'_>, error: Error) -> fmt::Result {
     match error {
-        Error::Corrupt { blkno, what } => write!(f, "block {blkno} is corrupt ({what:?})"),
-        Error::Io { blkno, error } => write!(f, "I/O error at block {blkno} ({error:?})"),
+        Error::Corrupt { blkno, what } => write!(f, "block {blkno} is corrupt ({what})"),
+        Error::Io { blkno, error } => write!(f, "I/O error at block {blkno} ({error})"),
         Error::NoSpace => f.write_str("the volume has no space for a commit"),
         Error::Exists | Error::NotFound => {
-            write!(f, "the trees are inconsistent ({error:?}); run outrider check")
+            let what = if error == Error::Exists { "duplicate" } else { "missing" };
+            write!(f, "the trees are inconsistent ({what} record); run outrider check")
         }
     }
 }
@@ -323,9 +340,9 @@ fn write_error(f: &mut fmt::Formatter<'_>, error: Error) -> fmt::Result {
 fn write_end(f: &mut fmt::Formatter<'_>, end: End) -> fmt::Result {
     match end {
         End::Closed => f.write_str("the connection was closed"),
-        End::Record(what) => write!(f, "invalid record ({what:?})"),
-        End::Malformed(what) => write!(f, "malformed message ({what:?})"),
-        End::Violation(what) => write!(f, "protocol violation ({what:?})"),
+        End::Record(what) => write!(f, "invalid record ({what})"),
+        End::Malformed(what) => write!(f, "malformed message ({what})"),
+        End::Violation(what) => write!(f, "protocol violation ({what})"),
         End::IdleTimeout => f.write_str("the connection timed out"),
         End::GreetingTimeout => f.write_str("the greeting timed out"),
         End::Refused { error, .. } => write!(f, "the client ended the session ({error})"),

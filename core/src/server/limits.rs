@@ -11,6 +11,7 @@ use crate::lsm::merge::PINS_PER_MERGE;
 use crate::lsm::picker::{PINS_PER_PICK, Policy};
 use crate::net::{self, BufferLimits, ServerSessionsLimits, SessionLimits};
 use crate::store::finalize::MARGIN;
+use core::fmt;
 
 /// The sizes of a server's pools, and its compaction thresholds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,6 +58,22 @@ pub enum LimitsError {
     Locks(lock::server::LimitsError),
     /// The lock server might have no entry for a client with a record.
     LockClients,
+}
+
+impl fmt::Display for LimitsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LimitsError::Cache(_) => "block cache size",
+            LimitsError::Links(_) => "connection buffers",
+            LimitsError::Requests => "number of requests",
+            LimitsError::Plan => "blocks for one request",
+            LimitsError::Reserve => "commit reserve",
+            LimitsError::LevelZero => "runs in level 0",
+            LimitsError::RunBlocks => "run size",
+            LimitsError::Locks(_) => "number of locks",
+            LimitsError::LockClients => "clients of the lock server",
+        })
+    }
 }
 
 /// The number of blocks that the largest plan may pin. A transaction's updates of each tree share

@@ -72,7 +72,7 @@ fn list(admin: &mut AdminConnection<'_>, ino: u64) -> Result<Vec<Holder>, String
             ErrorCode::Busy => {
                 "it is still recovering clients' locks; see outrider status".to_owned()
             }
-            error => format!("request rejected ({error:?})"),
+            error => format!("request rejected ({error})"),
         })?);
         if holders.pop_if(|last| last.what == ClientOp::Reported).is_some() {
             let held = holders.partition_point(|holder| holder.what != ClientOp::Wait);

@@ -89,9 +89,9 @@ fn carve(arena: &mut Arena<'static>, sizes: &Sizes, config: &ServerConfig) -> Se
     match Server::carve(arena, &sizes.server, config) {
         Ok(server) => server,
         Err(StartError::Memory) => refuse!("not enough memory for the volume's limits"),
-        Err(StartError::Voter(error)) => refuse!("cannot serve in slot {}: {error:?}", config.slot),
+        Err(StartError::Voter(error)) => refuse!("cannot serve in slot {}: {error}", config.slot),
         Err(StartError::ReadOnly) => refuse!("the volume has features that this server lacks"),
-        Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error:?}"),
+        Err(StartError::Limits(error)) => refuse!("the volume's limits can't be met: {error}"),
     }
 }
 

@@ -59,7 +59,7 @@ fn find(search: &mut DiskSearch, platform: &mut Platform, arena: &mut Arena<'sta
     match (unreadable, examined) {
         _ if has_remains => refuse!("the volume's super block is missing; run outrider repair"),
         (Some(error), _) => {
-            refuse!("the super block can't be read: {error:?}; run outrider repair")
+            refuse!("the super block can't be read: {error}; run outrider repair")
         }
         (None, _) if examined == 0 || search.has_skipped() => search.refuse(),
         (None, 1) => refuse!("the disk holds no Outrider volume; see outrider check"),
@@ -91,7 +91,7 @@ fn verify(block: &Block, blocks: u64) -> Option<Super> {
         Ok(volume) => Some(volume),
         Err(SuperError::NoVolume) => None,
         Err(SuperError::Corrupt(what)) => {
-            refuse!("the super block is corrupt ({what:?}); run outrider repair")
+            refuse!("the super block is corrupt ({what}); run outrider repair")
         }
         Err(SuperError::UnknownFeatures(bits)) => {
             refuse!("the volume has features that this server doesn't know: {bits:#x}")

@@ -11,6 +11,7 @@ use crate::format::super_block::Super;
 use crate::lock;
 use crate::lsm::window::WindowLimits;
 use crate::net::{BufferLimits, ClientSessionLimits, SessionLimits};
+use core::fmt;
 use core::time::Duration;
 
 /// Sizes of a mount's pools.
@@ -77,6 +78,23 @@ pub enum LimitsError {
     /// The connection's buffers cannot hold every record, or the session allows no requests or
     /// answers.
     Link,
+}
+
+impl fmt::Display for LimitsError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            LimitsError::Slots => "number of requests",
+            LimitsError::Items(_) => "item cache size",
+            LimitsError::Change => "size of one change",
+            LimitsError::Locks(_) => "number of locks",
+            LimitsError::Holds => "locks for one operation",
+            LimitsError::Fs => "number of inodes or handles",
+            LimitsError::Reader(_) => "metadata cache size",
+            LimitsError::Loans => "loan size",
+            LimitsError::Compaction(_) => "compaction size",
+            LimitsError::Link => "connection buffers",
+        })
+    }
 }
 
 impl MountLimits {

@@ -104,7 +104,7 @@ fn describe_device_problem(own: Slot, problem: Option<DeviceProblem>) -> String 
     match problem {
         None => "the quorum blocks are usable again".to_owned(),
         Some(DeviceProblem::OwnWrite(error)) => {
-            format!("cannot write this slot's quorum block ({error:?}); retrying")
+            format!("cannot write this slot's quorum block ({error}); retrying")
         }
         Some(DeviceProblem::UnreadableSlot(slot)) if slot == own => {
             "this slot's quorum block is unreadable or corrupt; a corrupt block is rewritten after \

@@ -143,9 +143,9 @@ pub(super) fn build_node(
         Failure::new(match error {
             StartError::Memory => format!("not enough memory to serve {name}"),
             StartError::Limits(what) => {
-                format!("{name} exceeds a server's limits ({what:?}); use the defaults of mkfs")
+                format!("{name} exceeds a server's limits ({what}); use the defaults of mkfs")
             }
-            StartError::Voter(what) => format!("cannot serve {name} from this slot: {what:?}"),
+            StartError::Voter(what) => format!("cannot serve {name} from this slot: {what}"),
             StartError::ReadOnly => {
                 format!("{name} has features that this program can only read; use a newer outrider")
             }
