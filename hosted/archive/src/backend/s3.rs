@@ -6,6 +6,8 @@
 //!   then, unless `--instance-credentials` allows it.
 //! * Plain HTTP is used only for an endpoint that begins with `http://`.
 
+mod config_file;
+
 use super::Server;
 use super::uploads::Uploads;
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey as Key};
@@ -116,16 +118,21 @@ fn with_profile(
         // The parts of a credential must come from one place.
         let has_keys = KEYS[..2].iter().any(|key| settings.contains_key(*key));
         let has_region = settings.contains_key("AWS_DEFAULT_REGION");
-        let pairs = section(&text, &profile);
+        let section =
+            |name: &str| config_file::section(&text, name).map_err(|why| format!("{path}, {why}"));
+        let pairs = section(&profile)?;
         is_known |= !pairs.is_empty();
         if let Some((_, name)) = pairs.iter().find(|(name, _)| *name == "services" && !has_endpoint)
         {
-            let services = section(&text, &format!("services {name}"));
+            let services = section(&format!("services {name}"))?;
             if services.is_empty() {
                 return Err(format!("{path} has no section [services {name}]; correct it"));
             }
             // A name without a value begins the settings of a service.
-            let after = services.iter().skip_while(|pair| **pair != ("s3", "")).skip(1);
+            let after = services
+                .iter()
+                .skip_while(|(name, value)| name != "s3" || !value.is_empty())
+                .skip(1);
             let mut own = after.take_while(|(_, value)| !value.is_empty());
             let url = own.find(|(name, _)| *name == "endpoint_url");
             settings.extend(url.map(|(_, url)| (ENDPOINTS[0].into(), (*url).into())));
@@ -147,19 +154,6 @@ fn with_profile(
         true => Ok(settings),
         false => Err(format!("no AWS file has the profile {profile}; correct AWS_PROFILE")),
     }
-}
-
-/// The names and values of a profile in an AWS configuration file.
-fn section<'t>(text: &'t str, profile: &str) -> Vec<(&'t str, &'t str)> {
-    let (mut pairs, mut is_inside) = (Vec::new(), false);
-    for line in text.lines().map(str::trim) {
-        if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
-            is_inside = name.trim().trim_start_matches("profile ").trim() == profile;
-        } else if is_inside {
-            pairs.extend(line.split_once('=').map(|(name, value)| (name.trim(), value.trim())));
-        }
-    }
-    pairs
 }
 
 #[cfg(test)]
