@@ -2,7 +2,7 @@
 
 use super::directory::{Directory, is_shown};
 use super::join::Join;
-use super::limits_file;
+use super::limits_file::{self, Line, Subject};
 use super::names::{Selection, check_limitable, parse_blocks, parse_inodes};
 use super::nesting::Projects;
 use super::report::Figures;
@@ -19,7 +19,7 @@ use outrider_api::quota::AccountState;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_hosted::sys::escape::plain;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 /// Limit a directory tree, a user, a group or a project.
@@ -28,15 +28,16 @@ use std::path::{Path, PathBuf};
 /// the project that it is in. A limit that is not given stays as it is.
 #[derive(Debug, Args)]
 pub(super) struct SetOptions {
-    /// The limit on space, such as 10G, or none.
+    /// The limit on space, such as 10G. Both none and 0 mean no limit.
     #[arg(long, value_name = "SIZE", value_parser = parse_blocks)]
     bytes: Option<u64>,
-    /// The limit on inodes, or none.
+    /// The limit on inodes. Both none and 0 mean no limit.
     #[arg(long, value_name = "COUNT", value_parser = parse_inodes)]
     inodes: Option<u64>,
     #[command(flatten)]
     selection: Selection,
-    /// Set the limits in this file. Each line is: user|group|project NAME BYTES INODES.
+    /// Set the limits in this file. Each line is: user|group|project NAME BYTES INODES. A header
+    /// can give another order.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["account", "bytes", "inodes"])]
     from: Option<PathBuf>,
     #[command(flatten)]
@@ -139,25 +140,55 @@ fn set_from(quotas: &Quotas, file: &Path, rules: Rules) -> Result<(), Failure> {
     let (shown, dirs) = (plain(file.display()), RefCell::new(BTreeMap::new()));
     let project = |path: &str| {
         let dir = Directory::find(quotas, Path::new(path)).map_err(|failure| failure.what)?;
-        let account = dir.require_account().map_err(|failure| failure.what)?;
-        dirs.borrow_mut().insert(account, dir);
-        Ok(account)
+        let subject = dir.account().map_or(Subject::NewProject(dir.ino), Subject::Account);
+        dirs.borrow_mut().insert(subject, dir);
+        Ok(subject)
     };
     let lines = limits_file::parse(&text, &project).map_err(|(number, why)| {
         Failure::new(format!("{shown}, line {number}: {}; nothing was changed", plain(why)))
     })?;
-    let request = |line: &limits_file::Line| Request {
-        target: match dirs.borrow_mut().remove(&line.account) {
-            Some(dir) => Target::Directory(dir, None),
-            None => Target::Account(line.account),
+    let dirs = dirs.into_inner();
+    let request = |line: &Line, outcome: &str| Request {
+        target: match line.subject {
+            Subject::Account(it) if !dirs.contains_key(&line.subject) => Target::Account(it),
+            subject => Target::Directory(dirs[&subject].clone(), None),
         },
         limits: [Some(line.blocks), Some(line.inodes)],
-        subject: format!("{shown}, line {}: nothing was changed: {}", line.number, line.account),
+        subject: format!("{shown}, line {}: {outcome}: {}", line.number, line.subject),
     };
-    let done = request::set(quotas, &lines.iter().map(request).collect::<Vec<_>>(), rules)?;
+    let (rounds, mut outcome) = (rounds(&lines, &dirs), "nothing was changed");
+    if rounds.len() > 1 {
+        let all: Vec<_> = rounds.iter().flatten().map(|line| request(line, outcome)).collect();
+        request::check_nested(quotas, &all, rules)?;
+    }
+    let mut done = Vec::new();
+    for round in rounds {
+        let mut requests: Vec<_> = round.iter().map(|line| request(line, outcome)).collect();
+        for request in requests.iter_mut().filter(|_| !done.is_empty()) {
+            if let Target::Directory(dir, _) = &mut request.target {
+                *dir = Directory::find(quotas, &dir.path)?;
+            }
+        }
+        done.push(request::set(quotas, &requests, rules)?);
+        outcome = "only some limits were set";
+    }
     let note = incomplete(quotas, quotas.is_complete()?);
     say(&format!("{shown}: accounts whose limits were set: {}{note}", lines.len()))?;
-    warn_of_other_trees(&done)
+    done.iter().try_for_each(warn_of_other_trees)
+}
+
+/// Groups the lines so that a directory becomes a project only after those around it have theirs.
+/// New projects come last in a round, so that they take no ID which another line names.
+fn rounds(lines: &[Line], dirs: &BTreeMap<Subject, Directory>) -> Vec<Vec<Line>> {
+    let paths: BTreeSet<&Path> = dirs.values().map(|dir| dir.path.as_path()).collect();
+    let (known, new): (Vec<Line>, _) =
+        lines.iter().partition(|line| matches!(line.subject, Subject::Account(_)));
+    let mut rounds = BTreeMap::from([(0, known)]);
+    for line in new {
+        let above = dirs[&line.subject].path.ancestors().skip(1);
+        rounds.entry(above.filter(|path| paths.contains(path)).count()).or_default().push(line);
+    }
+    rounds.into_values().collect()
 }
 
 pub(super) fn clear(options: &ClearOptions) -> Result<(), Failure> {

@@ -78,6 +78,13 @@ impl Directory {
         Ok((dir.account() == Some(Account::project(id))).then_some(dir))
     }
 
+    /// Anticipates that `outer`, a directory above it, gives its tree the project `id`.
+    pub(super) fn inherit(&mut self, outer: &Directory, id: u32) {
+        if self.account().is_none() && outer.tree(id).projects.contains(&self.parent_project) {
+            (self.project, self.parent_project) = (id, id);
+        }
+    }
+
     /// The project of which it is the top, if any.
     pub(super) fn account(&self) -> Option<Account> {
         (![0, self.parent_project].contains(&self.project))

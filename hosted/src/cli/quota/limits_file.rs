@@ -11,13 +11,19 @@
 //!
 //! * A file reads the same with any line endings, a byte order mark, UTF-16, blank lines, a header,
 //!   or fields separated by tabs, commas or semicolons, as spreadsheets save them.
+//! * A header gives the order of the columns for the lines after it.
 //! * A line that has any other form is an error, never a guess.
 //! * No file, not even an endless one, takes unbounded memory or gives a long message.
 
+mod header;
+
 use super::names::{check_limitable, parse_account, parse_blocks, parse_inodes};
+use header::Columns;
+use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::Path;
@@ -28,18 +34,35 @@ const LINE_BYTES_MAX: usize = 8 << 10;
 /// The characters that are kept at each end of a long message.
 const MESSAGE_END_CHARS: usize = 120;
 
+/// What a line limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Subject {
+    Account(Account),
+    /// A directory that is not yet the top of a project.
+    NewProject(Ino),
+}
+
+impl fmt::Display for Subject {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Subject::Account(account) => account.fmt(f),
+            Subject::NewProject(_) => f.write_str("the directory"),
+        }
+    }
+}
+
 /// The limits that a line gives an account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Line {
     /// Its number, from 1.
     pub(super) number: usize,
-    pub(super) account: Account,
+    pub(super) subject: Subject,
     pub(super) blocks: u64,
     pub(super) inodes: u64,
 }
 
-/// Finds the project whose top directory has this path.
-pub(super) type FindProject<'a> = &'a dyn Fn(&str) -> Result<Account, String>;
+/// Finds the project of the directory with this path.
+pub(super) type FindProject<'a> = &'a dyn Fn(&str) -> Result<Subject, String>;
 
 /// Reads a file, unless it is too large to be a list of limits.
 pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
@@ -56,23 +79,26 @@ pub(super) fn read(path: &Path) -> io::Result<Vec<u8>> {
 pub(super) fn parse(file: &[u8], project: FindProject<'_>) -> Result<Vec<Line>, (usize, String)> {
     let text = decode(file);
     let (mut lines, mut seen) = (Vec::new(), BTreeMap::new());
+    let mut columns = Columns::USUAL;
     for (line, number) in text.lines().flat_map(|line| line.split('\r')).zip(1..) {
         let line = line.trim_start_matches('\u{feff}').trim();
+        let bad = |why| (number, shorten(why));
         if line.starts_with('#') {
+            columns.check_comment(line).map_err(bad)?;
             continue;
         }
         if line.len() > LINE_BYTES_MAX {
             let kib = LINE_BYTES_MAX >> 10;
             return Err((number, format!("it has over {kib} KiB; write one account per line")));
         }
-        let fields = split(line);
-        let is_header = fields.first().is_some_and(|first| first.eq_ignore_ascii_case("kind"));
-        if is_header || fields.iter().all(|field| field.is_empty()) {
+        if let Some(header) = Columns::of_header(line) {
+            columns = header.map_err(bad)?;
             continue;
         }
-        let line = parse_line(number, &fields, project).map_err(|why| (number, shorten(why)))?;
-        if let Some(first) = seen.insert(line.account, number) {
-            return Err((number, format!("{} is also in line {first}; remove one", line.account)));
+        let Some(fields) = columns.fields(line).map_err(bad)? else { continue };
+        let line = parse_line(number, fields, project).map_err(bad)?;
+        if let Some(first) = seen.insert(line.subject, number) {
+            return Err((number, format!("{} is also in line {first}; remove one", line.subject)));
         }
         lines.push(line);
     }
@@ -100,54 +126,36 @@ fn decode(file: &[u8]) -> Cow<'_, str> {
     }
 }
 
-/// Splits a line at the separator that follows its first word. Double quotes protect separators.
-fn split(line: &str) -> Vec<&str> {
-    let rest = line.trim_start_matches(|c: char| c.is_alphabetic() || c == '"').trim_start();
-    let separator = rest.chars().next().filter(|c| matches!(c, ',' | ';'));
-    let mut is_quoted = false;
-    let fields = line.split(|c: char| {
-        is_quoted ^= c == '"';
-        !is_quoted && separator.map_or(c.is_whitespace(), |separator| c == separator)
-    });
-    let fields = fields.filter(|field| separator.is_some() || !field.is_empty());
-    fields.map(|field| field.trim().trim_matches('"')).collect()
-}
-
-fn parse_line(number: usize, fields: &[&str], project: FindProject<'_>) -> Result<Line, String> {
-    let form = || "expected KIND NAME BYTES INODES, as in: user alice 10G none".to_owned();
-    let [kind, name, blocks, inodes, rest @ ..] = fields else { return Err(form()) };
-    let is_comment = rest.first().is_some_and(|first| first.starts_with('#'));
-    if !is_comment && rest.iter().any(|field| !field.is_empty()) {
-        return Err(form());
-    }
+fn parse_line(number: usize, fields: [&str; 4], project: FindProject<'_>) -> Result<Line, String> {
+    let [kind, name, blocks, inodes] = fields;
     let known = AccountKind::ALL.into_iter().find(|known| kind.eq_ignore_ascii_case(known.name()));
-    let account = match known.ok_or_else(|| format!("{kind:?} is not user, group or project"))? {
+    let subject = match known.ok_or_else(|| format!("{kind:?} is not user, group or project"))? {
         AccountKind::Project if name.starts_with('/') => project(name)?,
-        kind => check_limitable(parse_account(kind, name)?)?,
+        kind => Subject::Account(check_limitable(parse_account(kind, name)?)?),
     };
-    Ok(Line { number, account, blocks: parse_blocks(blocks)?, inodes: parse_inodes(inodes)? })
+    Ok(Line { number, subject, blocks: parse_blocks(blocks)?, inodes: parse_inodes(inodes)? })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Account, parse};
+    use super::{Account, Subject, parse};
 
     const CLEAN: &str = "user 1000 10G 500\ngroup 2000 none 7\nproject \"/a b\" 4097 -\n";
 
-    type Limit = (Account, u64, u64);
+    type Limit = (Subject, u64, u64);
 
     fn limits(file: &[u8]) -> Result<Vec<Limit>, (usize, String)> {
-        let project = |path: &str| Ok(Account::project(path.len() as u32));
+        let project = |path: &str| Ok(Subject::Account(Account::project(path.len() as u32)));
         let lines = parse(file, &project)?;
-        Ok(lines.iter().map(|line| (line.account, line.blocks, line.inodes)).collect())
+        Ok(lines.iter().map(|line| (line.subject, line.blocks, line.inodes)).collect())
     }
 
     #[test]
     fn files_as_editors_and_spreadsheets_save_them_read_like_a_clean_one() {
         let expected = vec![
-            (Account::user(1000), 10 << 18, 500),
-            (Account::group(2000), 0, 7),
-            (Account::project(4), 2, 0),
+            (Subject::Account(Account::user(1000)), 10 << 18, 500),
+            (Subject::Account(Account::group(2000)), 0, 7),
+            (Subject::Account(Account::project(4)), 2, 0),
         ];
         let csv = "Kind,Name,Bytes,Inodes\n\"User\",1000,10G,500,\n,,,\ngroup, 2000, 0, 7\n\
                    project,/a b,4097,none";
@@ -159,6 +167,10 @@ mod tests {
             format!("\n# limits\n{}", CLEAN.replace('\n', "  # note\n \n\n")),
             CLEAN.replace("00 ", "00\t\t").trim_end().to_owned(),
             csv.to_owned(),
+csv.replace("Name,Bytes,Inodes", "ID,Size limit,max_files"),
+format!("# kind name bytes inodes\n# kind of urgent\n{CLEAN}"),
+"kind name inodes bytes\nuser 1000 500 10G\ngroup 2000 7 -\nproject 4 - 4097".to_owned(),
+"id;note;type;files;size\n1000;a, b;user;500;10G\n2000;;group;7;-\n/a b;;project;-;4097".to_owned(),
             csv.replace(',', ";"),
         ];
         for text in texts {
@@ -174,6 +186,14 @@ mod tests {
         for (line, why) in [
             ("user 5 1G", "expected KIND"),
             ("user,5,1G,1,000", "expected KIND"),
+            ("user 5 +1G 0", "has a sign"),
+            ("user 5 1G +7", "has a sign"),
+            ("kind,name,soft,hard", "unknown column"),
+            ("kind,name,size (GiB),inodes", "unknown column"),
+            ("kind,name,bytes", "each of"),
+            ("kind,name,bytes,inodes,size", "each of"),
+            ("# kind name inodes bytes", "remove the #"),
+            ("#N/A,user,1G,7", "correct that cell"),
             ("user,5,,7", "not a size"),
             ("user 5 1G 1,000", "not a number of inodes"),
             ("user 5 1,5G 0", "not a size"),

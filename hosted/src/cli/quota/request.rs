@@ -27,6 +27,7 @@ use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::Usage;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 /// The options that decide how limits are checked and nested.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -239,6 +240,39 @@ pub(super) fn set(quotas: &Quotas, requests: &[Request], rules: Rules) -> Result
     }
     let accounts = planned.into_iter().map(|(account, _)| account).collect();
     Ok(Done { accounts, changed, scattered })
+}
+
+/// Checks the projects of requests that need several calls of [`set`], because later directories
+/// are inside earlier ones. Changes nothing.
+pub(super) fn check_nested(
+    quotas: &Quotas,
+    requests: &[Request],
+    rules: Rules,
+) -> Result<(), Failure> {
+    let mut projects = transaction::read(quotas)?;
+    transaction::remove_deleted(quotas, &mut projects)?;
+    let subjects = RefCell::new(BTreeMap::new());
+    let subject = |account| subjects.borrow().get(&account).cloned();
+    let refused = |refusal| transaction::refused(quotas, &subject, &refusal);
+    let mut trees = BTreeMap::<PathBuf, (Directory, u32)>::new();
+    for request in requests {
+        let account = request.account(None, &projects);
+        if account.kind != AccountKind::Project {
+            continue;
+        }
+        subjects.borrow_mut().insert(account, request.subject.clone());
+        let mut survey = request.survey(quotas, &projects, rules)?;
+        if let Some(Survey { dir, .. }) = &mut survey {
+            let above: Vec<_> = dir.path.ancestors().filter_map(|path| trees.get(path)).collect();
+            above.into_iter().rev().for_each(|(outer, id)| dir.inherit(outer, *id));
+            trees.insert(dir.path.clone(), (dir.clone(), account.id));
+        }
+        if request.is_first(&projects.get(account.id)) {
+            detach_children(quotas, &mut projects, account.id, survey.as_ref(), rules)?;
+        }
+        request.plan(&mut projects, account.id, survey.as_ref(), rules).map_err(refused)?;
+    }
+    projects.check(rules.force).map_err(refused)
 }
 
 impl Survey {

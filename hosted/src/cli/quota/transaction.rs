@@ -70,7 +70,7 @@ pub(super) fn run<T>(
     }
 }
 
-fn remove_deleted(quotas: &Quotas, projects: &mut Projects) -> Result<(), Failure> {
+pub(super) fn remove_deleted(quotas: &Quotas, projects: &mut Projects) -> Result<(), Failure> {
     for id in projects.select(|it| it.is_unfinished && it.usage == Usage::ZERO) {
         if top_path(quotas, projects.get(id).top)?.is_none() {
             projects.change(id, |project| project.is_unfinished = false);
