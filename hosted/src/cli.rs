@@ -5,6 +5,7 @@ mod changes;
 mod check;
 mod counters;
 mod df;
+mod each_volume;
 mod enable;
 mod export;
 mod fenced;
@@ -45,11 +46,13 @@ mod waiters;
 mod walk_inodes;
 mod watchdog;
 
+use crate::admin::connection::{device_of_directory, diagnose_mount};
 use crate::failure::Failure;
 use crate::volume::features;
 use crate::volume::reservation::{before_mkfs, while_registered};
-use clap::{Parser, Subcommand};
+use clap::{ArgMatches, Parser, Subcommand};
 use outrider_core::format::super_block::INCOMPAT_KNOWN;
+use outrider_hosted::sys::waiting::Waiting;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
@@ -70,7 +73,10 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
 ///
 /// A block device can also be given as LABEL=... or UUID=...; an ambiguous label is an error. A
 /// size is a number of bytes, or a number with the binary suffix K, M, G, T or P, such as 1.5G.
-/// 100MB is refused as ambiguous.
+/// 100MB is refused as ambiguous. A time in MS, SECONDS or DAYS, also in a mount option, can have a
+/// unit instead, as in 500ms, 30s, 5m, 2h or 7d.
+///
+/// On a terminal, a command that has waited for 3 s says what it waits for.
 #[derive(Debug, Parser)]
 #[command(name = "outrider", version, long_version = LONG_VERSION.as_str())]
 #[command(max_term_width = 100, subcommand_required = true)]
@@ -136,6 +142,15 @@ pub(crate) enum Command {
 }
 
 impl Command {
+    /// Whether the command works through the requests of a mount, which block without a server.
+    fn needs_served_mount(&mut self) -> bool {
+        match self {
+            Command::Df(_) => true,
+            Command::Umount(_) | Command::Reload(_) | Command::Watchdog(_) => false,
+            other => other.device().is_none(),
+        }
+    }
+
     /// The command's device argument, if it has one.
     fn device(&mut self) -> Option<&mut PathBuf> {
         match self {
@@ -156,8 +171,8 @@ impl Command {
             Command::Reserve(options) => Some(&mut options.path),
             Command::Freeze(options) => Some(&mut options.path),
             Command::Thaw(options) => Some(&mut options.path),
-            Command::Status(options) => Some(&mut options.path),
-            Command::Df(options) => Some(&mut options.path),
+            Command::Status(options) => options.path.as_mut(),
+            Command::Df(options) => options.path.as_mut(),
             Command::LogLevel(options) => Some(&mut options.path),
             Command::Metrics(options) => Some(&mut options.path),
             Command::Umount(_)
@@ -193,8 +208,22 @@ impl Command {
     }
 }
 
-/// Runs a command and returns its exit code.
-pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
+/// The last path on a command line.
+pub(crate) fn path_argument(matches: &ArgMatches) -> Option<PathBuf> {
+    if let Some((_, inner)) = matches.subcommand() {
+        return path_argument(inner);
+    }
+    matches.ids().rev().find_map(|id| matches.try_get_one(id.as_str()).ok()?).cloned()
+}
+
+/// Runs a command with this [`path_argument`], and returns its exit code.
+pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Failure> {
+    let path = path.filter(|_| program.command.needs_served_mount());
+    let _waiting = path.map(|path| {
+        Waiting::diagnosed(move || Some(format!("a server: {}", diagnose_mount(&path)?)))
+    });
+    let only_reads =
+        matches!(program.command, Command::Check(_) | Command::Print(_) | Command::Probe(_));
     let is_fsck =
         matches!(program.command, Command::Check(_) | Command::Scrub(_) | Command::Repair(_));
     if let Some(device) = program.command.device() {
@@ -202,6 +231,9 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
             true => Failure { status: check::OPERATIONAL_ERROR, ..failure },
             false => failure,
         })?;
+        if only_reads && let Some(mounted) = device_of_directory(device) {
+            *device = mounted;
+        }
     }
     match program.command {
         Command::Mkfs(options) => before_mkfs(&options.device, || mkfs::run(&options)).map(|()| 0),
@@ -234,7 +266,7 @@ pub(crate) fn run(mut program: Program) -> Result<u8, Failure> {
         Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),
         Command::Reserve(options) => reserve::run(&options),
         Command::Status(options) => status::run(&options),
-        Command::Df(options) => df::run(&options).map(|()| 0),
+        Command::Df(options) => df::run(&options),
         Command::Stat(options) => stat::stat(&options).map(|()| 0),
         Command::Statfs(options) => stat::statfs(&options).map(|()| 0),
         Command::Counters(options) => counters::run(&options).map(|()| 0),

@@ -109,6 +109,7 @@ pub use calls::token;
 pub use copy::{CopyRange, FilePosition};
 pub use credentials::verdict;
 pub use decode::Caching;
+pub(crate) use decode::errno;
 pub use device::{Delivery, Mount, PendingReply, Replies, SuperblockHandler, wall_clock};
 pub use mounting::{
     Fuseblk, Options, abort_connection, mount_point, remove_dead_mount, remove_loop_device,

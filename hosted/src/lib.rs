@@ -7,8 +7,10 @@
 //! * The thread that drives a node never blocks on I/O: [`platform::disk`] has its own threads, and
 //!   [`platform::net`] is non-blocking. The thread sleeps only in [`platform::wait`].
 
+pub mod duration;
 pub mod fuse;
 pub mod mount;
 pub mod platform;
+pub mod size;
 pub mod sync;
 pub mod sys;

@@ -13,13 +13,13 @@ mod admin;
 mod cli;
 mod daemon;
 mod failure;
-mod size;
 mod volume;
 
 use crate::failure::{Failure, USAGE};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
 use cli::{Program, output};
+use outrider_hosted::size;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use std::ffi::OsString;
@@ -42,9 +42,10 @@ fn main() -> ExitCode {
 fn run(args: Vec<OsString>) -> u8 {
     let args = expand_helper(args);
     let matches = cli::help::definition().try_get_matches_from(&args);
+    let path = matches.as_ref().ok().and_then(cli::path_argument);
     let parsed = matches.and_then(|matches| Program::from_arg_matches(&matches));
     let done = match parsed {
-        Ok(program) => cli::run(program),
+        Ok(program) => cli::run(program, path),
         Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion) => {
             output::put(help.to_string().as_bytes()).map(|()| 0)
         }

@@ -93,6 +93,4 @@ pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;
 pub use node::{MountNode, NewClient};
-pub use options::{
-    MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError, metrics_address,
-};
+pub use options::{MOUNT_OPTIONS, MountOption, MountOptions, NoServer, OptionError};

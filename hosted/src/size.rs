@@ -3,8 +3,43 @@
 /// The most digits after the decimal point.
 const FRACTION_DIGITS_MAX: usize = 18;
 
+/// A size that replaces another, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NewSize {
+    /// `SIZE`: this size.
+    Total(u64),
+    /// `+SIZE`: this much more, as for lvextend(8) and truncate(1).
+    More(u64),
+}
+
+impl NewSize {
+    /// Parses `SIZE` or `+SIZE`.
+    pub fn parse(text: &str) -> Result<NewSize, String> {
+        parse(text).map(if text.starts_with('+') { NewSize::More } else { NewSize::Total })
+    }
+
+    /// The size that replaces `old`.
+    #[must_use]
+    pub fn applied_to(self, old: u64) -> u64 {
+        match self {
+            NewSize::Total(bytes) => bytes,
+            NewSize::More(bytes) => old.saturating_add(bytes),
+        }
+    }
+}
+
+/// Refuses a sign on a value that replaces another, where it would read as "more" or "less".
+pub fn unsigned(text: &str) -> Result<&str, String> {
+    match text.starts_with(['+', '-']) {
+        true => Err(format!("{text:?} has a sign; give the new value, not the difference")),
+        false => Ok(text),
+    }
+}
+
 /// Parses a size, and returns it in bytes. A fraction needs a suffix, and is rounded up to a byte.
-pub(crate) fn parse(text: &str) -> Result<u64, String> {
+///
+/// A size that replaces another is a [`NewSize`], or must be [`unsigned`].
+pub fn parse(text: &str) -> Result<u64, String> {
     let wrong =
         || format!("{text:?} is not a size; use a number with suffix K, M, G, T or P, as in 1.5G");
     let digits = text.trim_end_matches(|c: char| !c.is_ascii_digit());
@@ -37,7 +72,8 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
 }
 
 /// Formats a size in the largest unit that fits, with one decimal place unless it is exact.
-pub(crate) fn show(bytes: u64) -> String {
+#[must_use]
+pub fn show(bytes: u64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB", "EiB"];
     let unit = (bytes.checked_ilog2().unwrap_or(0) / 10) as usize;
     let one = 1u64 << (10 * unit);

@@ -10,7 +10,7 @@
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::rc::Rc;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -21,6 +21,12 @@ const PEERS_MAX: usize = 64;
 const REQUEST_BYTES_MAX: usize = 16 << 10;
 /// Delay after a failed `accept` or `poll`: descriptors or memory may be short for a while.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Parses `ADDRESS:PORT`, or a port on the loopback address.
+pub fn parse_address(text: &str) -> Result<SocketAddr, &'static str> {
+    let port = |_| text.parse().map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
+    text.parse().or_else(port).map_err(|_| "expected ADDRESS:PORT or PORT")
+}
 
 /// Binds the address, and logs it. An error has the cause and the remedy.
 pub fn listen(at: SocketAddr, log: impl FnOnce(&str)) -> Result<TcpListener, String> {

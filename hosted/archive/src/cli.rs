@@ -57,8 +57,9 @@ enum Command {
     Metrics {
         /// A path in the mount.
         path: PathBuf,
-        /// Serve them at http://ADDRESS:PORT/metrics until interrupted.
-        #[arg(long, value_name = "ADDRESS:PORT")]
+        /// Serve them at http://ADDRESS:PORT/metrics until interrupted. A port alone listens on
+        /// 127.0.0.1.
+        #[arg(long, value_name = "ADDRESS:PORT", value_parser = metrics_http::parse_address)]
         listen: Option<SocketAddr>,
     },
     /// Wait until the archive has everything that was changed before this command.

@@ -46,8 +46,8 @@ pub(crate) struct Options {
     /// How long a deleted claim can be restored.
     #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
     trash_time: Duration,
-    /// Serve the driver's metrics at this address and port.
-    #[arg(long)]
+    /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
+    #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 

@@ -39,8 +39,8 @@ pub(crate) struct Options {
     /// HTTP/2 authority, where the server accepts a percent sign only before an @.
     #[arg(long)]
     socket: PathBuf,
-    /// Serve the driver's metrics at this address and port.
-    #[arg(long)]
+    /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
+    #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 

@@ -18,6 +18,7 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
+use outrider_hosted::sys::waiting::Waiting;
 use std::time::Duration;
 
 /// Maximum number of listed blocks to fetch.
@@ -138,6 +139,7 @@ fn report_block(
     bad: BadBlock,
 ) -> Result<Option<Verdict>, String> {
     let request = ClientRequest::ReportBadBlock(bad);
+    let _waiting = Waiting::on("the leader to accept the report");
     let polling = Polling::start(REPORT_TIMEOUT, BUSY_DELAY);
     let take = |answer: &ServerAnswer<'_>| match answer {
         ServerAnswer::ReportBadBlock(verdict) => Some(*verdict),

@@ -64,6 +64,19 @@ impl Target {
         }
     }
 
+    /// One mount of each volume on this host, other than snapshot mounts, ordered by device.
+    pub(crate) fn all_mounted() -> Result<Vec<Target>, Failure> {
+        let table = mounts()
+            .map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
+        let ours =
+            table.into_iter().filter(|mount| mount.is_outrider() && !is_snapshot(&mount.path));
+        let mut targets: Vec<_> =
+            ours.map(|at| Target { device: at.source.into(), mounted: Some(at.path) }).collect();
+        targets.sort_by(|a, b| a.device.cmp(&b.device));
+        targets.dedup_by(|a, b| a.device == b.device);
+        Ok(targets)
+    }
+
     /// Resolves `path`, which is a device or a path in a mount.
     pub(crate) fn find(path: &Path) -> Result<Target, Failure> {
         // Use the mount table: stat blocks on a mount without a server, and fails on a mount whose
@@ -86,6 +99,16 @@ impl Target {
             Err(error) => Err(system_error(path, "access", &error)),
         }
     }
+}
+
+/// The device, if `path` is a directory in a mount. A file there may be another volume's image.
+pub(crate) fn device_of_directory(path: &Path) -> Option<PathBuf> {
+    let table = mounts().ok()?;
+    let found = resolve(&table, path).ok()?;
+    let mount = containing_mount(&table, &found).filter(|mount| mount.is_outrider())?;
+    // The root needs no stat, which would block without a server.
+    let is_root = mount.path == found && mount.root == Path::new("/");
+    (is_root || found.is_dir()).then(|| mount.source.clone().into())
 }
 
 /// Whether the mount at `at` is a snapshot mount. A mount that does not reply at once is not,
@@ -166,7 +189,7 @@ pub(crate) fn request<T>(
     take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
 ) -> Result<T, String> {
     let answer = request_with_timeout(LEADER_TIMEOUT, volume, leader, request, take)?;
-    answer.map_err(|error| format!("request rejected ({error:?})"))
+    answer.map_err(|error| format!("request rejected ({error})"))
 }
 
 /// Like [`request_with_timeout`], but with a timeout, and returns the error code of a rejected
@@ -198,12 +221,35 @@ pub(crate) fn knows(volume: &Super, server: Endpoint, kind: Kind) -> Result<bool
             Some((_, End::Refused { error, .. } | End::Refusing(error))) => {
                 return Ok(error != ErrorCode::BadFeature);
             }
-            Some((_, end)) => return Err(format!("connection ended ({end:?})")),
+            Some((_, end)) => return Err(describe_end(end)),
             None if BootClock.now() >= until => return Err("request timed out".to_owned()),
             None => connection.step(BootClock.now()).and_then(|()| connection.receive())?,
         }
     }
     Ok(true)
+}
+
+/// Describes the end of a connection to a server.
+fn describe_end(end: End) -> String {
+    let other_port = "give this volume's server a free port with outrider server --address";
+    match end {
+        End::Refused { error, .. } | End::Refusing(error) => match error {
+            ErrorCode::WrongVolume => {
+                format!("a server of another volume has that port; {other_port}")
+            }
+            error => format!("connection rejected ({error})"),
+        },
+        End::Record(what) => {
+            format!("invalid reply ({what}); if another program has that port, {other_port}")
+        }
+        End::Malformed(what) => format!("malformed reply ({what})"),
+        End::Violation(what) => format!("protocol violation ({what})"),
+        End::IdleTimeout | End::GreetingTimeout => "connection timed out".to_owned(),
+        End::OldTerm(term) => format!("its term {term} is outdated"),
+        End::Closed | End::Replaced | End::Farewell | End::ProbeAnswered | End::Dropped => {
+            "connection closed".to_owned()
+        }
+    }
 }
 
 /// Describes a failure to connect to the leader, with a hint.
@@ -217,33 +263,37 @@ fn connect_error(error: &io::Error) -> String {
     }
 }
 
-/// Diagnoses why a mount has not been admitted, by contacting the leader as the mount does.
-pub(crate) fn diagnose_no_server(path: &Path, volume: &Super) -> String {
+/// Diagnoses why a mount has not been admitted, by contacting the leader as the mount does. `hint`
+/// follows the advice to start a server.
+pub(crate) fn diagnose_no_server(path: &Path, volume: &Super, hint: &str) -> String {
     let name = path.display();
-    let reader = match DeviceReader::open(path) {
-        Ok(reader) => reader,
-        Err(failure) => return failure.what,
-    };
-    let at = match leader(&reader, volume) {
-        Err(failure) => return failure.what,
-        Ok(None) => {
-            return format!(
-                "no server of {name} is running; start one with outrider server, or wait for one \
-                 with -o noserver=wait"
-            );
-        }
-        Ok(Some(leader)) => leader,
-    };
-    let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Status(_)).then_some(());
-    match verify_leader(&reader, volume, &at)
-        .and_then(|leader| request(volume, &leader, &ClientRequest::Status, take))
-    {
-        Err(why) => format!("cannot query the server of {name} at {}: {why}", at.endpoint),
-        Ok(()) => format!(
-            "the server of {name} at {} has not admitted this client yet; see outrider status",
-            at.endpoint
+    match DeviceReader::open(path).and_then(|reader| reach_leader(&reader, volume, hint)) {
+        Err(failure) => failure.what,
+        Ok(at) => format!(
+            "the server of {name} at {at} has not admitted this client yet; see outrider status"
         ),
     }
+}
+
+/// The reason why the mount that contains `path` has no leader, if this user can find one.
+pub(crate) fn diagnose_mount(path: &Path) -> Option<String> {
+    let target = Target::find(path).ok().filter(|target| target.mounted.is_some())?;
+    let reader = target.check_served().and_then(|()| DeviceReader::open(&target.device)).ok()?;
+    Some(reach_leader(&reader, &reader.volume().ok()?, "").err()?.what)
+}
+
+/// The leader's address, if it answers a request.
+fn reach_leader(reader: &DeviceReader, volume: &Super, hint: &str) -> Result<Endpoint, Failure> {
+    let name = reader.name();
+    let Some(leader) = leader(reader, volume)? else {
+        let what = format!("no server of {name} is running; start one with outrider server{hint}");
+        return Err(Failure::new(what));
+    };
+    let at = leader.endpoint;
+    let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Status(_)).then_some(at);
+    verify_leader(reader, volume, &leader)
+        .and_then(|leader| request(volume, &leader, &ClientRequest::Status, take))
+        .map_err(|why| Failure::new(format!("cannot query the server of {name} at {at}: {why}")))
 }
 
 /// An admin connection to the leader.
@@ -316,7 +366,7 @@ impl<'m> AdminConnection<'m> {
         take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
     ) -> Result<T, String> {
         let answer = self.request_with_timeout(LEADER_TIMEOUT, request, take)?;
-        answer.map_err(|error| format!("request rejected ({error:?})"))
+        answer.map_err(|error| format!("request rejected ({error})"))
     }
 
     /// Whether the leader knows requests of this kind.
@@ -386,7 +436,7 @@ impl<'m> AdminConnection<'m> {
     fn step(&mut self, now: Instant) -> Result<(), String> {
         self.session.step(now);
         if let Some((_, end)) = self.session.poll_close() {
-            return Err(format!("connection ended ({end:?})"));
+            return Err(describe_end(end));
         }
         loop {
             let bytes = self.session.send_bytes(STREAM);

@@ -7,7 +7,7 @@
 
 use super::unmount::exports_at;
 use crate::failure::Failure;
-use crate::volume::device::system_error;
+use crate::volume::device::mount_error;
 use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
 use outrider_hosted::sys::mountinfo::{mounts, status_xattr_name};
 use rustix::fs::getxattr;
@@ -24,7 +24,7 @@ fn accepts_writes(at: &Path) -> bool {
 /// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
 /// list names them.
 pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
-    let failed = |error: std::io::Error| system_error(at, "remount", &error);
+    let failed = |error: std::io::Error| mount_error(at, "remount", &error);
     let path = at.canonicalize().map_err(failed)?;
     let there = mounts().map_err(failed)?.into_iter().rfind(|mount| mount.path == path);
     let Some(there) = there.filter(|mount| mount.is_outrider()) else {

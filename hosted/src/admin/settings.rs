@@ -32,6 +32,7 @@ use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
+use outrider_hosted::sys::waiting::Waiting;
 use std::time::Duration;
 
 /// Timeout for the leader's answer. It waits up to 10 s for the other nodes.
@@ -66,6 +67,7 @@ pub(crate) fn change(
         before: None,
         progress: Progress::Nothing,
     };
+    let _waiting = Waiting::on(format!("the leader of {} to confirm the change", reader.name()));
     let retries = Retries::begin(&volume);
     loop {
         let why = match change.attempt(&mut edit) {

@@ -60,7 +60,7 @@ pub(crate) struct Options {
     /// Force a full check, even with -a.
     #[arg(short = 'f', short_alias = 'n', action = clap::ArgAction::Count)]
     whole: u8,
-    /// The block device (path, LABEL=... or UUID=...) or image file.
+    /// A directory in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,
 }
 

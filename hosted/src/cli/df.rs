@@ -1,5 +1,6 @@
 //! `outrider df`: the space usage of a volume, from a mount or from the leader.
 
+use super::each_volume::{self, Report};
 use super::output;
 use crate::admin::connection::{self, AdminConnection, Target};
 use crate::admin::virtual_xattr::query_failure;
@@ -11,6 +12,7 @@ use outrider_api::Volume;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::waiting::Waiting;
 use serde_json::json;
 use std::path::{Path, PathBuf};
 
@@ -21,11 +23,19 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     /// A path in a mount, or the block device or image file of a volume with a running server.
-    pub(super) path: PathBuf,
+    /// Default: each volume that is mounted on this host.
+    pub(super) path: Option<PathBuf>,
 }
 
-pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let target = Target::find(&options.path)?;
+pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
+    each_volume::run(options.path.as_deref(), options.json, |target| report(options, target))
+}
+
+fn report(options: &Options, target: Target) -> Result<Report, Failure> {
+    let _waiting = options
+        .path
+        .is_none()
+        .then(|| Waiting::on(format!("the mount of {}", target.device.display())));
     let space = match &target.mounted {
         Some(at) => query_mount(at)?,
         None => query_leader(&target)?,
@@ -41,7 +51,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             "bytes_used": used,
             "bytes_free": all.saturating_sub(used),
         });
-        return output::show(&value, true);
+        return Ok((0, Some(value)));
     }
     let line = format!(
         "{}: {} of {} used, {} free\n",
@@ -50,7 +60,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         size::show(all),
         size::show(all.saturating_sub(used)),
     );
-    output::put(line.as_bytes())
+    output::put(line.as_bytes()).map(|()| (0, None))
 }
 
 /// Queries a mount for the volume's total and free blocks.

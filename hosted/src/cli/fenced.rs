@@ -11,6 +11,7 @@ use clap::Args;
 use outrider_core::format::ClientId;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
+use outrider_hosted::sys::waiting::Waiting;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -43,6 +44,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let id = options.id;
     let take = |answer: &ServerAnswer<'_>| matches!(answer, ServerAnswer::Fence).then_some(());
     let request = ClientRequest::Fence(FenceConfirmation { client: ClientId(id), nonce: None });
+    let _waiting = Waiting::on(format!("the leader of {name} to confirm the request"));
     let answer = connection::verify_leader(&reader, &volume, &leader).and_then(|leader| {
         connection::request_with_timeout(LEADER_TIMEOUT, &volume, &leader, &request, take)
     });
@@ -59,9 +61,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
                 format!("{name} has no client {id}; see outrider status")
             }
             ErrorCode::Busy => format!("client {id} of {name} is connected; unmount it instead"),
-            error => format!(
-                "the leader of {name} rejected the request ({error:?}); see outrider status"
-            ),
+            error => {
+                format!("the leader of {name} rejected the request ({error}); see outrider status")
+            }
         })
     })
 }

@@ -36,6 +36,7 @@ use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::signals::{Request, Signals};
+use outrider_hosted::sys::waiting::Waiting;
 use rustix::process::{Pid, Signal, kill_process};
 use std::ffi::OsString;
 use std::io;
@@ -96,10 +97,7 @@ fn parse_token(text: &str) -> Result<u64, String> {
 
 /// Parses a timeout into seconds.
 fn parse_timeout(text: &str) -> Result<u32, String> {
-    let mut units = [('s', 1), ('m', 60), ('h', 3600)].into_iter();
-    let suffixed = units.find_map(|(suffix, unit)| Some((text.strip_suffix(suffix)?, unit)));
-    let (number, unit) = suffixed.unwrap_or((text, 1));
-    let seconds = number.parse::<u32>().ok().and_then(|number| number.checked_mul(unit));
+    let seconds = outrider_hosted::duration::seconds(text).ok();
     let seconds = seconds.filter(|seconds| (1..=TIMEOUT_MAX).contains(seconds));
     seconds.ok_or_else(|| "give a time from 1s to 24h, such as 90 or 5m".to_owned())
 }
@@ -202,6 +200,7 @@ impl Served {
         let name = self.reader.name().to_owned();
         let failure = |why| Failure::new(format!("cannot freeze {name}: {why}"));
         let request = FreezeRequest { token, timeout_ms: seconds * 1000 };
+        let _waiting = Waiting::on("all clients to commit their changes");
         let report = match self.ask_freeze(request, signals) {
             Ok(Ok(report)) => report,
             Ok(Err(why)) => {
@@ -250,6 +249,7 @@ impl Served {
     /// Ends the freeze with this token, or any if it is 0. Fails if no leader answers. A repeated
     /// signal ends the attempts.
     fn thaw(&mut self, token: u64, mut signals: Option<&mut Signals>) -> Result<Verdict, Failure> {
+        let _waiting = Waiting::on("the leader to confirm the thaw");
         let (retries, mut was_frozen) = (Retries::begin(&self.volume), false);
         let mut known = self.leader;
         loop {

@@ -5,7 +5,6 @@ use crate::admin::metrics::collect;
 use crate::failure::Failure;
 use clap::Args;
 use outrider_api::metrics_http;
-use outrider_hosted::mount::metrics_address;
 use outrider_hosted::sys::log::notice;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -23,14 +22,10 @@ use std::path::PathBuf;
 pub(crate) struct Options {
     /// Serve the metrics at http://ADDRESS:PORT/metrics until interrupted. A port alone listens on
     /// 127.0.0.1.
-    #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_address)]
+    #[arg(long, value_name = "ADDRESS:PORT", value_parser = metrics_http::parse_address)]
     listen: Option<SocketAddr>,
     /// A path in a mount, or the block device or image file of a volume.
     pub(super) path: PathBuf,
-}
-
-pub(crate) fn parse_address(text: &str) -> Result<SocketAddr, String> {
-    metrics_address(text).ok_or_else(|| "expected ADDRESS:PORT or PORT".to_owned())
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {

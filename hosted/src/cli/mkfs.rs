@@ -1,12 +1,11 @@
 //! `outrider mkfs`: creates a volume.
 
 use crate::failure::{Failure, USAGE};
-use crate::size;
+use crate::size::{self, NewSize};
 use crate::volume::address::GivenAddress;
 use crate::volume::features::Choice;
 use crate::volume::mkfs::{Config, create};
 use crate::volume::slot_writer::record_names;
-use clap::builder::RangedI64ValueParser;
 use clap::{ArgAction, Args};
 use outrider_core::format::address::Address;
 use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS};
@@ -16,6 +15,7 @@ use outrider_core::format::super_block::{
     CLIENTS_MAX, ClusterLimits, LEASE_MS_MIN, recovery_ms_min,
 };
 use outrider_hal::{BLOCK_BYTES, Endpoint};
+use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -37,7 +37,8 @@ pub(crate) struct Options {
     #[arg(short, action = ArgAction::Count)]
     force: u8,
     /// A quorum slot: its number (0 to 6), and the address or host name and the TCP port on which
-    /// its server listens. Repeat for each server. Default: 0,127.0.0.1,12345.
+    /// its server listens, also as NR,ADDR:PORT. Repeat for each server. Default:
+    /// 0,127.0.0.1,12345.
     #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter)]
     voters: Vec<Voter>,
     /// The volume label, at most 64 bytes.
@@ -47,25 +48,26 @@ pub(crate) struct Options {
     #[arg(short = 'U', value_name = "UUID", value_parser = parse_uuid)]
     uuid: Option<Uuid>,
     /// Create a sparse file of this size, or resize the file: bytes, or a number with suffix K, M,
-    /// G or T.
-    #[arg(short = 's', value_name = "SIZE", value_parser = size::parse)]
-    size: Option<u64>,
+    /// G or T. +SIZE adds to the file's size.
+    #[arg(short = 's', value_name = "SIZE", value_parser = NewSize::parse)]
+    size: Option<NewSize>,
     /// Maximum number of clients: 1 to 4096. Default: 64.
     ///
-    /// Each costs every server about 0.22 MiB of memory, whether or not it is mounted.
-    #[arg(long, value_name = "NR", value_parser = parse_clients())]
+    /// Each costs every server about 0.22 MiB of memory, whether or not it is mounted. outrider
+    /// tune raises the limit, but only while the volume is not in use.
+    #[arg(long, value_name = "NR", value_parser = parse_clients)]
     clients: Option<u32>,
     /// The leader's lease in milliseconds: 100 to 60000. Default: 1000.
     ///
     /// Failover after a leader crash takes about two leases. A leader whose host or device stalls
     /// for about as long loses leadership. 200 suits a fast device and lightly loaded hosts.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = duration::milliseconds)]
     lease_ms: Option<u32>,
     /// The recovery window in milliseconds: how long the leader waits for an unresponsive client
     /// before it evicts it. At least two leases plus 9000. Default: 30000.
     ///
     /// A client that cannot reach a server keeps working for a third of this time, then blocks.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = duration::milliseconds)]
     recovery_ms: Option<u32>,
     /// Store metadata without parity blocks and second copies.
     ///
@@ -95,19 +97,19 @@ pub(crate) struct Voter {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Label(pub(super) [u8; 64]);
 
-fn parse_clients() -> RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=CLIENTS_MAX.into())
+pub(super) fn parse_clients(text: &str) -> Result<u32, String> {
+    let clients = text.parse().ok().filter(|clients| (1..=CLIENTS_MAX).contains(clients));
+    clients.ok_or_else(|| format!("expected a number from 1 to {CLIENTS_MAX}"))
 }
 
 pub(crate) fn parse_voter(text: &str) -> Result<Voter, String> {
     let wrong = |what: &str| format!("{what}; expected NR,ADDR,PORT as in 0,10.0.0.1,12345");
-    let parts: Vec<&str> = text.split(',').collect();
-    let [slot, addr, port] = parts[..] else { return Err(wrong("wrong number of fields")) };
+    let (slot, address) = text.split_once(',').ok_or_else(|| wrong("wrong number of fields"))?;
     let slot: usize = slot.parse().map_err(|_| wrong("NR is not a number"))?;
     if slot >= SLOTS {
         return Err(wrong("NR must be at most 6"));
     }
-    Ok(Voter { slot, address: GivenAddress::from_parts(addr, port).map_err(wrong)? })
+    Ok(Voter { slot, address: GivenAddress::from_text(address).map_err(wrong)? })
 }
 
 pub(crate) fn parse_label(text: &str) -> Result<Label, String> {
@@ -132,8 +134,9 @@ fn parse_uuid(text: &str) -> Result<Uuid, String> {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (addresses, limits) = (addresses(&options.voters)?, limits(options)?);
     let path = &options.device;
-    let (label, size, force) =
-        (options.label.map_or([0; 64], |label| label.0), options.size, options.force);
+    let (label, force) = (options.label.map_or([0; 64], |label| label.0), options.force);
+    // A file that cannot be examined is new, or fails when it is opened.
+    let size = options.size.map(|size| size.applied_to(path.metadata().map_or(0, |it| it.len())));
     // The first builds of version 0.1 support no feature.
     let features = if options.compat.is_some() { 0 } else { INCOMPAT_DEFAULT };
     let omitted = options.no_redundancy.then_some(Choice::Without(INCOMPAT_REDUNDANCY));

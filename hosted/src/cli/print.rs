@@ -42,7 +42,7 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The block device (path, LABEL=... or UUID=...) or image file.
+    /// A directory in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
     /// The section to show. Default: all except items and segment.
     section: Option<Section>,

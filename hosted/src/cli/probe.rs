@@ -37,7 +37,7 @@ pub(crate) struct Options {
     /// Print the udev rule that runs this command.
     #[arg(long, conflicts_with_all = ["udev", "device"])]
     rule: bool,
-    /// The block device (path, LABEL=... or UUID=...) or image file.
+    /// A directory in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     #[arg(required_unless_present = "rule")]
     pub(super) device: Option<PathBuf>,
 }

@@ -14,6 +14,7 @@ use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts, resolve};
 use outrider_hosted::sys::procfs::shows_whole_host;
+use outrider_hosted::sys::waiting::Waiting;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -52,6 +53,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     };
     let (mut reports, mut failures) = (Vec::<Value>::new(), Vec::new());
     for (at, pid) in targets {
+        let _waiting = Waiting::on(format!("{at} to finish its requests and reload"));
         let result = reload(pid);
         match &result {
             Ok(Reloaded { version, pause }) if !options.json => {

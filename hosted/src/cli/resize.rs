@@ -4,7 +4,7 @@ use super::output;
 use crate::admin::connection::Target;
 use crate::admin::settings::{self, Changed, show_blocks};
 use crate::failure::Failure;
-use crate::size;
+use crate::size::NewSize;
 use crate::volume::device::{DeviceReader, RESCAN};
 use clap::Args;
 use outrider_core::format::layout::BLOCKS_MAX;
@@ -26,9 +26,10 @@ pub(crate) struct Options {
     json: bool,
     /// A path in a mount, or the block device or image file of a volume with a running server.
     pub(super) path: PathBuf,
-    /// The new size: bytes, or a number with suffix K, M, G or T. Default: the size of the device.
-    #[arg(value_parser = size::parse)]
-    size: Option<u64>,
+    /// The new size: bytes, or a number with suffix K, M, G or T. +SIZE adds to the current size.
+    /// Default: the size of the device.
+    #[arg(value_parser = NewSize::parse)]
+    size: Option<NewSize>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
@@ -39,16 +40,25 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let seen = settings::unstopped(&reader, &volume);
     let seen = seen.iter().filter_map(|record| record.published?.device_blocks);
     let device = seen.fold(reader.blocks(), u64::max).min(BLOCKS_MAX);
-    let wanted = options.size.map(|bytes| bytes / BLOCK_BYTES as u64);
-    if let Some(wanted) = wanted.filter(|wanted| *wanted > device) {
-        return Err(Failure::new(format!(
+    let resolve = |size: NewSize, old: u64| {
+        let wanted = size.applied_to(bytes(old)) / BLOCK_BYTES as u64;
+        if wanted <= device {
+            return Ok(wanted);
+        }
+        Err(Failure::new(format!(
             "{} ({wanted} blocks) is beyond the end of {name}, which has {} ({device} blocks); \
              grow the device and rescan it ({RESCAN}), or specify a smaller size",
             show_blocks(wanted),
             show_blocks(device)
-        )));
-    }
-    let Changed { before, after } = settings::change(&target, |current| {
+        )))
+    };
+    let total = options.size.filter(|size| matches!(size, NewSize::Total(_)));
+    let mut wanted = total.map(|size| resolve(size, 0)).transpose()?;
+    let changed = settings::change(&target, |current| {
+        // A repeated request must not add again.
+        if wanted.is_none() {
+            wanted = options.size.map(|size| resolve(size, current.blocks)).transpose()?;
+        }
         let blocks = wanted.unwrap_or(device.max(current.blocks));
         if blocks < current.blocks {
             return Err(Failure::new(format!(
@@ -59,9 +69,14 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             )));
         }
         Ok(Settings { blocks, ..*current })
+    });
+    let Changed { before, after } = changed.map_err(|mut failure| {
+        if let (None, Some(blocks)) = (total, wanted) {
+            failure.what += &format!(" (to add only once, retry with the size {})", bytes(blocks));
+        }
+        failure
     })?;
     if options.json {
-        let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
         let value = json!({
             "device": target.device.display().to_string(),
             "bytes": bytes(after.blocks),
@@ -79,4 +94,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         ),
     };
     output::put(line.as_bytes())
+}
+
+fn bytes(blocks: u64) -> u64 {
+    blocks.saturating_mul(BLOCK_BYTES as u64)
 }

@@ -19,8 +19,6 @@ use outrider_core::format::wire::message::ScrubRecord;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
-use std::collections::BTreeSet;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -51,7 +49,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "path")]
     all: bool,
     /// Skip a volume that any host has scrubbed in the last DAYS days.
-    #[arg(long, value_name = "DAYS")]
+    #[arg(long, value_name = "DAYS", value_parser = outrider_hosted::duration::days)]
     min_age: Option<u32>,
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
     #[arg(required_unless_present = "all")]
@@ -65,22 +63,13 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         return target.check_served().and_then(|()| scrub(options, &target.device)).map_err(failed);
     }
     let mut status = CLEAN;
-    for device in mounted_devices().map_err(failed)? {
+    for Target { device, .. } in Target::all_mounted().map_err(failed)? {
         status |= scrub(options, &device).unwrap_or_else(|failure| {
             log::error(&failure.what);
             OPERATIONAL_ERROR
         });
     }
     Ok(status)
-}
-
-/// The devices of this host's mounts, other than snapshot mounts.
-fn mounted_devices() -> Result<BTreeSet<PathBuf>, Failure> {
-    let table =
-        mounts().map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
-    let targets = table.into_iter().filter(MountEntry::is_outrider);
-    let targets = targets.map(|at| Target { device: at.source.into(), mounted: Some(at.path) });
-    Ok(targets.filter(|target| target.check_served().is_ok()).map(|target| target.device).collect())
 }
 
 fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {

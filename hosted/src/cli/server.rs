@@ -1,13 +1,14 @@
 //! `outrider server`: options. The process is [`crate::daemon::server`].
 
 use super::log_options::LogOptions;
-use super::metrics::parse_address;
 use crate::daemon::server::{self, Config};
 use crate::failure::Failure;
 use crate::volume::address::GivenAddress;
 use clap::Args;
+use outrider_api::metrics_http::parse_address;
 use outrider_core::format::quorum::{Incarnation, SLOTS, Slot};
 use outrider_core::quorum::ManualFence;
+use outrider_hosted::duration;
 use outrider_hosted::sys::log::to_system_log;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -59,7 +60,7 @@ pub(crate) struct Options {
     /// After the volume's recovery window, an unresponsive client is evicted only when another
     /// client needs its locks or its space, or at this limit. Until then it can return without any
     /// loss. With 0, it is always evicted at the end of the recovery window.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = duration::milliseconds)]
     courtesy_ms: Option<u32>,
     /// Serve the volume's metrics at http://ADDRESS:PORT/metrics. A port alone binds loopback.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = parse_address)]

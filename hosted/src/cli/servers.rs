@@ -24,6 +24,7 @@ use outrider_core::quorum::{ManualFence, Refusal, Slots};
 use outrider_core::server::ServerEvent;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::host::show_id;
+use outrider_hosted::sys::waiting::Waiting;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -211,6 +212,7 @@ impl Servers {
         let Servers { reader, volume, .. } = self;
         let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
         let name = reader.name();
+        let _waiting = Waiting::on(format!("the server of slot {slot} to respond"));
         let polling = Polling::start(lease * START_LEASES, POLL_INTERVAL);
         loop {
             let is_running = self.state(slot)? == SlotState::Running;

@@ -13,6 +13,7 @@ mod silence;
 mod verdict;
 mod version;
 
+use super::each_volume::{self, Report};
 use super::output;
 use super::print::journal;
 use crate::admin::connection::{self, Target};
@@ -81,7 +82,8 @@ pub(crate) struct Options {
     #[arg(long)]
     watch: bool,
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
-    pub(super) path: PathBuf,
+    /// Default: each volume that is mounted on this host, with the highest exit code.
+    pub(super) path: Option<PathBuf>,
 }
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
@@ -99,8 +101,14 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 }
 
 /// Collects and prints the status once. `before` is printed first.
-fn report(options: &Options, before: &str) -> Result<u8, Failure> {
-    let target = Target::find(&options.path)?;
+fn report(options: &Options, mut before: &str) -> Result<u8, Failure> {
+    let between = if options.brief { "" } else { "\n" };
+    each_volume::run(options.path.as_deref(), options.json, |target| {
+        report_volume(options, target, std::mem::replace(&mut before, between))
+    })
+}
+
+fn report_volume(options: &Options, target: Target, before: &str) -> Result<Report, Failure> {
     target.check_served()?;
     let reader = DeviceReader::open(&target.device)?;
     let super_block = reader.volume()?;
@@ -161,6 +169,9 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
     let exports = super::export::of_mounts(observations.mounts_here);
     if !options.json {
         let mut text = match options.brief {
+            true if options.path.is_none() => {
+                format!("{}: {}", plain(device.as_bytes()), show::headline(&verdict))
+            }
             true => show::headline(&verdict),
             false => {
                 let mounted = target.mounted.as_deref();
@@ -180,7 +191,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         }
         output::put_verbatim(before.as_bytes())?;
         output::put(text.as_bytes())?;
-        return Ok(if options.brief { verdict.state.severity() } else { status });
+        return Ok((if options.brief { verdict.state.severity() } else { status }, None));
     }
     let lifetime = IoLifetime::of(&target.device, &super_block);
     let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
@@ -206,8 +217,7 @@ fn report(options: &Options, before: &str) -> Result<u8, Failure> {
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });
-    output::show(&value, true)?;
-    Ok(status)
+    Ok((status, Some(value)))
 }
 
 /// The slots whose servers run as processes on this host, including embedded servers.

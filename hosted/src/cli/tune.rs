@@ -5,6 +5,7 @@ use super::output;
 use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
+use crate::size::unsigned;
 use crate::volume::closed;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
@@ -19,10 +20,11 @@ use outrider_core::format::features::{
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::quorum::ManualFence;
+use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;
 use std::path::PathBuf;
 
-/// Change the servers, label, timeouts or features of an unused volume.
+/// Change the servers, label, limits or features of an unused volume.
 ///
 /// Unmount all clients and shut down all servers first. The change is atomic: if the command is
 /// interrupted, the volume has either the old or the new configuration. Restart any process that
@@ -39,16 +41,20 @@ pub(crate) struct Options {
     /// The volume label, at most 64 bytes. An empty string removes it.
     #[arg(short = 'L', value_name = "LABEL", value_parser = parse_label)]
     label: Option<Label>,
+    /// Raise the maximum number of clients, up to 4096. It cannot be lowered again, and every
+    /// server needs the memory for it: see mkfs.
+    #[arg(long, value_name = "NR", value_parser = |it: &str| mkfs::parse_clients(unsigned(it)?))]
+    clients: Option<u32>,
     /// The leader's lease in milliseconds: 100 to 60000. See mkfs.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = parse_time)]
     lease_ms: Option<u32>,
     /// The recovery window in milliseconds: at least two leases plus 9000. See mkfs.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = parse_time)]
     recovery_ms: Option<u32>,
     /// How long others wait to change the files of an evicted but unfenced client, in milliseconds.
     /// Must exceed the longest time that a write can be in flight. Servers use their device's
     /// timeout if that is longer.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", value_parser = parse_time)]
     io_lifetime_ms: Option<u32>,
     /// Enable the feature `acls`: access control lists and chattr attributes. New volumes have it.
     /// Every host must support it: see outrider --version.
@@ -97,6 +103,10 @@ pub(crate) struct Options {
     fenced: Vec<ManualFence>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(super) device: PathBuf,
+}
+
+fn parse_time(text: &str) -> Result<u32, String> {
+    duration::milliseconds(unsigned(text)?)
 }
 
 impl Options {
@@ -172,6 +182,7 @@ fn changes(
     let changes = Changes {
         voters,
         label,
+        clients: options.clients,
         lease_ms,
         recovery_ms,
         io_lifetime_ms,
@@ -194,6 +205,10 @@ fn changes(
         return wrong("--io-lifetime-ms must be at least 1");
     }
     let limits = &found.fields().limits;
+    let old = limits.clients.get();
+    if options.clients.is_some_and(|clients| clients < old) {
+        return wrong(&format!("the client limit cannot fall; --clients must be at least {old}"));
+    }
     let lease_ms = lease_ms.unwrap_or(limits.lease_ms.get());
     mkfs::check_times(lease_ms, recovery_ms.unwrap_or(limits.recovery_ms.get()))?;
     Ok(changes)

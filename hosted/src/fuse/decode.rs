@@ -588,7 +588,7 @@ fn decode_xattr(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Err
 const XATTR_LIST_MAX: usize = 65536;
 
 /// The errno for an operation's error.
-pub(super) fn errno(error: OpError) -> Errno {
+pub(crate) fn errno(error: OpError) -> Errno {
     match error {
         OpError::NotPermitted => Errno::PERM,
         OpError::NotFound => Errno::NOENT,

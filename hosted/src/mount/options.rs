@@ -8,9 +8,10 @@
 mod table;
 
 use super::rejoin::RejoinPolicy;
+use crate::duration;
 use crate::sys::log::{Directives, Level};
 use outrider_core::format::quorum::Slot;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 use table::Effect;
@@ -135,7 +136,14 @@ impl std::fmt::Display for OptionError {
                 write!(f, "unknown mount option {option}; see outrider mount --help")
             }
             OptionError::Value(option) => {
-                write!(f, "invalid value in mount option {option}; see outrider mount --help")
+                write!(f, "invalid value in mount option {option}; ")?;
+                if let Some(known) = option.split('=').next().and_then(MountOption::find) {
+                    let summary = known.help.split(". ").next().unwrap_or_default();
+                    let (forms, summary) =
+                        (known.forms.join(" or "), summary.trim_end_matches('.'));
+                    write!(f, "expected {forms} ({summary}); ")?;
+                }
+                f.write_str("see outrider mount --help")
             }
             OptionError::Requires(option, other) => {
                 write!(f, "mount option {option} requires {other}=NR, because it is for a server")
@@ -267,18 +275,11 @@ fn unquoted(value: &str) -> Option<&str> {
     (!label.is_empty() && !label.contains('"')).then_some(label)
 }
 
-/// Parses the exporter's address: `ADDRESS:PORT`, or a port on the loopback address.
-#[must_use]
-pub fn metrics_address(value: &str) -> Option<SocketAddr> {
-    let port = || Some(SocketAddr::from((Ipv4Addr::LOCALHOST, value.parse().ok()?)));
-    value.parse().ok().or_else(port)
-}
-
 fn no_server(value: &str) -> Option<NoServer> {
     if value == "wait" {
         return Some(NoServer::Wait);
     }
-    let seconds: u32 = value.strip_prefix("eio:")?.parse().ok()?;
+    let seconds = duration::seconds(value.strip_prefix("eio:")?).ok()?;
     Some(NoServer::Fail(Duration::from_secs(seconds.into())))
 }
 
@@ -428,8 +429,26 @@ mod tests {
     #[test]
     fn sync_timeout_is_a_positive_number_of_seconds() {
         assert_eq!(parse("sync_timeout=5").unwrap().sync_timeout, Duration::from_secs(5));
-        for wrong in ["sync_timeout", "sync_timeout=0", "sync_timeout=-1", "sync_timeout=1s"] {
+        for wrong in ["sync_timeout", "sync_timeout=0", "sync_timeout=-1", "sync_timeout=1ms"] {
             assert_eq!(parse(wrong), Err(OptionError::Value(wrong.to_owned())));
+        }
+    }
+
+    #[test]
+    fn sizes_and_times_take_units() {
+        for (typed, plain) in [
+            ("metacache=1G,datacache=512MiB", "metacache=1024,datacache=512"),
+            ("sync_timeout=30s,noserver=eio:2m", "sync_timeout=30,noserver=eio:120"),
+            ("quorum_slot_nr=0,courtesy_ms=1s", "quorum_slot_nr=0,courtesy_ms=1000"),
+        ] {
+            assert_eq!(parse(typed).unwrap(), parse(plain).unwrap());
+        }
+        for wrong in ["1048576", "8388608", "64G", "4M", "1GB"] {
+            let error = parse(&format!("metacache={wrong}")).unwrap_err().to_string();
+            assert!(
+                error.contains("expected metacache=MIB") && error.contains("from 8"),
+                "{error}"
+            );
         }
     }
 
@@ -449,7 +468,7 @@ mod tests {
         assert_eq!(parse("courtesy_ms=0,quorum_slot_nr=2").unwrap().courtesy_ms, Some(0));
         let alone = parse("courtesy_ms=0");
         assert_eq!(alone, Err(OptionError::Requires("courtesy_ms", "quorum_slot_nr")));
-        assert_eq!(parse("courtesy_ms=1s"), Err(OptionError::Value("courtesy_ms=1s".to_owned())));
+        assert_eq!(parse("courtesy_ms=1x"), Err(OptionError::Value("courtesy_ms=1x".to_owned())));
     }
 
     #[test]

@@ -28,19 +28,23 @@ pub(crate) enum GivenAddress {
 }
 
 impl GivenAddress {
-    /// Parses `HOST:PORT`.
+    /// Parses an argument that is only an address.
     pub(crate) fn parse(text: &str) -> Result<GivenAddress, String> {
-        let (host, port) = text.rsplit_once(':').unwrap_or((text, ""));
-        let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
-        let parsed = match bare {
-            None if host.contains(':') => Err("an IPv6 address needs brackets"),
-            _ => GivenAddress::from_parts(bare.unwrap_or(host), port),
-        };
-        parsed.map_err(|what| format!("{what}; expected ADDR:PORT as in 10.0.0.1:12345"))
+        GivenAddress::from_text(text)
+            .map_err(|what| format!("{what}; expected ADDR:PORT as in 10.0.0.1:12345"))
     }
 
-    /// Parses a host name or an IP address, and a port.
-    pub(crate) fn from_parts(host: &str, port: &str) -> Result<GivenAddress, &'static str> {
+    /// Parses `HOST:PORT` or `HOST,PORT`.
+    pub(crate) fn from_text(text: &str) -> Result<GivenAddress, &'static str> {
+        let separator = if text.contains(',') { ',' } else { ':' };
+        let (host, port) = text.rsplit_once(separator).ok_or("PORT is missing")?;
+        match host.strip_prefix('[').and_then(|host| host.strip_suffix(']')) {
+            None if separator == ':' && host.contains(':') => Err("an IPv6 address needs brackets"),
+            bare => GivenAddress::from_parts(bare.unwrap_or(host), port),
+        }
+    }
+
+    fn from_parts(host: &str, port: &str) -> Result<GivenAddress, &'static str> {
         let port: u16 = port.parse().map_err(|_| "PORT is not a number up to 65535")?;
         if port == 0 {
             return Err("PORT must be at least 1");

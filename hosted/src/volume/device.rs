@@ -38,6 +38,7 @@ use outrider_repair::SharedOverlay;
 use rustix::fs::ioctl_blksszget;
 use rustix::io::preadv;
 use rustix::process::geteuid;
+use rustix::thread::{CapabilitySet, capabilities};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -99,6 +100,22 @@ pub(crate) fn system_error(path: &Path, doing: &str, error: &io::Error) -> Failu
     let is_denied = error.kind() == ErrorKind::PermissionDenied;
     let hint = if is_denied && !geteuid().is_root() { "; run it as root" } else { "" };
     Failure::new(format!("cannot {doing} {}: {error}{hint}", path.display()))
+}
+
+/// The same for a change of the mount table, which root too may lack the capability for.
+pub(crate) fn mount_error(path: &Path, doing: &str, error: &io::Error) -> Failure {
+    let mut failure = system_error(path, doing, error);
+    failure.what += capability_hint();
+    failure
+}
+
+/// The end of a message if root lacks the capability to mount and unmount.
+pub(crate) fn capability_hint() -> &'static str {
+    let lacks = capabilities(None).is_ok_and(|it| !it.effective.contains(CapabilitySet::SYS_ADMIN));
+    match lacks && geteuid().is_root() {
+        true => "; this process lacks CAP_SYS_ADMIN (for a container: --cap-add SYS_ADMIN)",
+        false => "",
+    }
 }
 
 impl DeviceReader {

@@ -21,6 +21,7 @@ use outrider_core::quorum::{
 use outrider_hal::{Block, BlockRequest, Clock, Completion};
 use outrider_hosted::platform::clock::{BootClock, Polling};
 use outrider_hosted::platform::disk::Access;
+use outrider_hosted::sys::waiting::Waiting;
 use outrider_repair::{Device, Retrying};
 use std::path::Path;
 use std::slice::from_ref;
@@ -131,6 +132,7 @@ pub(crate) fn release(
         voter.set_address(address);
     }
     let mut visitor = Visitor { voter, device_blocks: reader.blocks(), end: None };
+    let _waiting = Waiting::on(format!("slot {slot} to be free"));
     let polling = Polling::start(RELEASE_TIMEOUT, POLL_INTERVAL);
     loop {
         drive(&mut visitor, path, Access::ReadWrite, |_| {})?;

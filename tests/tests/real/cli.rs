@@ -12,6 +12,7 @@ mod encryption;
 pub(crate) mod errors;
 pub(crate) mod freeze;
 pub(crate) mod health;
+mod input;
 pub(crate) mod json;
 pub(crate) mod metrics;
 pub(crate) mod mount_helpers;

@@ -8,12 +8,13 @@ use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
 use crate::status::{Status, failing_files};
 use crate::volume::Volume;
 use std::collections::HashSet;
+use std::io::{IsTerminal, stderr};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often a waiting command looks for a reason to tell.
-const EXPLAIN_INTERVAL: Duration = Duration::from_secs(5);
+const EXPLAIN_INTERVAL: Duration = Duration::from_secs(3);
 
 #[derive(Debug, clap::Args)]
 #[group(id = "request")]
@@ -49,6 +50,9 @@ fn until(
             let is_new = |reason: &String| said.insert(reason.replace(char::is_numeric, ""));
             if let Some(reason) = reason.filter(is_new) {
                 log(&format!("waiting: {reason}"));
+            } else if said.is_empty() && stderr().is_terminal() {
+                said.insert(String::new());
+                log("waiting: the agent is working");
             }
             explained = Instant::now();
         }

@@ -70,7 +70,11 @@ fn is_none(text: &str) -> bool {
 
 /// Parses a limit on space. Returns it in blocks, rounded up; 0 means none.
 pub(super) fn parse_blocks(text: &str) -> Result<u64, String> {
-    match if is_none(text) { 0 } else { size::parse(text)?.div_ceil(BLOCK_BYTES as u64) } {
+    match if is_none(text) {
+        0
+    } else {
+        size::parse(size::unsigned(text)?)?.div_ceil(BLOCK_BYTES as u64)
+    } {
         blocks @ ..=LIMIT_MAX => Ok(blocks),
         _ => Err(format!("{text} is too large")),
     }
@@ -78,7 +82,7 @@ pub(super) fn parse_blocks(text: &str) -> Result<u64, String> {
 
 /// Parses a limit on inodes; 0 means none.
 pub(super) fn parse_inodes(text: &str) -> Result<u64, String> {
-    match if is_none(text) { Ok(0) } else { text.parse() } {
+    match if is_none(text) { Ok(0) } else { size::unsigned(text)?.parse() } {
         Ok(inodes @ ..=LIMIT_MAX) => Ok(inodes),
         Ok(_) => Err(format!("{text} is too large")),
         Err(_) => Err(format!("{text:?} is not a number of inodes; use digits only, or none")),

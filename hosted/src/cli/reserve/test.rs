@@ -21,6 +21,7 @@ use outrider_hal::{BlockNo, Clock};
 use outrider_hosted::platform::clock::{BootClock, Polling};
 use outrider_hosted::platform::reservation::{Error, LinuxHost, WriteTest};
 use outrider_hosted::sys::log::warn;
+use outrider_hosted::sys::waiting::Waiting;
 use serde_json::json;
 use std::path::Path;
 use std::time::Duration;
@@ -159,6 +160,7 @@ fn preempt_this_host(
         Err(why) => Some(format!("cannot reach the leader of {name}: {why}; retry")),
     };
     what.map_or(Ok(()), |what| Err(Failure::new(what)))?;
+    let _waiting = Waiting::on("another host to preempt this one");
     let polling = Polling::start(TIMEOUT, POLL_INTERVAL);
     let state = || host.device().state().map_err(|error| device_error(path, "test", &error));
     while state()?.lists(host.key()) {

@@ -69,7 +69,7 @@ pub(super) fn rejection(error: ErrorCode, timed_out: bool) -> Option<String> {
     match error {
         ErrorCode::TooMany => Some(
             "the volume's client limit is reached; unmount a client that outrider status lists, \
-             or create a volume with a higher mkfs --clients"
+             or stop the volume and raise the limit with outrider tune --clients"
                 .to_owned(),
         ),
         ErrorCode::NoSpace => Some(

@@ -19,6 +19,7 @@ use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::procfs::host_name;
 use outrider_hosted::sys::signals::{Request, Signals};
+use outrider_hosted::sys::waiting::Waiting;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -45,6 +46,15 @@ pub(super) fn join(
     let timeout = config.no_server_timeout().unwrap_or(JOIN_TIMEOUT);
     let deadline =
         (options.no_server != Some(NoServer::Wait)).then(|| BootClock.now().plus(timeout));
+    let (path, volume) = (device.to_owned(), *config.volume);
+    let (is_snapshot, slot) = (options.snapshot, options.quorum_slot);
+    let _waiting = Waiting::logged(move || {
+        Some(match slot {
+            _ if is_snapshot => format!("{} to respond", path.display()),
+            Some(slot) => format!("the server of slot {slot} or another to admit this client"),
+            None => format!("a server: {}", diagnose_no_server(&path, &volume, "")),
+        })
+    });
     loop {
         let status = shared.status();
         match status.state {
@@ -64,7 +74,8 @@ pub(super) fn join(
         }
         if timed_out {
             let hint = if options.read_only { messages::SNAPSHOT_HINT } else { "" };
-            return Err(Failure::new(diagnose_no_server(device, config.volume) + hint));
+            let or_wait = ", or wait for one with -o noserver=wait";
+            return Err(Failure::new(diagnose_no_server(device, config.volume, or_wait) + hint));
         }
         let request = signals.wait(&shared.main_waker, deadline);
         if request.map_err(|error| system_error(device, "mount", &error))?.is_some() {

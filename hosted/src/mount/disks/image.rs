@@ -8,6 +8,7 @@
 
 use super::Export;
 use crate::fuse::Filesystem;
+use crate::fuse::errno;
 use crate::mount::inbox::Notice;
 use crate::mount::{Client, Dispatcher, MountNode};
 use crate::platform::clock::BootClock;
@@ -96,10 +97,11 @@ impl Image {
         );
         let answer = self.answer();
         let Ok(Reply::Opened(handle)) = answer else {
-            return Err(format!("the mount cannot open it: {answer:?}"));
+            let error = errno(answer.err().unwrap_or(OpError::Io));
+            return Err(format!("the mount cannot open it: {error}"));
         };
         self.handle = Some(handle);
-        self.measure().map_err(|error| format!("the mount cannot read its size: {error:?}"))
+        self.measure().map_err(|error| format!("the mount cannot read its size: {}", errno(error)))
     }
 
     /// Takes the file's present size as the disk's.

@@ -1,10 +1,11 @@
 //! The table of mount options, from which the parser, the help and the reference page come.
 
-use super::{MountOptions, metrics_address, no_server, unquoted};
+use super::{MountOptions, no_server, unquoted};
 use crate::mount::rejoin::RejoinPolicy;
 use crate::sys::log::Level;
+use crate::{duration, size};
+use outrider_api::metrics_http::parse_address;
 use outrider_core::format::quorum::Slot;
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// A mount option, with its opposite and its other names.
@@ -38,6 +39,14 @@ impl MountOption {
 /// The meaning of a word, if it is one of these.
 fn choose<T: Copy>(word: &str, choices: &[(&str, T)]) -> Option<T> {
     choices.iter().find(|(name, _)| *name == word).map(|(_, meaning)| *meaning)
+}
+
+/// A number of MiB, or a size with a suffix, which is rounded up.
+fn mebibytes(value: &str) -> Option<u16> {
+    match value.ends_with(char::is_alphabetic) {
+        true => size::parse(value).ok()?.div_ceil(1 << 20).try_into().ok(),
+        false => value.parse().ok(),
+    }
 }
 
 /// All mount options, in the order of the help.
@@ -173,9 +182,10 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     MountOption {
         forms: &["sync_timeout=SECONDS"],
         default: "30",
-        help: "How long sync, syncfs and umount(2) wait for the mount.",
+        help: "How long sync, syncfs and umount(2) wait for the mount, such as 30 or 2m.",
         effect: Effect::Value(|it, _, value| {
-            it.sync_timeout = Duration::from_secs(value.parse::<NonZeroU32>().ok()?.get().into());
+            let seconds = duration::seconds(value).ok().filter(|seconds| *seconds > 0)?;
+            it.sync_timeout = Duration::from_secs(seconds.into());
             Some(())
         }),
     },
@@ -229,20 +239,20 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     MountOption {
         forms: &["datacache=MIB"],
         default: "64",
-        help: "Memory for file data that was read or written recently, up to 65535. With 0, the \
-               mount only reads ahead.",
+        help: "Memory for file data that was read or written recently, up to 65535 MiB, such as \
+               512 or 1G. With 0, the mount only reads ahead.",
         effect: Effect::Value(|it, _, value| {
-            it.data_cache_mib = value.parse().ok()?;
+            it.data_cache_mib = mebibytes(value)?;
             Some(())
         }),
     },
     MountOption {
         forms: &["metacache=MIB"],
         default: "1/64 of the memory of the host or the cgroup, from 32 to 1024",
-        help: "Memory for metadata blocks that were read recently, from 8 to 65535. A million \
-               files in use need about 300.",
+        help: "Memory for metadata blocks that were read recently, from 8 to 65535 MiB, such as \
+               512 or 1G. A million files in use need about 300.",
         effect: Effect::Value(|it, _, value| {
-            it.metadata_cache_mib = Some(value.parse().ok().filter(|mib| *mib >= 8)?);
+            it.metadata_cache_mib = Some(mebibytes(value).filter(|mib| *mib >= 8)?);
             Some(())
         }),
     },
@@ -270,7 +280,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         help: "When that server evicts an unresponsive client without a conflict; see outrider \
                server --courtesy-ms.",
         effect: Effect::Value(|it, _, value| {
-            it.courtesy_ms = Some(value.parse().ok()?);
+            it.courtesy_ms = Some(duration::milliseconds(value).ok()?);
             Some(())
         }),
     },
@@ -287,7 +297,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         help: "Serve the metrics of the mount and the volume at http://ADDRESS:PORT/metrics. A \
                port alone listens on 127.0.0.1.",
         effect: Effect::Value(|it, _, value| {
-            it.metrics = Some(metrics_address(value)?);
+            it.metrics = Some(parse_address(value).ok()?);
             Some(())
         }),
     },

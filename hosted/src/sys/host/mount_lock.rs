@@ -8,6 +8,7 @@
 use super::{mount_id, runtime_dir, write_lock};
 use crate::platform::clock::Polling;
 use crate::sys::procfs::Process;
+use crate::sys::waiting::Waiting;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use outrider_core::format::super_block::Super;
@@ -38,6 +39,7 @@ impl MountLock {
         // Without `/proc`, all namespaces share one lock. Their numbers differ in the low bits.
         let namespace = Process::current().namespace("mnt").unwrap_or(0) % (1 << 30);
         let byte = write_lock(namespace.cast_signed() << 32 | i64::from(mount_id(volume, at)));
+        let _waiting = Waiting::on(format!("another process that is mounting at {}", at.display()));
         let polling = Polling::start(TIMEOUT, POLL_INTERVAL);
         loop {
             match fcntl(&file, FcntlArg::F_OFD_SETLK(&byte)) {

@@ -16,6 +16,7 @@ use outrider_core::quorum::{ManualFence, slot_address};
 use outrider_hal::Block;
 use outrider_hosted::sys::host::legacy_host_id;
 use outrider_hosted::sys::log;
+use outrider_hosted::sys::waiting::Waiting;
 use std::time::Duration;
 
 /// The quorum blocks of all slots, read at about the same time.
@@ -77,6 +78,7 @@ impl QuorumBlocks {
     /// Watches the blocks for two leases, unless all servers were shut down cleanly. Returns them
     /// as they are then, or the slot of a running server on any host.
     pub(crate) fn watch(self, reader: &DeviceReader, volume: &Super) -> Result<QuorumBlocks, Slot> {
+        let _waiting = Waiting::on("two leases, to detect a running server");
         self.watch_with(|first| {
             std::thread::sleep(Duration::from_millis(u64::from(first.lease_ms(volume)) * 2));
             QuorumBlocks::read_or_zero(reader)
