@@ -12,9 +12,11 @@ pub mod mountinfo;
 mod netlink;
 pub mod priority;
 pub mod procfs;
+pub mod saved;
 pub mod sd_notify;
 pub mod signals;
 pub mod timed_call;
 pub mod unix_diag;
+pub mod waiting;
 
 pub use outrider_api::escape;

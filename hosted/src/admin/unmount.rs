@@ -9,9 +9,9 @@
 
 use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
-use crate::volume::device::system_error;
+use crate::volume::device::{capability_hint, system_error};
 use outrider_hosted::mount::PID_XATTR;
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::mount::disks::Call;
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
 use outrider_hosted::sys::mountinfo::{
@@ -19,12 +19,13 @@ use outrider_hosted::sys::mountinfo::{
     status_xattr_name,
 };
 use outrider_hosted::sys::procfs::is_own_namespace;
+use outrider_hosted::sys::waiting::Waiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -52,6 +53,10 @@ pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
     let table = mounts().map_err(failed)?;
     let mount = find_mount(&table, path)?;
     let dir = &mount.path;
+    let _waiting = Waiting::on(format!(
+        "{} to sync and leave the volume, which needs a server",
+        dir.display()
+    ));
     let daemon = Daemon::find(mount)?;
     let waits = !options.lazy && !options.force;
     let (daemon_table, synced) = match &daemon {
@@ -164,7 +169,7 @@ pub(super) fn exports_at(dir: &Path) -> Vec<Value> {
         let mount = containing_mount(&table, &resolve(&table, dir).ok()?)?;
         let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
         let requester = Requester::open(pid).filter(Requester::takes_calls)?;
-        requester.call(&Bundle::new(json!({ "list": true }))).ok()?.as_array().cloned()
+        requester.call(&Call::List { list: true }).ok()?.as_array().cloned()
     };
     list().unwrap_or_default()
 }
@@ -273,11 +278,12 @@ impl Process {
 }
 
 fn unmount_by_helper(dir: &Path, lazy: bool) -> Result<(), Failure> {
+    let hint = capability_hint();
     let mut command = Command::new("fusermount3");
     command.args(if lazy { &["-u", "-z", "--"][..] } else { &["-u", "--"] }).arg(dir);
     let output = command.stdin(Stdio::null()).output();
     let output = output.map_err(|error: io::Error| {
-        Failure::new(format!("unmounting as a user needs fusermount3: {error}"))
+        Failure::new(format!("unmounting as a user needs fusermount3: {error}{hint}"))
     })?;
     if output.status.success() {
         return Ok(());
@@ -289,6 +295,6 @@ fn unmount_by_helper(dir: &Path, lazy: bool) -> Result<(), Failure> {
     }
     let dir = dir.display();
     Err(Failure::new(format!(
-        "{dir} can be unmounted only by root or by the user that mounted it: {stderr}"
+        "{dir} can be unmounted only by root or by the user that mounted it: {stderr}{hint}"
     )))
 }

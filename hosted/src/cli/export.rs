@@ -13,9 +13,8 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_core::format::Ino;
-use outrider_hosted::mount::disks::Spec;
 use outrider_hosted::mount::disks::request::SECTOR;
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::mount::disks::{Call, Spec};
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
@@ -104,7 +103,7 @@ fn requester((at, pid): &Target) -> Result<Requester, Failure> {
 /// The exports of a mount. One that this user cannot ask has none.
 fn list(target: &Target) -> Result<Vec<Value>, Failure> {
     let Ok(requester) = requester(target) else { return Ok(Vec::new()) };
-    let listed = requester.call(&Bundle::new(json!({ "list": true })));
+    let listed = requester.call(&Call::List { list: true });
     let listed = listed.map_err(|why| Failure::new(format!("{}: {why}", target.0)))?;
     Ok(listed.as_array().cloned().unwrap_or_default())
 }
@@ -224,8 +223,7 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
     let (ino, file) = (Ino(found.ino()), pinned.into());
     let spec =
         Spec { ino, file, socket: name, listener, is_read_only: read_only, is_shared: shared };
-    let added = spec.pack().map_err(|error| error.to_string()).and_then(|it| requester.call(&it));
-    drop(spec);
+    let added = requester.call(&Call::Add(spec));
     added.map(drop).or_else(|why| delete_if_stale(socket).and(Err(refused(&why))))
 }
 
@@ -236,7 +234,7 @@ fn remove(socket: &Path, force: bool, mounts: &[MountEntry]) -> Result<(), Failu
     for target in all_targets(mounts) {
         match list(&target) {
             Ok(exports) if exports.iter().any(|export| export["socket"] == name) => {
-                let request = Bundle::new(json!({ "remove": name, "force": force }));
+                let request = Call::Remove { socket: name.clone(), force };
                 let removed = requester(&target)?.call(&request);
                 delete_if_stale(socket)?;
                 return removed.map(drop).map_err(|why| Failure::new(format!("{name}: {why}")));

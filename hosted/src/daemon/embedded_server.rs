@@ -25,8 +25,9 @@
 use outrider_core::format::quorum::Slot;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sync::{locked, unpoisoned};
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::sys::bundle::Fd;
 use outrider_hosted::sys::log::{pass_filter_to, warn};
+use outrider_hosted::sys::saved;
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitOptions, waitpid};
 use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Write};
@@ -159,25 +160,30 @@ impl EmbeddedServer {
         device: &Path,
         settings: Settings,
         waker: Waker,
-        bundle: &mut Bundle,
+        saved: saved::Server,
     ) -> io::Result<EmbeddedServer> {
-        let pid = bundle.number("server").ok().and_then(Pid::from_raw);
-        let running = match pid.zip(bundle.take("server_output")).zip(bundle.take("server_input")) {
-            Some(((pid, stdout), stdin)) => (Child { pid, stdout: stdout.into() }, stdin.into()),
+        let pid = saved.server.and_then(Pid::from_raw);
+        let running = match pid.zip(saved.server_output).zip(saved.server_input) {
+            Some(((pid, Fd(stdout)), Fd(stdin))) => {
+                (Child { pid, stdout: stdout.into() }, stdin.into())
+            }
             None => spawn(device, &settings)?,
         };
         EmbeddedServer::supervise(device.to_owned(), settings, waker, running, ServerState::Ready)
     }
 
-    /// Adds the server to the bundle of a reload. It is not restarted until the guard is dropped.
-    pub(crate) fn pack<'s>(&'s self, bundle: &mut Bundle) -> io::Result<impl Sized + use<'s>> {
+    /// Saves the server for a reload. It is not restarted until the guard is dropped.
+    pub(crate) fn save(&self) -> io::Result<(saved::Server, impl Sized + use<'_>)> {
         let state = locked(&self.shared.state);
-        if let Some(stdin) = &state.stdin {
-            bundle.values["server"] = state.child.pid.as_raw_pid().into();
-            bundle.add("server_input", stdin)?;
-            bundle.add("server_output", &state.child.stdout)?;
-        }
-        Ok(state)
+        let saved = match &state.stdin {
+            Some(stdin) => saved::Server {
+                server: Some(state.child.pid.as_raw_pid()),
+                server_input: Some(Fd::copy(stdin)?),
+                server_output: Some(Fd::copy(&state.child.stdout)?),
+            },
+            None => saved::Server::default(),
+        };
+        Ok((saved, state))
     }
 
     fn supervise(

@@ -49,7 +49,7 @@ use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::{Held, hold};
 use crate::volume::reservation::start_keeper;
 use driver::MountDriver;
-use inheritance::{Inheritance, Purpose};
+use inheritance::Inheritance;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::Duty;
@@ -67,6 +67,7 @@ use outrider_hosted::sys::control::reload::Listener;
 use outrider_hosted::sys::host::MountLock;
 use outrider_hosted::sys::log::{self, warn};
 use outrider_hosted::sys::priority;
+use outrider_hosted::sys::saved::Purpose;
 use outrider_hosted::sys::signals::Signals;
 use outrider_repair::SharedOverlay;
 use reload::Reloader;
@@ -148,21 +149,22 @@ pub(crate) fn run_checked(
         }
         listening => listening?,
     };
-    let inherited = Held::unpack(&mut inheritance.inherited).map_err(failed)?;
+    let inherited =
+        inheritance.inherited.held.take().map(Held::restore).transpose().map_err(failed)?;
     let held = inherited.map_or_else(|| hold(device, config.volume), Ok)?;
     if config.background && !inheritance.is_successor() {
         signals.watch_reader(io::stdout().as_fd().try_clone_to_owned().map_err(failed)?);
     }
     // Resolved now: once the volume is mounted there, a lookup could block on this process.
-    let inherited = inheritance.inherited.string("mount_point");
-    let at = inherited.map(Into::into).or_else(|_| config.dir.canonicalize()).map_err(failed)?;
+    let inherited = inheritance.inherited.fuse.as_ref().map(|it| it.point.mount_point.clone());
+    let at = inherited.map_or_else(|| config.dir.canonicalize(), Ok).map_err(failed)?;
     let node_waker = Waker::new().map_err(failed)?;
     let role = Role::Mount(at.display().to_string());
     let control = control::serve(device, &role, node_waker.clone()).map_err(failed)?;
-    let inherited = inheritance.take("exit_report").map(ExitReport::from);
+    let inherited = inheritance.inherited.exit_report.take().map(|it| ExitReport::from(it.0));
     let mut exit_report = inherited.map_or_else(ExitReport::new, Ok).map_err(failed)?;
-    let mut listener =
-        Listener::new(Arc::clone(&control), inheritance.take("reload_channel")).map_err(failed)?;
+    let inherited = inheritance.inherited.reload_channel.take().map(|it| it.0);
+    let mut listener = Listener::new(Arc::clone(&control), inherited).map_err(failed)?;
 
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let build = || setup::build_node(config, &node_waker, inheritance.nonce());
@@ -180,9 +182,7 @@ pub(crate) fn run_checked(
     let (main_waker, timeout) = (shared.main_waker.clone(), options.sync_timeout);
     let handler = Arc::new(Handler::new(sync_sender, node_waker.clone(), main_waker, timeout));
     let mut syncs = SyncQueue::new(syncs, timeout);
-    let has_loss =
-        inheritance.purpose == Purpose::Restart || inheritance.inherited.flag("sync_fails");
-    syncs.inherit(pump.node_mut(), has_loss);
+    syncs.inherit(pump.node_mut(), inheritance.inherited.sync_fails);
     let mut driver =
         MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
     if !options.snapshot {
@@ -216,15 +216,15 @@ pub(crate) fn run_checked(
             listener.listen(shared.main_waker.clone(), arguments.as_deref()).map_err(failed)?;
         }
         let state = std::mem::take(&mut inheritance.state);
-        let inherited = inheritance.is_successor().then_some(&mut inheritance.inherited);
+        let inherited = inheritance.inherited.fuse.take();
         let restored = (&state, &inheritance.crash_state);
         let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, restored)?;
         drop((state, lock));
         connect();
-        DiskExports::unpack(&requests, &inheritance.inherited);
+        DiskExports::restore(&requests, std::mem::take(&mut inheritance.inherited.disks));
         let callee = Arc::clone(&requests);
         control.answer_calls(move |request, caller| DiskExports::answer(&callee, request, caller));
-        take_charge(config, &mut inheritance, &mount, &requests, &shared).map_err(failed)?;
+        take_charge(config, &inheritance, &mount, &requests, &shared).map_err(failed)?;
         // The watchdog from before a reload, which lacks the probe, is gone now.
         writer.into_iter().for_each(|writer| requests.allow_async_writes(writer));
         let (inheritance, server, held, listener) =
@@ -279,13 +279,13 @@ fn cause_of_loss(client: &mut MountNode) -> Option<&'static str> {
 /// Does what remains once requests are read: prepares the watchdog, and adapts to the kernel.
 fn take_charge(
     config: &Config<'_>,
-    inheritance: &mut Inheritance,
+    inheritance: &Inheritance,
     mount: &Mount,
     requests: &Requests,
     shared: &Shared,
 ) -> io::Result<()> {
     let (options, node) = (config.options, requests.client());
-    let receives_syncfs = inheritance.inherited.flag("receives_syncfs");
+    let receives_syncfs = inheritance.inherited.receives_syncfs;
     let _ = shared.connection.set(mount.connection());
     node.wake();
     if inheritance.purpose == Purpose::Restart {
@@ -298,12 +298,10 @@ fn take_charge(
             warn(&messages::without_syncfs(mount.path(), mount));
         }
     }
-    let mut restart = inheritance.restart_bundle(config)?.filter(|_| mount.is_restartable());
-    restart.iter_mut().try_for_each(|bundle| mount.pack(bundle))?;
+    let restart = inheritance.restart_bundle(config, mount)?;
     inheritance.end_previous_children();
     *locked(&shared.restart) = restart;
     node.wake();
-    inheritance.inherited.close_files();
     if inheritance.is_successor() {
         keep_resident();
         requests.disks().note_client_change();
@@ -347,7 +345,8 @@ fn start_server(
     };
     let server = match inheritance.is_successor() {
         true => {
-            EmbeddedServer::inherit(device, settings, waker.clone(), &mut inheritance.inherited)
+            let saved = std::mem::take(&mut inheritance.inherited.server);
+            EmbeddedServer::inherit(device, settings, waker.clone(), saved)
         }
         false => EmbeddedServer::start(device, settings, waker.clone()),
     };

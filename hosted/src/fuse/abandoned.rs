@@ -13,7 +13,7 @@
 use super::buffer::BUFFER_BYTES;
 use super::mounting::{NamespacePin, open_abort_file};
 use super::wire::{InHeader, OutHeader, notify, opcode};
-use crate::sys::bundle::Bundle;
+use crate::sys::saved;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::{OwnedFd, RawFd};
 use rustix::fs::{OFlags, fcntl_setfl};
@@ -56,9 +56,11 @@ impl SpareConnection {
         SpareConnection { device, abort, _pin }
     }
 
-    /// Takes the handles from a bundle that [`Mount::pack`](super::Mount::pack) has filled.
-    pub fn unpack(bundle: &Bundle) -> std::io::Result<SpareConnection> {
-        let (device, abort) = (bundle.file("fuse")?, bundle.file("abort").ok().map(File::from));
+    /// Copies the handles of a saved connection.
+    pub fn copy(saved: &saved::Fuse) -> std::io::Result<SpareConnection> {
+        let device = saved.fuse.0.try_clone()?;
+        let abort =
+            saved.point.abort.as_ref().map(|it| it.0.try_clone().map(File::from)).transpose()?;
         Ok(SpareConnection { device: Some(device), abort, _pin: NamespacePin::new().ok() })
     }
 

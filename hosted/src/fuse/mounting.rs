@@ -9,8 +9,9 @@
 //! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`remove_dead_mount`] remove it.
 
 use super::Caching;
-use crate::sys::bundle::Bundle;
+use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
+use crate::sys::saved;
 use rustix::cmsg_space;
 use rustix::fs::{AtFlags, CWD, FileType, Mode, OFlags, StatxFlags, statx};
 use rustix::io::Errno;
@@ -323,22 +324,23 @@ impl MountPoint {
         }
     }
 
-    pub(super) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
-        bundle.set_strings("mount_point", &[&self.path]);
-        bundle.set_strings("device_number", &[&self.device]);
-        bundle.values["mount_table_id"] = self.id.into();
-        bundle.values["by_helper"] = self.by_helper.into();
-        bundle.values["is_fuseblk"] = self.is_fuseblk.into();
-        self.abort.iter().try_for_each(|abort| bundle.add("abort", abort))
+    pub(super) fn save(&self) -> io::Result<saved::MountPoint> {
+        Ok(saved::MountPoint {
+            mount_point: self.path.clone(),
+            device_number: self.device.clone().into(),
+            mount_table_id: self.id,
+            by_helper: self.by_helper,
+            is_fuseblk: self.is_fuseblk,
+            abort: self.abort.as_ref().map(Fd::copy).transpose()?,
+        })
     }
 
-    pub(super) fn unpack(bundle: &mut Bundle) -> io::Result<MountPoint> {
-        let (path, device) = (bundle.string("mount_point")?, bundle.string("device_number")?);
-        let device = device.to_string_lossy().into_owned();
-        let point = MountPoint::new(path.into(), device, bundle.flag("by_helper"));
-        let (is_fuseblk, abort) = (bundle.flag("is_fuseblk"), bundle.take("abort").map(File::from));
+    pub(super) fn restore(saved: saved::MountPoint) -> io::Result<MountPoint> {
+        let device = saved.device_number.to_string_lossy().into_owned();
+        let point = MountPoint::new(saved.mount_point, device, saved.by_helper);
+        let (is_fuseblk, abort) = (saved.is_fuseblk, saved.abort.map(|Fd(file)| file.into()));
         let _pin = is_fuseblk.then(NamespacePin::new).transpose()?;
-        let id = bundle.number("mount_table_id").ok().or(point.id);
+        let id = saved.mount_table_id.or(point.id);
         Ok(MountPoint { id, is_fuseblk, abort, _pin, ..point })
     }
 

@@ -24,19 +24,20 @@ mod connection;
 mod image;
 mod in_flight;
 mod mappings;
+mod reload;
 pub mod request;
 mod start;
 mod worker;
 
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
-use crate::sys::bundle::Bundle;
+use crate::sys::bundle;
 use crate::sys::log;
 use crate::sys::procfs::Process;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::io;
 use std::net::Shutdown;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -47,45 +48,51 @@ use std::sync::{Arc, Mutex};
 /// Most exports of one mount.
 pub const EXPORTS_MAX: usize = 128;
 
-/// What is exported, and how.
-#[derive(Debug)]
+/// What is exported, and how. Its keys cross releases, in calls and in reloads.
+#[derive(Debug, Serialize, Deserialize)]
 pub struct Spec {
     /// The file.
+    #[serde(with = "InoNumber")]
     pub ino: Ino,
     /// An `O_PATH` descriptor of it, which keeps the mount busy. Closing it sends no request.
+    #[serde(with = "bundle::descriptor")]
     pub file: OwnedFd,
     /// The socket's absolute path, which names the export.
     pub socket: String,
     /// The socket.
+    #[serde(with = "bundle::descriptor")]
     pub listener: UnixListener,
     /// The guest cannot write.
+    #[serde(rename = "read_only")]
     pub is_read_only: bool,
     /// Others may use the file at the same time.
+    #[serde(rename = "shared")]
     pub is_shared: bool,
 }
 
-impl Spec {
-    /// A copy for another process.
-    pub fn pack(&self) -> io::Result<Bundle> {
-        let Spec { ino, file, socket, listener, is_read_only, is_shared } = self;
-        let mut bundle = Bundle::new(json!({
-            "ino": ino.0, "socket": socket, "read_only": is_read_only, "shared": is_shared,
-        }));
-        bundle.add("file", file)?;
-        bundle.add("listener", listener).map(|()| bundle)
-    }
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "Ino")]
+struct InoNumber(u64);
 
-    /// The contents of such a copy.
-    pub fn unpack(bundle: &Bundle) -> io::Result<Spec> {
-        Ok(Spec {
-            ino: Ino(bundle.number("ino")?),
-            file: bundle.file("file")?,
-            socket: bundle.values["socket"].as_str().ok_or(io::ErrorKind::InvalidData)?.to_owned(),
-            listener: bundle.file("listener")?.into(),
-            is_read_only: bundle.flag("read_only"),
-            is_shared: bundle.flag("shared"),
-        })
-    }
+/// A command's call to a mount, which may be of another release.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged, expecting = "the mount does not know this request; run outrider reload")]
+pub enum Call {
+    /// Reports all exports.
+    List {
+        /// Always true.
+        list: bool,
+    },
+    /// Removes an export.
+    Remove {
+        /// Its socket.
+        #[serde(rename = "remove")]
+        socket: String,
+        /// A virtual machine may be connected.
+        force: bool,
+    },
+    /// Adds an export.
+    Add(Spec),
 }
 
 /// What an export is doing.
@@ -283,22 +290,6 @@ impl DiskExports {
             !control.is_at_rest
         };
         table.all.iter().filter(|export| export.ask(is_busy)).count() == 0
-    }
-
-    /// Adds the exports, which are at rest, to the bundle of a reload.
-    pub fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
-        // One bundle has room for only a few descriptors.
-        let ((ours, theirs), table) = (UnixStream::pair()?, locked(&self.0));
-        ours.set_nonblocking(true)?;
-        for export in &table.all {
-            let (mut packed, opened) = (export.spec.pack()?, locked(&export.control).opened);
-            packed.values["handle"] = opened.map(|(handle, _)| handle.0).into();
-            packed.values["size"] = opened.map(|(_, size)| size).into();
-            packed.values["refused"] = locked(&export.control).is_refused.into();
-            packed.send(&ours)?;
-        }
-        bundle.values["disk_count"] = table.all.len().into();
-        bundle.add("disks", theirs)
     }
 
     /// The number of exports.

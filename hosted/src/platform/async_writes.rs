@@ -11,14 +11,14 @@
 //! * A descriptor that leaks to a child makes that result late, never early.
 
 use crate::platform::write_barrier::WriteBarrier;
-use crate::sys::bundle::Bundle;
+use crate::sys::bundle;
 use crate::sys::host::write_lock;
 use crate::sys::procfs::Process;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_getfl, flock};
 use rustix::rand::{GetRandomFlags, getrandom};
-use serde_json::json;
+use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -35,8 +35,9 @@ pub struct AsyncWriter {
 }
 
 /// Another description of the same inode, through which any process can test the writer's lock.
-#[derive(Debug)]
+#[derive(Debug, Serialize, Deserialize)]
 pub struct WriteProbe {
+    #[serde(rename = "device", with = "bundle::descriptor")]
     file: File,
     byte: i64,
 }
@@ -67,16 +68,5 @@ impl WriteProbe {
         lock.l_type = libc::F_RDLCK as libc::c_short;
         fcntl(&self.file, FcntlArg::F_OFD_GETLK(&mut lock))?;
         Ok(lock.l_type == libc::F_UNLCK as libc::c_short)
-    }
-
-    /// A copy for another process.
-    pub fn pack(&self) -> io::Result<Bundle> {
-        let mut bundle = Bundle::new(json!({ "byte": self.byte }));
-        bundle.add("device", &self.file).map(|()| bundle)
-    }
-
-    /// The probe in such a copy.
-    pub fn unpack(bundle: &Bundle) -> io::Result<WriteProbe> {
-        Ok(WriteProbe { file: bundle.file("device")?.into(), byte: bundle.number("byte")? })
     }
 }

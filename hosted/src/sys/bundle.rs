@@ -1,110 +1,133 @@
-//! Bundles: named values and open files that one process passes to another over a Unix socket.
+//! Bundles: a struct with open files, as one process passes it to another over a Unix socket.
 //!
 //! A bundle is one byte with descriptors attached. The first is a memfd with a JSON object: the
-//! values, and under `files` the names of the other descriptors.
+//! struct's values, and under `files` the names of the other descriptors.
+//!
+//! A descriptor is a field of the type [`Fd`], or one with `#[serde(with = "bundle::descriptor")]`,
+//! at any depth. Its name is its path in the struct, such as `listener` or `queues/0/kick`.
 //!
 //! # Invariants
 //!
 //! * A bundle arrives whole or not at all, and sending one to an empty socket does not block.
 //! * Its files stay open while it is in the socket, also across execve(2).
+//! * No key contains a slash, and the outermost struct has no key `files`.
 
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use serde_json::{Value, json};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value, json};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::ffi::{OsStr, OsString};
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::ffi::OsStringExt;
 use std::os::unix::fs::FileExt;
 
-const FILES_MAX: usize = 64;
+/// The most descriptors that Linux passes in one message. Versions up to 0.3 receive 64.
+const FILES_MAX: usize = 253;
+/// The key of the object that stands for a descriptor in serde. Its value is an index in `FILES`.
+const PLACEHOLDER: &str = "$descriptor";
+
+thread_local! {
+    /// The descriptors of the struct that is being converted, since serde passes no context.
+    static FILES: RefCell<Vec<Option<OwnedFd>>> = const { RefCell::new(Vec::new()) };
+}
+
+/// A descriptor in a struct that is passed as a bundle.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Fd(#[serde(with = "descriptor")] pub OwnedFd);
+
+impl Fd {
+    /// A copy of a descriptor.
+    pub fn copy(file: impl AsFd) -> io::Result<Fd> {
+        file.as_fd().try_clone_to_owned().map(Fd)
+    }
+
+    /// A file in memory with these contents.
+    pub fn with_contents(bytes: &[u8]) -> io::Result<Fd> {
+        let mut file = File::from(memfd_create("outrider-bundle", MemfdFlags::CLOEXEC)?);
+        file.write_all(bytes).map(|()| Fd(file.into()))
+    }
+
+    /// The contents of the file. Does not move the offset, which the sender shares.
+    pub fn into_contents(self) -> io::Result<Vec<u8>> {
+        let file = File::from(self.0);
+        let mut bytes = vec![0; file.metadata()?.len().try_into().map_err(io::Error::other)?];
+        file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+    }
+}
+
+/// The encoding of a field that owns a descriptor, such as a `File`. It works only in a bundle.
+pub mod descriptor {
+    use super::{AsFd, FILES, OwnedFd, PLACEHOLDER, Value, json, take_file};
+    use serde::{Deserialize, Deserializer, Serialize, Serializer, de, ser};
+
+    /// Adds a copy of the descriptor to the bundle.
+    pub fn serialize<S: Serializer>(file: &impl AsFd, to: S) -> Result<S::Ok, S::Error> {
+        let copy = file.as_fd().try_clone_to_owned().map_err(ser::Error::custom)?;
+        let index = FILES.with_borrow(Vec::len);
+        FILES.with_borrow_mut(|files| files.push(Some(copy)));
+        json!({ PLACEHOLDER: index }).serialize(to)
+    }
+
+    /// Returns a copy of the bundle's descriptor.
+    pub fn deserialize<'de, D: Deserializer<'de>, T: From<OwnedFd>>(
+        from: D,
+    ) -> Result<T, D::Error> {
+        let file = take_file(&Value::deserialize(from)?);
+        file.map(T::from).ok_or_else(|| de::Error::custom("a descriptor is missing"))
+    }
+}
 
 /// A bundle.
 #[derive(Debug)]
 pub struct Bundle {
-    /// A JSON object.
-    pub values: Value,
+    /// A JSON object, with null or nothing in the place of each descriptor.
+    values: Value,
     files: BTreeMap<String, OwnedFd>,
 }
 
 impl Bundle {
-    /// A bundle with this JSON object, and no files.
-    #[must_use]
-    pub fn new(values: Value) -> Bundle {
-        Bundle { values, files: BTreeMap::new() }
+    /// A bundle with a struct's values, and copies of its descriptors.
+    pub fn of(contents: &impl Serialize) -> io::Result<Bundle> {
+        let bundle = serde_json::to_value(contents).map(|mut values| {
+            let mut files = BTreeMap::new();
+            extract_files(&mut values, "", &mut files);
+            Bundle { values, files }
+        });
+        FILES.take();
+        Ok(bundle?)
     }
 
-    /// Adds a copy of a descriptor.
-    pub fn add(&mut self, name: &str, file: impl AsFd) -> io::Result<()> {
-        self.files.insert(name.to_owned(), file.as_fd().try_clone_to_owned()?);
-        Ok(())
-    }
-
-    /// Adds a file with these contents.
-    pub fn add_bytes(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        self.add(name, memfd_with(bytes)?)
-    }
-
-    /// Removes and returns a file, if there is one of this name.
-    pub fn take(&mut self, name: &str) -> Option<OwnedFd> {
-        self.files.remove(name)
-    }
-
-    /// Closes the files that have not been taken.
-    pub fn close_files(&mut self) {
-        self.files.clear();
-    }
-
-    /// A copy of a descriptor.
-    pub fn file(&self, name: &str) -> io::Result<OwnedFd> {
-        self.files.get(name).ok_or_else(|| missing(name))?.try_clone()
-    }
-
-    /// The contents of a file.
-    pub fn bytes(&self, name: &str) -> io::Result<Vec<u8>> {
-        contents(&self.file(name)?.into())
-    }
-
-    /// A number that must be present.
-    pub fn number<T: TryFrom<u64>>(&self, name: &str) -> io::Result<T> {
-        let number = self.values[name].as_u64().and_then(|number| number.try_into().ok());
-        number.ok_or_else(|| missing(name))
-    }
-
-    /// A flag, which is false if it is absent.
-    #[must_use]
-    pub fn flag(&self, name: &str) -> bool {
-        self.values[name] == true
-    }
-
-    /// Sets a list of strings that need not be UTF-8.
-    pub fn set_strings(&mut self, name: &str, strings: &[impl AsRef<OsStr>]) {
-        let bytes = strings.iter().map(|string| json!(string.as_ref().as_encoded_bytes()));
-        self.values[name] = bytes.collect();
-    }
-
-    /// Such a list.
-    pub fn strings(&self, name: &str) -> io::Result<Vec<OsString>> {
-        let lists = serde_json::from_value::<Vec<Vec<u8>>>(self.values[name].clone());
-        Ok(lists.map_err(|_| missing(name))?.into_iter().map(OsString::from_vec).collect())
-    }
-
-    /// The first string of such a list.
-    pub fn string(&self, name: &str) -> io::Result<OsString> {
-        self.strings(name)?.into_iter().next().ok_or_else(|| missing(name))
+    /// The struct in it, with copies of the descriptors. What the struct lacks is ignored.
+    pub fn parse<T: DeserializeOwned>(&self) -> io::Result<T> {
+        let (mut values, mut files) = (self.values.clone(), Vec::new());
+        for (name, file) in &self.files {
+            let place = name.split('/').try_fold(&mut values, |parent, key| match parent {
+                Value::Object(fields) => Some(fields.entry(key).or_insert(Value::Null)),
+                Value::Array(items) => items.get_mut(key.parse::<usize>().ok()?),
+                _ => None,
+            });
+            *place.ok_or_else(|| missing(name))? = json!({ PLACEHOLDER: files.len() });
+            files.push(Some(file.try_clone()?));
+        }
+        FILES.set(files);
+        let parsed = serde_json::from_value(values);
+        FILES.take();
+        Ok(parsed?)
     }
 
     /// Sends a copy.
     pub fn send(&self, socket: impl AsFd) -> io::Result<()> {
         let mut values = self.values.clone();
         values["files"] = self.files.keys().cloned().collect();
-        let label = memfd_with(values.to_string().as_bytes())?;
+        let Fd(label) = Fd::with_contents(values.to_string().as_bytes())?;
         let files: Vec<_> =
             [label.as_fd()].into_iter().chain(self.files.values().map(AsFd::as_fd)).collect();
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -136,8 +159,15 @@ impl Bundle {
             _ => Vec::new(),
         });
         let label = files.next().ok_or(ErrorKind::UnexpectedEof)?;
-        let values = Value::Object(serde_json::from_slice(&contents(&label.into())?)?);
-        let names: Vec<String> = serde_json::from_value(values["files"].clone())?;
+        Bundle::assemble(serde_json::from_slice(&Fd(label).into_contents()?)?, files)
+    }
+
+    fn assemble(
+        mut label: Map<String, Value>,
+        mut files: impl Iterator<Item = OwnedFd>,
+    ) -> io::Result<Bundle> {
+        let names = label.remove("files").ok_or_else(|| missing("files"))?;
+        let (names, values) = (Vec::<String>::deserialize(names)?, Value::Object(label));
         let named = |name: String| {
             let file = files.next().ok_or_else(|| missing(&name))?;
             Ok((name, file))
@@ -150,35 +180,28 @@ fn missing(name: &str) -> io::Error {
     io::Error::new(ErrorKind::InvalidData, format!("the state has no valid \"{name}\""))
 }
 
-fn memfd_with(bytes: &[u8]) -> io::Result<File> {
-    let mut file = File::from(memfd_create("outrider-bundle", MemfdFlags::CLOEXEC)?);
-    file.write_all(bytes).map(|()| file)
+/// The descriptor for which a value stands, if it is a placeholder.
+fn take_file(value: &Value) -> Option<OwnedFd> {
+    let index = usize::try_from(value[PLACEHOLDER].as_u64()?).ok()?;
+    FILES.with_borrow_mut(|files| files.get_mut(index)?.take())
 }
 
-/// Does not move the offset, which the sender shares.
-fn contents(file: &File) -> io::Result<Vec<u8>> {
-    let mut bytes = vec![0; file.metadata()?.len().try_into().map_err(io::Error::other)?];
-    file.read_exact_at(&mut bytes, 0).map(|()| bytes)
+/// Replaces the placeholders below `parent` by null, and lists their descriptors by path.
+fn extract_files(parent: &mut Value, prefix: &str, files: &mut BTreeMap<String, OwnedFd>) {
+    let mut visit = |key: &dyn Display, value: &mut Value| {
+        if let Some(file) = take_file(value) {
+            *value = Value::Null;
+            files.insert(format!("{prefix}{key}"), file);
+        } else {
+            extract_files(value, &format!("{prefix}{key}/"), files);
+        }
+    };
+    match parent {
+        Value::Object(fields) => fields.iter_mut().for_each(|(key, it)| visit(key, it)),
+        Value::Array(items) => items.iter_mut().enumerate().for_each(|(at, it)| visit(&at, it)),
+        _ => {}
+    }
 }
 
 #[cfg(test)]
-mod tests {
-    use super::{Bundle, OsString, OsStringExt, json};
-    use std::os::unix::net::UnixStream;
-
-    #[test]
-    fn bundle_can_be_peeked_at_until_it_is_received() {
-        let (sender, receiver) = UnixStream::pair().unwrap();
-        let (mut sent, name) = (Bundle::new(json!({ "n": 300 })), OsString::from_vec(vec![0xff]));
-        sent.set_strings("name", &[&name]);
-        sent.add_bytes("file", b"contents").unwrap();
-        sent.send(sender).unwrap();
-        for bundle in [Bundle::peek(&receiver).unwrap(), Bundle::receive(&receiver).unwrap()] {
-            assert_eq!(bundle.bytes("file").unwrap(), b"contents");
-            assert_eq!(bundle.string("name").unwrap(), name);
-            assert_eq!(bundle.number::<u16>("n").unwrap(), 300);
-            assert!(bundle.number::<u8>("n").is_err() && !bundle.flag("absent"));
-        }
-        assert!(Bundle::peek(&receiver).is_err());
-    }
-}
+pub(crate) mod tests;

@@ -1,7 +1,7 @@
 //! What a mount's process inherits from the previous one, and leaves to the next.
 //!
 //! A successor is started as `outrider mount --resume`, with the mount's other arguments. Its
-//! standard input is a socket with a [`Bundle`], which names one of three purposes:
+//! standard input is a socket with a [`Bundle`], declared in [`saved`], with one of three purposes:
 //!
 //! | purpose | started by | inherits |
 //! |---|---|---|
@@ -15,51 +15,98 @@
 //!   [commits](Inheritance::commit). If it fails before that, it [runs the previous
 //!   program](fall_back), which finds it there.
 //! * The client is not stepped before that point.
-//! * Later releases read every [`VERSION`] that an earlier one writes. Values and files can be
-//!   added without a new version if ignoring them is harmless.
 
 use super::program::{self, FAILURE_VARIABLE, Program};
 use super::{Config, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
+use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::{CrashState, MountNode, State};
 use outrider_hosted::platform::clock::{BootClock, add_paused_time};
 use outrider_hosted::platform::wait::Waker;
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::sys::bundle::{Bundle, Fd};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::procfs::Process;
+use outrider_hosted::sys::saved::{self, Header, Purpose};
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
-use serde_json::json;
 use std::ffi::{CString, OsString};
 use std::fs::File;
 use std::io;
-use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::time::Duration;
 
-/// The version of the bundle's format.
-const VERSION: u64 = 1;
 /// The line that a successor writes to its socket when it has done what was asked.
 pub(super) const READY: &[u8] = b"ready\n";
 /// What a trial writes instead, if its program unblocks the signals that it inherits blocked.
 pub(super) const DEFERS_AND_READY: &[u8] = b"defers signals\nready\n";
 
-/// Why a process runs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Mount,
-    Trial,
-    Reload,
-    Restart,
+/// The parts of a bundle, whichever its purpose. Each file is taken by the code that continues it.
+#[derive(Debug, Default)]
+pub(super) struct Inherited {
+    volume: Option<u64>,
+    nonce: Option<[u8; 16]>,
+    records: Option<Records>,
+    /// The request to reload, and the start of its pause.
+    request: Option<(u64, Instant)>,
+    /// The pids of the previous program's watchdog and trial.
+    children: [Option<u32>; 2],
+    pub(super) sync_fails: bool,
+    pub(super) receives_syncfs: bool,
+    pub(super) fuse: Option<saved::Fuse>,
+    pub(super) held: Option<saved::Held>,
+    pub(super) server: saved::Server,
+    pub(super) disks: saved::Disks,
+    pub(super) exit_report: Option<Fd>,
+    pub(super) reload_channel: Option<Fd>,
 }
 
-impl Purpose {
-    fn name(self) -> &'static str {
-        match self {
-            Purpose::Mount => "mount",
-            Purpose::Trial => "trial",
-            Purpose::Reload => "reload",
-            Purpose::Restart => "restart",
+/// The file with the inherited records.
+#[derive(Debug)]
+enum Records {
+    Saved { epoch: u16, state: Fd },
+    CrashState(Fd),
+}
+
+impl From<saved::Trial> for Inherited {
+    fn from(saved::Trial { header, nonce, .. }: saved::Trial) -> Inherited {
+        Inherited { volume: Some(header.volume), nonce: Some(nonce), ..Inherited::default() }
+    }
+}
+
+impl From<saved::Check> for Inherited {
+    fn from(saved::Check { client, state, .. }: saved::Check) -> Inherited {
+        Inherited { records: Some(Records::Saved { epoch: client.epoch, state }), ..client.into() }
+    }
+}
+
+impl From<saved::Reload> for Inherited {
+    fn from(reload: saved::Reload) -> Inherited {
+        Inherited {
+            request: Some((reload.request, Instant(reload.checked.paused_at))),
+            children: [reload.watchdog, reload.trial],
+            sync_fails: reload.sync_fails,
+            receives_syncfs: reload.fuse.receives_syncfs,
+            fuse: Some(reload.fuse),
+            held: Some(reload.held),
+            server: reload.server,
+            disks: reload.disks,
+            exit_report: Some(reload.exit_report),
+            reload_channel: Some(reload.reload_channel),
+            ..reload.checked.into()
+        }
+    }
+}
+
+impl From<saved::Restart> for Inherited {
+    fn from(saved::Restart { header, fuse, crash_state }: saved::Restart) -> Inherited {
+        Inherited {
+            volume: Some(header.volume),
+            records: Some(Records::CrashState(crash_state)),
+            // The crash may have lost changes.
+            sync_fails: true,
+            receives_syncfs: fuse.receives_syncfs,
+            fuse: Some(fuse),
+            ..Inherited::default()
         }
     }
 }
@@ -72,14 +119,14 @@ pub(crate) struct Inheritance {
     /// The command line of a successor.
     pub(super) arguments: Vec<OsString>,
     /// Empty in the first process.
-    pub(super) inherited: Bundle,
+    pub(super) inherited: Inherited,
     /// The inherited records, until they are restored.
     pub(super) state: State,
     pub(super) crash_state: CrashState,
     /// Present if the mount is to be restarted after a crash.
     crash_state_file: Option<File>,
     /// The number of crashes in quick succession, and the time of the last restart.
-    crashes: Option<(u64, u64)>,
+    crashes: Option<(u32, u64)>,
 }
 
 fn invalid(error: impl std::fmt::Display) -> Failure {
@@ -91,13 +138,12 @@ impl Inheritance {
     pub(crate) fn first(enters_namespace: bool) -> Result<Inheritance, Failure> {
         let program = Program::current(enters_namespace)
             .map_err(|error| Failure::new(format!("cannot find this program: {error}")))?;
-        Ok(Inheritance::new(Purpose::Mount, program, Bundle::new(json!({}))))
+        Ok(Inheritance::new(Purpose::Mount, program))
     }
 
-    fn new(purpose: Purpose, program: Program, inherited: Bundle) -> Inheritance {
+    fn new(purpose: Purpose, program: Program) -> Inheritance {
+        let (arguments, inherited, crashes) = Default::default();
         let (state, crash_state, crash_state_file) = Default::default();
-        let arguments = inherited.strings("arguments").unwrap_or_default();
-        let crashes = inherited.number("crashes").ok().zip(inherited.number("restarted_at").ok());
         Inheritance {
             purpose,
             program,
@@ -117,19 +163,32 @@ impl Inheritance {
 
     /// The inheritance of a successor, from its standard input.
     pub(crate) fn inherit() -> Result<Inheritance, Failure> {
-        let mut bundle = Bundle::peek(io::stdin()).map_err(invalid)?;
-        let version: u64 = bundle.number("version").map_err(invalid)?;
-        let purposes = [Purpose::Trial, Purpose::Reload, Purpose::Restart];
-        let purpose = purposes.into_iter().find(|it| bundle.values["purpose"] == it.name());
-        let purpose = purpose.filter(|_| version == VERSION).ok_or_else(|| {
-            invalid(format!("its state has format {version}, which this version cannot read"))
-        })?;
+        Bundle::peek(io::stdin()).and_then(|bundle| Inheritance::parse(&bundle)).map_err(invalid)
+    }
+
+    fn parse(bundle: &Bundle) -> io::Result<Inheritance> {
+        let header = Header::parse(bundle)?;
         // The kernel has named the process after the link in `/proc`.
-        if let Some(name) = bundle.values["name"].as_str().and_then(|it| CString::new(it).ok()) {
+        if let Some(name) = header.name.and_then(|it| CString::new(it).ok()) {
             let _ = rustix::thread::set_name(&name);
         }
-        add_paused_time(Duration::from_nanos(bundle.number("paused_ns").unwrap_or(0)));
-        Ok(Inheritance::new(purpose, Program::unpack(&mut bundle).map_err(invalid)?, bundle))
+        let inherited = match header.purpose {
+            Purpose::Mount => return Err(io::Error::other("its state is not for a successor")),
+            Purpose::Trial => bundle.parse::<saved::Trial>()?.into(),
+            Purpose::Restart => bundle.parse::<saved::Restart>()?.into(),
+            Purpose::Reload => {
+                let reload = saved::Reload::parse(bundle)?;
+                add_paused_time(Duration::from_nanos(reload.paused_ns.unwrap_or(0)));
+                reload.into()
+            }
+        };
+        let directory = header.program_directory.map(|it| it.0);
+        Ok(Inheritance {
+            arguments: header.arguments,
+            inherited,
+            crashes: header.crashes.zip(header.restarted_at),
+            ..Inheritance::new(header.purpose, Program { path: header.program, directory })
+        })
     }
 
     /// Whether the process only checks that it could take over.
@@ -149,7 +208,7 @@ impl Inheritance {
 
     /// The nonce of the client that this process continues.
     pub(super) fn nonce(&self) -> Option<[u8; 16]> {
-        serde_json::from_value(self.inherited.values["nonce"].clone()).ok()
+        self.inherited.nonce
     }
 
     /// The mount's arguments as one string, if a watchdog has started this process.
@@ -163,19 +222,17 @@ impl Inheritance {
         config: &Config<'_>,
         node: &mut MountNode,
     ) -> Result<(), Failure> {
-        if self.is_successor() && self.inherited.values["volume"] != config.volume.fsid() {
+        if self.inherited.volume.is_some_and(|fsid| fsid != config.volume.fsid()) {
             return Err(invalid(format!("{} holds another volume now", config.device.display())));
         }
         let epoch;
-        (epoch, self.state) = match self.purpose {
-            Purpose::Mount => (0, State::default()),
-            Purpose::Trial | Purpose::Reload => {
-                let bytes = self.inherited.bytes("state").map_err(invalid)?;
-                let state = State::parse(&bytes).map_err(invalid)?;
-                (self.inherited.number("epoch").map_err(invalid)?, state)
+        (epoch, self.state) = match self.inherited.records.take() {
+            None => (0, State::default()),
+            Some(Records::Saved { epoch, state }) => {
+                (epoch, State::parse(&state.into_contents().map_err(invalid)?).map_err(invalid)?)
             }
-            Purpose::Restart => {
-                CrashState::read(&self.inherited.bytes("crash_state").map_err(invalid)?)
+            Some(Records::CrashState(file)) => {
+                CrashState::read(&file.into_contents().map_err(invalid)?)
                     .ok_or_else(|| invalid("the record of its open files is incomplete"))?
             }
         };
@@ -201,47 +258,47 @@ impl Inheritance {
 
     /// Ends the watchdog that this process had before a reload, and the trial.
     pub(super) fn end_previous_children(&self) {
-        let pid = |name| self.inherited.number(name).ok().and_then(Pid::from_raw);
-        for pid in ["watchdog", "trial"].into_iter().filter_map(pid) {
+        let children = self.inherited.children.into_iter().flatten();
+        for pid in children.filter_map(|pid| Pid::from_raw(pid.try_into().ok()?)) {
             // It is a child that has not been reaped, so the pid is still its own.
             let _ = kill_process(pid, Signal::KILL);
             let _ = waitpid(Some(pid), WaitOptions::empty());
         }
     }
 
-    /// The bundle for a successor, with the values that all purposes share.
-    pub(super) fn bundle(&self, config: &Config<'_>, purpose: Purpose) -> io::Result<Bundle> {
-        let mut bundle = Bundle::new(json!({
-            "version": VERSION,
-            "purpose": purpose.name(),
-            "name": Process::current().name(),
-            "volume": config.volume.fsid(),
-            "crashes": self.crashes.map(|(count, _)| count),
-            "restarted_at": self.crashes.map(|(_, at)| at),
-        }));
-        bundle.set_strings("arguments", &self.arguments);
-        self.program.pack(&mut bundle).map(|()| bundle)
+    /// The header of a bundle for a successor.
+    pub(super) fn header(&self, config: &Config<'_>, purpose: Purpose) -> io::Result<Header> {
+        Ok(Header {
+            version: saved::VERSION,
+            purpose,
+            name: Process::current().name(),
+            volume: config.volume.fsid(),
+            crashes: self.crashes.map(|(count, _)| count),
+            restarted_at: self.crashes.map(|(_, at)| at),
+            arguments: self.arguments.clone(),
+            program: self.program.path.clone(),
+            program_directory: self.program.directory.as_ref().map(Fd::copy).transpose()?,
+        })
     }
 
-    /// The bundle that the watchdog needs for a restart, but for the connection. `None` if there is
-    /// to be none.
-    pub(super) fn restart_bundle(&self, config: &Config<'_>) -> io::Result<Option<Bundle>> {
-        let Some(crash_state) = &self.crash_state_file else { return Ok(None) };
-        let mut bundle = self.bundle(config, Purpose::Restart)?;
-        bundle.add("crash_state", crash_state).map(|()| Some(bundle))
+    /// The bundle that the watchdog needs for a restart. `None` if there is to be none.
+    pub(super) fn restart_bundle(
+        &self,
+        config: &Config<'_>,
+        mount: &Mount,
+    ) -> io::Result<Option<Bundle>> {
+        let file = self.crash_state_file.as_ref().filter(|_| mount.is_restartable());
+        let Some(crash_state) = file.map(Fd::copy).transpose()? else { return Ok(None) };
+        let header = self.header(config, Purpose::Restart)?;
+        Bundle::of(&saved::Restart { header, fuse: mount.save()?, crash_state }).map(Some)
     }
 
     /// The request that this process has yet to answer: the time for which it was paused, or the
     /// reason why the previous program runs again.
     pub(super) fn pending_answer(&self) -> Option<(u64, Result<Duration, String>)> {
-        let request = self.inherited.number("request").ok()?;
-        let pause = BootClock.now().since(Instant(self.inherited.number("paused_at").ok()?));
+        let (request, paused_at) = self.inherited.request?;
+        let pause = BootClock.now().since(paused_at);
         Some((request, std::env::var(FAILURE_VARIABLE).map_or(Ok(pause), Err)))
-    }
-
-    /// Removes and returns an inherited file.
-    pub(super) fn take(&mut self, name: &str) -> Option<OwnedFd> {
-        self.inherited.take(name)
     }
 }
 
@@ -263,7 +320,8 @@ pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Re
     let waker = Waker::new().map_err(invalid)?;
     let (mut pump, ..) = setup::build_node(config, &waker, inheritance.nonce())?;
     report()?;
-    inheritance.inherited = Bundle::receive(io::stdin()).map_err(invalid)?;
+    let check = Bundle::receive(io::stdin()).and_then(|it| it.parse::<saved::Check>());
+    inheritance.inherited = check.map_err(invalid)?.into();
     inheritance.restore(config, pump.node_mut())?;
     report()
 }
@@ -273,14 +331,14 @@ pub(crate) fn run_trial(config: &Config<'_>, mut inheritance: Inheritance) -> Re
 pub(crate) fn fall_back(failure: Failure) -> Failure {
     if let Ok(bundle) = Bundle::peek(io::stdin())
         && std::env::var_os(FAILURE_VARIABLE).is_none()
-        && let (Ok(previous), Ok(arguments)) =
-            (bundle.file("previous"), bundle.strings("arguments"))
+        && let Ok(saved::Fallback { arguments, previous }) = bundle.parse()
     {
+        let saved::Previous { previous: Fd(previous), previous_defers_signals } = previous;
         let reason = format!("the new program has failed: {}", failure.what);
         log::flush();
         let mut command = program::command(&previous, &arguments);
         command.env(FAILURE_VARIABLE, &reason);
-        let error = program::execute(&mut command, bundle.flag("previous_defers_signals"));
+        let error = program::execute(&mut command, previous_defers_signals);
         return Failure::new(format!("{reason}; and so has the previous one: {error}"));
     }
     failure

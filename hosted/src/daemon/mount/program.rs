@@ -8,7 +8,6 @@
 //!   put it into its directory.
 //! * The file that was checked and tried is the one that is run, even if it is replaced meanwhile.
 
-use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::pass_filter_to;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::signals::undeferred;
@@ -32,7 +31,7 @@ const STICKY: u32 = 0o1000;
 pub(super) struct Program {
     pub(super) path: PathBuf,
     /// Its directory, if the process has entered another mount namespace.
-    directory: Option<OwnedFd>,
+    pub(super) directory: Option<OwnedFd>,
 }
 
 impl Program {
@@ -45,16 +44,6 @@ impl Program {
         let parent = path.parent().filter(|_| enters_namespace);
         let directory = parent.map(|it| openat(CWD, it, flags, Mode::empty())).transpose()?;
         Ok(Program { path: path.to_owned(), directory })
-    }
-
-    pub(super) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
-        bundle.set_strings("program", &[&self.path]);
-        self.directory.iter().try_for_each(|it| bundle.add("program_directory", it))
-    }
-
-    pub(super) fn unpack(bundle: &mut Bundle) -> io::Result<Program> {
-        let path = bundle.string("program")?.into();
-        Ok(Program { path, directory: bundle.take("program_directory") })
     }
 
     /// Opens the file at the path. An error is the reason, with its remedy.

@@ -18,7 +18,7 @@
 //! * Reading is paused for a bounded time. It resumes briefly when an invalidation may be waiting
 //!   for an unread request.
 
-use super::inheritance::{DEFERS_AND_READY, Inheritance, Purpose, READY, release_standard_input};
+use super::inheritance::{DEFERS_AND_READY, Inheritance, READY, release_standard_input};
 use super::status::Shared;
 use super::{Config, Requests, program, setup};
 use crate::daemon::embedded_server::EmbeddedServer;
@@ -31,10 +31,11 @@ use outrider_hosted::mount::{Busy, State};
 use outrider_hosted::platform::clock::{BootClock, paused_time};
 use outrider_hosted::platform::reservation;
 use outrider_hosted::sync::locked;
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::sys::bundle::{Bundle, Fd};
 use outrider_hosted::sys::control::reload::Listener;
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::procfs::Process;
+use outrider_hosted::sys::saved::{self, Purpose};
 use outrider_hosted::sys::signals::{Request, Signals};
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
@@ -155,7 +156,8 @@ impl Attempt<'_> {
         let program = inheritance.program.open()?;
         let name = inheritance.program.path.display();
         let refused = |why| format!("{name} cannot take over: {why}");
-        let bundle = self.bundle(Purpose::Trial).map_err(system_error)?;
+        let client = self.identify(Purpose::Trial).map_err(system_error)?;
+        let bundle = Bundle::of(&client).map_err(system_error)?;
         let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
         let mut busy = Busy::Client(Obstacle::NoLeader);
         for attempt in 1..=ATTEMPTS {
@@ -163,18 +165,19 @@ impl Attempt<'_> {
             log::flush();
             self.sync()?;
             let reservation_commands = self.pause_reservation_commands()?;
-            let (mut bundle, paused_at) = (self.bundle(Purpose::Reload), BootClock.now());
-            let mut take_over = |this: &Attempt<'_>, state: &State| {
-                let bundle = bundle.as_mut().map_err(|error| error.to_string())?;
-                bundle.values["paused_at"] = paused_at.0.into();
-                bundle.add_bytes("state", &state.to_bytes()).map_err(system_error)?;
+            let client = self.identify(Purpose::Reload).map_err(system_error)?;
+            let paused_at = BootClock.now();
+            let take_over = |this: &Attempt<'_>, state: &State| {
+                let state = Fd::with_contents(&state.to_bytes()).map_err(system_error)?;
+                let check = saved::Check { client, paused_at: paused_at.0, state };
                 let timeout = CHECK_TIMEOUT.min(setup::timing(config).lease / 2);
-                trial.check(bundle, timeout).map_err(refused)?;
-                bundle.values["trial"] = trial.child.as_ref().map(Child::id).into();
-                let executed = this.execute(&program, bundle, trial.defers_signals);
+                trial
+                    .check(&Bundle::of(&check).map_err(system_error)?, timeout)
+                    .map_err(refused)?;
+                let executed = this.execute(&program, check, &trial);
                 executed.map_err(|error| refused(error.to_string()))
             };
-            busy = self.pause(paused_at, attempt, &mut take_over)?;
+            busy = self.pause(paused_at, attempt, take_over)?;
             drop(reservation_commands);
             self.resume();
             self.sleep(if attempt < ATTEMPTS { PAUSE } else { Duration::ZERO })?;
@@ -225,16 +228,18 @@ impl Attempt<'_> {
         &mut self,
         began: Instant,
         attempt: u32,
-        take_over: &mut impl FnMut(&Attempt<'_>, &State) -> Result<(), String>,
+        take_over: impl FnOnce(&Attempt<'_>, &State) -> Result<(), String>,
     ) -> Result<Busy, String> {
         let (requests, replies) = (self.parts.requests, self.mount.replies());
         let (mut idle_at, mut allowed) = (began, INVALIDATION_TIME);
+        let mut take_over = Some(take_over);
         requests.client().with(|client, _| client.prepare_save());
         loop {
             // A guest's request may need the kernel's to be served.
             let has_paused_disks = requests.disks().pause(true);
             replies.pause_reading(has_paused_disks);
-            let saved = has_paused_disks.then(|| requests.save(|state| take_over(self, state)));
+            let then = |state: &State| take_over.take().expect("a save ends the loop")(self, state);
+            let saved = has_paused_disks.then(|| requests.save(then));
             let busy = match saved.unwrap_or(Err(Busy::Disks)) {
                 Ok(result) => return result.map(|()| Busy::Invalidating),
                 Err(busy) => busy,
@@ -275,40 +280,45 @@ impl Attempt<'_> {
         }
     }
 
-    /// A bundle with the client's identity, and no file but those of the program.
-    fn bundle(&self, purpose: Purpose) -> io::Result<Bundle> {
+    /// The client's identity, for a successor.
+    fn identify(&self, purpose: Purpose) -> io::Result<saved::Trial> {
         let Reloader { config, inheritance, requests, .. } = *self.parts;
-        let mut bundle = inheritance.bundle(config, purpose)?;
-        requests.client().with(|client, _| {
-            bundle.values["nonce"] = client.config().nonce.to_vec().into();
-            bundle.values["epoch"] = client.rejoin().handles().epoch().into();
-        });
-        Ok(bundle)
+        let header = inheritance.header(config, purpose)?;
+        Ok(requests.client().with(|client, _| saved::Trial {
+            header,
+            nonce: client.config().nonce,
+            epoch: client.rejoin().handles().epoch(),
+        }))
     }
 
     /// Replaces this process's program. The client is locked.
-    fn execute(&self, program: &File, bundle: &mut Bundle, defers_signals: bool) -> io::Result<()> {
-        let Reloader { inheritance, shared, held, server, .. } = *self.parts;
+    fn execute(&self, program: &File, checked: saved::Check, trial: &Trial) -> io::Result<()> {
+        let Reloader { inheritance, requests, shared, held, server, .. } = *self.parts;
         // Neither child may be replaced from here on: the successor would not know of it.
         let watchdog = locked(&shared.watchdog);
-        let _server = server.map(|server| server.pack(bundle)).transpose()?;
-        bundle.values["watchdog"] = (*watchdog).into();
-        bundle.values["request"] = self.request.into();
-        bundle.values["paused_ns"] = u64::try_from(paused_time().as_nanos()).ok().into();
-        bundle.values["sync_fails"] = shared.next_sync_fails.load(Ordering::SeqCst).into();
-        self.mount.pack_with_requests(bundle)?;
-        held.pack(bundle)?;
-        self.parts.requests.disks().pack(bundle)?;
-        bundle.add("exit_report", self.exit_report)?;
-        bundle.add("reload_channel", &*self.parts.listener)?;
+        let (server, _server_guard) = server.map(EmbeddedServer::save).transpose()?.unzip();
         let path = Process::current().path("exe");
         let flags = rustix::fs::OFlags::PATH | rustix::fs::OFlags::CLOEXEC;
-        bundle.add("previous", rustix::fs::open(path, flags, rustix::fs::Mode::empty())?)?;
-        bundle.values["previous_defers_signals"] = true.into();
+        let previous = Fd(rustix::fs::open(path, flags, rustix::fs::Mode::empty())?);
+        let bundle = Bundle::of(&saved::Reload {
+            checked,
+            trial: trial.child.as_ref().map(Child::id),
+            watchdog: *watchdog,
+            request: self.request,
+            paused_ns: paused_time().as_nanos().try_into().ok(),
+            sync_fails: shared.next_sync_fails.load(Ordering::SeqCst),
+            fuse: self.mount.save_with_requests()?,
+            held: held.save()?,
+            server: server.unwrap_or_default(),
+            disks: requests.disks().save()?,
+            exit_report: Fd::copy(self.exit_report)?,
+            reload_channel: Fd::copy(&*self.parts.listener)?,
+            previous: saved::Previous { previous, previous_defers_signals: true },
+        })?;
         let (ours, theirs) = UnixStream::pair()?;
         bundle.send(&ours)?;
         let mut command = program::command(program, &inheritance.arguments);
-        let error = program::execute(command.stdin(OwnedFd::from(theirs)), defers_signals);
+        let error = program::execute(command.stdin(OwnedFd::from(theirs)), trial.defers_signals);
         // The failed call has replaced standard input, and has made SIGPIPE fatal.
         signal_hook::flag::register(signal_hook::consts::SIGPIPE, Arc::default())?;
         release_standard_input().and(Err(error))

@@ -5,7 +5,7 @@ use crate::daemon::snapshot;
 use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
 use crate::volume::closed;
-use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::device::{DeviceReader, mount_error, system_error};
 use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
@@ -23,11 +23,11 @@ use outrider_hosted::platform::net::TcpNetwork;
 use outrider_hosted::platform::node::HostedPump;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::platform::write_behind::WriteBehind;
-use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::host::{machine, mount_id};
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::memory_limit;
 use outrider_hosted::sys::mountinfo::marker::Marker;
+use outrider_hosted::sys::saved;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -119,7 +119,7 @@ pub(super) fn start_failure(path: &Path, error: StartError) -> Failure {
     let name = path.display();
     Failure::new(match error {
         StartError::Memory => format!("not enough memory to mount {name}"),
-        StartError::Limits(what) => format!("cannot mount {name}: unsupported limit: {what:?}"),
+        StartError::Limits(what) => format!("cannot mount {name}: unsupported limit: {what}"),
         StartError::Timing => format!("cannot mount {name}: its timeouts are inconsistent"),
         StartError::ReadOnly => format!(
             "{name} has features that this program can only read; mount with -o ro, or use a \
@@ -171,7 +171,7 @@ pub(super) fn mount_fuse(
     at: &Path,
     requests: &Arc<Requests>,
     handler: &Arc<Handler>,
-    inherited: Option<&mut Bundle>,
+    inherited: Option<saved::Fuse>,
     (state, crash_state): (&State, &CrashState),
 ) -> Result<Mount, Failure> {
     if config.options.discard && !config.volume.has_settings() {
@@ -187,7 +187,7 @@ pub(super) fn mount_fuse(
     let filesystem = |replies: fuse::Replies| {
         replies.handle_superblock_with(Arc::<Handler>::clone(handler));
         requests.attach(replies);
-        requests.import(state, crash_state);
+        requests.restore(state, crash_state);
         Arc::clone(requests)
     };
     let publish = |device_number: &str| -> io::Result<()> {
@@ -197,14 +197,12 @@ pub(super) fn mount_fuse(
     };
     let mount = match inherited {
         // Requests are waiting, and the first may depend on what is published.
-        Some(bundle) => bundle
-            .string("device_number")
-            .and_then(|number| publish(&number.to_string_lossy()))
-            .and_then(|()| Mount::adopt(bundle, &options, filesystem)),
+        Some(saved) => publish(&saved.point.device_number.to_string_lossy())
+            .and_then(|()| Mount::adopt(saved, &options, filesystem)),
         None => Mount::new(config.dir, &options, filesystem)
             .and_then(|mount| publish(mount.device_number()).map(|()| mount)),
     };
-    mount.map_err(|error| system_error(config.dir, "mount at", &error))
+    mount.map_err(|error| mount_error(config.dir, "mount at", &error))
 }
 
 /// Whether the volume is closed, or would be after the planned repair.

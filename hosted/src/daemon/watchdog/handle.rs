@@ -101,7 +101,7 @@ impl Watchdog {
 
     /// Sends the probe of the mount's asynchronous writes. It must precede the client's name.
     pub(crate) fn send_probe(&self, probe: &WriteProbe) -> io::Result<()> {
-        probe.pack()?.send(&self.socket)?;
+        Bundle::of(probe)?.send(&self.socket)?;
         self.send(Message::WriteProbe)
     }
 

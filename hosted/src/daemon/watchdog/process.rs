@@ -213,11 +213,12 @@ impl WatchdogState {
             Message::Named(name) => self.name = Some(name),
             Message::Left => self.name = None,
             Message::WriteProbe => {
-                self.probe = Some(WriteProbe::unpack(&Bundle::receive(io::stdout())?)?);
+                self.probe = Some(Bundle::receive(io::stdout())?.parse()?);
             }
             Message::Restart(false) => self.restart = None,
             Message::Restart(true) => {
-                let restart = Bundle::receive(io::stdout()).and_then(Restart::new);
+                let restart =
+                    Bundle::receive(io::stdout()).and_then(|it| Restart::new(it.parse()?));
                 let log = |error: &_| warn(&format!("a crash will end this mount: {error}"));
                 self.restart = restart.inspect_err(log).ok();
             }

@@ -23,12 +23,12 @@ use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::bundle::Bundle;
 use outrider_hosted::sys::log::{error, pass_filter_to};
 use outrider_hosted::sys::priority;
+use outrider_hosted::sys::saved;
 use outrider_hosted::sys::signals::{Signals, defer};
 use std::io::{self, ErrorKind, Read};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -43,19 +43,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The means to restart a mount.
 #[derive(Debug)]
 pub(super) struct Restart {
-    bundle: Bundle,
+    saved: saved::Restart,
     pub(super) connection: SpareConnection,
 }
 
 impl Restart {
-    pub(super) fn new(bundle: Bundle) -> io::Result<Restart> {
-        Ok(Restart { connection: SpareConnection::unpack(&bundle)?, bundle })
+    pub(super) fn new(saved: saved::Restart) -> io::Result<Restart> {
+        Ok(Restart { connection: SpareConnection::copy(&saved.fuse)?, saved })
     }
 
     /// Starts a new process for the mount, or else shuts its connection down. Returns whether a
     /// process has taken over.
     pub(super) fn run(mut self, signals: &mut Signals) -> bool {
-        let dir = PathBuf::from(self.bundle.string("mount_point").unwrap_or_default());
+        let dir = self.saved.fuse.point.mount_point.clone();
         let remedy = "unmount it with umount -l, and mount it again";
         match self.try_all(signals, &dir.display().to_string()) {
             Ok(true) => return true,
@@ -71,9 +71,9 @@ impl Restart {
         // A signal to the new process must wait for its handlers.
         defer()?;
         let (waker, now) = (Waker::new()?, BootClock.now());
-        let lasted = self.bundle.number("restarted_at").map(|at| now.since(Instant(at)));
-        let is_stable = lasted.is_ok_and(|lasted| lasted >= STABLE);
-        let crashes = if is_stable { 0 } else { self.bundle.number("crashes").unwrap_or(0) };
+        let lasted = self.saved.header.restarted_at.map(|at| now.since(Instant(at)));
+        let is_stable = lasted.is_some_and(|lasted| lasted >= STABLE);
+        let crashes = if is_stable { 0 } else { self.saved.header.crashes.unwrap_or(0) };
         let connection = &self.connection;
         let mut is_wanted = || -> io::Result<bool> {
             let signal = signals.wait(&waker, Some(BootClock.now().plus(POLL_INTERVAL)))?;
@@ -91,9 +91,9 @@ impl Restart {
                 "{dir}: the mount's process has died; starting another. Unsynced changes are lost, \
                  and files that are open for writing or hold locks fail with EIO"
             ));
-            self.bundle.values["crashes"] = (crashes + 1).into();
-            self.bundle.values["restarted_at"] = BootClock.now().0.into();
-            match start(&self.bundle, &mut is_wanted) {
+            self.saved.header.crashes = Some(crashes + 1);
+            self.saved.header.restarted_at = Some(BootClock.now().0);
+            match start(&self.saved, &mut is_wanted) {
                 Ok(Some(is_ready)) => return Ok(is_ready),
                 Ok(None) => {}
                 Err(why) => error(&format!("{dir}: cannot start a process: {why}")),
@@ -106,15 +106,15 @@ impl Restart {
 /// Starts a process. Returns true when it is ready, false if it is no longer wanted, and `None` if
 /// it has exited.
 fn start(
-    bundle: &Bundle,
+    saved: &saved::Restart,
     is_wanted: &mut impl FnMut() -> io::Result<bool>,
 ) -> io::Result<Option<bool>> {
     let (mut ours, theirs) = UnixStream::pair()?;
-    bundle.send(&ours)?;
+    Bundle::of(saved)?.send(&ours)?;
     ours.set_nonblocking(true)?;
     let mut child = {
         let mut command = Command::new("/proc/self/exe");
-        command.arg0("outrider").args(bundle.strings("arguments")?);
+        command.arg0("outrider").args(&saved.header.arguments);
         pass_filter_to(&mut command);
         priority::with_lowered(|| {
             command.stdin(OwnedFd::from(theirs)).stdout(Stdio::null()).spawn()

@@ -14,7 +14,8 @@ use crate::fuse::atime::Relatime;
 use crate::fuse::decode::{Caching, ReplyFormat};
 use crate::fuse::mounting::{MountPoint, Options};
 use crate::fuse::wire::init;
-use crate::sys::bundle::Bundle;
+use crate::sys::bundle::Fd;
+use crate::sys::saved;
 use outrider_core::client::op::{Op, RequestId};
 use std::io;
 use std::sync::Arc;
@@ -62,44 +63,48 @@ impl Mount {
         self.flags & init::HAS_RESEND != 0 || self.anchor.is_some()
     }
 
-    /// Adds what a process needs to [adopt](Self::adopt) the mount after this one has exited.
-    pub fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
+    /// What a process needs to [adopt](Self::adopt) the mount after this one has exited.
+    pub fn save(&self) -> io::Result<saved::Fuse> {
         let device = &self.device;
-        bundle.values["fuse_flags"] = self.flags.into();
-        bundle.values["writes_back_copies"] = device.writes_back_copies.load(SeqCst).into();
-        bundle.values["receives_syncfs"] = device.superblock.has_synced.load(SeqCst).into();
-        bundle.add("fuse", self.anchor.as_ref().unwrap_or(&device.fd))?;
-        self.point.pack(bundle)
+        Ok(saved::Fuse {
+            fuse: Fd::copy(self.anchor.as_ref().unwrap_or(&device.fd))?,
+            fuse_channel: None,
+            fuse_flags: self.flags,
+            writes_back_copies: device.writes_back_copies.load(SeqCst),
+            receives_syncfs: device.superblock.has_synced.load(SeqCst),
+            flushes_on_close: false,
+            point: self.point.save()?,
+        })
     }
 
     /// The same for a reload, in which requests stay in flight.
-    pub fn pack_with_requests(&self, bundle: &mut Bundle) -> io::Result<()> {
-        bundle.values["flushes_on_close"] = self.device.has_locked.load(SeqCst).into();
-        if self.anchor.is_some() {
-            bundle.add("fuse_channel", &self.device.fd)?;
-        }
-        self.pack(bundle)
+    pub fn save_with_requests(&self) -> io::Result<saved::Fuse> {
+        Ok(saved::Fuse {
+            fuse_channel: self.anchor.as_ref().map(|_| Fd::copy(&self.device.fd)).transpose()?,
+            flushes_on_close: self.device.has_locked.load(SeqCst),
+            ..self.save()?
+        })
     }
 
     /// Like [`new`](Self::new), for a file system that a predecessor has mounted.
     pub fn adopt<F: Filesystem>(
-        bundle: &mut Bundle,
+        saved: saved::Fuse,
         options: &Options,
         filesystem: impl FnOnce(Replies) -> Arc<F>,
     ) -> io::Result<Mount> {
-        let (connection, flags) = (bundle.file("fuse")?, bundle.number("fuse_flags")?);
-        let (fd, anchor) = match bundle.take("fuse_channel") {
-            Some(channel) => (channel, Some(connection)),
+        let Fd(connection) = saved.fuse;
+        let (fd, anchor) = match saved.fuse_channel {
+            Some(Fd(channel)) => (channel, Some(connection)),
             None => (connection, None),
         };
         let relatime = Relatime::new(options)?;
-        let mut mount = Mount::assemble(fd, MountPoint::unpack(bundle)?, options, relatime)?;
+        let mut mount = Mount::assemble(fd, MountPoint::restore(saved.point)?, options, relatime)?;
         mount.anchor = anchor;
         let device = &mount.device;
-        device.writes_back_copies.store(bundle.flag("writes_back_copies"), SeqCst);
-        device.superblock.has_synced.store(bundle.flag("receives_syncfs"), SeqCst);
-        device.has_locked.store(bundle.flag("flushes_on_close"), SeqCst);
-        mount.start(flags, options, filesystem)?;
+        device.writes_back_copies.store(saved.writes_back_copies, SeqCst);
+        device.superblock.has_synced.store(saved.receives_syncfs, SeqCst);
+        device.has_locked.store(saved.flushes_on_close, SeqCst);
+        mount.start(saved.fuse_flags, options, filesystem)?;
         Ok(mount)
     }
 

@@ -2,12 +2,11 @@
 
 use super::image::{Image, Requests};
 use super::worker::Worker;
-use super::{DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
+use super::{Call, DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
 use crate::sys::bundle::Bundle;
-use crate::sys::log;
-use outrider_core::client::op::{Caller, Handle};
+use outrider_core::client::op::Caller;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use std::io;
@@ -15,21 +14,20 @@ use std::sync::Arc;
 use std::sync::mpsc::channel;
 
 impl DiskExports {
-    /// Carries out a command's request: to `list`, to `remove` a socket, or else to add a [`Spec`].
+    /// Carries out a command's [`Call`].
     pub fn answer(
         requests: &Arc<Requests>,
         request: Bundle,
         caller: Caller,
     ) -> Result<Value, String> {
-        if request.flag("list") {
-            return Ok(locked(&requests.disks().0).all.iter().map(|it| it.report()).collect());
-        }
-        if let Some(socket) = request.values["remove"].as_str() {
-            return requests.disks().remove(socket, request.flag("force")).map(Value::from);
-        }
-        let spec = Spec::unpack(&request).map_err(|error| error.to_string())?;
+        let call = request.parse().map_err(|error| error.to_string())?;
         drop(request);
-        DiskExports::add(requests, spec, caller)
+        let disks = requests.disks();
+        match call {
+            Call::List { .. } => Ok(locked(&disks.0).all.iter().map(|it| it.report()).collect()),
+            Call::Remove { socket, force } => disks.remove(&socket, force).map(Value::from),
+            Call::Add(spec) => DiskExports::add(requests, spec, caller),
+        }
     }
 
     /// Exports a file, which this caller was allowed to open. Waits until it is open.
@@ -45,7 +43,7 @@ impl DiskExports {
     }
 
     /// Starts an export's thread, which serves it if `open` succeeds.
-    fn start(
+    pub(super) fn start(
         requests: &Arc<Requests>,
         spec: Spec,
         open: impl FnOnce(&mut Image) -> bool + Send + 'static,
@@ -74,27 +72,5 @@ impl DiskExports {
         let export = spawn().map_err(|error| error.to_string())?;
         table.all.push(Arc::clone(&export));
         Ok(export)
-    }
-
-    /// Continues the exports in the bundle of a reload. One that cannot start is logged.
-    pub fn unpack(requests: &Arc<Requests>, bundle: &Bundle) {
-        for _ in 0..bundle.number::<u64>("disk_count").unwrap_or(0) {
-            let start = || -> io::Result<Arc<Export>> {
-                let packed = Bundle::receive(bundle.file("disks")?)?;
-                let opened =
-                    packed.number("handle").ok().map(Handle).zip(packed.number("size").ok());
-                let is_refused = packed.flag("refused");
-                let inherit = move |image: &mut Image| {
-                    image.inherit(opened);
-                    locked(&image.export.control).is_refused = is_refused;
-                    true
-                };
-                DiskExports::start(requests, Spec::unpack(&packed)?, inherit)
-                    .map_err(io::Error::other)
-            };
-            if let Err(error) = start() {
-                log::error(&format!("an export has ended in the reload: {error}; add it again"));
-            }
-        }
     }
 }

@@ -126,7 +126,7 @@ impl Dispatcher<Handle<MountNode>> {
 
     /// Restores the rest of a state that [`MountNode::restore`] has accepted. Call it after
     /// [`attach`](Self::attach), and before any request or answer is handled.
-    pub fn import(&self, state: &State, crash_state: &CrashState) {
+    pub fn restore(&self, state: &State, crash_state: &CrashState) {
         self.coherence.set_crash_state(crash_state);
         let has_locks = self.client.with(|client, _| client.file_locks().next().is_some());
         self.has_locked.fetch_or(has_locks, Ordering::SeqCst);

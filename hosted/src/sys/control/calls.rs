@@ -18,7 +18,8 @@ use nix::sys::socket::sockopt::PeerCredentials;
 use outrider_core::client::op::Caller;
 use rustix::rand::{GetRandomFlags, getrandom};
 use rustix::thread::move_into_link_name_space;
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::fs::File;
 use std::os::fd::AsFd;
 use std::os::linux::net::SocketAddrExt;
@@ -34,6 +35,14 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 type Handler = dyn Fn(Bundle, Caller) -> Result<Value, String> + Send + Sync;
+
+/// The bundle that answers a call.
+#[derive(Serialize, Deserialize)]
+#[serde(untagged)]
+enum Answer {
+    Failed { error: String },
+    Done { value: Value },
+}
 
 /// The mount's end.
 pub(super) struct Taker(Arc<Handler>);
@@ -73,11 +82,11 @@ impl Taker {
                 return Err(io::ErrorKind::PermissionDenied.into());
             }
             let caller = Caller::checked(peer.uid(), peer.gid(), peer.pid().cast_unsigned());
-            let values = match handler(Bundle::receive(&socket)?, caller) {
-                Ok(value) => json!({ "value": value }),
-                Err(why) => json!({ "error": why }),
+            let answer = match handler(Bundle::receive(&socket)?, caller) {
+                Ok(value) => Answer::Done { value },
+                Err(error) => Answer::Failed { error },
             };
-            Bundle::new(values).send(&socket)
+            Bundle::of(&answer)?.send(&socket)
         };
         let log = |error: io::Error| log::info(&format!("a command gets no answer: {error}"));
         let thread = std::thread::Builder::new().name("call".to_owned());
@@ -108,8 +117,10 @@ pub(super) fn call(
         }
     };
     request.send(&socket)?;
-    let mut answer = Bundle::receive(&socket)?.values;
-    Ok(answer["error"].as_str().map(str::to_owned).map_or(Ok(answer["value"].take()), Err))
+    Ok(match Bundle::receive(&socket)?.parse()? {
+        Answer::Done { value } => Ok(value),
+        Answer::Failed { error } => Err(error),
+    })
 }
 
 /// Listens in the network namespace of a process, to which abstract names belong.

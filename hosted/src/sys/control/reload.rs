@@ -1,12 +1,7 @@
 //! Asking a mount's process to reload.
 //!
 //! A request is a number that the command has chosen. The memfd passes to each new program, and
-//! gains lines of JSON:
-//!
-//! | line | written |
-//! |---|---|
-//! | `{"pipe": FD, "restarted_with": ARGUMENTS or null, "calls": true}` | when a program is ready for requests |
-//! | `{"request": NUMBER, "error": TEXT or null, "version": TEXT, "pause_ms": NUMBER}` | as the answer |
+//! gains lines of JSON, which follow the rules of [`saved`](crate::sys::saved).
 //!
 //! # Invariants
 //!
@@ -19,7 +14,8 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write};
@@ -34,6 +30,42 @@ const BYTES_MAX: u64 = 16 << 20;
 /// Longer than a mount tries.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(90);
 const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 10_000_000 };
+
+/// A line of the memfd.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(untagged)]
+enum Line {
+    Ready(Ready),
+    Answer {
+        request: u64,
+        #[serde(deserialize_with = "Option::deserialize")]
+        error: Option<String>,
+        version: String,
+        pause_ms: u64,
+    },
+    /// A line of a later release.
+    Unknown {},
+}
+
+/// A program is ready for requests.
+#[derive(Debug, Serialize, Deserialize)]
+struct Ready {
+    /// The descriptor of its pipe.
+    pipe: u64,
+    #[serde(deserialize_with = "Option::deserialize")]
+    restarted_with: Option<String>,
+    /// It takes calls. Version 0.2 does not, and omits this.
+    #[serde(default)]
+    calls: bool,
+}
+
+/// The line of the program that runs now, and its index.
+fn last_ready(lines: &[Line]) -> Option<(usize, &Ready)> {
+    lines.iter().enumerate().rev().find_map(|(at, line)| match line {
+        Line::Ready(ready) => Some((at, ready)),
+        Line::Answer { .. } | Line::Unknown {} => None,
+    })
+}
 
 /// A reload that has succeeded.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -67,8 +99,9 @@ impl Listener {
             return Ok(());
         }
         self.requests = Some(requests);
-        let pipe = self.channel.pipe.as_raw_fd();
-        self.write(&json!({ "pipe": pipe, "restarted_with": restarted_with, "calls": true }))
+        let pipe = self.channel.pipe.as_raw_fd().cast_unsigned().into();
+        let restarted_with = restarted_with.map(str::to_owned);
+        self.write(&Line::Ready(Ready { pipe, restarted_with, calls: true }))
     }
 
     /// The next request, if one has arrived.
@@ -79,15 +112,16 @@ impl Listener {
 
     /// Answers a request with the length of the pause, or with the reason for a failure.
     pub fn answer(&self, request: u64, result: Result<Duration, &str>) -> io::Result<()> {
-        self.write(&json!({
-            "request": request,
-            "error": result.err(),
-            "version": env!("CARGO_PKG_VERSION"),
-            "pause_ms": result.map_or(0, |pause| pause.as_millis() as u64),
-        }))
+        self.write(&Line::Answer {
+            request,
+            error: result.err().map(str::to_owned),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            pause_ms: result.map_or(0, |pause| pause.as_millis() as u64),
+        })
     }
 
-    fn write(&self, line: &Value) -> io::Result<()> {
+    fn write(&self, line: &Line) -> io::Result<()> {
+        let line = serde_json::to_string(line)?;
         (&self.lines).write_all(format!("{line}\n").as_bytes())
     }
 }
@@ -123,34 +157,32 @@ impl Requester {
     /// The arguments of the mount, if a watchdog has started its process.
     #[must_use]
     pub fn restarted_with(&self) -> Option<String> {
-        let ready = self.read().ok()?.into_iter().rfind(|line| line["pipe"].is_u64())?;
-        ready["restarted_with"].as_str().map(str::to_owned)
+        last_ready(&self.read().ok()?)?.1.restarted_with.clone()
     }
 
     /// Whether the mount's version takes [calls](super::calls).
     #[must_use]
     pub fn takes_calls(&self) -> bool {
-        let ready = self.read().unwrap_or_default().into_iter().rfind(|line| line["pipe"].is_u64());
-        ready.is_some_and(|line| line["calls"] == true)
+        last_ready(&self.read().unwrap_or_default()).is_some_and(|(_, ready)| ready.calls)
     }
 
     /// Makes such a call. An error is the reason, with its remedy.
-    pub fn call(&self, request: &Bundle) -> Result<Value, String> {
+    pub fn call(&self, request: &impl Serialize) -> Result<Value, String> {
+        let request = Bundle::of(request).map_err(|error| error.to_string())?;
         let mut sent_to = None;
         let send = |line: &str| self.read().map(|lines| self.send(&lines, &mut sent_to, line));
-        super::calls::call(self.pid, request, send).unwrap_or_else(|error| {
+        super::calls::call(self.pid, &request, send).unwrap_or_else(|error| {
             Err(format!("the mount's process does not answer: {error}; see outrider status"))
         })
     }
 
     /// Sends a request, unless the pipe of the line `sent_to` has it. A reload discards the pipe.
-    fn send(&self, lines: &[Value], sent_to: &mut Option<usize>, request: impl Display) {
-        let newest = lines.iter().rposition(|line| line["pipe"].is_u64());
-        if let Some(at) = newest.filter(|_| newest != *sent_to)
-            && let Some(pipe) = lines[at]["pipe"].as_u64()
-            && self.remote.send(pipe, request).is_ok()
+    fn send(&self, lines: &[Line], sent_to: &mut Option<usize>, request: impl Display) {
+        if let Some((at, ready)) = last_ready(lines)
+            && *sent_to != Some(at)
+            && self.remote.send(ready.pipe, request).is_ok()
         {
-            *sent_to = newest;
+            *sent_to = Some(at);
         }
     }
 
@@ -162,11 +194,13 @@ impl Requester {
         let request = u64::from(std::process::id()) << 24 | lines.len() as u64;
         let (deadline, mut sent_to) = (Instant::now() + ANSWER_TIMEOUT, None);
         while Instant::now() < deadline {
-            if let Some(answer) = lines.iter().find(|line| line["request"] == request) {
-                let version = answer["version"].as_str().unwrap_or_default().to_owned();
-                let pause = Duration::from_millis(answer["pause_ms"].as_u64().unwrap_or(0));
-                let error = answer["error"].as_str().map(str::to_owned);
-                return error.map_or(Ok(Reloaded { version, pause }), Err);
+            for line in &lines {
+                if let Line::Answer { request: answered, error, version, pause_ms } = line
+                    && *answered == request
+                {
+                    let (version, pause) = (version.clone(), Duration::from_millis(*pause_ms));
+                    return error.clone().map_or(Ok(Reloaded { version, pause }), Err);
+                }
             }
             self.send(&lines, &mut sent_to, request);
             match poll(&mut [PollFd::new(&self.pidfd, PollFlags::IN)], Some(&POLL_INTERVAL)) {
@@ -178,9 +212,25 @@ impl Requester {
         Err("its process does not answer; if it is paused, it reloads when it resumes".to_owned())
     }
 
-    fn read(&self) -> io::Result<Vec<Value>> {
+    fn read(&self) -> io::Result<Vec<Line>> {
         let bytes = self.remote.read(BYTES_MAX)?;
         let lines = bytes.split(|byte| *byte == b'\n');
         Ok(lines.filter_map(|line| serde_json::from_slice(line).ok()).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Line, Ready};
+
+    /// The first two lines follow the source of 8b8c065.
+    #[test]
+    fn lines_of_other_releases_are_read() {
+        let parse = |text| serde_json::from_str::<Line>(text).unwrap();
+        let ready = parse(r#"{"pipe":7,"restarted_with":null}"#);
+        assert!(matches!(ready, Line::Ready(Ready { pipe: 7, calls: false, .. })));
+        let answer = r#"{"request":9,"error":null,"version":"0.2.0","pause_ms":30}"#;
+        assert_eq!(serde_json::to_string(&parse(answer)).unwrap(), answer);
+        assert!(matches!(parse(r#"{"later":1}"#), Line::Unknown {}));
     }
 }

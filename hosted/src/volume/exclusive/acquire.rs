@@ -13,9 +13,11 @@ use crate::volume::device::system_error;
 use crate::volume::exclusive::open::{Claim, ClaimResult};
 use outrider_core::format::super_block::Super;
 use outrider_hosted::platform::clock::Polling;
-use outrider_hosted::sys::bundle::Bundle;
+use outrider_hosted::sys::bundle::Fd;
 use outrider_hosted::sys::host::exclusive_open_name;
 use outrider_hosted::sys::log;
+use outrider_hosted::sys::saved;
+use outrider_hosted::sys::waiting::Waiting;
 use rustix::fs::{FlockOperation, OFlags};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -50,17 +52,17 @@ impl Held {
         identify(path.metadata()).is_some_and(|it| Some(it) == identify(self.lock.metadata()))
     }
 
-    /// Adds its descriptors to the bundle of a reload.
-    pub(crate) fn pack(&self, bundle: &mut Bundle) -> io::Result<()> {
-        bundle.add("device", &self.lock)?;
-        self.claim.iter().try_for_each(|claim| bundle.add("claim", claim.listener()))
+    /// Copies its descriptors for a reload.
+    pub(crate) fn save(&self) -> io::Result<saved::Held> {
+        let claim = self.claim.as_ref().map(|claim| Fd::copy(claim.listener())).transpose()?;
+        Ok(saved::Held { device: Fd::copy(&self.lock)?, claim })
     }
 
-    /// Takes over the share in a bundle, if that has one.
-    pub(crate) fn unpack(bundle: &mut Bundle) -> io::Result<Option<Held>> {
-        let Some(lock) = bundle.take("device").map(File::from) else { return Ok(None) };
-        let claim = bundle.take("claim").map(|socket| Claim::of(lock.try_clone()?, socket.into()));
-        Ok(Some(Held { claim: claim.transpose()?, lock }))
+    /// Takes over the share of the previous program.
+    pub(crate) fn restore(saved: saved::Held) -> io::Result<Held> {
+        let lock = File::from(saved.device.0);
+        let claim = saved.claim.map(|Fd(socket)| Claim::of(lock.try_clone()?, socket.into()));
+        Ok(Held { claim: claim.transpose()?, lock })
     }
 }
 
@@ -85,6 +87,7 @@ pub(crate) fn hold(path: &Path, volume: &Super) -> Result<Held, Failure> {
 /// processes or invisible ones: a container has its own socket namespace.
 fn claim(path: &Path, volume: &Super, device: u64) -> Result<Option<Claim>, Failure> {
     let name = exclusive_open_name(volume, device);
+    let _waiting = Waiting::on(format!("another program to release {}", path.display()));
     let polling = Polling::start(BUSY_TIMEOUT, RETRY_INTERVAL);
     loop {
         let tried =
@@ -168,6 +171,7 @@ fn when_free<T>(
     act: impl Fn() -> io::Result<T>,
 ) -> Result<T, Failure> {
     let timeout = if device_number(path).is_some() { BUSY_TIMEOUT } else { Duration::ZERO };
+    let _waiting = Waiting::on(format!("another program to release {}", path.display()));
     let polling = Polling::start(timeout, RETRY_INTERVAL);
     loop {
         match act() {
