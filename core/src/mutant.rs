@@ -6,6 +6,9 @@
 //!
 //! A rule has a mutant only if breaking it causes lost or stale data, wrong access, or a lack of
 //! progress. The test of a rule that only saves time asserts a counter instead.
+//!
+//! The assertions on outgoing quorum blocks, roots and grants are off while a mutant is active, so
+//! that its effect reaches the checker that it tests.
 
 /// Places a mutant, as a statement of its own. The code around it reads as it would without it.
 ///
@@ -55,7 +58,7 @@ mutants! {
     ReloadForgetsExclusions,
     /// An operation waits on for an inode's lock when a grant of the group covers the inode.
     InodeWaiterNotWoken,
-    /// A mount is exported with changes that are not committed.
+    /// A mount is saved with changes that are not committed.
     ReloadBeforeCommit,
     /// A reloaded mount numbers its loan requests from 1 again.
     ReloadForgetsLoanNumber,
@@ -748,12 +751,24 @@ mod switch {
     pub fn is_active(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
     }
+
+    /// Whether any mutant is active on this thread.
+    pub(crate) fn is_any_active() -> bool {
+        ACTIVE.get().is_some()
+    }
 }
 
 #[cfg(any(test, outrider_mutants))]
 pub use switch::activate;
 #[cfg(any(test, outrider_mutants))]
 pub use switch::is_active;
+#[cfg(any(test, outrider_mutants))]
+pub(crate) use switch::is_any_active;
+
+#[cfg(not(any(test, outrider_mutants)))]
+pub(crate) const fn is_any_active() -> bool {
+    false
+}
 
 /// Always false: this build has no mutants.
 #[cfg(not(any(test, outrider_mutants)))]

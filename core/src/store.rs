@@ -68,7 +68,7 @@ use crate::error::{Corruption, Error, Stop, Wait};
 use crate::format::bad_block::BadBlock;
 use crate::format::block::Volume;
 use crate::format::extent::Extent;
-use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, spare_blkno};
+use crate::format::layout::{FIRST_BLKNO, ROOT_BLKNO, root_blkno, spare_blkno};
 use crate::format::records::FreedKey;
 use crate::format::root::{Root, RootBlock, TAKEOVER_ROUNDS, takeover_blocks};
 use crate::format::super_block::Super;
@@ -552,6 +552,7 @@ impl<'m> Store<'m> {
                 }
                 self.cache.release(&mut self.pins);
                 self.pins.begin(self.job);
+                assert!(self.tail == Tail::Idle, "the previous commit is confirmed");
                 self.cache.write_back();
                 self.front = Front::Writing;
                 More::Yes
@@ -638,6 +639,7 @@ impl<'m> Store<'m> {
         match self.wanted.take() {
             Some(Wanted::Flush) => Some(BlockRequest { tag: TAG_FLUSH, op: BlockOp::Flush }),
             Some(Wanted::Root) => {
+                self.assert_may_write_root();
                 let buffer = self.root_buffer.take().expect("sealed");
                 let op = BlockOp::Write(self.root_blkno, buffer);
                 mutant!(MirrorRootNotWritten => return Some(BlockRequest { tag: TAG_ROOT, op }));
@@ -647,6 +649,7 @@ impl<'m> Store<'m> {
                 Some(BlockRequest { tag: TAG_ROOT, op })
             }
             Some(Wanted::MirrorRoot) => {
+                self.assert_may_write_root();
                 let root = self.sealed.as_ref().expect("sealed");
                 let buffer = self.ring_buffers[0].take().expect("the rings have been read");
                 let blkno = Root::seal_mirror(root.fields(), &self.volume, root.commit(), buffer);
@@ -655,6 +658,20 @@ impl<'m> Store<'m> {
             }
             None => self.cache.poll_transfer(),
         }
+    }
+
+    /// Asserts the module's invariants for a copy of the root that is about to be written.
+    fn assert_may_write_root(&self) {
+        if mutant::is_any_active() {
+            return;
+        }
+        let (term, commit) = self.sealed.as_ref().expect("sealed").rank();
+        assert!(self.tail == Tail::WritingRoot, "a root is written between its two flushes");
+        assert!(self.open_commit() == Some(commit.next()), "the next commit is in memory only");
+        assert!(term == self.term, "a leader writes only roots of its own term");
+        assert!(self.root_blkno == root_blkno(term, commit), "a root goes to its round's pair");
+        let follows = |last: &Root| last.term() <= term && last.commit().next() == commit;
+        assert!(self.root.as_ref().is_none_or(follows), "a root follows the last durable one");
     }
 
     /// Handles the completion of a request whose tag is below [`TAGS`](Self::TAGS).

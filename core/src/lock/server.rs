@@ -588,11 +588,28 @@ impl<'m> LockServer<'m> {
             if entry.revoke_due {
                 client.outbox.push_back(&mut self.in_outbox, index);
             }
-            return Some(ToClient::Grant { name, generation, mode: entry.mode });
+            let mode = entry.mode;
+            self.assert_may_grant(index, &name);
+            return Some(ToClient::Grant { name, generation, mode });
         }
         entry.revoke_due = false;
         let to = entry.revoke.expect("a revoke is pending");
         Some(ToClient::Revoke { name, generation, to })
+    }
+
+    /// Asserts the module's invariants for a grant that is about to be sent.
+    fn assert_may_grant(&self, index: u32, name: &LockName) {
+        if mutant::is_any_active() {
+            return;
+        }
+        let Entry { lock, mode, .. } = self.entries[index as usize];
+        let Lock { entries, reported, .. } = self.locks[lock as usize];
+        assert!(self.unrecovered == 0, "nothing is granted during recovery");
+        let is_retained = self.unfenced_unknown > 0 && name.covers_file_blocks() && !reported;
+        assert!(!is_retained, "a lock that an unfenced client may hold is retained");
+        for other in entries.iter(&self.by_lock).filter(|other| *other != index) {
+            assert!(self.entries[other as usize].mode.admits(mode, false), "grants are compatible");
+        }
     }
 
     /// Returns true if some recorded client has neither reported all its locks nor been evicted.

@@ -128,6 +128,7 @@ impl<'m> Voter<'m> {
             return self.poll_device_check();
         }
         let record = self.record_for(desired);
+        self.assert_may_write(now, &record);
         let block = self.own.take().expect("the buffer is free while no write is in flight");
         record.emit(block, &self.config.volume, self.config.base);
         self.seq = record.seq;
@@ -137,6 +138,39 @@ impl<'m> Voter<'m> {
         self.writing = Writing::Write(Sent { state, term, leaving, at: now });
         let blkno = self.config.slot.blkno(self.config.base);
         Some(self.request(WRITE, BlockOp::Write(blkno, block)))
+    }
+
+    /// Asserts the election's invariants for a record that is about to be written.
+    fn assert_may_write(&self, now: Instant, record: &SlotRecord) {
+        if mutant::is_any_active() {
+            return;
+        }
+        let SlotRecord { slot, term, held, highest_round, .. } = *record;
+        assert!(term == Term::NONE || term.slot() == slot.number(), "the term is the slot's own");
+        assert!(self.held <= held && held <= term, "a slot keeps announcing its last term");
+        assert!(term.round() <= highest_round, "the next claim is of a later round");
+        match self.phase {
+            Phase::Claiming { .. } | Phase::Verifying { .. } => {
+                assert!(self.held.round() < term.round(), "a claim is of a new round");
+            }
+            Phase::Taking { lease_end, .. } => {
+                assert!(self.held.round() < term.round(), "a term never resumes");
+                assert!(now < lease_end, "an expired claim is withdrawn");
+            }
+            Phase::Leading(_) => {
+                assert!(term == self.held, "a leader renews the term of its election");
+                assert!(self.may_act(now), "an expired lease is not renewed");
+            }
+            Phase::Joining { .. } | Phase::Following { .. } | Phase::Resigning { .. } => {
+                assert!(term == self.held && !record.state.is_active(), "a follower has no claim");
+            }
+            Phase::Stopping { refusal } => {
+                assert!(refusal.is_none_or(Refusal::still_owns_slot), "a slot has one writer");
+            }
+            Phase::Watching { .. } | Phase::Draining { .. } | Phase::Ended(_) => {
+                unreachable!("nothing is written in this phase")
+            }
+        }
     }
 
     fn poll_device_check(&mut self) -> Option<BlockRequest<'m>> {
