@@ -18,6 +18,7 @@ pub mod messages;
 mod metrics;
 mod node;
 mod process;
+mod reports;
 mod server;
 mod state;
 mod supervisor;

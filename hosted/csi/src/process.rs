@@ -4,7 +4,7 @@ use crate::error::{Context, Result};
 use outrider_api::polling::Polling;
 use outrider_hosted::sys::{log, priority};
 use rustix::process::{Pid, Signal, kill_process};
-use serde_json::Value;
+use serde::de::DeserializeOwned;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
@@ -44,7 +44,7 @@ pub(crate) fn output(command: &mut Command) -> Result<String> {
 }
 
 /// The report of a command that takes `--json`.
-pub(crate) fn report(command: &mut Command) -> Result<Value> {
+pub(crate) fn report<T: DeserializeOwned>(command: &mut Command) -> Result<T> {
     serde_json::from_str(&output(command.arg("--json"))?).cannot("parse the report of outrider")
 }
 

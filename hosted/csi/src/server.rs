@@ -12,6 +12,7 @@ use crate::error::{Context, ErrorLog, Result};
 use crate::process::{
     POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer, output, outrider, report, terminate,
 };
+use crate::reports::{Reservations, Servers};
 use crate::volume::device;
 use outrider_hosted::sys::log;
 use std::io::ErrorKind;
@@ -130,10 +131,9 @@ impl Slot {
 
     /// Fails unless the slot's server leads or stands by.
     pub(crate) fn check_ready(&self) -> Result<()> {
-        let list = report(&mut self.command(&["servers", "list"])?)?;
-        let mut servers = list["servers"].as_array().into_iter().flatten();
-        let own = servers.find(|server| server["slot"] == self.number);
-        match own.and_then(|server| server["state"].as_str()).unwrap_or("unused") {
+        let Servers { servers } = report(&mut self.command(&["servers", "list"])?)?;
+        let own = servers.iter().find(|server| server.slot == self.number);
+        match own.map_or("unused", |server| server.state.as_str()) {
             "leader" | "standby" => Ok(()),
             state => Err(Status::unavailable(format!("slot {} is {state}", self.number))),
         }
@@ -164,8 +164,8 @@ impl Slot {
 
     fn reserve(&self) -> Result<()> {
         // The status also fails after an interrupted change, which `reserve on` completes.
-        let status = report(&mut self.command(&["reserve", "status"])?);
-        if ErrorLog::default().check(status).is_none_or(|status| status["setting"] != "on") {
+        let status = report::<Reservations>(&mut self.command(&["reserve", "status"])?);
+        if ErrorLog::default().check(status).is_none_or(|status| status.setting != "on") {
             log::notice(&output(&mut self.command(&["reserve", "on"])?)?);
         }
         Ok(())

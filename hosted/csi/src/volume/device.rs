@@ -2,6 +2,7 @@
 
 use crate::error::Result;
 use crate::process::{outrider, report};
+use crate::reports::Printed;
 use outrider_core::format::features::{INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
 use std::path::Path;
 use tonic::Status;
@@ -13,12 +14,12 @@ pub(crate) fn verify(device: &Path, uuid: Uuid) -> Result<()> {
     let wrong = |why: &str| {
         Status::failed_precondition(format!("{device:?} does not hold volume {uuid}: {why}"))
     };
-    let printed = report(outrider(&["print"])?.arg(device).arg("super"));
-    let found = &printed.map_err(|error| wrong(error.message()))?["super"];
-    if found["uuid"] != uuid.to_string() {
-        return Err(wrong(&format!("it holds {}; attach the right disk", found["uuid"])));
+    let printed = report::<Printed>(outrider(&["print"])?.arg(device).arg("super"));
+    let found = printed.map_err(|error| wrong(error.message()))?.super_block;
+    if found.uuid != uuid.to_string() {
+        return Err(wrong(&format!("it holds {:?}; attach the right disk", found.uuid)));
     }
-    if found["features"]["incompat"].as_u64().unwrap_or(0) & NEEDED != NEEDED {
+    if found.features.incompat & NEEDED != NEEDED {
         let why = format!("volume {uuid} needs the features 0.2 and quotas; see outrider enable");
         return Err(Status::failed_precondition(why));
     }

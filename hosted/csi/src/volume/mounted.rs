@@ -4,6 +4,7 @@ use super::dir::Dir;
 use super::id::TOP;
 use crate::error::{Context, Result};
 use crate::process::{outrider, report};
+use crate::reports::Space;
 use outrider_api::{ROOT, Volume};
 use rustix::fs::{FlockOperation, Mode, OFlags, flock, fstat, openat};
 use std::os::fd::OwnedFd;
@@ -63,8 +64,7 @@ impl Mounted {
 
     /// The size of the volume. statfs(2) would show what is left of a quota on its root.
     pub(crate) fn bytes(&self) -> Result<u64> {
-        let space = report(outrider(&["df"])?.arg(self.root.path()))?;
-        space["bytes"].as_u64().ok_or_else(|| Status::internal("outrider df reports no size"))
+        Ok(report::<Space>(outrider(&["df"])?.arg(self.root.path()))?.bytes)
     }
 
     /// The driver's directory, which is created if need be. The volume may be older than the

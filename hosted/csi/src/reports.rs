@@ -1,0 +1,45 @@
+//! The fields that the driver uses of the JSON reports of `outrider`. A missing one is an error.
+
+use serde::Deserialize;
+
+/// `outrider df`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Space {
+    pub(crate) bytes: u64,
+}
+
+/// `outrider print DEVICE super`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Printed {
+    #[serde(rename = "super")]
+    pub(crate) super_block: SuperBlock,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SuperBlock {
+    pub(crate) uuid: String,
+    pub(crate) features: Features,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Features {
+    pub(crate) incompat: u64,
+}
+
+/// `outrider reserve status`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Reservations {
+    pub(crate) setting: String,
+}
+
+/// `outrider servers list`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Servers {
+    pub(crate) servers: Vec<Server>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Server {
+    pub(crate) slot: u8,
+    pub(crate) state: String,
+}
