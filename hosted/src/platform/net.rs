@@ -358,7 +358,7 @@ mod tests {
     #[test]
     fn more_than_1024_connections_work() {
         if !allow_connections(2400) {
-            println!("skipped: needs more descriptors");
+            outrider_cluster::needs::skip("more descriptors");
             return;
         }
         let (mut server, at) = listening();

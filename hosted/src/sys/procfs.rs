@@ -351,8 +351,8 @@ mod tests {
             return pidfd_leads_to_its_process_and_pid_zero_to_none();
         }
         assert!(Process::thread(std::process::id()).is_some());
-        if !rustix::process::geteuid().is_root() {
-            return println!("skipped: needs root");
+        if !outrider_cluster::needs::Need::Root.is_met() {
+            return;
         }
         let mut again = std::process::Command::new("unshare");
         again.args(["--pid", "--fork"]).arg(std::env::current_exe().unwrap());

@@ -9,6 +9,9 @@
 //! * Dropping a value ends its processes, and removes its mounts and devices.
 //! * Functions that return no `Result` are for tests, and fail by panicking. See [`teardown`].
 
+#[cfg(not(target_os = "linux"))]
+compile_error!("Outrider's programs, tests and development tasks need Linux");
+
 mod cluster;
 pub mod guest;
 pub mod host;
@@ -18,6 +21,7 @@ pub mod linux;
 pub mod loop_device;
 pub mod machine;
 pub mod namespace;
+pub mod needs;
 mod node;
 pub mod process;
 pub mod proxy;

@@ -1,5 +1,6 @@
 //! Loop devices for tests.
 
+use crate::needs::Need;
 use crate::{Failure, output};
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -16,8 +17,8 @@ impl LoopDevice {
 
     /// Like `over`, with options for losetup(8).
     pub fn with(file: &Path, options: &[&str]) -> Option<LoopDevice> {
-        let device = LoopDevice::attach(file, options);
-        device.inspect_err(|_| println!("skipped: needs losetup, and root")).ok()
+        let attach = || LoopDevice::attach(file, options).expect("loop devices work here");
+        Need::LoopDevices.is_met().then(attach)
     }
 
     pub(crate) fn attach(file: &Path, options: &[&str]) -> Result<LoopDevice, Failure> {

@@ -1,6 +1,7 @@
 //! A private mount namespace for one test.
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
+use super::needs::skip;
 use super::process::{Process, program};
 use super::volume::Volume;
 use std::ffi::OsStr;
@@ -60,7 +61,7 @@ impl Namespace {
         let namespace = Namespace::new(volume);
         let overlay = "S=$(readlink -f /sbin); mount -t overlay -o lowerdir=$D/sbin:$S none $S";
         if !namespace.try_sh(overlay).status.success() {
-            println!("skipped: needs overlayfs");
+            skip("overlayfs");
             return None;
         }
         Some(namespace)

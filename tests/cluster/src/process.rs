@@ -4,6 +4,7 @@
 mod supervised;
 
 use crate::machine::{children, free_ports, process_file, reserve_ports_for};
+use crate::needs::{SKIPPED, skip};
 use crate::{teardown, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
@@ -92,7 +93,7 @@ pub fn is_alone() -> bool {
     reserve_ports_for(&mut test);
     let output = test.output().unwrap();
     let printed = String::from_utf8_lossy(&output.stdout);
-    printed.lines().filter(|line| line.contains("skipped: ")).for_each(|line| println!("{line}"));
+    printed.lines().filter_map(|line| line.split_once(SKIPPED)).for_each(|(_, what)| skip(what));
     assert!(printed.contains("ok. 1 passed"), "{}", String::from_utf8_lossy(&output.stderr));
     false
 }

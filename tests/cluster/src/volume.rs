@@ -3,6 +3,7 @@
 
 use super::process::{Process, memory_dir, program, until};
 use crate::machine::{Scratch, children, detach, free_addresses, process_file};
+use crate::needs::Need;
 use crate::{Failure, output};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -140,12 +141,7 @@ impl Volume {
 
     /// A directory for a volume, without the volume. `None` if this machine cannot mount.
     pub fn empty() -> Option<Volume> {
-        let root = rustix::process::geteuid().is_root();
-        if !root || !Path::new("/dev/fuse").exists() {
-            println!("skipped: needs {}", if root { "/dev/fuse" } else { "root" });
-            return None;
-        }
-        Some(Volume::new(program(), memory_dir().into()))
+        Need::Mounts.is_met().then(|| Volume::new(program(), memory_dir().into()))
     }
 
     /// Creates a volume with one slot and this client limit.

@@ -2,14 +2,10 @@
 
 use super::script::{Callers, Script, Space, Subject, changes};
 use super::{Model, OpError, User, host, script, walk};
+use outrider_cluster::needs::{Need, skip};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-
-/// Prints why a test cannot run here. The test runner counts these lines.
-fn skipped(needs: &str) {
-    println!("skipped: needs {needs}");
-}
 
 fn empty_directory(dir: &tempfile::TempDir, name: &str) -> PathBuf {
     let open = std::fs::Permissions::from_mode(0o755);
@@ -89,10 +85,10 @@ fn compare(place: &Path, seed: u64, cast: Callers, steps: usize, seen: &mut Cove
 
 #[test]
 fn model_matches_kernel_for_root() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("root");
+    if !Need::Root.is_met() {
+        return;
     }
-    let Some(place) = host::reference_dir() else { return skipped("ext4") };
+    let Some(place) = host::reference_dir() else { return skip("ext4") };
     let mut seen = Coverage::new();
     for seed in 0..20 {
         compare(&place, seed, Callers::Root, 500, &mut seen);
@@ -102,10 +98,10 @@ fn model_matches_kernel_for_root() {
 
 #[test]
 fn model_matches_kernel_for_all_users() {
-    if !rustix::process::geteuid().is_root() {
-        return skipped("root");
+    if !Need::Root.is_met() {
+        return;
     }
-    let Some(place) = host::reference_dir() else { return skipped("ext4") };
+    let Some(place) = host::reference_dir() else { return skip("ext4") };
     let mut seen = Coverage::new();
     for seed in 100..140 {
         compare(&place, seed, Callers::Everyone, 500, &mut seen);

@@ -12,6 +12,7 @@ mod archive;
 use crate::cli::online;
 use crate::cli::quota::{quota, report};
 use crate::failure::journals::has_journal;
+use crate::needs::Need;
 use crate::posix::acls::{ACCESS, shared_with_1234};
 use crate::posix::chattr::chattr;
 use crate::process::{program, unused_port};
@@ -78,6 +79,9 @@ fn assert_intact_and_writable(volume: &Volume) {
 
 #[test]
 fn old_volume_opens_unchanged() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     outrider(&volume, &["check"]);
@@ -89,6 +93,9 @@ fn old_volume_opens_unchanged() {
 
 #[test]
 fn old_crashed_volume_opens_after_manual_fence() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("crashed.xz") else { return };
     outrider(&volume, &["check"]);
@@ -104,6 +111,9 @@ fn old_crashed_volume_opens_after_manual_fence() {
 
 #[test]
 fn old_crashed_volume_mounts_as_snapshot() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = unpacked("crashed.xz") else { return };
     let before = fs::read(volume.device()).unwrap();
     let (mount, at) = volume.mount_with("at", "snapshot");
@@ -115,6 +125,9 @@ fn old_crashed_volume_mounts_as_snapshot() {
 /// ACLs are off until enabled, because a version 0.1 client would not enforce them.
 #[test]
 fn tune_enables_acls_on_old_volume() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     let listed = |expected: Result<(), Errno>| {
@@ -146,6 +159,9 @@ fn tune_enables_acls_on_old_volume() {
 
 #[test]
 fn tune_enables_journals_and_excludes_old_versions() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     // Version 0.1 reads this field first, and exits if any bit is set.
@@ -181,6 +197,9 @@ fn corrupt_structures(volume: &Volume) {
 /// The images have the first format. With `acls` and `journals` they have the second.
 #[test]
 fn corrupt_old_volumes_are_repaired() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     for (image, features, fenced) in [
         ("at-rest.xz", &[][..], &[][..]),
@@ -204,6 +223,9 @@ fn corrupt_old_volumes_are_repaired() {
 
 #[test]
 fn old_volumes_grow_in_use() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     for features in [None, Some("acls,journals")] {
         let Some(volume) = unpacked("at-rest.xz") else { return };
@@ -236,6 +258,9 @@ fn old_volumes_grow_in_use() {
 /// The first volume has the features of 409f197, the second those of ef783b3.
 #[test]
 fn old_volumes_get_quotas() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     for is_online in [true, false] {
         let Some(volume) = unpacked("at-rest.xz") else { return };
@@ -263,6 +288,9 @@ fn old_volumes_get_quotas() {
 
 #[test]
 fn tune_enables_redundancy_on_old_volume() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let _alone = VOLUME.lock();
     let Some(volume) = unpacked("at-rest.xz") else { return };
     outrider(&volume, &["tune", "--redundancy", "--journals"]);

@@ -6,6 +6,7 @@ mod guest;
 use crate::cli::json::compare;
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::loop_device::LoopDevice;
+use crate::needs::Need;
 use crate::process::{Process, until};
 use crate::volume::{Mount, Volume};
 use guest::{BUFFERS, DISCARD, FLUSH, Guest, MEMORY, READ, Request, WRITE, ZERO, rings};
@@ -155,6 +156,9 @@ fn guest_matches_a_model_through_reloads_and_migrations() {
 
 #[test]
 fn whole_blocks_are_not_copied_and_local_readers_see_them() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(site) = Volume::make("256M").and_then(|it| Site::on(it, None, "pagecache")) else {
         return;
     };
@@ -256,6 +260,9 @@ fn bad_input_ends_only_its_connection() {
 
 #[test]
 fn second_guest_is_refused_unless_the_disk_is_shared() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(site) = Site::new() else { return };
     let socket = site.export("one", &[]);
     let mut first = Guest::on(&socket);

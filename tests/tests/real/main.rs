@@ -16,4 +16,4 @@ mod fuse;
 mod harness;
 mod posix;
 
-use outrider_cluster::{loop_device, namespace, process, teardown, volume};
+use outrider_cluster::{loop_device, namespace, needs, process, teardown, volume};

@@ -41,7 +41,7 @@ pub(crate) fn supervisor(volume: &Volume) -> Command {
 pub(crate) fn has_machine_id() -> bool {
     let has = std::fs::read("/etc/machine-id").is_ok_and(|id| id.len() >= 32);
     if !has {
-        println!("skipped: needs a machine id");
+        outrider_cluster::needs::skip("a machine id");
     }
     has
 }

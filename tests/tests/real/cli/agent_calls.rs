@@ -5,6 +5,7 @@
 
 use super::offline_data::{Offline, READ, WRITE, assert_succeeds, sh, start, try_sh};
 use super::quota::report;
+use crate::needs::Need;
 use crate::process::until;
 use crate::volume::Volume;
 use outrider_api::call::{Call, IOCTL, Token};
@@ -39,6 +40,9 @@ fn watch(at: &Path, count: usize) -> mpsc::Receiver<api::Result<Vec<Waiter>>> {
 
 #[test]
 fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let ((reader, here), (mut agent, there)) = (volume.mount("one"), volume.mount("two"));
@@ -78,6 +82,9 @@ fn blocked_call_outlasts_a_reload_a_freeze_and_a_leader_and_ends_with_its_mount(
 
 #[test]
 fn blocked_call_does_not_keep_an_evicted_mount_from_rejoining() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let (mut mount, at) = volume.mount("one");
@@ -104,6 +111,9 @@ fn blocked_call_does_not_keep_an_evicted_mount_from_rejoining() {
 
 #[test]
 fn handled_signal_ends_a_blocked_call() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let _server = volume.serve();
     let (_mount, at) = volume.mount("one");
@@ -206,6 +216,9 @@ fn names_and_children_work_at_any_depth_and_in_any_number() {
 
 #[test]
 fn children_are_listed_while_a_waiter_blocks_their_directory() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let _server = volume.serve();
     let (_mount, at) = volume.mount("one");
@@ -227,6 +240,9 @@ fn children_are_listed_while_a_waiter_blocks_their_directory() {
 
 #[test]
 fn used_up_quotas_refuse_no_file_of_an_agent() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let (mount, at) = volume.mount("one");

@@ -4,6 +4,7 @@
 //! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::{Need, skip};
 use crate::process::{build, memory_dir, program};
 use crate::volume::Volume;
 use std::path::Path;
@@ -26,56 +27,86 @@ pub(super) fn run_test_of(script: &str, test: &str) {
 
 #[test]
 fn odd_tree_is_rebuilt_from_a_directory_and_bad_objects_are_named() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_script("directory");
 }
 
 #[test]
 fn reader_waits_out_an_s3_outage_and_a_change_of_agents() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let mut rclone = Command::new(std::env::var_os("RCLONE").unwrap_or("rclone".into()));
     let help = rclone.args(["serve", "s3", "--help"]).output();
     if !help.is_ok_and(|help| String::from_utf8_lossy(&help.stdout).contains("--auth-key")) {
-        return println!("skipped: needs rclone 1.65 or later");
+        return skip("rclone 1.65 or later");
     }
     run_script("s3");
 }
 
 #[test]
 fn earlier_states_and_quotas_come_back() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_recovery.py", "states");
 }
 
 #[test]
 fn files_that_a_repair_loses_survive_prune_and_come_back() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_recovery.py", "repair");
 }
 
 #[test]
 fn rebuilt_tree_inherits_no_acl() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_recovery.py", "acls");
 }
 
 #[test]
 fn sync_covers_a_directory_that_keeps_changing() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_recovery.py", "busy");
 }
 
 #[test]
 fn restore_follows_no_symlink_of_a_user_and_no_bind_mount() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_users.py", "paths");
 }
 
 #[test]
 fn deleted_file_is_found_and_printed_times_lead_back() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_users.py", "versions");
 }
 
 #[test]
 fn restore_goes_on_where_features_are_missing() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_users.py", "elsewhere");
 }
 
 #[test]
 fn restore_recall_and_pin_mind_their_limits() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of("archive_users.py", "limits");
 }
 

@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::archiver::run_test_of;
+use crate::needs::{Need, skip};
 use std::fs;
 use std::path::Path;
 use std::process::Command;
@@ -13,28 +14,40 @@ const SCRIPT: &str = "archive_transfers.py";
 
 #[test]
 fn target_that_is_unmounted_or_in_the_volume_gets_nothing() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of(SCRIPT, "targets");
 }
 
 #[test]
 fn slow_link_and_unreadable_object_are_no_outage() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of(SCRIPT, "objects");
 }
 
 #[test]
 fn untrusted_certificate_is_reported_once_with_its_remedy() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of(SCRIPT, "certificate");
 }
 
 #[test]
 fn agent_takes_its_lock_file_back() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_test_of(SCRIPT, "lock");
 }
 
 #[test]
 fn generator_orders_an_agent_after_its_mounts() {
     if Command::new("systemd-escape").arg("--version").output().is_err() {
-        return println!("skipped: needs systemd");
+        return skip("systemd");
     }
     let dir = tempfile::tempdir().unwrap();
     let settings = [

@@ -5,6 +5,7 @@
 use super::json::compare;
 use super::offline_data::{assert_fails, sh, try_sh};
 use super::snapshots::read;
+use crate::needs::skip;
 use crate::volume::Volume;
 use serde_json::json;
 use std::ffi::OsStr;
@@ -35,7 +36,7 @@ fn incremental_backup_copies_any_name_and_keeps_its_position_after_a_failure() {
     let Some(volume) = Volume::make("64M") else { return };
     let dir = volume.device().parent().unwrap().to_owned();
     if !try_sh(&dir, "rsync --version").status.success() {
-        return println!("skipped: needs rsync");
+        return skip("rsync");
     }
     let _server = volume.serve();
     let (_mount, data) = volume.mount("data");

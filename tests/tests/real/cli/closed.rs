@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::namespace::Namespace;
+use crate::needs::Need;
 use crate::process::{Process, build, program, unused_port};
 use crate::volume::{Volume, await_restartable};
 use outrider_core::format::layout::{
@@ -97,6 +98,9 @@ fn serves_only_root(namespace: &Namespace, dir: &str) {
 
 #[test]
 fn every_kind_of_mount_serves_only_root() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((volume, namespace)) = filled() else { return };
     close(&volume);
     let mount = |command: &str, dir| {
@@ -212,6 +216,9 @@ fn forgetting_commits_closes_if_their_record_is_lost() {
 
 #[test]
 fn salvage_serves_only_root_if_its_plan_closes() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((volume, namespace)) = filled() else { return };
     let newest_manifest = || {
         let roots = json(&namespace, "print $D/volume roots");

@@ -4,6 +4,7 @@
 
 use crate::loop_device::LoopDevice;
 use crate::namespace::unshared;
+use crate::needs::Need;
 use crate::process::{Process, copy_program, memory_dir, program, unused_port};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, PermissionsExt, symlink};
@@ -99,8 +100,7 @@ fn unsuitable_devices_are_rejected() {
 
 #[test]
 fn mount_errors_name_cause_and_use_callers_exit_code() {
-    if !rustix::process::geteuid().is_root() || !Path::new("/dev/fuse").exists() {
-        println!("skipped: needs root and /dev/fuse");
+    if !Need::Mounts.is_met() {
         return;
     }
     let (dir, volume, port) = made();
@@ -131,8 +131,7 @@ fn mount_errors_name_cause_and_use_callers_exit_code() {
 
 #[test]
 fn unreadable_device_error_suggests_root() {
-    if !rustix::process::geteuid().is_root() {
-        println!("skipped: needs root");
+    if !Need::Root.is_met() {
         return;
     }
     let (dir, volume, _) = made();

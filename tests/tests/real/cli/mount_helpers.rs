@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 
 use crate::namespace::Namespace;
+use crate::needs::Need;
 use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use std::fs::{self, File};
@@ -124,8 +125,8 @@ fn mount_behind_one_that_waits_for_a_server_fails() {
 #[test]
 fn device_number_is_the_same_in_any_order_of_mounts() {
     let Some(volume) = Volume::make("64M") else { return };
-    if !Path::new("/dev/loop-control").exists() {
-        return println!("skipped: needs loop devices");
+    if !Need::LoopDevices.is_met() {
+        return;
     }
     let mut server = volume.serve();
     let numbers = |names: [&str; 2]| {

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::needs::skip;
 use crate::process::{Process, is_alone, program};
 use outrider_core::format::layout::{MARKER_BLKNO, spare_blkno};
 use rustix::fs::FlockOperation;
@@ -426,7 +427,7 @@ fn independent(dir: &Path, name: &str) -> Option<Output> {
     match Command::new("python3").arg(reader).arg(name).current_dir(dir).output() {
         Ok(output) => Some(output),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            println!("skipped: needs python3");
+            skip("python3");
             None
         }
         Err(error) => panic!("python3: {error}"),

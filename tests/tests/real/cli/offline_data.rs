@@ -5,6 +5,7 @@
 
 use crate::cli::json::compare;
 use crate::failure::reload::python;
+use crate::needs::Need;
 use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use outrider_api::{self as api, ByteRange, Errno, Error, Ino, OFlags, Restored, WaitKind};
@@ -99,6 +100,9 @@ fn counter(at: &Path, name: &str) -> u64 {
 
 #[test]
 fn programs_wait_for_offline_data() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/offline.py");
         let mut python = Command::new("python3");
@@ -114,6 +118,9 @@ fn programs_wait_for_offline_data() {
 
 #[test]
 fn commands_release_stage_punch_and_move() {
+    if !Need::Python.is_met() {
+        return;
+    }
     // A fork by another test would keep the file open, which `release` refuses.
     if !is_alone() {
         return;
@@ -172,6 +179,9 @@ fn commands_release_stage_punch_and_move() {
 
 #[test]
 fn commands_list_and_refuse_waiters_of_another_host() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         let file = Offline::new(there, "f");
         let (mut reader, opener) = (start(READ, &here.join("f")), start(OPEN, &here.join("f")));
@@ -246,6 +256,9 @@ fn api_reads_and_writes_by_inode_number() {
 
 #[test]
 fn calls_need_the_capability_and_the_whole_volume() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let _server = volume.serve();
     let (_mount, at) = volume.mount("whole");
@@ -294,6 +307,9 @@ fcntl.ioctl(target, 0x4030e80d, struct.pack("6Q", source.fileno(), 0, 5, 0, 0, 0
 
 #[test]
 fn waiters_outlast_a_freeze_a_reload_and_an_eviction() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let ((mut mount, here), (agent, there)) = (volume.mount("one"), volume.mount("two"));
@@ -332,6 +348,9 @@ fn waiters_outlast_a_freeze_a_reload_and_an_eviction() {
 
 #[test]
 fn mounts_that_cannot_wait_fail_their_requests() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M") else { return };
     let mut server = volume.serve();
     let (failing, there) = volume.mount_with("failing", "offline=error");

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::needs::Need;
 use crate::process::{program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use serde_json::Value;
@@ -74,6 +75,9 @@ impl Drop for Stop<'_> {
 
 #[test]
 fn full_volume_grows_under_two_mounts() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

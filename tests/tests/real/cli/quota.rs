@@ -8,6 +8,7 @@ mod nesting;
 use crate::cli::json::compare;
 use crate::cli::offline_data::{sh, try_sh};
 use crate::cli::online::outrider;
+use crate::needs::Need;
 use crate::process::{is_alone, until, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
@@ -57,6 +58,9 @@ fn with_volume(work: impl FnOnce(&Volume, &Path, &Path)) {
 
 #[test]
 fn directory_limit_holds_on_another_mount() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         let (dir, same) = (here.join("dir"), there.join("dir"));
         fs::create_dir_all(dir.join("deep")).unwrap();
@@ -90,6 +94,9 @@ fn directory_limit_holds_on_another_mount() {
 
 #[test]
 fn chattr_sets_the_project() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         let dir = here.join("dir");
         fs::create_dir(&dir).unwrap();
@@ -106,6 +113,9 @@ fn chattr_sets_the_project() {
 
 #[test]
 fn limits_file_is_applied_whole_or_not_at_all() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         let file = here.with_file_name("limits");
         let set = |text: &str, status| {
@@ -141,6 +151,9 @@ fn limits_file_is_applied_whole_or_not_at_all() {
 
 #[test]
 fn root_without_capabilities_stays_in_its_quota() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -191,6 +204,9 @@ fn root_without_capabilities_stays_in_its_quota() {
 
 #[test]
 fn space_freed_on_another_mount_is_available_at_once() {
+    if !Need::Python.is_met() {
+        return;
+    }
     // A fork by another test would keep a removed file open, and so its space in use.
     if !is_alone() {
         return;
@@ -207,6 +223,9 @@ fn space_freed_on_another_mount_is_available_at_once() {
 
 #[test]
 fn links_and_renames_cross_projects_unless_a_limit_is_at_stake() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         sh(
             here,
@@ -226,6 +245,9 @@ fn links_and_renames_cross_projects_unless_a_limit_is_at_stake() {
 
 #[test]
 fn new_mount_shows_the_space_that_a_file_can_take() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         let available = sh(here, "touch fill; sync fill; df -B1 --output=avail . | tail -1");
         let taken = sh(here, "! cat /dev/zero > fill; stat -c %s fill");
@@ -236,6 +258,9 @@ fn new_mount_shows_the_space_that_a_file_can_take() {
 
 #[test]
 fn df_command_shows_the_volume_in_a_limited_project() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         let inodes = rustix::fs::statvfs(here).unwrap();
         assert_eq!([inodes.f_files, inodes.f_ffree], [0, 0]);

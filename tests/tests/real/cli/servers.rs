@@ -5,6 +5,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::online::{Stop, assert_filled, assert_second_reader_agrees, fill, json, outrider};
+use crate::needs::Need;
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::Volume;
 use std::fs;
@@ -41,6 +42,9 @@ fn listed(volume: &Volume, field: &str) -> Vec<String> {
 
 #[test]
 fn all_servers_are_replaced_under_load() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = make("127.0.0.1", 3, "settings") else { return };
     let mut servers = [0, 1, 2].map(|slot| serve(&volume, slot, &[]));
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use crate::loop_device::LoopDevice;
+use crate::needs::Need;
 use crate::process::{Process, is_alone, program};
 use crate::volume::{Mount, Volume};
 use rustix::io::Errno;
@@ -69,6 +70,9 @@ fn errno<T>(result: io::Result<T>) -> Option<Errno> {
 
 #[test]
 fn snapshots_are_readable_beside_the_live_volume() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let (used, at) = volume.mount("used");

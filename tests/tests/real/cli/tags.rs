@@ -5,6 +5,7 @@
 
 use crate::cli::json::compare;
 use crate::cli::online::outrider;
+use crate::needs::Need;
 use crate::posix::chattr::chattr;
 use crate::process::{program, until};
 use crate::volume::Volume;
@@ -40,6 +41,9 @@ fn ask(at: &Path, words: &str, status: i32) -> String {
 
 #[test]
 fn tags_of_one_mount_are_found_on_another_and_in_a_snapshot() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
@@ -145,6 +149,9 @@ fn long_answers_come_in_pages() {
 
 #[test]
 fn bad_names_bad_values_and_unprivileged_callers_are_refused() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, _| {
         let file = here.join("file");
         create(&file);

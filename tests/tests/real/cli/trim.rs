@@ -6,6 +6,7 @@
 use super::online::{assert_filled, assert_second_reader_agrees, fill, json, outrider};
 use crate::loop_device::LoopDevice;
 use crate::namespace::Namespace;
+use crate::needs::Need;
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::{Mount, Volume};
 use outrider_hosted::platform::disk::count_blocks;
@@ -23,6 +24,9 @@ fn allocated(volume: &Volume) -> u64 {
 
 #[test]
 fn trim_frees_deleted_files_and_keeps_the_others() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("256M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::{Need, skip};
 use crate::process::{Process, is_linux_at_least, until};
 use crate::volume::Volume;
 use rustix::fs::sendfile;
@@ -34,23 +35,32 @@ fn run_cases(options: [&str; 2], cases: &[&str]) {
 fn maps_shared() -> bool {
     let does = is_linux_at_least([6, 16]);
     if !does {
-        println!("skipped: needs Linux 6.16");
+        skip("Linux 6.16");
     }
     does
 }
 
 #[test]
 fn pages_are_cached_until_a_write() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_cases(["cache", "pagecache"], &["kept", "copied", "asynchronous", "grown"]);
 }
 
 #[test]
 fn page_cache_serves_only_immutable_files_by_default() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_cases(["cache", "cache"], &["strict"]);
 }
 
 #[test]
 fn file_size_includes_remote_appends() {
+    if !Need::Python.is_met() {
+        return;
+    }
     for option in ["cache", "nopagecache"] {
         run_cases([option; 2], &["copied", "followed", "sought", "grown", "forbidden"]);
     }
@@ -58,21 +68,33 @@ fn file_size_includes_remote_appends() {
 
 #[test]
 fn remote_truncation_exposes_no_zeros() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_cases(["cache", "cache"], &["rewritten", "trimmed", "rotated"]);
 }
 
 #[test]
 fn size_is_current_beside_each_kind_of_local_change() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_cases(["cache", "cache"], &["attributes"]);
 }
 
 #[test]
 fn concurrent_transfers_stay_coherent() {
+    if !Need::Python.is_met() {
+        return;
+    }
     run_cases(["cache", "cache"], &["appended", "streamed"]);
 }
 
 #[test]
 fn two_hosts_store_into_one_page_and_lose_nothing() {
+    if !Need::Python.is_met() {
+        return;
+    }
     if maps_shared() {
         run_cases(["cache", "nocache"], &["mapped", "mixed", "resized", "flushed", "crowded"]);
     }
@@ -80,6 +102,9 @@ fn two_hosts_store_into_one_page_and_lose_nothing() {
 
 #[test]
 fn mount_killed_during_page_invalidation_exits() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("128M").filter(|_| maps_shared()) else { return };
     let _server = volume.serve();
     let mut mounts = ["a", "b"].map(|name| volume.mount(name).0);

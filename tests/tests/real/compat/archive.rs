@@ -6,6 +6,7 @@
 
 use super::{unpacked, volumes};
 use crate::cli::offline_data::sh;
+use crate::needs::Need;
 use crate::process::{Process, build, program};
 use crate::volume::Volume;
 use serde_json::Value;
@@ -109,6 +110,9 @@ fn with_archive(fixture: Fixture, work: impl FnOnce(&Target, &Path)) {
 /// last sweep: the deleted and the replaced file come back, and the overwritten one counts as lost.
 #[test]
 fn old_archive_is_verified_pruned_and_rebuilt() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_archive(OF_0_2, |target, at| {
         assert_eq!(target.prune("", at), (6, 1));
         assert_eq!(target.prune("--keep 0s", at), (3, 1));
@@ -121,6 +125,9 @@ fn old_archive_is_verified_pruned_and_rebuilt() {
 
 #[test]
 fn old_archive_is_staged_from_and_continued() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_archive(OF_0_2, |target, at| {
         let blocks = |name| sh(at, &format!("$O stat -s offline_blocks {name}"));
         assert_eq!(["wide", "partial", "dir/medium"].map(blocks), ["4352\n", "4\n", "0\n"]);
@@ -139,6 +146,9 @@ fn old_archive_is_staged_from_and_continued() {
 
 #[test]
 fn archive_with_a_deleted_tree_is_restored_from_continued_and_pruned() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_archive(WITH_DELETED_TREE, |target, at| {
         assert_eq!(target.prune("", at), (2, 0));
         assert_eq!(target.rehearse(), [""; 0]);

@@ -3,6 +3,7 @@
 
 use crate::loop_device::LoopDevice;
 use crate::namespace::unshared;
+use crate::needs::skip;
 use crate::process::{Process, memory_dir, program, unused_port};
 use crate::volume::Volume;
 use rustix::io::Errno;
@@ -98,7 +99,7 @@ fn reformat_with(command: &str, what: &str) {
     host.args(["-sKILL", "100", "sh", "-c", command, device.name()]);
     let taken = host.output().unwrap();
     if taken.status.code() == Some(127) {
-        return println!("skipped: needs the program of `{command}`");
+        return skip(&format!("the program of `{command}`"));
     }
     assert!(taken.status.success(), "{taken:?}");
     File::open(&device.0).unwrap().sync_all().unwrap();

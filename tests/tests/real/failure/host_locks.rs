@@ -4,6 +4,7 @@
 
 use crate::failure::exclusive_open::{is_free, made, mount, serve};
 use crate::namespace::unshared;
+use crate::needs::{Need, skip};
 use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use std::fs::{self, Permissions};
@@ -60,13 +61,16 @@ fn is_in_host_namespaces() -> bool {
     let ino = |kind| fs::metadata(format!("/proc/self/ns/{kind}")).unwrap().ino();
     let is_host = (ino("pid"), ino("user")) == (0xefff_fffc, 0xefff_fffd);
     if !is_host {
-        println!("skipped: needs the host's pid and user namespaces");
+        skip("the host's pid and user namespaces");
     }
     is_host
 }
 
 #[test]
 fn stranger_holding_the_socket_names_stops_neither_server_nor_mount() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((device, volume)) = made().filter(|_| is_in_host_namespaces()) else { return };
     let mut server = serve(&device);
     let names = socket_names(&server);
@@ -88,6 +92,9 @@ fn stranger_holding_the_socket_names_stops_neither_server_nor_mount() {
 
 #[test]
 fn socket_name_counts_only_if_its_owner_can_write_to_the_device() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M").filter(|_| is_in_host_namespaces()) else { return };
     let device = volume.device();
     assert_eq!(device.metadata().unwrap().mode() & 0o777, 0o600);
@@ -148,7 +155,7 @@ setpriv "$@" sh -c ": >>\$0; $hold" "$old" & started="$started $!"
 await /run/lock/held; boot; refused
 "#;
     if !Path::new("/etc/machine-id").exists() {
-        return println!("skipped: needs a machine id");
+        return skip("a machine id");
     }
     let mut command = unshared("sh");
     command.args(["-exc", SCENARIO, "sh"]).arg(program());

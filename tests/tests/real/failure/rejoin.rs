@@ -4,6 +4,7 @@
 //! that it pauses. Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::needs::Need;
 use crate::process::{Process, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
@@ -144,6 +145,9 @@ impl Rig {
 
 #[test]
 fn paths_and_read_only_files_work_after_a_rejoin() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(mut rig) = Rig::start("pagecache") else { return };
     let (mut user, mut waiter) = (Program::start(&rig.at), Program::start(&rig.at));
     user.ok("os.mkdir('dir'); os.chdir('dir')");
@@ -183,6 +187,9 @@ fn paths_and_read_only_files_work_after_a_rejoin() {
 
 #[test]
 fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(mut rig) = Rig::start("rw") else { return };
     let mut user = Program::start(&rig.at);
     user.ok("[put(name, bytes(4096)) for name in ['log', 'mapped', 'closed']]");
@@ -237,6 +244,9 @@ fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
 
 #[test]
 fn umount_reports_a_loss_from_before_a_rejoin_and_a_reload() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(mut rig) = Rig::start("rw") else { return };
     let mut user = Program::start(&rig.at);
     user.ok("put('closed', bytes(9)); sync('.')");
@@ -272,6 +282,9 @@ fn close_lock(rig: &Rig, holder: &mut Program) {
 
 #[test]
 fn only_the_holder_of_a_lost_lock_and_its_children_cannot_write() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((mut rig, mut holder, mut other)) = lose_lock("rw") else { return };
     for change in ["put('data', b'x')", "os.rename('data', 'x')", "os.mkdir('x')"] {
         holder.expect(change, "EIO");
@@ -295,6 +308,9 @@ fn only_the_holder_of_a_lost_lock_and_its_children_cannot_write() {
 
 #[test]
 fn rejoin_strict_refuses_all_changes_until_the_locked_file_is_closed() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((rig, mut holder, mut other)) = lose_lock("rejoin=strict") else { return };
     other.expect("put('data', b'new')", "EIO");
     close_lock(&rig, &mut holder);
@@ -305,6 +321,9 @@ fn rejoin_strict_refuses_all_changes_until_the_locked_file_is_closed() {
 
 #[test]
 fn rejoin_always_fails_only_the_locked_file() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some((rig, mut holder, other)) = lose_lock("rejoin=always") else { return };
     holder.ok("put('data', b'new')");
     drop((holder, other));

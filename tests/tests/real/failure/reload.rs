@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use super::restart::assert_eio;
+use crate::needs::Need;
 use crate::process::{Process, copy_program, is_alone, program, until};
 use crate::volume::{Mount, Volume, await_restartable};
 use rustix::process::{Pid, Signal};
@@ -87,6 +88,9 @@ impl Installed {
 
 #[test]
 fn reload_keeps_open_files_mappings_locks_and_waiters() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let (mut server, installed) = (volume.serve(), Installed::new());
     let ((mount, here), (other, there)) = (installed.mount(&volume, "rw"), volume.mount("other"));

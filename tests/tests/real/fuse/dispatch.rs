@@ -5,6 +5,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
+use crate::needs::{Need, skip};
 use crate::process::{Process, until};
 use crate::teardown;
 use outrider_core::client::mount::{Counters, MountState};
@@ -315,18 +316,8 @@ struct Rig {
     _dir: tempfile::TempDir,
 }
 
-/// Prints the skip note, which the test runner counts.
-fn skipped(needs: &str) {
-    println!("skipped: needs {needs}");
-}
-
 fn rig(mounts: usize, seed: u64) -> Option<Rig> {
-    if !rustix::process::geteuid().is_root() {
-        skipped("root");
-        return None;
-    }
-    if !Path::new("/dev/fuse").exists() {
-        skipped("/dev/fuse");
+    if !Need::Mounts.is_met() {
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -431,7 +422,7 @@ fn compare(seed: u64, cast: Callers, space: Space, steps: usize) -> usize {
     let Some(rig) = rig(1, seed) else { return 0 };
     let work = Work { seed, cast, space, steps, compare_every: 20 };
     beside::compare(&mut Host::new(rig.ats[0].clone()), work).unwrap_or_else(|| {
-        skipped("ext4");
+        skip("ext4");
         0
     })
 }
@@ -603,7 +594,7 @@ fn status_xattrs_report_pid_counters_and_locks() {
     let ask =
         format!("import os; os.setuid(1234); os.getxattr({:?}, 'outrider.counters')", rig.ats[0]);
     match Command::new("python3").args(["-c", &ask]).stderr(Stdio::null()).status() {
-        Err(_) => skipped("python3"),
+        Err(_) => skip("python3"),
         Ok(status) => assert!(!status.success()),
     }
     let mut bytes = vec![0; 65536];

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::beside::{self, Work};
+use crate::needs::{Need, skip};
 use crate::process::{copy_program, is_alone, until};
 use crate::teardown;
 use outrider_core::client::op::{
@@ -146,18 +147,8 @@ impl Drop for Rig {
     }
 }
 
-/// Prints the skip note, which the test runner counts.
-fn skipped(needs: &str) {
-    println!("skipped: needs {needs}");
-}
-
 fn rig_with(options: &Options) -> Option<Rig> {
-    if !rustix::process::geteuid().is_root() {
-        skipped("root");
-        return None;
-    }
-    if !Path::new("/dev/fuse").exists() {
-        skipped("/dev/fuse");
+    if !Need::Mounts.is_met() {
         return None;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -220,7 +211,7 @@ fn compare(seed: u64, cast: Callers, space: Space, steps: usize) -> usize {
     let Some(rig) = rig() else { return 0 };
     let work = Work { seed, cast, space, steps, compare_every: 5 };
     beside::compare(&mut rig.host(), work).unwrap_or_else(|| {
-        skipped("ext4");
+        skip("ext4");
         0
     })
 }
@@ -480,7 +471,7 @@ fn a_shared_mapping_reaches_the_file() {
         assert open(sys.argv[1], 'rb').read()[5000:5004] == b'mmap'\n";
     let mut python = Command::new("python3");
     match python.args(["-c", program]).arg(rig.path("mapped")).status() {
-        Err(_) => return skipped("python3"),
+        Err(_) => return skip("python3"),
         Ok(status) => assert!(status.success()),
     }
     assert_eq!(fs::read(rig.path("mapped")).unwrap()[4999..5005], *b".mmap.");
@@ -785,7 +776,7 @@ fn dead_mount_can_be_unmounted() {
 fn unprivileged_mount_uses_fusermount() {
     let Some(rig) = rig() else { return };
     if Command::new("fusermount3").arg("-V").stdout(Stdio::null()).status().is_err() {
-        return skipped("fusermount3");
+        return skip("fusermount3");
     }
     let at = rig.dir.path().join("own");
     let mut child = Child::start(&at, false);

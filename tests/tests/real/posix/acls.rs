@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::{Need, skip};
 use crate::process::{is_linux_at_least, program};
 use crate::volume::Volume;
 use rustix::fs::{XattrFlags, setxattr};
@@ -64,6 +65,9 @@ fn with_local_and_mount(options: &str, compare: impl FnOnce(&Path, &Path)) {
 
 #[test]
 fn root_of_a_user_namespace_owns_the_files_of_its_users() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_local_and_mount("rw", |peer, at| {
         let work = |at: &Path| work("namespaces.py", &at.join("work"), &[]);
         let (expected, found) = (work(peer), work(at));
@@ -74,8 +78,11 @@ fn root_of_a_user_namespace_owns_the_files_of_its_users() {
 
 #[test]
 fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
+    if !Need::Python.is_met() {
+        return;
+    }
     if !is_linux_at_least([6, 12]) {
-        return println!("skipped: needs Linux 6.12");
+        return skip("Linux 6.12");
     }
     with_local_and_mount("idmap", |peer, at| {
         let mapped = |at: &Path| work("namespaces.py", &at.join("mapped"), &[1]);
@@ -92,6 +99,9 @@ fn an_id_mapped_mount_keeps_the_owners_that_a_container_sees() {
 
 #[test]
 fn acls_match_the_local_file_system() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_local_and_mount("rw", |peer, at| {
         fs::write(peer.join("probe"), "").unwrap();
         let probed =

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::Need;
 use crate::process::{Process, until};
 use crate::volume::Volume;
 use nix::libc::SYS_copy_file_range;
@@ -119,6 +120,9 @@ assert os.copy_file_range(source, target, int(length)) == int(length)
 
 #[test]
 fn copies_without_a_server_are_killable_or_end_when_it_returns() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::of_voters("64M", 1, 30_000) else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

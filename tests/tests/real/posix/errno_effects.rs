@@ -4,6 +4,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::skip;
 use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use rustix::fs::{FallocateFlags, fallocate};
@@ -189,7 +190,7 @@ impl Writer {
         let mut python = Command::new("python3");
         let python = python.args(["-c", WRITER]).arg(path);
         let Ok(mut process) = python.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn() else {
-            println!("skipped: needs python3");
+            skip("python3");
             return None;
         };
         let (stdin, stdout) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());

@@ -4,6 +4,7 @@
 //! /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::needs::Need;
 use crate::process::{is_alone, program, until};
 use crate::volume::{Mount, Volume};
 use nix::errno::Errno;
@@ -338,6 +339,9 @@ print(rows)
 
 #[test]
 fn sqlite_keeps_what_two_hosts_commit_to_one_database() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ([one, two], at) = two(&volume);
@@ -373,6 +377,9 @@ print(*database.execute('select count(*) from rows').fetchone(),
 
 #[test]
 fn a_flock_does_not_overtake_the_close_before_it() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let _server = volume.serve();
     let (mount, at) = volume.mount("at");

@@ -4,6 +4,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::Need;
 use crate::volume::Volume;
 use std::ffi::OsStr;
 use std::fs;
@@ -27,6 +28,9 @@ fn read(at: &Path, handle: &str) -> String {
 
 #[test]
 fn handle_resolves_on_every_host_until_deletion() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::Need;
 use crate::process::program;
 use crate::volume::Volume;
 use rustix::fs::{XattrFlags, setxattr};
@@ -48,6 +49,9 @@ fn words(owned: &[String]) -> Vec<&str> {
 
 #[test]
 fn user_cannot_change_an_entry_that_another_host_has_just_made() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         chmod(here.parent().unwrap(), 0o755);
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts/permissions.py");
@@ -66,6 +70,9 @@ fn user_cannot_change_an_entry_that_another_host_has_just_made() {
 
 #[test]
 fn capabilities_and_groups_count_for_entries_from_another_host() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         for (dir, mode) in
             [("sticky", 0o1777), ("open", 0o777), ("open/shared", 0o770), ("open/closed", 0o700)]
@@ -92,6 +99,9 @@ fn capabilities_and_groups_count_for_entries_from_another_host() {
 
 #[test]
 fn former_owner_cannot_remove_a_file_from_a_sticky_directory() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         fs::create_dir(there.join("sticky")).unwrap();
         chmod(&there.join("sticky"), 0o1777);
@@ -110,6 +120,9 @@ fn former_owner_cannot_remove_a_file_from_a_sticky_directory() {
 
 #[test]
 fn attributes_about_other_inodes_need_a_capability() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         fs::write(there.join("private-name"), "").unwrap();
         let ino = there.join("private-name").metadata().unwrap().ino();
@@ -136,6 +149,9 @@ fn attributes_about_other_inodes_need_a_capability() {
 
 #[test]
 fn root_without_capabilities_lists_no_trusted_attributes() {
+    if !Need::Python.is_met() {
+        return;
+    }
     Volume::on_two_hosts(|here, there| {
         for name in ["trusted.secret", "user.plain"] {
             setxattr(there, name, b"", XattrFlags::empty()).unwrap();

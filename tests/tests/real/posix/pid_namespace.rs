@@ -1,5 +1,6 @@
 //! A mount whose process has its own pid namespace, used by programs outside it.
 
+use crate::needs::Need;
 use crate::process::{Process, program};
 use crate::volume::{Mount, Volume};
 use std::fs;
@@ -23,6 +24,9 @@ signal.setitimer(signal.ITIMER_REAL, 0)
 
 #[test]
 fn handled_signal_does_not_fail_a_request_from_outside_the_namespace() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = Volume::make("64M") else { return };
     let mut server = volume.serve();
     let at = volume.at("at");

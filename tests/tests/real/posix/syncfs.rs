@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
+use crate::needs::{Need, skip};
 use crate::process::{Process, is_alone, is_linux_at_least, program, until};
 use crate::volume::{Mount, Volume};
 use rustix::fs::syncfs;
@@ -18,8 +19,7 @@ const WARNING: &str = "syncfs do not wait";
 
 fn volume_with_loop_devices() -> Option<Volume> {
     let volume = Volume::make("64M")?;
-    if File::open("/dev/loop-control").is_err() {
-        println!("skipped: needs loop devices");
+    if !Need::LoopDevices.is_met() {
         return None;
     }
     Some(volume)
@@ -39,7 +39,7 @@ fn mount_with_syncfs(volume: &Volume, options: &str) -> Option<Mount> {
     let (mount, warning) = mount_by(Command::new(program()), volume, options);
     if let Some(warning) = warning {
         assert!(!is_linux_at_least([6, 18]), "{warning}");
-        println!("skipped: needs a kernel that sends SYNCFS");
+        skip("a kernel that sends SYNCFS");
         return None;
     }
     Some(mount)
@@ -164,6 +164,9 @@ fn table_shows_the_volume_and_the_loop_device_detaches_after_a_crash() {
 
 #[test]
 fn unmount_removes_its_own_loop_device_and_no_other() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let Some(volume) = volume_with_loop_devices() else { return };
     let control = |request: u32, index: u32| {
         let call =

@@ -1,6 +1,7 @@
 //! Compares the Rust and the Python reader on disks left by clusters under faults.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use outrider_cluster::needs::Need;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
@@ -8,6 +9,9 @@ use outrider_tests::scenario::mount;
 
 #[test]
 fn independent_reader_agrees_on_simulated_disks() {
+    if !Need::Python.is_met() {
+        return;
+    }
     let mut agreed = Agreed::default();
     for seed in 0..6 {
         let mut world = (mount::SCENARIO.world)(seed);

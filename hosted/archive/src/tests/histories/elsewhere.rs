@@ -22,7 +22,9 @@ impl History<'_> {
         let tagged =
             rustix::fs::setxattr(dir.path(), ATTRIBUTE, &[], rustix::fs::XattrFlags::empty());
         if dir.path().metadata().unwrap().uid() != 0 || tagged.is_err() {
-            println!("skipped: needs root, and extended attributes in the temporary directory");
+            outrider_cluster::needs::skip(
+                "root, and extended attributes in the temporary directory",
+            );
             return Ok(());
         }
         let top = (&[][..], Text("top".into()));

@@ -2,6 +2,7 @@
 
 use super::{MIB, quota, report, with_quotas, with_volume};
 use crate::cli::offline_data::{assert_fails, sh, try_sh};
+use crate::needs::Need;
 use crate::process::{program, until};
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -29,6 +30,9 @@ fn await_projects(at: &Path, count: usize) {
 
 #[test]
 fn limit_holds_for_three_levels_below_it() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         sh(here, "mkdir -p t/a/x t/b t/c; head -c 1M /dev/zero > t/c/f; $O quota set --bytes 8M t");
         assert_fails(here, "$O quota set --bytes 9M t/a", "has a limit of 8 MiB");
@@ -62,6 +66,9 @@ fn limit_holds_for_three_levels_below_it() {
 
 #[test]
 fn changed_cleared_and_deleted_children_give_their_parts_back() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_volume(|volume, here, there| {
         sh(
             here,
@@ -94,6 +101,9 @@ fn changed_cleared_and_deleted_children_give_their_parts_back() {
 
 #[test]
 fn limit_on_a_parent_leaves_the_projects_in_it() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -121,6 +131,9 @@ fn limit_on_a_parent_leaves_the_projects_in_it() {
 
 #[test]
 fn limits_file_nests_more_projects_than_one_change_holds() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -140,6 +153,9 @@ fn limits_file_nests_more_projects_than_one_change_holds() {
 
 #[test]
 fn commands_on_two_mounts_take_each_part_and_id_once() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         // The usual IDs of the directories are in use, so all commands look for the same free one.
         sh(
@@ -175,6 +191,9 @@ fn interrupt(dir: &Path, words: &str) {
 
 #[test]
 fn killed_command_reserves_its_part_and_can_be_repeated() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         sh(
             here,
@@ -193,6 +212,9 @@ fn killed_command_reserves_its_part_and_can_be_repeated() {
 
 #[test]
 fn no_write_fails_that_fits_before_and_after_a_command() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, there| {
         // The data is spread over the walk, so that both projects have some when it stops.
         sh(
@@ -221,6 +243,9 @@ fn no_write_fails_that_fits_before_and_after_a_command() {
 
 #[test]
 fn independent_tree_that_does_not_fit_stays_outside_when_it_is_cleared() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -237,6 +262,9 @@ fn independent_tree_that_does_not_fit_stays_outside_when_it_is_cleared() {
 
 #[test]
 fn project_with_another_tree_keeps_its_part_when_one_is_cleared() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -252,6 +280,9 @@ fn project_with_another_tree_keeps_its_part_when_one_is_cleared() {
 
 #[test]
 fn reports_explain_what_children_leave_to_their_parent() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -269,6 +300,9 @@ fn reports_explain_what_children_leave_to_their_parent() {
 
 #[test]
 fn project_keeps_its_limit_when_it_moves_between_limited_trees() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         let rename = "python3 -c 'import os; os.rename(\"red/a\", \"blue/a\")'";
         sh(
@@ -287,6 +321,9 @@ fn project_keeps_its_limit_when_it_moves_between_limited_trees() {
 
 #[test]
 fn cleared_tree_joins_a_limited_parent_that_it_was_not_nested_in() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         // Like those of version 0.2, project 70 has no stored parent.
         sh(
@@ -310,6 +347,9 @@ fn cleared_tree_joins_a_limited_parent_that_it_was_not_nested_in() {
 
 #[test]
 fn first_limit_of_several_trees_keeps_their_children() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
@@ -330,6 +370,9 @@ fn first_limit_of_several_trees_keeps_their_children() {
 
 #[test]
 fn middle_project_with_an_open_deleted_file_is_cleared() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         for (top, [middle, inner], left) in [("t", [8, 6], 4), ("full", [10, 10], 0)] {
             sh(
@@ -352,6 +395,9 @@ fn middle_project_with_an_open_deleted_file_is_cleared() {
 
 #[test]
 fn clear_tells_how_to_end_a_project() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(here, "mkdir -p t/d; $O quota set --bytes 1M t");
         assert!(quota(here, "clear --all", 0).contains("outrider quota project DIR 0"));
@@ -365,6 +411,9 @@ fn clear_tells_how_to_end_a_project() {
 
 #[test]
 fn project_that_is_made_during_the_walk_of_its_parent_keeps_its_files() {
+    if !Need::Python.is_met() {
+        return;
+    }
     with_quotas(|here, _| {
         sh(
             here,
