@@ -3,7 +3,7 @@
 # many of 4 KiB, a thousand per directory, and prints the space per file and the mount's memory. To
 # run it on a cluster:
 #
-#     cargo xtask hosted --run 'sh tests/scripts/sizing.sh'
+#     cargo xtask hosted --release --run 'sh tests/scripts/sizing.sh'
 set -eu
 
 files=${FILES:-100000}

@@ -11,26 +11,33 @@ mod script;
 use crate::cluster::{self, Kind};
 use crate::guests;
 use crate::stress::simulate;
-use crate::tools::{Failure, GETFATTR, Tools, root};
+use crate::tools::{Failure, GETFATTR, Profile, Tools, root, wants_help};
+
+const BOOT: &str = "boot";
+const CREATE: &str = "create";
+const DIRECTORY: &str = "directory";
+const DISKS: &str = "disks";
+const ENGINE: &str = "engine";
+const FAILOVER: &str = "failover";
+const IDLE: &str = "idle";
+const IMAGE: &str = "image";
+const LOCKS: &str = "locks";
+const MOUNT: &str = "mount";
+const PEERS: &str = "peers";
+const QUOTAS: &str = "quotas";
+const REPAIR: &str = "repair";
+const SCALE: &str = "scale";
+const SERVER: &str = "server";
+
+/// Whether the arguments ask for help, and name no benchmark that has a help of its own.
+pub(crate) fn wants_general_help(arguments: &[String]) -> bool {
+    let with_help = [DIRECTORY, DISKS, ENGINE, IMAGE, MOUNT, PEERS, QUOTAS, REPAIR, SCALE];
+    wants_help(arguments) && !with_help.contains(&arguments[0].as_str())
+}
 
 /// Runs the named benchmarks, or by default those that take less than minutes. Benchmarks that need
 /// no guest or cluster are programs of `outrider-tests`.
 pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
-    const BOOT: &str = "boot";
-    const CREATE: &str = "create";
-    const DIRECTORY: &str = "directory";
-    const DISKS: &str = "disks";
-    const ENGINE: &str = "engine";
-    const FAILOVER: &str = "failover";
-    const IDLE: &str = "idle";
-    const IMAGE: &str = "image";
-    const LOCKS: &str = "locks";
-    const MOUNT: &str = "mount";
-    const PEERS: &str = "peers";
-    const QUOTAS: &str = "quotas";
-    const REPAIR: &str = "repair";
-    const SCALE: &str = "scale";
-    const SERVER: &str = "server";
     // Only options may follow these names.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
         Some((DIRECTORY, options)) => return script::run(tools, "large_directory.py", options),
@@ -47,7 +54,9 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((QUOTAS, options)) => return script::run(tools, "quotas.py", options),
         Some((REPAIR, options)) => return repair::run(tools, options),
         Some((SCALE, options)) => {
-            tools.need(&repair::TIME)?;
+            if !wants_help(options) {
+                tools.need(&repair::TIME)?;
+            }
             return script::run(tools, "scale.py", options);
         }
         Some((SERVER, [])) => return server_cost(tools),
@@ -73,7 +82,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
 fn counting(script: &str, tools: &Tools) -> Result<cluster::Options, Failure> {
     tools.need(&GETFATTR)?;
     let script = root().join("tests/scripts").join(script);
-    Ok(cluster::Options::for_command(format!("sh '{}'", script.display())))
+    Ok(cluster::Options::for_command(format!("sh '{}'", script.display()), Profile::Dist))
 }
 
 /// Measures the CPU use of a server, as a process and as a guest.
@@ -91,7 +100,8 @@ fn server_cost(tools: &Tools) -> Result<(), Failure> {
 /// Measures file locks, on one mount and between two.
 fn lock_cost(tools: &Tools) -> Result<(), Failure> {
     let script = root().join("tests/scripts/locks.py");
-    let options = cluster::Options::for_command(format!("python3 '{}'", script.display()));
+    let options =
+        cluster::Options::for_command(format!("python3 '{}'", script.display()), Profile::Dist);
     match cluster::run(Kind::Hosted, tools, &options.with_mounts(2, "1G"))? {
         0 => Ok(()),
         _ => Err(Failure::new("the locks benchmark failed")),

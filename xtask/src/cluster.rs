@@ -19,7 +19,7 @@ mod guide;
 
 use crate::guest::{Accel, Guest, MEMORY, Machine, Setup};
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, QEMU, Tools, build_program, succeed};
+use crate::tools::{FUSERMOUNT, Failure, Profile, QEMU, Tools, build_program, check_fuse, succeed};
 use crate::wait::{POLL_INTERVAL, until};
 use crate::{image, trace};
 use faults::Faults;
@@ -111,14 +111,20 @@ pub(crate) struct Options {
     /// Restart servers that die. Their process ids then differ from NODE0, ...
     #[arg(long)]
     restart: bool,
-    /// Build the program without optimisation.
-    #[arg(long)]
+    /// Use the tests' quick build of the program. This is the default.
+    #[arg(long, conflicts_with = "release")]
     dev: bool,
+    /// Use the optimised program, which takes longer to build.
+    #[arg(long)]
+    release: bool,
+    /// The profile that another task has chosen.
+    #[arg(skip)]
+    chosen: Option<Profile>,
 }
 
 impl Options {
     /// One server and one mount on a temporary volume, to run a command.
-    pub(crate) fn for_command(run: String) -> Options {
+    pub(crate) fn for_command(run: String, profile: Profile) -> Options {
         Options {
             slots: 1,
             mounts: 1,
@@ -132,6 +138,8 @@ impl Options {
             trace: None,
             restart: false,
             dev: false,
+            release: false,
+            chosen: Some(profile),
         }
     }
 
@@ -147,9 +155,8 @@ impl Options {
         Options { slots, mounts, voting, machine, restart: true, ..self }
     }
 
-    /// Selects the unoptimised program if `dev` is true.
-    pub(crate) fn with_dev_build(self, dev: bool) -> Options {
-        Options { dev, ..self }
+    fn profile(&self) -> Profile {
+        self.chosen.unwrap_or(Profile::Release.unless_dev(!self.release))
     }
 
     /// Sets the number of mounts and the size of the volume.
@@ -170,20 +177,24 @@ pub(crate) fn run_with_faults(
     options: &Options,
     plan: Option<Plan>,
 ) -> Result<u8, Failure> {
-    if kind == Kind::Qemu {
-        tools.need(&QEMU)?;
-    }
     if kind == Kind::Hosted && options.trace.is_some() {
         return Err(Failure::new("--trace is for guests; set OUTRIDER_LOG=FILTER for processes"));
     }
     if options.mounts > 0 {
-        tools.need_mounts()?;
+        check_fuse()?;
     }
-    let outrider = build_program(options.dev)?;
+    let needed = [(kind == Kind::Qemu).then_some(QEMU), (options.mounts > 0).then_some(FUSERMOUNT)];
+    tools.need_all(needed.iter().flatten())?;
+    let outrider = build_program(options.profile())?;
     let image = match kind {
         Kind::Qemu => Some(image::build()?),
         Kind::Hosted => None,
     };
+    if options.chosen.is_none() && !options.release {
+        eprintln!(
+            "xtask: this is a quick build, not for measurements; --release gives the fast one"
+        );
+    }
     let interrupt = Interrupt::catch()?;
     let (volume, addresses) = prepare_volume(&outrider, options)?;
     let mut cluster = Cluster::new(volume, options.slots, options.mounts, interrupt.clone());

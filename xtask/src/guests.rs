@@ -22,7 +22,7 @@ const ISCSI_DRIVER: Tool =
 /// Installs the tools, builds what the guests boot, and returns its directory.
 pub(crate) fn build_image(tools: &Tools) -> Result<PathBuf, Failure> {
     const BUILD: &str = "import image, sys; image.Image(image.Path(sys.argv[1])).build()";
-    TOOLS.iter().chain(&[PYTHON, ISCSI_DRIVER]).try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(TOOLS.iter().chain(&[PYTHON, ISCSI_DRIVER]))?;
     let (mut python, dir) = (Command::new(PYTHON.program), target().join("guests/image"));
     python.env("PYTHONPATH", root().join("tests/guests")).args(["-B", "-c", BUILD]).arg(&dir);
     succeed("building the guests' image", &mut python).map(|()| dir)
@@ -36,7 +36,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     python.arg("--directory").arg(target().join("guests")).args(options);
     let has = |name: &str| options.iter().any(|option| option.split('=').next() == Some(name));
     if !has("-h") && !has("--help") {
-        TOOLS.iter().chain([&ISCSI_DRIVER]).try_for_each(|tool| tools.need(tool))?;
+        tools.need_all(TOOLS.iter().chain([&ISCSI_DRIVER]))?;
         python.env("HOSTS", build_test_program("hosts")?);
         if !has("--server-image") {
             python.arg("--server-image").arg(image::build()?);

@@ -1,7 +1,7 @@
 //! A Kubernetes cluster in namespaces: builds the image, and runs `tests/kubernetes/main.py`.
 
 use crate::package::oci;
-use crate::tools::{Failure, IP, POSTGRES, PYTHON, Tool, Tools, root, target};
+use crate::tools::{Failure, IP, POSTGRES, PYTHON, Profile, Tool, Tools, root, target};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
@@ -22,7 +22,7 @@ pub(crate) struct Options {
     /// Leave the cluster running until Ctrl-C, with the chart installed or as a failure left it.
     #[arg(long)]
     keep: bool,
-    /// Build the programs without optimisation.
+    /// Use the tests' quick build of the programs.
     #[arg(long)]
     dev: bool,
     /// Take `outrider` and `outrider-csi` from this directory, instead of building them.
@@ -36,8 +36,11 @@ pub(crate) struct Options {
 /// Replaces this process with the script, which then gets its signals.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     tools.need_mounts()?;
-    TOOLS.iter().try_for_each(|tool| tools.need(tool))?;
-    let programs = options.programs.clone().map_or_else(|| oci::build_programs(options.dev), Ok)?;
+    tools.need_all(&TOOLS)?;
+    let programs = options
+        .programs
+        .clone()
+        .map_or_else(|| oci::build_programs(Profile::Release.unless_dev(options.dev)), Ok)?;
     let dir = target().join("kubernetes");
     let mut python = Command::new(PYTHON.program);
     python.arg("-B").arg(root().join("tests/kubernetes/main.py"));

@@ -14,11 +14,11 @@ mod stress;
 mod tools;
 mod trace;
 
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 use cluster::Kind;
 use outrider_cluster::{guest, interrupt, wait};
 use std::process::ExitCode;
-use tools::Failure;
+use tools::{Failure, Profile};
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "Outrider's development tasks", version)]
@@ -46,6 +46,10 @@ enum Task {
     Test {
         /// Run only tests whose names contain this.
         filter: Option<String>,
+        /// Run only the core's unit tests, a seed of each simulated scenario, tests of POSIX
+        /// behaviour on real mounts, and boots of the image.
+        #[arg(long, conflicts_with = "filter")]
+        short: bool,
     },
     /// Check one small step: format, lint, and run the tidy tests, the unit tests of the changed
     /// crates and a few simulator seeds.
@@ -93,7 +97,7 @@ enum Task {
         /// Size of the volume, with K, M, G or T.
         #[arg(long, default_value = "512M")]
         size: String,
-        /// Build the program without optimisation.
+        /// Use the tests' quick build of the program.
         #[arg(long)]
         dev: bool,
     },
@@ -116,8 +120,8 @@ enum Task {
         /// The benchmarks. `block-open`, `create` and `boot` run by default. The others are
         /// `crowd`, `server`, `locks`, `engine` (`--inodes N`, `--alone`, `--dir DIR`,
         /// `--seed SEED`, `--reads`, `--creates`), `failover` (`--kills N`, `--qemu`), `idle`
-        /// (`--seconds N`), `directory`, `disks`, `image`, `mount` and `repair` (see their
-        /// `--help`).
+        /// (`--seconds N`), `directory`, `disks`, `image`, `mount`, `peers`, `quotas`, `repair`
+        /// and `scale` (see their `--help`).
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -135,7 +139,10 @@ enum Task {
 
 fn main() -> ExitCode {
     let Arguments { no_install, task } = Arguments::parse();
-    let tools = tools::Tools { install: !no_install };
+    if let Err(failure) = tools::extend_path() {
+        return end(Err(failure));
+    }
+    let tools = tools::Tools::new(!no_install);
     let done = match &task {
         Task::Qemu(options) => return end(cluster::run(Kind::Qemu, &tools, options)),
         Task::Hosted(options) => return end(cluster::run(Kind::Hosted, &tools, options)),
@@ -152,7 +159,8 @@ fn main() -> ExitCode {
         Task::Image { iso: true } => image::run_with_iso(&tools),
         Task::Trace(options) => trace::run(&tools, options),
         Task::Package(options) => package::run(&tools, options),
-        Task::Test { filter } => ci::test::run(&tools, filter.as_deref()),
+        Task::Test { short: true, .. } => ci::test::run_short(&tools),
+        Task::Test { filter, .. } => ci::test::run(&tools, filter.as_deref()),
         Task::Quick(options) => ci::quick::run(&tools, options),
         Task::Hashes(options) => stress::hashes::run(options),
         Task::Guests { arguments } => guests::run(&tools, arguments),
@@ -160,6 +168,7 @@ fn main() -> ExitCode {
         Task::Sim { arguments } => stress::simulate::sim(arguments),
         Task::Prove(options) => stress::prove::run(options),
         Task::Crash { arguments } => stress::simulate::crash(arguments),
+        Task::Bench { arguments } if bench::wants_general_help(arguments) => print_help("bench"),
         Task::Bench { arguments } => bench::run(&tools, arguments),
         Task::Fuzz(options) => stress::fuzz::run(options),
         Task::Ci => ci::checks::run(&tools),
@@ -169,12 +178,21 @@ fn main() -> ExitCode {
     end(done.map(|()| 0))
 }
 
+/// Prints the help of a task whose arguments clap does not parse.
+fn print_help(task: &str) -> Result<(), Failure> {
+    let mut program = Arguments::command();
+    program.build();
+    let task = program.find_subcommand_mut(task).expect("the task exists");
+    task.print_long_help().map_err(Failure::new)
+}
+
 /// Runs the program `soak` on a cluster of processes.
 fn soak(tools: &tools::Tools, options: &str, size: &str, dev: bool) -> Result<u8, Failure> {
     let program = tools::build_test_program("soak")?;
     let run = format!("'{}' {options}", program.display());
-    let cluster = cluster::Options::for_command(run).with_mounts(2, size);
-    cluster::run(Kind::Hosted, tools, &cluster.with_dev_build(dev))
+    let cluster =
+        cluster::Options::for_command(run, Profile::Release.unless_dev(dev)).with_mounts(2, size);
+    cluster::run(Kind::Hosted, tools, &cluster)
 }
 
 /// Prints the failure, if any, and returns the exit code.

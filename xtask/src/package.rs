@@ -13,7 +13,7 @@ pub(crate) mod licences;
 pub(crate) mod oci;
 mod tree;
 
-use crate::tools::{Failure, Tool, Tools, build_program, output, root, target};
+use crate::tools::{Failure, Profile, Tool, Tools, build_program, output, root, target};
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -32,7 +32,7 @@ const ANALYZE: Tool = Tool { program: "systemd-analyze", package: "systemd" };
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Build the program without optimisation, to try the package.
+    /// Use the tests' quick build of the program, to try the package.
     #[arg(long)]
     dev: bool,
     /// Also build an RPM package.
@@ -49,7 +49,7 @@ pub(crate) struct Options {
 /// Builds the packages and prints their paths.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     if options.oci {
-        let programs = oci::build_programs(options.dev)?;
+        let programs = oci::build_programs(Profile::Dist.unless_dev(options.dev))?;
         return print_size(&oci::archive(&target().join("packages"), &programs)?);
     }
     if options.rpm {
@@ -90,7 +90,7 @@ pub(crate) fn check_archiver() -> Result<(), Failure> {
 fn stage(tools: &Tools, dev: bool) -> Result<(PathBuf, Tree), Failure> {
     tools.need(&SHLIBDEPS)?;
     tools.need(&ANALYZE)?;
-    let program = build_program(dev)?;
+    let program = build_program(Profile::Dist.unless_dev(dev))?;
     let dir = target().join("packages");
     let tree = Tree::stage(&dir.join("tree"), &program)?;
     tree.compare(&read(&root().join("xtask/packaging/contents"))?)?;

@@ -1,9 +1,14 @@
 //! External programs that the tasks run, and their installation.
 
+mod apt;
+
 pub(crate) use outrider_cluster::machine::{find, free_ports, mounted_below};
+use outrider_cluster::needs;
 pub(crate) use outrider_cluster::{Failure, output};
+use std::collections::BTreeSet;
 use std::env;
-use std::io::IsTerminal;
+use std::fs::File;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::{Mutex, PoisonError};
@@ -28,49 +33,71 @@ pub(crate) fn cargo() -> Command {
     command
 }
 
-/// A `cargo build` command. It shows progress on a terminal, and otherwise only problems.
+/// A `cargo build` command, which shows its progress.
 pub(crate) fn cargo_build() -> Command {
     let mut command = cargo();
     command.arg("build");
-    if !std::io::stderr().is_terminal() {
-        command.arg("--quiet");
-    }
     command
 }
 
 /// Cargo's target directory.
 pub(crate) fn target() -> PathBuf {
-    env::var_os("CARGO_TARGET_DIR").map_or_else(|| root().join("target"), PathBuf::from)
+    root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
+}
+
+/// A profile of `Cargo.toml`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Profile {
+    /// For a first look and the tests: only CPU-bound crates are optimised.
+    Dev,
+    /// For long runs.
+    Release,
+    /// For packages and published figures.
+    Dist,
+}
+
+impl Profile {
+    /// This profile, unless the option `--dev` was given.
+    pub(crate) fn unless_dev(self, dev: bool) -> Profile {
+        if dev { Profile::Dev } else { self }
+    }
+
+    /// The value for cargo's `--profile`.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Profile::Dev => "dev",
+            Profile::Release => "release",
+            Profile::Dist => "dist",
+        }
+    }
+
+    /// The directory of its programs.
+    pub(crate) fn dir(self) -> PathBuf {
+        target().join(if self == Profile::Dev { "debug" } else { self.name() })
+    }
+
+    /// Builds a program, and returns its path. Without `--package`, its dependencies have the same
+    /// features in every task, so that tasks reuse each other's builds.
+    pub(crate) fn build(self, program: &str) -> Result<PathBuf, Failure> {
+        let arguments = ["--profile", self.name(), "--bin", program];
+        succeed(&format!("building {program}"), cargo_build().args(arguments))?;
+        Ok(self.dir().join(program))
+    }
 }
 
 /// Builds `outrider`, and returns its path.
-pub(crate) fn build_program(dev: bool) -> Result<PathBuf, Failure> {
-    if dev {
-        return build_test_program("outrider");
-    }
-    let mut command = cargo_build();
-    command.args(["--release", "--package", "outrider-hosted", "--bin", "outrider"]);
-    succeed("building outrider", &mut command)?;
-    Ok(target().join("release/outrider"))
+pub(crate) fn build_program(profile: Profile) -> Result<PathBuf, Failure> {
+    profile.build("outrider")
 }
 
-/// Builds `outrider-archive`, and returns its path.
-pub(crate) fn build_archiver(dev: bool) -> Result<PathBuf, Failure> {
-    const NAME: &str = "outrider-archive";
-    if dev {
-        return build_test_program(NAME);
-    }
-    succeed("building the archiver", cargo_build().args(["--release", "--package", NAME]))?;
-    Ok(target().join("release").join(NAME))
-}
-
-/// Builds a program as the tests do, and returns its path. Without `--package`, its dependencies
-/// have the same features as in the tests' build, whose artifacts are then reused.
+/// Builds a program as the tests do, and returns its path.
 pub(crate) fn build_test_program(name: &str) -> Result<PathBuf, Failure> {
-    let mut command = cargo_build();
-    command.args(["--bin", name]);
-    succeed(&format!("building {name}"), &mut command)?;
-    Ok(target().join("debug").join(name))
+    Profile::Dev.build(name)
+}
+
+/// Whether these arguments of a task ask for its help.
+pub(crate) fn wants_help(arguments: &[String]) -> bool {
+    arguments.iter().any(|argument| argument == "-h" || argument == "--help")
 }
 
 /// Runs the command, which must succeed. `what` names it in messages.
@@ -87,6 +114,13 @@ pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> 
 pub(crate) struct Tool {
     pub(crate) program: &'static str,
     pub(crate) package: &'static str,
+}
+
+impl Tool {
+    fn is_present(&self) -> bool {
+        let is_unpacked = |file: &str| apt::unpacked().join(file).is_file();
+        find(self.program).is_some() || self.program.strip_prefix('/').is_some_and(is_unpacked)
+    }
 }
 
 /// The emulator that boots the image.
@@ -119,68 +153,95 @@ pub(crate) const FORMATTERS: [Tool; 5] = [
     Tool { program: "sfdisk", package: "fdisk" },
 ];
 
-/// The policy for missing tools.
+/// Starts this program again, unless `PATH` already has the unpacked tools. They come last, so that
+/// a later installation replaces them.
+pub(crate) fn extend_path() -> Result<(), Failure> {
+    let mut dirs: Vec<PathBuf> = env::var_os("PATH").iter().flat_map(env::split_paths).collect();
+    if dirs.contains(&apt::wrappers()) {
+        return Ok(());
+    }
+    dirs.push(apt::wrappers());
+    let mut again = Command::new(env::current_exe().map_err(Failure::new)?);
+    again.env("PATH", env::join_paths(dirs).map_err(Failure::new)?);
+    Err(Failure::new(again.args(env::args_os().skip(1)).exec()))
+}
+
+/// The source of missing tools.
 pub(crate) struct Tools {
-    /// Install them, if that needs no interaction.
-    pub(crate) install: bool,
+    may_install: bool,
+    /// The programs that were missing. None is asked for twice.
+    tried: Mutex<BTreeSet<&'static str>>,
 }
 
 impl Tools {
+    /// Without `may_install`, missing tools are only named.
+    pub(crate) fn new(may_install: bool) -> Tools {
+        Tools { may_install, tried: Mutex::default() }
+    }
+
     /// Installs the tool if necessary. Fails if it is unavailable.
     pub(crate) fn need(&self, tool: &Tool) -> Result<(), Failure> {
-        match self.have(tool) {
-            true => Ok(()),
-            false => Err(Failure(format!("{} is required", tool.program))),
+        self.need_all([tool])
+    }
+
+    /// The same for several tools, with one question for all.
+    pub(crate) fn need_all<'a>(
+        &self,
+        tools: impl IntoIterator<Item = &'a Tool>,
+    ) -> Result<(), Failure> {
+        match self.provide(tools).first() {
+            Some(tool) => Err(Failure(format!("{} is required", tool.program))),
+            None => Ok(()),
         }
     }
 
     /// Checks that volumes can be mounted, and installs fusermount3 if necessary.
     pub(crate) fn need_mounts(&self) -> Result<(), Failure> {
-        self.need(&FUSERMOUNT)?;
-        match has_fuse() {
-            true => Ok(()),
-            false => Err(Failure::new(
-                "/dev/fuse is required: load the fuse kernel module; a container must be given \
-                 the device (docker run --device /dev/fuse --cap-add SYS_ADMIN)",
-            )),
-        }
+        check_fuse()?;
+        self.need(&FUSERMOUNT)
     }
 
     /// Installs the tool if necessary. Returns `false` if it is unavailable.
     pub(crate) fn have(&self, tool: &Tool) -> bool {
-        /// Serialises installations across threads.
-        static ONE: Mutex<()> = Mutex::new(());
-        let _one = ONE.lock().unwrap_or_else(PoisonError::into_inner);
-        if find(tool.program).is_some() {
-            return true;
-        }
-        if !self.install || !is_root() || find("apt-get").is_none() {
-            eprintln!("xtask: {} is missing: apt-get install {}", tool.program, tool.package);
-            return false;
-        }
-        let apt = |arguments: &[&str]| {
-            let what = format!("apt-get {}", arguments.join(" "));
-            let mut command = Command::new("apt-get");
-            command.args(arguments).env("DEBIAN_FRONTEND", "noninteractive");
-            // Keep apt's output out of the task's results.
-            command.stdin(Stdio::null()).stdout(Stdio::null());
-            succeed(&what, &mut command)
-        };
-        let installed = apt(&["-qq", "update"])
-            .and_then(|()| apt(&["-qq", "install", "-y", "--no-install-recommends", tool.package]));
-        if let Err(failure) = installed {
+        self.provide([tool]).is_empty()
+    }
+
+    /// Installs the missing ones of these tools, and returns those that are still missing.
+    pub(crate) fn provide<'a>(&self, tools: impl IntoIterator<Item = &'a Tool>) -> Vec<&'a Tool> {
+        let mut tried = self.tried.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missing: Vec<&Tool> = tools.into_iter().filter(|it| !it.is_present()).collect();
+        let new: Vec<&Tool> =
+            missing.iter().copied().filter(|tool| tried.insert(tool.program)).collect();
+        let has_apt = find("apt-get").is_some();
+        if self.may_install
+            && has_apt
+            && !new.is_empty()
+            && let Err(failure) = apt::provide(&new)
+        {
             eprintln!("xtask: {failure}");
         }
-        find(tool.program).is_some()
+        for Tool { program, package } in new.iter().filter(|tool| !tool.is_present()) {
+            match has_apt {
+                true => eprintln!("xtask: {program} is missing: apt-get install {package}"),
+                false => eprintln!("xtask: {program} is missing: install the package that has it"),
+            }
+        }
+        missing.retain(|tool| !tool.is_present());
+        missing
     }
 }
 
-/// Whether FUSE is available.
-pub(crate) fn has_fuse() -> bool {
-    Path::new("/dev/fuse").exists()
-}
-
-/// Whether this process runs as root.
-pub(crate) fn is_root() -> bool {
-    output("id -u", Command::new("id").arg("-u")).is_ok_and(|id| id.trim() == "0")
+/// Checks that this user can use FUSE. Users other than root mount through fusermount3.
+pub(crate) fn check_fuse() -> Result<(), Failure> {
+    let opens = File::options().read(true).write(true).open("/dev/fuse").is_ok();
+    let is_root = rustix::process::geteuid().is_root();
+    let missing = match opens {
+        false => "access to /dev/fuse",
+        true if is_root && !needs::mounts_fuse() => "CAP_SYS_ADMIN",
+        true => return Ok(()),
+    };
+    Err(Failure(format!(
+        "mounts need {missing}: load the fuse kernel module and run this as root; start a \
+         container with docker run --device /dev/fuse --cap-add SYS_ADMIN"
+    )))
 }

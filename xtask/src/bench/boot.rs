@@ -5,7 +5,7 @@
 
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
 use crate::image;
-use crate::tools::{Failure, QEMU, Tools, build_program, build_test_program, free_ports};
+use crate::tools::{Failure, Profile, QEMU, Tools, build_program, build_test_program, free_ports};
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::volume::mkfs;
 use std::fs;
@@ -70,7 +70,7 @@ struct Fixture {
 impl Fixture {
     fn new() -> Result<Fixture, String> {
         let (image, visit) = (image::build()?, build_test_program("visit")?);
-        let outrider = build_program(true)?;
+        let outrider = build_program(Profile::Dist)?;
         let scratch = Scratch::new("bench")?;
         let (stub, volume) = (scratch.0.join("stub"), scratch.0.join("volume"));
         fs::write(&stub, stub_image()).map_err(|error| format!("{}: {error}", stub.display()))?;

@@ -12,7 +12,7 @@
 use crate::cluster::{Options, use_guests};
 use crate::image;
 use crate::interrupt::Interrupt;
-use crate::tools::{FUSERMOUNT, Failure, QEMU, Tools, build_program};
+use crate::tools::{FUSERMOUNT, Failure, Profile, QEMU, Tools, build_program};
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::volume::Volume;
 use outrider_cluster::{Cluster, Node};
@@ -50,7 +50,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         }
     }
     let image = if qemu { Some(image::build()?) } else { None };
-    let outrider = build_program(true)?;
+    let outrider = build_program(Profile::Dist)?;
     let interrupt = Interrupt::catch()?;
     let mut report = vec![format!(
         "failover: {SERVERS} {}, one mount, the volume in memory; a file written and synced",
@@ -68,7 +68,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         let mut cluster = Cluster::new(volume, SERVERS, 1, interrupt.clone());
         cluster.mounts[0].options = vec!["-o".into(), "nojournal".into()];
         if let Some(image) = image.clone() {
-            use_guests(&mut cluster, image, &Options::for_command(String::new()))?;
+            use_guests(&mut cluster, image, &Options::for_command(String::new(), Profile::Dist))?;
         }
         let mut fixture = Fixture { cluster, lease: setting.lease, files: 0, died: 0 };
         measure(setting, &mut fixture, kills, &mut report)?;

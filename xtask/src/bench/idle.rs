@@ -8,7 +8,7 @@
 //! * Nothing is asserted.
 
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, Tools, build_program};
+use crate::tools::{Failure, Profile, Tools, build_program};
 use crate::wait::until;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::volume::Volume;
@@ -30,7 +30,7 @@ const BLOCK_BYTES: f64 = 4096.0;
 pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let seconds = parse(options)?;
     tools.need_mounts()?;
-    let outrider = build_program(true)?;
+    let outrider = build_program(Profile::Dist)?;
     let interrupt = Interrupt::catch()?;
     let volume = Volume::new(&outrider, Scratch::in_memory("idle").map_err(Failure)?);
     volume.format(SERVERS, &["-s", "1G"])?;

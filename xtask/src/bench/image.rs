@@ -9,8 +9,8 @@ use super::boot::{self, ALONE, Client, median};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, Setup};
 use crate::interrupt::Interrupt;
 use crate::tools::{
-    Failure, GETFATTR, PYTHON, Tools, build_program, build_test_program, free_ports, output, root,
-    succeed, target,
+    Failure, GETFATTR, PYTHON, Profile, Tools, build_program, build_test_program, free_ports,
+    output, root, succeed, target,
 };
 use crate::{guests, image};
 use clap::Parser;
@@ -60,8 +60,8 @@ impl Server {
 pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let Options { program } = Options::parse_from(options);
     tools.need_mounts()?;
-    guests::TOOLS.iter().chain(&[PYTHON, GETFATTR]).try_for_each(|tool| tools.need(tool))?;
-    let program = program.map_or_else(|| build_program(false), Ok)?;
+    tools.need_all(guests::TOOLS.iter().chain(&[PYTHON, GETFATTR]))?;
+    let program = program.map_or_else(|| build_program(Profile::Dist), Ok)?;
     let (scratch, debian) =
         (Scratch::new("bench").map_err(Failure)?, target().join("guests/image"));
     let mut python = Command::new(PYTHON.program);

@@ -21,7 +21,7 @@ mod results;
 mod systems;
 
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, Tools, build_program};
+use crate::tools::{self, Failure, Tools, build_program};
 use clap::Parser;
 use groups::{APPLICATIONS, GROUPS, Group, Placement};
 use operations::{Place, Worker};
@@ -64,7 +64,7 @@ struct Options {
     /// Also print where the time of each phase goes: FUSE requests, and shares of the CPUs.
     #[arg(long)]
     profile: bool,
-    /// Build the program without optimisation.
+    /// Use the tests' quick build of the program.
     #[arg(long)]
     dev: bool,
 }
@@ -83,7 +83,10 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         return Err(Failure::new("no group of phases has that name; see --help"));
     }
     tools.need_mounts()?;
-    let outrider = options.program.clone().map_or_else(|| build_program(options.dev), Ok)?;
+    let outrider = options
+        .program
+        .clone()
+        .map_or_else(|| build_program(tools::Profile::Dist.unless_dev(options.dev)), Ok)?;
     let passthrough = if options.alone { None } else { passthrough::build() };
     let interrupt = Interrupt::catch()?;
     let scratch = Scratch::new("bench-mount").map_err(Failure)?;

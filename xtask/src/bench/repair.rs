@@ -1,7 +1,8 @@
 //! The `repair` benchmark: runs `tests/scripts/repair.py`, which describes it.
 
 use crate::tools::{
-    Failure, PYTHON, Tool, Tools, build_program, build_test_program, root, succeed,
+    Failure, PYTHON, Profile, Tool, Tools, build_program, build_test_program, root, succeed,
+    wants_help,
 };
 use std::process::Command;
 
@@ -13,14 +14,14 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     let mut python = Command::new(PYTHON.program);
     python.arg("-B").arg(root().join("tests/scripts/repair.py"));
     tools.need(&PYTHON)?;
-    if options.iter().any(|option| ["-h", "--help"].contains(&option.as_str())) {
+    if wants_help(options) {
         return succeed("repair.py", python.arg("--help"));
     }
     tools.need_mounts()?;
-    [E2FSCK, TIME].iter().try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(&[E2FSCK, TIME])?;
     let mut options = options.to_vec();
     let program = match options.iter().position(|option| option == "--program") {
-        None => build_program(false)?,
+        None => build_program(Profile::Dist)?,
         Some(at) => {
             let path = options.drain(at..options.len().min(at + 2)).nth(1);
             path.ok_or_else(|| Failure::new("--program needs a path"))?.into()

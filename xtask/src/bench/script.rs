@@ -1,6 +1,8 @@
 //! Benchmarks that are scripts in `tests/scripts`, which start their own hosts.
 
-use crate::tools::{Failure, PYTHON, Tools, build_program, build_test_program, root, succeed};
+use crate::tools::{
+    Failure, PYTHON, Profile, Tools, build_program, build_test_program, root, succeed, wants_help,
+};
 use std::process::Command;
 
 /// Runs a script with `options`.
@@ -8,9 +10,9 @@ pub(crate) fn run(tools: &Tools, script: &str, options: &[String]) -> Result<(),
     let mut python = Command::new(PYTHON.program);
     python.arg("-B").arg(root().join("tests/scripts").join(script)).args(options);
     tools.need(&PYTHON)?;
-    if !options.iter().any(|option| ["-h", "--help"].contains(&option.as_str())) {
+    if !wants_help(options) {
         tools.need_mounts()?;
-        python.env("OUTRIDER", build_program(false)?);
+        python.env("OUTRIDER", build_program(Profile::Dist)?);
         python.env("HOSTS", build_test_program("hosts")?);
     }
     succeed(script, &mut python)

@@ -116,7 +116,7 @@ pub(crate) fn lint_image() -> Result<(), Failure> {
 
 /// Lints all Python files, and checks the types of those that control guests and Kubernetes.
 pub(crate) fn lint_python(tools: &Tools) -> Result<(), Failure> {
-    [FLAKE8, MYPY].iter().try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(&[FLAKE8, MYPY])?;
     let mut flake8 = Command::new(FLAKE8.program);
     // E203 rejects the usual spacing in slices.
     flake8.args(["--max-line-length=100", "--extend-ignore=E203", "tests"]);

@@ -7,14 +7,19 @@
 mod appliance;
 mod crates;
 mod serving;
+mod tally;
 
 use crate::ci::timetable::Timetable;
 use crate::guest::{FILE, Guest, Machine, Setup};
 use crate::image;
+use crate::stress::boots;
 use crate::tools::{
-    FORMATTERS, FUSERMOUNT, Failure, QEMU, Tool, Tools, free_ports, has_fuse, is_root, output, root,
+    FORMATTERS, FUSERMOUNT, Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_test_program,
+    check_fuse, free_ports, output, root,
 };
+pub(crate) use crates::WITHOUT_CORE;
 use outrider_cluster::machine::Scratch;
+use outrider_cluster::needs::Need;
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
@@ -23,6 +28,7 @@ use std::process::Command;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use std::{env, thread};
+use tally::Tally;
 
 /// QEMU's exit status when the image reports success, and failure.
 const STATUS_SUCCESS: i32 = 33;
@@ -37,35 +43,6 @@ const ADDRESSES: &str = "ip=10.0.2.15/24 gw=10.0.2.2 ip=fec0::15/64 gw=fec0::2";
 /// The port that guests echo at.
 const ECHO_PORT: u16 = 7;
 
-/// Test results.
-#[derive(Debug, Default, Clone, Copy)]
-pub(crate) struct Tally {
-    passed: u64,
-    failed: u64,
-    skipped: u64,
-}
-
-impl Tally {
-    fn add(&mut self, other: Tally) {
-        self.passed += other.passed;
-        self.failed += other.failed;
-        self.skipped += other.skipped;
-    }
-
-    /// Prints the totals as the last line of output. Fails if a test failed, or was skipped in CI.
-    pub(crate) fn finish(self) -> Result<(), Failure> {
-        let Tally { passed, failed, skipped } = self;
-        println!("{passed} passed, {failed} failed, {skipped} skipped");
-        if failed > 0 {
-            return Err(Failure::new("tests failed"));
-        }
-        if skipped > 0 && env::var("CI").is_ok_and(|value| value == "true") {
-            return Err(Failure::new("tests were skipped, which CI=true does not allow"));
-        }
-        Ok(())
-    }
-}
-
 /// The program with which tests kill the Kubernetes driver at a system call.
 const STRACE: Tool = Tool { program: "strace", package: "strace" };
 
@@ -75,6 +52,37 @@ pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
     let tally = run_beside(tools, filter, &times, || {});
     times.print();
     tally.finish()
+}
+
+/// Runs a part of each kind of test. It builds neither the archiver nor the Kubernetes driver.
+pub(crate) fn run_short(tools: &Tools) -> Result<(), Failure> {
+    /// The omitted modules repeat their calls many thousands of times.
+    const MOUNTS: [&str; 4] =
+        ["posix::", "--skip=::limits::", "--skip=::file_locks::", "--skip=::permissions::"];
+    const GUESTS: [&str; 2] = ["guest::q35::server", "guest::microvm::server_mounted"];
+    let for_mounts = [FUSERMOUNT, PYTHON].iter().filter(|_| Need::Mounts.missing().is_none());
+    tools.provide(for_mounts.chain([&QEMU]));
+    let times = Timetable::default();
+    let mut tally = Tally::default();
+    for program in times.time("building the tests", crates::build_short)? {
+        let filter: &[&str] = if program.waits() { &MOUNTS } else { &[] };
+        tally.add(times.time(&format!("tests of {}", program.name), || program.run(filter)));
+    }
+    let mut sim = Command::new(build_test_program("sim")?);
+    eprintln!("xtask: simulating one seed of each scenario");
+    let simulated = times.time("simulations", || output("the simulator", &mut sim));
+    tally.add(Tally::of("sim::each_scenario", simulated.map(drop).map_err(String::from)));
+    tally.add(run_guest_tests(tools, |name| GUESTS.contains(&name), &times));
+    times.print();
+    tally.finish()
+}
+
+/// Gets the tools of all tests that can run here, with one question before the long build. A test
+/// that still lacks one is skipped.
+fn provide_tools(tools: &Tools) {
+    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, RSYNC, STRACE]);
+    let for_mounts = for_mounts.chain(boots::needed_tools());
+    tools.provide(for_mounts.filter(|_| Need::Mounts.missing().is_none()).chain(&[PYTHON, QEMU]));
 }
 
 /// Runs the tests, and `beside` in the CPU-bound lane after that lane's tests.
@@ -88,6 +96,9 @@ pub(crate) fn run_beside(
     let add = |more: Tally| tally.lock().unwrap_or_else(PoisonError::into_inner).add(more);
     // No test of a crate has such a name, so the crates need not be built.
     let elsewhere = |filter: &str| filter.starts_with(GUEST) || filter.starts_with(CLUSTER);
+    if !filter.is_some_and(elsewhere) {
+        provide_tools(tools);
+    }
     let programs = match filter.is_some_and(elsewhere) {
         true => Vec::new(),
         false => times.time("building all tests", crates::build).unwrap_or_else(|Failure(what)| {
@@ -98,7 +109,8 @@ pub(crate) fn run_beside(
     };
     let run_programs = |waiting: bool| {
         for program in programs.iter().filter(|program| program.waits() == waiting) {
-            add(times.time(&format!("tests of {}", program.name), || program.run(filter)));
+            add(times
+                .time(&format!("tests of {}", program.name), || program.run(filter.as_slice())));
         }
     };
     thread::scope(|scope| {
@@ -109,15 +121,11 @@ pub(crate) fn run_beside(
             beside();
         });
         scope.spawn(|| {
-            // Installs the tools. A test that still lacks one reports that itself.
-            for tool in FORMATTERS.iter().chain([&STRACE]).filter(|_| !programs.is_empty()) {
-                tools.have(tool);
-            }
             run_programs(true);
             add(run_cluster_test(tools, filter, times, TORTURE_HOSTED));
         });
         scope.spawn(|| {
-            add(run_guest_tests(tools, filter, times));
+            add(run_guest_tests(tools, |name| filter.is_none_or(|it| name.contains(it)), times));
             add(run_cluster_test(tools, filter, times, TORTURE_QEMU));
             add(run_cluster_test(tools, filter, times, BOOTS));
             add(run_cluster_test(tools, filter, times, SOAK));
@@ -134,7 +142,7 @@ pub(crate) fn run_unit_tests(
     let mut tally = Tally::default();
     let programs = times.time("building the unit tests", crates::build_unit_tests)?;
     for program in programs.iter().filter(|program| is_wanted(&program.dir)) {
-        tally.add(times.time(&format!("tests of {}", program.name), || program.run(None)));
+        tally.add(times.time(&format!("tests of {}", program.name), || program.run(&[])));
     }
     tally.finish()
 }
@@ -182,7 +190,7 @@ const GUEST_TESTS: [(&str, GuestTest); 24] = [
     (MOUNTED, serving::is_mounted_twice),
 ];
 
-fn run_guest_tests(tools: &Tools, filter: Option<&str>, times: &Timetable) -> Tally {
+fn run_guest_tests(tools: &Tools, is_wanted: impl Fn(&str) -> bool, times: &Timetable) -> Tally {
     let mut tally = Tally::default();
     let tests: Vec<(String, Machine, GuestTest)> = Machine::ALL
         .into_iter()
@@ -191,41 +199,40 @@ fn run_guest_tests(tools: &Tools, filter: Option<&str>, times: &Timetable) -> Ta
                 (format!("{GUEST}{}::{name}", machine.name()), machine, test)
             })
         })
-        .filter(|(name, _, _)| filter.is_none_or(|filter| name.contains(filter)))
+        .filter(|(name, _, _)| is_wanted(name))
         .collect();
     if tests.is_empty() {
         return tally;
     }
     if !tools.have(&QEMU) {
         for (name, _, _) in tests {
-            println!("test {name} ... skipped: needs {}", QEMU.program);
-            tally.skipped += 1;
+            tally.add(Tally::of_skipped(&name, QEMU.program));
         }
         return tally;
     }
     let image = times.time("building the image", image::build);
     for (name, machine, test) in tests {
-        if name.ends_with(MOUNTED) && !(tools.have(&FUSERMOUNT) && has_fuse()) {
-            println!("test {name} ... skipped: needs {} and /dev/fuse", FUSERMOUNT.program);
-            tally.skipped += 1;
+        if name.ends_with(MOUNTED)
+            && let Some(missing) = missing_for_mounts(tools)
+        {
+            tally.add(Tally::of_skipped(&name, missing));
             continue;
         }
         let result = image.as_ref().map_err(ToString::to_string).and_then(|image| {
             let scratch = Scratch::new(&name.replace("::", "-"))?;
             times.time(&name, || test(&Bench { machine, image, scratch }))
         });
-        match result {
-            Ok(()) => {
-                tally.passed += 1;
-                println!("test {name} ... ok");
-            }
-            Err(error) => {
-                tally.failed += 1;
-                println!("test {name} ... FAILED: {error}");
-            }
-        }
+        tally.add(Tally::of(&name, result));
     }
     tally
+}
+
+/// What this user lacks to run a cluster with mounts, if anything.
+fn missing_for_mounts(tools: &Tools) -> Option<&'static str> {
+    match check_fuse() {
+        Ok(()) => (!tools.have(&FUSERMOUNT)).then_some(FUSERMOUNT.program),
+        Err(_) => Need::Mounts.missing(),
+    }
 }
 
 /// Name prefix of the tests of whole clusters.
@@ -258,34 +265,24 @@ fn run_cluster_test(
     if filter.is_some_and(|filter| !name.contains(filter)) {
         return Tally::default();
     }
-    let boots = task == BOOTS.1 || task == SOAK.1;
-    if boots && !is_root() {
-        println!("test {name} ... skipped: needs root");
-        return Tally { skipped: 1, ..Tally::default() };
-    }
-    let has_qemu = !(boots || options.contains(&"--qemu")) || tools.have(&QEMU);
-    if !(has_qemu && tools.have(&FUSERMOUNT) && has_fuse()) {
-        println!("test {name} ... skipped: needs {}, QEMU and /dev/fuse", FUSERMOUNT.program);
-        return Tally { skipped: 1, ..Tally::default() };
+    let (needs, programs): (&[Need], Vec<&Tool>) = match task {
+        _ if task == BOOTS.1 => (&[Need::Mounts], boots::needed_tools().collect()),
+        _ if task == SOAK.1 => (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP]),
+        _ => (&[], options.contains(&"--qemu").then_some(&QEMU).into_iter().collect()),
+    };
+    let missing = needs.iter().find_map(|need| need.missing());
+    let missing = missing.or_else(|| missing_for_mounts(tools));
+    if let Some(missing) = missing.or_else(|| Some(tools.provide(programs).first()?.program)) {
+        return Tally::of_skipped(&name, missing);
     }
     let result = env::current_exe().map_err(|error| format!("xtask: {error}")).and_then(|own| {
         let mut xtask = Command::new(own);
         xtask.current_dir(root()).args(task).args(options);
         Ok(times.time(&name, || output(&format!("cargo xtask {}", task[0]), &mut xtask))?)
     });
-    match result {
-        Ok(printed) => {
-            printed.lines().filter(|line| line.starts_with("torture:")).for_each(|line| {
-                println!("{line}");
-            });
-            println!("test {name} ... ok");
-            Tally { passed: 1, ..Tally::default() }
-        }
-        Err(error) => {
-            println!("test {name} ... FAILED: {error}");
-            Tally { failed: 1, ..Tally::default() }
-        }
-    }
+    let lines = result.iter().flat_map(|printed| printed.lines());
+    lines.filter(|line| line.starts_with("torture:")).for_each(|line| println!("{line}"));
+    Tally::of(&name, result.map(drop))
 }
 
 impl Bench<'_> {

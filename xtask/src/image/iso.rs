@@ -27,18 +27,15 @@ const MODULES: &str = "normal echo multiboot2";
 /// The list of the modules that the script of grub-mkrescue loads before.
 const PARTITION_MODULES: &str = "/usr/lib/grub/i386-pc/partmap.lst";
 
-/// Whether the tools are there. Installs them if necessary.
-fn have_tools(tools: &Tools) -> bool {
-    let all = [&MKRESCUE].into_iter().chain(&LOADERS).chain(&WRITERS);
-    all.filter(|tool| !tools.have(tool)).count() == 0
+/// The tools that build the medium.
+pub(crate) fn needed_tools<'a>() -> impl Iterator<Item = &'a Tool> {
+    [&MKRESCUE].into_iter().chain(&LOADERS).chain(&WRITERS)
 }
 
 /// Writes the medium beside `image`, and returns its path. A guest that starts meanwhile reads a
 /// whole file.
 pub(crate) fn build(tools: &Tools, image: &Path) -> Result<PathBuf, Failure> {
-    if !have_tools(tools) {
-        return Err(Failure::new("the ISO file needs GRUB, xorriso and mtools"));
-    }
+    tools.need_all(needed_tools())?;
     let path = image.with_extension("iso");
     let failed = |error| Failure::at(&path, error);
     let dir = tempfile::tempdir_in(image.with_file_name("")).map_err(failed)?;

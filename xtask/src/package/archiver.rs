@@ -6,7 +6,7 @@
 
 use super::tree::{Tree, chmod, clear};
 use super::{architecture, libraries, licences, read, run_quietly, verify, version, write};
-use crate::tools::{Failure, build_archiver, root};
+use crate::tools::{Failure, Profile, root};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -18,7 +18,8 @@ const PROGRAM: &str = "/usr/bin/outrider-archive";
 
 /// Builds the program and its package, and returns the package's path.
 pub(super) fn deb(dir: &Path, dev: bool, compression: &str) -> Result<PathBuf, Failure> {
-    let (built, whole) = (build_archiver(dev)?, dir.join("archiver"));
+    let (built, whole) =
+        (Profile::Dist.unless_dev(dev).build("outrider-archive")?, dir.join("archiver"));
     clear(&whole)?;
     let packaging = root().join("xtask/packaging");
     let unit = read(&packaging.join(UNIT))?;

@@ -8,7 +8,7 @@
 
 use super::tree::{chmod, clear};
 use super::{architecture, failed, licences, read, run_quietly, write};
-use crate::tools::{Failure, build_test_program, cargo_build, output, succeed, target};
+use crate::tools::{Failure, Profile, output};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,15 +23,9 @@ const CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 
 /// Builds the image's programs, and returns their directory.
-pub(crate) fn build_programs(dev: bool) -> Result<PathBuf, Failure> {
-    if dev {
-        PROGRAMS.iter().try_for_each(|(name, _)| build_test_program(name).map(drop))?;
-        return Ok(target().join("debug"));
-    }
-    let mut build = cargo_build();
-    build.arg("--release").args(PROGRAMS.iter().flat_map(|(name, _)| ["--bin", name]));
-    succeed("building outrider and outrider-csi", &mut build)?;
-    Ok(target().join("release"))
+pub(crate) fn build_programs(profile: Profile) -> Result<PathBuf, Failure> {
+    PROGRAMS.iter().try_for_each(|(name, _)| profile.build(name).map(drop))?;
+    Ok(profile.dir())
 }
 
 /// Writes the archive into `dir`, from the directory `programs`. Returns its path.

@@ -12,7 +12,7 @@ use crate::guest::OptionsIn::{self, FwCfg, Nowhere, OemString, SerialNumber};
 use crate::guest::{Guest, OVMF, OVMF_MEMORY, SHARED_BUFFERED, Setup};
 use crate::image::{self, iso};
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, IP, QEMU, Tool, Tools, build_program, output, root, succeed};
+use crate::tools::{Failure, IP, Profile, QEMU, Tool, Tools, build_program, output, root, succeed};
 use outrider_cluster::Cluster;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::volume::{Volume, mkfs};
@@ -75,6 +75,11 @@ impl Options {
     }
 }
 
+/// The tools of the cases that boot with a BIOS.
+pub(crate) fn needed_tools<'a>() -> impl Iterator<Item = &'a Tool> {
+    [QEMU, IP, SOCAT].iter().chain(iso::needed_tools())
+}
+
 /// Builds what the cases need, and runs them.
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     if let [image, program] = &options.built[..] {
@@ -86,8 +91,8 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     }
     tools.need_mounts()?;
     let uefi = options.cases().any(|(_, Case(_, firmware, ..))| firmware == Ovmf).then_some(UEFI);
-    [QEMU, IP, SOCAT].into_iter().chain(uefi).try_for_each(|tool| tools.need(&tool))?;
-    let (image, program) = (image::build()?, build_program(true)?);
+    tools.need_all(needed_tools().chain(&uefi))?;
+    let (image, program) = (image::build()?, build_program(Profile::Dev)?);
     iso::build(tools, &image)?;
     let mut command = Command::new("unshare");
     command.arg("--net").arg(env::current_exe().map_err(Failure::new)?).arg("boots");

@@ -2,6 +2,7 @@
 //! The target `image` is the unit tests with `fuzz` in their names: those of rings, SCSI, DHCP,
 //! HTTP and firmware tables.
 
+use crate::ci::test::WITHOUT_CORE;
 use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
@@ -58,7 +59,8 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         let mut command = cargo();
         command.env("PROPTEST_CASES", (seconds * CASES_PER_SECOND).to_string());
         command.env("PROPTEST_RNG_SEED", seed.to_string());
-        succeed("fuzz", command.args(["test", "--quiet", "--lib", "--", "::fuzz"]))?;
+        command.args(["test", "--quiet", "--lib"]).args(WITHOUT_CORE);
+        succeed("fuzz", command.args(["--", "::fuzz"]))?;
         if target.is_some() {
             return Ok(());
         }

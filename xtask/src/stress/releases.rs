@@ -76,7 +76,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         return Err(Failure(format!("{unknown} is not a release; docs/upgrade.md lists them")));
     }
     tools.need_mounts()?;
-    [IP, PYTHON, RSYNC, GETFATTR].iter().try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(&[IP, PYTHON, RSYNC, GETFATTR])?;
     if options.programs.is_none() {
         PROGRAMS.iter().try_for_each(|name| build_test_program(name).map(drop))?;
     }

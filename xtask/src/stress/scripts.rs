@@ -2,8 +2,8 @@
 
 use crate::cluster::{self, Kind};
 use crate::tools::{
-    Failure, IP, POSTGRES, PYTHON, QEMU, RSYNC, Tool, Tools, build_program, build_test_program,
-    root, succeed, target,
+    Failure, IP, POSTGRES, PYTHON, Profile, QEMU, RSYNC, Tool, Tools, build_program,
+    build_test_program, root, succeed, target,
 };
 use crate::{guests, image};
 use clap::ValueEnum;
@@ -24,7 +24,7 @@ pub(crate) struct Options {
     /// Seed for the faults of `deaths`.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Build the program without optimisation.
+    /// Use the tests' quick build of the program.
     #[arg(long)]
     dev: bool,
 }
@@ -101,12 +101,16 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
 
 /// Runs one script, and returns its exit status.
 fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Failure> {
-    script.tools().iter().try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(script.tools())?;
     let (path, Options { minutes, seed, dev, .. }) = (script.path(), options);
     // These scripts ask `hosts` for a cluster of network namespaces and loop devices.
     let standalone = |arguments: &[String]| {
         let mut python = Command::new(PYTHON.program);
-        python.arg("-B").arg(&path).args(arguments).env("OUTRIDER", build_program(*dev)?);
+        python
+            .arg("-B")
+            .arg(&path)
+            .args(arguments)
+            .env("OUTRIDER", build_program(Profile::Release.unless_dev(*dev))?);
         python.env("HOSTS", build_test_program("hosts")?);
         python.env("GUEST_IMAGE", target().join("guests/image"));
         if matches!(script, Script::Online) {
@@ -116,8 +120,8 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         succeed(&name, &mut python).map(|()| 0)
     };
     let on_mounts = |mounts: u16, command: String| {
-        let cluster =
-            cluster::Options::for_command(command).with_mounts(mounts, "8G").with_dev_build(*dev);
+        let cluster = cluster::Options::for_command(command, Profile::Release.unless_dev(*dev))
+            .with_mounts(mounts, "8G");
         cluster::run(Kind::Hosted, tools, &cluster)
     };
     let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());

@@ -1,58 +1,77 @@
-//! Runners for the simulator, the crash explorer and the benchmarks in `outrider-tests`, as release
-//! builds.
+//! Runners for the simulator, the crash explorer and the benchmarks in `outrider-tests`.
 
-use crate::tools::{Failure, cargo, output, succeed, target};
+#[path = "../../../tests/src/bin/crash/options.rs"]
+mod crash;
+#[path = "../../../tests/src/bin/engine/options.rs"]
+mod engine;
+#[path = "../../../tests/src/bin/sim/options.rs"]
+mod sim;
+
+use crate::tools::{Failure, Profile, cargo, output, succeed, target, wants_help};
+use clap::CommandFactory;
 use std::process::Command;
 
 /// The compiler flag that builds the core with its mutants.
 pub(crate) const MUTANTS: &str = "--cfg outrider_mutants";
 
 /// The command that builds a program and runs it with these arguments.
-fn command(program: &str, arguments: &[String]) -> Command {
+fn command(program: &str, profile: Profile, arguments: &[String]) -> Command {
     let mut command = cargo();
     if arguments.iter().any(|argument| argument.starts_with("--mutant")) {
         // A separate target directory, so that the two builds do not invalidate each other.
         command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
     }
-    command.args(["run", "--quiet", "--release", "--package", "outrider-tests", "--bin", program]);
+    command.args(["run", "--profile", profile.name(), "--bin", program]);
     command.arg("--").args(arguments);
     command
 }
 
 /// Builds a program and runs it with these arguments.
-fn run(program: &str, arguments: &[String]) -> Result<(), Failure> {
-    succeed(program, &mut command(program, arguments))
+fn run(program: &str, profile: Profile, arguments: &[String]) -> Result<(), Failure> {
+    succeed(program, &mut command(program, profile, arguments))
+}
+
+fn print_help<Options: CommandFactory>(task: &str) -> Result<(), Failure> {
+    Options::command().bin_name(format!("cargo xtask {task}")).print_help().map_err(Failure::new)
 }
 
 /// Runs the simulator and returns its output.
 pub(crate) fn sim_output(arguments: &[String]) -> Result<String, Failure> {
-    output("sim", &mut command("sim", arguments))
+    output("sim", &mut command("sim", Profile::Release, arguments))
 }
 
 /// Runs the simulator. With `--mutants`, first runs the tests that catch some of the mutants, whose
 /// names end with `_caught`.
 pub(crate) fn sim(arguments: &[String]) -> Result<(), Failure> {
+    if wants_help(arguments) {
+        return print_help::<sim::Options>("sim");
+    }
     if arguments.iter().any(|argument| argument == "--mutants") {
         let mut command = cargo();
         command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
-        command.args(["test", "--release", "--package", "outrider-tests"]);
-        command.args(["--test", "simulated", "--", "_caught"]);
+        command.args(["test", "--release", "--test", "simulated", "--", "_caught"]);
         succeed("mutant tests", command.arg("--nocapture"))?;
     }
-    run("sim", arguments)
+    run("sim", Profile::Release, arguments)
 }
 
 /// Runs the crash explorer, which cuts the power at every write of small workloads.
 pub(crate) fn crash(arguments: &[String]) -> Result<(), Failure> {
-    run("crash", arguments)
+    if wants_help(arguments) {
+        return print_help::<crash::Options>("crash");
+    }
+    run("crash", Profile::Release, arguments)
 }
 
 /// Runs the named benchmarks, or the default ones.
 pub(crate) fn bench(arguments: &[String]) -> Result<(), Failure> {
-    run("bench", arguments)
+    run("bench", Profile::Dist, arguments)
 }
 
 /// Runs the benchmark of the metadata engine.
 pub(crate) fn engine(arguments: &[String]) -> Result<(), Failure> {
-    run("engine", arguments)
+    if wants_help(arguments) {
+        return print_help::<engine::Options>("bench engine");
+    }
+    run("engine", Profile::Dist, arguments)
 }

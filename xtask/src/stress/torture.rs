@@ -5,7 +5,7 @@ mod soak;
 
 use crate::cluster::{self, Kind, Plan};
 use crate::guest::Machine;
-use crate::tools::{Failure, Tools, build_test_program, root};
+use crate::tools::{Failure, Profile, Tools, build_test_program, root};
 use clap::builder::ArgPredicate;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -45,7 +45,7 @@ pub(crate) struct Options {
     /// The tree that the workload copies. The default is a part of Outrider's sources.
     #[arg(long, value_name = "DIR")]
     source: Option<PathBuf>,
-    /// Build the program without optimisation.
+    /// Use the tests' quick build of the program.
     #[arg(long)]
     dev: bool,
     #[command(flatten)]
@@ -72,9 +72,8 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<u8, Failure> {
     let every = Duration::from_secs_f64(options.every);
     let plan = Plan { every, duration, seed: options.seed };
     let (kind, voting) = if options.qemu { (Kind::Qemu, 0) } else { (Kind::Hosted, 1) };
-    let cluster = cluster::Options::for_command(run)
+    let cluster = cluster::Options::for_command(run, Profile::Release.unless_dev(options.dev))
         .with_mounts(options.mounts, SIZE)
-        .with_servers(options.voters - voting, options.mounts, voting, options.machine)
-        .with_dev_build(options.dev);
+        .with_servers(options.voters - voting, options.mounts, voting, options.machine);
     cluster::run_with_faults(kind, tools, &cluster, Some(plan))
 }

@@ -22,7 +22,8 @@
 
 use crate::interrupt::Interrupt;
 use crate::tools::{
-    Failure, Tools, build_program, build_test_program, cargo_build, output, root, succeed, target,
+    Failure, Profile, Tools, build_program, build_test_program, cargo_build, output, root, succeed,
+    target,
 };
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
@@ -62,7 +63,7 @@ pub(crate) struct Options {
     /// Seed for the random choices.
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Build the programs without optimisation.
+    /// Use the tests' quick build of the programs.
     #[arg(long)]
     dev: bool,
 }
@@ -71,7 +72,7 @@ pub(crate) struct Options {
 pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     tools.need_mounts()?;
     let old = old_program(&options.from, options.dev)?;
-    let new = build_program(options.dev)?;
+    let new = build_program(Profile::Release.unless_dev(options.dev))?;
     let torture = build_test_program("torture")?;
     let interrupt = Interrupt::catch()?;
     let volume = Volume::new(&old, Scratch::new("upgrade").map_err(Failure)?);

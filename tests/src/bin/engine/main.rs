@@ -19,6 +19,7 @@
 mod cluster;
 mod device;
 mod measure;
+mod options;
 mod prebuilt_tree;
 mod reader_only;
 mod table;
@@ -26,39 +27,14 @@ mod volume;
 
 use clap::Parser;
 use measure::Figures;
+use options::Options;
 use std::io;
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 /// The baseline size.
 const INODES_FEW: u64 = 100_000;
 /// The largest size allowed, because larger ones take too long.
 const INODES_MANY: u64 = 10_000_000;
-
-/// Measures the cost of the metadata engine.
-#[derive(Parser)]
-#[command(name = "engine")]
-struct Options {
-    /// Number of inodes, at most 10000000. 100000 and 1000000 are also measured if they are
-    /// smaller.
-    #[arg(long, default_value_t = 1_000_000)]
-    inodes: u64,
-    /// Measure only the given number of inodes.
-    #[arg(long)]
-    alone: bool,
-    /// Directory for the volume's file.
-    #[arg(long, default_value_os_t = std::env::temp_dir())]
-    dir: PathBuf,
-    /// Seed for names, directories and samples.
-    #[arg(long, default_value_t = 1)]
-    seed: u64,
-    /// Measure only reads, in a prebuilt tree.
-    #[arg(long, conflicts_with = "creates")]
-    reads: bool,
-    /// Measure only creates.
-    #[arg(long)]
-    creates: bool,
-}
 
 fn main() -> ExitCode {
     outrider_api::panics::abort_on_panic();

@@ -22,7 +22,7 @@ const DIRECTORIES: [&str; 6] = ["core", "docs", "hosted", "tests", "unikernel", 
 
 /// Installs the programs, and packs the source tree into a tar file.
 pub(super) fn prepare(tools: &Tools, sources: &Path) -> std::result::Result<(), Failure> {
-    PROGRAMS.iter().try_for_each(|tool| tools.need(tool))?;
+    tools.need_all(&PROGRAMS)?;
     let mut tar = Command::new("tar");
     tar.args(["-c", "--owner=0", "--group=0", "-f"]).arg(sources).args(DIRECTORIES);
     succeed("packing the sources", tar.current_dir(root()))

@@ -1,4 +1,4 @@
-//! The test programs of the crates: built by one cargo call, and run here.
+//! The test programs of the crates: built by cargo, and run here.
 //!
 //! A skipped test passes, and prints `skipped: needs X`. A test that tries many cases reports their
 //! number in lines that begin with `counted: `.
@@ -6,6 +6,7 @@
 use super::Tally;
 use crate::tools::{Failure, cargo, output, target};
 use crate::wait::until;
+use outrider_cluster::needs::{RUNNER_REPORTS, SKIPPED};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
@@ -38,24 +39,43 @@ pub(super) struct Program {
     path: PathBuf,
 }
 
+/// The core's unit tests. Only `--package` selects one library's tests, and it gives the
+/// dependencies other features. All tasks build them in this way, so that they are compiled once.
+const CORE: [&str; 4] = ["test", "--no-run", "--package=outrider-core", "--lib"];
+
+/// The arguments of cargo that select all other crates, with the whole workspace's features.
+pub(crate) const WITHOUT_CORE: [&str; 2] = ["--workspace", "--exclude=outrider-core"];
+
 /// Builds all test programs, and those that they run. That includes the unikernel's unit tests,
 /// but not its image.
 pub(super) fn build() -> Result<Vec<Program>, Failure> {
-    build_with(&["build", "--tests", "--bin=outrider", "--bin=outrider-archive", "--bin=hosts"])
+    let most = ["build", "--tests", "--bin=outrider", "--bin=outrider-archive", "--bin=hosts"];
+    build_with(&[&[&most[..], &WITHOUT_CORE].concat(), &CORE, &["build", "--test=*"]])
 }
 
 /// Builds the test programs that are part of libraries and programs.
 pub(super) fn build_unit_tests() -> Result<Vec<Program>, Failure> {
-    build_with(&["test", "--no-run", "--lib", "--bin", "outrider", "--bin", "xtask"])
+    let others = ["test", "--no-run", "--lib", "--bin=outrider", "--bin=xtask"];
+    build_with(&[&CORE, &[&others[..], &WITHOUT_CORE].concat()])
 }
 
-/// Runs cargo on the whole workspace. With `--package`, it would select other features of the
-/// dependencies, and compile the crates again.
-fn build_with(arguments: &[&str]) -> Result<Vec<Program>, Failure> {
-    let mut command = cargo();
-    command.args(arguments).args(["--quiet", "--message-format", "json-render-diagnostics"]);
-    let messages = output("building the tests", &mut command)?;
-    let mut programs: Vec<Program> = messages.lines().filter_map(program).collect();
+/// Builds the core's unit tests and the tests on real mounts, with `outrider` and the simulator.
+pub(super) fn build_short() -> Result<Vec<Program>, Failure> {
+    build_with(&[&CORE, &["build", "--test=real", "--bin=outrider", "--bin=sim"]])
+}
+
+/// Runs cargo with each list of arguments.
+fn build_with(calls: &[&[&str]]) -> Result<Vec<Program>, Failure> {
+    let mut programs: Vec<Program> = Vec::new();
+    for arguments in calls {
+        let mut command = cargo();
+        command.args(*arguments).args(["--message-format", "json-render-diagnostics"]);
+        for new in output("building the tests", &mut command)?.lines().filter_map(program) {
+            if !programs.iter().any(|known| known.name == new.name && known.dir == new.dir) {
+                programs.push(new);
+            }
+        }
+    }
     if programs.is_empty() {
         return Err(Failure::new("cargo built no test program"));
     }
@@ -80,8 +100,8 @@ impl Program {
         WAITING.contains(&self.name.as_str())
     }
 
-    /// Runs its tests whose names contain the filter, and prints the results.
-    pub(super) fn run(&self, filter: Option<&str>) -> Tally {
+    /// Runs the tests that these arguments select, and prints the results.
+    pub(super) fn run(&self, filter: &[&str]) -> Tally {
         let mut command = Command::new(&self.path);
         command.current_dir(&self.dir).env("CARGO_MANIFEST_DIR", &self.dir);
         if env::var_os(SEED).is_none() {
@@ -90,7 +110,8 @@ impl Program {
         if self.waits() && env::var_os(THREADS).is_none() {
             command.env(THREADS, WAITING_THREADS);
         }
-        command.env(PROGRAMS, target().join("debug"));
+        command.env(PROGRAMS, target().join("debug")).env(RUNNER_REPORTS, "1");
+        eprintln!("xtask: running the tests of {}", self.name);
         // Without `--show-output`, passing tests cannot report skips and counts.
         command.args(filter).args(["--quiet", "--show-output"]).stdin(Stdio::null());
         let mut tally = Tally::default();
@@ -151,12 +172,11 @@ struct Listing {
 }
 
 impl Listing {
-    /// Parses a line, and returns what to show. For passed tests, that is only counts and skips.
+    /// Parses a line, and returns what to show. For passed tests, that is only counts.
     fn read(&mut self, line: &str, tally: &mut Tally) -> Option<String> {
         if let Some(counts) = line.strip_prefix("test result:") {
             add_counts(counts, tally);
             tally.passed = tally.passed.saturating_sub(self.skipped);
-            tally.skipped += self.skipped;
             *self = Listing::default();
             return Some(line.to_owned());
         }
@@ -173,10 +193,10 @@ impl Listing {
             self.test = Some(test.to_owned());
         } else if line.starts_with("counted: ") {
             return Some(format!("test {} ... {line}", self.test.as_ref()?));
-        } else if line.starts_with("skipped: needs ") {
+        } else if let Some(missing) = line.strip_prefix(SKIPPED) {
             let test = self.test.take()?;
             self.skipped += 1;
-            return Some(format!("test {test} ... {line}"));
+            tally.add(Tally::of_skipped(&test, missing));
         }
         None
     }
@@ -191,7 +211,9 @@ fn add_counts(counts: &str, tally: &mut Tally) {
     };
     tally.passed += count("passed").unwrap_or(0);
     tally.failed += count("failed").unwrap_or(0);
-    tally.skipped += count("ignored").unwrap_or(0);
+    for _ in 0..count("ignored").unwrap_or(0) {
+        tally.add(Tally::of_skipped("ignored", "the option --ignored"));
+    }
 }
 
 #[cfg(test)]
@@ -228,9 +250,9 @@ mod tests {
 
     #[test]
     fn counts_are_added_up() {
-        let mut tally = Tally { passed: 1, failed: 0, skipped: 0 };
+        let mut tally = Tally { passed: 1, ..Tally::default() };
         add_counts(" ok. 12 passed; 1 failed; 3 ignored; 0 measured; 0 filtered out;", &mut tally);
-        assert_eq!((tally.passed, tally.failed, tally.skipped), (13, 1, 3));
+        assert_eq!((tally.passed, tally.failed, tally.skipped.len()), (13, 1, 3));
     }
 
     #[test]
@@ -246,9 +268,12 @@ mod tests {
         let (mut tally, mut listing) = (Tally::default(), Listing::default());
         let shown: Vec<String> =
             printed.lines().filter_map(|line| listing.read(line, &mut tally)).collect();
-        assert_eq!((tally.passed, tally.failed, tally.skipped), (3, 1, 2));
+        assert_eq!((tally.passed, tally.failed, tally.skipped.len()), (3, 1, 2));
         assert!(shown.iter().any(|line| line == "test counts ... counted: 3 things"));
-        assert!(shown.iter().any(|line| line == "test mounts ... skipped: needs root"));
+        assert_eq!(
+            tally.skip_reasons(),
+            "1 for lack of root (mounts); 1 for lack of the option --ignored (ignored)"
+        );
         assert!(shown.iter().any(|line| line == "---- fails stdout ----"));
         assert!(!shown.iter().any(|line| line.contains("talks")));
     }

@@ -2,7 +2,7 @@
 
 use super::{ADDRESSES, Bench, GUEST_TIMEOUT, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
-use crate::tools::{build_program, build_test_program, output, root};
+use crate::tools::{Profile, build_program, build_test_program, output, root};
 use outrider_cluster::volume::mkfs;
 use std::env;
 use std::path::PathBuf;
@@ -33,7 +33,7 @@ impl Fixture {
         addresses: &[[u8; 4]],
         options: &[&str],
     ) -> Result<Fixture, String> {
-        let outrider = build_program(true)?;
+        let outrider = build_program(Profile::Dev)?;
         let visit = build_test_program("visit")?;
         let volume = bench.scratch.0.join("volume");
         let port = free_port()?;
@@ -201,7 +201,7 @@ pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
             return Err(format!("the tree of the first run was not found; output:\n{printed}"));
         }
     }
-    let outrider = build_program(true)?;
+    let outrider = build_program(Profile::Dev)?;
     output("outrider check", Command::new(outrider).arg("check").arg(&volume))?;
     Ok(())
 }

@@ -1,7 +1,9 @@
 //! The options and the prerequisites of `torture --hosts`, which the program `torture` carries out.
 
 use super::Options;
-use crate::tools::{Failure, IP, QEMU, Tool, Tools, build_program, build_test_program, target};
+use crate::tools::{
+    Failure, IP, Profile, QEMU, Tool, Tools, build_program, build_test_program, target,
+};
 use crate::{guests, image, package};
 use std::path::PathBuf;
 use std::process::Command;
@@ -61,7 +63,7 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
         command.arg(file(soak.package.as_ref(), || package::uncompressed(tools, *dev))?);
     } else {
         tools.need_mounts()?;
-        [IP, QEMU, PGREP].iter().try_for_each(|tool| tools.need(tool))?;
+        tools.need_all(&[IP, QEMU, PGREP])?;
     }
     let rate = soak.rate.unwrap_or(if has_guests { 10 } else { 100 });
     let words = format!(
@@ -71,7 +73,9 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
     command.args(words.split(' ')).args(soak.steady.then_some("--steady"));
     command.args(soak.events.iter().flat_map(|it| ["--events", it]));
     command.args(soak.corrupt.iter().flat_map(|it| ["--corrupt", it]));
-    command.arg("--program").arg(file(soak.program.as_ref(), || build_program(*dev))?);
+    command
+        .arg("--program")
+        .arg(file(soak.program.as_ref(), || build_program(Profile::Release.unless_dev(*dev)))?);
     command.arg("--server-image").arg(file(soak.server_image.as_ref(), image::build)?);
     let steady = if soak.steady { "-steady" } else { "" };
     command.arg("--logs").arg(target().join(format!("torture/{hosts}{steady}-{seed}")));

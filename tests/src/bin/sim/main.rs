@@ -20,7 +20,10 @@
 //! * Every failure, including a node's panic, prints the command that replays it.
 //! * Each seed runs on one thread, and its result does not depend on the number of threads.
 
+mod options;
+
 use clap::Parser;
+use options::Options;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
@@ -31,53 +34,6 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Simulates clusters under faults.
-#[derive(Debug, Parser)]
-struct Options {
-    /// The scenario [default: all, in turn].
-    #[arg(long)]
-    scenario: Option<String>,
-    /// The first seed.
-    #[arg(long, default_value_t = 0)]
-    seed: u64,
-    /// How many seeds.
-    #[arg(long, default_value_t = 1)]
-    seeds: u64,
-    /// How many seeds to run at a time.
-    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
-    jobs: u16,
-    /// Print the scenario's target counts for a long run.
-    #[arg(long, requires = "scenario")]
-    goals: bool,
-    /// Run each seed twice and require identical runs.
-    #[arg(long)]
-    twice: bool,
-    /// Require that each fault that the scenario must survive has occurred.
-    #[arg(long)]
-    demand: bool,
-    /// Read each final disk with the Python reader, and compare with what a mount sees. For
-    /// scenarios with files.
-    #[arg(long)]
-    read_back: bool,
-    /// Print each seed's trace hash. With one seed, that is the default.
-    #[arg(long)]
-    hashes: bool,
-    /// Print every event.
-    #[arg(long)]
-    trace: bool,
-    /// Run this scripted scenario instead.
-    #[arg(long, alias = "story")]
-    script: Option<String>,
-    /// Activate this mutant in all nodes.
-    #[cfg(outrider_mutants)]
-    #[arg(long)]
-    mutant: Option<String>,
-    /// Run each mutant, or only that of --mutant, until it is caught.
-    #[cfg(outrider_mutants)]
-    #[arg(long)]
-    mutants: bool,
-}
 
 /// Prefix of the line that reports the work done before a failure.
 const WORK_BEFORE: &str = "work: ";

@@ -12,26 +12,14 @@
 //!
 //! * The exit status is 0 only if every check passed.
 
+mod options;
+
 use clap::Parser;
+use options::Options;
 use outrider_tests::crash::Bounds;
 use outrider_tests::crash::cuts::CrashTester;
 use outrider_tests::crash::workload::{WorkloadOp, all};
 use std::process::ExitCode;
-
-/// Cuts the power at every write of small workloads, and checks recovery.
-#[derive(Debug, Parser)]
-struct Options {
-    /// Maximum number of operations in a workload.
-    #[arg(long, default_value_t = 3)]
-    operations: u32,
-    /// Run only the workload of these operations.
-    #[arg(long, value_delimiter = ',')]
-    acts: Vec<String>,
-    /// Activate this mutant in all nodes.
-    #[cfg(outrider_mutants)]
-    #[arg(long)]
-    mutant: Option<String>,
-}
 
 fn main() -> ExitCode {
     outrider_api::panics::abort_on_panic();

@@ -1,0 +1,50 @@
+//! The command line. xtask includes this file, to print the help without building the program.
+
+use clap::Parser;
+
+/// Simulates clusters under faults.
+#[derive(Debug, Parser)]
+pub(crate) struct Options {
+    /// The scenario [default: all, in turn].
+    #[arg(long)]
+    pub(crate) scenario: Option<String>,
+    /// The first seed.
+    #[arg(long, default_value_t = 0)]
+    pub(crate) seed: u64,
+    /// How many seeds.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) seeds: u64,
+    /// How many seeds to run at a time.
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
+    pub(crate) jobs: u16,
+    /// Print the scenario's target counts for a long run.
+    #[arg(long, requires = "scenario")]
+    pub(crate) goals: bool,
+    /// Run each seed twice and require identical runs.
+    #[arg(long)]
+    pub(crate) twice: bool,
+    /// Require that each fault that the scenario must survive has occurred.
+    #[arg(long)]
+    pub(crate) demand: bool,
+    /// Read each final disk with the Python reader, and compare with what a mount sees. For
+    /// scenarios with files.
+    #[arg(long)]
+    pub(crate) read_back: bool,
+    /// Print each seed's trace hash. With one seed, that is the default.
+    #[arg(long)]
+    pub(crate) hashes: bool,
+    /// Print every event.
+    #[arg(long)]
+    pub(crate) trace: bool,
+    /// Run this scripted scenario instead.
+    #[arg(long, alias = "story")]
+    pub(crate) script: Option<String>,
+    /// Activate this mutant in all nodes.
+    #[cfg(outrider_mutants)]
+    #[arg(long)]
+    pub(crate) mutant: Option<String>,
+    /// Run each mutant, or only that of --mutant, until it is caught.
+    #[cfg(outrider_mutants)]
+    #[arg(long)]
+    pub(crate) mutants: bool,
+}
