@@ -173,7 +173,7 @@ fn main() -> ExitCode {
         Task::Fuzz(options) => stress::fuzz::run(options),
         Task::Ci => ci::checks::run(&tools),
         Task::Gate => ci::gate::run(&tools),
-        Task::Nightly(options) => ci::nightly::run(options),
+        Task::Nightly(options) => ci::nightly::run(&tools, options),
     };
     end(done.map(|()| 0))
 }

@@ -118,8 +118,18 @@ pub(crate) struct Tool {
 
 impl Tool {
     fn is_present(&self) -> bool {
-        let is_unpacked = |file: &str| apt::unpacked().join(file).is_file();
-        find(self.program).is_some() || self.program.strip_prefix('/').is_some_and(is_unpacked)
+        let is_unpacked = find(QEMU.program).is_some_and(|at| at.starts_with(apt::wrappers()));
+        match self.program.strip_prefix('/') {
+            // QEMU loads only modules of its own version.
+            Some(module) if is_unpacked && self.is_of_qemu() => {
+                apt::unpacked().join(module).is_file()
+            }
+            Some(_) | None => find(self.program).is_some(),
+        }
+    }
+
+    fn is_of_qemu(&self) -> bool {
+        self.package.starts_with("qemu-")
     }
 }
 
@@ -134,6 +144,9 @@ pub(crate) const IP: Tool = Tool { program: "ip", package: "iproute2" };
 
 /// The program with which scripts and examples copy trees.
 pub(crate) const RSYNC: Tool = Tool { program: "rsync", package: "rsync" };
+
+/// The program with which scripts find processes.
+pub(crate) const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
 
 /// The database that tests move between hosts.
 pub(crate) const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
@@ -160,11 +173,15 @@ pub(crate) fn extend_path() -> Result<(), Failure> {
     if dirs.contains(&apt::wrappers()) {
         return Ok(());
     }
-    dirs.push(apt::wrappers());
+    // After a plain su(1), `PATH` lacks the first two.
+    dirs.extend(["/usr/sbin".into(), "/sbin".into(), apt::wrappers()]);
     let mut again = Command::new(env::current_exe().map_err(Failure::new)?);
     again.env("PATH", env::join_paths(dirs).map_err(Failure::new)?);
     Err(Failure::new(again.args(env::args_os().skip(1)).exec()))
 }
+
+/// The option for an xtask process that has no terminal on which to ask.
+pub(crate) const NO_INSTALL: &str = "--no-install";
 
 /// The source of missing tools.
 pub(crate) struct Tools {
@@ -177,6 +194,11 @@ impl Tools {
     /// Without `may_install`, missing tools are only named.
     pub(crate) fn new(may_install: bool) -> Tools {
         Tools { may_install, tried: Mutex::default() }
+    }
+
+    /// The option with which another xtask process follows the same policy.
+    pub(crate) fn option(&self) -> Option<&'static str> {
+        (!self.may_install).then_some(NO_INSTALL)
     }
 
     /// Installs the tool if necessary. Fails if it is unavailable.

@@ -26,11 +26,11 @@ pub const RUNNER_REPORTS: &str = "OUTRIDER_TEST_RUNNER_REPORTS_SKIPS";
 pub enum Need {
     /// The host's root, with `CAP_SYS_ADMIN`.
     Root,
-    /// FUSE mounts as root.
+    /// FUSE mounts as root, and Perl, with which tests enter mount namespaces.
     Mounts,
     /// Loop devices.
     LoopDevices,
-    /// The program `python3`.
+    /// The program `python3`, also at the path where other users find it.
     Python,
 }
 
@@ -51,14 +51,14 @@ impl Need {
         match self {
             Need::Root => unless(rustix::process::geteuid().is_root(), "root")
                 .or_else(|| unless(has_sys_admin(), "CAP_SYS_ADMIN")),
-            Need::Mounts => Need::Root.missing().or_else(|| unless(mounts_fuse(), "/dev/fuse")),
+            Need::Mounts => Need::Root
+                .missing()
+                .or_else(|| unless(mounts_fuse(), "/dev/fuse"))
+                .or_else(|| unless(runs("perl"), "perl")),
             Need::LoopDevices => {
                 Need::Root.missing().or_else(|| unless(attaches_loop_device(), "loop devices"))
             }
-            Need::Python => {
-                let python = Command::new("python3").args(["-c", ""]).output();
-                unless(python.is_ok_and(|python| python.status.success()), "python3")
-            }
+            Need::Python => ["python3", "/usr/bin/python3"].into_iter().find(|it| !runs(it)),
         }
     }
 }
@@ -72,6 +72,10 @@ pub fn skip(missing: &str) {
         let line = format!("note: tests that need {missing} are SKIPPED, but listed as ok\n");
         io::stderr().write_all(line.as_bytes()).expect("the standard error is open");
     }
+}
+
+fn runs(program: &str) -> bool {
+    Command::new(program).arg("--version").output().is_ok_and(|it| it.status.success())
 }
 
 /// Whether a file system of this type can be mounted, and then passes `check`.

@@ -41,7 +41,9 @@ pub fn build(name: &str) -> PathBuf {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["build", "--quiet", "--bin", name]);
     cargo.arg("--target-dir").arg(target.parent().unwrap());
-    cargo.args(target.ends_with("release").then_some("--release"));
+    cargo
+        .arg("--profile")
+        .arg(target.file_name().filter(|it| *it != "debug").unwrap_or("dev".as_ref()));
     // The build script of ring would run again if these changed.
     for (name, _) in std::env::vars_os() {
         let text = name.to_string_lossy();

@@ -4,7 +4,7 @@
 use crate::ci::timetable::Timetable;
 use crate::stress::fuzz::TARGETS;
 use crate::stress::upgrade::RELEASES;
-use crate::tools::{Failure, root, succeed};
+use crate::tools::{Failure, Tools, root, succeed};
 use clap::Args;
 use std::env;
 use std::process::Command;
@@ -23,14 +23,14 @@ pub(crate) struct Options {
 }
 
 /// Runs the tasks in sequence. A failure does not stop the remaining ones.
-pub(crate) fn run(options: &Options) -> Result<(), Failure> {
+pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     let Options { minutes, seed } = options;
     let own = env::current_exe().map_err(|error| Failure(format!("xtask: {error}")))?;
     let times = Timetable::default();
     let mut failed = Vec::new();
     for task in tasks(*minutes, *seed) {
         let mut command = Command::new(&own);
-        command.current_dir(root()).args(task.split(' '));
+        command.current_dir(root()).args(tools.option()).args(task.split(' '));
         command.env("OUTRIDER_TRIALS", TRIALS).env("PROPTEST_RNG_SEED", seed.to_string());
         if times.time(&task, || succeed(&task, &mut command)).is_err() {
             failed.push(task);

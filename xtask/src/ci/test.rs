@@ -14,8 +14,8 @@ use crate::guest::{FILE, Guest, Machine, Setup};
 use crate::image;
 use crate::stress::boots;
 use crate::tools::{
-    FORMATTERS, FUSERMOUNT, Failure, IP, PYTHON, QEMU, RSYNC, Tool, Tools, build_test_program,
-    check_fuse, free_ports, output, root,
+    FORMATTERS, FUSERMOUNT, Failure, IP, NO_INSTALL, PGREP, PYTHON, QEMU, RSYNC, Tool, Tools,
+    build_test_program, check_fuse, free_ports, output, root,
 };
 pub(crate) use crates::WITHOUT_CORE;
 use outrider_cluster::machine::Scratch;
@@ -80,7 +80,7 @@ pub(crate) fn run_short(tools: &Tools) -> Result<(), Failure> {
 /// Gets the tools of all tests that can run here, with one question before the long build. A test
 /// that still lacks one is skipped.
 fn provide_tools(tools: &Tools) {
-    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, RSYNC, STRACE]);
+    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, PGREP, RSYNC, STRACE]);
     let for_mounts = for_mounts.chain(boots::needed_tools());
     tools.provide(for_mounts.filter(|_| Need::Mounts.missing().is_none()).chain(&[PYTHON, QEMU]));
 }
@@ -267,7 +267,7 @@ fn run_cluster_test(
     }
     let (needs, programs): (&[Need], Vec<&Tool>) = match task {
         _ if task == BOOTS.1 => (&[Need::Mounts], boots::needed_tools().collect()),
-        _ if task == SOAK.1 => (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP]),
+        _ if task == SOAK.1 => (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP]),
         _ => (&[], options.contains(&"--qemu").then_some(&QEMU).into_iter().collect()),
     };
     let missing = needs.iter().find_map(|need| need.missing());
@@ -277,7 +277,7 @@ fn run_cluster_test(
     }
     let result = env::current_exe().map_err(|error| format!("xtask: {error}")).and_then(|own| {
         let mut xtask = Command::new(own);
-        xtask.current_dir(root()).args(task).args(options);
+        xtask.current_dir(root()).arg(NO_INSTALL).args(task).args(options);
         Ok(times.time(&name, || output(&format!("cargo xtask {}", task[0]), &mut xtask))?)
     });
     let lines = result.iter().flat_map(|printed| printed.lines());

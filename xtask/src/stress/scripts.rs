@@ -2,7 +2,7 @@
 
 use crate::cluster::{self, Kind};
 use crate::tools::{
-    Failure, IP, POSTGRES, PYTHON, Profile, QEMU, RSYNC, Tool, Tools, build_program,
+    Failure, IP, PGREP, POSTGRES, PYTHON, Profile, QEMU, RSYNC, Tool, Tools, build_program,
     build_test_program, root, succeed, target,
 };
 use crate::{guests, image};
@@ -12,7 +12,6 @@ use std::process::Command;
 
 const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
 const GIT: Tool = Tool { program: "git", package: "git" };
-const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {

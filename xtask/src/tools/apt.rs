@@ -70,6 +70,14 @@ pub(super) fn provide(tools: &[&Tool]) -> Result<(), Failure> {
         match Plan::of(&[tool]) {
             Ok(plan) if plan.installs.is_empty() => {}
             Ok(plan) if is_root && plan.removes.is_empty() => to_install.push(tool),
+            // Other programs look for their files only in the usual places.
+            Ok(plan) if Path::new(tool.program).is_absolute() && !tool.is_of_qemu() => {
+                eprintln!(
+                    "xtask: installing {} would remove {}",
+                    tool.package,
+                    plan.removes.join(" ")
+                );
+            }
             Ok(plan) => to_unpack.push((tool, plan)),
             Err(failure) => eprintln!("xtask: {}: {failure}", tool.package),
         }

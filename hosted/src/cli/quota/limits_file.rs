@@ -167,10 +167,13 @@ mod tests {
             format!("\n# limits\n{}", CLEAN.replace('\n', "  # note\n \n\n")),
             CLEAN.replace("00 ", "00\t\t").trim_end().to_owned(),
             csv.to_owned(),
-csv.replace("Name,Bytes,Inodes", "ID,Size limit,max_files"),
-format!("# kind name bytes inodes\n# kind of urgent\n{CLEAN}"),
-"kind name inodes bytes\nuser 1000 500 10G\ngroup 2000 7 -\nproject 4 - 4097".to_owned(),
-"id;note;type;files;size\n1000;a, b;user;500;10G\n2000;;group;7;-\n/a b;;project;-;4097".to_owned(),
+            csv.replace("Name,Bytes,Inodes", "ID,Size limit,max_files"),
+            format!("Kind\tUser\tByte limit\tInode limit\n{CLEAN}"),
+            format!("# kind name bytes inodes\n# kind of urgent\n{CLEAN}"),
+            "kind name inodes bytes\nuser 1000 500 10G\ngroup 2000 7 -\nproject 4 - 4097".into(),
+            "id;note;type;files;size\n1000;a, b;user;500;10G\n2000;;group;7;-\n\
+             /a b;;project;-;4097"
+                .into(),
             csv.replace(',', ";"),
         ];
         for text in texts {
@@ -183,6 +186,7 @@ format!("# kind name bytes inodes\n# kind of urgent\n{CLEAN}"),
 
     #[test]
     fn bad_line_is_refused_with_its_number() {
+        assert_eq!(limits(b"kind name bytes inodes note\nuser 5 10 1 000").unwrap_err().0, 2);
         for (line, why) in [
             ("user 5 1G", "expected KIND"),
             ("user,5,1G,1,000", "expected KIND"),

@@ -191,7 +191,7 @@ pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
     for kill in ["KILL=$NODE0", "KILL="] {
         let own = env::current_exe().map_err(|error| format!("xtask: {error}"))?;
         let mut cluster = Command::new(own);
-        cluster.current_dir(root()).args(["qemu", "--dev", "--accel", "tcg", "--restart"]);
+        cluster.current_dir(root()).args(["qemu", "--no-install", "--accel", "tcg", "--restart"]);
         cluster.args(["--mounts", "2", "--size", "1G", "--machine", bench.machine.name()]);
         cluster.arg("--volume").arg(&volume).arg("--run");
         // The script reads only a small tree in the workspace.

@@ -2,13 +2,11 @@
 
 use super::Options;
 use crate::tools::{
-    Failure, IP, Profile, QEMU, Tool, Tools, build_program, build_test_program, target,
+    Failure, IP, PGREP, Profile, QEMU, Tools, build_program, build_test_program, target,
 };
 use crate::{guests, image, package};
 use std::path::PathBuf;
 use std::process::Command;
-
-const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
 
 #[derive(Debug, clap::Args)]
 #[group(requires = "hosts", conflicts_with_all = ["voters", "qemu", "machine", "source"])]

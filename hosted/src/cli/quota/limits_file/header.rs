@@ -6,7 +6,7 @@ use outrider_core::format::account::AccountKind;
 /// The titles of each column, in the usual order. The last column is optional, and is not read.
 const TITLES: [&[&str]; 5] = [
     &["kind", "type"],
-    &["name", "id", "account", "path"],
+    &["name", "id", "account", "path", "user", "group", "project"],
     &["bytes", "byte", "size", "space", "limit", "quota"],
     &["inodes", "inode", "files", "file"],
     &["comment", "comments", "note", "notes", "remarks", ""],
@@ -34,11 +34,16 @@ impl Columns {
     /// The layout that a line announces, if it is a header.
     pub(super) fn of_header(line: &str) -> Option<Result<Columns, String>> {
         let separator = line.chars().take_while(|c| *c != '#').find(|c| matches!(c, ',' | ';'));
-        let mut titles = split(line, separator);
+        // Between tabs, a title may have several words.
+        let has_tabs = line.matches('\t').count() >= 3;
+        let mut titles = split(line, separator.or(has_tabs.then_some('\t')));
+        titles.retain(|title| separator.is_some() || !title.is_empty());
         titles.truncate(titles.iter().take_while(|title| !title.starts_with('#')).count());
         let has = |word: &str| titles.iter().any(|title| title.eq_ignore_ascii_case(word));
         let is_header = TITLES[0].iter().any(|title| has(title))
             && !AccountKind::ALL.iter().any(|kind| has(kind.name()));
+        let is_header =
+            is_header || titles.first().is_some_and(|it| it.eq_ignore_ascii_case("kind"));
         is_header.then(|| Columns::of_titles(&titles, separator))
     }
 
@@ -79,6 +84,14 @@ impl Columns {
         let is_blank = |fields: &[&str]| fields.iter().all(|field| field.is_empty());
         if is_blank(&fields) {
             return Ok(None);
+        }
+        let is_group =
+            |field: &&&str| field.len() == 3 && field.bytes().all(|it| it.is_ascii_digit());
+        let after_limits = self.positions[2..].iter().map(|at| at + 1);
+        let mut comments =
+            after_limits.filter(|at| *at < self.count && !self.positions.contains(at));
+        if let Some(group) = comments.find_map(|at| fields.get(at).filter(is_group)) {
+            return Err(format!("{group:?} may be part of a limit; write it without separators"));
         }
         let extra = fields.get(self.count..).unwrap_or_default();
         if self.positions.iter().all(|at| *at < fields.len())
