@@ -445,6 +445,16 @@ mutants! {
     DiskWriteOutlivesClaim,
     /// Such writes overtake a task that waits for their file.
     DiskWritesOvertake,
+    /// An export unlocks its image without a sync.
+    ImageUnlockedUnsynced,
+    /// An export unlocks its image when its guest pauses or reboots.
+    PausedGuestUnlocks,
+    /// A guest continues on an image that another has written to meanwhile.
+    FormerOwnerResumes,
+    /// A guest continues after a crash that may have lost its writes.
+    GuestOutlastsLostWrites,
+    /// A guest continues on another host, although the previous one has not synced its writes.
+    GuestArrivesAfterLostWrites,
     /// A lock is released without waiting for the invalidation of cached ACLs.
     AclOutlivesLock,
     /// The mount does not record that the kernel has requested an ACL.

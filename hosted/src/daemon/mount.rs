@@ -49,7 +49,7 @@ use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::{Held, hold};
 use crate::volume::reservation::start_keeper;
 use driver::MountDriver;
-use inheritance::Inheritance;
+use inheritance::{Inheritance, Inherited};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::reservation::Duty;
@@ -221,7 +221,13 @@ pub(crate) fn run_checked(
         let mount = setup::mount_fuse(config, &at, &requests, &handler, inherited, restored)?;
         drop((state, lock));
         connect();
-        DiskExports::restore(&requests, std::mem::take(&mut inheritance.inherited.disks));
+        let Inherited { disks, crashed_exports, .. } = &mut inheritance.inherited;
+        DiskExports::begin(
+            &requests,
+            options.snapshot,
+            std::mem::take(disks),
+            crashed_exports.take(),
+        );
         let callee = Arc::clone(&requests);
         control.answer_calls(move |request, caller| DiskExports::answer(&callee, request, caller));
         take_charge(config, &inheritance, &mount, &requests, &shared).map_err(failed)?;
@@ -298,7 +304,7 @@ fn take_charge(
             warn(&messages::without_syncfs(mount.path(), mount));
         }
     }
-    let restart = inheritance.restart_bundle(config, mount)?;
+    let restart = inheritance.restart_bundle(config, mount, requests.disks())?;
     inheritance.end_previous_children();
     *locked(&shared.restart) = restart;
     node.wake();
@@ -321,6 +327,7 @@ fn serve_metrics(
         Some(MountMetrics {
             counters,
             latencies,
+            exports: requests.disks().latencies().into(),
             accounts: Some(Box::new(move || requests.accounts())),
         })
     })

@@ -15,35 +15,43 @@
 //!
 //! * Only the export's thread uses guest memory. It trusts nothing there, and nothing from the
 //!   socket: an error ends that connection.
-//! * No request is in flight while a message from the socket is handled, when a connection ends, or
-//!   while the export is paused. So memory never changes under a transfer, and the used rings tell
-//!   the next connection where to continue.
-//! * An export that an eviction has lost stays lost. No export survives a crash.
+//! * A guest's requests run only while its export has the image's [`ownership`].
+//! * A connection outlasts a reload and a crash of the process. Its guest's requests fail if an
+//!   acknowledged write may be lost.
 
 mod connection;
 mod image;
 mod in_flight;
+mod ledger;
 mod mappings;
+pub mod ownership;
 mod reload;
 pub mod request;
+mod settings;
+mod share;
 mod start;
+mod unsynced;
 mod worker;
 
+use crate::mount::control::latency::Latency;
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
-use crate::sys::bundle;
+use crate::sys::bundle::{self, Slot};
 use crate::sys::log;
 use crate::sys::procfs::Process;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
+use ownership::Refusal;
+use reload::Store;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::net::Shutdown;
+pub use settings::{Discard, NoSpace, SERIAL_BYTES_MAX, Settings};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 /// Most exports of one mount.
 pub const EXPORTS_MAX: usize = 128;
@@ -68,6 +76,15 @@ pub struct Spec {
     /// Others may use the file at the same time.
     #[serde(rename = "shared")]
     pub is_shared: bool,
+    /// The further settings. Version 0.3 omits and ignores them.
+    #[serde(default)]
+    pub settings: Settings,
+}
+
+impl Spec {
+    fn serial(&self) -> String {
+        self.settings.serial.clone().unwrap_or_else(|| self.ino.0.to_string())
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -105,10 +122,12 @@ enum State {
     /// Its queues run, but another user of the file has the lock.
     Blocked,
     Lost,
+    /// A request waits for space or quota.
+    NoSpace,
 }
 
 /// The names of the states, in their order.
-const STATES: [&str; 5] = ["listening", "connected", "running", "blocked", "lost"];
+const STATES: [&str; 6] = ["listening", "connected", "running", "blocked", "lost", "no_space"];
 
 /// What is counted.
 #[derive(Debug, Clone, Copy)]
@@ -127,13 +146,21 @@ enum Event {
 const EVENTS: [&str; 8] =
     ["reads", "writes", "flushes", "discards", "errors", "bytes_read", "bytes_written", "copies"];
 
+/// The requests whose latencies are measured: the first of [`Event`].
+const TIMED: [&str; 4] = ["read", "write", "flush", "discard"];
+
 /// What an export's thread shares with the others.
 #[derive(Debug)]
 struct Export {
     spec: Spec,
+    store: Store,
+    is_snapshot: bool,
     inbox: Arc<Inbox>,
+    /// The number of the mount's exports with requests in progress.
+    busy: Arc<AtomicUsize>,
     control: Mutex<Control>,
     counts: [AtomicU64; EVENTS.len()],
+    latencies: [Latency; TIMED.len()],
 }
 
 #[derive(Debug, Default)]
@@ -150,8 +177,13 @@ struct Control {
     /// It does nothing until the pause ends.
     is_at_rest: bool,
     state: State,
-    /// The guest has not got the file's lock, and never will.
-    is_refused: bool,
+    refusal: Option<Refusal>,
+    /// Why a request has last failed, and when, in milliseconds since the Unix epoch.
+    last_error: Option<(&'static str, u64)>,
+    is_migrating: bool,
+    /// A crash of the process would lose an acknowledged write.
+    is_unsynced: bool,
+    keeps_blocks: bool,
     /// The open file and its size. A lost file is closed.
     opened: Option<(Handle, u64)>,
     peer: Option<UnixStream>,
@@ -162,22 +194,23 @@ impl Export {
         self.counts[event as usize].fetch_add(by, Ordering::Relaxed);
     }
 
+    fn note_latency(&self, event: Event, elapsed: Duration) {
+        self.latencies.get(event as usize).into_iter().for_each(|it| it.record(elapsed));
+    }
+
+    fn log_wait(&self, error: OpError) {
+        self.warn(&format!("requests of the guest wait: {}", explain(Some(error))));
+    }
+
     fn warn(&self, what: &str) {
         log::warn(&format!("export {}: {what}", self.spec.socket));
     }
 
-    /// Logs why a request has failed, ever more rarely. `None` is a read past the end of the file.
+    /// Logs why a request has failed, ever more rarely.
     fn log_failure(&self, error: Option<OpError>) {
         let number = self.counts[Event::Error as usize].load(Ordering::Relaxed) + 1;
-        let why = match error {
-            None | Some(OpError::Invalid) => "the file has been truncated",
-            Some(OpError::NoSpace) => "the volume is full",
-            Some(OpError::Quota) => "a quota is exceeded",
-            Some(OpError::NotPermitted) => "the file is immutable or append-only",
-            Some(OpError::Offline(_) | OpError::NoData) => "its data is offline",
-            Some(OpError::Interrupted) => "it still waited when its connection ended",
-            Some(_) => "see outrider status",
-        };
+        let why = explain(error);
+        locked(&self.control).last_error = Some((why, crate::sys::host::clock_ms()));
         if number.is_power_of_two() {
             self.warn(&format!("a request of the guest has failed ({number} so far): {why}"));
         }
@@ -201,6 +234,15 @@ impl Export {
             "read_only": self.spec.is_read_only,
             "shared": self.spec.is_shared,
             "state": STATES[control.state as usize],
+            "reason": control.refusal.map(|refusal| refusal.to_string()),
+            "last_error": control.last_error.map(|(why, _)| why),
+            "last_error_ms": control.last_error.map(|(_, at_ms)| at_ms),
+            "serial": self.spec.serial(),
+            "no_space": self.spec.settings.no_space,
+            "discard": self.spec.settings.discard,
+            "sync_first_writes": self.spec.settings.sync_first_writes,
+            "reserved": control.keeps_blocks,
+            "unsynced": control.is_unsynced,
         });
         for (name, count) in EVENTS.iter().zip(&self.counts) {
             report[name] = count.load(Ordering::Relaxed).into();
@@ -209,11 +251,22 @@ impl Export {
     }
 }
 
+/// The cause of a request's error. `None` is a read past the end of the file.
+fn explain(error: Option<OpError>) -> &'static str {
+    match error {
+        None | Some(OpError::Invalid) => "the file has been truncated",
+        Some(OpError::NoSpace) => "the volume is full",
+        Some(OpError::Quota) => "a quota is exceeded",
+        Some(OpError::NotPermitted) => "the file is immutable or append-only",
+        Some(OpError::Offline(_) | OpError::NoData) => "its data is offline",
+        Some(OpError::Interrupted) => "the volume has no server",
+        Some(_) => "see outrider status",
+    }
+}
+
 impl Control {
     fn remove(&mut self) {
         self.is_removed = true;
-        // The thread may wait for the rest of a message. An error means that the peer has left.
-        let _ = self.peer.as_ref().map(|peer| peer.shutdown(Shutdown::Both));
     }
 }
 
@@ -226,6 +279,10 @@ struct Table {
     all: Vec<Arc<Export>>,
     is_paused: bool,
     is_closed: bool,
+    is_snapshot: bool,
+    busy: Arc<AtomicUsize>,
+    /// Where the watchdog keeps the exports, if it can restart the mount.
+    for_restart: Option<Slot>,
     /// The counts of removed exports.
     earlier: [u64; EVENTS.len()],
 }
@@ -237,6 +294,7 @@ impl DiskExports {
     fn forget(requests: &image::Requests, export: Arc<Export>, result: &Result<(), String>) {
         let mut table = locked(&requests.disks().0);
         table.all.retain(|other| !Arc::ptr_eq(other, &export));
+        table.save();
         for (sum, count) in table.earlier.iter_mut().zip(&export.counts) {
             *sum += count.load(Ordering::Relaxed);
         }
@@ -292,9 +350,18 @@ impl DiskExports {
         table.all.iter().filter(|export| export.ask(is_busy)).count() == 0
     }
 
-    /// The number of exports.
-    pub fn count(&self) -> u64 {
-        locked(&self.0).all.len() as u64
+    /// The latencies of each export: its socket, the kind of request, the sum in nanoseconds, and the
+    /// count of each bucket.
+    pub fn latencies(&self) -> Vec<(String, &'static str, u64, Vec<u64>)> {
+        let mut all = Vec::new();
+        for export in &locked(&self.0).all {
+            for (kind, (sum_ns, counts)) in
+                TIMED.into_iter().zip(export.latencies.iter().map(Latency::read))
+            {
+                all.push((export.spec.socket.clone(), kind, sum_ns, counts.into()));
+            }
+        }
+        all
     }
 
     /// Lines for the mount's counters: the exports in each state, and the events of all.

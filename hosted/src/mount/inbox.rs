@@ -12,7 +12,7 @@ use std::sync::Mutex;
 pub(super) enum Notice {
     /// Do this transfer, or [pass it on](super::Dispatcher::pass_transfer).
     Transfer(Transfer),
-    /// The result. A read that has passed on a transfer also gets its buffer.
+    /// The result, with an attribute's value, or the buffer of a read that has passed on a transfer.
     Done(Result<Reply, OpError>, Vec<u8>),
 }
 

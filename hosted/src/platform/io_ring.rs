@@ -16,7 +16,7 @@ use outrider_core::reservation::Passage;
 use outrider_hal::{BLOCK_BYTES, Block};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
 use std::fs::File;
-use std::io::IoSliceMut;
+use std::io::{self, IoSliceMut, PipeWriter};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use vm_memory::VolatileSlice;
@@ -38,6 +38,8 @@ pub(crate) struct IoRing<R> {
     free: Vec<usize>,
     /// Whether it has the barrier's lock files; `None` before the first write.
     has_lock_files: Option<bool>,
+    /// The writing end of its probe.
+    probed: Option<PipeWriter>,
 }
 
 struct Slot<R> {
@@ -65,12 +67,29 @@ impl<R: RingTransfer> IoRing<R> {
         let readiness = Arc::new(fd.try_clone_to_owned().ok()?);
         let slots =
             (0..depth).map(|_| Slot { transfer: None, writer: None, parts: Vec::new() }).collect();
-        Some(IoRing { ring, readiness, slots, free: (0..depth).collect(), has_lock_files: None })
+        Some(IoRing {
+            ring,
+            readiness,
+            slots,
+            free: (0..depth).collect(),
+            has_lock_files: None,
+            probed: None,
+        })
     }
 
     /// A descriptor that is readable when [`poll`](Self::poll) has a completion.
     pub(crate) fn readiness(&self) -> Arc<OwnedFd> {
         Arc::clone(&self.readiness)
+    }
+
+    /// A non-blocking pipe that ends when the ring is closed and all its transfers have ended. Call
+    /// this before the first transfer.
+    pub(crate) fn open_probe(&mut self) -> io::Result<OwnedFd> {
+        let (reader, writer) = io::pipe()?;
+        rustix::io::ioctl_fionbio(&reader, true)?;
+        self.ring.submitter().register_files(&[writer.as_raw_fd()])?;
+        self.probed = Some(writer);
+        Ok(reader.into())
     }
 
     /// The number of further transfers that it takes.
@@ -86,8 +105,15 @@ impl<R: RingTransfer> IoRing<R> {
     /// Queues a write, for which there must be room. Returns it if it must be a blocking one.
     pub(crate) fn write(&mut self, writer: &Arc<AsyncWriter>, write: R) -> Result<(), R> {
         let register = || {
-            let files: Vec<_> = writer.barrier.lock_files().iter().map(File::as_raw_fd).collect();
-            files.is_empty() || self.ring.submitter().register_files(&files).is_ok()
+            let mut files: Vec<_> =
+                writer.barrier.lock_files().iter().map(File::as_raw_fd).collect();
+            if files.is_empty() {
+                return true;
+            }
+            let (submitter, probed) = (self.ring.submitter(), self.probed.as_ref());
+            files.extend(probed.map(PipeWriter::as_raw_fd));
+            (probed.is_none() || submitter.unregister_files().is_ok())
+                && submitter.register_files(&files).is_ok()
         };
         if !*self.has_lock_files.get_or_insert_with(register)
             || writer.barrier.begin() != Passage::Open

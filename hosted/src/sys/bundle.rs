@@ -1,7 +1,8 @@
 //! Bundles: a struct with open files, as one process passes it to another over a Unix socket.
 //!
 //! A bundle is one byte with descriptors attached. The first is a memfd with a JSON object: the
-//! struct's values, and under `files` the names of the other descriptors.
+//! struct's values, and under `files` the names of the other descriptors. If they do not fit into
+//! one message, its last is a socket with the rest.
 //!
 //! A descriptor is a field of the type [`Fd`], or one with `#[serde(with = "bundle::descriptor")]`,
 //! at any depth. Its name is its path in the struct, such as `listener` or `queues/0/kick`.
@@ -12,6 +13,8 @@
 //! * Its files stay open while it is in the socket, also across execve(2).
 //! * No key contains a slash, and the outermost struct has no key `files`.
 
+mod slot;
+
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -20,14 +23,16 @@ use rustix::net::{
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+pub use slot::Slot;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::FileExt;
+use std::os::unix::net::UnixStream;
 
 /// The most descriptors that Linux passes in one message. Versions up to 0.3 receive 64.
 const FILES_MAX: usize = 253;
@@ -130,13 +135,7 @@ impl Bundle {
         let Fd(label) = Fd::with_contents(values.to_string().as_bytes())?;
         let files: Vec<_> =
             [label.as_fd()].into_iter().chain(self.files.values().map(AsFd::as_fd)).collect();
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        if !control.push(SendAncillaryMessage::ScmRights(&files)) {
-            return Err(ErrorKind::ArgumentListTooLong.into());
-        }
-        sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
-        Ok(())
+        send_files(socket.as_fd(), &files)
     }
 
     /// Waits for a bundle, and removes it from the socket.
@@ -150,14 +149,7 @@ impl Bundle {
     }
 
     fn read(socket: impl AsFd, flags: RecvFlags) -> io::Result<Bundle> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
-        let (mut control, mut byte) = (RecvAncillaryBuffer::new(&mut space), [0]);
-        let flags = flags | RecvFlags::CMSG_CLOEXEC;
-        recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, flags)?;
-        let mut files = control.drain().flat_map(|message| match message {
-            RecvAncillaryMessage::ScmRights(files) => files.collect(),
-            _ => Vec::new(),
-        });
+        let mut files = receive_files(socket.as_fd(), flags)?.into_iter();
         let label = files.next().ok_or(ErrorKind::UnexpectedEof)?;
         Bundle::assemble(serde_json::from_slice(&Fd(label).into_contents()?)?, files)
     }
@@ -174,6 +166,43 @@ impl Bundle {
         };
         Ok(Bundle { files: names.into_iter().map(named).collect::<io::Result<_>>()?, values })
     }
+}
+
+fn send_files(socket: BorrowedFd<'_>, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+    if files.len() < FILES_MAX {
+        return send_message(socket, files);
+    }
+    let ((first, rest), (ours, theirs)) = (files.split_at(FILES_MAX - 1), UnixStream::pair()?);
+    send_files(ours.as_fd(), rest)?;
+    send_message(socket, &[first, &[theirs.as_fd()]].concat())
+}
+
+fn send_message(socket: BorrowedFd<'_>, files: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !control.push(SendAncillaryMessage::ScmRights(files)) {
+        return Err(ErrorKind::ArgumentListTooLong.into());
+    }
+    sendmsg(socket, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+    Ok(())
+}
+
+fn receive_files(socket: BorrowedFd<'_>, flags: RecvFlags) -> io::Result<Vec<OwnedFd>> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
+    let (mut control, mut byte) = (RecvAncillaryBuffer::new(&mut space), [0]);
+    let flags = flags | RecvFlags::CMSG_CLOEXEC;
+    recvmsg(socket, &mut [IoSliceMut::new(&mut byte)], &mut control, flags)?;
+    let files = control.drain().flat_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(files) => files.collect(),
+        _ => Vec::new(),
+    });
+    let mut files: Vec<OwnedFd> = files.collect();
+    if files.len() == FILES_MAX
+        && let Some(rest) = files.pop()
+    {
+        files.extend(receive_files(rest.as_fd(), flags | RecvFlags::DONTWAIT)?);
+    }
+    Ok(files)
 }
 
 fn missing(name: &str) -> io::Error {

@@ -15,7 +15,7 @@
 //!   harmless, and needs a default that means what earlier releases did.
 //! * Later releases read every [`VERSION`] that an earlier one writes.
 
-use super::bundle::{Bundle, Fd};
+use super::bundle::{Bundle, Fd, Slot};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::io;
@@ -193,6 +193,8 @@ pub struct Restart {
     pub fuse: Fuse,
     /// The file in which the mount keeps its crash state.
     pub crash_state: Fd,
+    /// The slot in which it keeps its exports.
+    pub exports: Slot,
 }
 
 /// A FUSE connection.

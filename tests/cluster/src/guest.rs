@@ -433,7 +433,7 @@ impl Guest {
 
     /// Sends one command to QEMU's monitor, and returns its result.
     pub fn query(&self, command: &str) -> Result<Value, String> {
-        exchange(&self.control, &[command], MONITOR_TIMEOUT)
+        query(&self.control, command, MONITOR_TIMEOUT)
     }
 
     /// The id of QEMU's process.
@@ -468,6 +468,11 @@ pub(crate) fn control_within(
     timeout: Duration,
 ) -> Result<(), String> {
     exchange(socket, commands, timeout).map(drop)
+}
+
+/// Sends one such command, and returns its result.
+pub fn query(socket: &Path, command: &str, timeout: Duration) -> Result<Value, String> {
+    exchange(socket, &[command], timeout)
 }
 
 /// Returns the result of the last command.

@@ -45,6 +45,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         CourtesyWithoutConflict => Script(courtesy::RETURNS),
         CourtesyIgnoresSpace => Script(courtesy::ROOM_NEEDED),
         LinkDownSuccessor => Script(courtesy::SWITCH_FAILS),
+        ImageUnlockedUnsynced
+        | PausedGuestUnlocks
+        | FormerOwnerResumes
+        | GuestOutlastsLostWrites
+        | GuestArrivesAfterLostWrites => Script(scripted::owners::ONE_OWNER),
         ReadIntoWrite | DiskWriteOutlivesLock | DiskWriteOutlivesClaim | DiskWritesOvertake => {
             Script(scripted::disks::IN_FLIGHT)
         }

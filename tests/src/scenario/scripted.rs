@@ -23,6 +23,7 @@ pub mod journals;
 mod kernel_cache;
 pub mod offline;
 pub mod orphans;
+pub mod owners;
 mod pages;
 pub mod quotas;
 pub mod reloads;
@@ -207,6 +208,7 @@ pub const ALL: &[Script] = &[
     aborted_writes::INTERRUPTED,
     aborted_writes::FAILED,
     disks::IN_FLIGHT,
+    owners::ONE_OWNER,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,

@@ -1,7 +1,12 @@
 //! Files that are exported as virtual disks.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod crashes;
 mod guest;
+mod images;
+mod qemu;
+mod service;
+mod states;
 
 use crate::cli::json::compare;
 use crate::faulty_device::{Fault, FaultyDevice};
@@ -141,7 +146,6 @@ fn guest_matches_a_model_through_reloads_and_migrations() {
         let (expected, host) = (send_random(&mut guest, &mut model, &mut rng), round / 15 % 2);
         if round % 15 == 7 {
             site.volume.succeeds(&["reload", mounts[host]]);
-            guest.connect(&sockets[host]);
         } else if round % 15 == 14 {
             guest.stop();
             guest.connect(&sockets[1 - host]);
@@ -184,7 +188,8 @@ fn whole_blocks_are_not_copied_and_local_readers_see_them() {
         assert_eq!(guest.run(READ, 8192, &[9; 4096]), Ok(vec![byte; 4096]));
     }
     reader.kill();
-    let listed = site.listed("one");
+    let listed =
+        until("it is synced", || Some(site.listed("one")).filter(|it| it["unsynced"] == false));
     assert_eq!(["reads", "writes", "discards", "copies"].map(|it| &listed[it]), [3, 2, 1, 0]);
     assert_eq!(compare(&["status"], &site.one.at, &[])["exports"][0], listed);
     let metrics = String::from_utf8(site.volume.outrider(&["metrics", "one"]).stdout).unwrap();
@@ -271,14 +276,15 @@ fn second_guest_is_refused_unless_the_disk_is_shared() {
     let mut second = Guest::on(&site.export("two", &[]));
     assert_eq!(second.run(WRITE, 0, &[2; 512]), IOERR);
     assert_eq!(site.listed("two")["state"], "blocked");
-    // The first guest never comes back, so its lock ends. The second stays refused all the same.
-    let has_holder =
-        || site.sh("python3 -c 'import fcntl; fcntl.lockf(3, 6)' 3>>two/image || echo") == b"\n";
+    // The second stays refused when the first has ended.
+    drop(first);
+    let has_holder = || {
+        site.sh("python3 -c 'import fcntl; fcntl.lockf(3, 6, 300)' 3>>two/image || echo") == b"\n"
+    };
     until("the lock is free", || (!has_holder()).then_some(()));
     site.volume.succeeds(&["reload", "two"]);
-    second.connect(&site.path("two.sock"));
     assert_eq!(second.run(WRITE, 0, &[2; 512]), IOERR);
-    first.connect(&socket);
+    let mut first = Guest::on(&socket);
     first.run(WRITE, 0, &[1; 512]).unwrap();
     site.volume.succeeds(&["export", "remove", "-f", "two.sock"]);
     let mut reader = Guest::on(&site.export("two", &["--shared", "--read-only"]));
@@ -316,29 +322,10 @@ fn eviction_fails_all_requests_until_the_export_is_added_again() {
     site.one.process.expect_line("rejoined");
     site.await_state("one", "lost");
     site.volume.succeeds(&["reload", "one"]);
-    guest.connect(&socket);
     assert_eq!([READ, WRITE].map(|kind| guest.run(kind, 0, &[2; 4096])), [IOERR; 2]);
     site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
     assert_eq!(Guest::on(&site.export("one", &[])).run(READ, 0, &[0; 4096]), Ok(vec![1; 4096]));
     site.finish();
-}
-
-#[test]
-fn crash_keeps_flushed_writes_and_ends_the_export() {
-    let Some(mut site) = Site::new() else { return };
-    let mut guest = Guest::on(&site.export("one", &[]));
-    guest.run(WRITE, 4096, &[1; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
-    site.one.crash();
-    site.one.process.expect_line("reported the exit");
-    assert_eq!(site.sh("cat two/image")[4096..8192], [1; 4096]);
-    site.sh("touch one/other");
-    assert!(guest.is_disconnected() && site.listed("one").is_null());
-    // No lost lock is left that would refuse a reload, and the old socket is replaced.
-    site.volume.succeeds(&["reload", "one"]);
-    Guest::on(&site.export("one", &[])).run(WRITE, 0, &[2; 512]).unwrap();
-    site.volume.succeeds(&["export", "remove", "one.sock"]);
-    // `outrider umount` may report the crash.
-    site.sh("umount -i one");
 }
 
 #[test]
@@ -410,7 +397,7 @@ fn mistakes_are_refused() {
         ("export add one new", "not a regular file"),
         ("export add one/empty new", "multiple of 512"),
         ("export add one/qcow new", "qcow2"),
-        ("export add one/image one.sock", "exists already"),
+        ("export add two/image one.sock", "exists already"),
         ("export add one/image volume", "exists already"),
         ("export remove one.sock", "is connected"),
         ("umount one", "export"),

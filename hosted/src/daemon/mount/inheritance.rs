@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | `trial` | the mount, as a child | a copy of the state, which it only checks |
 //! | `reload` | the mount, by execve(2) | the connection and the client |
-//! | `restart` | the watchdog, after a crash | the connection and the [`CrashState`] |
+//! | `restart` | the watchdog, after a crash | the connection, the exports and the [`CrashState`] |
 //!
 //! # Invariants
 //!
@@ -21,10 +21,11 @@ use super::{Config, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::Mount;
+use outrider_hosted::mount::disks::DiskExports;
 use outrider_hosted::mount::{CrashState, MountNode, State};
 use outrider_hosted::platform::clock::{BootClock, add_paused_time};
 use outrider_hosted::platform::wait::Waker;
-use outrider_hosted::sys::bundle::{Bundle, Fd};
+use outrider_hosted::sys::bundle::{Bundle, Fd, Slot};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::saved::{self, Header, Purpose};
@@ -56,6 +57,7 @@ pub(super) struct Inherited {
     pub(super) held: Option<saved::Held>,
     pub(super) server: saved::Server,
     pub(super) disks: saved::Disks,
+    pub(super) crashed_exports: Option<Slot>,
     pub(super) exit_report: Option<Fd>,
     pub(super) reload_channel: Option<Fd>,
 }
@@ -98,10 +100,11 @@ impl From<saved::Reload> for Inherited {
 }
 
 impl From<saved::Restart> for Inherited {
-    fn from(saved::Restart { header, fuse, crash_state }: saved::Restart) -> Inherited {
+    fn from(saved::Restart { header, fuse, crash_state, exports }: saved::Restart) -> Inherited {
         Inherited {
             volume: Some(header.volume),
             records: Some(Records::CrashState(crash_state)),
+            crashed_exports: Some(exports),
             // The crash may have lost changes.
             sync_fails: true,
             receives_syncfs: fuse.receives_syncfs,
@@ -286,11 +289,18 @@ impl Inheritance {
         &self,
         config: &Config<'_>,
         mount: &Mount,
+        disks: &DiskExports,
     ) -> io::Result<Option<Bundle>> {
         let file = self.crash_state_file.as_ref().filter(|_| mount.is_restartable());
         let Some(crash_state) = file.map(Fd::copy).transpose()? else { return Ok(None) };
         let header = self.header(config, Purpose::Restart)?;
-        Bundle::of(&saved::Restart { header, fuse: mount.save()?, crash_state }).map(Some)
+        Bundle::of(&saved::Restart {
+            header,
+            fuse: mount.save()?,
+            crash_state,
+            exports: disks.keep_for_restart()?,
+        })
+        .map(Some)
     }
 
     /// The request that this process has yet to answer: the time for which it was paused, or the

@@ -54,7 +54,9 @@ outrider_core::reload_records! {
             is_direct: bool,
         }
         /// The bundle has exported disks. A program that would drop them refuses this record.
-        85 => DiskExports { count: u64 }
+        /// Version 0.3 closes their connections and drops their settings, and refuses it unless
+        /// `at_risk`, the number of guests that this could harm, is 0.
+        85 => DiskExports { count: u64, at_risk: u64 }
     }
 }
 

@@ -10,11 +10,17 @@
 //! * A request has one operation in the client at a time, and that has one transfer.
 //! * The client learns of a transfer's end when the ring has none of its parts, and the data cache
 //!   none of the blocks that it wrote.
+//! * A write is acknowledged only when the device has it, so its failure concerns no other request.
+//! * Any request can be executed again from its start.
 
-use super::Event;
 use super::image::Image;
+use super::ledger::Entry;
 use super::mappings::has_faulted;
+use super::ownership::Ownership;
 use super::request::{Buffers, Command, DiskRequest, SECTOR, Status};
+use super::share::Share;
+use super::unsynced::Covered;
+use super::{Event, NoSpace, SERIAL_BYTES_MAX};
 use crate::fuse::Buffer;
 use crate::mount::inbox::Notice;
 use crate::platform::io_ring::{IoRing, RingTransfer};
@@ -22,14 +28,15 @@ use outrider_core::client::op::{
     Direction, FallocateMode, IO_BYTES_MAX, IoRange, Op, OpError, Place, Reply, RequestId,
     Transfer, WriteAt,
 };
-use outrider_hal::{BLOCK_BYTES, BlockNo};
+use outrider_hal::{BLOCK_BYTES, BlockNo, Instant};
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
+use std::time::Duration;
 use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
-/// Most requests of an export in flight: half of those that the client runs at once.
-const REQUESTS_MAX: usize = 64;
+/// The pause before requests that lack space are tried again.
+const SPACE_RETRY: Duration = Duration::from_millis(500);
 /// The requests that are started, and the transfers that are ended, in one turn. With whole queues,
 /// the guest, this thread and the device would take turns instead of working together.
 pub(super) const BATCH: usize = 8;
@@ -38,18 +45,49 @@ const RING_DEPTH: usize = 256;
 
 /// A request, and its place in the guest's queues.
 pub(super) struct Taken {
-    pub(super) queue: usize,
-    pub(super) head: u16,
+    pub(super) entry: Entry,
     pub(super) request: DiskRequest,
-    pub(super) memory: Arc<GuestMemoryMmap>,
+    memory: Arc<GuestMemoryMmap>,
     /// The guest sends no flushes, so a write must be durable when it ends.
-    pub(super) is_write_through: bool,
+    is_write_through: bool,
+    taken_at: std::time::Instant,
+    /// The bytes of data that earlier operations have moved.
+    done: usize,
+    /// Only a sync is left to do.
+    is_syncing: bool,
+    has_lacked_space: bool,
+}
+
+impl Taken {
+    pub(super) fn new(
+        entry: Entry,
+        request: DiskRequest,
+        memory: Arc<GuestMemoryMmap>,
+        is_write_through: bool,
+    ) -> Taken {
+        let (taken_at, is_syncing) = (std::time::Instant::now(), request.command == Command::Flush);
+        let (done, has_lacked_space) = (0, false);
+        Taken {
+            entry,
+            request,
+            memory,
+            is_write_through,
+            taken_at,
+            done,
+            is_syncing,
+            has_lacked_space,
+        }
+    }
 }
 
 struct Running {
     taken: Taken,
-    /// The bytes of data that earlier operations have moved.
-    done: usize,
+    /// The changes that the operation makes durable, if it is a sync.
+    covered: Covered,
+    /// The operation may change the image's block map.
+    changes_map: bool,
+    /// The operation has been cancelled, and its request is to be repeated.
+    is_withdrawn: bool,
     /// The byte of the data from which this operation's transfers are passed on.
     copied_from: Option<usize>,
     /// The transfer in the ring, the number of its parts there, and whether one has failed.
@@ -94,7 +132,15 @@ impl RingTransfer for Part {
 /// The requests of one export.
 pub(super) struct InFlight {
     running: BTreeMap<RequestId, Box<Running>>,
+    /// The requests without an operation: they wait for space or for the image's mark, or have been
+    /// withdrawn.
+    waiting: Vec<Taken>,
+    retry_at: Option<Instant>,
+    /// The number of requests that have lacked space, and have not ended.
+    without_space: usize,
+    share: Share,
     ring: Option<IoRing<Part>>,
+    probe: Option<OwnedFd>,
     /// The requests that have ended, for the guest.
     pub(super) ended: Vec<(Taken, Status)>,
     /// The kernel has not heard of a write.
@@ -105,7 +151,25 @@ impl InFlight {
     pub(super) fn new(image: &Image) -> InFlight {
         let device = image.requests.workers().device();
         let ring = IoRing::open(&device.file, device.blocks(), RING_DEPTH);
-        InFlight { running: BTreeMap::new(), ring, ended: Vec::new(), has_written: false }
+        let (probe, ring) = ring.and_then(|mut ring| Some((ring.open_probe().ok()?, ring))).unzip();
+        let share = Share::new(Arc::clone(&image.export.busy));
+        let (running, waiting, retry_at, without_space, ended, has_written) = Default::default();
+        InFlight {
+            running,
+            waiting,
+            retry_at,
+            without_space,
+            share,
+            ring,
+            probe,
+            ended,
+            has_written,
+        }
+    }
+
+    /// A pipe that ends when this process and its transfers have.
+    pub(super) fn probe(&self) -> Option<&OwnedFd> {
+        self.probe.as_ref()
     }
 
     /// A descriptor that is readable when a transfer has ended.
@@ -114,49 +178,102 @@ impl InFlight {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.running.is_empty() && self.ended.is_empty()
+        !self.is_running() && self.waiting.is_empty()
     }
 
-    pub(super) fn has_room(&self) -> bool {
-        self.running.len() + self.ended.len() < REQUESTS_MAX
+    /// Whether a request has an operation in the client.
+    pub(super) fn is_running(&self) -> bool {
+        !self.running.is_empty()
     }
 
-    /// Fails the requests that wait, for example for offline data.
-    pub(super) fn cancel(&self, image: &Image) {
-        let waiting = self.running.iter().filter(|(_, running)| running.parts == 0);
-        waiting.for_each(|(id, _)| image.requests.cancel(*id));
+    pub(super) fn lacks_space(&self) -> bool {
+        self.without_space > 0
     }
 
-    /// Starts a request, or the part of it after `done` bytes.
-    pub(super) fn begin(&mut self, image: &Image, taken: Taken, done: usize) {
-        let Some(handle) = image.handle() else { return self.end(image, taken, Status::Error) };
-        let (ino, DiskRequest { command, data, .. }) = (image.export.spec.ino, &taken.request);
+    pub(super) fn has_room(&self, image: &Image) -> bool {
+        image.ledger.has_room() && self.share.has_room()
+    }
+
+    /// Cancels the operations that wait, for example for a thaw or for offline data.
+    pub(super) fn withdraw(&mut self, image: &Image) {
+        for (id, running) in self.running.iter_mut().filter(|(_, running)| running.parts == 0) {
+            running.is_withdrawn = true;
+            image.requests.cancel(*id);
+        }
+    }
+
+    /// Removes all requests, none of which has an operation. The oldest is the first.
+    pub(super) fn take_waiting(&mut self) -> Vec<Taken> {
+        (self.without_space, self.retry_at) = (0, None);
+        self.waiting.sort_by_key(|taken| taken.taken_at);
+        std::mem::take(&mut self.waiting)
+    }
+
+    /// When [`retry`](Self::retry) is due.
+    pub(super) fn retry_at(&self) -> Option<Instant> {
+        self.retry_at
+    }
+
+    /// Starts the waiting requests again, if that is due.
+    pub(super) fn retry(&mut self, image: &mut Image, now: Instant) {
+        self.retry_at.take_if(|at| *at <= now);
+        if self.retry_at.is_none() {
+            std::mem::take(&mut self.waiting).into_iter().for_each(|it| self.begin(image, it));
+        }
+    }
+
+    /// Starts a request, or its next operation.
+    pub(super) fn begin(&mut self, image: &mut Image, taken: Taken) {
+        let Some(handle) = image.handle().filter(|_| !image.refuses() && !has_faulted()) else {
+            return self.end(image, taken, Status::Error);
+        };
+        let (DiskRequest { command, data, .. }, done) = (&taken.request, taken.done);
+        if command.writes() && !image.owner().is_some_and(Ownership::may_write) {
+            image.with_owner(Ownership::want_write);
+            return self.waiting.push(taken);
+        }
+        let (spec, ino) = (&image.export.spec, image.export.spec.ino);
         let len = (data.bytes() - done).min(IO_BYTES_MAX as usize) as u32;
-        let op = match *command {
+        let op = match if taken.is_syncing { Command::Flush } else { *command } {
             Command::Read(at) => Op::Read { ino, handle, at: at + done as u64, len },
             Command::Write(at) => {
-                let (at, sync) = (WriteAt::Disk(at + done as u64), taken.is_write_through);
-                Op::Write { ino, handle, at, len, clear_setid: true, sync }
+                let at = WriteAt::Disk(at + done as u64);
+                Op::Write { ino, handle, at, len, clear_setid: true, sync: false }
             }
             Command::Flush => Op::Fsync { ino, handle, data_only: true },
             Command::Zero { at, len, frees } => {
-                let mode =
-                    if frees { FallocateMode::PunchHole } else { FallocateMode::ZeroKeepSize };
+                let mode = match frees && !image.keeps_blocks() {
+                    true => FallocateMode::PunchHole,
+                    false => FallocateMode::ZeroKeepSize,
+                };
                 Op::Fallocate { ino, handle, at, len, mode }
             }
             Command::Identify => {
-                data.write(&taken.memory, format!("{:\0<20}", ino.0).as_bytes());
+                let serial = format!("{:\0<SERIAL_BYTES_MAX$}", spec.serial());
+                data.write(&taken.memory, serial.as_bytes());
                 return self.end(image, taken, Status::Ok);
             }
             Command::End(status) => return self.end(image, taken, status),
         };
-        let running =
-            Running { taken, done, copied_from: None, transfer: None, parts: 0, has_failed: false };
+        // On a shared image, a write may depend on another writer's change of the map.
+        let changes_map = matches!(op, Op::Fallocate { .. })
+            || (spec.is_shared && matches!(op, Op::Write { .. }));
+        self.share.begin(data.bytes());
+        let running = Running {
+            taken,
+            covered: image.unsynced.covered(),
+            changes_map,
+            is_withdrawn: false,
+            copied_from: None,
+            transfer: None,
+            parts: 0,
+            has_failed: false,
+        };
         self.running.insert(image.submit(op), Box::new(running));
     }
 
     /// Counts a request, and leaves it for the guest.
-    pub(super) fn end(&mut self, image: &Image, taken: Taken, status: Status) {
+    fn end(&mut self, image: &Image, taken: Taken, status: Status) {
         let bytes = taken.request.data.bytes() as u64;
         let events: &[(Event, u64)] = match taken.request.command {
             _ if status != Status::Ok => &[(Event::Error, 1)],
@@ -168,12 +285,16 @@ impl InFlight {
         };
         events.iter().for_each(|(event, by)| image.export.count(*event, *by));
         self.has_written |= matches!(taken.request.command, Command::Write(_));
+        if let Some((event, _)) = events.first() {
+            image.export.note_latency(*event, taken.taken_at.elapsed());
+        }
+        self.without_space -= usize::from(taken.has_lacked_space);
         self.ended.push((taken, status));
     }
 
     /// Handles the transfers that have ended, and the client's answers. Returns false if the kernel
     /// has not taken all new transfers.
-    pub(super) fn advance(&mut self, image: &Image) -> bool {
+    pub(super) fn advance(&mut self, image: &mut Image, now: Instant) -> bool {
         for _ in 0..BATCH {
             let Some((part, is_complete)) = self.ring.as_mut().and_then(IoRing::poll) else {
                 break;
@@ -190,7 +311,10 @@ impl InFlight {
         for (id, notice) in image.export.inbox.take() {
             match notice {
                 Notice::Transfer(transfer) => self.begin_transfer(image, id, transfer),
-                Notice::Done(result, data) => self.on_done(image, id, result, &data),
+                Notice::Done(result, data) => match self.running.remove(&id) {
+                    Some(running) => self.on_done(image, now, *running, result, &data),
+                    None => image.handle_answer(id, result, &data),
+                },
             }
         }
         if std::mem::take(&mut self.has_written) {
@@ -201,6 +325,7 @@ impl InFlight {
 
     fn begin_transfer(&mut self, image: &Image, id: RequestId, transfer: Transfer) {
         let running = self.running.get_mut(&id).expect("the request is running");
+        running.changes_map |= transfer.is_initializing();
         let (workers, memory) = (image.requests.workers(), Arc::clone(&running.taken.memory));
         let device = workers.device();
         let may_begin =
@@ -235,37 +360,70 @@ impl InFlight {
 
     fn on_done(
         &mut self,
-        image: &Image,
-        id: RequestId,
+        image: &mut Image,
+        now: Instant,
+        Running { mut taken, covered, changes_map, is_withdrawn, copied_from, .. }: Running,
         result: Result<Reply, OpError>,
         read: &[u8],
     ) {
-        let Running { mut taken, done, copied_from, .. } =
-            *self.running.remove(&id).expect("the request is running");
+        self.share.end(taken.request.data.bytes());
+        if changes_map {
+            image.unsynced.note_change(now);
+        }
+        let waits_for_space = image.export.spec.settings.no_space == NoSpace::Wait;
         match result {
             Ok(Reply::Count(count @ 1..)) => {
-                let end = done + count as usize;
+                let end = taken.done + count as usize;
                 if let Some(from) = copied_from {
-                    let bytes = read.get(from - done..).unwrap_or_default();
+                    let bytes = read.get(from - taken.done..).unwrap_or_default();
                     taken.request.data.within(from..end).write(&taken.memory, bytes);
                 }
+                taken.done = end;
                 match end < taken.request.data.bytes() {
-                    true => self.begin(image, taken, end),
-                    false => self.end(image, taken, Status::Ok),
+                    true => self.begin(image, taken),
+                    false => self.acknowledge(image, taken),
                 }
             }
-            Ok(Reply::Empty)
-                if taken.is_write_through && taken.request.command != Command::Flush =>
-            {
-                taken.request.command = Command::Flush;
-                self.begin(image, taken, 0);
+            Ok(Reply::Empty) if taken.is_syncing => {
+                image.unsynced.note_sync(covered);
+                match image.with_owner(Ownership::take_sync_error) {
+                    Some(false) => self.end(image, taken, Status::Ok),
+                    Some(true) | None => self.fail(image, taken, Some(OpError::Io)),
+                }
             }
-            Ok(Reply::Empty) => self.end(image, taken, Status::Ok),
-            failure => {
-                image.export.log_failure(failure.err());
-                self.end(image, taken, Status::Error);
+            Ok(Reply::Empty) => self.acknowledge(image, taken),
+            // A sync reports a lost write only once.
+            Err(error) if is_withdrawn && !(taken.is_syncing && error == OpError::Io) => {
+                self.retry_at.get_or_insert(now);
+                self.waiting.push(taken);
             }
+            Err(error @ (OpError::NoSpace | OpError::Quota)) if waits_for_space => {
+                if self.without_space == 0 {
+                    image.export.log_wait(error);
+                }
+                self.without_space += usize::from(!taken.has_lacked_space);
+                self.retry_at.get_or_insert(now.plus(SPACE_RETRY));
+                self.waiting.push(Taken { has_lacked_space: true, ..taken });
+            }
+            failure => self.fail(image, taken, failure.err()),
         }
+    }
+
+    /// Ends a request that has been executed, after a sync if it needs one.
+    fn acknowledge(&mut self, image: &mut Image, taken: Taken) {
+        if taken.request.command.writes() {
+            let syncs_map = image.export.spec.settings.sync_first_writes;
+            if taken.is_write_through || (syncs_map && image.unsynced.has_changes()) {
+                return self.begin(image, Taken { is_syncing: true, ..taken });
+            }
+            image.unsynced.acknowledge();
+        }
+        self.end(image, taken, Status::Ok);
+    }
+
+    fn fail(&mut self, image: &Image, taken: Taken, error: Option<OpError>) {
+        image.export.log_failure(error);
+        self.end(image, taken, Status::Error);
     }
 }
 

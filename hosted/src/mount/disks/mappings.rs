@@ -8,17 +8,18 @@
 //! * It is not locked, dumped or inherited.
 #![expect(unsafe_code, reason = "a signal handler replaces mappings")]
 
+use crate::sys::bundle::Fd;
 use nix::libc::{c_int, c_void, siginfo_t};
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction, signal};
 use rustix::fs::{fcntl_get_seals, fstatfs};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap_anonymous, munlock};
+use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use std::fs::File;
 use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
-use vhost::vhost_user::message::VhostUserMemoryRegion;
 use vm_memory::{
     FileOffset, GuestAddress, GuestMemoryBackend, GuestMemoryMmap, GuestRegionMmap, MmapRegion,
     VolatileMemory,
@@ -63,17 +64,66 @@ pub(super) fn has_faulted() -> bool {
     HAS_FAULTED.with(|flag| flag.load(Ordering::SeqCst))
 }
 
+/// A region of guest memory, with the fields of vhost-user.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(super) struct Region {
+    guest_phys_addr: u64,
+    memory_size: u64,
+    user_addr: u64,
+    mmap_offset: u64,
+}
+
+impl From<[u64; 4]> for Region {
+    fn from([guest_phys_addr, memory_size, user_addr, mmap_offset]: [u64; 4]) -> Region {
+        Region { guest_phys_addr, memory_size, user_addr, mmap_offset }
+    }
+}
+
+/// The mappings, for another process.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(super) struct SavedMappings {
+    regions: Vec<(Region, Fd)>,
+    /// The log's file, offset and size.
+    log: Option<(Fd, u64, u64)>,
+}
+
 /// The mappings of one connection.
 #[derive(Default)]
 pub(super) struct Mappings {
     guest: Arc<GuestMemoryMmap>,
-    regions: Vec<VhostUserMemoryRegion>,
+    regions: Vec<Region>,
     log: Option<MmapRegion>,
     /// Writes to guest memory are entered in the log, for a migration.
     pub(super) is_logging: bool,
 }
 
 impl Mappings {
+    pub(super) fn restore(SavedMappings { regions, log }: SavedMappings) -> io::Result<Mappings> {
+        let mut mappings = Mappings::default();
+        regions.into_iter().try_for_each(|(region, file)| mappings.add(region, file))?;
+        log.map_or(Ok(()), |(file, offset, bytes)| mappings.set_log(file, offset, bytes))?;
+        Ok(mappings)
+    }
+
+    pub(super) fn save(&self) -> io::Result<SavedMappings> {
+        let source = |mapping: &MmapRegion| {
+            let at = mapping.file_offset().expect("only files are mapped");
+            Fd::copy(at.file()).map(|file| (file, at.start(), mapping.size() as u64))
+        };
+        let save = |region: &Region| {
+            let mapping = self.guest.find_region(GuestAddress(region.guest_phys_addr));
+            source(mapping.expect("each region is mapped")).map(|(file, ..)| (*region, file))
+        };
+        let regions = self.regions.iter().map(save).collect::<io::Result<_>>()?;
+        Ok(SavedMappings { regions, log: self.log.as_ref().map(source).transpose()? })
+    }
+
+    /// Whether there is a log with a bit for each page of guest memory.
+    pub(super) fn has_whole_log(&self) -> bool {
+        let last_byte = self.guest.last_addr().0 / LOG_PAGE / 8;
+        self.log.as_ref().is_some_and(|log| last_byte < log.size() as u64)
+    }
+
     /// The guest's memory.
     pub(super) fn guest(&self) -> &Arc<GuestMemoryMmap> {
         &self.guest
@@ -83,7 +133,7 @@ impl Mappings {
     pub(super) fn translate(&self, address: u64) -> Option<GuestAddress> {
         self.regions.iter().find_map(|region| {
             let offset =
-                address.checked_sub(region.user_addr).filter(|at| *at < { region.memory_size })?;
+                address.checked_sub(region.user_addr).filter(|at| *at < region.memory_size)?;
             Some(GuestAddress(region.guest_phys_addr + offset))
         })
     }
@@ -92,7 +142,8 @@ impl Mappings {
         self.guest.iter().map(|region| &**region).chain(&self.log)
     }
 
-    fn map(&self, file: File, offset: u64, bytes: u64) -> io::Result<MmapRegion> {
+    fn map(&self, file: Fd, offset: u64, bytes: u64) -> io::Result<MmapRegion> {
+        let file = File::from(file.0);
         if fcntl_get_seals(&file).is_err() {
             return Err(io::Error::other(
                 "guest memory must be a memfd, or a file of tmpfs or hugetlbfs",
@@ -132,7 +183,7 @@ impl Mappings {
     }
 
     /// Adds a region of guest memory.
-    pub(super) fn add(&mut self, region: &VhostUserMemoryRegion, file: File) -> io::Result<()> {
+    pub(super) fn add(&mut self, region: Region, file: Fd) -> io::Result<()> {
         let mapping = self.map(file, region.mmap_offset, region.memory_size)?;
         let placed = GuestRegionMmap::new(mapping, GuestAddress(region.guest_phys_addr));
         let placed = placed
@@ -140,17 +191,17 @@ impl Mappings {
             .ok_or(io::ErrorKind::InvalidInput)?;
         self.guest =
             Arc::new(self.guest.insert_region(Arc::new(placed)).map_err(io::Error::other)?);
-        self.regions.push(*region);
+        self.regions.push(region);
         self.publish();
         Ok(())
     }
 
     /// Removes a region of guest memory.
-    pub(super) fn remove(&mut self, region: &VhostUserMemoryRegion) -> io::Result<()> {
+    pub(super) fn remove(&mut self, region: Region) -> io::Result<()> {
         let start = region.guest_phys_addr;
         let rest = self.guest.remove_region(GuestAddress(start), region.memory_size);
         self.guest = Arc::new(rest.map_err(io::Error::other)?.0);
-        self.regions.retain(|other| start != { other.guest_phys_addr });
+        self.regions.retain(|other| start != other.guest_phys_addr);
         self.publish();
         Ok(())
     }
@@ -162,7 +213,7 @@ impl Mappings {
     }
 
     /// Replaces the log.
-    pub(super) fn set_log(&mut self, file: File, offset: u64, bytes: u64) -> io::Result<()> {
+    pub(super) fn set_log(&mut self, file: Fd, offset: u64, bytes: u64) -> io::Result<()> {
         self.log = Some(self.map(file, offset, bytes)?);
         self.publish();
         Ok(())

@@ -1,10 +1,13 @@
-//! The exports in a reload. Each has a bundle of its own, since a bundle has a limited number of
-//! descriptors. The rules of [`saved`] apply.
+//! The exports in a reload, to which the rules of [`saved`] apply, and after a crash.
 
-use super::image::{Image, Requests};
-use super::{DiskExports, Spec};
+use super::image::Requests;
+use super::ledger::Ledger;
+use super::start::raise_file_limit;
+use super::worker::Origin;
+use super::{DiskExports, Export, Settings, Spec, State, Table};
+use crate::mount::continuity::Record;
 use crate::sync::locked;
-use crate::sys::bundle::{Bundle, Fd};
+use crate::sys::bundle::{Bundle, Fd, Slot};
 use crate::sys::{log, saved};
 use outrider_core::client::op::Handle;
 use serde::{Deserialize, Serialize};
@@ -12,9 +15,40 @@ use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
-/// An export at rest. The sender only borrows its [`Spec`].
+/// The places in which an export's thread keeps its state up to date.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Store {
+    pub(super) state: Slot,
+    pub(super) ledger: Fd,
+}
+
+impl Store {
+    pub(super) fn new() -> io::Result<Store> {
+        Ok(Store { state: Slot::new()?, ledger: Ledger::create()? })
+    }
+}
+
+/// All exports, for the process that takes over after a crash.
 #[derive(Serialize, Deserialize)]
-struct SavedExport<S = Spec> {
+struct SavedTable<E = (Spec, Store)> {
+    exports: Vec<E>,
+}
+
+impl Table {
+    /// Updates the list that the watchdog keeps. An outdated one would bring removed exports back.
+    pub(super) fn save(&self) {
+        let Some(slot) = &self.for_restart else { return };
+        let exports = self.all.iter().map(|it| (&it.spec, &it.store)).collect();
+        if let Err(error) = Bundle::of(&SavedTable { exports }).and_then(|it| slot.replace(&it)) {
+            let error = slot.clear().err().unwrap_or(error);
+            log::warn(&format!("the exports would not outlast a crash: {error}"));
+        }
+    }
+}
+
+/// An export at rest. The sender only borrows its parts.
+#[derive(Serialize, Deserialize)]
+struct SavedExport<S = Spec, T = Store> {
     #[serde(flatten)]
     spec: S,
     /// The open file, unless it is lost.
@@ -25,6 +59,8 @@ struct SavedExport<S = Spec> {
     size: Option<u64>,
     /// The guest has not got the file's lock, and never will.
     refused: bool,
+    /// Version 0.3 omits and ignores this.
+    store: Option<T>,
 }
 
 impl DiskExports {
@@ -35,29 +71,76 @@ impl DiskExports {
         for export in &table.all {
             let control = locked(&export.control);
             let (handle, size) = control.opened.map(|(handle, size)| (handle.0, size)).unzip();
-            let saved =
-                SavedExport { spec: &export.spec, handle, size, refused: control.is_refused };
+            if Ledger::map(&export.store.ledger)?.is_outdated() {
+                let socket = &export.spec.socket;
+                return Err(io::Error::other(format!("the export {socket} cannot save its state")));
+            }
+            let (refused, store) = (control.refusal.is_some(), Some(&export.store));
+            let saved = SavedExport { spec: &export.spec, handle, size, refused, store };
             Bundle::of(&saved)?.send(&ours)?;
         }
         Ok(saved::Disks { disk_count: Some(table.all.len()), disks: Some(Fd(theirs.into())) })
     }
 
-    /// Continues saved exports. One that cannot start is logged.
-    pub fn restore(requests: &Arc<Requests>, saved: saved::Disks) {
-        let Some((count, Fd(socket))) = saved.disk_count.zip(saved.disks) else { return };
-        let start = || {
-            let SavedExport { spec, handle, size, refused } = Bundle::receive(&socket)?.parse()?;
-            let inherit = move |image: &mut Image| {
-                image.inherit(handle.map(Handle).zip(size));
-                locked(&image.export.control).is_refused = refused;
-                true
-            };
-            DiskExports::start(requests, spec, inherit).map_err(io::Error::other)
+    /// The record with which a program learns whether it can take over the exports.
+    pub(in crate::mount) fn record(&self) -> Option<Record> {
+        let is_at_risk = |export: &&Arc<Export>| {
+            let control = locked(&export.control);
+            let can_reconnect = control.state == State::Running && !control.is_migrating;
+            export.spec.settings != Settings::default()
+                || (control.peer.is_some() && !can_reconnect)
         };
-        for _ in 0..count {
-            if let Err(error) = start() {
-                log::error(&format!("an export has ended in the reload: {error}; add it again"));
-            }
+        let all = &locked(&self.0).all;
+        let (count, at_risk) = (all.len() as u64, all.iter().filter(is_at_risk).count() as u64);
+        (count > 0).then_some(Record::DiskExports { count, at_risk })
+    }
+
+    /// A slot that has the exports from now on.
+    pub fn keep_for_restart(&self) -> io::Result<Slot> {
+        let (mut table, slot) = (locked(&self.0), Slot::new()?);
+        table.for_restart = Some(slot.try_clone()?);
+        table.save();
+        Ok(slot)
+    }
+
+    /// Continues the exports of a reloaded or a crashed process. One that cannot start is logged.
+    pub fn begin(
+        requests: &Arc<Requests>,
+        is_snapshot: bool,
+        reloaded: saved::Disks,
+        crashed: Option<Slot>,
+    ) {
+        locked(&requests.disks().0).is_snapshot = is_snapshot;
+        let start = |spec, store, origin| {
+            DiskExports::start(requests, spec, store, origin).map(drop).map_err(io::Error::other)
+        };
+        let report = |result: io::Result<()>| {
+            result.unwrap_or_else(|error| {
+                log::error(&format!("an export has ended: {error}; add it again"))
+            });
+        };
+        if let Some((count, Fd(socket))) = reloaded.disk_count.zip(reloaded.disks) {
+            let start_next = || {
+                let SavedExport { spec, handle, size, refused, store } =
+                    Bundle::receive(&socket)?.parse()?;
+                let handle = handle.map(Handle);
+                let upgraded = Origin::Upgraded { opened: handle.zip(size), is_refused: refused };
+                match store {
+                    Some(store) => start(spec, store, Origin::Reloaded(handle)),
+                    None => start(spec, Store::new()?, upgraded),
+                }
+            };
+            (0..count).for_each(|_| report(start_next()));
+        }
+        if let Some(slot) = crashed {
+            let table = raise_file_limit().and_then(|()| slot.read()?.parse::<SavedTable>());
+            report(table.and_then(|SavedTable { exports }| {
+                exports
+                    .into_iter()
+                    .for_each(|(spec, store)| report(start(spec, store, Origin::Crashed)));
+                // The old watchdog must not keep the mount busy.
+                slot.clear()
+            }));
         }
     }
 }

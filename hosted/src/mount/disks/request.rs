@@ -124,6 +124,13 @@ pub enum Command {
     End(Status),
 }
 
+impl Command {
+    /// Whether only the image's writer may execute it.
+    pub(super) fn writes(self) -> bool {
+        matches!(self, Command::Write(_) | Command::Flush | Command::Zero { .. })
+    }
+}
+
 /// A request of a guest.
 #[derive(Debug, Clone)]
 pub struct DiskRequest {

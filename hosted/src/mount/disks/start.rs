@@ -1,7 +1,8 @@
-//! The start of an export: by a command, or after a reload.
+//! The start of an export: by a command, or after a reload or a crash.
 
-use super::image::{Image, Requests};
-use super::worker::Worker;
+use super::image::Requests;
+use super::reload::Store;
+use super::worker::{Origin, Worker};
 use super::{Call, DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
@@ -33,20 +34,17 @@ impl DiskExports {
     /// Exports a file, which this caller was allowed to open. Waits until it is open.
     fn add(requests: &Arc<Requests>, spec: Spec, caller: Caller) -> Result<Value, String> {
         let (sender, opened) = channel();
-        let export = DiskExports::start(requests, spec, move |image| {
-            let result = image.open(caller);
-            // The receiver waits for it.
-            let _ = sender.send(result.clone());
-            result.is_ok()
-        })?;
+        let store = Store::new().map_err(|error| error.to_string())?;
+        let export = DiskExports::start(requests, spec, store, Origin::Added(caller, sender))?;
         opened.recv().map_err(|error| error.to_string())?.map(|()| export.report())
     }
 
-    /// Starts an export's thread, which serves it if `open` succeeds.
+    /// Starts an export's thread.
     pub(super) fn start(
         requests: &Arc<Requests>,
         spec: Spec,
-        open: impl FnOnce(&mut Image) -> bool + Send + 'static,
+        store: Store,
+        origin: Origin,
     ) -> Result<Arc<Export>, String> {
         let mut table = locked(&requests.disks().0);
         if table.is_paused || table.is_closed {
@@ -59,18 +57,34 @@ impl DiskExports {
             return Err(format!("{} is exported already; remove that export first", spec.socket));
         }
         let spawn = || -> io::Result<Arc<Export>> {
-            // Each queue and each region of guest memory takes descriptors.
-            let maximum = getrlimit(Resource::Nofile).maximum;
-            setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?;
-            let (inbox, (control, counts)) = (Arc::new(Inbox::new()?), Default::default());
-            let export = Arc::new(Export { spec, inbox, control, counts });
+            raise_file_limit()?;
+            let (inbox, (control, counts, latencies)) =
+                (Arc::new(Inbox::new()?), Default::default());
+            let (busy, is_snapshot) = (Arc::clone(&table.busy), table.is_snapshot);
+            let export = Arc::new(Export {
+                spec,
+                store,
+                is_snapshot,
+                inbox,
+                busy,
+                control,
+                counts,
+                latencies,
+            });
             let worker = Worker::new(Arc::clone(requests), Arc::clone(&export))?;
             let (requests, own) = (Arc::clone(requests), Arc::clone(&export));
-            let run = move || DiskExports::forget(&requests, own, &worker.run(open));
+            let run = move || DiskExports::forget(&requests, own, &worker.run(origin));
             std::thread::Builder::new().name("export".to_owned()).spawn(run).map(|_| export)
         };
         let export = spawn().map_err(|error| error.to_string())?;
         table.all.push(Arc::clone(&export));
+        table.save();
         Ok(export)
     }
+}
+
+/// Each queue and each region of guest memory takes descriptors.
+pub(super) fn raise_file_limit() -> io::Result<()> {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum })?)
 }

@@ -2,80 +2,69 @@
 //!
 //! # Invariants
 //!
-//! * Whatever is not a guest's request waits until none is in flight, and no request is taken
-//!   meanwhile.
-//! * No request is executed without the file's lock. A guest that has not got it within
-//!   [`LOCK_TIMEOUT`] never does on that connection: it must not take over from a paused guest.
+//! * A queue stops, memory goes, a connection ends and the export rests only when no request is in
+//!   flight. Requests that still wait after [`WITHDRAW_AFTER`] go back into their queues for that.
+//! * The ledger says that the saved state is outdated before the connection changes. The state is
+//!   saved again before the ownership makes a call, and before the thread sleeps.
 
-use super::connection::{Connection, is_open};
+mod continuity;
+
+use super::connection::{Connection, SavedConnection, is_open};
 use super::image::{Image, Requests};
 use super::in_flight::{BATCH, InFlight};
 use super::mappings::has_faulted;
-use super::request::Status;
+use super::ownership::{Claim, Ownership, Refusal};
 use super::{Export, State};
 use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
 use crate::sync::locked;
-use outrider_hal::Clock;
-use rustix::event::Timespec;
+pub(super) use continuity::Origin;
+use outrider_hal::{Clock, Instant};
 use rustix::event::epoll::{self, CreateFlags, EventData, EventFlags};
-use std::io;
+use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
+use std::net::Shutdown;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
-use vhost::vhost_user::{BackendReqHandler, Error};
+use std::sync::Arc;
+use std::time::Duration;
 
-/// How long a guest waits for the lock, which the source of a migration is about to release.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the lock, or its refusal, is kept after a reload for a guest that has not come back.
-const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long the requests of a closed connection may go on waiting.
-const CANCEL_AFTER: Duration = Duration::from_secs(3);
-/// The pause before the lock is tried again, or a call for which the kernel lacked resources.
+/// How long requests may keep a message or a reload waiting.
+const WITHDRAW_AFTER: Duration = Duration::from_millis(300);
+/// How long a removal waits for the image's mark, which a frozen volume does not take.
+const REMOVE_AFTER: Duration = Duration::from_secs(3);
+/// The pause before a call for which the kernel lacked resources, or a cancellation, is repeated.
 const RETRY: Duration = Duration::from_millis(20);
+/// Most messages in one turn.
+const MESSAGES_MAX: usize = 64;
 
 /// Tokens of epoll. The other descriptors only wake the thread, and have 0.
 const LISTENER: u64 = 1;
 const PEER: u64 = 2;
-/// The peer's socket is reported once, and then not while its message waits.
-const ONE_MESSAGE: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
-
-/// When the next turn is due.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Next {
-    Now,
-    Retry,
-    Event,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lock {
-    Unneeded,
-    WantedSince(Instant),
-    Held,
-    Refused,
-}
+const EDGE: EventFlags = EventFlags::IN.union(EventFlags::ET);
 
 struct Peer {
-    socket: UnixStream,
-    handler: BackendReqHandler<Mutex<Connection>>,
-    connection: Arc<Mutex<Connection>>,
-    lock: Lock,
-    has_message: bool,
+    connection: Connection,
+    /// The socket may have more to read.
+    is_readable: bool,
     is_ending: bool,
-    /// When the socket was found closed, with requests in flight.
-    closed_at: Option<Instant>,
 }
 
 impl Peer {
-    /// Starts to end the connection.
-    fn end(&mut self, export: &Export, why: &dyn std::fmt::Display) {
-        if !std::mem::replace(&mut self.is_ending, true) {
-            export.warn(&format!("the connection is closed: {why}"));
+    /// Starts to end the connection after an error.
+    fn end(&mut self, export: &Export, error: &io::Error) {
+        let has_left = matches!(error.kind(), ErrorKind::ConnectionReset | ErrorKind::BrokenPipe);
+        if !std::mem::replace(&mut self.is_ending, true) && !has_left {
+            export.warn(&format!("the connection is closed: {error}"));
         }
     }
+}
+
+/// What other threads want of this one.
+#[derive(Clone, Copy)]
+struct Orders {
+    is_paused: bool,
+    is_removed: bool,
+    must_check: bool,
 }
 
 /// The state of the thread.
@@ -86,145 +75,227 @@ pub(super) struct Worker {
     peer: Option<Peer>,
     /// The listener has a connection.
     has_caller: bool,
-    /// The guest from before a reload is expected until this time.
-    reconnect_by: Option<Instant>,
+    /// Since when something waits for the requests in flight.
+    drains_since: Option<Instant>,
+    /// When the next turn is due without an event.
+    due_at: Option<Instant>,
+    /// The claim in the saved state, and whether the connection has changed since then.
+    saved_claim: Option<Claim>,
+    is_unsaved: bool,
 }
 
 impl Worker {
     pub(super) fn new(requests: Arc<Requests>, export: Arc<Export>) -> io::Result<Worker> {
-        let epoll = Arc::new(epoll::create(CreateFlags::CLOEXEC)?);
-        let (edge, token) = (EventFlags::IN | EventFlags::ET, EventData::new_u64);
+        let (epoll, token) = (Arc::new(epoll::create(CreateFlags::CLOEXEC)?), EventData::new_u64);
         export.spec.listener.set_nonblocking(true)?;
-        epoll::add(&epoll, &export.spec.listener, token(LISTENER), edge)?;
-        epoll::add(&epoll, &export.inbox.waker, token(0), edge)?;
-        let image = Image::new(requests, export);
+        epoll::add(&epoll, &export.spec.listener, token(LISTENER), EDGE)?;
+        epoll::add(&epoll, &export.inbox.waker, token(0), EDGE)?;
+        let image = Image::new(requests, export)?;
         let in_flight = InFlight::new(&image);
         if let Some(ring) = in_flight.readiness() {
             epoll::add(&epoll, ring, token(0), EventFlags::IN)?;
         }
-        let reconnect_by = Some(Instant::now() + RECONNECT_TIMEOUT);
-        Ok(Worker { image, in_flight, epoll, peer: None, has_caller: false, reconnect_by })
+        let (peer, has_caller, drains_since, due_at, saved_claim) = Default::default();
+        let is_unsaved = true;
+        Ok(Worker {
+            image,
+            in_flight,
+            epoll,
+            peer,
+            has_caller,
+            drains_since,
+            due_at,
+            saved_claim,
+            is_unsaved,
+        })
     }
 
-    /// Serves the export until it is removed, if `open` succeeds. Then closes the file.
-    pub(super) fn run(mut self, open: impl FnOnce(&mut Image) -> bool) -> Result<(), String> {
-        if open(&mut self.image) {
+    /// Serves the export until it is removed. Then closes the file.
+    pub(super) fn run(mut self, origin: Origin) -> Result<(), String> {
+        if self.begin(origin) {
             while self.turn() {}
         }
-        self.disconnect();
-        self.image.close_if_lost();
+        self.image.check_client(false);
         self.image.close()
     }
 
     /// Does what is due, and waits for more. Returns false if the export is removed.
     fn turn(&mut self) -> bool {
-        let (export, requests) = (Arc::clone(&self.image.export), Arc::clone(&self.image.requests));
-        let mut control = locked(&export.control);
-        control.state = self.state();
-        let must_drain = control.is_paused
-            || control.is_removed
-            || control.must_check
-            || self.peer.as_ref().is_some_and(|peer| peer.has_message || peer.is_ending);
-        if must_drain && self.in_flight.is_empty() {
-            if control.is_removed {
-                return false;
-            }
-            let must_check = std::mem::take(&mut control.must_check);
-            control.is_at_rest = control.is_paused && !must_check;
-            let is_at_rest = control.is_at_rest;
-            drop(control);
-            if must_check {
-                self.check();
-            } else if is_at_rest {
-                // Check again, whatever ended the wait.
-                let _ = wait(&export.inbox.waker, &[], BootClock.now(), None);
-            } else {
-                self.handle_message();
-            }
-            return true;
-        }
-        let is_removed = control.is_removed;
+        let (requests, now) = (Arc::clone(&self.image.requests), BootClock.now());
+        let control = locked(&self.image.export.control);
+        let (is_paused, is_removed) = (control.is_paused, control.is_removed);
+        let orders = Orders { is_paused, is_removed, must_check: control.must_check };
         drop(control);
-        let has_left = must_drain && self.peer.as_ref().is_some_and(|it| !is_open(&it.socket));
-        if self.reconnect_by.take_if(|at| *at <= Instant::now()).is_some() {
-            self.forget_guest();
+        let (must_drain, access) = (self.must_drain(orders), self.access());
+        requests.batch(|| self.serve(now, must_drain));
+        self.drains_since = must_drain.then(|| self.drains_since.unwrap_or(now));
+        let waited = self.drains_since.map_or(Duration::ZERO, |since| now.since(since));
+        if must_drain {
+            self.drain(now, waited, orders);
         }
-        let next = if is_removed || has_left {
-            self.cancel_overdue()
-        } else if must_drain {
-            Next::Event
+        if !is_paused && !is_removed {
+            self.accept(now);
+            self.handle_messages(now);
+            if self.image.measure(now)
+                && let Some(peer) = &self.peer
+            {
+                peer.connection.announce_size(self.image.disk().size);
+            }
+        }
+        let is_overdue = waited >= if is_removed { REMOVE_AFTER } else { WITHDRAW_AFTER };
+        let stops_calls = (is_paused || is_removed) && is_overdue;
+        self.call(now, stops_calls);
+        self.publish();
+        if self.in_flight.is_empty() && !self.image.is_calling() {
+            if is_removed {
+                return false;
+            } else if is_paused {
+                self.rest();
+                return true;
+            }
+        }
+        if is_paused || is_removed {
+            self.due_by(Some(now.plus(RETRY)));
+        } else if (must_drain, access) != (self.must_drain(orders), self.access()) {
+            self.due_by(Some(now));
         } else {
-            self.accept().min(self.try_lock())
-        };
-        let next = next.min(requests.batch(|| self.serve(must_drain)));
-        self.sleep(next);
+            self.due_by(self.image.poll_timeout(now));
+        }
+        self.sleep(now);
         true
     }
 
-    /// Fails the requests that keep a connection from ending.
-    fn cancel_overdue(&mut self) -> Next {
-        let since = self.peer.as_mut().map(|it| *it.closed_at.get_or_insert_with(Instant::now));
-        if since.is_some_and(|at| at.elapsed() >= CANCEL_AFTER) {
-            self.in_flight.cancel(&self.image);
-        }
-        Next::Retry
+    fn due_by(&mut self, at: Option<Instant>) {
+        self.due_at = self.due_at.into_iter().chain(at).min();
     }
 
-    fn state(&self) -> State {
-        match self.peer.as_ref().map(|peer| peer.lock) {
-            _ if self.image.handle().is_none() => State::Lost,
-            None => State::Listening,
-            Some(Lock::Unneeded) => State::Connected,
-            Some(Lock::Held) => State::Running,
-            Some(Lock::WantedSince(_) | Lock::Refused) => State::Blocked,
-        }
+    fn must_drain(&self, Orders { is_paused, is_removed, must_check }: Orders) -> bool {
+        let waits = |peer: &Peer| peer.is_ending || peer.connection.needs_drain();
+        is_paused || is_removed || must_check || self.peer.as_ref().is_some_and(waits)
+    }
+
+    /// Whether the guest's requests can run or fail, and whether its writes can.
+    fn access(&self) -> [bool; 2] {
+        let (refuses, owner) = (self.image.refuses(), self.image.owner());
+        [Ownership::may_read, Ownership::may_write].map(|may| refuses || owner.is_some_and(may))
     }
 
     /// Takes new requests, advances all, and returns those that have ended to the guest.
-    fn serve(&mut self, must_drain: bool) -> Next {
-        let Worker { image, in_flight, peer: Some(peer), .. } = self else { return Next::Event };
-        let mut connection = locked(&peer.connection);
-        let (mut takes, mut result) =
-            (!must_drain && matches!(peer.lock, Lock::Held | Lock::Refused), Ok(()));
+    fn serve(&mut self, now: Instant, must_drain: bool) {
+        let (mut takes, mut result) = (!must_drain && self.access()[0], Ok(()));
+        let Worker { image, in_flight, peer, .. } = self;
+        let retries = takes;
+        if retries {
+            in_flight.retry(image, now);
+        }
         for _ in 0..BATCH {
-            if !takes || !in_flight.has_room() {
+            let Some(peer) = peer.as_mut().filter(|_| takes && in_flight.has_room(image)) else {
                 break;
-            }
-            match connection.take() {
-                Ok(Some(taken)) if peer.lock == Lock::Held && !has_faulted() => {
-                    in_flight.begin(image, taken, 0);
-                }
-                Ok(Some(taken)) => in_flight.end(image, taken, Status::Error),
+            };
+            match peer.connection.take(image.disk(), &mut image.ledger) {
+                Ok(Some(taken)) => in_flight.begin(image, taken),
                 end => (takes, result) = (false, end.map(drop)),
             }
         }
-        let is_submitted = in_flight.advance(image);
-        result = result.and(connection.complete(in_flight.ended.drain(..)));
-        drop(connection);
+        let is_submitted = in_flight.advance(image, now);
+        image.ledger.set_unsynced(image.unsynced.is_at_risk());
+        let Some(peer) = peer else { return };
+        result = result.and(peer.connection.complete(in_flight.ended.drain(..), &mut image.ledger));
         if has_faulted() {
             result = Err(io::Error::other("guest memory has shrunk, or has run out of huge pages"));
         }
         result.unwrap_or_else(|error| peer.end(&image.export, &error));
-        if (takes && in_flight.has_room())
-            || ((must_drain || peer.is_ending) && in_flight.is_empty())
-        {
-            Next::Now
-        } else if is_submitted {
-            Next::Event
-        } else {
-            Next::Retry
+        let has_more = takes && in_flight.has_room(image);
+        let retry_at = in_flight.retry_at().filter(|_| retries);
+        self.due_by(if has_more { Some(now) } else { retry_at });
+        self.due_by((!is_submitted).then(|| now.plus(RETRY)));
+    }
+
+    /// Ends or withdraws the requests in flight, and then does what has waited for that.
+    fn drain(&mut self, now: Instant, waited: Duration, orders: Orders) {
+        if self.in_flight.is_running() {
+            if waited >= WITHDRAW_AFTER {
+                self.in_flight.withdraw(&self.image);
+            }
+            return self.due_by(Some(now.plus(RETRY)));
+        }
+        if !self.in_flight.is_empty() {
+            self.note_change();
+            let peer = self.peer.as_mut().expect("requests have a connection");
+            let result = self
+                .in_flight
+                .take_waiting()
+                .iter()
+                .rev()
+                .try_for_each(|it| peer.connection.put_back(it));
+            result.unwrap_or_else(|error| peer.end(&self.image.export, &error));
+            self.image.ledger.clear();
+        }
+        if orders.must_check {
+            locked(&self.image.export.control).must_check = false;
+            self.save();
+            self.check();
+            self.due_by(Some(now));
+        }
+        if orders.is_removed || self.peer.as_ref().is_some_and(|peer| peer.is_ending) {
+            self.disconnect();
         }
     }
 
-    fn sleep(&mut self, next: Next) {
-        let timeout = match next {
-            _ if !self.image.export.inbox.may_sleep() => Some(Timespec::default()),
-            Next::Now => Some(Timespec::default()),
-            Next::Retry => RETRY.try_into().ok(),
-            Next::Event => self
-                .reconnect_by
-                .and_then(|at| at.saturating_duration_since(Instant::now()).try_into().ok()),
+    /// Saves the state if it has changed, and starts the ownership's next call.
+    fn call(&mut self, now: Instant, stops_calls: bool) {
+        let call = (!stops_calls).then(|| self.image.poll_call(now)).flatten();
+        self.save();
+        call.into_iter().for_each(|call| self.image.begin(call));
+        if stops_calls {
+            self.image.cancel_calls();
+        }
+    }
+
+    /// Tells other threads what the export is doing.
+    fn publish(&self) {
+        let (owner, peer) = (self.image.owner(), self.peer.as_ref().map(|it| &it.connection));
+        let refusal = owner.and_then(|owner| owner.claim().refusal());
+        let state = match (owner, peer, refusal) {
+            (None, ..) | (_, Some(_), Some(Refusal::LostWrites)) => State::Lost,
+            (_, None, _) => State::Listening,
+            (_, Some(peer), None) if !peer.is_usable() => State::Connected,
+            (Some(owner), ..) if !owner.may_read() => State::Blocked,
+            _ if self.in_flight.lacks_space() => State::NoSpace,
+            _ => State::Running,
         };
+        let mut control = locked(&self.image.export.control);
+        (control.state, control.keeps_blocks) = (state, self.image.keeps_blocks());
+        control.is_migrating = peer.is_some_and(|peer| peer.mappings.is_logging);
+        control.is_unsynced = self.image.unsynced.is_at_risk();
+        control.opened = self.image.handle().map(|handle| (handle, self.image.disk().size));
+        let is_new = std::mem::replace(&mut control.refusal, refusal) != refusal;
+        drop(control);
+        if let Some(refusal) = refusal.filter(|_| is_new) {
+            self.image.export.warn(&format!("all requests of this guest fail: {refusal}"));
+        }
+    }
+
+    /// Does nothing until the pause ends, or the client has changed.
+    fn rest(&mut self) {
+        let export = &self.image.export;
+        loop {
+            let mut control = locked(&export.control);
+            control.is_at_rest = control.is_paused && !control.must_check && !control.is_removed;
+            if !control.is_at_rest {
+                return;
+            }
+            drop(control);
+            // Check again, whatever ended the wait.
+            let _ = wait(&export.inbox.waker, &[], BootClock.now(), None);
+        }
+    }
+
+    fn sleep(&mut self, now: Instant) {
+        let may_sleep = self.image.export.inbox.may_sleep();
+        let left = |at: Instant| at.since(now).try_into().ok();
+        let timeout =
+            self.due_at.take().into_iter().chain((!may_sleep).then_some(now)).min().and_then(left);
         let mut events = [MaybeUninit::uninit(); 16];
         // It fails only if it is interrupted.
         let Ok((events, _)) = epoll::wait(&self.epoll, &mut events, timeout.as_ref()) else {
@@ -233,123 +304,105 @@ impl Worker {
         for event in events {
             match ({ event.data }.u64(), &mut self.peer) {
                 (LISTENER, _) => self.has_caller = true,
-                (PEER, Some(peer)) => peer.has_message = true,
+                (PEER, Some(peer)) => {
+                    peer.is_readable = true;
+                    peer.is_ending |= { event.flags }.contains(EventFlags::RDHUP);
+                }
                 _ => {}
             }
         }
     }
 
     /// Accepts a connection, and closes it if there is a peer.
-    fn accept(&mut self) -> Next {
+    fn accept(&mut self, now: Instant) {
         // A peer that has left is dropped first.
-        if !self.has_caller || self.peer.as_ref().is_some_and(|peer| !is_open(&peer.socket)) {
-            return Next::Event;
+        let has_left = |peer: &Peer| peer.is_ending || !is_open(peer.connection.socket());
+        if !self.has_caller || self.peer.as_ref().is_some_and(has_left) {
+            return;
         }
         match self.image.export.spec.listener.accept() {
             Ok((socket, _)) if self.peer.is_none() => {
-                if let Err(error) = self.connect(socket) {
+                self.image.measure_again();
+                if let Err(error) = self.connect(SavedConnection::new(socket)) {
                     self.image.export.warn(&format!("cannot accept a connection: {error}"));
                 }
             }
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.has_caller = false,
-            Err(_) => return Next::Retry,
+            Err(error) if error.kind() == ErrorKind::WouldBlock => self.has_caller = false,
+            Err(_) => return self.due_by(Some(now.plus(RETRY))),
         }
-        Next::Now
+        self.due_by(Some(now));
     }
 
-    fn connect(&mut self, socket: UnixStream) -> io::Result<()> {
-        self.image.measure().map_err(|_| io::Error::other("the file's size cannot be read"))?;
-        let connection =
-            Arc::new(Mutex::new(Connection::new(&self.image, Arc::clone(&self.epoll))));
-        let handler = BackendReqHandler::from_stream(socket.try_clone()?, Arc::clone(&connection));
-        let copy = socket.try_clone()?;
-        epoll::add(&self.epoll, &socket, EventData::new_u64(PEER), ONE_MESSAGE)?;
+    fn connect(&mut self, saved: SavedConnection) -> io::Result<()> {
+        self.note_change();
+        let copy = saved.socket().try_clone()?;
+        let connection = Connection::restore(saved, &self.image.ledger, Arc::clone(&self.epoll))?;
+        self.image.ledger.clear();
+        let (token, flags) = (EventData::new_u64(PEER), EDGE | EventFlags::RDHUP);
+        epoll::add(&self.epoll, connection.socket(), token, flags)?;
         locked(&self.image.export.control).peer = Some(copy);
-        let lock = Lock::Unneeded;
-        self.peer = Some(Peer {
-            socket,
-            handler,
-            connection,
-            lock,
-            has_message: false,
-            is_ending: false,
-            closed_at: None,
-        });
+        self.peer = Some(Peer { connection, is_readable: true, is_ending: false });
         Ok(())
     }
 
-    fn handle_message(&mut self) {
-        let Some(peer) = self.peer.as_mut().filter(|peer| !peer.is_ending) else {
-            return self.disconnect();
-        };
-        peer.has_message = false;
-        match peer.handler.handle_request() {
-            Ok(()) => locked(&peer.connection).revalidate(),
-            Err(Error::Disconnected | Error::SocketBroken(_)) => peer.is_ending = true,
-            Err(error) => peer.end(&self.image.export, &error),
-        }
-        let armed = epoll::modify(&self.epoll, &peer.socket, EventData::new_u64(PEER), ONE_MESSAGE);
-        armed.unwrap_or_else(|error| peer.end(&self.image.export, &error));
-        peer.lock = match (peer.lock, locked(&peer.connection).is_running()) {
-            (Lock::Unneeded, true) => Lock::WantedSince(Instant::now()),
-            (Lock::Held | Lock::WantedSince(_), false) => {
-                self.image.unlock();
-                Lock::Unneeded
+    /// Reads and answers messages, up to one that must wait.
+    fn handle_messages(&mut self, now: Instant) {
+        for _ in 0..MESSAGES_MAX {
+            match self.handle_message() {
+                Ok(true) => self.due_by(Some(now)),
+                Ok(false) => return,
+                Err(error) => {
+                    return self.peer.iter_mut().for_each(|it| it.end(&self.image.export, &error));
+                }
             }
-            (lock, _) => lock,
+        }
+    }
+
+    /// Reads a message, or answers the one that waits. Returns whether it has done either.
+    fn handle_message(&mut self) -> io::Result<bool> {
+        let Some(Peer { connection, is_readable: true, is_ending: false }) = &self.peer else {
+            return Ok(false);
         };
+        if self.image.awaits_size() || (connection.needs_drain() && !self.in_flight.is_empty()) {
+            return Ok(false);
+        }
+        if connection.is_running() && !connection.keeps_running() {
+            self.image.with_owner(|owner| owner.handle_stop(connection.mappings.is_logging));
+            if !self.image.owner().is_none_or(Ownership::may_stop) {
+                return Ok(false);
+            }
+        }
+        self.note_change();
+        let Peer { connection, is_readable, .. } = self.peer.as_mut().expect("it was there");
+        if !connection.has_message() {
+            connection.receive()?;
+            *is_readable = connection.has_message();
+            return Ok(true);
+        }
+        connection.handle_message(self.image.disk())?;
+        if connection.is_usable() {
+            self.image.with_owner(|owner| owner.handle_start(connection.has_history()));
+        }
+        Ok(true)
     }
 
     fn disconnect(&mut self) {
         if let Some(peer) = self.peer.take() {
-            // A child may have a copy for a moment. This cannot fail.
-            let _ = epoll::delete(&self.epoll, &peer.socket);
+            self.note_change();
+            // The saved state has a copy of the socket. These fail only if the peer has left.
+            let _ = epoll::delete(&self.epoll, peer.connection.socket());
+            let _ = peer.connection.socket().shutdown(Shutdown::Both);
             locked(&self.image.export.control).peer = None;
-            self.forget_guest();
+            self.image.ledger.clear();
+            self.image.with_owner(Ownership::handle_disconnect);
         }
-    }
-
-    /// Gives up the lock, unless a guest is expected. A refusal lasts as long as its connection.
-    fn forget_guest(&self) {
-        if self.reconnect_by.is_none() {
-            locked(&self.image.export.control).is_refused &= self.peer.is_some();
-            self.image.unlock();
-        }
-    }
-
-    /// Tries to get the lock, if the guest waits for it.
-    fn try_lock(&mut self) -> Next {
-        let Some(Peer { lock, .. }) = &mut self.peer else { return Next::Event };
-        let Lock::WantedSince(since) = *lock else { return Next::Event };
-        self.reconnect_by = None;
-        if locked(&self.image.export.control).is_refused {
-            self.image.export.warn("the guest was refused before the reload; start it again");
-            *lock = Lock::Refused;
-            return Next::Now;
-        }
-        *lock = match self.image.try_lock() {
-            Ok(()) => Lock::Held,
-            Err(_) if self.image.handle().is_none() => Lock::Refused,
-            Err(_) if since.elapsed() < LOCK_TIMEOUT => return Next::Retry,
-            Err(_) => {
-                self.image.export.warn(
-                    "the file cannot be locked, so all requests of this guest fail; outrider locks \
-                     --holders shows its other user",
-                );
-                locked(&self.image.export.control).is_refused = true;
-                Lock::Refused
-            }
-        };
-        Next::Now
     }
 
     /// Handles an eviction, or the new client after it.
     fn check(&mut self) {
-        self.image.close_if_lost();
-        if let Some(Err(error)) =
-            self.peer.as_ref().map(|it| locked(&it.connection).mappings.unlock())
-        {
+        self.image.check_client(true);
+        if let Some(Err(error)) = self.peer.as_ref().map(|it| it.connection.mappings.unlock()) {
             self.image.export.warn(&format!("guest memory stays locked: {error}"));
         }
     }

@@ -5,14 +5,14 @@
 
 use super::Dispatcher;
 use super::pending::{Pending, RequestKind};
-use crate::fuse::{Buffer, wall_clock};
+use crate::fuse::Buffer;
 use crate::mount::client::ClientHandle;
 use crate::mount::coherence::Kernel;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::IoPool;
 use crate::sync::locked;
-use outrider_core::client::op::{Caller, Op, OpError, Reply, Request, RequestId, Transfer};
+use outrider_core::client::op::{OpError, Reply, Request, RequestId, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
@@ -53,19 +53,25 @@ impl<H: ClientHandle> Dispatcher<H> {
     pub(in crate::mount) fn submit_internal(
         &self,
         inbox: &Arc<Inbox>,
-        caller: Caller,
-        op: Op,
+        request: Request<Buffer>,
     ) -> RequestId {
-        let (id, request) = (next_id(), Request { caller, now: wall_clock(), op, buffer: None });
+        let id = next_id();
         self.register_as(id, request, None, (None, Some(Arc::clone(inbox))));
         id
     }
 
-    /// Starts an internal request for a file lock, which does not wait for other holders.
-    pub(in crate::mount) fn try_lock_internal(&self, inbox: &Arc<Inbox>, lock: &FileLock) {
+    /// Starts an internal request about a file lock.
+    pub(in crate::mount) fn lock_internal(
+        &self,
+        inbox: &Arc<Inbox>,
+        command: LockCommand,
+        lock: &FileLock,
+    ) -> RequestId {
         let pending = Pending::new(0, RequestKind::Lock, None);
         let pending = Pending { inbox: Some(Arc::clone(inbox)), ..pending };
-        self.submit_lock(next_id(), pending, LockCommand::Try, lock);
+        let id = next_id();
+        self.submit_lock(id, pending, command, lock);
+        id
     }
 
     /// The inbox of a request, if it is an internal one.
@@ -112,8 +118,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         id: RequestId,
         kind: RequestKind,
         result: Result<Reply, OpError>,
+        bytes: &[u8],
     ) {
-        let mut data = Vec::new();
+        let mut data = bytes.to_vec();
         if let RequestKind::Read { at, len, buf: Some(buf) } = kind {
             let bytes = &buf[(at - block_start(at)) as usize..];
             data.extend_from_slice(&bytes[..bytes.len().min(len as usize)]);

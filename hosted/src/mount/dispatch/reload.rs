@@ -108,9 +108,7 @@ impl Dispatcher<Handle<MountNode>> {
                 client.rejoin.save(records);
                 coherence.save(kernel.now(), records);
                 failed_writes.save(records);
-                records.extend(
-                    (disks.count() > 0).then_some(Record::DiskExports { count: disks.count() }),
-                );
+                records.extend(disks.record());
                 for (&id, pending) in locked(pending).iter() {
                     if matches!(pending.kind, RequestKind::Lock) {
                         let has_signal = pending.signal != Signal::None;

@@ -91,7 +91,9 @@ impl<H: ClientHandle> Dispatcher<H> {
                     (Some(copying), _) => {
                         copy_step = Some((copying, (pending.kind, pending.signal)));
                     }
-                    (None, Some(inbox)) => self.post_result(&inbox, id, pending.kind, result),
+                    (None, Some(inbox)) => {
+                        self.post_result(&inbox, id, pending.kind, result, bytes)
+                    }
                     (None, None) => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
                 }
             });

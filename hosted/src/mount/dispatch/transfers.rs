@@ -1,6 +1,7 @@
 //! Execution of the transfers that the client requests: their buffers, the hand-off to the I/O
 //! workers, and resumption of the client.
 
+use super::internal::is_internal;
 use super::pending::{RequestKind, Signal};
 use super::{Answers, Client, ClientHandle, Dispatcher, Starved};
 use crate::fuse::Replies;
@@ -36,6 +37,8 @@ impl<H: ClientHandle> Dispatcher<H> {
             Ok((base, data)) => {
                 self.stats.note_transfer();
                 let data = match data {
+                    // If an acknowledged write failed, the whole mount would have to withdraw.
+                    data @ Data::Write(_) if is_internal(id) => data,
                     Data::Write(bytes) => {
                         let from = transfer.ranges[0].at.saturating_sub(base) as usize;
                         match self.workers.write_behind(&transfer, bytes, from) {

@@ -67,16 +67,19 @@ fn bundle_can_be_peeked_at_until_it_is_received() {
 }
 
 #[test]
-fn bundle_with_too_many_descriptors_is_refused() {
-    let (sender, receiver) = UnixStream::pair().unwrap();
-    let send = |count| {
-        let regions = (0..count).map(|_| Fd::with_contents(b"").unwrap()).collect();
-        let bundle = Bundle::of(&Nested { number: 0, regions, queues: Vec::new() }).unwrap();
-        bundle.send(&sender)
-    };
-    assert!(send(FILES_MAX).is_err());
-    send(FILES_MAX - 1).unwrap();
-    assert_eq!(Bundle::receive(receiver).unwrap().files.len(), FILES_MAX - 1);
+fn slot_keeps_its_last_bundle_with_any_number_of_descriptors() {
+    let slot = super::Slot::new().unwrap();
+    for count in [0, FILES_MAX - 2, FILES_MAX - 1, FILES_MAX + 9] {
+        let regions =
+            (0..count).map(|nth| Fd::with_contents(&nth.to_le_bytes()).unwrap()).collect();
+        slot.replace(&Bundle::of(&Nested { number: 0, regions, queues: Vec::new() }).unwrap())
+            .unwrap();
+        for _ in 0..2 {
+            let Nested { regions, .. } = slot.read().unwrap().parse().unwrap();
+            let contents = regions.into_iter().map(|file| file.into_contents().unwrap());
+            assert!(contents.eq((0..count).map(usize::to_le_bytes)));
+        }
+    }
 }
 
 #[test]

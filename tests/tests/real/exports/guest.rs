@@ -20,6 +20,7 @@ use zerocopy::IntoBytes;
 pub(super) const READ: u64 = 0;
 pub(super) const WRITE: u64 = 1;
 pub(super) const FLUSH: u64 = 4;
+pub(super) const IDENTIFY: u64 = 8;
 pub(super) const DISCARD: u64 = 11;
 pub(super) const ZERO: u64 = 13;
 
@@ -111,6 +112,7 @@ impl Guest {
             front.set_vring_base(queue, self.used(queue)).unwrap();
             front.set_vring_addr(queue, &config).unwrap();
             front.set_vring_kick(queue, &self.kick).unwrap();
+            front.set_vring_enable(queue, true).unwrap();
         }
         self.connection = Some((front, socket));
     }
@@ -150,7 +152,7 @@ impl Guest {
                 (number % 2, number as u64 / 2 * 3, header + 4096 + self.skew);
             self.put(header, [*kind, at / 512, 0xff].as_bytes());
             self.put(buffer, data);
-            let flags = if *kind == READ { 3 } else { 1 };
+            let flags = if [READ, IDENTIFY].contains(kind) { 3 } else { 1 };
             let chain =
                 [(header, 16, 1, 1), (buffer, data.len() as u64, flags, 2), (header + 16, 1, 2, 0)];
             let chain =

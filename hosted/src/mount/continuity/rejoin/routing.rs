@@ -118,6 +118,11 @@ impl<'m> Rejoin<'m> {
     ) {
         self.observe(mount);
         let handle = Handle(lock.handle);
+        // The test before a release has no open file.
+        if is_internal(id) && (want, lock.handle) == (LockCommand::Test, 0) {
+            let route = if self.is_between_clients() { Route::Hold } else { Route::Client(None) };
+            return self.follow_lock_route(mount, id, (want, lock), route);
+        }
         let Some(file) = self.handles.find(handle, lock.file.ino, u32::MAX) else {
             return self.answer(id, Call::Lock(want, lock), Err(OpError::BadHandle));
         };
@@ -132,7 +137,17 @@ impl<'m> Rejoin<'m> {
             FileState::Detached | FileState::Reopening if want == LockCommand::Unlock => SUCCEED,
             _ => self.route_by_state(mount, now, handle, &file),
         };
-        let call = Call::Lock(want, lock);
+        self.follow_lock_route(mount, id, (want, lock), route);
+    }
+
+    fn follow_lock_route(
+        &mut self,
+        mount: &mut Mount<'m>,
+        id: RequestId,
+        (want, lock): (LockCommand, FileLock),
+        route: Route,
+    ) {
+        let (call, handle) = (Call::Lock(want, lock), Handle(lock.handle));
         match route {
             Route::Answer(result) => self.answer(id, call, result),
             Route::Hold => self.hold(id, call, Clearance::Unknown),
@@ -359,6 +374,10 @@ impl<'m> Rejoin<'m> {
         let opens = opens.filter(|ino| self.handles.has_lost_lock(*ino));
         match (self.policy, *clearance) {
             (RejoinPolicy::Always, _) | (RejoinPolicy::Auto, Clearance::Granted) => {
+                Route::Client(None)
+            }
+            // An export checks by itself that no other has used its file.
+            (RejoinPolicy::Auto, _) if is_internal(id) && request.caller.pid == 0 => {
                 Route::Client(None)
             }
             (RejoinPolicy::Auto, Clearance::Unknown) if changes || opens.is_some() => {

@@ -1,0 +1,125 @@
+//! A guest's claim on its image: the part of the ownership that outlasts a reload and a crash.
+
+use outrider_hal::Instant;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// How long a guest has to connect again after a reload that has closed its connection.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// What the guest's queues show of it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) enum Guest {
+    /// It has not started a queue yet.
+    #[default]
+    New,
+    Running,
+    /// It is paused, or reboots.
+    Stopped,
+    /// It has stopped during a migration, and probably continues on another host.
+    Departed,
+}
+
+/// The reason why all requests of a guest fail until it disconnects.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Refusal {
+    /// The image could not be locked.
+    Locked,
+    /// The image was changed while this guest did not have its locks.
+    Changed,
+    /// The image has no name any more.
+    Deleted,
+    /// Writes that were acknowledged to this guest may be lost.
+    LostWrites,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Refusal::Locked => {
+                "the file cannot be locked; outrider locks --holders shows its other user"
+            }
+            Refusal::Changed => {
+                "another user has changed the file since this guest had it; stop this guest"
+            }
+            Refusal::Deleted => "the file has been deleted or replaced; add the export again",
+            Refusal::LostWrites => {
+                "a crash or an eviction may have lost unflushed writes; stop QEMU and start it again"
+            }
+        })
+    }
+}
+
+/// A claim. The default is that of an export without a guest.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Claim {
+    pub(super) guest: Guest,
+    /// Its queues did not start at 0, so it has used the image through another connection.
+    pub(super) has_history: bool,
+    /// The connection has ended. The fields above are then about the next one.
+    pub(super) has_left: bool,
+    /// It owns the image, or did when the locks were lost.
+    pub(super) is_owner: bool,
+    /// The generation that it found when it last got the image, and its own.
+    pub(super) generations: Option<[u64; 2]>,
+    /// Without the locks: the modification times, in nanoseconds, that show no other writer.
+    pub(super) mtimes: Option<RangeInclusive<i64>>,
+    /// It has the lock that keeps the image for a migration's destination.
+    pub(super) is_handing_over: bool,
+    /// A sync has failed, and no flush of the guest has reported that.
+    pub(super) has_sync_error: bool,
+    pub(super) refusal: Option<Refusal>,
+    /// The time until which a guest from before a reload is expected.
+    pub(super) expected_until: Option<u64>,
+}
+
+impl Claim {
+    /// The claim after a reload of version 0.3, which closes the connection and keeps the lock.
+    #[must_use]
+    pub fn of_closed_connection(now: Instant, is_refused: bool) -> Claim {
+        Claim {
+            refusal: is_refused.then_some(Refusal::Locked),
+            expected_until: Some(now.plus(RECONNECT_TIMEOUT).0),
+            ..Claim::default()
+        }
+    }
+
+    /// The claim after a crash or an eviction has ended its locks. The image's modification time
+    /// was at most `mtime_max` then. `was_unsynced` means that acknowledged writes may be lost.
+    #[must_use]
+    pub fn without_locks(mut self, mtime_max: i64, was_unsynced: bool) -> Claim {
+        outrider_core::mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
+        self.is_handing_over = false;
+        if self.is_owner && was_unsynced {
+            (self.is_owner, self.refusal) = (false, Some(Refusal::LostWrites));
+        } else if self.is_owner {
+            self.mtimes.get_or_insert(i64::MIN..=mtime_max);
+        }
+        self
+    }
+
+    /// Whether the guest has ever had the image.
+    #[must_use]
+    pub fn has_owned(&self) -> bool {
+        self.generations.is_some()
+    }
+
+    /// Why the guest's requests fail, if they do.
+    #[must_use]
+    pub fn refusal(&self) -> Option<Refusal> {
+        self.refusal.filter(|_| !self.has_left)
+    }
+
+    /// Whether the guest remembers nothing of the image's contents.
+    pub(super) fn is_booting(&self) -> bool {
+        !self.has_history && !self.has_owned()
+    }
+
+    /// Whether it waits for the locks without a time limit: for those of its own crashed mount, or
+    /// of a migration's source that was paused.
+    pub(super) fn keeps_waiting(&self) -> bool {
+        self.is_owner || (self.has_history && !self.has_owned())
+    }
+}

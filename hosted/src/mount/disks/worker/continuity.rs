@@ -1,0 +1,164 @@
+//! The start of an export's thread, and the state with which another process continues it.
+//!
+//! The state is saved whenever it changes, so a reload and a crash take the same path. The peer
+//! notices neither: QEMU cannot reconnect safely while its guest is paused or migrates.
+
+use super::super::State;
+use super::super::connection::{SavedConnection, Setup};
+use super::super::image::EXPORTER;
+use super::super::ownership::{Claim, Ownership};
+use super::Worker;
+use crate::platform::clock::BootClock;
+use crate::platform::wait::wait;
+use crate::sync::locked;
+use crate::sys::bundle::{Bundle, Fd};
+use outrider_core::client::op::{Caller, Handle};
+use outrider_hal::Clock;
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+use std::io;
+use std::net::Shutdown;
+use std::os::fd::AsFd;
+use std::sync::mpsc::Sender;
+
+/// Why an export's thread starts.
+pub(in super::super) enum Origin {
+    /// This caller has added it, and waits until the file is open.
+    Added(Caller, Sender<Result<(), String>>),
+    /// A reload has kept the connection, and the file unless that is lost.
+    Reloaded(Option<Handle>),
+    /// A reload of version 0.3 has kept only the file, and whether its guest was refused.
+    Upgraded { opened: Option<(Handle, u64)>, is_refused: bool },
+    /// The previous process has crashed.
+    Crashed,
+}
+
+/// The saved state. Its keys cross releases.
+#[derive(Serialize, Deserialize)]
+struct Saved<S = Setup> {
+    size: u64,
+    /// `None` if the file is lost.
+    claim: Option<Claim>,
+    connection: Option<SavedConnection<S>>,
+    /// A pipe that ends when the process's transfers have.
+    transfers: Option<Fd>,
+}
+
+impl Worker {
+    /// Call this before the connection changes.
+    pub(super) fn note_change(&mut self) {
+        self.is_unsaved = true;
+        self.image.ledger.set_outdated(true);
+    }
+
+    /// Saves the state if it has changed.
+    pub(super) fn save(&mut self) {
+        let claim = self.image.owner().map(Ownership::claim);
+        if !std::mem::take(&mut self.is_unsaved) && claim == self.saved_claim.as_ref() {
+            return;
+        }
+        self.saved_claim = claim.cloned();
+        let store = || {
+            self.image.export.store.state.replace(&Bundle::of(&Saved {
+                size: self.image.disk().size,
+                claim: claim.cloned(),
+                connection: self.peer.as_ref().map(|it| it.connection.save()).transpose()?,
+                transfers: self.in_flight.probe().map(Fd::copy).transpose()?,
+            })?)
+        };
+        let warn = |error: &io::Error| {
+            self.image.export.warn(&format!("its guest would not outlast a crash: {error}"));
+        };
+        self.image.ledger.set_outdated(store().inspect_err(warn).is_err());
+    }
+
+    /// Gets the file and the connection. Returns false if the export is not to be served.
+    pub(super) fn begin(&mut self, origin: Origin) -> bool {
+        let continued = match origin {
+            Origin::Added(caller, adder) => {
+                let opened = self.image.open(caller, Claim::default());
+                self.save();
+                // The receiver waits for it.
+                let _ = adder.send(opened.clone());
+                return opened.is_ok();
+            }
+            Origin::Upgraded { opened, is_refused } => {
+                let claim = Claim::of_closed_connection(BootClock.now(), is_refused);
+                let (handle, size) = opened.unzip();
+                self.image.inherit(handle.zip(Some(claim)), size.unwrap_or(0));
+                // That version has not tracked its writes.
+                self.inherit_risk(!self.image.export.spec.is_read_only);
+                Ok(())
+            }
+            Origin::Reloaded(handle) => {
+                // Whatever fails below, the file must be closed in the end.
+                self.image.inherit(handle.zip(Some(Claim::default())), 0);
+                self.continue_after_reload(handle)
+            }
+            Origin::Crashed => self.continue_after_crash(),
+        };
+        if let Err(error) = continued {
+            self.image.export.warn(&format!(
+                "all requests fail: {error}; stop the guest, and then add the export again"
+            ));
+            self.image.close().unwrap_or_else(|why| self.image.export.warn(&why));
+        }
+        self.save();
+        true
+    }
+
+    fn inherit_risk(&mut self, is_unsynced: bool) {
+        if is_unsynced {
+            self.image.unsynced.note_change(BootClock.now());
+            self.image.unsynced.acknowledge();
+        }
+    }
+
+    fn continue_after_reload(&mut self, handle: Option<Handle>) -> io::Result<()> {
+        let Saved { size, claim, connection, .. } =
+            self.image.export.store.state.read()?.parse()?;
+        self.image.inherit(handle.zip(claim), size);
+        self.inherit_risk(self.image.ledger.is_unsynced());
+        connection.map_or(Ok(()), |connection| self.connect(connection))
+    }
+
+    fn continue_after_crash(&mut self) -> io::Result<()> {
+        let Saved::<Setup> { size, mut claim, mut connection, transfers } =
+            self.image.export.store.state.read()?.parse()?;
+        self.image.inherit(None, size);
+        if self.image.ledger.is_outdated() {
+            // An error means that the peer has left.
+            let _ = connection.take().map(|it| it.socket().shutdown(Shutdown::Both));
+            self.image.ledger.clear();
+            if claim.as_ref().is_some_and(Claim::has_owned) {
+                return Err(io::Error::other("the crash has interrupted a change of the queues"));
+            }
+            claim = claim.map(|_| Claim::default());
+        }
+        if let Some(connection) = &connection {
+            let mut control = locked(&self.image.export.control);
+            (control.state, control.peer) =
+                (State::Blocked, Some(connection.socket().try_clone()?));
+        }
+        transfers.iter().for_each(|probe| self.await_transfers(probe));
+        let ledger = &self.image.ledger;
+        let claim = claim.map(|it| it.without_locks(ledger.mtime_max(), ledger.is_unsynced()));
+        let opened = claim.map_or(Ok(()), |claim| self.image.open(EXPORTER, claim));
+        locked(&self.image.export.control).peer = None;
+        // Even without the file, the connection is needed to fail the guest's requests.
+        connection.map_or(Ok(()), |connection| self.connect(connection))?;
+        opened.map_err(io::Error::other)
+    }
+
+    /// Waits until the device has ended the transfers of the crashed process. A late read would
+    /// overwrite guest memory that has another use by then.
+    fn await_transfers(&self, Fd(probe): &Fd) {
+        let export = &self.image.export;
+        while rustix::io::read(probe, &mut [0]) == Err(Errno::AGAIN)
+            && !locked(&export.control).is_removed
+        {
+            // Check again, whatever ended the wait.
+            let _ = wait(&export.inbox.waker, &[probe.as_fd()], BootClock.now(), None);
+        }
+    }
+}
