@@ -56,6 +56,7 @@
 //! | `outrider.counters`, `outrider.statfs` | lines of a name and a value | root |
 //! | `outrider.identity` | the volume's UUID, features and a hash of its key | root |
 //! | `outrider.latencies` | a latency histogram for each operation | root |
+//! | `outrider.export_latencies.SKIP` | the same for each export, after SKIP lines | root |
 //! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP, as many as fit | privileged callers |
 //!
 //! Queries by inode number also use extended attributes, but the client answers them.
@@ -85,8 +86,8 @@ pub use client::{Client, ClientHandle};
 pub use continuity::{CrashState, State, rejoin};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::status::{
-    COUNTERS_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR,
-    SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, VolumeStatus,
+    COUNTERS_XATTR, EXPORT_LATENCIES_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR,
+    PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, VolumeStatus,
 };
 pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;

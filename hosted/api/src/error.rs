@@ -24,7 +24,7 @@ pub enum Error {
     ReadOnly,
     /// The inode no longer exists, or is not sealed with the given version.
     Stale,
-    /// The file is open on this mount.
+    /// The file is open on this mount, or locked or exported on any host.
     Busy,
     /// A file has offline data.
     Offline,
@@ -108,7 +108,10 @@ impl fmt::Display for Error {
                 "the file is gone, or is not sealed with that data version; see outrider stat and \
                  outrider seal"
             }
-            Error::Busy => "the file is open on this mount; try again when it is closed",
+            Error::Busy => {
+                "the file is open on this mount, or locked or exported on a host; try again when \
+                 it is closed"
+            }
             Error::Offline => "a file has offline data; stage it first",
             Error::NoSpace => "the volume is full; release or delete files",
             Error::Invalid => "an argument is invalid; ranges consist of whole blocks of 4 KiB",

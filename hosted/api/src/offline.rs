@@ -27,7 +27,7 @@ impl Volume {
     /// of blocks released. **The caller must have a copy of that version.**
     ///
     /// [`Stale`](crate::Error::Stale) unless the file is sealed with `version`;
-    /// [`Busy`](crate::Error::Busy) if it is open on this mount.
+    /// [`Busy`](crate::Error::Busy) if it is open on this mount, or locked or exported on any host.
     pub fn release(&self, ino: Ino, range: ByteRange, version: u64) -> Result<u64> {
         number(&self.call(&Call::Release { ino, range, version })?)
     }

@@ -26,6 +26,11 @@ groups:
         for: 15m
       - alert: OutriderDeviceCorruptsBlocks
         expr: increase(outrider_bad_blocks_found_total[1d]) > 0
+      - alert: OutriderExportStalled
+        expr: outrider_mount_exports{state=~"lost|blocked|no_space"} > 0
+        for: 1m
+      - alert: OutriderExportRequestsFail
+        expr: increase(outrider_mount_export_io_total{kind="errors"}[10m]) > 0
   - name: outrider-csi
     rules:
       - alert: OutriderReloadPending

@@ -99,8 +99,10 @@ fn health(at: &Path) -> MountHealth {
                 let lines = counters.lines().filter(|line| line.starts_with(prefix));
                 lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
             };
-            let (exports, failed_exports) =
-                (sum("exports."), sum("exports.lost") + sum("exports.blocked"));
+            let (exports, failed_exports) = (
+                sum("exports."),
+                sum("exports.lost") + sum("exports.blocked") + sum("exports.no_space"),
+            );
             MountHealth::Responsive { held, awaited, lost, exports, failed_exports }
         }
     }

@@ -5,6 +5,7 @@
 //! * An unresponsive leader is reported as `outrider_up 0`; the mount's metrics are still included.
 //! * Names that users choose appear only as label values, which the format quotes.
 
+pub(crate) mod export_metrics;
 mod mount_metrics;
 mod page;
 mod quota_metrics;

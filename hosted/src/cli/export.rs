@@ -4,9 +4,12 @@
 //!
 //! * The file is opened, and the socket created and deleted, with the caller's rights.
 //! * Only a socket on which nothing listens is deleted.
+//! * `add` never ends an export that has a guest. Repeated, it neither opens nor syncs the image.
+
+mod owner;
 
 use super::output::{self, heading, table};
-use super::reload::{Target, all_targets, target_at, target_of};
+use super::reload::{Target, all_targets, is_of_version_0_3, target_at, target_of};
 use super::status::names::plain;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::failure::Failure;
@@ -14,11 +17,12 @@ use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_core::format::Ino;
 use outrider_hosted::mount::disks::request::SECTOR;
-use outrider_hosted::mount::disks::{Call, Spec};
+use outrider_hosted::mount::disks::{Call, Discard, NoSpace, SERIAL_BYTES_MAX, Settings, Spec};
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
 use outrider_hosted::sys::procfs::Process;
+use owner::Owner;
 use rustix::fs::{Mode, OFlags};
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -31,8 +35,8 @@ use std::path::{Path, PathBuf};
 /// Serve a file to a virtual machine as its disk, by vhost-user-blk.
 ///
 /// The mount moves data between the guest's memory and the device, without FUSE. The file is a raw
-/// image. An export outlasts a reload, but not a crash or an eviction of the mount, and it keeps
-/// the mount busy. Only root and the owner of the mount's process can use this command.
+/// image. An export outlasts a reload and a crash of the mount's process, and it keeps the mount
+/// busy. Only root and the owner of the mount's process can use this command.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -41,7 +45,11 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Export a file on a new socket, to which only the caller has access.
+    /// Export a file on a new socket, to which only its owner has access.
+    ///
+    /// The command can be repeated: with the same file and settings, it only applies --owner. It
+    /// replaces an export that is lost, has other settings, or whose image has been replaced,
+    /// unless a virtual machine is connected.
     Add(AddOptions),
     /// End an export, make its writes durable, and delete its socket.
     Remove {
@@ -69,6 +77,23 @@ struct AddOptions {
     /// Do not lock the file against other guests. They must coordinate their writes.
     #[arg(long)]
     shared: bool,
+    /// The disk's serial number, of 1 to 20 printable ASCII characters. The default is the inode
+    /// number.
+    #[arg(long, value_name = "TEXT", value_parser = parse_serial)]
+    serial: Option<String>,
+    /// Give the socket to this user instead of the caller. A group gets access too.
+    #[arg(long, value_name = "USER[:GROUP]", value_parser = Owner::parse)]
+    owner: Option<Owner>,
+    /// What a write does without space or quota.
+    #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
+    no_space: NoSpace,
+    /// What the guest's discards do to the image's blocks.
+    #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
+    discard: Discard,
+    /// Sync the first write to a block, and each discard, before it is acknowledged. The guest then
+    /// outlasts a crash of the mount's process even while it fills a thin image.
+    #[arg(long)]
+    sync_first_writes: bool,
     /// Also if the file begins like a qcow2 image.
     #[arg(short, long)]
     force: bool,
@@ -76,6 +101,48 @@ struct AddOptions {
     file: PathBuf,
     /// The path for the socket.
     socket: PathBuf,
+}
+
+const OLD_MOUNT: &str = "the mount runs version 0.3, which lacks --serial, --no-space, --discard \
+                         and --sync-first-writes; run outrider reload";
+
+impl AddOptions {
+    fn settings(&self) -> Settings {
+        let AddOptions { ref serial, no_space, discard, sync_first_writes, .. } = *self;
+        Settings { serial: serial.clone(), no_space, discard, sync_first_writes }
+    }
+
+    fn refused(&self, why: &str) -> Failure {
+        Failure::new(format!("cannot export {}: {why}", self.file.display()))
+    }
+
+    /// Whether the mount that has reported this export would ignore a setting.
+    fn is_too_new_for(&self, export: &Value) -> bool {
+        is_of_version_0_3(export) && self.settings() != Settings::default()
+    }
+
+    /// Whether a reported export has these settings, as far as its version knows them.
+    fn matches(&self, export: &Value) -> bool {
+        let serial = self.serial.clone().unwrap_or_else(|| export["ino"].to_string());
+        let wanted = Settings { serial: Some(serial), ..self.settings() };
+        export["read_only"] == self.read_only
+            && export["shared"] == self.shared
+            && (is_of_version_0_3(export)
+                || serde_json::from_value(export.clone()).ok() == Some(wanted))
+    }
+
+    fn apply_owner(&self) -> Result<(), Failure> {
+        let applied = self.owner.map_or(Ok(()), |owner| owner.apply(&self.socket));
+        applied.map_err(|error| system_error(&self.socket, "change the owner of", &error))
+    }
+}
+
+fn parse_serial(text: &str) -> Result<String, String> {
+    let is_printable = text.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    match is_printable && (1..=SERIAL_BYTES_MAX).contains(&text.len()) {
+        true => Ok(text.to_owned()),
+        false => Err(format!("use 1 to {SERIAL_BYTES_MAX} printable ASCII characters")),
+    }
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
@@ -120,7 +187,7 @@ pub(super) fn of_mounts(here: &[LocalMount]) -> Vec<Value> {
     targets.iter().flat_map(|target| list(target).unwrap_or_default()).collect()
 }
 
-/// Appends a table of exports.
+/// Appends a table of exports, and the reasons why their requests fail.
 pub(super) fn write_table(text: &mut String, exports: &[Value]) {
     let mut rows = vec![heading(["EXPORT", "FILE", "MODE", "STATE", "READS", "WRITES", "ERRORS"])];
     for export in exports {
@@ -136,6 +203,14 @@ pub(super) fn write_table(text: &mut String, exports: &[Value]) {
         rows.push(row);
     }
     table(text, &rows);
+    for export in exports {
+        for (field, what) in [("reason", "all requests fail"), ("last_error", "last error")] {
+            if let Some((socket, why)) = export["socket"].as_str().zip(export[field].as_str()) {
+                *text += &plain(format!("{socket}: {what}: {why}").as_bytes());
+                text.push('\n');
+            }
+        }
+    }
 }
 
 /// Prints the exports of all mounts that answer, and fails if one does not.
@@ -160,12 +235,16 @@ fn socket_name(path: &Path) -> Result<String, Failure> {
     name.map_err(|_| Failure::new(format!("{}: a socket's path must be UTF-8", path.display())))
 }
 
+fn is_socket(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket())
+}
+
 /// Deletes a socket on which nothing listens. Returns whether there was one.
 fn delete_if_stale(path: &Path) -> Result<bool, Failure> {
-    let is_socket = path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket());
     // A listener gives another error for a datagram socket, and does not notice it.
     let probed = UnixDatagram::unbound().and_then(|probe| probe.connect(path));
-    match is_socket && probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused) {
+    let is_refused = probed.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused);
+    match is_refused && is_socket(path) {
         true => fs::remove_file(path)
             .map(|()| true)
             .map_err(|error| system_error(path, "delete", &error)),
@@ -174,57 +253,130 @@ fn delete_if_stale(path: &Path) -> Result<bool, Failure> {
 }
 
 fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
-    let AddOptions { read_only, shared, force, ref file, ref socket } = *options;
-    let failed = |error: io::Error| system_error(file, "export", &error);
-    let refused = |why: &str| Failure::new(format!("cannot export {}: {why}", file.display()));
-    let pinned = rustix::fs::open(file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+    let failed = |error: io::Error| system_error(&options.file, "export", &error);
+    let pinned = rustix::fs::open(&options.file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
     let pinned = File::from(pinned.map_err(|error| failed(error.into()))?);
     let found = pinned.metadata().map_err(failed)?;
     let device = format!("{}:{}", rustix::fs::major(found.dev()), rustix::fs::minor(found.dev()));
     let mount = mounts.iter().find(|mount| mount.is_outrider() && mount.device == device);
-    let requester =
-        requester(&target_of(mount.ok_or_else(|| refused("it is not in an Outrider mount"))?))?;
+    let target = target_of(mount.ok_or_else(|| options.refused("it is not in an Outrider mount"))?);
+    let requester = requester(&target)?;
     if !found.is_file() {
-        return Err(refused("it is not a regular file"));
+        return Err(options.refused("it is not a regular file"));
     }
-    if found.len() == 0 || !found.len().is_multiple_of(SECTOR) {
-        return Err(refused("its size must be a multiple of 512 bytes; set it with truncate -s"));
-    }
-    let (link, mut magic) =
-        (Process::current().path(&format!("fd/{}", pinned.as_raw_fd())), [0; 4]);
-    let opened = File::options().read(true).write(!read_only).open(link).map_err(failed)?;
-    opened.read_exact_at(&mut magic, 0).map_err(failed)?;
-    if magic == *b"QFI\xfb" && !force {
-        return Err(refused("it is a qcow2 image; convert it with qemu-img convert -O raw"));
-    }
-    // The first sync after a crash or an eviction reports that. It must not be the new guest's.
-    if !read_only && let Err(error) = opened.sync_data() {
-        opened.sync_data().map_err(failed)?;
-        warn(&format!(
-            "earlier writes to {} that were not flushed may be lost: {error}",
-            file.display()
-        ));
-    }
-    let name = socket_name(socket)?;
+    let (name, ino) = (socket_name(&options.socket)?, Ino(found.ino()));
     // Another host would find no listener, and delete it.
     if containing_mount(mounts, Path::new(&name)).is_some_and(MountEntry::is_outrider) {
-        return Err(refused(
-            "a socket belongs to one host; put it in a local directory, like /run",
-        ));
+        let why = "a socket belongs to one host; put it in a local directory, like /run";
+        return Err(options.refused(why));
     }
-    delete_if_stale(socket)?;
-    rustix::process::umask(Mode::from_raw_mode(0o177));
-    let listener = UnixListener::bind(socket).map_err(|error| match error.kind() {
-        io::ErrorKind::AddrInUse => {
-            refused(&format!("{name} exists already; see outrider export list"))
+    let link = Process::current().path(&format!("fd/{}", pinned.as_raw_fd()));
+    let mut outdated = None;
+    if let Some(export) = find(&target, &name)? {
+        outdated = difference(options, &export, ino, &link.read_link().map_err(failed)?)?;
+        if outdated.is_none() {
+            return options.apply_owner();
         }
-        _ => system_error(socket, "create", &error),
-    })?;
-    let (ino, file) = (Ino(found.ino()), pinned.into());
-    let spec =
-        Spec { ino, file, socket: name, listener, is_read_only: read_only, is_shared: shared };
-    let added = requester.call(&Call::Add(spec));
-    added.map(drop).or_else(|why| delete_if_stale(socket).and(Err(refused(&why))))
+    }
+    let opened = open_image(options, &link, found.len())?;
+    if let Some(difference) = outdated
+        && let Err(why) = requester.call(&Call::Remove { socket: name.clone(), force: false })
+    {
+        if find(&target, &name)?.is_some() {
+            // The option of that name means something else here.
+            let why = why.replace("--force", "outrider export remove --force");
+            return Err(options.refused(&format!("the export {name} {difference}, and {why}")));
+        }
+        warn(&format!("the previous export {name}: {why}"));
+    }
+    // The first sync after a crash or an eviction reports that. It must not be the new guest's.
+    if !options.read_only
+        && let Err(error) = opened.sync_data()
+    {
+        opened.sync_data().map_err(failed)?;
+        let file = options.file.display();
+        warn(&format!("earlier writes to {file} that were not flushed may be lost: {error}"));
+    }
+    let spec = Spec {
+        ino,
+        file: pinned.into(),
+        listener: listen(options, &name)?,
+        socket: name,
+        is_read_only: options.read_only,
+        is_shared: options.shared,
+        settings: options.settings(),
+    };
+    start(options, &requester, spec).or_else(|why| delete_if_stale(&options.socket).and(Err(why)))
+}
+
+fn find(target: &Target, socket: &str) -> Result<Option<Value>, Failure> {
+    Ok(list(target)?.into_iter().find(|export| export["socket"] == socket))
+}
+
+/// Why the socket's export must be replaced to serve this file, if so. Fails if it must not be.
+fn difference(
+    options: &AddOptions,
+    export: &Value,
+    ino: Ino,
+    path: &Path,
+) -> Result<Option<&'static str>, Failure> {
+    let file = export["file"].as_str().unwrap_or_default();
+    if options.is_too_new_for(export) {
+        Err(options.refused(OLD_MOUNT))
+    } else if export["ino"] != ino.0 {
+        match file.strip_suffix(" (deleted)").unwrap_or(file) == path.to_string_lossy() {
+            true => Ok(Some("has the image that was at this path before")),
+            false => Err(options.refused(&format!(
+                "{} exists already, and exports {file}; remove that export, or use another socket",
+                options.socket.display()
+            ))),
+        }
+    } else if export["state"] == "lost" {
+        Ok(Some("is lost"))
+    } else if !options.matches(export) {
+        Ok(Some("has other settings"))
+    } else {
+        Ok((!is_socket(&options.socket)).then_some("has lost its socket"))
+    }
+}
+
+/// Opens the image with the caller's rights, and checks that it is a raw one.
+fn open_image(options: &AddOptions, link: &Path, bytes: u64) -> Result<File, Failure> {
+    let failed = |error: io::Error| system_error(&options.file, "export", &error);
+    if bytes == 0 || !bytes.is_multiple_of(SECTOR) {
+        let why = "its size must be a multiple of 512 bytes; set it with truncate -s";
+        return Err(options.refused(why));
+    }
+    let opened = File::options().read(true).write(!options.read_only).open(link).map_err(failed)?;
+    let mut magic = [0; 4];
+    opened.read_exact_at(&mut magic, 0).map_err(failed)?;
+    if magic == *b"QFI\xfb" && !options.force {
+        return Err(options.refused("it is a qcow2 image; convert it with qemu-img convert -O raw"));
+    }
+    Ok(opened)
+}
+
+fn listen(options: &AddOptions, name: &str) -> Result<UnixListener, Failure> {
+    delete_if_stale(&options.socket)?;
+    rustix::process::umask(Mode::from_raw_mode(0o177));
+    UnixListener::bind(&options.socket).map_err(|error| match error.kind() {
+        io::ErrorKind::AddrInUse => {
+            options.refused(&format!("{name} exists already; see outrider export list"))
+        }
+        _ => system_error(&options.socket, "create", &error),
+    })
+}
+
+/// Passes an export to the mount. Only the answer shows whether the mount knows its settings.
+fn start(options: &AddOptions, requester: &Requester, spec: Spec) -> Result<(), Failure> {
+    options.apply_owner()?;
+    let call = |call: Call| requester.call(&call).map_err(|why| options.refused(&why));
+    let socket = spec.socket.clone();
+    if options.is_too_new_for(&call(Call::Add(spec))?) {
+        call(Call::Remove { socket, force: true })?;
+        return Err(options.refused(OLD_MOUNT));
+    }
+    Ok(())
 }
 
 fn remove(socket: &Path, force: bool, mounts: &[MountEntry]) -> Result<(), Failure> {

@@ -68,7 +68,7 @@ struct Region {
 pub(crate) struct ReleaseOptions {
     #[command(flatten)]
     region: Region,
-    /// A sealed file that is not open on this mount.
+    /// A sealed file that is not open on this mount, and that no host locks or exports.
     file: PathBuf,
 }
 

@@ -4,7 +4,7 @@ mod change;
 mod directory;
 mod join;
 mod limits_file;
-mod names;
+pub(super) mod names;
 mod nesting;
 mod report;
 mod request;

@@ -3,6 +3,7 @@
 
 use super::Program;
 use super::help::{GROUPS, OTHER_MOUNT_OPTIONS, Shown};
+use crate::admin::metrics::export_metrics::MOUNT_EXPORT_SECONDS;
 use clap::{Arg, Command, CommandFactory};
 use outrider_core::metrics::definitions::METRICS;
 use outrider_hosted::mount::MOUNT_OPTIONS;
@@ -15,6 +16,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("mount-options.md", &["mount"]),
     ("../operating.md", &["status", "umount", "tune", "scrub", "probe"]),
     ("../quotas.md", &["quota"]),
+    ("../virtual-machines.md", &["export"]),
     ("archive.md", &["archive"]),
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),
@@ -130,7 +132,7 @@ fn metrics() -> String {
     text += "[`outrider metrics`](commands.md#metrics) prints or serves these, and so does the \
              option `metrics` of a mount or a server. All have the volume's `label` and `uuid` as \
              labels.\n\n| metric | type | meaning |\n|---|---|---|\n";
-    for metric in METRICS {
+    for metric in METRICS.iter().chain([&MOUNT_EXPORT_SECONDS]) {
         let kind = metric.kind.name();
         text += &format!("| `{}` | {kind} | {} |\n", metric.name, metric.help);
     }

@@ -6,6 +6,7 @@
 //! * The text, the JSON and the exit code all derive from one [`Observations`].
 
 mod bad_blocks;
+mod exports;
 pub(super) mod names;
 mod retained;
 mod show;
@@ -61,7 +62,8 @@ const CLEAR: &str = "\x1b[H\x1b[2J";
 /// degraded means that files are usable, but: requests are blocked or soon will be; a client is
 /// unresponsive, or was evicted in the last minute; a server is dead, or unreachable from this
 /// host; the leader's link is down; a local mount is dead; the volume is closed, frozen, full or
-/// nearly full; a metadata block is bad; a device read took 0.5 s; or clocks differ.
+/// nearly full; a metadata block is bad; a device read took 0.5 s; clocks differ; or a local
+/// export is lost, blocked or without space, or has failed a request in the last 10 minutes.
 ///
 /// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
 /// quorum block is corrupt.
@@ -104,7 +106,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 fn report(options: &Options, mut before: &str) -> Result<u8, Failure> {
     let between = if options.brief { "" } else { "\n" };
     each_volume::run(options.path.as_deref(), options.json, |target| {
-        report_volume(options, target, std::mem::replace(&mut before, between))
+        report_volume(options, target, before).inspect(|_| before = between)
     })
 }
 
@@ -145,6 +147,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     // Unreadable records are reported as a bad block; the clients are still shown as evicted.
     let retained = answer.as_ref().ok().map(|answer| Retained::read(&volume, &answer.clients));
     let retained = retained.and_then(Result::ok).unwrap_or_default();
+    let mounts_here = local_mounts::query(&target.device);
+    let exports = super::export::of_mounts(&mounts_here);
     let observations = Observations {
         retained: &retained,
         unservable: unservable.as_deref(),
@@ -153,7 +157,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         leader: answer.as_ref().map_err(|_| &why[..]),
         voters: &voters,
         unreachable: &unreachable,
-        mounts_here: &local_mounts::query(&target.device),
+        mounts_here: &mounts_here,
+        exports: &exports,
         slowest_read,
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
@@ -166,7 +171,6 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     // A busy leader may overwrite the blocks being read; the retry uses a newer root.
     let read = || journals::read(&volume, &volume.newest_root()?);
     let journals = read().or_else(|_| read()).unwrap_or_default();
-    let exports = super::export::of_mounts(observations.mounts_here);
     if !options.json {
         let mut text = match options.brief {
             true if options.path.is_none() => {

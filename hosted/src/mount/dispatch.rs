@@ -20,6 +20,7 @@
 //! [`cancel`] ends requests early, and [`invalidation`] serves the client's lock revokes.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
+//! [`release`] tests the locks of a file before its data is released.
 //! [`internal`] requests begin at stage 2, and their thread does stages 6 and 10.
 //!
 //! The [parent module](super) has the invariants and the lock order.
@@ -46,6 +47,7 @@ use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
 use internal::IS_STEP_OWED;
+use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{
     Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
@@ -74,6 +76,7 @@ pub(super) mod internal;
 mod invalidation;
 mod offline;
 mod pending;
+mod release;
 mod reload;
 mod reply;
 mod transfers;
@@ -365,6 +368,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         };
         locked(&self.pending)
             .insert(id, Pending { tracked, is_direct_read, changed, copying, inbox, ..pending });
+        if let Op::Archive(ArchiveOp::Release { ino, .. }) = request.op {
+            return self.release_unless_locked(id, ino, request);
+        }
         match self.kernel.get() {
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {

@@ -33,7 +33,8 @@ const CATALOG_TIMEOUT_MS: u64 = 60_000;
 pub(crate) const PINNED_BYTES: &str = "it is pinned; bytes that its owner has pinned: ";
 const UNCOPIED: &str = "it is not copied yet; try again later, or after outrider archive sync";
 const UNCATALOGUED: &str = "no catalog has its copy yet; try again later";
-const OPEN: &str = "it is in use on the agent's host; try again when it is closed";
+const OPEN: &str =
+    "it is in use on the agent's host, or locked or exported; try again when it is closed";
 const HELD_UP: &str =
     "the agent cannot release it now; root can see why in outrider archive status";
 

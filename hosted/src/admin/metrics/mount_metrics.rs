@@ -4,6 +4,7 @@
 //!
 //! * A hung or dead mount does not block a scrape. It is reported in `outrider_mount_works`.
 
+use super::export_metrics::ExportLatencies;
 use super::float;
 use super::page::Page;
 use super::quota_metrics;
@@ -29,6 +30,7 @@ const DEAD: &str = "dead";
 pub(crate) struct MountMetrics {
     pub(crate) counters: String,
     pub(crate) latencies: String,
+    pub(crate) exports: ExportLatencies,
     /// Lists the quota accounts, which needs the leader.
     pub(crate) accounts: Option<Box<dyn Fn() -> Option<Listing> + Send>>,
 }
@@ -46,10 +48,11 @@ impl MountMetrics {
         if try_value(at, &status_xattr_name(at, COUNTERS_XATTR)) == Err(Errno::NOTCONN) {
             return Ok(MountMetrics::state_only(DEAD));
         }
-        let path = at.to_owned();
+        let (path, counters) = (at.to_owned(), text(at, COUNTERS_XATTR)?);
         Ok(MountMetrics {
             accounts: Some(Box::new(move || quota_metrics::query(&path))),
-            counters: text(at, COUNTERS_XATTR)?,
+            exports: ExportLatencies::read(at, &counters)?,
+            counters,
             latencies: text(at, LATENCIES_XATTR)?,
         })
     }
@@ -59,6 +62,7 @@ impl MountMetrics {
         MountMetrics {
             counters: format!("state.{state} 1\n"),
             latencies: String::new(),
+            exports: ExportLatencies::default(),
             accounts: None,
         }
     }
@@ -113,8 +117,13 @@ impl MountMetrics {
             let numbers: Option<Vec<u64>> = words.map(|word| word.parse().ok()).collect();
             let (sum_ns, counts) =
                 numbers?.split_first().map(|(sum, counts)| (*sum, counts.to_vec()))?;
-            (counts.len() == LATENCY_BUCKETS).then_some((operation, sum_ns, counts))
+            (counts.len() == LATENCY_BUCKETS).then_some((
+                vec![("operation", operation)],
+                sum_ns,
+                counts,
+            ))
         });
-        page.operations(took);
+        page.add_latencies(&m::MOUNT_OPERATION_SECONDS, took);
+        self.exports.show(page);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::volume::device::uuid;
 use outrider_core::format::super_block::Super;
-use outrider_core::metrics::definitions::{Definition, Kind, MOUNT_OPERATION_SECONDS};
+use outrider_core::metrics::definitions::{Definition, Kind};
 use outrider_hosted::mount::bucket_bound;
 use outrider_hosted::sys::escape::plain;
 use prometheus::proto::{
@@ -13,6 +13,8 @@ use std::time::Duration;
 
 /// The labels and the value of one sample.
 pub(super) type Sample<'a> = (&'a [(&'a str, &'a str)], f64);
+
+type Labels<'a> = Vec<(&'a str, &'a str)>;
 
 /// The metric families of one volume.
 pub(super) struct Page {
@@ -75,10 +77,14 @@ impl Page {
         self.add_family(definition, metrics);
     }
 
-    /// Adds the latency histogram. Each item is an operation, its total time in nanoseconds, and
+    /// Adds latency histograms. Each item has its labels, its total time in nanoseconds, and
     /// its count per bucket.
-    pub(super) fn operations<'a>(&mut self, took: impl Iterator<Item = (&'a str, u64, Vec<u64>)>) {
-        let metric = |(operation, sum_ns, counts): (&str, u64, Vec<u64>)| {
+    pub(super) fn add_latencies<'a>(
+        &mut self,
+        definition: &Definition,
+        took: impl Iterator<Item = (Labels<'a>, u64, Vec<u64>)>,
+    ) {
+        let metric = |(labels, sum_ns, counts): (Labels<'a>, u64, Vec<u64>)| {
             let (mut buckets, mut count) = (Vec::new(), 0);
             for (range, here) in counts.into_iter().enumerate() {
                 count += here;
@@ -93,12 +99,12 @@ impl Page {
             histogram.set_sample_count(count);
             histogram.set_sample_sum(Duration::from_nanos(sum_ns).as_secs_f64());
             histogram.set_bucket(buckets);
-            let mut metric = self.metric(&[("operation", operation)]);
+            let mut metric = self.metric(&labels);
             metric.set_histogram(histogram);
             metric
         };
         let metrics = took.map(metric).collect();
-        self.add_family(&MOUNT_OPERATION_SECONDS, metrics);
+        self.add_family(definition, metrics);
     }
 
     /// Encodes the page.

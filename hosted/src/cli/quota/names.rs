@@ -30,7 +30,7 @@ impl Selection {
 }
 
 /// Parses an ID, or the name of a user or group on this host.
-pub(super) fn parse_account(kind: AccountKind, text: &str) -> Result<Account, String> {
+pub(in crate::cli) fn parse_account(kind: AccountKind, text: &str) -> Result<Account, String> {
     let id = match kind {
         _ if text.bytes().all(|byte| byte.is_ascii_digit()) => Ok(text.parse().ok()),
         AccountKind::User => User::from_name(text).map(|it| it.map(|user| user.uid.as_raw())),

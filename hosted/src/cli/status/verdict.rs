@@ -12,6 +12,7 @@
 //! * A condition that clears by itself within seconds is not reported.
 
 use super::bad_blocks;
+use super::exports;
 use super::names::{Names, duration};
 use super::retained::Retained;
 use super::silence;
@@ -23,6 +24,7 @@ use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -81,6 +83,8 @@ pub(super) struct Observations<'a> {
     pub(super) retained: &'a [Retained],
     /// This host's mounts.
     pub(super) mounts_here: &'a [LocalMount],
+    /// Their exports, if this user can list them.
+    pub(super) exports: &'a [Value],
     /// The latency of the slowest block read.
     pub(super) slowest_read: Duration,
     pub(super) names: Names,
@@ -113,6 +117,8 @@ pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
             degraded.extend(lists.flat_map(|list| bad_blocks::problems(observations.device, list)));
             degraded.extend(full(answer));
             degraded.extend(broken(observations));
+            let problem = |export| exports::problem(export, observations.clock_ms);
+            degraded.extend(observations.exports.iter().filter_map(problem));
             let health = answer.health.as_ref();
             degraded.extend(health.and_then(|it| silence::frozen(observations.device, it)));
             degraded.extend(health.and_then(silence::link_down));
@@ -242,9 +248,13 @@ fn broken(observations: &Observations<'_>) -> Vec<String> {
         let at = mount.at.display();
         Some(match &mount.health {
             MountHealth::Responsive { lost: 0, failed_exports: 0, .. } => return None,
+            // Each export then has its own reason.
+            MountHealth::Responsive { lost: 0, .. } if !observations.exports.is_empty() => {
+                return None;
+            }
             MountHealth::Responsive { lost: 0, .. } => format!(
-                "the mount at {at} has an export that is lost or blocked; see `outrider export \
-                 list` and the mount's log"
+                "the mount at {at} has an export that is lost, blocked or without space; see \
+                 `outrider export list` and the mount's log"
             ),
             MountHealth::Responsive { lost, .. } => format!(
                 "the mount at {at} was evicted, and {} with EIO until closed; restart the \

@@ -168,12 +168,13 @@ impl Attempt<'_> {
             let client = self.identify(Purpose::Reload).map_err(system_error)?;
             let paused_at = BootClock.now();
             let take_over = |this: &Attempt<'_>, state: &State| {
+                let advice = downgrade_advice(state);
                 let state = Fd::with_contents(&state.to_bytes()).map_err(system_error)?;
                 let check = saved::Check { client, paused_at: paused_at.0, state };
                 let timeout = CHECK_TIMEOUT.min(setup::timing(config).lease / 2);
                 trial
                     .check(&Bundle::of(&check).map_err(system_error)?, timeout)
-                    .map_err(refused)?;
+                    .map_err(|why| refused(why) + advice)?;
                 let executed = this.execute(&program, check, &trial);
                 executed.map_err(|error| refused(error.to_string()))
             };
@@ -420,5 +421,16 @@ fn last_line(output: &[u8]) -> String {
         }
         Some(line) => line.trim_start_matches("outrider: ").to_owned(),
         None => "it has exited without a message; check that it is outrider".to_owned(),
+    }
+}
+
+/// What to add to a program's refusal of this state. Version 0.3 cannot explain its own.
+fn downgrade_advice(state: &State) -> &'static str {
+    match state.has_guests_at_risk() {
+        true => {
+            ". To return to version 0.3, first resume or stop each guest that does not run, end \
+             all migrations, and remove the exports with newer options, such as --serial"
+        }
+        false => "",
     }
 }

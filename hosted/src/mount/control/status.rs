@@ -18,6 +18,9 @@ pub const COUNTERS_XATTR: &str = "outrider.counters";
 /// Request latencies, as lines of an operation, the sum in nanoseconds, and the count of each
 /// [bucket](crate::mount::bucket_bound). Root only.
 pub const LATENCIES_XATTR: &str = "outrider.latencies";
+/// Prefix of the exports' latencies; the number of lines to skip follows it. Each line is a JSON
+/// array of a socket, an operation, the sum in nanoseconds, and the counts. Root only.
+pub const EXPORT_LATENCIES_XATTR: &str = "outrider.export_latencies.";
 pub use outrider_api::xattr::{PID_XATTR, SPACE_XATTR};
 
 /// 1 for a snapshot mount, which has no server; otherwise 0.

@@ -4,8 +4,9 @@ use super::pending::RequestKind;
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{Buffer, token};
 use crate::mount::control::status::{
-    COUNTERS_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR, LOCKS_XATTR, PID_XATTR,
-    READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, report_file_locks, report_locks,
+    COUNTERS_XATTR, EXPORT_LATENCIES_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR,
+    LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR,
+    report_file_locks, report_locks,
 };
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
@@ -67,8 +68,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         }
         let skip = |list| name.strip_prefix(list)?.parse().ok();
         let (locks, file_locks) = (skip(LOCKS_XATTR), skip(FILE_LOCKS_XATTR));
+        let exports = skip(EXPORT_LATENCIES_XATTR);
         let known = [COUNTERS_XATTR, LATENCIES_XATTR, STATFS_XATTR].contains(&name);
-        if !known && locks.or(file_locks).is_none() {
+        if !known && locks.or(file_locks).or(exports).is_none() {
             return None;
         }
         if request.caller.uid != 0 {
@@ -78,6 +80,8 @@ impl<H: ClientHandle> Dispatcher<H> {
             report_locks(&self.client.with(|client, _| client.locks()), skip)
         } else if let Some(skip) = file_locks {
             report_file_locks(&self.client.with(|client, _| client.file_locks()), skip)
+        } else if let Some(skip) = exports {
+            self.export_latencies(skip)
         } else if name == LATENCIES_XATTR {
             self.latencies()
         } else if name == STATFS_XATTR {
@@ -104,6 +108,19 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// The text of [`LATENCIES_XATTR`].
     pub fn latencies(&self) -> String {
         self.stats.report_latencies()
+    }
+
+    /// The text of [`EXPORT_LATENCIES_XATTR`]: as many lines as fit.
+    fn export_latencies(&self, skip: usize) -> String {
+        let mut text = String::new();
+        for histogram in self.disks.latencies().iter().skip(skip) {
+            let line = format!("{}\n", serde_json::json!(histogram));
+            if text.len() + line.len() > QUERY_BYTES_MAX {
+                break;
+            }
+            text += &line;
+        }
+        text
     }
 
     pub(super) fn reply_xattr(

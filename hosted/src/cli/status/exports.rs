@@ -1,0 +1,49 @@
+//! The problems of this host's exported disks.
+
+use super::names::{duration, plain};
+use serde_json::Value;
+use std::time::Duration;
+
+/// How long a failed request is reported.
+const RECENT: Duration = Duration::from_secs(600);
+
+/// What is wrong with a reported export at this time, with the remedy.
+pub(super) fn problem(export: &Value, clock_ms: u64) -> Option<String> {
+    let what = match (export["state"].as_str()?, export["reason"].as_str()) {
+        (state @ ("lost" | "blocked"), Some(reason)) => format!("is {state}: {reason}"),
+        ("lost", None) => "is lost; stop its guest, and add the export again".to_owned(),
+        ("blocked", None) => {
+            "is blocked; `outrider locks --holders` shows the other user of its image".to_owned()
+        }
+        ("no_space", _) => "waits for space; delete files, or raise its image's quota".to_owned(),
+        _ => {
+            let age_ms = clock_ms.saturating_sub(export["last_error_ms"].as_u64()?);
+            let age = duration(Some(Duration::from_millis(age_ms)).filter(|age| *age < RECENT)?);
+            let (count, why) = (&export["errors"], export["last_error"].as_str()?);
+            format!("failed a request {age} ago ({count} so far): {why}; check its guest")
+        }
+    };
+    Some(plain(format!("the export {} {what}", export["socket"].as_str()?).as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::problem;
+    use serde_json::json;
+
+    #[test]
+    fn failing_states_and_recent_errors_are_problems() {
+        let mut export = json!({
+            "socket": "/run/a", "state": "running", "errors": 2,
+            "last_error": "the volume is full", "last_error_ms": 0,
+        });
+        assert!(problem(&export, 599_999).unwrap().contains("(2 so far): the volume is full"));
+        assert_eq!(problem(&export, 600_000), None);
+        for (state, remedy) in [("no_space", "quota"), ("lost", "again"), ("blocked", "holders")] {
+            export["state"] = state.into();
+            assert!(problem(&export, 600_000).unwrap().contains(remedy));
+        }
+        export["reason"] = "why".into();
+        assert_eq!(problem(&export, 0).unwrap(), "the export /run/a is blocked: why");
+    }
+}
