@@ -11,9 +11,16 @@ use std::process::Command;
 /// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
 /// The systemd units. A timer follows its service.
-pub(super) const UNITS: [&str; 3] = ["outrider-server@.service", "outrider-scrub.service", TIMER];
+pub(super) const UNITS: [&str; 4] =
+    ["outrider-server@.service", "outrider-export@.service", "outrider-scrub.service", TIMER];
 /// The unit that the package enables.
 const TIMER: &str = "outrider-scrub.timer";
+
+/// The scripts, with their directories. AppArmor lets libvirtd run those in `/usr/sbin`.
+const SCRIPTS: [(&str, &str); 2] = [
+    ("outrider-export-generator", "usr/lib/systemd/system-generators"),
+    ("outrider-libvirt-hook", "usr/sbin"),
+];
 
 /// The names by which mount(8), umount(8), mkfs(8), fsck(8) and fstab call the program, each with
 /// the command whose manual page describes it.
@@ -69,6 +76,10 @@ impl Tree {
             tree.put(&format!("{SYSTEMD}/{name}"), unit(name)?)?;
         }
         tree.link(&format!("{SYSTEMD}/timers.target.wants/{TIMER}"), &format!("../{TIMER}"))?;
+        for (name, dir) in SCRIPTS {
+            let script = read(&root().join("xtask/packaging").join(name))?;
+            write(&at.join(dir).join(name), script, 0o755)?;
+        }
         let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
         tree.put(&format!("{SYSTEMD}/plocate-updatedb.service.d/50-outrider.conf"), drop_in)?;
         let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;
