@@ -22,8 +22,8 @@ GUESTS = Path(__file__).resolve().parents[1] / "guests"
 sys.path.append(str(GUESTS))
 from image import Image  # noqa: E402
 
-# With QEMU 7.2, the emulated guest crashes after a migration if its memory is a multiple of 64
-# pages. The suspected cause is QEMU's tracking of dirty pages.
+# If the memory is a multiple of 64 pages, QEMU 7.2 clears its dirty bits without resetting the
+# emulator's TLB, and a migration loses later stores. QEMU 10 resets it, and KVM does not use it.
 MEMORY_KIB = (384 << 10) + 8
 # Replaces the image's first program. The root file system stays read-only.
 INIT = """#!/bin/busybox sh
