@@ -339,8 +339,8 @@ pub struct Changes {
     pub voters: Option<[Option<Endpoint>; SLOTS]>,
     /// UTF-8, zero-padded.
     pub label: Option<[u8; 64]>,
-    /// The client limit, which the lock limit follows. It cannot fall, because a server must have
-    /// room for every recorded client.
+    /// The client limit, which the lock limit follows. It must leave room for every recorded
+    /// client.
     pub clients: Option<u32>,
     /// A leader's lease, in milliseconds.
     pub lease_ms: Option<u32>,
@@ -433,11 +433,11 @@ impl Super {
         set(&mut limits.recovery_ms, changes.recovery_ms);
         set(&mut limits.io_lifetime_ms, changes.io_lifetime_ms);
         if let Some(clients) = changes.clients {
-            if !(limits.clients.get()..=CLIENTS_MAX).contains(&clients) {
+            if !(1..=CLIENTS_MAX).contains(&clients) {
                 return Err(Corruption::Value);
             }
             limits.clients = clients.into();
-            limits.locks = limits.locks.max(ClusterLimits::for_clients(clients).locks);
+            limits.locks = ClusterLimits::for_clients(clients).locks;
         }
         fields.check()?;
         Ok(Super::of(&fields))

@@ -132,4 +132,6 @@ metrics! {
         "Limit on the inodes of a user, group or project, by kind and id; only from a mount";
     MOUNT_OPERATION_SECONDS: Histogram "outrider_mount_operation_seconds"
         "Latency of each operation, from the kernel's request to the reply";
+    MOUNT_EXPORT_SECONDS: Histogram "outrider_mount_export_seconds"
+        "Latency of a guest's requests, by the export's socket and the operation";
 }

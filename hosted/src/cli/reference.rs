@@ -3,7 +3,6 @@
 
 use super::Program;
 use super::help::{GROUPS, OTHER_MOUNT_OPTIONS, Shown};
-use crate::admin::metrics::export_metrics::MOUNT_EXPORT_SECONDS;
 use clap::{Arg, Command, CommandFactory};
 use outrider_core::metrics::definitions::METRICS;
 use outrider_hosted::mount::MOUNT_OPTIONS;
@@ -132,7 +131,7 @@ fn metrics() -> String {
     text += "[`outrider metrics`](commands.md#metrics) prints or serves these, and so does the \
              option `metrics` of a mount or a server. All have the volume's `label` and `uuid` as \
              labels.\n\n| metric | type | meaning |\n|---|---|---|\n";
-    for metric in METRICS.iter().chain([&MOUNT_EXPORT_SECONDS]) {
+    for metric in METRICS {
         let kind = metric.kind.name();
         text += &format!("| `{}` | {kind} | {} |\n", metric.name, metric.help);
     }

@@ -41,8 +41,7 @@ pub(crate) struct Options {
     /// The volume label, at most 64 bytes. An empty string removes it.
     #[arg(short = 'L', value_name = "LABEL", value_parser = parse_label)]
     label: Option<Label>,
-    /// Raise the maximum number of clients, up to 4096. It cannot be lowered again, and every
-    /// server needs the memory for it: see mkfs.
+    /// The maximum number of clients: 1 to 4096. Every server needs the memory for it: see mkfs.
     #[arg(long, value_name = "NR", value_parser = |it: &str| mkfs::parse_clients(unsigned(it)?))]
     clients: Option<u32>,
     /// The leader's lease in milliseconds: 100 to 60000. See mkfs.
@@ -156,6 +155,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     };
     let name = plain(name);
     let mut text = format!("{name}: configuration {generation}\n");
+    if options.clients > Some(super_block.fields().limits.clients.get()) {
+        text += "each further client costs every server about 0.22 MiB; give a server image that \
+                 memory before you start it\n";
+    }
     if closes {
         text += &format!(
             "later commits may have overwritten blocks of the remaining root; run outrider repair \
@@ -206,8 +209,10 @@ fn changes(
     }
     let limits = &found.fields().limits;
     let old = limits.clients.get();
-    if options.clients.is_some_and(|clients| clients < old) {
-        return wrong(&format!("the client limit cannot fall; --clients must be at least {old}"));
+    // Otherwise no client is recorded. A server needs room for each that is.
+    let is_unproven = options.fenced.contains(&ManualFence::All);
+    if options.clients.is_some_and(|clients| clients < old) && is_unproven {
+        return wrong(&format!("with --fenced any, --clients must be at least {old}"));
     }
     let lease_ms = lease_ms.unwrap_or(limits.lease_ms.get());
     mkfs::check_times(lease_ms, recovery_ms.unwrap_or(limits.recovery_ms.get()))?;

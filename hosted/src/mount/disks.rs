@@ -25,11 +25,13 @@ mod in_flight;
 mod ledger;
 mod mappings;
 pub mod ownership;
+mod peer;
 mod reload;
 pub mod request;
 mod settings;
 mod share;
 mod start;
+mod store;
 mod unsynced;
 mod worker;
 
@@ -42,7 +44,6 @@ use crate::sys::procfs::Process;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
 use ownership::Refusal;
-use reload::Store;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 pub use settings::{Discard, NoSpace, SERIAL_BYTES_MAX, Settings};
@@ -52,6 +53,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
+use store::Store;
 
 /// Most exports of one mount.
 pub const EXPORTS_MAX: usize = 128;
@@ -168,6 +170,8 @@ struct Control {
     // Set by other threads.
     is_paused: bool,
     is_removed: bool,
+    /// The removal does not wait for a thaw.
+    is_forced: bool,
     /// The client's state has changed.
     must_check: bool,
     /// Those that await the result of the removal.
@@ -180,7 +184,6 @@ struct Control {
     refusal: Option<Refusal>,
     /// Why a request has last failed, and when, in milliseconds since the Unix epoch.
     last_error: Option<(&'static str, u64)>,
-    is_migrating: bool,
     /// A crash of the process would lose an acknowledged write.
     is_unsynced: bool,
     keeps_blocks: bool,
@@ -265,8 +268,9 @@ fn explain(error: Option<OpError>) -> &'static str {
 }
 
 impl Control {
-    fn remove(&mut self) {
+    fn remove(&mut self, force: bool) {
         self.is_removed = true;
+        self.is_forced |= force;
     }
 }
 
@@ -319,7 +323,7 @@ impl DiskExports {
             if !force && control.peer.as_ref().is_some_and(connection::is_open) {
                 return Err("a virtual machine is connected; stop it, or use --force");
             }
-            control.remove();
+            control.remove(force);
             control.removers.push(sender);
             Ok(())
         })?;
@@ -331,7 +335,7 @@ impl DiskExports {
     pub fn close(&self) {
         let mut table = locked(&self.0);
         table.is_closed = true;
-        table.all.iter().for_each(|export| export.ask(Control::remove));
+        table.all.iter().for_each(|export| export.ask(|control| control.remove(true)));
     }
 
     /// Reports that the client has been evicted or replaced.
@@ -350,8 +354,8 @@ impl DiskExports {
         table.all.iter().filter(|export| export.ask(is_busy)).count() == 0
     }
 
-    /// The latencies of each export: its socket, the kind of request, the sum in nanoseconds, and the
-    /// count of each bucket.
+    /// The latencies of each export: its socket, the kind of request, the sum in nanoseconds, and
+    /// the count of each bucket.
     pub fn latencies(&self) -> Vec<(String, &'static str, u64, Vec<u64>)> {
         let mut all = Vec::new();
         for export in &locked(&self.0).all {

@@ -12,7 +12,8 @@ use std::sync::Mutex;
 pub(super) enum Notice {
     /// Do this transfer, or [pass it on](super::Dispatcher::pass_transfer).
     Transfer(Transfer),
-    /// The result, with an attribute's value, or the buffer of a read that has passed on a transfer.
+    /// The result, with an attribute's value, or the buffer of a read that has passed on a
+    /// transfer.
     Done(Result<Reply, OpError>, Vec<u8>),
 }
 

@@ -70,6 +70,12 @@ pub fn memfd_target(name: &str) -> PathBuf {
 pub struct Process(PathBuf);
 
 impl Process {
+    /// When it started, in clock ticks since the boot.
+    #[must_use]
+    pub fn start_ticks(&self) -> Option<u64> {
+        self.read("stat").ok()?.rsplit_once(')')?.1.split_whitespace().nth(19)?.parse().ok()
+    }
+
     /// This process.
     #[must_use]
     pub fn current() -> Process {

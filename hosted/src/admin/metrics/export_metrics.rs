@@ -3,16 +3,10 @@
 use super::page::Page;
 use crate::admin::virtual_xattr::{malformed_reply, text};
 use crate::failure::Failure;
-use outrider_core::metrics::definitions::{Definition, Kind};
+use outrider_core::metrics::definitions::MOUNT_EXPORT_SECONDS;
 use outrider_hosted::mount::EXPORT_LATENCIES_XATTR;
 use std::collections::BTreeMap;
 use std::path::Path;
-
-pub(crate) const MOUNT_EXPORT_SECONDS: Definition = Definition {
-    name: "outrider_mount_export_seconds",
-    kind: Kind::Histogram,
-    help: "Latency of a guest's requests, by the export's socket and the operation",
-};
 
 /// For each socket and operation, the sum in nanoseconds and the count of each bucket.
 #[derive(Default)]

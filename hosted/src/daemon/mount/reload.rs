@@ -428,8 +428,8 @@ fn last_line(output: &[u8]) -> String {
 fn downgrade_advice(state: &State) -> &'static str {
     match state.has_guests_at_risk() {
         true => {
-            ". To return to version 0.3, first resume or stop each guest that does not run, end \
-             all migrations, and remove the exports with newer options, such as --serial"
+            ". To return to version 0.3, first stop or migrate the guests, \
+             and remove the exports with newer options, such as --serial"
         }
         false => "",
     }

@@ -5,8 +5,8 @@
 //! * A request is taken only from a queue that is started and enabled, and whose rings are in guest
 //!   memory. During a migration, the log must also cover all of that memory.
 //! * Every write to guest memory is followed by its entry in the log.
-//! * Each request in flight is in the [`Ledger`]. With that, the [`Setup`] and the mappings, another
-//!   process can continue the connection.
+//! * Each request in flight is in the [`Ledger`]. With that, the [`Setup`] and the mappings,
+//!   another process can continue the connection.
 
 mod message;
 mod protocol;
@@ -15,7 +15,7 @@ mod queue;
 use super::in_flight::Taken;
 use super::ledger::Ledger;
 use super::mappings::{Mappings, SavedMappings};
-use super::request::{Command, DiskRequest, Status};
+use super::request::{Command, Disk, DiskRequest, Status};
 use crate::sys::bundle::{self, Fd};
 use message::Message;
 use queue::{QueueSetup, StartedQueue};
@@ -36,13 +36,6 @@ const PROTOCOL_FEATURES: u32 = 30;
 /// Whether the peer still has its end of a socket.
 pub(super) fn is_open(socket: &UnixStream) -> bool {
     poll(&mut [PollFd::new(socket, PollFlags::RDHUP)], Some(&Timespec::default())) != Ok(1)
-}
-
-/// The disk, as the guest is to see it.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Disk {
-    pub(super) size: u64,
-    pub(super) is_read_only: bool,
 }
 
 /// The socket, and what the peer has set up through it, but for its memory.

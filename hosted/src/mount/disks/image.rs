@@ -6,9 +6,9 @@
 //!   volume is frozen, or has no server.
 //! * The disk's size only grows while a guest is connected.
 
-use super::connection::Disk;
 use super::ledger::Ledger;
 use super::ownership::{Call, Claim, OpenImage, Ownership, nanoseconds};
+use super::request::Disk;
 use super::unsynced::{Covered, Unsynced};
 use super::{Discard, Export};
 use crate::fuse::{Buffer, errno, wall_clock};
@@ -46,6 +46,7 @@ pub(super) struct Image {
     /// `None` once the file is lost.
     open: Option<(Handle, Ownership)>,
     size: u64,
+    has_holes: bool,
     /// The next measurement is the first for a new connection.
     awaits_size: bool,
     measure_at: Instant,
@@ -65,6 +66,7 @@ impl Image {
             unsynced: Unsynced::default(),
             open: None,
             size: 0,
+            has_holes: true,
             awaits_size: false,
             measure_at: Instant(0),
             measuring: None,
@@ -91,6 +93,7 @@ impl Image {
     /// Whether all requests of the guest fail.
     pub(super) fn refuses(&self) -> bool {
         self.owner().is_none_or(|owner| owner.claim().refusal().is_some())
+            || self.requests.is_failing()
     }
 
     /// Whether a discard leaves its blocks reserved.
@@ -100,6 +103,11 @@ impl Image {
             Discard::Free => false,
             Discard::Keep => true,
         }
+    }
+
+    /// Whether a block was unallocated at the last measurement.
+    pub(super) fn has_holes(&self) -> bool {
+        self.has_holes
     }
 
     pub(super) fn disk(&self) -> Disk {
@@ -264,6 +272,7 @@ impl Image {
         if let Ok(Reply::Attr(attr)) = result {
             // A claim that lacks the locks has its own copy of this.
             self.ledger.note_mtime(nanoseconds(attr.mtime));
+            self.has_holes = attr.sectors < attr.size / 512;
         }
         if let Some((_, covered)) = self.calling.take_if(|(other, _)| *other == id) {
             covered
@@ -313,6 +322,9 @@ impl Image {
         let handle = self.handle().filter(|_| writes);
         let synced =
             handle.map(|handle| self.call(EXPORTER, Op::Fsync { ino, handle, data_only: false }));
+        if self.owner().is_some_and(Ownership::has_dirty_mark) {
+            self.export.warn("its guest must boot again: the end of its writes is not recorded");
+        }
         let has_failed = self.with_owner(Ownership::take_sync_error) == Some(true);
         self.release();
         match has_failed || synced.is_some_and(|synced| synced.is_err()) {

@@ -241,7 +241,11 @@ impl InFlight {
                 Op::Write { ino, handle, at, len, clear_setid: true, sync: false }
             }
             Command::Flush => Op::Fsync { ino, handle, data_only: true },
-            Command::Zero { at, len, frees } => {
+            // Zeroing would also allocate the holes.
+            Command::Zero { is_discard: true, .. } if image.keeps_blocks() && image.has_holes() => {
+                return self.end(image, taken, Status::Ok);
+            }
+            Command::Zero { at, len, frees, .. } => {
                 let mode = match frees && !image.keeps_blocks() {
                     true => FallocateMode::PunchHole,
                     false => FallocateMode::ZeroKeepSize,

@@ -24,12 +24,12 @@ mod claim;
 mod mark;
 
 use claim::Guest;
-pub use claim::{Claim, Refusal};
+pub use claim::{Claim, Peer, Refusal};
 use mark::Mark;
+pub use mark::nanoseconds;
 use outrider_core::client::op::{Attr, Handle, Op, OpError, Reply, XattrMode};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
-use outrider_core::format::item::Time;
 use outrider_core::format::{ClientId, Ino};
 use outrider_core::mutant;
 use outrider_hal::Instant;
@@ -46,7 +46,8 @@ const SLOW_RETRY: Duration = Duration::from_millis(500);
 const WRITES: u64 = 101;
 /// QEMU locks this byte while it lets no other process write.
 const DENIES_WRITES: u64 = 201;
-/// The source of a migration locks this byte, so that a booting guest lets the destination go first.
+/// The source of a migration locks this byte, so that a booting guest lets the destination go
+/// first.
 const HANDS_OVER: u64 = 300;
 /// Every export locks this byte, so that the image's data is not released.
 const IS_EXPORTED: u64 = 301;
@@ -92,13 +93,15 @@ enum Step {
     Lock(u64),
     /// Requires that no other has locked this byte.
     Test(u64),
+    /// Looks for an owner of version 0.3, which locks the first of two such bytes alone.
+    Probe(u64),
     Unlock(u64, u64),
     Stat,
     ReadMark,
     WriteMark(Mark),
     Sync,
-    /// A sync whose error is about earlier writers, and must not reach this guest.
-    ClearError,
+    /// A sync that covers no write of this guest, which must therefore not get its error.
+    TrySync,
     /// A delay, without a call.
     Pause,
     /// The end of a plan, without a call.
@@ -117,28 +120,21 @@ pub struct Ownership {
     /// The first step of the plan has been submitted.
     is_calling: bool,
     retry_at: Option<Instant>,
+    /// When the export is announced again, since another lock has prevented that.
+    announce_at: Option<Instant>,
     waits_since: Option<Instant>,
     next_generation: u64,
     /// The image's mark and attributes, as last seen. A guest that runs outdates the attributes.
     mark: Mark,
     attr: Option<Attr>,
-    is_reserved: bool,
+    reserved_sectors: u64,
+    must_probe: bool,
     wants_write: bool,
     /// A sync must precede a clean mark and an unlock.
     owes_sync: bool,
     /// The last sync has failed.
     is_sync_failing: bool,
     warning: Option<OpError>,
-}
-
-/// A time in nanoseconds, as a [`Claim`] has it.
-#[must_use]
-pub fn nanoseconds(time: Time) -> i64 {
-    time.sec.saturating_mul(1_000_000_000).saturating_add(time.nsec.into())
-}
-
-fn is_allocated(attr: &Attr) -> bool {
-    attr.sectors >= attr.size / 512
 }
 
 impl Ownership {
@@ -154,11 +150,13 @@ impl Ownership {
             plan: unlock.into_iter().chain([Step::Announce(IS_EXPORTED)]).collect(),
             is_calling: false,
             retry_at: None,
+            announce_at: None,
             waits_since: None,
             next_generation: random,
             mark: Mark::default(),
             attr: None,
-            is_reserved: false,
+            reserved_sectors: 0,
+            must_probe: false,
             wants_write: false,
             owes_sync: false,
             is_sync_failing: false,
@@ -198,10 +196,27 @@ impl Ownership {
         self.claim.guest != Guest::Running && !self.owes_sync && !is_resuming && !is_expected
     }
 
-    /// Whether all blocks of the image were allocated other than by a guest's writes.
+    /// Whether it has the image, and the mark would refuse its guest on another connection.
+    #[must_use]
+    pub fn has_dirty_mark(&self) -> bool {
+        self.claim.is_owner && self.mark.is_dirty && self.image.is_writable
+    }
+
+    /// Whether the guest has left, and the mark may still become clean.
+    #[must_use]
+    pub fn is_leaving(&self) -> bool {
+        self.claim.has_left && self.stage != Stage::Unlocked && !self.is_sync_failing
+    }
+
+    /// Whether the image's blocks were allocated other than by a guest's writes.
     #[must_use]
     pub fn is_reserved(&self) -> bool {
-        self.is_reserved
+        self.reserved_sectors > 0
+    }
+
+    /// A peer has connected.
+    pub fn handle_connect(&mut self, peer: Peer) {
+        (self.claim.peer, self.must_probe) = (peer, self.image.is_writable);
     }
 
     /// A queue runs. `has_history` means that one has started at a position other than 0.
@@ -254,7 +269,8 @@ impl Ownership {
     /// When [`poll_call`](Self::poll_call) is due without another event.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        self.retry_at.or(self.claim.expected_until.map(Instant)).filter(|_| !self.is_calling)
+        let idle = self.claim.expected_until.map(Instant).into_iter().chain(self.announce_at).min();
+        self.retry_at.or(idle).filter(|_| !self.is_calling)
     }
 
     /// The next call, whose result must be passed to [`handle_answer`](Self::handle_answer).
@@ -281,6 +297,9 @@ impl Ownership {
     }
 
     fn decide(&mut self, now: Instant) -> Vec<Step> {
+        if self.announce_at.take_if(|at| *at <= now).is_some() {
+            return vec![Step::Announce(IS_EXPORTED)];
+        }
         let runs = self.claim.guest == Guest::Running && !self.claim.has_left;
         if self.claim.expected_until.take_if(|at| *at <= now.0).is_some() && !runs {
             self.claim.refusal = None;
@@ -288,9 +307,12 @@ impl Ownership {
         }
         match self.stage {
             Stage::Unlocked if self.claim.has_left && !self.claim.is_owner => {
-                let Claim { guest, has_history, has_sync_error, .. } = self.claim;
-                self.claim = Claim { guest, has_history, has_sync_error, ..Claim::default() };
+                let Claim { peer, guest, has_history, has_sync_error, .. } = self.claim;
+                self.claim = Claim { peer, guest, has_history, has_sync_error, ..Claim::default() };
                 vec![Step::Unlock(WRITES, HANDS_OVER)]
+            }
+            Stage::Unlocked if std::mem::take(&mut self.must_probe) => {
+                vec![Step::Probe(DENIES_WRITES), Step::Probe(WRITES)]
             }
             Stage::Unlocked if self.claim.refusal.is_none() && (runs || self.claim.is_owner) => {
                 self.plan_acquisition(now)
@@ -300,7 +322,7 @@ impl Ownership {
                 vec![Step::Unlock(HANDS_OVER, HANDS_OVER)]
             }
             Stage::Reading if std::mem::take(&mut self.wants_write) => {
-                let mark = self.own_mark(true, !self.is_reserved);
+                let mark = Mark { is_dirty: true, peer: self.claim.peer.id, ..self.own_mark() };
                 vec![Step::WriteMark(mark), Step::Sync, Step::Enter(Stage::Writing)]
             }
             Stage::Unlocked | Stage::Reading | Stage::Writing => Vec::new(),
@@ -317,12 +339,13 @@ impl Ownership {
         plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadMark]);
         let has_kept_locks = self.claim.expected_until.is_some()
             || (self.claim.is_owner && self.claim.mtimes.is_none());
-        plan.extend((!has_kept_locks).then_some(Step::ClearError));
+        plan.extend((!has_kept_locks).then_some(Step::TrySync));
         plan.push(Step::Enter(Stage::Reading));
         plan
     }
 
-    /// The next steps for an owner whose guest does not run. It may run again between any two plans.
+    /// The next steps for an owner whose guest does not run. It may run again between any two
+    /// plans.
     fn plan_stop(&mut self) -> Vec<Step> {
         self.stage = Stage::Reading;
         let has_departed = self.claim.guest == Guest::Departed;
@@ -331,9 +354,10 @@ impl Ownership {
             return vec![Step::Sync];
         }
         let Some(attr) = self.attr else { return vec![Step::Stat] };
-        if self.mark.is_dirty && self.image.is_writable {
-            let mark = self.own_mark(false, !self.is_reserved && is_allocated(&attr));
-            return vec![Step::WriteMark(mark), Step::Sync];
+        // No flush on another host would report the error.
+        if self.mark.is_dirty && self.image.is_writable && !self.claim.has_sync_error {
+            let mark = Mark { is_dirty: false, mtime: nanoseconds(attr.mtime), ..self.own_mark() };
+            return vec![Step::WriteMark(mark), Step::TrySync];
         }
         if !has_departed && !self.claim.has_left {
             return Vec::new();
@@ -347,9 +371,9 @@ impl Ownership {
         vec![UNLOCK]
     }
 
-    fn own_mark(&self, is_dirty: bool, is_thin: bool) -> Mark {
+    fn own_mark(&self) -> Mark {
         let [_, generation] = self.claim.generations.expect("an owner has a generation");
-        Mark { generation, is_dirty, is_thin }
+        Mark { generation, reserved_sectors: self.reserved_sectors, ..self.mark }
     }
 
     fn enter(&mut self, stage: Stage) {
@@ -367,7 +391,7 @@ impl Ownership {
                 let was_owner = self.claim.expected_until.take().is_some() || self.claim.is_owner;
                 self.owes_sync = was_owner && self.image.is_writable;
                 (self.claim.is_owner, self.claim.mtimes, self.waits_since) = (true, None, None);
-                self.is_reserved = is_allocated(&attr) && !self.mark.is_thin;
+                self.reserved_sectors = self.mark.reserved_sectors_of(&attr);
             }
             // The guest goes on waiting, for as long as the holder of the locks changes nothing.
             Stage::Unlocked => {
@@ -384,12 +408,18 @@ impl Ownership {
 
     /// Why the guest must not have the image whose locks it has just got, if so.
     fn judge(&self, attr: &Attr) -> Option<Refusal> {
-        let Claim { has_history, expected_until, .. } = self.claim;
-        let has_arrived = has_history && !self.claim.has_owned() && expected_until.is_none();
+        let Claim { peer, has_history, expected_until, ignores_mark, .. } = self.claim;
+        let has_arrived = has_history
+            && !self.claim.has_owned()
+            && expected_until.is_none()
+            && !ignores_mark
+            && self.image.is_writable;
         mutant!(GuestArrivesAfterLostWrites => let has_arrived = false);
-        if self.is_changed(attr) {
+        // A migration's source that reconnects looks like a destination in all other respects.
+        let is_superseded = peer.reconnects && ![0, peer.id].contains(&self.mark.peer);
+        if self.is_changed(attr) || (has_arrived && is_superseded) {
             Some(Refusal::Changed)
-        } else if has_arrived && self.mark.is_dirty && self.image.is_writable {
+        } else if has_arrived && self.mark.is_dirty {
             Some(Refusal::LostWrites)
         } else {
             (self.claim.is_booting() && attr.nlink == 0).then_some(Refusal::Deleted)
@@ -429,7 +459,9 @@ impl Ownership {
             Step::Announce(HANDS_OVER) if !is_writable => None,
             Step::Announce(byte) => lock(LockCommand::Try, Kind::Shared, byte, byte),
             Step::Lock(byte) => lock(LockCommand::Try, kind, byte, byte),
-            Step::Test(byte) => lock(LockCommand::Test, Kind::Exclusive, byte, byte),
+            Step::Test(byte) | Step::Probe(byte) => {
+                lock(LockCommand::Test, Kind::Exclusive, byte, byte)
+            }
             Step::Unlock(first, last) => lock(LockCommand::Unlock, kind, first, last),
             Step::Stat => Some(plain(Op::Getattr { ino })),
             Step::ReadMark | Step::WriteMark(_) if is_shared => None,
@@ -438,7 +470,7 @@ impl Ownership {
                 let op = Op::Setxattr { ino, name: Mark::name(), mode: XattrMode::Any };
                 Some(Call::Op(op, mark.emit()))
             }
-            Step::Sync | Step::ClearError => {
+            Step::Sync | Step::TrySync => {
                 is_writable.then(|| plain(Op::Fsync { ino, handle, data_only: false }))
             }
             Step::Pause | Step::Enter(_) => None,
@@ -461,6 +493,10 @@ impl Ownership {
             | (Step::Test(_), Ok(Reply::FileLock(Some(_)))) => {
                 self.on_conflict(now, step);
             }
+            (Step::Probe(DENIES_WRITES), Ok(Reply::FileLock(lock))) => {
+                self.claim.ignores_mark = lock.is_some_and(|lock| lock.kind == Kind::Exclusive);
+            }
+            (Step::Probe(_), _) => self.claim.ignores_mark &= result == Ok(Reply::FileLock(None)),
             (Step::Stat, Ok(Reply::Attr(attr))) => self.attr = Some(attr),
             (Step::ReadMark, Ok(_)) => self.mark = Mark::parse(bytes),
             (Step::ReadMark, Err(OpError::NoData | OpError::Range)) => self.mark = Mark::default(),
@@ -471,7 +507,8 @@ impl Ownership {
                 self.claim.has_sync_error = true;
                 self.repeat(now, step);
             }
-            (Step::Announce(_) | Step::ClearError, _) | (_, Ok(_)) => {}
+            (Step::Announce(IS_EXPORTED), Err(_)) => self.announce_at = Some(now.plus(SLOW_RETRY)),
+            (Step::Announce(_) | Step::TrySync, _) | (_, Ok(_)) => {}
             (_, Err(_)) if self.is_overdue(now) && !self.claim.is_owner => {
                 self.refuse(Refusal::Locked);
             }
@@ -488,9 +525,10 @@ impl Ownership {
         // No lock is kept during the pause, in which the rightful owner may need it.
         self.plan = [UNLOCK, Step::Pause].into();
         if self.is_overdue(now) && step != Step::Test(HANDS_OVER) {
-            match self.claim.keeps_waiting() {
+            // The holder may be this guest's crashed mount, or the other end of its migration.
+            match !self.claim.is_booting() {
                 true => {
-                    self.plan.extend([Step::Stat, Step::ReadMark, Step::Enter(Stage::Unlocked)])
+                    self.plan.extend([Step::Stat, Step::ReadMark, Step::Enter(Stage::Unlocked)]);
                 }
                 false => self.refuse(Refusal::Locked),
             }

@@ -3,8 +3,9 @@
 use super::image::Requests;
 use super::ledger::Ledger;
 use super::start::raise_file_limit;
+use super::store::Store;
 use super::worker::Origin;
-use super::{DiskExports, Export, Settings, Spec, State, Table};
+use super::{DiskExports, Export, Settings, Spec, Table};
 use crate::mount::continuity::Record;
 use crate::sync::locked;
 use crate::sys::bundle::{Bundle, Fd, Slot};
@@ -14,19 +15,6 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-
-/// The places in which an export's thread keeps its state up to date.
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Store {
-    pub(super) state: Slot,
-    pub(super) ledger: Fd,
-}
-
-impl Store {
-    pub(super) fn new() -> io::Result<Store> {
-        Ok(Store { state: Slot::new()?, ledger: Ledger::create()? })
-    }
-}
 
 /// All exports, for the process that takes over after a crash.
 #[derive(Serialize, Deserialize)]
@@ -85,10 +73,7 @@ impl DiskExports {
     /// The record with which a program learns whether it can take over the exports.
     pub(in crate::mount) fn record(&self) -> Option<Record> {
         let is_at_risk = |export: &&Arc<Export>| {
-            let control = locked(&export.control);
-            let can_reconnect = control.state == State::Running && !control.is_migrating;
-            export.spec.settings != Settings::default()
-                || (control.peer.is_some() && !can_reconnect)
+            export.spec.settings != Settings::default() || locked(&export.control).peer.is_some()
         };
         let all = &locked(&self.0).all;
         let (count, at_risk) = (all.len() as u64, all.iter().filter(is_at_risk).count() as u64);
@@ -116,7 +101,7 @@ impl DiskExports {
         };
         let report = |result: io::Result<()>| {
             result.unwrap_or_else(|error| {
-                log::error(&format!("an export has ended: {error}; add it again"))
+                log::error(&format!("an export has ended: {error}; add it again"));
             });
         };
         if let Some((count, Fd(socket))) = reloaded.disk_count.zip(reloaded.disks) {

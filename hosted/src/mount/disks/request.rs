@@ -21,6 +21,13 @@ pub(super) const DESCRIPTORS_MAX: u16 = 1024;
 /// The size of a request's header, and of a range to discard or zero.
 const RECORD_BYTES: usize = 16;
 
+/// The disk, as the guest is to see it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Disk {
+    pub(super) size: u64,
+    pub(super) is_read_only: bool,
+}
+
 /// Buffers in guest memory, as one sequence of bytes. Each lies in one region.
 #[derive(Debug, Clone, Default)]
 pub struct Buffers(Vec<(GuestAddress, usize)>);
@@ -117,6 +124,8 @@ pub enum Command {
         len: u64,
         /// Its blocks are freed.
         frees: bool,
+        /// It is a discard, after which the guest expects no particular contents.
+        is_discard: bool,
     },
     /// Fill the data with the disk's serial number.
     Identify,
@@ -218,5 +227,10 @@ fn zero([sector, rest]: [u64; 2], is_discard: bool, size: u64) -> Command {
         return Command::End(Status::Unsupported);
     }
     let len = u64::from(sectors) * SECTOR;
-    place(sector, len, size, |at| Command::Zero { at, len, frees: is_discard || flags != 0 })
+    place(sector, len, size, |at| Command::Zero {
+        at,
+        len,
+        frees: is_discard || flags != 0,
+        is_discard,
+    })
 }

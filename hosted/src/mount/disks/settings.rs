@@ -30,7 +30,7 @@ pub enum NoSpace {
     Wait,
 }
 
-/// What a guest's discard does to the image's blocks. They read as zeros in any case.
+/// What a guest's discard does to the image's blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "lowercase")]
 pub enum Discard {

@@ -1,7 +1,7 @@
 //! An export's share of the client's requests and of the device's queue.
 //!
-//! The exports that have requests in progress divide what one of them may have alone. Each may always
-//! start one request, so none starves.
+//! The exports that have requests in progress divide what one of them may have alone. Each may
+//! always start one request, so none starves.
 
 use super::ledger::REQUESTS_MAX;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The start of an export: by a command, or after a reload or a crash.
 
 use super::image::Requests;
-use super::reload::Store;
+use super::store::Store;
 use super::worker::{Origin, Worker};
 use super::{Call, DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
 use crate::mount::inbox::Inbox;
@@ -35,7 +35,8 @@ impl DiskExports {
     fn add(requests: &Arc<Requests>, spec: Spec, caller: Caller) -> Result<Value, String> {
         let (sender, opened) = channel();
         let store = Store::new().map_err(|error| error.to_string())?;
-        let export = DiskExports::start(requests, spec, store, Origin::Added(caller, sender))?;
+        let export =
+            DiskExports::start(requests, spec, store, Origin::Added(Box::new(caller), sender))?;
         opened.recv().map_err(|error| error.to_string())?.map(|()| export.report())
     }
 

@@ -14,6 +14,7 @@ use super::image::{Image, Requests};
 use super::in_flight::{BATCH, InFlight};
 use super::mappings::has_faulted;
 use super::ownership::{Claim, Ownership, Refusal};
+use super::peer::identify;
 use super::{Export, State};
 use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
@@ -30,8 +31,10 @@ use std::time::Duration;
 
 /// How long requests may keep a message or a reload waiting.
 const WITHDRAW_AFTER: Duration = Duration::from_millis(300);
-/// How long a removal waits for the image's mark, which a frozen volume does not take.
+/// How long a forced removal waits for the image's mark, which a frozen volume does not take.
 const REMOVE_AFTER: Duration = Duration::from_secs(3);
+/// How long a pause or a reboot waits for its sync, which otherwise follows the reply.
+const SYNC_WAIT: Duration = Duration::from_secs(3);
 /// The pause before a call for which the kernel lacked resources, or a cancellation, is repeated.
 const RETRY: Duration = Duration::from_millis(20);
 /// Most messages in one turn.
@@ -73,6 +76,8 @@ pub(super) struct Worker {
     in_flight: InFlight,
     epoll: Arc<OwnedFd>,
     peer: Option<Peer>,
+    /// When the export was added, in clock ticks, if that was in this process.
+    added_at: Option<u64>,
     /// The listener has a connection.
     has_caller: bool,
     /// Since when something waits for the requests in flight.
@@ -102,6 +107,7 @@ impl Worker {
             in_flight,
             epoll,
             peer,
+            added_at: None,
             has_caller,
             drains_since,
             due_at,
@@ -125,6 +131,7 @@ impl Worker {
         let control = locked(&self.image.export.control);
         let (is_paused, is_removed) = (control.is_paused, control.is_removed);
         let orders = Orders { is_paused, is_removed, must_check: control.must_check };
+        let is_forced = control.is_forced;
         drop(control);
         let (must_drain, access) = (self.must_drain(orders), self.access());
         requests.batch(|| self.serve(now, must_drain));
@@ -142,14 +149,17 @@ impl Worker {
                 peer.connection.announce_size(self.image.disk().size);
             }
         }
-        let is_overdue = waited >= if is_removed { REMOVE_AFTER } else { WITHDRAW_AFTER };
-        let stops_calls = (is_paused || is_removed) && is_overdue;
+        let stops_calls = match is_removed {
+            true => is_forced && waited >= REMOVE_AFTER,
+            false => is_paused && waited >= WITHDRAW_AFTER,
+        };
         self.call(now, stops_calls);
         self.publish();
         if self.in_flight.is_empty() && !self.image.is_calling() {
-            if is_removed {
+            if is_removed && (stops_calls || !self.image.owner().is_some_and(Ownership::is_leaving))
+            {
                 return false;
-            } else if is_paused {
+            } else if is_paused && !is_removed {
                 self.rest();
                 return true;
             }
@@ -266,7 +276,6 @@ impl Worker {
         };
         let mut control = locked(&self.image.export.control);
         (control.state, control.keeps_blocks) = (state, self.image.keeps_blocks());
-        control.is_migrating = peer.is_some_and(|peer| peer.mappings.is_logging);
         control.is_unsynced = self.image.unsynced.is_at_risk();
         control.opened = self.image.handle().map(|handle| (handle, self.image.disk().size));
         let is_new = std::mem::replace(&mut control.refusal, refusal) != refusal;
@@ -322,6 +331,8 @@ impl Worker {
         }
         match self.image.export.spec.listener.accept() {
             Ok((socket, _)) if self.peer.is_none() => {
+                let peer = identify(&socket, self.added_at).unwrap_or_default();
+                self.image.with_owner(|owner| owner.handle_connect(peer));
                 self.image.measure_again();
                 if let Err(error) = self.connect(SavedConnection::new(socket)) {
                     self.image.export.warn(&format!("cannot accept a connection: {error}"));
@@ -349,7 +360,7 @@ impl Worker {
     /// Reads and answers messages, up to one that must wait.
     fn handle_messages(&mut self, now: Instant) {
         for _ in 0..MESSAGES_MAX {
-            match self.handle_message() {
+            match self.handle_message(now) {
                 Ok(true) => self.due_by(Some(now)),
                 Ok(false) => return,
                 Err(error) => {
@@ -360,7 +371,7 @@ impl Worker {
     }
 
     /// Reads a message, or answers the one that waits. Returns whether it has done either.
-    fn handle_message(&mut self) -> io::Result<bool> {
+    fn handle_message(&mut self, now: Instant) -> io::Result<bool> {
         let Some(Peer { connection, is_readable: true, is_ending: false }) = &self.peer else {
             return Ok(false);
         };
@@ -369,7 +380,10 @@ impl Worker {
         }
         if connection.is_running() && !connection.keeps_running() {
             self.image.with_owner(|owner| owner.handle_stop(connection.mappings.is_logging));
-            if !self.image.owner().is_none_or(Ownership::may_stop) {
+            let is_overdue = self.drains_since.is_some_and(|since| now.since(since) >= SYNC_WAIT);
+            let waits = connection.mappings.is_logging || !is_overdue;
+            if waits && !self.image.owner().is_none_or(Ownership::may_stop) {
+                self.due_by(Some(now.plus(RETRY)));
                 return Ok(false);
             }
         }

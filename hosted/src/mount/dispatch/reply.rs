@@ -92,7 +92,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                         copy_step = Some((copying, (pending.kind, pending.signal)));
                     }
                     (None, Some(inbox)) => {
-                        self.post_result(&inbox, id, pending.kind, result, bytes)
+                        self.post_result(&inbox, id, pending.kind, result, bytes);
                     }
                     (None, None) => self.write_reply(replies, id, result, bytes, pending.kind, ttl),
                 }

@@ -104,7 +104,8 @@ impl Site {
         Ok(())
     }
 
-    /// Starts or continues a guest, which then reads all and writes a block. Returns whether it can.
+    /// Starts or continues a guest, which then reads all and writes a block. Returns whether it
+    /// can.
     fn run(&mut self, at: usize, byte: u8) -> Result<bool, Violation> {
         let export = &mut self.exports[at];
         export.owner.handle_start(export.memory.is_some());

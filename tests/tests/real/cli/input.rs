@@ -148,7 +148,7 @@ fn status_explains_the_port_of_another_volume() {
 }
 
 #[test]
-fn tune_raises_the_client_limit() {
+fn tune_changes_the_client_limit() {
     let Some(volume) = Volume::make_for("64M", 1) else { return };
     let device = volume.device().display().to_string();
     let mut server = volume.serve();
@@ -157,8 +157,9 @@ fn tune_raises_the_client_limit() {
     volume.fails(&["mount", &device, volume.at("b").to_str().unwrap()], "tune --clients");
     mount.stop();
     server.stop();
+    volume.succeeds(&["tune", "--clients", "3000", &device]);
     volume.succeeds(&["tune", "--clients", "3", &device]);
-    volume.refuses(&["tune", "--clients", "2", &device], "at least 3");
+    volume.refuses(&["tune", "--clients", "2", "--fenced", "any", &device], "at least 3");
     let mut server = volume.serve();
     for (mount, at) in ["a", "b", "c"].map(|name| volume.mount(name)) {
         assert_eq!(sh(&at, "cp old copy; cat copy"), "kept");

@@ -1,4 +1,4 @@
-//! Guests whose mount's process crashes.
+//! Guests whose mount's process or server crashes.
 
 use super::guest::{FLUSH, Guest, READ, WRITE};
 use super::{IOERR, SIZE, Site, send_random};
@@ -69,4 +69,14 @@ fn guest_fails_after_a_crash_that_loses_a_write_and_the_next_finds_the_flushed_o
     assert_eq!(guest.run(FLUSH, 0, &[]), IOERR);
     site.await_state("one", "listening");
     assert_eq!(Guest::on(&socket).run(READ, 0, &[0; 4096]), Ok(vec![1; 4096]));
+}
+
+#[test]
+fn first_write_fails_without_a_server_if_the_mount_does_not_wait() {
+    let volume = Volume::of_voters("256M", 1, 11_000);
+    let Some(mut site) = volume.and_then(|it| Site::on(it, None, "noserver=eio:1")) else { return };
+    let mut guest = Guest::on(&site.export("one", &[]));
+    site.sh("stat two/image");
+    site.server.kill();
+    assert_eq!(guest.run(WRITE, 0, &[1; 4096]), IOERR);
 }

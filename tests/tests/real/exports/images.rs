@@ -46,14 +46,16 @@ fn discards_free_what_guests_have_allocated_and_keep_what_was_reserved() {
         let (kind, at, data) = range(DISCARD, 0, SIZE, 0);
         Guest::on(&site.export("one", options)).run(kind, at, &data).unwrap();
         site.volume.succeeds(&["export", "remove", "one.sock"]);
-        assert!(site.sh("cat two/image") == vec![0; SIZE as usize]);
+        assert!(site.sh("cat two/image")[..SIZE as usize] == vec![0; SIZE as usize]);
         site.path("two/image").metadata().unwrap().blocks() > 0
     };
     Guest::on(&site.export("two", &[])).run(WRITE, 0, &vec![1; SIZE as usize]).unwrap();
     assert!(!is_kept_with(&[]));
     site.sh(&format!("fallocate -l {SIZE} two/image"));
     assert!(is_kept_with(&[]) && is_kept_with(&[]));
-    assert!(!is_kept_with(&["--discard", "free"]));
+    site.sh(&format!("truncate -s {} two/image", 2 * SIZE));
+    assert!(is_kept_with(&[]));
+    assert!(!is_kept_with(&["--discard", "free"]) && !is_kept_with(&["--discard", "keep"]));
     site.finish();
 }
 

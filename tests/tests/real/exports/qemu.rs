@@ -160,7 +160,10 @@ impl Qemu {
     pub(super) fn send(&mut self, kind: u64, block: u64, byte: u8) -> Sent {
         let (header, head) = (BUFFERS + 8192 * self.sent, 3 * self.sent);
         self.put(header, [kind, 8 * block, 0xff].as_bytes());
-        self.access(&format!("memset {} 4096 {byte}", header + 4096));
+        // A store would hide a read that the mount has not logged.
+        if self.get(header + 4096) != [byte; 4096] {
+            self.access(&format!("memset {} 4096 {byte}", header + 4096));
+        }
         let (flags, second) = (if kind == READ { 3 } else { 1 }, if kind == FLUSH { 2 } else { 1 });
         let chain =
             [(header, 16, 1, second), (header + 4096, 4096, flags, 2), (header + 16, 1, 2, 0)];

@@ -7,7 +7,7 @@ use super::guest::{FLUSH, Guest, READ, WRITE};
 use super::qemu::{self, Qemu, Sent};
 use super::{SIZE, Site};
 use crate::faulty_device::{Fault, FaultyDevice};
-use crate::process::until;
+use crate::process::{Process, until};
 use crate::volume::Volume;
 use Event::{Crash, Eviction, FailedWrite, Freeze, LeaderChange, NoSpace, Reload, SecondGuest};
 use Outcome::{AllFail, GoesOn, WriteFails, WriteWaits};
@@ -162,6 +162,8 @@ impl Cell {
         let site = &mut self.site;
         match event {
             Reload => site.volume.succeeds(&["reload", "one"]),
+            // This must precede the mount's periodic commit.
+            Crash if self.state == Migrated => site.one.crash(),
             Crash => {
                 // A crash in the middle of a message would end the connection.
                 let runs = self.mount == "one" && !matches!(self.state, Paused | Rebooting);
@@ -349,5 +351,34 @@ fn guest_sees_its_image_grow_also_after_a_pause_and_a_reload() {
         cell.go_on(Paused);
         until("the guest has the new size", || (cell.guest.capacity() == size).then_some(()));
         cell.guest.run(WRITE, size / 4096 - 1, 1).unwrap();
+    }
+}
+
+#[test]
+fn source_is_removed_only_when_a_frozen_volume_has_recorded_its_sync() {
+    let Some(mut cell) = Cell::new(MigratingOut, Freeze) else { return };
+    cell.begin(Freeze);
+    cell.go_on(MigratingOut);
+    cell.other = None;
+    let mut remove =
+        Process::start(&mut cell.site.volume.command(&["export", "remove", "one.sock"]));
+    // A forced removal would have given up by then.
+    std::thread::sleep(std::time::Duration::from_secs(4));
+    cell.end(Freeze);
+    assert!(remove.wait().success());
+    let requests = cell.send(1);
+    cell.verify(&requests, GoesOn);
+}
+
+#[test]
+fn only_the_last_writer_continues_on_an_export_that_is_added_again() {
+    let Some(mut cell) = Cell::new(Running, Reload) else { return };
+    for is_last in [true, false] {
+        cell.site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
+        if !is_last {
+            Guest::on(&cell.site.export("two", &[])).run(WRITE, 0, &[1; 4096]).unwrap();
+        }
+        cell.site.export("one", &[]);
+        assert_eq!(cell.guest.run(WRITE, 0, 2).is_some(), is_last);
     }
 }

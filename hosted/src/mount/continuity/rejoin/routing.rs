@@ -75,6 +75,7 @@ impl Opening {
 }
 
 /// The decision for a request.
+#[derive(Clone, Copy)]
 enum Route {
     /// Submit it, with this handle of the client's if it has one.
     Client(Option<Handle>),

@@ -104,6 +104,11 @@ impl Connection {
     /// Returns the body of the reply, if the request has one.
     fn apply(&mut self, message: &mut Message, disk: Disk) -> io::Result<Option<Vec<u8>>> {
         let number = |number: u64| Ok(Some(number.as_bytes().to_vec()));
+        if matches!(message.request()?, Request::SET_MEM_TABLE | Request::REM_MEM_REG) {
+            self.started
+                .iter()
+                .for_each(|it| self.setup.queues[it.index].base = it.queue.next_avail());
+        }
         match message.request()? {
             // No field of the configuration is writable, and no error is signalled.
             Request::SET_OWNER | Request::SET_CONFIG | Request::SET_VRING_ERR => {}

@@ -23,7 +23,7 @@ use vm_memory::{Bytes, GuestAddress};
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct QueueSetup {
     pub(super) size: u16,
-    /// The available position at which it starts.
+    /// The available position at which it starts, or at which memory was last removed.
     pub(super) base: u16,
     /// The guest's addresses of the table, the used ring and the available ring.
     pub(super) rings: Option<[u64; 3]>,
@@ -69,7 +69,8 @@ pub(super) struct StartedQueue {
 }
 
 impl StartedQueue {
-    /// Starts a queue if its setup is complete. A kick wakes the waiter of `epoll` with the token 0.
+    /// Starts a queue if its setup is complete. A kick wakes the waiter of `epoll` with the token
+    /// 0.
     pub(super) fn new(
         (index, setup): (usize, &QueueSetup),
         mappings: &Mappings,
@@ -83,7 +84,9 @@ impl StartedQueue {
             queue.try_set_desc_table_address(table)?;
             queue.try_set_used_ring_address(used)?;
             queue.try_set_avail_ring_address(available)?;
-            queue.set_next_used(queue.used_idx(&**mappings.guest(), Ordering::Acquire)?.0);
+            // The peer may be about to map the ring again.
+            let used = queue.used_idx(&**mappings.guest(), Ordering::Acquire);
+            queue.set_next_used(used.map_or(setup.base, |used| used.0));
             queue.set_next_avail(setup.base);
             queue.set_ready(true);
             Ok(queue)
@@ -97,9 +100,9 @@ impl StartedQueue {
 
     /// Makes a request that was taken the next available one again.
     ///
-    /// Requests end out of order, but a queue's state must be one position. So this may overwrite an
-    /// entry of the available ring, which virtio leaves to the driver. The entry has been consumed,
-    /// and the driver cannot reuse it while the request is outstanding.
+    /// Requests end out of order, but a queue's state must be one position. So this may overwrite
+    /// an entry of the available ring, which virtio leaves to the driver. The entry has been
+    /// consumed, and the driver cannot reuse it while the request is outstanding.
     pub(super) fn put_back(&mut self, head: u16, mappings: &Mappings) -> io::Result<()> {
         let position = self.queue.next_avail().wrapping_sub(1);
         let offset = 4 + 2 * u64::from(position % self.queue.size());

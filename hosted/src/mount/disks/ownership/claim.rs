@@ -1,5 +1,6 @@
 //! A guest's claim on its image: the part of the ownership that outlasts a reload and a crash.
 
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -46,20 +47,32 @@ impl fmt::Display for Refusal {
             }
             Refusal::Deleted => "the file has been deleted or replaced; add the export again",
             Refusal::LostWrites => {
-                "a crash or an eviction may have lost unflushed writes; stop QEMU and start it again"
+                "a crash or an eviction may have lost unflushed writes; start QEMU again"
             }
         })
     }
 }
 
+/// The process at the other end of a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Peer {
+    /// A hash of its host's boot, its pid and its start time, or 0 if it is not visible.
+    pub id: u64,
+    /// It is older than the export, so it may have used an earlier one.
+    pub reconnects: bool,
+}
+
 /// A claim. The default is that of an export without a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Claim {
+    pub(super) peer: Peer,
     pub(super) guest: Guest,
     /// Its queues did not start at 0, so it has used the image through another connection.
     pub(super) has_history: bool,
     /// The connection has ended. The fields above are then about the next one.
     pub(super) has_left: bool,
+    /// When it connected, the owner was of version 0.3, which leaves an earlier mark as it is.
+    pub(super) ignores_mark: bool,
     /// It owns the image, or did when the locks were lost.
     pub(super) is_owner: bool,
     /// The generation that it found when it last got the image, and its own.
@@ -90,7 +103,7 @@ impl Claim {
     /// was at most `mtime_max` then. `was_unsynced` means that acknowledged writes may be lost.
     #[must_use]
     pub fn without_locks(mut self, mtime_max: i64, was_unsynced: bool) -> Claim {
-        outrider_core::mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
+        mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
         self.is_handing_over = false;
         if self.is_owner && was_unsynced {
             (self.is_owner, self.refusal) = (false, Some(Refusal::LostWrites));
@@ -115,11 +128,5 @@ impl Claim {
     /// Whether the guest remembers nothing of the image's contents.
     pub(super) fn is_booting(&self) -> bool {
         !self.has_history && !self.has_owned()
-    }
-
-    /// Whether it waits for the locks without a time limit: for those of its own crashed mount, or
-    /// of a migration's source that was paused.
-    pub(super) fn keeps_waiting(&self) -> bool {
-        self.is_owner || (self.has_history && !self.has_owned())
     }
 }

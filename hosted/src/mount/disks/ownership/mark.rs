@@ -1,13 +1,18 @@
 //! The mark: the extended attribute in which an image records its last writer.
 //!
-//! Its value is 16 bytes: the generation and the flags, as little-endian words. The size never
-//! changes, so a full volume still allows a mark to be replaced.
+//! Its value is the fields of [`Mark`], as five little-endian 64-bit words. The size never changes,
+//! so a full volume still allows a mark to be replaced.
 
-use outrider_core::client::op::XattrNameBuf;
+use outrider_core::client::op::{Attr, XattrNameBuf};
+use outrider_core::format::item::Time;
 
 const NAME: &[u8] = b"trusted.outrider.export";
-const DIRTY: u64 = 1;
-const THIN: u64 = 2;
+
+/// A time in nanoseconds, as marks and claims have it.
+#[must_use]
+pub fn nanoseconds(time: Time) -> i64 {
+    time.sec.saturating_mul(1_000_000_000).saturating_add(time.nsec.into())
+}
 
 /// The value of a mark. The default stands for an image without one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -16,8 +21,12 @@ pub(super) struct Mark {
     pub(super) generation: u64,
     /// The writer may have acknowledged writes that are not durable.
     pub(super) is_dirty: bool,
-    /// If all blocks are allocated, that is from a guest's writes, and not a reservation.
-    pub(super) is_thin: bool,
+    /// The writer's QEMU process, or 0.
+    pub(super) peer: u64,
+    /// The space that the image had reserved, or 0 for a thin one.
+    pub(super) reserved_sectors: u64,
+    /// The image's modification time when the mark became clean.
+    pub(super) mtime: i64,
 }
 
 impl Mark {
@@ -27,13 +36,32 @@ impl Mark {
 
     /// A value that is too short counts as no mark.
     pub(super) fn parse(bytes: &[u8]) -> Mark {
-        let ([generation, flags, ..], _) = bytes.as_chunks() else { return Mark::default() };
-        let [generation, flags] = [*generation, *flags].map(u64::from_le_bytes);
-        Mark { generation, is_dirty: flags & DIRTY != 0, is_thin: flags & THIN != 0 }
+        let Some(words) = bytes.as_chunks().0.first_chunk() else { return Mark::default() };
+        let [generation, flags, peer, reserved_sectors, mtime] = words.map(u64::from_le_bytes);
+        Mark {
+            generation,
+            is_dirty: flags & 1 == 1,
+            peer,
+            reserved_sectors,
+            mtime: mtime.cast_signed(),
+        }
     }
 
     pub(super) fn emit(self) -> Vec<u8> {
-        let flags = u64::from(self.is_dirty) * DIRTY + u64::from(self.is_thin) * THIN;
-        [self.generation, flags].map(u64::to_le_bytes).concat()
+        let Mark { generation, is_dirty, peer, reserved_sectors, mtime } = self;
+        let words = [generation, is_dirty.into(), peer, reserved_sectors, mtime.cast_unsigned()];
+        words.map(u64::to_le_bytes).concat()
+    }
+
+    /// The space that its image has reserved now. One that only guests have filled is still thin.
+    pub(super) fn reserved_sectors_of(self, attr: &Attr) -> u64 {
+        let is_as_left = self.is_dirty || self.mtime == nanoseconds(attr.mtime);
+        if !is_as_left && attr.sectors >= attr.size / 512 {
+            attr.sectors
+        } else if attr.sectors >= self.reserved_sectors {
+            self.reserved_sectors
+        } else {
+            0
+        }
     }
 }

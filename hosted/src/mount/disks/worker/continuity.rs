@@ -7,6 +7,7 @@ use super::super::State;
 use super::super::connection::{SavedConnection, Setup};
 use super::super::image::EXPORTER;
 use super::super::ownership::{Claim, Ownership};
+use super::super::peer::thread_start;
 use super::Worker;
 use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
@@ -24,7 +25,7 @@ use std::sync::mpsc::Sender;
 /// Why an export's thread starts.
 pub(in super::super) enum Origin {
     /// This caller has added it, and waits until the file is open.
-    Added(Caller, Sender<Result<(), String>>),
+    Added(Box<Caller>, Sender<Result<(), String>>),
     /// A reload has kept the connection, and the file unless that is lost.
     Reloaded(Option<Handle>),
     /// A reload of version 0.3 has kept only the file, and whether its guest was refused.
@@ -76,7 +77,8 @@ impl Worker {
     pub(super) fn begin(&mut self, origin: Origin) -> bool {
         let continued = match origin {
             Origin::Added(caller, adder) => {
-                let opened = self.image.open(caller, Claim::default());
+                self.added_at = thread_start();
+                let opened = self.image.open(*caller, Claim::default());
                 self.save();
                 // The receiver waits for it.
                 let _ = adder.send(opened.clone());
