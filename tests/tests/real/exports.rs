@@ -90,6 +90,17 @@ impl Site {
         until(state, || (self.listed(mount)["state"] == state).then_some(()));
     }
 
+    /// Ends the process that has taken over `one`, which no variable owns.
+    fn finish_after_crash(mut self) {
+        self.one.process.expect_line("reported the exit");
+        self.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
+        // `outrider umount` may report the crash.
+        self.sh("! mountpoint -q one || umount -i one");
+        until("it has left", || {
+            (self.volume.leader()["mounts"].as_array()?.len() == 1).then_some(())
+        });
+    }
+
     fn finish(mut self) {
         self.one.stop();
         self.two.stop();
@@ -350,8 +361,20 @@ fn exit_is_reported_only_after_the_last_write() {
 fn killed_mount_exits_although_only_its_export_keeps_it_mounted() {
     let Some(mut site) = Site::new() else { return };
     site.export("one", &[]);
-    site.sh(&format!("umount -il one && kill -9 {}", site.one.process.id()));
+    site.sh("umount -il one");
+    site.one.process.signal(Signal::KILL);
     site.one.process.expect_line("reported the exit");
+}
+
+#[test]
+fn export_that_is_the_last_user_of_its_mount_outlasts_a_crash() {
+    let Some(site) = Site::new() else { return };
+    let mut guest = Guest::on(&site.export("one", &[]));
+    site.await_state("one", "running");
+    site.sh("umount -il one");
+    site.one.crash();
+    guest.run(WRITE, 0, &[1; 512]).unwrap();
+    site.finish_after_crash();
 }
 
 #[test]

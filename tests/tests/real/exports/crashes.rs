@@ -22,9 +22,7 @@ fn guest_outlasts_a_crash_with_requests_in_flight() {
     // No lost lock is left that would refuse a reload.
     site.volume.succeeds(&["reload", "one"]);
     guest.run(FLUSH, 0, &[]).unwrap();
-    site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
-    // `outrider umount` may report the crash.
-    site.sh("umount -i one");
+    site.finish_after_crash();
 }
 
 #[test]
@@ -45,6 +43,7 @@ fn request_that_others_have_overtaken_is_repeated_alone() {
     site.volume.succeeds(&["quota", "set", "--user", "4711", "--bytes", "1G", "two"]);
     assert!(guest.finish() == [2, 1, 1].map(|byte| Ok(vec![byte; 4096])));
     assert_eq!(["reads", "writes"].map(|it| site.listed("one")[it].clone()), [0, 1]);
+    site.finish_after_crash();
 }
 
 #[test]
@@ -69,6 +68,7 @@ fn guest_fails_after_a_crash_that_loses_a_write_and_the_next_finds_the_flushed_o
     assert_eq!(guest.run(FLUSH, 0, &[]), IOERR);
     site.await_state("one", "listening");
     assert_eq!(Guest::on(&socket).run(READ, 0, &[0; 4096]), Ok(vec![1; 4096]));
+    site.finish_after_crash();
 }
 
 #[test]

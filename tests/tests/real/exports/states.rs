@@ -242,7 +242,7 @@ impl Cell {
     }
 
     /// Ends the guest, and continues the source of its migration by mistake.
-    fn finish(mut self) {
+    fn finish(mut self, event: Event) {
         self.guest.run(WRITE, UNFLUSHED, 3);
         drop(self.guest);
         if let Some((source, write)) = self.other.zip(self.queued) {
@@ -251,6 +251,9 @@ impl Cell {
         }
         let image = self.site.sh("head -c 64K two/image");
         assert_eq!([image[0], image[QUEUED as usize * 4096]], [FLUSHED, 0]);
+        if event == Crash {
+            self.site.finish_after_crash();
+        }
     }
 }
 
@@ -273,7 +276,7 @@ fn run(state: State, event: Event) {
     }
     cell.end(event);
     all.iter().for_each(|requests| cell.verify(requests, outcome));
-    cell.finish();
+    cell.finish(event);
     println!("counted: {state:?} and {event:?}: {outcome:?}");
 }
 
