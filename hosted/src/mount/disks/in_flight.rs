@@ -1,9 +1,9 @@
 //! The requests of a guest that are in progress, and their transfers.
 //!
-//! A transfer of whole blocks goes through io_uring, between guest memory and the device. Any other
-//! is passed to the I/O workers with a copy. So is one that must wait for the lease, the write
-//! barrier or an earlier write, and one that has failed: a guest may change a buffer in flight,
-//! which a device with digests refuses.
+//! A transfer of whole blocks, or of whole sectors of written blocks, goes through io_uring,
+//! between guest memory and the device. Any other is passed to the I/O workers with a copy. So is
+//! one that must wait for the lease, the write barrier or an earlier write, and one that has
+//! failed: a guest may change a buffer in flight, which a device with digests refuses.
 //!
 //! # Invariants
 //!
@@ -35,6 +35,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use vm_memory::{GuestMemoryMmap, VolatileSlice};
 
+const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The pause before requests that lack space are tried again.
 const SPACE_RETRY: Duration = Duration::from_millis(500);
 /// The requests that are started, and the transfers that are ended, in one turn. With whole queues,
@@ -141,6 +142,8 @@ pub(super) struct InFlight {
     share: Share,
     ring: Option<IoRing<Part>>,
     probe: Option<OwnedFd>,
+    /// The least that the device transfers.
+    sector_bytes: u64,
     /// The requests that have ended, for the guest.
     pub(super) ended: Vec<(Taken, Status)>,
     /// The kernel has not heard of a write.
@@ -162,6 +165,7 @@ impl InFlight {
             share,
             ring,
             probe,
+            sector_bytes: rustix::fs::ioctl_blksszget(&device.file).map_or(BLOCK, u64::from),
             ended,
             has_written,
         }
@@ -307,8 +311,9 @@ impl InFlight {
             (running.parts, running.has_failed) =
                 (running.parts - 1, running.has_failed || !is_complete);
             if let Command::Write(_) = running.taken.request.command {
-                let first = BlockNo(part.offset / BLOCK_BYTES as u64);
-                image.requests.workers().device().cache.invalidate(first, part.buffers.bytes());
+                let first = BlockNo(part.offset / BLOCK);
+                let bytes = block_bytes(part.offset, part.buffers.bytes());
+                image.requests.workers().device().cache.invalidate(first, bytes);
             }
             end_transfer(image, part.id, running);
         }
@@ -342,13 +347,15 @@ impl InFlight {
                 buffers.write(&memory, &vec![0; len as usize]);
                 return Some(());
             };
-            let is_aligned = (at | u64::from(len)).is_multiple_of(BLOCK_BYTES as u64)
+            // The first write to a block must fill the rest of it with zeros.
+            let unit = if let Place::Blocks(_) = place { self.sector_bytes } else { BLOCK };
+            let is_aligned = (at | u64::from(len)).is_multiple_of(unit)
                 && buffers
                     .parts()
                     .iter()
                     .all(|(at, len)| (at.0 | *len as u64).is_multiple_of(SECTOR));
             let ring = self.ring.as_mut().filter(|ring| is_aligned && ring.room() > 0)?;
-            let offset = device.ring_offset(first, len as usize)?;
+            let offset = device.ring_offset(first, block_bytes(at, len as usize))? + at % BLOCK;
             let part = Part { id, offset, buffers, memory: Arc::clone(&memory) };
             match transfer.direction {
                 Direction::Read => ring.read(&device.file, part),
@@ -429,6 +436,11 @@ impl InFlight {
         image.export.log_failure(error);
         self.end(image, taken, Status::Error);
     }
+}
+
+/// The size of the blocks that these bytes touch.
+fn block_bytes(at: u64, len: usize) -> usize {
+    ((at % BLOCK) as usize + len).next_multiple_of(BLOCK_BYTES)
 }
 
 /// Reports a transfer, or passes it to the I/O workers, once the ring has none of its parts.
