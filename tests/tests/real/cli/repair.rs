@@ -64,6 +64,18 @@ pub(super) fn name(number: usize) -> String {
 
 /// A stopped volume without redundancy, in which each file holds its own name.
 pub(super) fn filled() -> Option<Volume> {
+    // A commit shortly before file 60 starts a run whose first block has that file's inode, and the
+    // directory's entries too. Corrupting that inode would then lose paths as well.
+    let shares_block = |volume: &Volume| {
+        let names = |block: &[u8]| block.windows(7).filter(|it| *it == b"file 60").count();
+        let (key, bytes) = (inode_key(volume, &name(60)), fs::read(volume.device()).unwrap());
+        bytes.chunks(BLOCK).any(|block| has_item(block, &key) && names(block) > 1)
+    };
+    let mut volumes = std::iter::repeat_with(fill).take(10);
+    volumes.find(|it| !it.as_ref().is_some_and(shares_block)).expect("one has the usual layout")
+}
+
+fn fill() -> Option<Volume> {
     let (volume, voter) = (Volume::empty()?, format!("0,127.0.0.1,{}", unused_port()));
     outrider(&volume, &["mkfs", "-s", "64M", "--no-redundancy", "-Q", &voter, "volume"], 0);
     let mut server = volume.serve();
@@ -88,16 +100,24 @@ fn overwrite(volume: &Volume, offset: usize, bytes: &[u8]) {
     file.write_all_at(bytes, offset as u64).unwrap();
 }
 
-/// Corrupts every item block that has this file's inode, and returns the volume's bytes.
-pub(super) fn corrupt_inode(volume: &Volume, name: &str) -> Vec<u8> {
+fn inode_key(volume: &Volume, name: &str) -> Vec<u8> {
     let items = outrider(volume, &["print", "--json", "volume", "items"], 0);
     let items: Value = serde_json::from_str(&items).unwrap();
     let name = name.rsplit('/').next().unwrap();
     let entry = items["items"].as_array().unwrap().iter().find(|item| item["name"] == name);
     let ino = entry.unwrap()["ino"].as_u64().unwrap();
-    let key = [&[3][..], &ino.to_be_bytes(), &[1], &[0; 17]].concat();
+    [&[3][..], &ino.to_be_bytes(), &[1], &[0; 17]].concat()
+}
+
+fn has_item(block: &[u8], key: &[u8]) -> bool {
+    &block[4..8] == b"ORri" && block.windows(key.len()).any(|bytes| bytes == key)
+}
+
+/// Corrupts every item block that has this file's inode, and returns the volume's bytes.
+pub(super) fn corrupt_inode(volume: &Volume, name: &str) -> Vec<u8> {
+    let key = inode_key(volume, name);
     for (blkno, block) in fs::read(volume.device()).unwrap().chunks(BLOCK).enumerate() {
-        if &block[4..8] == b"ORri" && block.windows(key.len()).any(|bytes| bytes == key) {
+        if has_item(block, &key) {
             overwrite(volume, blkno * BLOCK, &[0x5a; BLOCK]);
         }
     }

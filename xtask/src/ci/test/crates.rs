@@ -27,8 +27,8 @@ const PROGRAMS: &str = "OUTRIDER_PROGRAMS";
 /// repeatable.
 const SEED: &str = "PROPTEST_RNG_SEED";
 
-/// Several times what the slowest test program takes on two busy cores.
-const TIME_LIMIT: Duration = Duration::from_secs(30 * 60);
+/// On two slow cores, the CPU-bound lane hardly runs until the other lanes have ended.
+const TIME_LIMIT: Duration = Duration::from_secs(60 * 60);
 
 /// A test program.
 #[derive(Debug)]
