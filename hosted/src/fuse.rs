@@ -46,28 +46,22 @@
 //! |---|---|
 //! | ATOMIC_O_TRUNC | an open with O_TRUNC is one request, not two with a gap between them |
 //! | DONT_MASK | the mount applies the umask, because a default ACL overrides it |
-//! | HANDLE_KILLPRIV_V2 | the kernel flags requests that must clear set-user-ID, instead of
-//! clearing it based on stale attributes |
+//! | HANDLE_KILLPRIV_V2 | the kernel flags requests that must clear set-user-ID, instead of clearing it based on stale attributes |
 //! | PARALLEL_DIROPS | lookups in one directory run concurrently |
 //! | MAX_PAGES, BIG_WRITES | requests of 1 MiB |
 //! | DO_READDIRPLUS, AUTO | listings carry attributes when the kernel expects to need them |
-//! | CACHE_SYMLINKS | a symlink is read once: its target never changes, and inode numbers are never
-//! reused |
+//! | CACHE_SYMLINKS | a symlink is read once: its target never changes, and inode numbers are never reused |
 //! | EXPORT_SUPPORT | NFS file handles are valid on every host, and after mounting again |
 //! | HAS_EXPIRE_ONLY | an entry can be expired without unmounting what is mounted on it |
 //! | HAS_RESEND | after a crash, the kernel can send the unanswered requests again |
 //! | ABORT_ERROR | distinguishes an aborted connection from an unmount |
 //! | DIRECT_IO_ALLOW_MMAP | shared mappings of files that are opened for direct I/O |
-//! | `default_permissions` | the kernel checks permissions before it sends a LOOKUP; a failed
-//! LOOKUP would unmount what is mounted on the name |
+//! | `default_permissions` | the kernel checks permissions before it sends a LOOKUP; a failed LOOKUP would unmount what is mounted on the name |
 //! | POSIX_ACL, if the volume has ACLs | the kernel checks ACLs too. It caches them without a TTL |
 //! | POSIX_LOCKS, FLOCK_LOCKS, unless disabled | file locks are cluster-wide |
-//! | ALLOW_IDMAP, if requested | id-mapped mounts. The kernel then sends the caller's ids only in
-//! requests that create an inode |
-//! | AUTO_INVAL_DATA, if reads use the page cache | each read(2) needs unexpired attributes, so
-//! cached reads fail once the mount has died and the TTL has passed |
-//! | ASYNC_DIO | one thread's native AIO or io_uring requests are in flight together, as virtual
-//! disks need. The mount keeps the parts of an append in order |
+//! | ALLOW_IDMAP, if requested | id-mapped mounts. The kernel then sends the caller's ids only in requests that create an inode |
+//! | AUTO_INVAL_DATA, if reads use the page cache | each read(2) needs unexpired attributes, so cached reads fail once the mount has died and the TTL has passed |
+//! | ASYNC_DIO | one thread's native AIO or io_uring requests are in flight together, as virtual disks need. The mount keeps the parts of an append in order |
 //! | not WRITEBACK_CACHE | with it, the kernel would trust its cached size and times |
 //!
 //! # Cached file size
@@ -76,15 +70,10 @@
 //!
 //! | the kernel uses it when a program | consequence |
 //! |---|---|
-//! | appends | the mount chooses the offset. The kernel still computes the file position, so
-//! `lseek(fd, 0, SEEK_CUR)` can return too small a value while another host appends too |
-//! | writes with RWF_APPEND to a file opened without O_APPEND | the kernel chooses the offset, and
-//! overwrites what another host has appended meanwhile. Open the file with O_APPEND |
-//! | has an asynchronous write fail | the kernel truncates the file to that size. The mount
-//! refuses; see `mount::coherence::failed_writes` |
-//! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous
-//! direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes
-//! the size: `docs/internals/mount/file-size.md` |
+//! | appends | the mount chooses the offset. The kernel still computes the file position, so `lseek(fd, 0, SEEK_CUR)` can return too small a value while another host appends too |
+//! | writes with RWF_APPEND to a file opened without O_APPEND | the kernel chooses the offset, and overwrites what another host has appended meanwhile. Open the file with O_APPEND |
+//! | has an asynchronous write fail | the kernel truncates the file to that size. The mount refuses; see `mount::coherence::failed_writes` |
+//! | copies by sendfile, splice or copy_file_range, touches a mapping, or makes an asynchronous direct read (native AIO, io_uring) | the call can end early, until `stat` or `open` refreshes the size: `docs/internals/mount/file-size.md` |
 
 use outrider_core::client::op::{Caller, Request, RequestId};
 use outrider_core::file_locks::FileLock;

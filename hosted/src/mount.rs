@@ -57,8 +57,7 @@
 //! | `outrider.identity` | the volume's UUID, features and a hash of its key | root |
 //! | `outrider.latencies` | a latency histogram for each operation | root |
 //! | `outrider.export_latencies.SKIP` | the same for each export, after SKIP lines | root |
-//! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP,
-//! as many as fit | privileged callers |
+//! | `outrider.locks.SKIP`, `outrider.file_locks.SKIP` | a line for each lock after the first SKIP, as many as fit | privileged callers |
 //!
 //! Queries by inode number also use extended attributes, but the client answers them.
 //! `control::queries` describes them, and defines which callers are privileged.

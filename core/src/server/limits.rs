@@ -93,8 +93,7 @@ impl fmt::Display for LimitsError {
 ///
 /// | for | blocks |
 /// |---|---|
-/// | 30 runs out of the manifest or into it: paths, with what a deletion may be merged with, that
-/// share a root | 30 * 15 + 1 |
+/// | 30 runs out of the manifest or into it: paths, with what a deletion may be merged with, that share a root | 30 * 15 + 1 |
 /// | its list of quarantined extents: a path with its siblings | 16 |
 /// | a list of freed extents: a path | 6 |
 /// | | 473 |
