@@ -383,6 +383,8 @@ mutants! {
     EvictionWithoutWindow,
     /// A reply is kept only until it is sent, not until it is acknowledged.
     AnswerKeptTillSent,
+    /// A reply that arrives before the peer's own request is answered stays in the window.
+    AnswerStaysInWindow,
     /// Only the first batch of locks that a client reports to a new leader is restored.
     FirstBatchOnly,
     /// A lock is released although changes made under it are not durable.

@@ -313,6 +313,9 @@ impl<'m, S: Side> Session<'m, S> {
         self.taken_len -= 1;
         let part = Part::Answer(outcome.error());
         self.queue.append(ticket.request, ticket.kind, part, answer);
+        mutant!(AnswerStaysInWindow => return Ok(()));
+        // The request is now recorded, and so no longer holds back the answers taken after it.
+        self.drop_acknowledged();
         Ok(())
     }
 

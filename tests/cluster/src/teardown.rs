@@ -158,6 +158,7 @@ impl Test {
 
     fn fail(self: Arc<Test>, message: String) {
         if !self.has_failed.swap(true, Ordering::SeqCst) {
+            eprintln!("the last output of its processes: {:#?}", locked(&self.lines));
             let test = Arc::clone(&self);
             thread::spawn(move || test.exit_if_stuck(&message));
         }

@@ -268,6 +268,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         WriteOnlyItemsKept => Core("kept_blind_items_caught"),
         ClaimBeforeConfirmed | ConfirmByNewSetOnly | RootSetUnchecked | TwoChangesAtOnce
         | RemovedWhileRunning => Core("membership_mutants_are_caught"),
+        AnswerStaysInWindow => Core("answer_behind_a_deferred_request_leaves_the_window"),
         LostRootIgnored => Core("mutant_that_ignores_lost_root_continues_from_older_root"),
         WriteWithoutDeviceCheck => Core("mutant_without_device_check_writes_to_reformatted_device"),
         GrantWakesNoWaiter | CancelWakesNoWaiter | SmallLeaderOverfilled | FullLeaderRetried => {

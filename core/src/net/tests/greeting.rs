@@ -11,10 +11,11 @@ use crate::arena::Arena;
 use crate::format::key::KeyBytes;
 use crate::format::wire::greeting::{Admission, Greeting, Role};
 use crate::format::wire::message::{
-    ClientRequest, LockRecord, Outcome, ServerAnswer, ServerRequest, Status,
+    ClientAnswer, ClientRequest, LockRecord, Outcome, ServerAnswer, ServerRequest, Status,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Term};
+use crate::mutant::{self, Mutant};
 use crate::net::{
     BadRecord, BufferLimits, ClientSession, ClientSessionConfig, ClientSessionEvent, Cluster,
     ClusterKey, End, Incoming, LimitsError, NotSent, ProtocolViolation, ServerSessions,
@@ -543,6 +544,31 @@ fn answered_farewell_counts_even_if_server_closes_first() {
         client.closed(stream);
         assert_eq!(client.poll_close(), Some((stream, End::Farewell)));
     });
+}
+
+#[test]
+fn answer_behind_a_deferred_request_leaves_the_window() {
+    for (mutant, farewell) in
+        [(Some(Mutant::AnswerStaysInWindow), Err(NotSent::Full)), (None, Ok(()))]
+    {
+        mutant::activate(mutant);
+        with_nodes(cluster(), [client_config(cluster(), 1)], |server, [client]| {
+            let stream = StreamId(1);
+            greet(server, client, stream, admit_nine);
+            let session = server.find(ClientId(9)).unwrap();
+            client.request(&ClientRequest::Statfs).unwrap();
+            client.step(NOW);
+            feed_server(server, stream, &drain_client(client, stream));
+            let ticket = server.take(NOW, session).unwrap();
+            server.request(session, &ServerRequest::Recall).unwrap();
+            server.answer(session, ticket, &Outcome::Failed(ErrorCode::Busy, None)).unwrap();
+            feed_client(client, stream, &drain_server(server, stream));
+            let [deferred, answer] = [(); 2].map(|()| client.take(NOW).unwrap());
+            client.recorded(answer);
+            client.answer(deferred, &Outcome::Done(ClientAnswer::Recall(0))).unwrap();
+            assert_eq!(client.can_request(Kind::Farewell), farewell);
+        });
+    }
 }
 
 #[test]
