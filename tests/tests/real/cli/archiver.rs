@@ -1,5 +1,6 @@
 //! `outrider archive`, with a directory and with an S3 server. The steps are in
-//! `scripts/archive.py`, `scripts/archive_recovery.py` and `scripts/archive_users.py`.
+//! `scripts/archive.py`, `scripts/archive_backup.py`, `scripts/archive_recovery.py` and
+//! `scripts/archive_users.py`.
 //!
 //! Needs root and /dev/fuse, and for S3 `$RCLONE` or rclone.
 #![allow(clippy::unwrap_used, reason = "tests")]
@@ -60,6 +61,17 @@ fn files_that_a_repair_loses_survive_prune_and_come_back() {
         return;
     }
     run_test_of("archive_recovery.py", "repair");
+}
+
+#[test]
+fn recovery_pages_put_no_older_backup_over_archived_files() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    if Command::new("rsync").arg("--version").output().is_err() {
+        return skip("rsync");
+    }
+    run_test_of("archive_backup.py", "pages");
 }
 
 #[test]
