@@ -524,6 +524,14 @@ mutants! {
     LostRootIgnored,
     /// A voter writes its block without a device check.
     WriteWithoutDeviceCheck,
+    /// A voter overwrites its block without looking for a later record of its own.
+    OwnBlockOverwrittenUnread,
+    /// A leader keeps its term when its memory is loaded from a saved state.
+    RestoredLeaderContinues,
+    /// A device check from before a memory snapshot permits a write after the revert.
+    CheckOutlastsRestore,
+    /// A new leader renews a client's lease although it has a later transaction of that client.
+    LeaseBeforeVerification,
     /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
     /// A voter takes a valid spare super block as proof that a wiped device is still its volume.

@@ -93,6 +93,11 @@ use core::time::Duration;
 /// Size of the cluster key in bytes.
 pub const KEY_BYTES: usize = 32;
 
+/// Mixes fresh entropy into the secret from which a node derives the random part of its greetings.
+pub(crate) fn mix_entropy(secret: &mut [u8; 32], fresh: [u8; 16]) {
+    secret.iter_mut().zip(fresh).for_each(|(byte, fresh)| *byte ^= fresh);
+}
+
 /// The secret shared by all nodes of a volume. `Debug` does not print it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct ClusterKey(pub [u8; KEY_BYTES]);

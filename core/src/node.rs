@@ -202,6 +202,10 @@ pub trait Node<'m> {
     /// Returns the next bytes to send on this connection, which may be empty.
     fn send_bytes(&self, stream: StreamId) -> &[u8];
 
+    /// Takes fresh entropy, just before a new connection. Without it, a node that is resumed twice
+    /// from one memory snapshot would repeat its greetings.
+    fn add_entropy(&mut self, _fresh: [u8; 16]) {}
+
     /// Returns true if the driver must measure the device and call
     /// [`set_device_size`](Self::set_device_size). Any step may change this.
     fn wants_device_size(&self) -> bool {

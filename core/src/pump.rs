@@ -234,10 +234,17 @@ where
                 return false;
             };
             *free = Some(Link { stream, attempt: None });
-            let now = self.clock.now();
-            self.node.handle(now, Event::Accepted(stream));
+            self.announce(Event::Accepted(stream));
         }
         true
+    }
+
+    /// Delivers the event of a new connection, after the entropy for its greeting.
+    fn announce(&mut self, event: Event<'m>) {
+        if let Some(fresh) = self.network.fresh_entropy() {
+            self.node.add_entropy(fresh);
+        }
+        self.node.handle(self.clock.now(), event);
     }
 
     /// Delivers received bytes to the node. Returns true if there may be more.
@@ -270,8 +277,7 @@ where
             Ok(false) => Flow::Idle,
             Ok(true) => {
                 self.sessions[index] = Some(Link { stream, attempt: None });
-                let now = self.clock.now();
-                self.node.handle(now, Event::Connected { attempt, stream });
+                self.announce(Event::Connected { attempt, stream });
                 // Data may have arrived already.
                 Flow::More
             }

@@ -35,6 +35,7 @@
 //! 4. A completed request, even a failed one, has no later effect. A request in flight may take
 //!    effect at any time until its host reboots or is fenced.
 //! 5. Each slot has one writer; see below.
+//! 6. A voter's memory never goes back. `voter/reverts.rs` detects most violations of this.
 //!
 //! None of these involves time. Clocks determine how long a voter *waits*, and thus how long a
 //! leader without a successor may keep answering from memory. They never determine what is durable.

@@ -374,6 +374,13 @@ impl<'m> Server<'m> {
         self.link.on_reported(is_up, &mut self.log);
     }
 
+    /// Reports that the machine's memory was loaded from a saved state, which ends the term. See
+    /// [`Voter::is_memory_current`] for the writes that the server has already made.
+    pub fn on_restored(&mut self, now: Instant) {
+        self.voter.on_restored(now);
+        self.step_notices(now);
+    }
+
     /// How the volume uses reservations. A standby knows it from the quorum blocks.
     #[must_use]
     pub fn reservation_mode(&self) -> Mode {
@@ -538,6 +545,10 @@ impl<'m> Node<'m> for Server<'m> {
 
     fn send_bytes(&self, stream: StreamId) -> &[u8] {
         self.clients.sessions.send_bytes(stream)
+    }
+
+    fn add_entropy(&mut self, fresh: [u8; 16]) {
+        crate::net::mix_entropy(&mut self.config.secret, fresh);
     }
 
     fn wants_device_size(&self) -> bool {

@@ -117,4 +117,9 @@ pub trait Network {
 
     /// Closes the connection immediately and invalidates its id. Unknown ids are ignored.
     fn close(&mut self, id: StreamId);
+
+    /// Returns unpredictable bytes for a new connection, if the platform has them without waiting.
+    fn fresh_entropy(&mut self) -> Option<[u8; 16]> {
+        None
+    }
 }

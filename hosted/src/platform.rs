@@ -3,6 +3,7 @@
 pub mod async_writes;
 pub mod clock;
 pub mod disk;
+pub mod generation;
 pub(crate) mod io_ring;
 pub mod io_timeout;
 pub mod memory;

@@ -1,6 +1,7 @@
 //! Direct access to a volume's device, without a server: finding, opening and reading it.
 
 pub(crate) mod address;
+pub(crate) mod boot_sector;
 pub(crate) mod closed;
 pub(crate) mod declarations;
 pub(crate) mod device;

@@ -439,6 +439,10 @@ impl<'m> Node<'m> for Mount<'m> {
         self.link.leader.send_bytes(stream)
     }
 
+    fn add_entropy(&mut self, fresh: [u8; 16]) {
+        self.link.leader.add_entropy(fresh);
+    }
+
     fn wants_device_size(&self) -> bool {
         self.notices.wants_device_size()
     }

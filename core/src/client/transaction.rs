@@ -159,8 +159,9 @@ enum Phase {
     Writing,
     /// All blocks are written, and the flush is due or submitted.
     Flushing { submitted: bool },
-    /// It is ready to be sent, or awaits the server's answer.
-    Ready { sent: bool },
+    /// It is ready to be sent, or awaits the server's answer. An earlier answer may have left it
+    /// in doubt whether it is committed.
+    Ready { sent: bool, is_in_doubt: bool },
     /// It has failed, and waits for its in-flight writes.
     Failing(Failure),
 }
@@ -262,6 +263,12 @@ impl<'m> Transactions<'m> {
         self.open.map(|_| self.seq)
     }
 
+    /// Whether the leader's record of this client, with this open transaction, is ahead of it.
+    #[must_use]
+    pub fn is_behind(&self, recorded: Seq) -> bool {
+        self.open.is_some_and(|open| open < recorded)
+    }
+
     /// The feed sequence number of new changes: the open transaction's, or the next one while that
     /// is in flight. `None` until [`open`](Self::open).
     #[must_use]
@@ -325,7 +332,7 @@ impl<'m> Transactions<'m> {
         self.seq = self.seq.next();
         self.phase = match self.generation {
             Some(_) => Phase::Copying,
-            None => Phase::Ready { sent: false },
+            None => Phase::Ready { sent: false, is_in_doubt: false },
         };
         Ok(self.generation)
     }
@@ -447,19 +454,25 @@ impl<'m> Transactions<'m> {
     /// Whether a transaction has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {
-        self.phase == (Phase::Ready { sent: false })
+        matches!(self.phase, Phase::Ready { sent: false, .. })
+    }
+
+    /// Whether a transaction is to be sent again, and may be committed already.
+    #[must_use]
+    pub fn is_in_doubt(&self) -> bool {
+        matches!(self.phase, Phase::Ready { is_in_doubt: true, .. })
     }
 
     /// Whether the server may have a transaction that it has not answered.
     #[must_use]
     pub fn is_sent(&self) -> bool {
-        self.phase == (Phase::Ready { sent: true })
+        matches!(self.phase, Phase::Ready { sent: true, .. })
     }
 
     /// Records that the session has queued the transaction.
     pub fn handle_sent(&mut self) {
         if self.is_unsent() {
-            self.phase = Phase::Ready { sent: true };
+            self.phase = Phase::Ready { sent: true, is_in_doubt: false };
         }
     }
 
@@ -474,7 +487,7 @@ impl<'m> Transactions<'m> {
         loans: &mut Loans<'_>,
         done: &TransactionDone,
     ) -> Option<Durable> {
-        if self.phase != (Phase::Ready { sent: true }) || done.number != self.number + 1 {
+        if !self.is_sent() || done.number != self.number + 1 {
             return None;
         }
         match self.generation.take() {
@@ -502,12 +515,12 @@ impl<'m> Transactions<'m> {
         loans: &mut Loans<'_>,
         error: ErrorCode,
     ) {
-        if self.phase != (Phase::Ready { sent: true }) {
+        if !self.is_sent() {
             return;
         }
         match is_definitive(error) {
             true => self.fail(items, loans, Failure::Refused(error)),
-            false => self.phase = Phase::Ready { sent: false },
+            false => self.phase = Phase::Ready { sent: false, is_in_doubt: true },
         }
     }
 
@@ -596,7 +609,7 @@ impl<'m> Transactions<'m> {
         if ok && !were_suspect {
             self.counters.flushes += 1;
             self.blocks.clear();
-            self.phase = Phase::Ready { sent: false };
+            self.phase = Phase::Ready { sent: false, is_in_doubt: false };
             return;
         }
         self.counters.flushes_failed += u64::from(!ok);

@@ -4,9 +4,14 @@
 //! spans the device, for which no operating system creates a partition device. blkid and wipefs
 //! report it, other file systems' mkfs programs ask before overwriting it, and no tool mistakes it
 //! for a file system. A volume without the marker is equally valid.
+//!
+//! A BIOS runs any sector that has the MBR signature, so the marker begins with [`BOOT_CODE`]. Up
+//! to version 0.3 it had zeros there. Those versions take the two bytes for flipped bits.
 
 use super::Block;
 
+/// The instruction `INT 18h`, which makes a BIOS try its next boot device.
+pub const BOOT_CODE: [u8; 2] = [0xcd, 0x18];
 /// Offset of the first partition entry.
 pub const ENTRY: usize = 446;
 /// The partition entry: not bootable; CHS start at the second sector; type 0xee; CHS end saturated;
@@ -21,6 +26,7 @@ pub const SECTOR: [u8; 512] = {
     let mut sector = [0; 512];
     let (_, table) = sector.split_at_mut(ENTRY);
     table.split_at_mut(WHOLE_DEVICE.len()).0.copy_from_slice(&WHOLE_DEVICE);
+    [sector[0], sector[1]] = BOOT_CODE;
     (sector[SIGNATURE], sector[SIGNATURE + 1]) = (0x55, 0xaa);
     sector
 };
@@ -28,6 +34,13 @@ pub const SECTOR: [u8; 512] = {
 /// Writes the marker into a zeroed block.
 pub fn emit(block: &mut Block) {
     block.0[..SECTOR.len()].copy_from_slice(&SECTOR);
+}
+
+/// Whether a block begins with the marker, with or without its boot code.
+#[must_use]
+pub fn is_in(block: &Block) -> bool {
+    let (code, rest) = block.0.split_at(BOOT_CODE.len());
+    (code == BOOT_CODE || code == [0; 2]) && rest.starts_with(&SECTOR[BOOT_CODE.len()..])
 }
 
 /// Whether `start`, the beginning of a device, has an MBR with a real partition: one whose type and

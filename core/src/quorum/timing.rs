@@ -139,7 +139,7 @@ impl Timing {
     }
 
     /// Returns the block requests per second of a voter in an idle cluster, rounded up. Each scan
-    /// reads all [`SLOTS`] blocks. Each write of the own block takes a device check of three reads,
+    /// reads all [`SLOTS`] blocks. Each write of the own block takes a device check of four reads,
     /// the write, and a flush. The reads of a scan are contiguous and submitted together, so a
     /// platform may merge them into one.
     #[must_use]
@@ -149,7 +149,7 @@ impl Timing {
         } else {
             (self.scan_ms, self.heartbeat_ms)
         };
-        (SLOTS as u32 * 1000).div_ceil(scan_ms) + 5000_u32.div_ceil(write_ms)
+        (SLOTS as u32 * 1000).div_ceil(scan_ms) + 6000_u32.div_ceil(write_ms)
     }
 
     pub(super) fn lease(&self) -> Duration {

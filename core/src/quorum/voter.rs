@@ -45,6 +45,7 @@
 mod device_check;
 mod judge;
 mod members;
+mod reverts;
 mod settings;
 mod super_copies;
 mod write;
@@ -233,6 +234,8 @@ pub enum Refusal {
     },
     /// The device no longer holds the volume.
     VolumeGone,
+    /// The own block has a later record of this voter: its memory is older than the device.
+    Reverted,
     /// The volume's settings have these features, which this program does not support.
     UnknownFeatures(u64),
 }
@@ -249,6 +252,7 @@ impl Refusal {
             | Refusal::Unfenced { .. }
             | Refusal::Corrupt
             | Refusal::OutdatedConfig(_)
+            | Refusal::Reverted
             | Refusal::VolumeGone => false,
         }
     }
@@ -266,6 +270,8 @@ pub enum Loss {
     /// Scans have failed or hung for longer than the maximum backoff. This leader cannot
     /// acknowledge commits, but another voter may be able to.
     ScansFailing,
+    /// The machine's memory was loaded from a saved state.
+    Restored,
     /// The owner found a root of this term, which is not earlier than the leader's own.
     Outranked(Term),
     /// The voter was refused.
@@ -455,6 +461,7 @@ pub struct Voter<'m> {
     /// before that claim.
     floor: (Term, CommitNo),
     known: settings::Known,
+    memory: reverts::Memory,
     membership: members::Membership,
     claims_failed: u32,
     reads_failed: u32,
@@ -507,6 +514,7 @@ impl<'m> Voter<'m> {
             confirmed: (Term::NONE, CommitNo(0)),
             floor: (Term::NONE, CommitNo(0)),
             known: settings::Known::default(),
+            memory: reverts::Memory::Current,
             membership: members::Membership::NEW,
             claims_failed: 0,
             reads_failed: 0,

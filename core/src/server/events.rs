@@ -360,6 +360,7 @@ fn write_loss(f: &mut fmt::Formatter<'_>, loss: Loss) -> fmt::Result {
         Loss::LeaseExpired => f.write_str("the lease was not renewed in time"),
         Loss::LaterClaim(term) => write!(f, "another server claims term {term}"),
         Loss::ScansFailing => f.write_str("the quorum slots cannot be read"),
+        Loss::Restored => f.write_str("the machine was migrated, or restored from a saved state"),
         Loss::Outnumbered(slot) => write!(f, "more clients can reach the server in slot {slot}"),
         Loss::Outranked(term) => write!(f, "term {term} has already begun"),
         Loss::Refused(_) => f.write_str("this server can no longer take part in elections"),
@@ -398,6 +399,10 @@ fn write_refusal(f: &mut fmt::Formatter<'_>, refusal: Refusal) -> fmt::Result {
             f,
             "the volume has features that this version does not support ({bits:#x}); upgrade this \
              server"
+        ),
+        Refusal::Reverted => f.write_str(
+            "this server's memory is older than the volume, as after a revert to a memory \
+             snapshot; run outrider check, and restart the server",
         ),
         Refusal::VolumeGone => {
             f.write_str("the device no longer holds this volume; nothing was written to it")

@@ -158,7 +158,7 @@ impl Fixed {
         for (blkno, block) in (0..).map(BlockNo).zip(&blocks) {
             let is_read = HEAD_BLKNOS.contains(&blkno) || epochs.contains(&blkno);
             let is_expected = block.0 == Block::ZERO.0
-                || blkno == MARKER_BLKNO && block.0 == marker_block().0
+                || blkno == MARKER_BLKNO && is_marker_block(block)
                 || epochs.contains(&blkno) && are_epochs_valid;
             if !is_expected && (is_read || !unreadable.contains(&(blkno.0 as usize))) {
                 fixed.to_erase.push(blkno);
@@ -387,6 +387,10 @@ impl Fixed {
             published: last.and_then(|last| last.published).map(published),
         })
     }
+}
+
+fn is_marker_block(block: &Block) -> bool {
+    marker::is_in(block) && block.0[marker::SECTOR.len()..].iter().all(|byte| *byte == 0)
 }
 
 fn marker_block() -> Block {

@@ -6,11 +6,11 @@ use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
 use crate::size::unsigned;
-use crate::volume::closed;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
+use crate::volume::{boot_sector, closed};
 use clap::Args;
 use outrider_core::format::address::Address;
 use outrider_core::format::features::INCOMPAT_QUOTAS;
@@ -93,6 +93,15 @@ pub(crate) struct Options {
     /// Mounts then serve only root. Restore or delete all files before you reopen it.
     #[arg(long, conflicts_with = "forget_commits")]
     reopen: bool,
+    /// Make a BIOS pass over the volume, and boot from the next device. New volumes have this.
+    ///
+    /// Without it, the server image must precede the volume in the boot order. Give this option
+    /// alone. The volume may be in use.
+    #[arg(long, conflicts_with_all = [
+        "voters", "label", "clients", "lease_ms", "recovery_ms", "io_lifetime_ms", "acls",
+        "journals", "quotas", "redundancy", "features", "forget_commits", "reopen", "fenced",
+    ])]
+    boot_sector: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
     /// Required for a server that was not shut down cleanly, unless it is known to have run on this
@@ -135,6 +144,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         return Err(Failure::new(format!(
             "{name} has features that this version can only read; use a newer outrider"
         )));
+    }
+    if options.boot_sector {
+        let when = if boot_sector::update(&device, path)? { "now" } else { "already" };
+        return output::put(format!("{}: a BIOS {when} passes over it\n", plain(name)).as_bytes());
     }
     let addresses = (!options.voters.is_empty()).then(|| mkfs::addresses(&options.voters));
     let addresses = addresses.transpose()?;

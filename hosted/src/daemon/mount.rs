@@ -56,6 +56,7 @@ use outrider_core::reservation::Duty;
 use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::disks::DiskExports;
 use outrider_hosted::mount::{Dispatcher, MountNode, MountOptions, NoServer};
+use outrider_hosted::platform::generation;
 use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::pause::start_detection;
@@ -166,6 +167,9 @@ pub(crate) fn run_checked(
     let inherited = inheritance.inherited.reload_channel.take().map(|it| it.0);
     let mut listener = Listener::new(Arc::clone(&control), inherited).map_err(failed)?;
 
+    if !options.snapshot {
+        generation::watch(device).map_err(failed)?;
+    }
     let shared = Arc::new(Shared::new().map_err(failed)?);
     let build = || setup::build_node(config, &node_waker, inheritance.nonce());
     let (mut pump, data) = priority::with_raised(build)?;

@@ -36,6 +36,7 @@ use outrider_core::quorum::ManualFence;
 use outrider_core::reservation::Duty;
 use outrider_core::server::Server;
 use outrider_hal::Endpoint;
+use outrider_hosted::platform::generation;
 use outrider_hosted::platform::memory::keep_resident;
 use outrider_hosted::platform::node::Runner;
 use outrider_hosted::platform::pause::{start_detection, warn_if_undetectable};
@@ -116,6 +117,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     control::serve(device, &role, node_waker.clone()).map_err(failed)?;
     let mut signals = Signals::catch().map_err(failed)?;
 
+    generation::watch(device).map_err(failed)?;
     let mut pump = setup::build_node(device, &node_config, &node_waker)?;
     let grace = server_grace(Duration::from_millis(node_config.quorum.lease_ms.into()));
     let watchdog = config.watchdog.then(|| Watchdog::start(grace, config.system_log, None));

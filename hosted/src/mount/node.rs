@@ -160,6 +160,10 @@ impl Node<'static> for MountNode {
         self.mount.send_bytes(stream)
     }
 
+    fn add_entropy(&mut self, fresh: [u8; 16]) {
+        self.mount.add_entropy(fresh);
+    }
+
     fn wants_device_size(&self) -> bool {
         self.mount.wants_device_size()
     }

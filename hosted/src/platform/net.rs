@@ -17,6 +17,7 @@ use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use rustix::rand::{GetRandomFlags, getrandom};
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
@@ -148,6 +149,11 @@ impl Network for TcpNetwork {
     fn listen(&mut self, at: Endpoint) -> Result<(), NetError> {
         self.unlisten();
         self.start_listening(at).map_err(|_| NetError::Unavailable)
+    }
+
+    fn fresh_entropy(&mut self) -> Option<[u8; 16]> {
+        let mut bytes = [0; 16];
+        getrandom(&mut bytes[..], GetRandomFlags::NONBLOCK).ok().map(|_| bytes)
     }
 
     fn unlisten(&mut self) {

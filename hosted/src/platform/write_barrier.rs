@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * Every write, discard and flush of a daemon passes through it.
+//! * Every write, discard and flush of a daemon passes through it. None passes once the machine is
+//!   known to have been [reverted](super::generation).
 //! * A barrier that no [keeper](super::reservation::Keeper) manages is always open, and takes no
 //!   lock.
 //! * Its lock is never held during a write, or while another lock is taken.
@@ -81,6 +82,7 @@ impl WriteBarrier {
 
     /// Decides on a write. If the barrier is open, the caller must [`end`](Self::end) it.
     pub(super) fn begin(&self) -> Passage {
+        super::generation::check();
         self.conflict_hook.get().map_or(Passage::Open, |_| locked(&self.barrier).begin())
     }
 

@@ -194,7 +194,8 @@ pub fn lock_in_file(path: &Path, slot: Slot) -> io::Result<FileLock> {
     }
 }
 
-fn is_local_file(file: &File) -> io::Result<bool> {
+/// Whether it is a regular file in a file system of this host alone.
+pub(crate) fn is_local_file(file: &File) -> io::Result<bool> {
     let local = u32::try_from(rustix::fs::fstatfs(file)?.f_type).is_ok_and(|t| LOCAL.contains(&t));
     Ok(local && file.metadata()?.is_file())
 }

@@ -45,6 +45,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         CourtesyWithoutConflict => Script(courtesy::RETURNS),
         CourtesyIgnoresSpace => Script(courtesy::ROOM_NEEDED),
         LinkDownSuccessor => Script(courtesy::SWITCH_FAILS),
+        RestoredLeaderContinues | CheckOutlastsRestore => Script(scripted::reverts::SERVER_TOLD),
+        OwnBlockOverwrittenUnread => Script(scripted::reverts::SERVER_UNTOLD),
+        LeaseBeforeVerification => Script(scripted::reverts::MOUNT),
         ImageUnlockedUnsynced
         | PausedGuestUnlocks
         | FormerOwnerResumes

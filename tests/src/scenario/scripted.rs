@@ -29,6 +29,7 @@ pub mod quotas;
 pub mod reloads;
 pub mod reservations;
 pub mod retained;
+pub mod reverts;
 pub mod servers;
 pub mod settings;
 pub mod sharing;
@@ -209,6 +210,9 @@ pub const ALL: &[Script] = &[
     aborted_writes::FAILED,
     disks::IN_FLIGHT,
     owners::ONE_OWNER,
+    reverts::SERVER_TOLD,
+    reverts::SERVER_UNTOLD,
+    reverts::MOUNT,
     write_errors::TRANSIENT,
     write_errors::ALLOCATION_LOST,
     write_errors::OVERWRITE_LOST,

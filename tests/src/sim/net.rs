@@ -280,6 +280,12 @@ impl Net {
         }
     }
 
+    /// The endpoint at which a host accepts connections.
+    #[must_use]
+    pub fn listening(&self, host: HostId) -> Option<Endpoint> {
+        self.hosts.get(&host)?.listening
+    }
+
     /// Starts to accept connections for a host. Returns whether that is possible.
     pub fn listen(
         &mut self,

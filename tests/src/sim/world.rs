@@ -17,6 +17,7 @@
 mod busy_loop;
 pub mod checker;
 mod process;
+pub mod revert;
 
 use self::checker::{Checker, Violation};
 use crate::sim::disk::{Command, Disk, DiskCompletion};

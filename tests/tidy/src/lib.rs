@@ -162,6 +162,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/platform/disk/discard.rs",
     "hosted/src/platform/disk/geometry.rs",
     "hosted/src/sys/fitrim.rs",
+    "hosted/src/platform/generation.rs",
     "hosted/src/platform/io_ring.rs",
     "hosted/src/fuse/device/clone.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",

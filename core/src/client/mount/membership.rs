@@ -60,6 +60,8 @@ pub enum Refusal {
     OtherDevice(Endpoint),
     /// The device no longer holds the volume.
     VolumeGone,
+    /// The leader has a later transaction of this client: its memory is older than the volume.
+    Reverted,
     /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
     InUse(Slot),
     /// The volume has grown beyond the size that this host sees.

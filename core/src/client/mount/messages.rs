@@ -82,6 +82,9 @@ impl<'m> Mount<'m> {
         while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
+                    if renewed && self.is_operating() {
+                        self.link.lease.await_verification();
+                    }
                     if renewed {
                         self.engine.compactor.handle_new_leader();
                         self.freeze.forget(&mut self.engine, &mut self.link);
@@ -309,6 +312,7 @@ impl<'m> Mount<'m> {
         self.note_root(&answer.root)?;
         self.scans.note_stable(answer.seq_stable);
         self.link.on_root(now, request, &answer.root, &mut self.engine)?;
+        self.verify_memory(now, answer.seq_open);
         if self.engine.transactions.seq().is_none() {
             if answer.seq_open == Seq(0) {
                 return Err(Violation);
@@ -327,7 +331,15 @@ impl<'m> Mount<'m> {
         self.note_root(&done.root)?;
         self.scans.note_stable(done.stable);
         self.commit.on_durable(now, done, &mut self.engine);
+        // A leader acknowledges only the client's last transaction, so it knows no later one.
+        self.verify_memory(now, Seq(0));
         Ok(())
+    }
+
+    fn verify_memory(&mut self, now: Instant, recorded: Seq) {
+        if let Err(refusal) = self.link.verify_memory(now, recorded, &mut self.engine) {
+            self.refuse(now, refusal);
+        }
     }
 
     /// Records a durable root.

@@ -256,8 +256,10 @@ fn one_of_two_hosts_starting_in_same_blank_slot_is_refused() {
         let outcome = two_hosts_in_one_slot(later, seed, Exclusion::Host);
         assert_eq!(outcome, (1, 1, true), "{} ms later", later / MS);
     }
-    let is_violated = |seed: u64| !two_hosts_in_one_slot(seed * MS / 10, seed, Exclusion::Volume).2;
-    assert!((0..200).any(is_violated), "an overstated lock scope caused no violation");
+    let is_violated =
+        |seed: u64| !two_hosts_in_one_slot(seed % 500 * MS / 10, seed, Exclusion::Volume).2;
+    // The read before each write of the own block leaves only a narrow race.
+    assert!((0..20_000).any(is_violated), "an overstated lock scope caused no violation");
 }
 
 #[test]
@@ -695,6 +697,19 @@ fn voter_stopped_during_observation_writes_nothing() {
 }
 
 #[test]
+fn voter_that_is_migrated_in_any_phase_leads() {
+    for after in (0..40).map(|step| step * step * 10 * MS) {
+        let mut memory = Memory::new(1);
+        let mut sim = Sim::new(&mut memory, 1, 20);
+        sim.start(0);
+        sim.run_until(sim.now + after);
+        sim.migrate(0);
+        sim.run_until(sim.now + 20 * SECOND);
+        assert_eq!(sim.leader(), Some(0), "after {after}");
+    }
+}
+
+#[test]
 fn idle_request_rate_matches_estimate() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, 16);
@@ -712,7 +727,7 @@ fn idle_request_rate_matches_estimate() {
         let spent = (sim.nodes[node].requests - before) as f64 / 100.0;
         let most = sim.timing.idle_requests_per_second(node == 0);
         std::println!("voter {node}: {spent} requests per second, at most {most}");
-        assert!(most <= 27 && spent <= f64::from(most) * 1.06);
+        assert!(most <= 31 && spent <= f64::from(most) * 1.06);
     }
 }
 

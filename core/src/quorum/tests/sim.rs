@@ -40,7 +40,7 @@ pub(super) const MS: u64 = 1_000_000;
 pub(super) const SECOND: u64 = 1000 * MS;
 /// Number of rounds after which a pair of the ring is reused.
 const RING: u64 = 32;
-const REGION_BYTES: usize = (SLOTS + 4) * BLOCK_BYTES;
+const REGION_BYTES: usize = (SLOTS + 5) * BLOCK_BYTES;
 
 #[repr(align(4096))]
 struct Region([MaybeUninit<u8>; REGION_BYTES]);
@@ -536,6 +536,12 @@ impl<'m> Sim<'m> {
         self.drive(node);
     }
 
+    pub(super) fn migrate(&mut self, node: usize) {
+        let now = self.nodes[node].local(self.now);
+        self.nodes[node].voter.as_mut().unwrap().on_restored(now);
+        self.drive(node);
+    }
+
     pub(super) fn reach(&mut self, node: usize, mounts: u32) {
         self.nodes[node].mounts = mounts;
         if let Some(voter) = &mut self.nodes[node].voter {
@@ -688,7 +694,13 @@ impl<'m> Sim<'m> {
             || is_faulty && how == Reads::Fail
             || read.is_some_and(|slot| self.changes.is_unreadable(node, slot, self.now))
             || is_stuck;
-        let hangs = if is_faulty && how == Reads::Hang { it.reads_until.0 - self.now } else { 0 };
+        // A renewal reads the own block too. A scan waits for the other blocks.
+        let is_own = read == Some(node as u64);
+        let hangs = if is_faulty && how == Reads::Hang && !is_own {
+            it.reads_until.0 - self.now
+        } else {
+            0
+        };
         let hangs = if is_stuck { 30 * SECOND } else { hangs };
         let slow = it.slow_until > self.now;
         let mut delay = self.rng.within(MS / 5..=3 * MS);
@@ -929,7 +941,10 @@ impl<'m> Sim<'m> {
                     Loss::LeaseExpired => self.counts.leases_over += 1,
                     Loss::LaterClaim(_) => self.counts.later_claims += 1,
                     Loss::Outranked(_) => self.counts.outranked += 1,
-                    Loss::Outnumbered(_) | Loss::Refused(_) | Loss::ScansFailing => {}
+                    Loss::Outnumbered(_)
+                    | Loss::Refused(_)
+                    | Loss::ScansFailing
+                    | Loss::Restored => {}
                 }
                 self.nodes[node].listening = None;
                 let owner = self.nodes[node].owner.as_mut().unwrap();

@@ -22,8 +22,8 @@ fn default_timings_are_valid_and_each_violation_has_its_error() {
         assert!(Timing::of_lease(wrong).validate().is_err(), "{wrong}");
     }
     assert!(Timing::NORMAL.failover_ms() <= 2000);
-    assert!(Timing::NORMAL.idle_requests_per_second(true) <= 27);
-    assert!(Timing::NORMAL.idle_requests_per_second(false) <= 24);
+    assert!(Timing::NORMAL.idle_requests_per_second(true) <= 31);
+    assert!(Timing::NORMAL.idle_requests_per_second(false) <= 26);
     let good = Timing::NORMAL;
     for (timing, error) in [
         (Timing { renew_ms: 0, ..good }, TimingError::Zero),

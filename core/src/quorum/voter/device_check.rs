@@ -1,10 +1,11 @@
 //! The device check before each write of the own block: verifies that the device still holds the
-//! volume. If the super block is bad, [`super_copies`](super::super_copies) decides.
+//! volume. If the super block is bad, [`super_copies`](super::super_copies) decides. It also reads
+//! the own block, for [`reverts`](super::reverts).
 //!
 //! # Invariants
 //!
-//! * The super block and the [head](crate::format::head) blocks are read in parallel, so a check
-//!   usually takes as long as one read. Any further requests are made one at a time.
+//! * These two and the [head](crate::format::head) blocks are read in parallel, so a check usually
+//!   takes as long as one read. Any further requests are made one at a time.
 //! * A failed read is no evidence that the volume was replaced.
 
 use super::super_copies::{Context, Expected, Step, SuperCopies};
@@ -13,13 +14,13 @@ use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::SUPER_BLKNO;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockResult, Completion, Instant};
 
-const BLKNOS: [BlockNo; READS] = [HEAD_BLKNOS[0], HEAD_BLKNOS[1], SUPER_BLKNO];
 /// Number of parallel reads in a device check, and of its buffers.
-pub(super) const READS: usize = HEAD_BLKNOS.len() + 1;
-/// The buffers for the evidence, the spare and the primary.
+pub(super) const READS: usize = HEAD_BLKNOS.len() + 2;
+/// The buffers for the evidence, the spare, the primary and the own block.
 const EVIDENCE: usize = 0;
 const SPARE: usize = 1;
 const PRIMARY: usize = 2;
+const OWN: usize = 3;
 
 /// The state of a device check, reused for each check.
 pub(super) struct DeviceCheck<'m> {
@@ -61,6 +62,16 @@ impl<'m> DeviceCheck<'m> {
         self.sent < READS || self.step.is_some() && self.is_idle()
     }
 
+    /// The own block as the last check has read it, if it could.
+    pub(super) fn own_block(&self) -> Option<&Block> {
+        self.blocks[OWN].as_deref().filter(|_| self.results[OWN].is_ok())
+    }
+
+    /// Whether the last check has reached the device.
+    pub(super) fn has_read_any(&self) -> bool {
+        self.results.iter().any(Result::is_ok)
+    }
+
     fn is_idle(&self) -> bool {
         self.blocks.iter().all(Option::is_some)
     }
@@ -91,7 +102,8 @@ impl<'m> DeviceCheck<'m> {
         let (nth, blkno) = match self.step {
             None => {
                 self.sent += 1;
-                (self.sent - 1, BLKNOS[self.sent - 1])
+                let [own, ..] = self.context.fixed;
+                (self.sent - 1, [HEAD_BLKNOS[0], HEAD_BLKNOS[1], SUPER_BLKNO, own][self.sent - 1])
             }
             Some(Step::Spare) => (SPARE, expected.spare),
             Some(Step::Evidence(nth)) => (EVIDENCE, self.context.evidence(nth)?),
@@ -123,7 +135,7 @@ impl<'m> DeviceCheck<'m> {
             None => {
                 self.results[nth] = result;
                 self.is_head_taken |=
-                    result.is_ok() && nth != PRIMARY && self.head.shows_reuse(blkno, block);
+                    result.is_ok() && nth < PRIMARY && self.head.shows_reuse(blkno, block);
                 None
             }
             Some(Step::Spare) => Some(self.copies.on_spare(now, expected, (block, result))),
@@ -153,7 +165,7 @@ impl<'m> DeviceCheck<'m> {
             return None;
         }
         // If every read fails, the path to the device is at fault, not the super block.
-        if self.is_head_taken || self.results.iter().all(Result::is_err) {
+        if self.is_head_taken || self.results[..OWN].iter().all(Result::is_err) {
             return Some(Step::Done { is_gone: self.is_head_taken });
         }
         let primary = (self.blocks[PRIMARY].as_deref()?, self.results[PRIMARY]);

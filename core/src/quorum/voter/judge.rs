@@ -78,7 +78,7 @@ impl Voter<'_> {
         others.filter_map(|slot| self.scan.view(slot).record())
     }
 
-    fn wrote(&self, record: &SlotRecord) -> bool {
+    pub(super) fn wrote(&self, record: &SlotRecord) -> bool {
         record.incarnation == self.identity.incarnation
     }
 
@@ -153,6 +153,10 @@ impl Voter<'_> {
             return Some(Refusal::OutdatedConfig(config_gen));
         }
         let own = self.scan.view(self.config.slot);
+        let is_fresh = self.scan.began() >= self.joined_at;
+        if is_fresh && own.record().is_some_and(|record| self.is_unissued(record)) {
+            return Some(Refusal::Reverted);
+        }
         match self.phase {
             Phase::Watching { since } => {
                 // A corrupt block does not identify its writer, and may be a bad read.
@@ -174,7 +178,7 @@ impl Voter<'_> {
             | Phase::Resigning { .. } => match own {
                 SlotView::Valid(record) if self.wrote(record) => None,
                 // The first write became durable while this scan was in progress.
-                _ if self.scan.began() < self.joined_at => None,
+                _ if !is_fresh => None,
                 SlotView::Valid(_) | SlotView::Blank => Some(Refusal::SlotInUse),
                 SlotView::Unread | SlotView::Invalid(_) | SlotView::Unreadable(_) => None,
             },
@@ -467,6 +471,7 @@ impl Voter<'_> {
             | Loss::LaterClaim(_)
             | Loss::Outnumbered(_)
             | Loss::Outranked(_)
+            | Loss::Restored
             | Loss::ScansFailing => None,
         };
         self.withdraw(now);

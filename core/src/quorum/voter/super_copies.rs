@@ -67,7 +67,7 @@ pub(super) struct Expected {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Context {
     pub(super) is_leader: bool,
-    /// The quorum blocks and the root that serve as evidence.
+    /// The quorum blocks and the root that serve as evidence. The own block is the first.
     pub(super) fixed: [BlockNo; 3],
 }
 

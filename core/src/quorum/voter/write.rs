@@ -122,9 +122,7 @@ impl<'m> Voter<'m> {
         let is_checked = self.device_checked_at.take().is_some_and(|at| is_fresh(&at));
         mutant!(WriteWithoutDeviceCheck => let is_checked = true);
         if !is_checked {
-            self.writing = Writing::DeviceCheck(now);
-            self.known.wants_size = self.has_settings();
-            self.device_check.begin(self.check_context());
+            self.begin_device_check(now);
             return self.poll_device_check();
         }
         let record = self.record_for(desired);
@@ -184,7 +182,7 @@ impl<'m> Voter<'m> {
         Expected { volume: config.volume, generation, spare: config.spare, lease }
     }
 
-    fn check_context(&self) -> Context {
+    pub(super) fn check_context(&self) -> Context {
         let (own, base) = (self.config.slot, self.config.base);
         // The last slots are the least likely to have a voter, whose late write could restore it.
         let other = Slot::ALL[SLOTS - if own.index() == SLOTS - 1 { 2 } else { 1 }];
@@ -235,7 +233,10 @@ impl<'m> Voter<'m> {
         let Writing::DeviceCheck(at) = core::mem::replace(&mut self.writing, Writing::Idle) else {
             unreachable!("no such request is in flight")
         };
-        if is_gone { self.on_volume_gone(now) } else { self.device_checked_at = Some(at) }
+        match is_gone.then_some(Refusal::VolumeGone).or_else(|| self.own_block_refusal()) {
+            Some(refusal) => self.refuse_without_write(now, refusal),
+            None => self.pass_device_check(at),
+        }
     }
 
     pub(super) fn on_write_step(&mut self, now: Instant, done: Completion<'m>) {
@@ -265,10 +266,10 @@ impl<'m> Voter<'m> {
         }
     }
 
-    /// Refuses the voter without a further write, because the device no longer holds the volume.
-    fn on_volume_gone(&mut self, now: Instant) {
+    /// Refuses the voter without a further write, even if it is about to release its slot.
+    fn refuse_without_write(&mut self, now: Instant, refusal: Refusal) {
         match self.phase {
-            Phase::Stopping { .. } => self.end(Some(Refusal::VolumeGone)),
+            Phase::Stopping { .. } => self.end(Some(refusal)),
             Phase::Watching { .. }
             | Phase::Joining { .. }
             | Phase::Following { .. }
@@ -278,7 +279,7 @@ impl<'m> Voter<'m> {
             | Phase::Leading(_)
             | Phase::Draining { .. }
             | Phase::Resigning { .. }
-            | Phase::Ended(_) => self.refuse(now, Refusal::VolumeGone),
+            | Phase::Ended(_) => self.refuse(now, refusal),
         }
     }
 
@@ -373,12 +374,14 @@ impl<'m> Voter<'m> {
             Phase::Claiming { .. } | Phase::Verifying { .. } | Phase::Taking { .. } => {
                 self.withdraw(now);
             }
-            Phase::Stopping { refusal } if sent.state == State::Stopped => {
+            Phase::Stopping { refusal }
+                if sent.state == State::Stopped && !self.is_just_restored() =>
+            {
                 let refusal = *refusal;
                 self.on_slot_released(refusal, Err(error));
             }
-            // The failed write predates the shutdown. The one attempt to write `Stopped` is still
-            // to be made.
+            // The failed write predates the shutdown or a restore. The one attempt to write
+            // `Stopped` is still to be made.
             Phase::Stopping { .. } => self.retry_at = Instant::default(),
             Phase::Watching { .. }
             | Phase::Joining { .. }

@@ -127,7 +127,7 @@ impl Listener {
         secret: &[u8; 32],
         sessions: &mut ServerSessions<'_>,
     ) {
-        let random = self.next_challenge(secret);
+        let random = self.next_challenge(now, secret);
         match sessions.accept(now, stream, random) {
             Ok(displaced) => {
                 if !self.is_listening {
@@ -145,12 +145,14 @@ impl Listener {
         self.closes.pop_front()
     }
 
-    /// Generates an unpredictable challenge for a client.
-    fn next_challenge(&mut self, secret: &[u8; 32]) -> [u8; RANDOM_BYTES] {
+    /// Generates an unpredictable challenge for a client. After a revert, the time makes it differ
+    /// from earlier ones even if the platform has had no fresh entropy.
+    fn next_challenge(&mut self, now: Instant, secret: &[u8; 32]) -> [u8; RANDOM_BYTES] {
         self.challenges += 1;
         let mut hash = Blake2s256::new();
         hash.update(secret);
         hash.update(self.challenges.to_le_bytes());
+        hash.update(now.0.to_le_bytes());
         let digest = hash.finalize();
         core::array::from_fn(|at| digest[at])
     }

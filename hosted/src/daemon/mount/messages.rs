@@ -39,6 +39,11 @@ fn refusal(refusal: Refusal) -> String {
         Refusal::VolumeGone => "the device no longer holds this volume; writes have stopped, and \
                                 unsynced changes are lost"
             .to_owned(),
+        Refusal::Reverted => {
+            "this client's memory is older than the volume, as after a revert to a \
+                              memory snapshot; writes have stopped; run outrider check"
+                .to_owned()
+        }
         Refusal::LostWrite => "the device failed to store file data, so this client withdraws; \
                                unsynced changes are lost; check the device and its free space"
             .to_owned(),

@@ -475,6 +475,26 @@ fn independent_reader_agrees() {
 }
 
 #[test]
+fn tune_adds_the_boot_code_only_to_the_marker() {
+    let dir = tempfile::tempdir().unwrap();
+    let dir = dir.path();
+    succeed(dir, &["mkfs", "-s", "64M", "v"]);
+    let (file, new) = (open(dir, "v"), content(dir, "v"));
+    assert_eq!(new.1.first().unwrap().1[..2], [0xcd, 0x18]);
+    file.write_all_at(&[0, 0], 0).unwrap();
+    succeed(dir, &["repair", "-n", "v"]);
+    for _ in 0..2 {
+        succeed(dir, &["tune", "--boot-sector", "v"]);
+        assert!(content(dir, "v") == new);
+    }
+    assert_eq!(outrider(dir, &["tune", "--boot-sector", "-L", "x", "v"]).status.code(), Some(2));
+    file.write_all_at(b"a loader", 0).unwrap();
+    let foreign = content(dir, "v");
+    assert_eq!(outrider(dir, &["tune", "--boot-sector", "v"]).status.code(), Some(1));
+    assert!(content(dir, "v") == foreign);
+}
+
+#[test]
 fn independent_reader_detects_corruption() {
     // On a redundant volume the reader would use the second copy of a block.
     let dir = tempfile::tempdir().unwrap();

@@ -128,6 +128,11 @@ fn run_allocation_cursor_survives_failover() {
     let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
     for turn in 1..=6000 {
         assert_eq!(world.run_until(10 * MILLI, |_| false), Ok(false));
+        if turn % 1000 == 0 {
+            // Just after a commit, no later root is in flight that the successor might find.
+            let before = cursor(&world);
+            assert_eq!(world.run_until(10 * SECOND, |world| cursor(world) != before), Ok(true));
+        }
         let Some((leader, at)) = cursor(&world) else { continue };
         // The first lap ends at the end of the volume. In later laps the free extents between
         // surviving runs may be too short.

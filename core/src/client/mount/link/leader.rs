@@ -414,6 +414,11 @@ impl<'m> LeaderLink<'m> {
         times.into_iter().flatten().min()
     }
 
+    /// Changes the secret.
+    pub(crate) fn add_entropy(&mut self, fresh: [u8; 16]) {
+        crate::net::mix_entropy(&mut self.secret, fresh);
+    }
+
     /// Unpredictable bytes, derived from the secret.
     fn random_bytes(&mut self) -> [u8; RANDOM_BYTES] {
         self.draws += 1;
