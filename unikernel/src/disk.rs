@@ -76,6 +76,8 @@ pub struct Disk<C> {
     has_flush: bool,
     durability: Durability,
     barrier: Option<BarrierState>,
+    /// Only `send_writes` sends a write.
+    defers_writes: bool,
     waiting: Deque<(Request, Payload), { REQUESTS_MAX + 1 }>,
     sent: [Option<Request>; DEPTH],
     free: Vec<u8, DEPTH>,
@@ -98,6 +100,8 @@ impl<C: Channel> Disk<C> {
     /// A SCSI controller. It has no blocks until [`Units`] has selected a disk.
     pub fn scsi(channel: C) -> Disk<C> {
         Disk {
+            free: (0..channel.depth() as u8).rev().collect(),
+            defers_writes: false,
             channel,
             unit: Some(Unit::default()),
             sectors_per_block: 1,
@@ -108,7 +112,6 @@ impl<C: Channel> Disk<C> {
             barrier: None,
             waiting: Deque::new(),
             sent: [None; DEPTH],
-            free: (0..DEPTH as u8).rev().collect(),
             done: Deque::new(),
             control: Control::Idle,
             control_cdb: [0; 16],
@@ -153,6 +156,31 @@ impl<C: Channel> Disk<C> {
         self.send_waiting();
         if self.wants_capacity && self.begin(Command::ReadCapacity) {
             (self.control, self.wants_capacity) = (Control::Measuring, false);
+        }
+    }
+
+    /// Whether a write waits to be sent.
+    pub fn has_writes(&self) -> bool {
+        self.waiting.iter().any(|(_, payload)| is_write(payload))
+    }
+
+    /// Sends the writes that are due. From the first call on, every write waits for the next, so
+    /// that the caller can check the machine at the last moment.
+    pub fn send_writes(&mut self) {
+        self.defers_writes = false;
+        self.send_waiting();
+        self.defers_writes = true;
+    }
+
+    /// Fails the writes that wait to be sent.
+    pub fn fail_writes(&mut self) {
+        for _ in 0..self.waiting.len() {
+            match self.waiting.pop_front().expect("counted") {
+                (request, Payload::Block(op @ BlockOp::Write(..))) => {
+                    self.complete(request.tag, op, Err(IoError::Device));
+                }
+                (request, payload) => self.wait(request, payload),
+            }
         }
     }
 
@@ -208,7 +236,8 @@ impl<C: Channel> Disk<C> {
 
     /// Sends a request, fails it, or lets it wait.
     fn send(&mut self, request: Request, payload: Payload) {
-        let passage = match request.at > self.now || self.free.is_empty() {
+        let is_deferred = self.defers_writes && is_write(&payload);
+        let passage = match request.at > self.now || self.free.is_empty() || is_deferred {
             true => Passage::Hold,
             false => self.barrier_for(&payload).map_or(Passage::Open, BarrierState::begin),
         };
@@ -294,6 +323,10 @@ impl<C: Channel> Disk<C> {
     }
 }
 
+fn is_write(payload: &Payload) -> bool {
+    matches!(payload, Payload::Block(BlockOp::Write(..)))
+}
+
 impl<C: Channel> BlockDevice<'static> for Disk<C> {
     fn blocks(&self) -> u64 {
         self.blocks
@@ -310,7 +343,8 @@ impl<C: Channel> BlockDevice<'static> for Disk<C> {
     }
 
     fn submit(&mut self, request: BlockRequest<'static>) -> Result<(), BlockRequest<'static>> {
-        let in_progress = self.waiting.len() + DEPTH - self.free.len() + self.done.len();
+        let in_progress =
+            self.waiting.len() + self.channel.depth() - self.free.len() + self.done.len();
         if self.free.is_empty() || in_progress >= REQUESTS_MAX {
             return Err(request);
         }

@@ -5,7 +5,8 @@ use crate::machine::clock::MachineClock;
 use crate::machine::exit::refuse;
 use crate::machine::log::{info, warning};
 use crate::platform::Platform;
-use crate::virtio::{Disk, open_disk};
+use crate::virtio::{Disk, Place, open_disk};
+use core::fmt;
 use core::time::Duration;
 use outrider_core::arena::Arena;
 use outrider_hal::{
@@ -16,9 +17,22 @@ use outrider_unikernel::disk::{Durability, Unit, Units};
 /// Timeout for a request, and for the search of a SCSI controller's next disk.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
+/// The name of a disk in the log and in `volume=`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct DiskName(Place, Option<Unit>);
+
+impl fmt::Display for DiskName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)?;
+        self.1.map_or(Ok(()), |Unit { target, lun }| write!(f, "/{target}:{lun}"))
+    }
+}
+
 /// A cursor on the disks.
 pub(crate) struct DiskSearch {
     disk: Option<Disk>,
+    /// The address of that device.
+    place: Place,
     units: Units,
     /// `None` while a read is in flight.
     buffer: Option<&'static mut Block>,
@@ -32,7 +46,13 @@ impl DiskSearch {
         let Ok(buffer) = arena.one(Block::ZERO) else {
             refuse!("not enough memory for a block; give the machine 32 MiB");
         };
-        DiskSearch { disk: None, units: Units::default(), buffer, skipped: None }
+        DiskSearch {
+            disk: None,
+            place: Place::Mmio(0),
+            units: Units::default(),
+            buffer,
+            skipped: None,
+        }
     }
 
     /// Moves to the next disk that can be used. Returns false if there is none.
@@ -42,20 +62,49 @@ impl DiskSearch {
         arena: &mut Arena<'static>,
     ) -> bool {
         while !self.select_unit(&mut platform.clock) {
-            (self.disk, self.units) = (None, Units::default());
             if platform.devices.disks.is_empty() {
                 return false;
             }
-            match open_disk(platform.devices.disks.remove(0), arena) {
+            (self.disk, self.units) = (None, Units::default());
+            self.place = platform.devices.disks.remove(0);
+            match open_disk(self.place, arena) {
                 Ok(disk) => {
                     if self.disk.insert(disk).unit().is_none() {
                         break;
                     }
                 }
-                Err(why) => self.skipped = Some(why),
+                Err(why) => {
+                    warning!("disk: skipping {}: {why}", self.place);
+                    self.skipped = Some(why);
+                }
             }
         }
         true
+    }
+
+    /// The name of the current disk.
+    pub(crate) fn name(&self) -> DiskName {
+        DiskName(self.place, self.disk.as_ref().and_then(Disk::unit))
+    }
+
+    /// Returns to an earlier disk.
+    pub(crate) fn select(
+        &mut self,
+        name: DiskName,
+        clock: &mut MachineClock,
+        arena: &mut Arena<'static>,
+    ) {
+        let DiskName(place, unit) = name;
+        if place != self.place {
+            let disk = open_disk(place, arena).unwrap_or_else(|why| refuse!("disk {name}: {why}"));
+            (self.disk, self.place) = (Some(disk), place);
+        }
+        if let Some(unit) = unit {
+            self.units = Units::starting_at(unit);
+            if !self.select_unit(clock) || self.name() != name {
+                refuse!("the disk {name} has disappeared");
+            }
+        }
     }
 
     /// Moves to the next disk of the current SCSI controller, if there is one.
@@ -112,9 +161,9 @@ impl DiskSearch {
         done.result.map(|()| &**block)
     }
 
-    /// Returns the current disk, if its writes can be made durable, and resets the others.
+    /// Returns the current disk, if its writes can be made durable.
     pub(crate) fn finish(self, platform: &mut Platform) -> Disk {
-        platform.devices.disks.clear();
+        let name = self.name();
         let mut disk = self.disk.expect("a disk is selected");
         let mut has_flush = disk.has_flush();
         if let Some(Unit { target, lun }) = disk.unit() {
@@ -133,7 +182,7 @@ impl DiskSearch {
         };
         disk.set_durability(durability);
         let access = if disk.is_read_only() { "read-only" } else { "read-write" };
-        info!("disk: {} blocks, {}, {}", disk.blocks(), access, how);
+        info!("disk: {} blocks, {access}, {how}, at {name}", disk.blocks());
         disk
     }
 }
@@ -160,7 +209,11 @@ fn wait(disk: &mut Disk, clock: &mut MachineClock, deadline: Instant) {
         return;
     }
     if now > deadline {
-        refuse!("the disk has not answered for {} s", TIMEOUT.as_secs());
+        refuse!(
+            "the disk has not answered for {} s; if that is another than the volume's, detach it, \
+             or choose with volume=DISK",
+            TIMEOUT.as_secs()
+        );
     }
     pause(clock);
 }

@@ -5,13 +5,17 @@
 
 use crate::machine::clock::MachineClock;
 use crate::machine::cpu::wait_for_interrupt;
-use crate::machine::trace;
+use crate::machine::log::warning;
+use crate::machine::{serial, trace};
 use crate::virtio::{Disk, NetworkCard};
 use core::time::Duration;
 use outrider_core::node::Node;
 use outrider_core::pump::{Pump, Wake};
 use outrider_hal::{Clock, Instant};
 use outrider_unikernel::net::Stack;
+
+/// The wait for a console that takes no more. Its port does not interrupt.
+const CONSOLE_POLL: Duration = Duration::from_millis(50);
 
 /// A node on this machine.
 pub(crate) type MachinePump<N> = Pump<'static, N, Disk, Stack<'static, NetworkCard>, MachineClock>;
@@ -59,9 +63,13 @@ pub(crate) fn pause(clock: &MachineClock) {
     wait_for_interrupt();
 }
 
-/// Streams the trace, then halts until an interrupt, the wake time or the network's next deadline.
+/// Sends the log and the trace, then halts until an interrupt, the wake time or the network's next
+/// deadline.
 pub(crate) fn sleep<N: Node<'static>>(pump: &mut MachinePump<N>, wake: Wake) {
-    if trace::stream() {
+    if let Some(lines) = serial::poll_dropped() {
+        warning!("the console was not read, and has missed {lines} lines");
+    }
+    if serial::drain() | trace::stream() {
         return;
     }
     let node = match wake {
@@ -72,7 +80,8 @@ pub(crate) fn sleep<N: Node<'static>>(pump: &mut MachinePump<N>, wake: Wake) {
     let network = pump.network_mut().poll_timeout();
     let now = pump.clock_mut().now();
     let longest = now.plus(pump.clock_mut().longest_sleep());
-    let until = node.into_iter().chain(network).fold(longest, Instant::min);
+    let console = serial::has_backlog().then(|| now.plus(CONSOLE_POLL));
+    let until = node.into_iter().chain(network).chain(console).fold(longest, Instant::min);
     let sleep = until.since(now);
     if sleep > Duration::ZERO {
         pump.clock_mut().arm(sleep);

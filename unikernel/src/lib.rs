@@ -7,8 +7,10 @@
 //! * No allocation.
 #![no_std]
 
+pub mod console_ring;
 pub mod disk;
 pub mod firmware;
+pub mod kvmclock;
 pub mod metrics;
 pub mod net;
 pub mod options;

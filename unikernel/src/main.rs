@@ -29,7 +29,7 @@ use crate::machine::entropy::Source;
 use crate::machine::exit::refuse;
 use crate::machine::log::{info, warning};
 use crate::machine::traps::{MAIN_STACK_END, STACKS};
-use crate::machine::{handover, interrupts, paging, power, serial, trace, traps};
+use crate::machine::{counter, handover, interrupts, paging, power, serial, trace, traps};
 use crate::platform::Platform;
 use crate::virtio::Devices;
 use core::arch::global_asm;
@@ -61,6 +61,7 @@ extern "sysv64" fn boot(magic: u32, loader_info: u64) -> ! {
     if !interrupts::init() {
         refuse!("the interrupt controllers can't be mapped");
     }
+    counter::init();
     let measurement = Measurement::start();
     let options = match Options::parse(settings.options) {
         Ok(options) => options,
@@ -70,14 +71,12 @@ extern "sysv64" fn boot(magic: u32, loader_info: u64) -> ! {
     if options.trace_stream.is_some() && !trace::start_stream() {
         refuse!("trace_stream needs a second serial port (COM2), and this machine has none");
     }
-    let mut devices = Devices::find();
-    if devices.unused > 0 {
-        warning!("ignoring {} virtio devices", devices.unused);
-    }
+    let devices = Devices::find();
     power::init(devices.has_pci);
-    let Some(entropy) = Source::find(devices.entropy.take()) else {
+    let Some(entropy) = Source::find(devices.entropy) else {
         refuse!(
-            "no entropy: the CPU has no working RDSEED or RDRAND, and there is no virtio-rng device"
+            "no entropy: the CPU has no working RDSEED or RDRAND, and there is no virtio-rng \
+             device; add -device virtio-rng-pci, or in Proxmox --rng0 source=/dev/urandom"
         );
     };
     info!("entropy: {}", entropy.name());

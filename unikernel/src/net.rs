@@ -24,29 +24,35 @@
 //! * One call of [`Stack::poll`] does a bounded amount of work.
 
 mod dhcp;
-mod filter;
 mod http;
+mod ip;
+mod ip_device;
+mod link;
+mod mtu;
+mod neighbours;
+mod random;
+mod routes;
 
-pub use dhcp::{Dhcp, Lease, LeaseEvent};
+pub use dhcp::{Lease, LeaseEvent};
 pub use http::{Exporter, Pages};
+pub use ip::{Ip, NetNotice};
+pub use mtu::MTU_MAX;
 
 use core::net::SocketAddr;
 use core::time::Duration;
 use embedded_io::{ErrorType, Read, ReadReady, Write, WriteReady};
-use filter::Filtered;
+use link::Link;
+use neighbours::Neighbours;
 use outrider_core::arena::{Arena, ArenaFull, LazyVec};
 use outrider_hal::{Endpoint, Instant, NetError, Network, StreamId};
+use random::Random;
 use ref_cast::RefCast;
-use smoltcp::iface::{
-    Config, Interface, PollIngressSingleResult, PollResult, SocketHandle, SocketSet, SocketStorage,
-};
+use smoltcp::iface::{SocketHandle, SocketSet, SocketStorage};
 use smoltcp::phy::Device;
 use smoltcp::socket::tcp::{CongestionControl, ConnectError, Socket, SocketBuffer, State};
-use smoltcp::wire::{
-    EthernetAddress, HardwareAddress, IpAddress, IpCidr, IpEndpoint, IpListenEndpoint,
-};
+use smoltcp::wire::{IpEndpoint, IpListenEndpoint};
 
-use crate::options::Options;
+use crate::options::{Mac, Options};
 
 /// Capacities and timeouts of the TCP stack.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -95,8 +101,9 @@ impl NetLimits {
     /// Limits for a node that serves this many connections and makes none.
     #[must_use]
     pub const fn serving(connections: u32) -> NetLimits {
-        let backlog = NetLimits::DEFAULT.backlog;
-        NetLimits { accepted: connections + backlog, connected: 1, ..NetLimits::DEFAULT }
+        // After a failover, all mounts connect at once.
+        let accepted = connections + NetLimits::DEFAULT.backlog;
+        NetLimits { accepted, backlog: accepted, connected: 1, ..NetLimits::DEFAULT }
     }
 
     /// The total number of slots.
@@ -158,8 +165,8 @@ pub struct SlotCounts {
 /// A TCP stack on a network card.
 pub struct Stack<'m, D: Device> {
     limits: NetLimits,
-    interface: Interface,
-    device: Filtered<D>,
+    ip: Ip<'m, D>,
+    entropy: fn() -> Option<[u8; 16]>,
     sockets: SocketSet<'m>,
     handles: LazyVec<'m, SocketHandle>,
     slots: LazyVec<'m, Slot>,
@@ -178,7 +185,7 @@ pub enum StackError {
     Memory,
     /// The limits contradict each other.
     Limits,
-    /// The addresses or gateways do not fit smoltcp's tables, or the card's is multicast.
+    /// The card's address is multicast.
     Addresses,
 }
 
@@ -189,6 +196,10 @@ impl From<ArenaFull> for StackError {
 }
 
 const PORT_FIRST: u16 = 49152;
+/// Sockets that listen at a time. Another is added after each frame that takes one.
+const LISTENERS_MAX: u32 = 2;
+/// Neighbours beside the peers of the slots: routers, DHCP servers, and monitoring.
+const OTHER_NEIGHBOURS: u32 = 32;
 
 /// The memory of a stack.
 struct Pools<'m> {
@@ -196,16 +207,19 @@ struct Pools<'m> {
     handles: LazyVec<'m, SocketHandle>,
     slots: LazyVec<'m, Slot>,
     buffers: Arena<'m>,
+    neighbours: Neighbours<'m>,
 }
 
 impl<'m> Pools<'m> {
     fn carve(limits: &NetLimits, arena: &mut Arena<'m>) -> Result<Pools<'m>, ArenaFull> {
         let count = limits.slots();
         let bytes = count.checked_mul(limits.receive_bytes + limits.send_bytes).ok_or(ArenaFull)?;
-        // Those of the exporter and of DHCP have no slot.
-        let sockets = arena.slice(count + http::PEERS_MAX as u32 + 1, |_| SocketStorage::EMPTY)?;
+        // Those of the exporter have no slot.
+        let sockets = arena.slice(count + http::PEERS_MAX as u32, |_| SocketStorage::EMPTY)?;
         let (handles, slots) = (arena.lazy(count)?, arena.lazy(count)?);
-        Ok(Pools { sockets: SocketSet::new(sockets), handles, slots, buffers: arena.split(bytes)? })
+        let neighbours = Neighbours::carve(arena, count + OTHER_NEIGHBOURS)?;
+        let (sockets, buffers) = (SocketSet::new(sockets), arena.split(bytes)?);
+        Ok(Pools { sockets, handles, slots, buffers, neighbours })
     }
 }
 
@@ -229,29 +243,24 @@ impl<'m, D: Device> Stack<'m, D> {
     pub fn new(
         limits: NetLimits,
         options: &Options,
-        mac: [u8; 6],
+        mac: Mac,
         seed: u64,
-        mut device: D,
+        device: D,
         arena: &mut Arena<'m>,
         now: Instant,
     ) -> Result<Stack<'m, D>, StackError> {
         if !limits.validate() {
             return Err(StackError::Limits);
         }
-        if !EthernetAddress(mac).is_unicast() {
+        if !mac.is_unicast() {
             return Err(StackError::Addresses);
         }
-        let hardware = HardwareAddress::Ethernet(EthernetAddress(mac));
-        let mut config = Config::new(hardware);
-        config.random_seed = seed;
-        let mut interface = Interface::new(config, &mut device, stamp(now));
-        set_addresses(&mut interface, options, mac).ok_or(StackError::Addresses)?;
-        let Pools { sockets, handles, slots, buffers } = Pools::carve(&limits, arena)?;
+        let Pools { sockets, handles, slots, buffers, neighbours } = Pools::carve(&limits, arena)?;
         let local_port = PORT_FIRST + (seed >> 48) as u16 % (u16::MAX - PORT_FIRST);
         Ok(Stack {
             limits,
-            interface,
-            device: Filtered(device),
+            ip: Ip::new(now, Link::new(device, mac, options, neighbours), Random::new(seed)),
+            entropy: || None,
             sockets,
             handles,
             slots,
@@ -265,58 +274,51 @@ impl<'m, D: Device> Stack<'m, D> {
 
     /// The network card.
     pub fn device_mut(&mut self) -> &mut D {
-        &mut self.device.0
+        self.ip.device_mut()
+    }
+
+    /// The layer below TCP.
+    pub fn ip(&mut self) -> &mut Ip<'m, D> {
+        &mut self.ip
+    }
+
+    /// Sets the source of [`Network::fresh_entropy`].
+    pub fn set_entropy(&mut self, source: fn() -> Option<[u8; 16]>) {
+        self.entropy = source;
     }
 
     /// Receives and sends a bounded number of frames. Returns `true` if the bound was reached, so
     /// that more work may be ready.
     pub fn poll(&mut self, now: Instant) -> bool {
+        /// Rounds of one segment for each socket.
+        const ROUNDS: u32 = 16;
         self.now = self.now.max(now);
-        let stamp = stamp(self.now);
-        self.interface.poll_maintenance(stamp);
+        self.ip.step(self.now);
         let mut frames = 0;
-        while frames < self.limits.frames_per_poll {
-            let got =
-                self.interface.poll_ingress_single(stamp, &mut self.device, &mut self.sockets);
-            match got {
-                PollIngressSingleResult::None => break,
-                PollIngressSingleResult::PacketProcessed
-                | PollIngressSingleResult::SocketStateChanged => frames += 1,
+        while frames < self.limits.frames_per_poll
+            && let Some(has_changed) = self.ip.receive(self.now, &mut self.sockets)
+        {
+            frames += 1;
+            if has_changed {
+                // The next SYN of a burst finds a listener.
+                self.review();
             }
-            // The next SYN of a burst finds a listener.
-            self.review();
         }
         self.review();
-        let sent = self.send();
-        frames == self.limits.frames_per_poll || sent
-    }
-
-    /// Sends what is ready, in rounds of one segment for each socket. `true` when there may be
-    /// more.
-    fn send(&mut self) -> bool {
-        const ROUNDS: u32 = 16;
-        for _ in 0..ROUNDS {
-            let stamp = stamp(self.now);
-            match self.interface.poll_egress(stamp, &mut self.device, &mut self.sockets) {
-                PollResult::None => return false,
-                PollResult::SocketStateChanged => {}
-            }
-        }
-        true
+        let has_more = (0..ROUNDS).all(|_| self.ip.send(self.now, &mut self.sockets));
+        self.ip.step(self.now);
+        frames == self.limits.frames_per_poll || has_more
     }
 
     /// The time at which [`poll`](Self::poll) has work even if nothing arrives.
     pub fn poll_timeout(&mut self) -> Option<Instant> {
-        let smoltcp = self
-            .interface
-            .poll_at(stamp(self.now), &self.sockets)
-            .map(|at| Instant(u64::try_from(at.total_micros()).unwrap_or(0).saturating_mul(1000)));
+        let ip = self.ip.poll_timeout(self.now, &self.sockets);
         let slots = self.slots.iter().filter_map(|slot| match *slot {
             Slot::HalfOpen { since } => Some(since.plus(self.limits.half_open)),
             Slot::Lingering { since } => Some(since.plus(self.limits.linger)),
             Slot::Free | Slot::Listening | Slot::Waiting { .. } | Slot::Open { .. } => None,
         });
-        smoltcp.into_iter().chain(slots).min()
+        ip.into_iter().chain(slots).min()
     }
 
     /// The number of slots in each state.
@@ -403,7 +405,7 @@ impl<'m, D: Device> Stack<'m, D> {
             room += freed;
             backlog += freed;
         }
-        for _ in 0..room.min(backlog) {
+        for _ in 0..room.min(backlog).min(LISTENERS_MAX.saturating_sub(counts.listening)) {
             let Some(index) = self.free_slot() else {
                 return;
             };
@@ -511,7 +513,7 @@ impl<D: Device> Network for Stack<'static, D> {
     fn listen(&mut self, at: Endpoint) -> Result<(), NetError> {
         let at = socket_endpoint(at);
         let any = at.addr.is_unspecified();
-        if at.port == 0 || !(any || self.interface.has_ip_addr(at.addr)) {
+        if at.port == 0 || !(any || self.ip.interface().has_ip_addr(at.addr)) {
             return Err(NetError::Unavailable);
         }
         self.unlisten();
@@ -557,13 +559,17 @@ impl<D: Device> Network for Stack<'static, D> {
         let index = self.free_slot().ok_or(NetError::TooMany)?;
         let port = self.unused_port(to).ok_or(NetError::TooMany)?;
         let socket = self.sockets.get_mut::<Socket<'static>>(self.handles[index]);
-        socket.connect(self.interface.context(), to, port).map_err(|error| match error {
+        socket.connect(self.ip.interface().context(), to, port).map_err(|error| match error {
             ConnectError::InvalidState => NetError::TooMany,
             ConnectError::Unaddressable => NetError::Closed,
         })?;
         let id = self.name(index);
         self.slots[index] = Slot::Open { id, ours: true };
         Ok(id)
+    }
+
+    fn fresh_entropy(&mut self) -> Option<[u8; 16]> {
+        (self.entropy)()
     }
 
     fn stream(&mut self, id: StreamId) -> Option<&mut TcpStream> {
@@ -641,34 +647,6 @@ impl Write for TcpStream {
     fn flush(&mut self) -> Result<(), NetError> {
         Ok(())
     }
-}
-
-fn set_addresses(interface: &mut Interface, options: &Options, mac: [u8; 6]) -> Option<()> {
-    let mut full = false;
-    interface.update_ip_addrs(|addrs| {
-        let own = options.addresses.iter();
-        let own = own.map(|own| IpCidr::new(IpAddress::from(own.addr), own.prefix));
-        let has_v6 = options.addresses.iter().any(|own| own.addr.is_ipv6());
-        // Neighbour solicitations need a link-local source address (RFC 4861, 4.3).
-        let link_local = has_v6.then(|| IpCidr::new(IpAddress::from(link_local(mac)), 64));
-        for addr in own.chain(link_local) {
-            full |= addrs.push(addr).is_err();
-        }
-    });
-    for gateway in &options.gateways {
-        full |= match *gateway {
-            core::net::IpAddr::V4(v4) => interface.routes_mut().add_default_ipv4_route(v4).is_err(),
-            core::net::IpAddr::V6(v6) => interface.routes_mut().add_default_ipv6_route(v6).is_err(),
-        };
-    }
-    (!full).then_some(())
-}
-
-/// The link-local address of an Ethernet address (RFC 4291, appendix A).
-fn link_local(mac: [u8; 6]) -> core::net::IpAddr {
-    let [a, b, c, d, e, f] = mac;
-    let id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-    core::net::Ipv6Addr::from_bits(0xfe80 << 112 | u128::from(id)).into()
 }
 
 fn socket_endpoint(endpoint: Endpoint) -> IpEndpoint {

@@ -1,7 +1,12 @@
 //! The options of the image, parsed strictly.
 //!
 //! ```text
-//! ip=ADDR/PREFIX      an address of this node; up to three. Without one, a server asks DHCP
+//! ip=ADDR/PREFIX      an address of this node; up to three. Without one, or with ip=dhcp, a server
+//!                     asks DHCP
+//! mtu=BYTES           a limit for the size of packets
+//! mac=ADDR            the network card, instead of the first
+//! volume=DISK|LABEL=NAME|UUID=ID
+//!                     server: the disk, instead of the first with a volume
 //! dhcp_timeout=SECONDS
 //!                     server: how long to wait for the first lease; 60 by default
 //! gw=ADDR             the default gateway; one for each address family
@@ -37,11 +42,16 @@
 //!
 //! * An unknown, malformed, repeated or inapplicable option is an error, so that a typo does not
 //!   start a server with defaults.
+//! * A comma separates options too, and `ip6=` and `gw6=` are accepted, as in Proxmox's `ipconfig`.
 //! * QEMU's microvm appends `virtio_mmio.device=...`. It is ignored, since devices are probed.
+
+mod error;
+
+pub use error::OptionsError;
 
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
-use heapless::Vec;
+use heapless::{String, Vec};
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{BootId, HostId, Incarnation, Slot};
 use outrider_core::quorum::{Exclusion, ManualFence};
@@ -50,6 +60,8 @@ use outrider_hal::Endpoint;
 
 /// The maximum number of addresses.
 pub const ADDRESSES_MAX: usize = 3;
+/// The least MTU: the size that every IPv4 host accepts.
+pub const MTU_MIN: u16 = 576;
 
 /// An address with the length of its network's prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -68,6 +80,56 @@ impl Prefixed {
         let is_group = addr.is_multicast() || addr == Ipv4Addr::BROADCAST;
         let usable = !addr.is_unspecified() && !is_group && !addr.is_loopback();
         (usable && (1..=most).contains(&prefix)).then_some(Prefixed { addr, prefix })
+    }
+}
+
+/// An Ethernet address. It is shown with colons, as by QEMU and libvirt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Mac(pub [u8; 6]);
+
+impl Mac {
+    /// Whether a card can have it.
+    #[must_use]
+    pub fn is_unicast(self) -> bool {
+        self.0[0] & 1 == 0
+    }
+
+    fn parse(text: &str) -> Option<Mac> {
+        let (mut parts, mut bytes) = (text.split([':', '-']), [0; 6]);
+        for byte in &mut bytes {
+            *byte = u8::from_str_radix(parts.next()?, 16).ok()?;
+        }
+        parts.next().is_none().then_some(Mac(bytes))
+    }
+}
+
+impl fmt::Display for Mac {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(out, "{:02x}", self.0[0])?;
+        self.0[1..].iter().try_for_each(|byte| write!(out, ":{byte:02x}"))
+    }
+}
+
+/// The choice of the volume among several disks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum VolumeChoice {
+    /// The disk with this name.
+    Disk(String<64>),
+    /// The volume with this label.
+    Label(String<64>),
+    /// The volume with this UUID.
+    Uuid([u8; 16]),
+}
+
+impl VolumeChoice {
+    fn parse(text: &str) -> Option<VolumeChoice> {
+        let copy = |text: &str| String::try_from(text).ok().filter(|it| !it.is_empty());
+        match text.split_once('=') {
+            None => copy(text).map(VolumeChoice::Disk),
+            Some(("LABEL", label)) => copy(label).map(VolumeChoice::Label),
+            Some(("UUID", id)) => parse_id(id).map(VolumeChoice::Uuid),
+            Some(_) => None,
+        }
     }
 }
 
@@ -110,6 +172,12 @@ pub struct Options {
     pub addresses: Vec<Prefixed, ADDRESSES_MAX>,
     /// Default gateway of each family.
     pub gateways: Vec<IpAddr, 2>,
+    /// A limit for the size of packets.
+    pub mtu: Option<u16>,
+    /// The network card to use.
+    pub mac: Option<Mac>,
+    /// The volume to serve.
+    pub volume: Option<VolumeChoice>,
     /// The disk needs no flush.
     pub write_through: bool,
     /// The new address of the slot.
@@ -142,37 +210,6 @@ pub struct Options {
     pub linger_s: Option<u16>,
 }
 
-/// An invalid command line, with the offending word.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OptionsError<'a> {
-    /// No such option.
-    Unknown(&'a str),
-    /// The value is not what the option takes.
-    Malformed(&'a str),
-    /// The option was given more often than allowed.
-    Repeated(&'a str),
-    /// The option does not apply in this mode.
-    Inapplicable(&'static str),
-    /// A gateway of a family without an address.
-    GatewayWithoutAddress(IpAddr),
-}
-
-impl fmt::Display for OptionsError<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            OptionsError::Unknown(word) => write!(f, "unknown option '{word}'"),
-            OptionsError::Malformed(word) => write!(f, "malformed option '{word}'"),
-            OptionsError::Repeated(word) => write!(f, "option given too often: '{word}'"),
-            OptionsError::Inapplicable(name) => {
-                write!(f, "option '{name}' does not apply with the other options")
-            }
-            OptionsError::GatewayWithoutAddress(addr) => {
-                write!(f, "gateway {addr} without an ip= of its family")
-            }
-        }
-    }
-}
-
 impl Options {
     /// Parses a command line: words separated by blanks.
     pub fn parse(line: &str) -> Result<Options, OptionsError<'_>> {
@@ -180,6 +217,9 @@ impl Options {
             mode: Mode::SelfTest,
             addresses: Vec::new(),
             gateways: Vec::new(),
+            mtu: None,
+            mac: None,
+            volume: None,
             write_through: false,
             listen: None,
             metrics: None,
@@ -197,8 +237,8 @@ impl Options {
             linger_s: None,
         };
         let mut durability_given = false;
-        let mut mode = None;
-        for word in line.split_ascii_whitespace() {
+        let (mut mode, mut dhcp) = (None, None);
+        for word in words(line) {
             let (name, value) = match word.split_once('=') {
                 Some((name, value)) => (name, Some(value)),
                 None => (word, None),
@@ -206,11 +246,23 @@ impl Options {
             let malformed = OptionsError::Malformed(word);
             let repeated = OptionsError::Repeated(word);
             match (name, value) {
-                ("ip", Some(value)) => {
+                ("ip", Some("dhcp" | "DHCP")) => once(&mut dhcp, repeated, repeated)?,
+                ("mtu", Some(value)) => {
+                    let bytes = value.parse().ok().filter(|bytes| *bytes >= MTU_MIN);
+                    once(&mut options.mtu, bytes.ok_or(malformed)?, repeated)?;
+                }
+                ("mac", Some(value)) => {
+                    once(&mut options.mac, Mac::parse(value).ok_or(malformed)?, repeated)?;
+                }
+                ("volume", Some(value)) => {
+                    let choice = VolumeChoice::parse(value).ok_or(malformed)?;
+                    once(&mut options.volume, choice, repeated)?;
+                }
+                ("ip" | "ip6", Some(value)) => {
                     let addr = parse_prefixed(value).ok_or(malformed)?;
                     options.addresses.push(addr).map_err(|_| repeated)?;
                 }
-                ("gw", Some(value)) => {
+                ("gw" | "gw6", Some(value)) => {
                     let addr = value.parse().ok().and_then(|addr| Prefixed::new(addr, 1));
                     let addr = addr.ok_or(malformed)?.addr;
                     if options.gateways.iter().any(|other| other.is_ipv4() == addr.is_ipv4()) {
@@ -291,7 +343,7 @@ impl Options {
             }
         }
         options.mode = mode.unwrap_or(Mode::Server(None));
-        options.check()
+        dhcp.filter(|_| !options.addresses.is_empty()).map_or_else(|| options.check(), Err)
     }
 
     /// The filter of the trace ring. The default is `debug`, so that a crash has its history.
@@ -306,6 +358,7 @@ impl Options {
         let given = [
             ("listen", self.listen.is_some(), server),
             ("address", self.address.is_some(), matches!(self.mode, Mode::Server(Some(_)))),
+            ("volume", self.volume.is_some(), server),
             ("metrics", self.metrics.is_some(), server),
             ("dhcp_timeout", self.dhcp_timeout_s.is_some(), server && self.addresses.is_empty()),
             ("host", self.host.is_some(), server),
@@ -329,6 +382,19 @@ impl Options {
     }
 }
 
+/// Splits a line at blanks and commas. A filter or a label keeps its commas.
+fn words(line: &str) -> impl Iterator<Item = &str> {
+    let mut rest = line;
+    core::iter::from_fn(move || {
+        rest = rest.trim_start_matches(|it: char| it == ',' || it.is_ascii_whitespace());
+        let has_commas = rest.starts_with("trace=") || rest.starts_with("volume=LABEL=");
+        let end = rest.find(|it: char| it == ',' && !has_commas || it.is_ascii_whitespace());
+        let word;
+        (word, rest) = rest.split_at(end.unwrap_or(rest.len()));
+        (!word.is_empty()).then_some(word)
+    })
+}
+
 fn once<'a, T>(
     place: &mut Option<T>,
     value: T,
@@ -345,24 +411,18 @@ fn parse_prefixed(value: &str) -> Option<Prefixed> {
     Prefixed::new(addr.parse().ok()?, prefix.parse().ok()?)
 }
 
+/// A port, which may follow an address that stands for all.
 fn parse_port(value: &str) -> Option<u16> {
-    value.parse().ok().filter(|&port| port != 0)
+    let port = [":", "*:", "0.0.0.0:", "[::]:"].into_iter().find_map(|all| value.strip_prefix(all));
+    port.unwrap_or(value).parse().ok().filter(|&port| port != 0)
 }
 
-/// 32 hexadecimal digits.
+/// 32 hexadecimal digits, with or without the hyphens of a UUID.
 fn parse_id(value: &str) -> Option<[u8; 16]> {
-    let digits = value.as_bytes();
-    if digits.len() != 32 {
-        return None;
-    }
-    let mut id = [0; 16];
-    for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-        for digit in pair {
-            let digit = char::from(*digit).to_digit(16)?;
-            *byte = *byte << 4 | u8::try_from(digit).ok()?;
-        }
-    }
-    Some(id)
+    let mut digits = value.chars().filter(|it| *it != '-');
+    let id =
+        (0..32).try_fold(0, |id, _| Some(id << 4 | u128::from(digits.next()?.to_digit(16)?)))?;
+    digits.next().is_none().then_some(u128::to_be_bytes(id))
 }
 
 fn parse_fenced(value: &str) -> Option<ManualFence> {
@@ -434,6 +494,40 @@ mod tests {
         assert_eq!(options.connect, Some("[fec0::2]:99".parse().unwrap()));
         assert_eq!(Options::parse("").unwrap().mode, Mode::Server(None));
         assert_eq!(Options::parse("selftest=wx").unwrap().mode, Mode::Fault(Fault::WriteText));
+    }
+
+    #[test]
+    fn other_spellings_mean_the_same() {
+        for (typed, plain) in [
+            ("ip=dhcp dhcp_timeout=9", "dhcp_timeout=9"),
+            ("ip=10.0.0.1/24,gw=10.0.0.9, slot=1", "ip=10.0.0.1/24 gw=10.0.0.9 slot=1"),
+            ("ip6=fd00::1/64,gw6=fe80::1", "ip=fd00::1/64 gw=fe80::1"),
+            ("metrics=:9100 listen=[::]:7", "metrics=9100 listen=7"),
+            ("slot=0,trace=info,lock=debug", "trace=info,lock=debug slot=0"),
+            ("mac=BC-24-11-00-0A-FF", "mac=bc:24:11:00:0a:ff"),
+            ("host=00112233-4455-6677-8899-aabbccddeeff", "host=00112233445566778899aabbccddeeff"),
+        ] {
+            assert_eq!(Options::parse(typed), Ok(Options::parse(plain).unwrap()), "{typed}");
+        }
+    }
+
+    #[test]
+    fn refusals_show_the_accepted_form() {
+        extern crate std;
+        for (line, form) in [
+            ("ip=192.0.2.1", "ip=192.0.2.1/24"),
+            ("ip=dhcp ip=192.0.2.1/24", "ip=dhcp, or"),
+            ("ip6=auto", "ip=ADDRESS/PREFIX"),
+            ("address=192.0.2.1:7000", "slot=NR address="),
+            ("metrics=192.0.2.1:9100", "metrics=PORT"),
+            ("--Slot 0", "slot=NR"),
+            ("mtu=100", "at least 576"),
+            ("volume=", "volume=LABEL="),
+            ("gateway=192.0.2.9", "slot ip gw"),
+        ] {
+            let message = std::format!("{}", Options::parse(line).unwrap_err());
+            assert!(message.contains(form), "{message}");
+        }
     }
 
     #[test]

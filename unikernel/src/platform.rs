@@ -5,14 +5,13 @@
 use crate::machine::clock::MachineClock;
 use crate::machine::entropy::Source;
 use crate::machine::exit::refuse;
-use crate::machine::log::info;
-use crate::virtio::{CardError, Devices, NetworkCard};
+use crate::machine::log::{info, warning};
+use crate::virtio::{Device, Devices, NetworkCard};
 use core::mem::MaybeUninit;
 use outrider_core::arena::Arena;
 use outrider_hal::{Clock, Entropy};
 use outrider_unikernel::net::{NetLimits, Stack, StackError};
 use outrider_unikernel::options::Options;
-use smoltcp::wire::EthernetAddress;
 
 /// The machine's resources after boot.
 pub(crate) struct Platform {
@@ -25,19 +24,25 @@ pub(crate) struct Platform {
     pub(crate) region: &'static mut [MaybeUninit<u8>],
 }
 
-/// Initialises the network card.
+/// Initialises the first network card, or the one that the options name.
 pub(crate) fn open_card(platform: &mut Platform, arena: &mut Arena<'static>) -> NetworkCard {
-    let Some(transport) = platform.devices.card.take() else {
-        refuse!("no virtio network card; attach one of the model virtio");
-    };
-    match NetworkCard::new(transport, arena) {
-        Ok(card) => card,
-        Err(CardError::Memory) => {
-            refuse!("not enough memory for the network; give the machine 32 MiB")
+    let (wanted, mut chosen) = (platform.options.mac, None);
+    for place in &platform.devices.cards {
+        let opened = Device::open(*place)
+            .and_then(|mut device| Ok((NetworkCard::mac_of(&mut device)?, device)));
+        match opened {
+            Ok((mac, device)) if chosen.is_none() && wanted.is_none_or(|it| it == mac) => {
+                chosen = Some(NetworkCard::new(device, mac, arena));
+            }
+            Ok((mac, _)) => info!("net: not using the card {place}; mac={mac} would choose it"),
+            Err(why) => warning!("net: skipping {place}: {why}"),
         }
-        Err(CardError::Features) => refuse!("the network card lacks a feature or a MAC address"),
-        Err(CardError::Ring) => refuse!("the network card's rings can't be set up"),
-        Err(CardError::Config) => refuse!("the network card's configuration can't be read"),
+    }
+    match (chosen, wanted) {
+        (Some(Ok(card)), _) => card,
+        (Some(Err(why)), _) => refuse!("the network card can't be used: {why}"),
+        (None, Some(mac)) => refuse!("no virtio network card has the address {mac}; change mac="),
+        (None, None) => refuse!("no virtio network card; attach one of the model virtio"),
     }
 }
 
@@ -48,22 +53,23 @@ pub(crate) fn open_network(
     limits: NetLimits,
     arena: &mut Arena<'static>,
 ) -> Stack<'static, NetworkCard> {
-    let mac = card.mac();
+    let (mac, interrupts) = (card.mac(), if card.has_msix() { "MSI-X" } else { "a pin" });
     let mut seed = [0; 8];
     platform.entropy.fill(&mut seed);
     let seed = u64::from_le_bytes(seed);
     let now = platform.clock.now();
-    let stack = match Stack::new(limits, &platform.options, mac, seed, card, arena, now) {
+    let mut stack = match Stack::new(limits, &platform.options, mac, seed, card, arena, now) {
         Ok(stack) => stack,
         Err(StackError::Memory) => {
             refuse!("not enough memory for the network; give the machine 32 MiB")
         }
         Err(StackError::Limits) => refuse!("the network can't be set up: inconsistent limits"),
         Err(StackError::Addresses) => {
-            refuse!("the network can't be set up: too many addresses, or a multicast MAC address")
+            refuse!("the network can't be set up: the card has a multicast address")
         }
     };
-    info!("net: {}, {} sockets", EthernetAddress(mac), limits.slots());
+    stack.set_entropy(platform.entropy.without_waiting());
+    info!("net: {mac}, {} sockets, interrupts by {interrupts}", limits.slots());
     stack
 }
 

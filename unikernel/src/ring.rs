@@ -63,30 +63,68 @@ impl Chain {
     }
 }
 
-/// A virtqueue of `SIZE` descriptors.
-pub struct Ring<H: Hal, const SIZE: usize> {
-    queue: VirtQueue<H, SIZE>,
+/// A queue of one of the sizes in use. virtio-drivers fixes a queue's size at compile time.
+#[expect(clippy::large_enum_variant, reason = "there is no heap")]
+enum Queue<H: Hal> {
+    Of4(VirtQueue<H, 4>),
+    Of16(VirtQueue<H, 16>),
+    Of64(VirtQueue<H, 64>),
+    Of128(VirtQueue<H, 128>),
+    Of256(VirtQueue<H, 256>),
+}
+
+/// Calls a method of a queue of any size.
+macro_rules! call {
+    ($queue:expr, $($method:tt)*) => {
+        match $queue {
+            Queue::Of4(queue) => queue.$($method)*,
+            Queue::Of16(queue) => queue.$($method)*,
+            Queue::Of64(queue) => queue.$($method)*,
+            Queue::Of128(queue) => queue.$($method)*,
+            Queue::Of256(queue) => queue.$($method)*,
+        }
+    };
+}
+
+/// A virtqueue.
+pub struct Ring<H: Hal> {
+    queue: Queue<H>,
     index: u16,
     chains: &'static mut [Option<Chain>],
     has_added: bool,
     is_broken: bool,
 }
 
-impl<H: Hal, const SIZE: usize> Ring<H, SIZE> {
-    /// Sets up the device's queue with this index.
+impl<H: Hal> Ring<H> {
+    /// Sets up the device's queue with this index, with up to `most` descriptors.
     pub fn new(
         transport: &mut impl Transport,
         index: u16,
+        most: usize,
         arena: &mut Arena<'static>,
     ) -> Result<Self, RingError> {
-        let chains = arena.slice(SIZE as u32, |_| None).map_err(|_| RingError::Memory)?;
-        let queue = VirtQueue::new(transport, index, false, false).map_err(|_| RingError::Queue)?;
+        let queue = match most.min(transport.max_queue_size(index) as usize) {
+            256.. => VirtQueue::new(transport, index, false, false).map(Queue::Of256),
+            128.. => VirtQueue::new(transport, index, false, false).map(Queue::Of128),
+            64.. => VirtQueue::new(transport, index, false, false).map(Queue::Of64),
+            16.. => VirtQueue::new(transport, index, false, false).map(Queue::Of16),
+            _ => VirtQueue::new(transport, index, false, false).map(Queue::Of4),
+        };
+        let queue = queue.map_err(|_| RingError::Queue)?;
+        let size = call!(&queue, available_desc()) as u32;
+        let chains = arena.slice(size, |_| None).map_err(|_| RingError::Memory)?;
         Ok(Ring { queue, index, chains, has_added: false, is_broken: false })
+    }
+
+    /// The number of descriptors.
+    #[must_use]
+    pub fn size(&self) -> usize {
+        self.chains.len()
     }
 
     /// Asks the device not to interrupt for used chains.
     pub fn disable_interrupts(&mut self) {
-        self.queue.set_dev_notify(false);
+        call!(&mut self.queue, set_dev_notify(false));
     }
 
     /// Gives the device a chain, whose first `readable` buffers it reads. It writes the others.
@@ -103,7 +141,7 @@ impl<H: Hal, const SIZE: usize> Ring<H, SIZE> {
         let buffers = Vec::from_slice(buffers).expect("no driver makes a longer chain");
         let chain = Chain { token, readable, buffers };
         // SAFETY: guaranteed by the caller.
-        let head = unsafe { chain.with(|inputs, outputs| self.queue.add(inputs, outputs)) };
+        let head = unsafe { chain.with(|ins, outs| call!(&mut self.queue, add(ins, outs))) };
         self.chains[usize::from(head.expect("the driver counts its descriptors"))] = Some(chain);
         self.has_added = true;
     }
@@ -113,11 +151,13 @@ impl<H: Hal, const SIZE: usize> Ring<H, SIZE> {
         if self.is_broken {
             return Err(Violation);
         }
-        let Some(head) = self.queue.peek_used() else { return Ok(None) };
+        let Some(head) = call!(&self.queue, peek_used()) else { return Ok(None) };
         let taken =
             self.chains.get_mut(usize::from(head)).and_then(Option::take).and_then(|chain| {
                 // SAFETY: these are the buffers that `add` gave to the queue under this head.
-                let bytes = unsafe { chain.with(|ins, outs| self.queue.pop_used(head, ins, outs)) };
+                let bytes = unsafe {
+                    chain.with(|ins, outs| call!(&mut self.queue, pop_used(head, ins, outs)))
+                };
                 let writable = chain.buffers[chain.readable.into()..].iter().map(|it| it.len());
                 Some((chain.token, (bytes.ok()? as usize).min(writable.sum())))
             });
@@ -134,19 +174,15 @@ impl<H: Hal, const SIZE: usize> Ring<H, SIZE> {
     /// Whether the device has used a chain that was not taken yet.
     #[must_use]
     pub fn has_used(&self) -> bool {
-        !self.is_broken && self.queue.can_pop()
+        !self.is_broken && call!(&self.queue, can_pop())
     }
 
-    /// Notifies the device of the chains added since the last call.
-    pub fn kick(&mut self, transport: &mut impl Transport) {
-        if core::mem::take(&mut self.has_added) {
-            // The device enables notifications and then checks the ring. The driver writes the ring
-            // and then checks the flag. Without a full barrier each could miss the other's write.
-            fence(Ordering::SeqCst);
-            if self.queue.should_notify() {
-                transport.notify(self.index);
-            }
-        }
+    /// The queue's index, if the device must be notified of the chains added since the last call.
+    pub fn poll_notification(&mut self) -> Option<u16> {
+        // The device enables notifications and then checks the ring. The driver writes the ring and
+        // then checks the flag. Without a full barrier each could miss the other's write.
+        core::mem::take(&mut self.has_added).then(|| fence(Ordering::SeqCst))?;
+        call!(&self.queue, should_notify()).then_some(self.index)
     }
 }
 

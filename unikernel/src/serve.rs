@@ -9,6 +9,7 @@
 //!   QEMU must bound what the server does before that read. Durability does not depend on it.
 
 mod address;
+mod restores;
 mod services;
 mod setup;
 mod volume;
@@ -37,6 +38,7 @@ const LAST_TURNS: u32 = 64;
 /// Serves until a shutdown is requested.
 pub(crate) fn run(platform: Platform, slot: Option<Slot>) -> ! {
     let (mut pump, mut services) = setup::build(platform, slot);
+    serial::stop_waiting();
     let (mut last, mut poll_at) = (None, Instant(0));
     loop {
         let wake = advance(&mut pump, &mut |pump, now| services.step(pump, now));

@@ -241,6 +241,13 @@ impl Setup {
         }
     }
 
+    /// Adds arguments of QEMU, separated by blanks, before those of the disk and the card.
+    #[must_use]
+    pub fn with(mut self, arguments: &str) -> Setup {
+        self.others[0].extend(arguments.split_whitespace().map(str::to_owned));
+        self
+    }
+
     /// Forwards one more port of this machine's loopback address to a port of the guest.
     pub fn forward_port(&mut self, host: u16, guest: u16) {
         self.forward.push_str(&format!(",hostfwd=tcp:127.0.0.1:{host}-:{guest}"));
@@ -277,10 +284,12 @@ impl Setup {
             Some(tap) => format!("tap,id=n0,ifname={tap},script=no,downscript=no"),
             None => format!("user,id=n0{}", self.forward),
         };
+        // An expander bridge would otherwise be the default bus.
+        let root = if self.machine == Machine::Q35 { ",bus=pcie.0" } else { "" };
         command
             .args(&self.others[1])
             .args(["-netdev", &network])
-            .args(["-device".into(), format!("virtio-net-{bus},netdev=n0")]);
+            .args(["-device".into(), format!("virtio-net-{bus},netdev=n0{root}")]);
         if self.exit_device {
             command.args(["-device", "isa-debug-exit,iobase=0xf4,iosize=4"]);
         }
@@ -308,7 +317,9 @@ impl Setup {
         };
         let file = escape(image.display());
         command.arg("-drive").arg(format!("if=none,id=iso,format=raw,readonly=on,file={file}"));
-        command.arg("-device").arg(format!("{device},drive=iso,bootindex=0"));
+        // A CD stays behind the volume, as in QEMU's default order.
+        let order = if self.medium == Medium::Disk { ",bootindex=0" } else { "" };
+        command.arg("-device").arg(format!("{device},drive=iso{order}"));
     }
 
     fn add_disk(&self, command: &mut Command, disk: &Path) {

@@ -9,7 +9,7 @@ use rustix::process::{Signal, kill_process};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::process::Command;
 use std::sync::Arc;
 use std::thread;
@@ -37,6 +37,11 @@ impl Switch {
         let network = Arc::new(Network::new()?);
         network.ip("link add bridge0 up type bridge")?;
         Ok(Switch { network, hosts: 0 })
+    }
+
+    /// The namespace that has the bridge, `bridge0`.
+    pub fn network(&self) -> &Network {
+        &self.network
     }
 
     /// Moves a node that is not running to a new host.
@@ -90,10 +95,11 @@ impl Host {
 }
 
 /// A network namespace.
-struct Network(File);
+pub struct Network(File);
 
 impl Network {
-    fn new() -> Result<Network, Failure> {
+    /// A namespace with only a loopback interface. Needs root.
+    pub fn new() -> Result<Network, Failure> {
         let creator = thread::spawn(|| {
             #[expect(deprecated, reason = "only unsharing the descriptor table is unsound")]
             rustix::thread::unshare(rustix::thread::UnshareFlags::NEWNET)?;
@@ -105,17 +111,25 @@ impl Network {
         Ok(network)
     }
 
-    fn path(&self) -> String {
+    /// Moves the calling thread into it.
+    pub fn enter(&self) -> Result<(), Failure> {
+        rustix::thread::move_into_link_name_space(self.0.as_fd(), None).map_err(Failure::new)
+    }
+
+    /// The file by which other programs name it.
+    pub fn path(&self) -> String {
         format!("/proc/{}/fd/{}", std::process::id(), self.0.as_raw_fd())
     }
 
-    fn command(&self, program: impl AsRef<OsStr>) -> Command {
+    /// A command that runs in it.
+    pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut nsenter = Command::new("nsenter");
         nsenter.arg(format!("--net={}", self.path())).arg(program);
         nsenter
     }
 
-    fn ip(&self, words: &str) -> Result<(), Failure> {
+    /// Runs ip(8) in it.
+    pub fn ip(&self, words: &str) -> Result<(), Failure> {
         output(&format!("ip {words}"), self.command("ip").args(words.split(' '))).map(drop)
     }
 }

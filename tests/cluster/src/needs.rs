@@ -30,6 +30,8 @@ pub enum Need {
     Mounts,
     /// Loop devices.
     LoopDevices,
+    /// Tap devices.
+    Taps,
     /// The program `python3`, also at the path where other users find it.
     Python,
 }
@@ -42,7 +44,7 @@ impl Need {
 
     /// What the machine lacks for it, if anything.
     pub fn missing(self) -> Option<&'static str> {
-        static PROBED: [OnceLock<Option<&str>>; 4] = [const { OnceLock::new() }; 4];
+        static PROBED: [OnceLock<Option<&str>>; 5] = [const { OnceLock::new() }; 5];
         *PROBED[self as usize].get_or_init(|| self.probe())
     }
 
@@ -58,6 +60,9 @@ impl Need {
             Need::LoopDevices => {
                 Need::Root.missing().or_else(|| unless(attaches_loop_device(), "loop devices"))
             }
+            Need::Taps => Need::Root
+                .missing()
+                .or_else(|| unless(File::open("/dev/net/tun").is_ok(), "/dev/net/tun")),
             Need::Python => ["python3", "/usr/bin/python3"].into_iter().find(|it| !runs(it)),
         }
     }

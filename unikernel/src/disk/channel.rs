@@ -30,7 +30,12 @@ pub enum Payload {
 
 /// A request queue. Only one request at a time has a payload other than a block.
 pub trait Channel {
-    /// Sends a request. `id` is below [`DEPTH`], and is not in flight.
+    /// The most requests in flight.
+    fn depth(&self) -> usize {
+        DEPTH
+    }
+
+    /// Sends a request. `id` is below the depth, and is not in flight.
     fn send(&mut self, id: u8, header: &[u8], payload: Payload);
 
     /// Returns a request that has ended. Each is returned once.

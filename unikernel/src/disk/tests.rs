@@ -290,3 +290,17 @@ proptest! {
         assert!(machine.results.iter().map(|(tag, _)| *tag).eq(accepted));
     }
 }
+
+#[test]
+fn deferred_write_is_sent_or_failed_only_on_request() {
+    let mut machine = Machine::new();
+    machine.disk.send_writes();
+    for (blkno, decide) in [(1, Disk::fail_writes as fn(&mut _)), (2, Disk::send_writes)] {
+        machine.write(blkno);
+        machine.run(5);
+        assert!(machine.disk.has_writes());
+        decide(&mut machine.disk);
+        machine.run(5);
+    }
+    assert_eq!(machine.results, [(1, Err(outrider_hal::IoError::Device)), (2, Ok(()))]);
+}

@@ -27,6 +27,14 @@ impl Default for Units {
 }
 
 impl Units {
+    /// A search that begins with this unit.
+    #[must_use]
+    pub fn starting_at(unit: Unit) -> Units {
+        let mut units = Units::default();
+        units.listed.extend([unit]);
+        units
+    }
+
     /// Points `disk`, which has no request in progress, at the next unit that is a disk. An error
     /// is that of a unit that cannot be used. `wait` lets the device work, and steps the disk.
     pub fn select_next<C: Channel>(

@@ -16,6 +16,12 @@ pub trait Device {
     fn read(&mut self, bytes: &mut [u8]);
 }
 
+/// The address of the VM generation id, as the firmware told it to QEMU (`docs/specs/vmgenid.rst`).
+pub fn generation_id_address(device: &mut impl Device) -> Option<u64> {
+    open(device, b"etc/vmgenid_addr").ok()?.filter(|bytes| *bytes == 8)?;
+    Some(u64::from_le_bytes(next(device))).filter(|addr| *addr != 0 && addr.is_multiple_of(8))
+}
+
 /// Selects a file, and returns its size. `None` if there is no such file, or no device.
 pub(super) fn open(device: &mut impl Device, name: &[u8]) -> Result<Option<usize>, Error> {
     device.select(SIGNATURE);

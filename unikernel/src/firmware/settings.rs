@@ -3,6 +3,8 @@
 //! * A command line with options is the only source: the firmware is then not asked at all.
 //! * Otherwise the words of all sources are joined. None overrides another, so the parser of the
 //!   options rejects a conflict as a repetition.
+//! * An SMBIOS string without the prefix counts only if there are no other options, and if it
+//!   begins with `slot=` or `ip=`.
 
 use super::smbios::Table;
 use super::{Error, Handover, Memory, fw_cfg};
@@ -61,9 +63,9 @@ impl<'b> Settings<'b> {
         let line = handover.command_line.trim_ascii();
         // QEMU's microvm may append its devices to the user's words.
         let is_option = |word: &[u8]| !word.is_empty() && !word.starts_with(b"virtio_mmio.");
-        let mut uuid = None;
+        let (mut uuid, mut unmarked) = (None, None);
         if line.split(u8::is_ascii_whitespace).any(is_option) {
-            words.push(Source::CommandLine, line)?;
+            words.push(Source::CommandLine, after_prefix(line).unwrap_or(line))?;
         } else {
             words.push_file(device)?;
             let mut table = Table::find(memory, handover.efi_table)?;
@@ -72,9 +74,15 @@ impl<'b> Settings<'b> {
                 let serial = structure.serial_number().map(|text| (Source::SerialNumber, text));
                 let oem = structure.oem_strings().map(|text| (Source::OemString, text));
                 for (source, text) in oem.chain(serial) {
-                    words.push(source, text.strip_prefix(PREFIX).unwrap_or_default())?;
+                    words.push(source, after_prefix(text).unwrap_or_default())?;
+                    let starts = |name: &[u8]| text.trim_ascii_start().starts_with(name);
+                    unmarked =
+                        unmarked.or((starts(b"slot=") || starts(b"ip=")).then_some((source, text)));
                 }
             }
+        }
+        if let Some((source, text)) = unmarked.filter(|_| words.used == 0) {
+            words.push(source, text)?;
         }
         Ok(Settings { options: text(&words.buffer[..words.used]), uuid })
     }
@@ -115,8 +123,14 @@ impl Words<'_, '_> {
         let file = file.get_mut(..bytes).ok_or(Error::TooLong(Source::FwCfg))?;
         device.read(file);
         let file = file.strip_suffix(&[0]).unwrap_or(file);
-        self.push(Source::FwCfg, file.strip_prefix(PREFIX).unwrap_or(file))
+        self.push(Source::FwCfg, after_prefix(file).unwrap_or(file))
     }
+}
+
+/// The text after [`PREFIX`], in either case, and after any blanks.
+fn after_prefix(text: &[u8]) -> Option<&[u8]> {
+    let (start, rest) = text.trim_ascii_start().split_at_checked(PREFIX.len())?;
+    start.eq_ignore_ascii_case(PREFIX).then_some(rest)
 }
 
 fn text(ascii: &[u8]) -> &str {

@@ -178,6 +178,20 @@ fn command_line_hides_the_firmware() {
 }
 
 #[test]
+fn prefix_may_vary_and_only_plain_options_may_lack_it() {
+    for (line, serial, oem, options) in [
+        ("outrider:slot=1", "1", "2", "slot=1"),
+        ("", " Outrider:slot=1", "2", "slot=1"),
+        ("", "slot=1", "2", "slot=1"),
+        ("", "ip=of-another-program", "outrider:slot=2", "slot=2"),
+        ("", "ds=nocloud", "2", ""),
+    ] {
+        let machine = Machine::new(Loader::Bios, line).with_smbios(2, serial, oem);
+        assert_eq!(machine.boot().unwrap().0, options);
+    }
+}
+
+#[test]
 fn unset_uuid_identifies_no_machine() {
     for byte in [0, 0xff] {
         let mut machine = Machine::with_all(Loader::Bios, "", 2);

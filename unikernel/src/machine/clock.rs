@@ -1,4 +1,4 @@
-//! The clock: the TSC, plus the time that the RTC proves it has missed.
+//! The clock: a [counter], plus the time that the RTC proves it has missed.
 //!
 //! ```text
 //! Measurement::start -> (other work) -> MachineClock::new -> (other work) -> settle
@@ -11,10 +11,10 @@
 //! * The RTC is read at most once in [`RTC_INTERVAL`] of TSC time, because each register access is
 //!   a VM exit.
 
+use super::counter;
 use super::cpu::{inb, outb, tsc};
 use super::interrupts::{arm_timer, timer_ticks};
 use crate::machine::log::warning;
-use core::arch::x86_64::__cpuid;
 use core::time::Duration;
 use outrider_hal::{Clock, Instant};
 use outrider_unikernel::time::{PIT_HERTZ, Pauses, RtcRegisters, Scale, pit_ticks};
@@ -69,7 +69,7 @@ impl MachineClock {
             counter_hertz,
             timer_rate,
             scale: Scale::new(counter_hertz)?,
-            start_ticks: tsc(),
+            start_ticks: counter::read(),
             start_nanos: 0,
             missed: Duration::ZERO,
             pauses: Pauses::default(),
@@ -104,9 +104,24 @@ impl MachineClock {
         None
     }
 
+    /// Measures the frequency again, because the machine may be on a host with another TSC. If that
+    /// fails, the last frequency stays.
+    pub(crate) fn measure_again(&mut self) {
+        let fresh = Measurement::start().and_then(MachineClock::new);
+        let switched = fresh.and_then(|mut fresh| {
+            fresh.settle()?;
+            self.run_at(fresh.counter_hertz)?;
+            self.timer_rate = fresh.timer_rate;
+            Some(())
+        });
+        if switched.is_none() {
+            warning!("clock: the TSC frequency could not be measured again");
+        }
+    }
+
     /// Switches to this frequency.
     fn run_at(&mut self, counter_hertz: u64) -> Option<()> {
-        let ticks = tsc();
+        let ticks = counter::read();
         self.start_nanos += self.scale.nanos(ticks.saturating_sub(self.start_ticks));
         self.start_ticks = ticks;
         self.scale = Scale::new(counter_hertz)?;
@@ -143,7 +158,7 @@ impl MachineClock {
     }
 
     fn nanos(&self) -> u64 {
-        let ticks = tsc().saturating_sub(self.start_ticks);
+        let ticks = counter::read().saturating_sub(self.start_ticks);
         let counted = self.start_nanos.saturating_add(self.scale.nanos(ticks));
         counted.saturating_add(self.missed.as_nanos() as u64)
     }
@@ -192,26 +207,6 @@ impl Clock for MachineClock {
     }
 }
 
-/// The TSC frequency from CPUID: the hypervisor's leaf, or Intel's.
-fn counter_hertz_from_cpuid() -> Option<(u64, &'static str)> {
-    const HYPERVISOR: u32 = 0x4000_0000;
-    if __cpuid(1).ecx >> 31 != 0 && __cpuid(HYPERVISOR).eax >= HYPERVISOR + 0x10 {
-        let kilohertz = u64::from(__cpuid(HYPERVISOR + 0x10).eax);
-        if kilohertz != 0 {
-            return Some((kilohertz * 1000, "hypervisor"));
-        }
-    }
-    if __cpuid(0).eax >= 0x15 {
-        let leaf = __cpuid(0x15);
-        let (denominator, numerator, crystal) =
-            (u64::from(leaf.eax), u64::from(leaf.ebx), u64::from(leaf.ecx));
-        if denominator != 0 && numerator != 0 && crystal != 0 {
-            return Some((crystal * numerator / denominator, "cpuid"));
-        }
-    }
-    None
-}
-
 /// The window of the first, rough measurement.
 const FIRST_WINDOW_MICROS: u64 = 3_000;
 /// The window of the final measurement.
@@ -231,7 +226,7 @@ impl Measurement {
     pub(crate) fn start() -> Option<Measurement> {
         arm_timer(u32::MAX);
         start_pit();
-        Some(Measurement { first: sample()?, known: counter_hertz_from_cpuid() })
+        Some(Measurement { first: sample()?, known: counter::known_hertz() })
     }
 
     /// A frequency that is good enough to count the wraps of the PIT, on a host that stalls the
@@ -312,11 +307,11 @@ fn sample() -> Option<Sample> {
     const READINGS: u32 = 5;
     let mut best: Option<(u64, Sample)> = None;
     for _ in 0..READINGS {
-        let before = tsc();
+        let before = counter::read();
         let pit = read_pit();
-        let counter = tsc();
+        let counter = counter::read();
         let timer = timer_ticks();
-        let took = tsc() - before;
+        let took = counter::read() - before;
         if best.as_ref().is_none_or(|(quickest, _)| took < *quickest) {
             best = Some((took, Sample { counter, timer, pit }));
         }

@@ -1,6 +1,13 @@
-//! Wrappers for x86 instructions.
+//! Wrappers for x86 instructions, and for memory that the processor uses.
 
 use core::arch::asm;
+use core::cell::UnsafeCell;
+
+/// A static that only the boot code and the processor use.
+pub(crate) struct Hardware<T>(pub(crate) UnsafeCell<T>);
+
+// SAFETY: there is one CPU and no preemption. Each use states why it is exclusive.
+unsafe impl<T> Sync for Hardware<T> {}
 
 /// Reads a byte from an I/O port.
 pub(crate) fn inb(port: u16) -> u8 {

@@ -3,7 +3,7 @@
 //! Every request reads the source. A generator that was seeded once would repeat its output in two
 //! machines resumed from one snapshot.
 
-use crate::virtio::{Dma, Transport};
+use crate::virtio::{Device, Dma, Place, Transport};
 use core::arch::asm;
 use core::arch::x86_64::{__cpuid, __cpuid_count};
 use outrider_hal::Entropy;
@@ -23,13 +23,13 @@ pub(crate) enum Source {
 impl Source {
     /// The best available source. `device` is the virtio entropy device, if any. `None` if there is
     /// no source or it does not work.
-    pub(crate) fn find(device: Option<Transport>) -> Option<Source> {
+    pub(crate) fn find(device: Option<Place>) -> Option<Source> {
         let mut source = if __cpuid(0).eax >= 7 && __cpuid_count(7, 0).ebx >> 18 & 1 != 0 {
             Source::Seed
         } else if __cpuid(1).ecx >> 30 & 1 != 0 {
             Source::Random
         } else {
-            Source::Device(VirtIORng::new(device?).ok()?)
+            Source::Device(VirtIORng::new(Device::open(device?).ok()?.transport).ok()?)
         };
         // A source that repeats its output is broken, as it was on some CPUs.
         let mut samples = [[0u8; 16]; 2];
@@ -45,6 +45,19 @@ impl Source {
             Source::Seed => "rdseed",
             Source::Random => "rdrand",
             Source::Device(_) => "virtio-rng",
+        }
+    }
+
+    /// The source for a running server. It omits a virtio device, whose rate the host may limit.
+    pub(crate) fn without_waiting(&self) -> fn() -> Option<[u8; 16]> {
+        fn draw(word: fn() -> Option<u64>) -> Option<[u8; 16]> {
+            let mut bytes = [0; 16];
+            fill_words(&mut bytes, word).map(|()| bytes)
+        }
+        match self {
+            Source::Seed => || draw(rdseed),
+            Source::Random => || draw(rdrand),
+            Source::Device(_) => || None,
         }
     }
 

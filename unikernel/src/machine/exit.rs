@@ -1,7 +1,7 @@
 //! Exit paths of the image, and the panic handler.
 
 use super::cpu::{inb, outb, outl, triple_fault};
-use super::serial::say;
+use super::serial::{self, say};
 use super::{clock, power, screen, trace};
 use core::panic::PanicInfo;
 
@@ -22,6 +22,7 @@ const READING_SECONDS: u64 = 5;
 
 /// Ends QEMU with the status for success. Without its exit device, the machine is switched off.
 pub(crate) fn success() -> ! {
+    serial::flush();
     trace::flush_stream();
     outl(PORT, SUCCESS);
     power::off();
@@ -31,6 +32,7 @@ pub(crate) fn success() -> ! {
 /// Ends QEMU with the status for failure. Without the exit device, signals pvpanic and resets the
 /// machine, so that a failed server does not look like a busy one.
 pub(crate) fn failure() -> ! {
+    serial::flush();
     trace::flush_stream();
     outl(PORT, FAILURE);
     outb(PANIC_PORT, PANICKED);

@@ -1,11 +1,11 @@
 //! Access to the loader's and the firmware's tables, while the boot page tables map them.
 
+use super::cpu::Hardware;
 use super::cpu::{inb, outw};
 use super::exit::refuse;
 use super::log::info;
 use super::screen;
 use super::serial::say;
-use super::traps::Hardware;
 use core::cell::UnsafeCell;
 use outrider_unikernel::firmware::{
     Area, Areas, Memory, OPTIONS_BYTES_MAX, Settings, fw_cfg, multiboot, pvh,
@@ -32,7 +32,8 @@ impl Memory for Physical {
     }
 }
 
-struct FwCfg;
+/// QEMU's firmware configuration device.
+pub(super) struct FwCfg;
 
 impl fw_cfg::Device for FwCfg {
     fn select(&mut self, key: u16) {

@@ -5,6 +5,7 @@
 //! * Pins are edge-triggered, so an unacknowledged device cannot cause an interrupt storm. In
 //!   return the event loop must see every device's interrupt status at zero before it halts.
 //!   Otherwise a shared pin stays high and no further edge arrives.
+//! * A device with MSI-X uses no pin, and needs no acknowledgement.
 
 use super::cpu::outb;
 use super::paging::map_device;
@@ -16,6 +17,8 @@ const INTERRUPT_VECTOR: u8 = 0x30;
 pub(crate) const SPURIOUS_VECTOR: u8 = 0xff;
 
 const APIC: u64 = 0xfee0_0000;
+/// An unmasked entry of an MSI-X table with that vector: the address, the data and the flags.
+pub(crate) const MSI_ENTRY: [u32; 4] = [APIC as u32, 0, INTERRUPT_VECTOR as u32, 0];
 /// The end-of-interrupt register.
 pub(crate) const APIC_EOI: u32 = 0xfee0_00b0;
 const APIC_SPURIOUS: u64 = 0xf0;

@@ -3,9 +3,11 @@
 //! The unsafe code of the image is in this module and in `virtio`.
 
 pub(crate) mod clock;
+pub(crate) mod counter;
 pub(crate) mod cpu;
 pub(crate) mod entropy;
 pub(crate) mod exit;
+pub(crate) mod generation;
 pub(crate) mod handover;
 pub(crate) mod interrupts;
 pub(crate) mod log;

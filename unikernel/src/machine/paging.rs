@@ -1,4 +1,5 @@
-//! The page tables: an identity mapping with the least permissions for each page.
+//! The page tables: an identity mapping with the least permissions for each page, and a window for
+//! the addresses that the firmware chooses.
 //!
 //! | what | access |
 //! |---|---|
@@ -13,6 +14,7 @@
 //!   memory is handed out.
 
 use core::arch::asm;
+use core::ptr::NonNull;
 use outrider_unikernel::firmware::{Area, PAGE_BYTES};
 use spin::Mutex;
 use virtio_drivers::PhysAddr;
@@ -27,8 +29,8 @@ const LARGE_BYTES: u64 = 2 << 20;
 
 /// Pages kept for device rings and the tables of device registers.
 const POOL_PAGES: u64 = 64;
-/// Highest address that four levels of tables can map identically.
-const ADDRESS_END: u64 = 1 << 46;
+/// The end of the identity mapping, and the start of the window.
+const WINDOW: u64 = 1 << 46;
 
 /// The permissions of a page.
 #[derive(Clone, Copy)]
@@ -54,9 +56,12 @@ impl Access {
 struct Tables {
     root: u64,
     pool: Area,
+    /// The first unused address of the window.
+    window: u64,
 }
 
-static TABLES: Mutex<Tables> = Mutex::new(Tables { root: 0, pool: Area { start: 0, end: 0 } });
+static TABLES: Mutex<Tables> =
+    Mutex::new(Tables { root: 0, pool: Area { start: 0, end: 0 }, window: WINDOW });
 
 /// The pool is used up, or the address can't be mapped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -99,7 +104,7 @@ impl Tables {
 
     /// Maps whole pages, using large ones where they fit. Existing mappings are kept.
     fn map(&mut self, area: Area, access: Access) -> Result<(), MapError> {
-        if area.end > ADDRESS_END {
+        if area.end > WINDOW {
             return Err(MapError);
         }
         let mut addr = area.start;
@@ -179,7 +184,29 @@ pub(crate) fn init(image: &Image, areas: &mut [Area], guards: &[u64]) -> Result<
     Ok(())
 }
 
-/// Identity-maps device registers.
+/// Maps device registers at any physical address. Returns their virtual address.
+pub(crate) fn map_registers(addr: u64, bytes: u64) -> Result<NonNull<u8>, MapError> {
+    map_window(addr, bytes, Access::Device)
+}
+
+/// The same for memory that the firmware has reserved, and that is only read.
+pub(crate) fn map_reserved(addr: u64, bytes: u64) -> Result<NonNull<u8>, MapError> {
+    map_window(addr, bytes, Access::Read)
+}
+
+fn map_window(addr: u64, bytes: u64, access: Access) -> Result<NonNull<u8>, MapError> {
+    let end = addr.checked_add(bytes).filter(|end| *end <= ADDRESS).ok_or(MapError)?;
+    let mut tables = TABLES.lock();
+    let start = tables.window + addr % PAGE_BYTES;
+    for page in (addr & ADDRESS..end).step_by(PAGE_BYTES as usize) {
+        let at = tables.window;
+        *tables.entry(at, 1)?.ok_or(MapError)? = page | access.bits();
+        tables.window += PAGE_BYTES;
+    }
+    NonNull::new(start as *mut u8).ok_or(MapError)
+}
+
+/// Identity-maps device registers that have a fixed address.
 pub(crate) fn map_device(addr: u64, bytes: u64) -> Result<(), MapError> {
     let start = addr / PAGE_BYTES * PAGE_BYTES;
     let end = addr

@@ -1,17 +1,27 @@
 //! Polled 16550 UARTs: COM1 is the console, and COM2 carries the trace stream.
 //!
-//! * A console byte that the port does not accept within a bounded number of polls is dropped, so
-//!   logging never stalls the server.
+//! * While the server runs, console text only goes into a ring. The event loop sends what the port
+//!   takes without waiting, so a terminal that does not read stalls nothing.
+//! * At boot and at the exit, text waits for the port, until the port has stalled once.
 
 use super::cpu::{inb, outb};
 use core::fmt;
+use core::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use outrider_unikernel::console_ring::ConsoleRing;
+use spin::Mutex;
 
 const LINE_STATUS: u16 = 5;
 const SCRATCH: u16 = 7;
 const TRANSMITTER_EMPTY: u8 = 1 << 5;
 const RECEIVED: u8 = 1;
-/// Polls of the console before a byte is dropped.
-const SPINS: u32 = 100_000;
+/// Polls of the console before it counts as stalled.
+const SPINS: u32 = 1_000_000;
+/// Bytes that one turn of the event loop sends at most.
+const BYTES_PER_TURN: usize = 128;
+
+/// About 300 lines.
+static RING: Mutex<ConsoleRing<{ 16 << 10 }>> = Mutex::new(ConsoleRing::EMPTY);
+static WAITS: AtomicBool = AtomicBool::new(true);
 
 /// A UART, by its first I/O port.
 pub(crate) struct Uart(u16);
@@ -51,11 +61,39 @@ impl Uart {
 }
 
 fn put(byte: u8) {
-    for _ in 0..SPINS {
-        if CONSOLE.try_write(byte) {
-            return;
-        }
+    // Only a fault inside this module finds the lock held.
+    RING.try_lock().iter_mut().for_each(|ring| ring.push(byte));
+    if WAITS.load(Relaxed) {
+        flush();
     }
+}
+
+/// Sends all text, and lets further text wait for the port, unless that stalls.
+pub(crate) fn flush() {
+    let Some(mut ring) = RING.try_lock() else { return };
+    while ring.send(|byte| (0..SPINS).any(|_| CONSOLE.try_write(byte))) {}
+    WAITS.store(ring.is_empty(), Relaxed);
+}
+
+/// Leaves further text to [`drain`].
+pub(crate) fn stop_waiting() {
+    WAITS.store(false, Relaxed);
+}
+
+/// Sends some text without waiting. Returns `true` if more can be sent at once.
+pub(crate) fn drain() -> bool {
+    let mut ring = RING.lock();
+    (0..BYTES_PER_TURN).all(|_| ring.send(|byte| CONSOLE.try_write(byte)))
+}
+
+/// Whether text waits for the port.
+pub(crate) fn has_backlog() -> bool {
+    !RING.lock().is_empty()
+}
+
+/// The number of lines that were dropped, once the port has caught up.
+pub(crate) fn poll_dropped() -> Option<u32> {
+    RING.lock().poll_dropped()
 }
 
 /// The console as a text sink. Lines end with CR LF.

@@ -226,6 +226,7 @@ pub(crate) fn dump() {
         return;
     }
     let Some(ring) = RING.try_lock() else { return };
+    serial::flush();
     say!("trace: image {}", Hex(build_id()));
     let mut bytes = ring.contents().peekable();
     while bytes.peek().is_some() {

@@ -5,7 +5,7 @@
 //!   with a failure.
 //! * An interrupt only ends a HLT.
 
-use super::cpu::fault_address;
+use super::cpu::{Hardware, fault_address};
 use super::exit;
 use super::interrupts::{APIC_EOI, SPURIOUS_VECTOR};
 use super::serial::say;
@@ -41,12 +41,6 @@ pub(crate) struct Stacks {
 
 /// Offset of the main stack's end in [`STACKS`].
 pub(crate) const MAIN_STACK_END: usize = offset_of!(Stacks, main) + MAIN_STACK_BYTES;
-
-/// A static that only the boot code and the processor use.
-pub(crate) struct Hardware<T>(pub(crate) UnsafeCell<T>);
-
-// SAFETY: there is one CPU and no preemption. Each use states why it is exclusive.
-unsafe impl<T> Sync for Hardware<T> {}
 
 /// The memory of the stacks.
 // SAFETY: (of the zeroes) the stacks are plain bytes.

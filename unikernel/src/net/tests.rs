@@ -4,9 +4,10 @@ extern crate std;
 
 mod dhcp;
 mod http;
+mod link;
 
 use super::{NetLimits, SlotCounts, Stack, StackError};
-use crate::options::Options;
+use crate::options::{Mac, Options};
 use crate::tests::arena;
 use core::time::Duration;
 use embedded_io::{Read, ReadReady, Write, WriteReady};
@@ -16,7 +17,6 @@ use smoltcp::wire::{
     EthernetAddress, EthernetFrame, EthernetProtocol, IpProtocol, Ipv4Packet, Ipv4Repr, TcpControl,
     TcpPacket, TcpRepr, TcpSeqNumber,
 };
-use std::boxed::Box;
 use std::collections::{HashSet, VecDeque};
 use std::format;
 use std::vec::Vec;
@@ -79,10 +79,13 @@ const LIMITS: NetLimits = NetLimits {
 };
 
 fn node_with(host: u8, limits: NetLimits) -> Result<Node, StackError> {
-    let mut arena = arena(1 << 20);
-    let line = Box::leak(Box::new(format!("selftest ip=10.0.0.{host}/24 ip=fd00::{host}/64")));
+    node_of(host, limits, &format!("ip=10.0.0.{host}/24 ip=fd00::{host}/64"))
+}
+
+fn node_of(host: u8, limits: NetLimits, line: &str) -> Result<Node, StackError> {
+    let mut arena = arena(2 << 20);
     let options = Options::parse(line).unwrap();
-    let mac = [2, 0, 0, 0, 0, host];
+    let mac = Mac([2, 0, 0, 0, 0, host]);
     let seed = u64::from(host) * 0x1234_5678_9abc_def1;
     Stack::new(limits, &options, mac, seed, Port::default(), &mut arena, Instant(0))
 }
@@ -105,8 +108,8 @@ fn talk(a: &mut Node, b: &mut Node, from: u64, to: u64) {
         for _ in 0..4 {
             a.poll(millis(ms));
             b.poll(millis(ms));
-            b.device.0.incoming.append(&mut a.device.0.outgoing);
-            a.device.0.incoming.append(&mut b.device.0.outgoing);
+            b.device_mut().incoming.append(&mut a.device_mut().outgoing);
+            a.device_mut().incoming.append(&mut b.device_mut().outgoing);
         }
     }
 }
@@ -235,7 +238,7 @@ fn syn(from: u8, port: u16) -> Vec<u8> {
 fn half_open_connections_time_out() {
     let mut b = node(2);
     b.listen(at("10.0.0.2:7")).unwrap();
-    b.device.0.incoming.extend([syn(50, 1000), syn(51, 1000)]);
+    b.device_mut().incoming.extend([syn(50, 1000), syn(51, 1000)]);
     b.poll(millis(0));
     assert_eq!(b.slot_counts(), SlotCounts { half_open: 2, ..SlotCounts::default() });
     let deadline = b.poll_timeout().unwrap();
@@ -256,8 +259,7 @@ fn syn_flood_does_not_starve_a_real_peer() {
     for ms in 0..20_000 {
         // A continuous 200 SYNs a second from 100 hosts.
         if ms % 5 == 0 {
-            b.device
-                .0
+            b.device_mut()
                 .incoming
                 .push_back(syn(100 + (ms / 5 % 100) as u8, (ms % 60_000) as u16 + 1));
         }

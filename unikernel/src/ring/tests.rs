@@ -45,13 +45,13 @@ unsafe impl Hal for Heap {
     unsafe fn unshare(_: PhysAddr, _: NonNull<[u8]>, _: BufferDirection) {}
 }
 
-fn ring() -> Ring<Heap, SIZE> {
+fn ring() -> Ring<Heap> {
     let registers = vec![0u32; 128].leak();
     // The magic number, the version, the type and the size of the queue.
     (registers[0], registers[1], registers[2], registers[13]) = (0x7472_6976, 1, 2, SIZE as u32);
     // SAFETY: the registers are never freed.
     let transport = unsafe { MmioTransport::new(NonNull::from(registers).cast(), 512) };
-    Ring::new(&mut transport.unwrap(), 0, &mut arena(4096)).unwrap()
+    Ring::new(&mut transport.unwrap(), 0, 256, &mut arena(4096)).unwrap()
 }
 
 /// Adds a chain or returns one in each step. Most ids are those of chains that the device owns.

@@ -14,9 +14,8 @@ use outrider_core::format::address::Address;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_hal::{Clock, Endpoint};
-use outrider_unikernel::net::{Dhcp, Lease, LeaseEvent, Stack};
+use outrider_unikernel::net::{Lease, LeaseEvent, Stack};
 use outrider_unikernel::options::Options;
-use smoltcp::wire::EthernetAddress;
 
 /// Twice the time for which a bridge with the spanning tree protocol blocks a new port.
 const DHCP_TIMEOUT_S: u16 = 60;
@@ -26,19 +25,19 @@ pub(super) fn ask_dhcp(
     options: &Options,
     stack: &mut Stack<'static, NetworkCard>,
     clock: &mut MachineClock,
-) -> (Dhcp, Lease) {
+) -> Lease {
     let seconds = options.dhcp_timeout_s.unwrap_or(DHCP_TIMEOUT_S);
-    let (mut dhcp, deadline) =
-        (Dhcp::start(stack), clock.now().plus(Duration::from_secs(seconds.into())));
+    let deadline = clock.now().plus(Duration::from_secs(seconds.into()));
+    stack.ip().start_dhcp(clock.now());
     info!("net: asking DHCP for an address");
     loop {
         while stack.device_mut().acknowledge() {}
         stack.poll(clock.now());
         stack.device_mut().kick();
-        match dhcp.poll(stack) {
+        match stack.ip().poll_lease() {
             Some(LeaseEvent::Bound(lease)) => {
                 info!("net: DHCP has leased {lease}");
-                return (dhcp, lease);
+                return lease;
             }
             Some(LeaseEvent::Invalid) => {
                 refuse!("DHCP has leased an address that no host can have");
@@ -46,7 +45,7 @@ pub(super) fn ask_dhcp(
             Some(LeaseEvent::Lost | LeaseEvent::Moved(_)) | None => {}
         }
         if clock.now() > deadline {
-            let mac = EthernetAddress(stack.device_mut().mac());
+            let mac = stack.device_mut().mac();
             refuse!("no DHCP answer for {mac} in {seconds} s; check the network, or give ip=");
         }
         if is_stop_requested() {

@@ -1,6 +1,7 @@
 //! What runs beside the server in each turn: its reservation, its DHCP lease, the state of its
-//! link, and its metrics. None of them waits.
+//! link, its metrics, and the check before its writes. None of them waits.
 
+use super::restores::Restores;
 use crate::event_loop::MachinePump;
 use crate::machine::exit::refuse;
 use crate::machine::log::{info, warning};
@@ -10,7 +11,7 @@ use outrider_core::server::Server;
 use outrider_hal::Instant;
 use outrider_unikernel::disk::{Keeper, KeeperEvent};
 use outrider_unikernel::metrics::{Page, health};
-use outrider_unikernel::net::{Dhcp, Exporter, LeaseEvent, Pages};
+use outrider_unikernel::net::{Exporter, LeaseEvent, NetNotice, Pages};
 
 type Pump = MachinePump<Server<'static>>;
 
@@ -20,7 +21,7 @@ pub(super) struct Services {
     keeper: Option<Keeper>,
     /// The registration that the server saw last.
     seen: Option<Registration>,
-    dhcp: Option<Dhcp>,
+    restores: Restores,
     exporter: Option<Exporter>,
     has_carrier: bool,
     has_address: bool,
@@ -31,14 +32,14 @@ impl Services {
     pub(super) fn new(
         volume: Super,
         keeper: Option<Keeper>,
-        dhcp: Option<Dhcp>,
+        restores: Restores,
         exporter: Option<Exporter>,
     ) -> Services {
         Services {
             volume,
             keeper,
             seen: None,
-            dhcp,
+            restores,
             exporter,
             has_carrier: true,
             has_address: true,
@@ -54,21 +55,27 @@ impl Services {
     /// Runs them all. Returns when they, or the server, need the next turn.
     pub(super) fn step(&mut self, pump: &mut Pump, now: Instant) -> Option<Instant> {
         let link = self.step_link(pump).then_some(now);
-        [link, self.step_keeper(pump, now), self.step_exporter(pump, now)]
-            .into_iter()
-            .flatten()
-            .min()
+        let keeper = self.step_keeper(pump, now);
+        // The keeper may have opened the write barrier.
+        let restores = self.restores.step(pump, now).then_some(now);
+        [link, keeper, restores, self.step_exporter(pump, now)].into_iter().flatten().min()
     }
 
     /// Returns whether it has told the server something.
     fn step_link(&mut self, pump: &mut Pump) -> bool {
         let before = (self.has_carrier, self.has_address, self.failure);
         let network = pump.network_mut();
-        self.has_carrier = network.device_mut().poll_link().unwrap_or(self.has_carrier);
+        self.has_carrier = self.restores.has_carrier();
+        while let Some(notice) = network.ip().poll_notice() {
+            match notice {
+                NetNotice::Mtu(_) => info!("net: {notice}"),
+                NetNotice::Conflict(..) => warning!("net: {notice}"),
+            }
+        }
         if network.device_mut().is_broken() {
             self.failure = Some("the network card has violated the virtio protocol");
         }
-        if let Some(event) = self.dhcp.as_mut().and_then(|dhcp| dhcp.poll(network)) {
+        if let Some(event) = network.ip().poll_lease() {
             self.has_address = matches!(event, LeaseEvent::Bound(_));
             match event {
                 LeaseEvent::Bound(lease) => info!("net: DHCP has leased {lease}"),

@@ -1,5 +1,6 @@
 //! The construction of the server, with the limits that its memory allows.
 
+use super::restores::Restores;
 use super::services::Services;
 use super::{address, volume};
 use crate::event_loop::MachinePump;
@@ -39,7 +40,7 @@ pub(super) fn build(
     let mut network = open_network(&mut platform, card, sizes.net, &mut arena);
     let (options, mut clock) = (&platform.options, settle_clock(platform.clock));
     let ask_dhcp = || address::ask_dhcp(options, &mut network, &mut clock);
-    let (dhcp, lease) = options.addresses.is_empty().then(ask_dhcp).unzip();
+    let lease = options.addresses.is_empty().then(ask_dhcp);
     let (slot, address) = address::choose(options, slot, lease, &volume, &addresses);
     let config = ServerConfig { slot, address: Some(address), ..config };
     let before = arena.bytes_used();
@@ -52,8 +53,9 @@ pub(super) fn build(
         .map(|port| Exporter::start(&mut network, port, &mut arena).expect(MEASURED));
     let keeper =
         ReservationKey::of(config.identity.host).and_then(|key| Keeper::start(&mut disk, key));
+    let restores = Restores::start(network.device_mut(), &mut disk);
     let pump = Pump::new(server, disk, network, clock, pump_limits(&sizes), &mut arena);
-    (pump.expect(MEASURED), Services::new(volume, keeper, dhcp, exporter))
+    (pump.expect(MEASURED), Services::new(volume, keeper, restores, exporter))
 }
 
 fn pump_limits(sizes: &Sizes) -> PumpLimits {

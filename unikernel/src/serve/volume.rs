@@ -1,12 +1,14 @@
 //! The search for the volume, and for the addresses of its slots.
 
-use crate::disks::DiskSearch;
+use crate::disks::{DiskName, DiskSearch};
 use crate::machine::clock::MachineClock;
 use crate::machine::exit::refuse;
+use crate::machine::log::{info, warning};
 use crate::platform::Platform;
 use crate::virtio::Disk;
 use outrider_core::arena::Arena;
 use outrider_core::format::address::Address;
+use outrider_core::format::block::header;
 use outrider_core::format::head::{HEAD_BLKNOS, label, remnant};
 use outrider_core::format::layout::{
     MARKER_BLKNO, QUORUM_BLKNO, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, spare_blkno,
@@ -16,12 +18,13 @@ use outrider_core::format::quorum::{SLOTS, Slot, parse};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::quorum::slot_address;
 use outrider_hal::{Block, BlockNo, IoError};
+use outrider_unikernel::options::VolumeChoice;
 
 /// The last address of each slot.
 pub(super) type Addresses = [Option<Address>; SLOTS];
 
-/// Opens the first disk with an Outrider super block, valid or not. If `slot` is given, only its
-/// address is read.
+/// Opens the first disk with an Outrider super block, valid or not, or the one that the options
+/// choose. If `slot` is given, only its address is read.
 pub(super) fn open(
     platform: &mut Platform,
     slot: Option<Slot>,
@@ -46,17 +49,69 @@ pub(super) fn open(
 
 fn find(search: &mut DiskSearch, platform: &mut Platform, arena: &mut Arena<'static>) -> Super {
     let (mut examined, mut has_remains, mut unreadable) = (0, false, None);
+    let mut chosen: Option<(DiskName, Super)> = None;
+    // The disks with a volume that cannot be used, and its id.
+    let mut corrupt = heapless::Vec::<(DiskName, u64), 16>::new();
     while search.select_next(platform, arena) {
         examined += 1;
-        let blocks = search.blocks();
-        match search.read(&mut platform.clock, SUPER_BLKNO).map(|block| verify(block, blocks)) {
-            Ok(Some(volume)) => return volume,
-            Ok(None) => has_remains |= find_remains(search, &mut platform.clock),
-            Err(IoError::OutOfRange) => {}
-            Err(error) => unreadable = Some(error),
+        let (name, blocks, choice) = (search.name(), search.blocks(), &platform.options.volume);
+        let read = search.read(&mut platform.clock, SUPER_BLKNO);
+        let read = read.map(|block| Unverified::new(block).verify(SUPER_BLKNO, blocks));
+        if !matches!(read, Ok(Ok(_)))
+            && let Some(fsid) = unverified_fsid(search, &mut platform.clock)
+        {
+            warning!("disk: {name} has a volume with an unusable super block; see outrider check");
+            corrupt.extend(Some((name, fsid)).filter(|_| !corrupt.is_full()));
+        }
+        let found = match read {
+            Ok(found) => found,
+            Err(IoError::OutOfRange) => continue,
+            Err(error) => {
+                warning!("disk: skipping {name}: {error}");
+                unreadable = Some(error);
+                continue;
+            }
+        };
+        let is_wanted = choice.as_ref().is_none_or(|it| matches(it, name, found.as_ref().ok()));
+        match (&chosen, &found) {
+            (None, _) if is_wanted => {
+                chosen = usable(found).map(|volume| (name, volume));
+                has_remains |= chosen.is_none() && find_remains(search, &mut platform.clock);
+            }
+            (Some((first, volume)), Ok(other)) if other.fsid() == volume.fsid() && is_wanted => {
+                refuse!(
+                    "the disks {first} and {name} hold the same volume; detach the copy, or choose \
+                     with volume={first} or volume={name}"
+                );
+            }
+            (_, Ok(other)) => {
+                info!(
+                    "disk: not using the volume {:?}; volume={name} would choose it",
+                    other.label()
+                );
+            }
+            (_, Err(_)) => {}
+        }
+        if is_wanted && matches!(choice, Some(VolumeChoice::Disk(_))) {
+            break;
         }
     }
+    if let Some((name, volume)) = chosen {
+        if !matches!(platform.options.volume, Some(VolumeChoice::Disk(_)))
+            && let Some((other, _)) = corrupt.iter().find(|(_, fsid)| *fsid == volume.fsid())
+        {
+            refuse!(
+                "the disk {name} may be a copy of the corrupt volume on {other}; detach the copy \
+                 and run outrider repair, or choose with volume={name}"
+            );
+        }
+        search.select(name, &mut platform.clock, arena);
+        return volume;
+    }
     match (unreadable, examined) {
+        (_, 1..) if platform.options.volume.is_some() => {
+            refuse!("no disk has a volume that matches volume=; the lines above list those found")
+        }
         _ if has_remains => refuse!("the volume's super block is missing; run outrider repair"),
         (Some(error), _) => {
             refuse!("the super block can't be read: {error}; run outrider repair")
@@ -67,6 +122,27 @@ fn find(search: &mut DiskSearch, platform: &mut Platform, arena: &mut Arena<'sta
             refuse!("none of {disks} disks holds an Outrider volume; see outrider check")
         }
     }
+}
+
+fn matches(choice: &VolumeChoice, name: DiskName, volume: Option<&Super>) -> bool {
+    match choice {
+        VolumeChoice::Disk(given) => {
+            heapless::format!(32; "{name}").is_ok_and(|name| name.eq_ignore_ascii_case(given))
+        }
+        VolumeChoice::Label(label) => volume.is_some_and(|volume| label == volume.label()),
+        VolumeChoice::Uuid(uuid) => volume.is_some_and(|volume| volume.fields().uuid == *uuid),
+    }
+}
+
+/// The id in the header of a quorum block or of either super block.
+fn unverified_fsid(disk: &mut DiskSearch, clock: &mut MachineClock) -> Option<u64> {
+    let blocks = disk.blocks();
+    let blknos = [QUORUM_BLKNO, spare_blkno(blocks.max(1)), SUPER_BLKNO];
+    blknos.into_iter().filter(|at| at.0 < blocks).find_map(|at| {
+        let block = disk.read(clock, at).ok()?;
+        let is_ours = remnant(at, block).is_some() || Unverified::new(block).has_signature();
+        is_ours.then(|| header(block).fsid.get())
+    })
 }
 
 /// Whether the disk has a spare super block, a quorum block, a root, or the marker without a
@@ -80,14 +156,14 @@ fn find_remains(disk: &mut DiskSearch, clock: &mut MachineClock) -> bool {
         return false;
     }
     let mut fixed = (QUORUM_BLKNO.0..ROOT_BLKNO.0 + 2 * ROOT_PAIRS).map(BlockNo);
-    has(MARKER_BLKNO, &|block| block.0.starts_with(&marker::SECTOR))
+    has(MARKER_BLKNO, &marker::is_in)
         || has(spare_blkno(blocks.max(1)), &|block| Unverified::new(block).has_signature())
         || fixed.any(|at| has(at, &|block| remnant(at, block).is_some()))
 }
 
-/// Verifies the super block of a disk of this size. `None` if the disk has none.
-fn verify(block: &Block, blocks: u64) -> Option<Super> {
-    match Unverified::new(block).verify(SUPER_BLKNO, blocks) {
+/// Exits if a super block cannot be used. `None` if the disk has none.
+fn usable(found: Result<Super, SuperError>) -> Option<Super> {
+    match found {
         Ok(volume) => Some(volume),
         Err(SuperError::NoVolume) => None,
         Err(SuperError::Corrupt(what)) => {

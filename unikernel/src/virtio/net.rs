@@ -8,34 +8,44 @@
 //!   peer.
 //! * A device that violates the protocol is no longer used.
 
-use super::{Dma, Transport, VERSION_1, negotiate};
+use super::device::VERSION_1;
+use super::{Dma, NO_MEMORY};
 use crate::machine::trace::event;
 use core::ptr::NonNull;
 use heapless::Vec;
 use outrider_core::arena::{Arena, ArenaFull};
-use outrider_unikernel::ring::{Ring, RingError};
+use outrider_unikernel::net::MTU_MAX;
+use outrider_unikernel::options::Mac;
+use outrider_unikernel::ring::Ring;
 use smoltcp::phy::{Device, DeviceCapabilities, Medium, RxToken, TxToken};
 use smoltcp::time::Instant;
-use virtio_drivers::transport::{InterruptStatus, Transport as _};
+use smoltcp::wire::ETHERNET_HEADER_LEN;
+use virtio_drivers::transport::Transport as _;
 
-/// The number of receive frames.
+/// The most receive frames.
 const RECEIVE_FRAMES: usize = 128;
 /// Frames that may wait to be sent.
 const SEND_FRAMES: usize = 64;
 
 const FRAME_BYTES: usize = 1536;
-/// Ethernet header and the usual payload.
-const MTU: usize = 1514;
 
 const QUEUE_RECEIVE: u16 = 0;
 const QUEUE_SEND: u16 = 1;
+const QUEUE_CONTROL: u16 = 2;
 
+const FEATURE_MTU: u64 = 1 << 3;
 const FEATURE_MAC: u64 = 1 << 5;
 const FEATURE_STATUS: u64 = 1 << 16;
+/// Requests for announcements need the status and the control queue.
+const FEATURES_ANNOUNCE: u64 = FEATURE_STATUS | 1 << 17 | 1 << 21;
 
-/// The offset of the status in the configuration, and its bit for a link that is up.
+/// Offsets in the configuration, and the bits of the status.
+const CONFIG_MTU: usize = 10;
 const CONFIG_STATUS: usize = 6;
 const STATUS_LINK_UP: u16 = 1;
+const STATUS_ANNOUNCE: u16 = 2;
+/// The class and the number of the command that clears that bit.
+static ACKNOWLEDGE_ANNOUNCE: [u8; 2] = [3, 0];
 
 /// Room for the header that precedes each frame: 12 bytes, 10 before version 1.
 const HEADER_BYTES: usize = 12;
@@ -66,21 +76,8 @@ impl Frames {
     }
 }
 
-/// Why a network card can't be used.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum CardError {
-    /// Feature negotiation failed, or the device has no MAC address.
-    Features,
-    /// The device's rings are too short, or can't be set up.
-    Ring,
-    /// The device's configuration can't be read.
-    Config,
-    /// The arena is too small for the frames.
-    Memory,
-}
-
 struct Receiver {
-    ring: Ring<Dma, RECEIVE_FRAMES>,
+    ring: Ring<Dma>,
     frames: Frames,
     header_bytes: usize,
 }
@@ -96,7 +93,7 @@ impl Receiver {
 }
 
 struct Sender {
-    ring: Ring<Dma, SEND_FRAMES>,
+    ring: Ring<Dma>,
     frames: Frames,
     free: Vec<u8, SEND_FRAMES>,
     header_bytes: usize,
@@ -123,71 +120,97 @@ impl Sender {
     }
 }
 
+/// The control queue, with at most one command in flight.
+struct Control {
+    ring: Ring<Dma>,
+    /// The byte in which the device answers.
+    answer: NonNull<[u8]>,
+    is_busy: bool,
+}
+
+/// What a card reports.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CardStatus {
+    pub(crate) has_carrier: bool,
+    /// The machine's state has been loaded, so it may be at another port (virtio 1.2, 5.1.6.5.4).
+    pub(crate) wants_announcement: bool,
+}
+
 /// A virtio network card.
 pub(crate) struct NetworkCard {
-    transport: Transport,
+    device: super::Device,
     receiver: Receiver,
     sender: Sender,
-    mac: [u8; 6],
+    control: Option<Control>,
+    mac: Mac,
+    mtu: u16,
     /// The device reports the state of its link.
     has_status: bool,
-    /// Its configuration may have changed since the last [`poll_link`](Self::poll_link).
-    has_changed: bool,
 }
 
 impl NetworkCard {
-    /// Initialises the card.
+    /// The Ethernet address of a card that is not in use.
+    pub(crate) fn mac_of(device: &mut super::Device) -> Result<Mac, &'static str> {
+        let (offered, transport) = (device.reset(), &device.transport);
+        let mac = transport.read_consistent(|| transport.read_config_space(0)).ok();
+        mac.filter(|_| offered & FEATURE_MAC != 0).map(Mac).ok_or("it has no hardware address")
+    }
+
+    /// Initialises the card. An error is the reason why it cannot be used.
     pub(crate) fn new(
-        mut transport: Transport,
+        mut device: super::Device,
+        mac: Mac,
         arena: &mut Arena<'static>,
-    ) -> Result<NetworkCard, CardError> {
-        let features = negotiate(&mut transport, FEATURE_MAC | FEATURE_STATUS)
-            .filter(|features| features & FEATURE_MAC != 0)
-            .ok_or(CardError::Features)?;
-        let mac = transport
-            .read_consistent(|| transport.read_config_space(0))
-            .map_err(|_| CardError::Config)?;
+    ) -> Result<NetworkCard, &'static str> {
+        let offered = device.reset();
+        let mtu =
+            (offered & FEATURE_MTU != 0).then(|| device.transport.read_config_space(CONFIG_MTU));
+        // To accept a larger MTU is to promise buffers of that size.
+        let mtu = mtu.and_then(Result::ok).filter(|mtu| *mtu <= MTU_MAX);
+        let announces = offered & FEATURES_ANNOUNCE == FEATURES_ANNOUNCE;
+        let status = if announces { FEATURES_ANNOUNCE } else { FEATURE_STATUS };
+        let features = device.negotiate(FEATURE_MAC | status | mtu.map_or(0, |_| FEATURE_MTU))?;
         let header_bytes =
             if features & VERSION_1 != 0 { HEADER_BYTES } else { HEADER_BYTES_LEGACY };
-        let ring = |error| match error {
-            RingError::Queue => CardError::Ring,
-            RingError::Memory => CardError::Memory,
-        };
-        let memory = |_| CardError::Memory;
-        let receiver = Receiver {
-            ring: Ring::new(&mut transport, QUEUE_RECEIVE, arena).map_err(ring)?,
-            frames: Frames::carve(arena, RECEIVE_FRAMES).map_err(memory)?,
-            header_bytes,
-        };
-        let sender = Sender {
-            ring: Ring::new(&mut transport, QUEUE_SEND, arena).map_err(ring)?,
-            frames: Frames::carve(arena, SEND_FRAMES).map_err(memory)?,
-            free: (0..SEND_FRAMES as u8).collect(),
-            header_bytes,
-        };
-        let has_status = features & FEATURE_STATUS != 0;
-        let mut card =
-            NetworkCard { transport, receiver, sender, mac, has_status, has_changed: true };
+        let memory = |_| NO_MEMORY;
+        let ring = device.ring(QUEUE_RECEIVE, RECEIVE_FRAMES, arena)?;
+        let frames = Frames::carve(arena, ring.size()).map_err(memory)?;
+        let mut receiver = Receiver { ring, frames, header_bytes };
+        let mut ring = device.ring(QUEUE_SEND, SEND_FRAMES, arena)?;
         // Sent frames are reclaimed before the next send, so they need no interrupt.
-        card.sender.ring.disable_interrupts();
-        card.transport.finish_init();
-        for number in 0..RECEIVE_FRAMES as u8 {
-            card.receiver.give(number);
-        }
-        card.kick();
+        ring.disable_interrupts();
+        let frames = Frames::carve(arena, ring.size()).map_err(memory)?;
+        let sender = Sender { free: (0..ring.size() as u8).collect(), ring, frames, header_bytes };
+        let answer = arena.slice(1, |_| 0).map_err(memory)?.into();
+        let ring = announces.then(|| device.ring(QUEUE_CONTROL, 4, arena)).transpose()?;
+        let control = ring.map(|ring| Control { ring, answer, is_busy: false });
+        device.transport.finish_init();
+        (0..receiver.ring.size() as u8).for_each(|number| receiver.give(number));
+        device.kick(&mut receiver.ring);
         event!(Net, Debug, "virtio-net: ready: features={=u64:#x}", features);
-        Ok(card)
+        let (mtu, has_status) = (mtu.unwrap_or(MTU_MAX), features & FEATURE_STATUS != 0);
+        Ok(NetworkCard { device, receiver, sender, control, mac, mtu, has_status })
     }
 
     /// The card's Ethernet address.
-    pub(crate) fn mac(&self) -> [u8; 6] {
+    pub(crate) fn mac(&self) -> Mac {
         self.mac
+    }
+
+    /// Whether it interrupts with messages instead of a pin.
+    pub(crate) fn has_msix(&self) -> bool {
+        self.device.has_msix()
+    }
+
+    /// Whether it asks for an announcement after the machine's state has been loaded.
+    pub(crate) fn reports_restores(&self) -> bool {
+        self.control.is_some()
     }
 
     /// Notifies the device of the buffers added since the last call.
     pub(crate) fn kick(&mut self) {
-        self.receiver.ring.kick(&mut self.transport);
-        self.sender.ring.kick(&mut self.transport);
+        self.device.kick(&mut self.receiver.ring);
+        self.device.kick(&mut self.sender.ring);
     }
 
     /// Whether the device has violated the protocol.
@@ -197,18 +220,32 @@ impl NetworkCard {
 
     /// Acknowledges the device's interrupt. Returns `true` if one was pending.
     pub(crate) fn acknowledge(&mut self) -> bool {
-        let pending = self.transport.ack_interrupt();
-        self.has_changed |= pending.contains(InterruptStatus::DEVICE_CONFIGURATION_INTERRUPT);
-        pending != InterruptStatus::empty()
+        self.device.acknowledge()
     }
 
-    /// Whether the link is up, if that may have changed since the last call.
-    pub(crate) fn poll_link(&mut self) -> Option<bool> {
-        if !core::mem::take(&mut self.has_changed) || !self.has_status {
-            return None;
+    /// Reads the status, and acknowledges a request for an announcement.
+    pub(crate) fn poll_status(&mut self) -> CardStatus {
+        let status =
+            self.has_status.then(|| self.device.transport.read_config_space(CONFIG_STATUS));
+        let status: u16 = status.and_then(Result::ok).unwrap_or(STATUS_LINK_UP);
+        let wants_announcement = status & STATUS_ANNOUNCE != 0 && self.acknowledge_announce();
+        CardStatus { has_carrier: status & STATUS_LINK_UP != 0, wants_announcement }
+    }
+
+    /// Returns false if this request is already being acknowledged.
+    fn acknowledge_announce(&mut self) -> bool {
+        let Some(control) = &mut self.control else { return false };
+        if core::mem::replace(&mut control.is_busy, true)
+            && !matches!(control.ring.take(), Ok(Some(_)))
+        {
+            return false;
         }
-        let status: u16 = self.transport.read_config_space(CONFIG_STATUS).ok()?;
-        Some(status & STATUS_LINK_UP != 0)
+        // SAFETY: the device only reads the command, and the driver never accesses the answer.
+        unsafe {
+            control.ring.add(0, &[ACKNOWLEDGE_ANNOUNCE.as_slice().into(), control.answer], 1);
+        }
+        self.device.kick(&mut control.ring);
+        true
     }
 }
 
@@ -234,8 +271,8 @@ impl Device for NetworkCard {
     fn capabilities(&self) -> DeviceCapabilities {
         let mut capabilities = DeviceCapabilities::default();
         capabilities.medium = Medium::Ethernet;
-        capabilities.max_transmission_unit = MTU;
-        capabilities.max_burst_size = Some(RECEIVE_FRAMES);
+        capabilities.max_transmission_unit = ETHERNET_HEADER_LEN + usize::from(self.mtu);
+        capabilities.max_burst_size = Some(self.receiver.ring.size());
         capabilities
     }
 }

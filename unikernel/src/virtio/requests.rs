@@ -10,7 +10,7 @@
 //!
 //! The driver handles no interrupts. The event loop polls it.
 
-use super::{Dma, Transport, negotiate};
+use super::{Device, Dma, NO_MEMORY, Place};
 use crate::machine::log::warning;
 use crate::machine::trace::event;
 use core::ptr::NonNull;
@@ -20,8 +20,8 @@ use outrider_hal::{BLOCK_BYTES, Block, BlockNo, BlockOp};
 use outrider_unikernel::disk::channel::{
     Channel, DATA_BYTES, DEPTH, HEADER_BYTES, NO_RESPONSE, Payload, RESPONSE_BYTES, Response,
 };
-use outrider_unikernel::ring::{BUFFERS_MAX, Ring, RingError, Violation};
-use virtio_drivers::transport::{DeviceStatus, DeviceType, InterruptStatus, Transport as _};
+use outrider_unikernel::ring::{BUFFERS_MAX, Ring, Violation};
+use virtio_drivers::transport::{DeviceStatus, DeviceType, Transport as _};
 
 /// A disk of this machine.
 pub(crate) type Disk = outrider_unikernel::disk::Disk<RequestQueue>;
@@ -50,32 +50,26 @@ enum Lent {
 
 /// A request queue. See the module.
 pub(crate) struct RequestQueue {
-    transport: Transport,
+    device: Device,
     is_scsi: bool,
-    ring: Ring<Dma, DESCRIPTORS>,
+    ring: Ring<Dma>,
     buffers: *mut Buffers,
     lent: [Option<Lent>; DEPTH],
 }
 
 /// Initialises a disk or a controller. An error is the reason why it cannot be used.
-pub(crate) fn open(
-    mut transport: Transport,
-    arena: &mut Arena<'static>,
-) -> Result<Disk, &'static str> {
-    const NO_MEMORY: &str = "not enough memory; give the machine 32 MiB";
-    let is_scsi = transport.device_type() == DeviceType::ScsiHost;
+pub(crate) fn open(place: Place, arena: &mut Arena<'static>) -> Result<Disk, &'static str> {
+    let mut device = Device::open(place)?;
+    let is_scsi = device.transport.device_type() == DeviceType::ScsiHost;
     let (wanted, index) =
         if is_scsi { (0, SCSI_QUEUE) } else { (BLK_READ_ONLY | BLK_FLUSH, BLK_QUEUE) };
-    let features = negotiate(&mut transport, wanted).ok_or("it rejects the driver's features")?;
-    let ring = Ring::new(&mut transport, index, arena).map_err(|error| match error {
-        RingError::Queue => "its queue has fewer than 256 descriptors",
-        RingError::Memory => NO_MEMORY,
-    })?;
+    let features = device.negotiate(wanted)?;
+    let ring = device.ring(index, DESCRIPTORS, arena)?;
     let zeroed = |_| Buffers { headers: [[0; _]; _], responses: [[0; _]; _], data: [0; _] };
     let buffers = arena.slice(1, zeroed).map_err(|_| NO_MEMORY)?.as_mut_ptr();
-    transport.finish_init();
+    device.transport.finish_init();
     event!(Disk, Debug, "virtio: disk ready: scsi={=bool} features={=u64:#x}", is_scsi, features);
-    let queue = RequestQueue { transport, is_scsi, ring, buffers, lent: [const { None }; DEPTH] };
+    let queue = RequestQueue { device, is_scsi, ring, buffers, lent: [const { None }; DEPTH] };
     Ok(match is_scsi {
         true => Disk::scsi(queue),
         false => Disk::blk(queue, features & BLK_READ_ONLY != 0, features & BLK_FLUSH != 0),
@@ -85,7 +79,7 @@ pub(crate) fn open(
 impl RequestQueue {
     /// Notifies the device of the requests sent since the last call.
     pub(crate) fn kick(&mut self) {
-        self.ring.kick(&mut self.transport);
+        self.device.kick(&mut self.ring);
     }
 
     /// Whether a request has ended. No interrupt may follow for it.
@@ -95,7 +89,7 @@ impl RequestQueue {
 
     /// Acknowledges the device's interrupt. Returns `true` if one was pending.
     pub(crate) fn acknowledge(&mut self) -> bool {
-        self.transport.ack_interrupt() != InterruptStatus::empty()
+        self.device.acknowledge()
     }
 
     /// Prepares a payload. Returns the buffer that the device reads, and the one that it writes.
@@ -130,14 +124,18 @@ impl RequestQueue {
     /// (virtio 1.2, 2.4.2).
     fn reset(&mut self) {
         warning!("disk: the device has violated the virtio protocol, and is no longer used");
-        self.transport.set_status(DeviceStatus::empty());
-        while self.transport.get_status() != DeviceStatus::empty() {
+        self.device.transport.set_status(DeviceStatus::empty());
+        while self.device.transport.get_status() != DeviceStatus::empty() {
             core::hint::spin_loop();
         }
     }
 }
 
 impl Channel for RequestQueue {
+    fn depth(&self) -> usize {
+        self.ring.size() / BUFFERS_MAX
+    }
+
     fn send(&mut self, id: u8, header: &[u8], payload: Payload) {
         let ([data_out, data_in], index) = (self.lend(id, payload), usize::from(id));
         if self.ring.is_broken() {
@@ -202,8 +200,8 @@ impl Channel for RequestQueue {
     }
 
     fn sectors(&self) -> Option<u64> {
-        let read = || self.transport.read_config_space::<[u32; 2]>(0);
-        let [low, high] = self.transport.read_consistent(read).ok()?;
+        let read = || self.device.transport.read_config_space::<[u32; 2]>(0);
+        let [low, high] = self.device.transport.read_consistent(read).ok()?;
         Some(u64::from(high) << 32 | u64::from(low))
     }
 }

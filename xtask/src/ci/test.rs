@@ -6,6 +6,8 @@
 
 mod appliance;
 mod crates;
+mod devices;
+mod restores;
 mod serving;
 mod tally;
 
@@ -163,7 +165,7 @@ struct Bench<'a> {
 /// The test that mounts what a guest serves.
 const MOUNTED: &str = "server_mounted";
 
-const GUEST_TESTS: [(&str, GuestTest); 24] = [
+const GUEST_TESTS: [(&str, GuestTest); 27] = [
     ("disk", disk),
     ("echo", echo),
     ("client", client),
@@ -182,6 +184,9 @@ const GUEST_TESTS: [(&str, GuestTest); 24] = [
     ("server_switched_off", serving::is_switched_off),
     ("server_of_several_disks", serving::finds_its_volume),
     ("server_paused", serving::is_deposed_by_a_pause),
+    ("server_of_a_copy", devices::refuses_a_copy),
+    ("server_restored", restores::survives_a_migration_and_stops_after_a_revert),
+    ("unusual_devices", devices::are_used_or_named),
     ("scsi", appliance::uses_scsi),
     ("server_of_scsi", appliance::grows_on_scsi),
     ("server_of_dhcp", appliance::takes_slot_of_lease),
@@ -249,8 +254,8 @@ const SOAK: ClusterTest = (
     &["torture", "--dev", "--hosts=processes", "--minutes=0.17", "--every=1", "--rate=20"],
     &["--events=reload,resize,corrupt-block"],
 );
-/// The ISO file without any options, and the launcher. The nightly run has the other cases.
-const BOOTS: ClusterTest = ("boots", &["boots"], &["bios_scsi_dhcp", "launcher"]);
+/// The ISO file without any options, the networks and the launcher. The nightly run has the rest.
+const BOOTS: ClusterTest = ("boots", &["boots"], &["bios_scsi_dhcp", "net_", "launcher"]);
 
 /// A name, a task of xtask, and its further options.
 type ClusterTest = (&'static str, &'static [&'static str], &'static [&'static str]);
@@ -266,7 +271,7 @@ fn run_cluster_test(
         return Tally::default();
     }
     let (needs, programs): (&[Need], Vec<&Tool>) = match task {
-        _ if task == BOOTS.1 => (&[Need::Mounts], boots::needed_tools().collect()),
+        _ if task == BOOTS.1 => (&[Need::Mounts, Need::Taps], boots::needed_tools().collect()),
         _ if task == SOAK.1 => (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP]),
         _ => (&[], options.contains(&"--qemu").then_some(&QEMU).into_iter().collect()),
     };

@@ -1,35 +1,31 @@
-//! The `boots` task: the image serves two mounts on each kind of machine, and under its launcher.
+//! The `boots` task: the image serves on each kind of machine and network, and under its launcher.
 //!
-//! * The cases run in a network namespace of their own, in which the guest's address is forwarded
-//!   to the guest. So the slot has the address that QEMU's DHCP server hands out.
+//! * Each case has a [`Site`] of its own: a bridge with a router and dnsmasq. Only the launcher has
+//!   QEMU's user network, in a namespace of this task.
 //! * Every pair of firmware and bus has a case with and without DHCP, and with each ISO medium.
+
+mod networks;
+mod site;
 
 use crate::guest::DiskBus::{self, Block, Scsi};
 use crate::guest::Firmware::{self, Ovmf, SeaBios};
 use crate::guest::Machine::{self, Microvm, Pc, Q35};
 use crate::guest::Medium::{self, Cd, Disk, Kernel};
 use crate::guest::OptionsIn::{self, FwCfg, Nowhere, OemString, SerialNumber};
-use crate::guest::{Guest, OVMF, OVMF_MEMORY, SHARED_BUFFERED, Setup};
+use crate::guest::{OVMF, OVMF_MEMORY, Setup};
 use crate::image::{self, iso};
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, IP, Profile, QEMU, Tool, Tools, build_program, output, root, succeed};
-use outrider_cluster::Cluster;
 use outrider_cluster::machine::Scratch;
-use outrider_cluster::volume::{Volume, mkfs};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use site::{DNSMASQ, SERVERS, SOCAT, Site, TIMEOUT, exchange};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 use std::{env, fs};
 
 const UEFI: Tool = Tool { program: OVMF[0], package: "ovmf" };
-const SOCAT: Tool = Tool { program: "socat", package: "socat" };
-/// The first address of QEMU's DHCP server.
-const SLOT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(10, 0, 2, 15)), 7000);
 const UUID: &str = "00112233-4455-4677-8899-aabbccddeeff";
-const TIMEOUT: Duration = Duration::from_secs(240);
 
-const STATIC: &str = "slot=0 ip=10.0.2.15/24";
+const STATIC: &str = "slot=0 ip=10.77.0.201/24";
 const DHCP: &str = "slot=0";
 const SMBIOS_3: &str = "-machine smbios-entry-point-type=64";
 /// The largest area of memory is then above 4 GiB.
@@ -41,7 +37,7 @@ const DESKTOP: &str =
 /// A machine, the place and the text of its options, and further arguments of QEMU.
 struct Case(Machine, Firmware, Medium, DiskBus, OptionsIn, &'static str, &'static str);
 
-const CASES: [(&str, Case); 10] = [
+const CASES: [(&str, Case); 11] = [
     ("bios_blk_static", Case(Pc, SeaBios, Cd, Block, SerialNumber, STATIC, DESKTOP)),
     ("bios_blk_dhcp", Case(Q35, SeaBios, Disk, Block, OemString, DHCP, SMBIOS_3)),
     ("bios_scsi_static", Case(Pc, SeaBios, Disk, Scsi, FwCfg, STATIC, "")),
@@ -50,6 +46,7 @@ const CASES: [(&str, Case); 10] = [
     ("uefi_blk_dhcp", Case(Q35, Ovmf, Cd, Block, FwCfg, DHCP, DESKTOP)),
     ("uefi_scsi_static", Case(Q35, Ovmf, Cd, Scsi, SerialNumber, STATIC, SMBIOS_3)),
     ("uefi_scsi_dhcp", Case(Pc, Ovmf, Disk, Scsi, Nowhere, "", DESKTOP)),
+    ("uefi_48_bits", Case(Q35, Ovmf, Cd, Block, OemString, STATIC, "-cpu max,phys-bits=48")),
     ("kernel_smbios", Case(Q35, SeaBios, Kernel, Block, OemString, STATIC, "")),
     ("kernel_fw_cfg", Case(Microvm, SeaBios, Kernel, Block, FwCfg, STATIC, "")),
 ];
@@ -58,7 +55,7 @@ const LAUNCHER: &str = "launcher";
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Run only the cases whose names contain one of these, such as `uefi`, `scsi` or `launcher`.
+    /// Run only the cases whose names contain one of these, such as `uefi`, `net_` or `launcher`.
     filters: Vec<String>,
     /// The image and the program, for the process in the namespace.
     #[arg(long, hide = true, num_args = 2)]
@@ -77,7 +74,7 @@ impl Options {
 
 /// The tools of the cases that boot with a BIOS.
 pub(crate) fn needed_tools<'a>() -> impl Iterator<Item = &'a Tool> {
-    [QEMU, IP, SOCAT].iter().chain(iso::needed_tools())
+    [QEMU, IP, SOCAT, DNSMASQ].iter().chain(iso::needed_tools())
 }
 
 /// Builds what the cases need, and runs them.
@@ -85,8 +82,9 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     if let [image, program] = &options.built[..] {
         return run_cases(options, image, program);
     }
-    if options.cases().next().is_none() && !options.wants(LAUNCHER) {
-        let names = CASES.map(|(name, _)| name).join(", ");
+    let names = [&CASES.map(|(name, _)| name)[..], &networks::CASES.map(|(name, _)| name)].concat();
+    if !names.iter().chain(&[LAUNCHER]).any(|name| options.wants(name)) {
+        let names = names.join(", ");
         return Err(Failure(format!("no case matches; the cases are {names} and {LAUNCHER}")));
     }
     tools.need_mounts()?;
@@ -109,7 +107,7 @@ fn run_cases(options: &Options, image: &Path, program: &Path) -> Result<(), Fail
     }
     ip("link set lo up")?;
     // QEMU shows a loopback peer to the guest as its gateway.
-    ip(&format!("route add local {} dev lo src 127.0.0.1", SLOT.ip()))?;
+    ip("route add local 10.0.2.15 dev lo src 127.0.0.1")?;
     let interrupt = Interrupt::catch()?;
     let mut failed = Vec::new();
     let mut check = |name: &'static str, case: &dyn Fn() -> Result<(), String>| match if interrupt
@@ -126,7 +124,10 @@ fn run_cases(options: &Options, image: &Path, program: &Path) -> Result<(), Fail
         }
     };
     for (name, case) in options.cases() {
-        check(name, &|| serve(&case.setup(), image, program, &interrupt));
+        check(name, &|| Site::run(image, program, &interrupt, |site| serve(&case.setup(), site)));
+    }
+    for (name, case) in networks::CASES.into_iter().filter(|(name, _)| options.wants(name)) {
+        check(name, &|| Site::run(image, program, &interrupt, case));
     }
     if options.wants(LAUNCHER) {
         check(LAUNCHER, &|| launch(image, program));
@@ -138,24 +139,20 @@ impl Case {
     fn setup(&self) -> Setup {
         let Case(machine, firmware, medium, ref bus, options_in, options, more) = *self;
         let mut setup = Setup { firmware, medium, options_in, ..Setup::new(machine, options) };
-        (setup.disk_bus, setup.blockdev) = (bus.clone(), SHARED_BUFFERED);
+        setup.disk_bus = bus.clone();
         (setup.reboots, setup.exit_device) = (true, false);
-        setup.forward = format!(",restrict=on,hostfwd=tcp:{SLOT}-{SLOT}");
-        setup.others[0].extend(more.split_whitespace().chain(["-uuid", UUID]).map(str::to_owned));
         if firmware == Ovmf {
             OVMF_MEMORY.clone_into(&mut setup.memory);
         }
-        setup
+        setup.with(&format!("{more} -uuid {UUID}"))
     }
 }
 
 /// The guest serves two mounts, regains its slot after a reset, and obeys its power button.
-fn serve(setup: &Setup, image: &Path, program: &Path, interrupt: &Interrupt) -> Result<(), String> {
-    let volume = Volume::new(program, Scratch::in_memory("boots")?);
-    let (device, scratch) = (volume.device(), Scratch::new("boots")?);
-    mkfs(program, &device, &[SLOT], &["-s", "256M"])?;
-    let file = image.with_extension(if setup.medium == Kernel { "" } else { "iso" });
-    let mut guest = Guest::start(setup, &file, &device, &scratch, TIMEOUT)?;
+fn serve(setup: &Setup, site: &mut Site<'_>) -> Result<(), String> {
+    let mut cluster = site.cluster(&SERVERS[..1], 2, "")?;
+    site.start_dnsmasq("")?;
+    let mut guest = site.boot(0, setup.clone(), &cluster)?;
     guest.wait_for(match setup.options_in {
         OptionsIn::Append => "options from the command line: slot=0",
         OemString => "options from an SMBIOS OEM string: slot=0",
@@ -164,7 +161,6 @@ fn serve(setup: &Setup, image: &Path, program: &Path, interrupt: &Interrupt) -> 
         Nowhere => "no options",
     })?;
     guest.wait_for("INFO listens at")?;
-    let mut cluster = Cluster::new(volume, 0, 2, interrupt.clone());
     cluster.start_mounts()?;
     exchange(&cluster, "before")?;
     // A microvm has no SMBIOS, and so no UUID.
@@ -178,19 +174,7 @@ fn serve(setup: &Setup, image: &Path, program: &Path, interrupt: &Interrupt) -> 
     guest.control(&["system_powerdown"])?;
     guest.wait_for("INFO stopped and released the slot")?;
     guest.wait()?;
-    output("outrider check", Command::new(program).arg("check").arg(device))?;
-    Ok(())
-}
-
-/// Each mount reads what the other has appended to a new file, many times. That takes too long if
-/// the guest gets no interrupts from its devices.
-fn exchange(cluster: &Cluster, name: &str) -> Result<(), Failure> {
-    const SCRIPT: &str = r#"for n in $(seq 1 2 99); do echo $n >>"$0"; echo $((n + 1)) >>"$1"; done
-        seq 100 | cmp - "$0""#;
-    let mut command = Command::new("timeout");
-    command.args(["-sKILL", "90", "sh", "-ec", SCRIPT]);
-    command.args(cluster.mounts.iter().map(|mount| mount.at.join(name)));
-    output("appending from two mounts", &mut command).map(drop)
+    site.check(&cluster)
 }
 
 fn launch(image: &Path, program: &Path) -> Result<(), String> {
