@@ -670,9 +670,10 @@ def rates(mib=1024, files=3000):
             (small / str(number)).write_bytes(random.randbytes(4000))
         cp, agent = copy_rate(site, here, small, 4 + files)
         print(f"small files: {files / agent:.0f} a second; cp -a with a sync: {files / cp:.0f}")
-        agent = site.agent(here, *RELEASE_ALL)
-        until("all is released",
-              lambda: site.status(here)["counters"]["released_files"] >= 4 + files, 600)
+        agent = site.agent(here, "--poll-interval=100ms")
+        site.sync(here)
+        took = [timed(lambda: site.archive("release", tree)) for tree in (large, small)]
+        print(f"release: {mib / took[0]:.0f} MiB/s, and {files / took[1]:.0f} small files a second")
         agent.end()
         agent, times = site.agent(here), []
         site.sync(here)

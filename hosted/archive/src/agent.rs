@@ -22,7 +22,7 @@ use crate::catalog::{self, Catalog, Changes, Header};
 use crate::clock::Clock;
 use crate::context::Context;
 use crate::copy::Job;
-use crate::doubt::Search;
+use crate::doubt;
 use crate::error::{Error, Result, unless_stale};
 use crate::history::{self, Horizon};
 use crate::inventory::Inventory;
@@ -54,7 +54,6 @@ pub(crate) struct Agent<'a> {
     inventory: Inventory,
     backlog: Backlog,
     clock: Clock,
-    search: Search,
     pending: BTreeSet<Ino>,
     /// Everything that was done before its start is in transactions up to this one.
     barrier: u64,
@@ -124,7 +123,6 @@ impl<'a> Agent<'a> {
             next: Serial { term: term.0, number: 1 },
             backlog: Backlog::new(state.data),
             clock: Clock::after(stored, state::read(volume, state::AGE)?),
-            search: Search::default(),
             state,
             inventory,
             pending,
@@ -150,10 +148,17 @@ impl<'a> Agent<'a> {
         let cx = self.cx;
         self.term.check(cx.volume)?;
         self.clock.publish(cx, now_ms)?;
-        self.search.step(cx)?;
+        match doubt::record_catalogs(cx.volume, cx.store) {
+            // The next call tries again.
+            Err(error) if error.is_transient() => {}
+            result => result?,
+        }
         let wall_ms = cx.wall_ms(now_ms);
         let request = state::read(cx.volume, SYNC_REQUEST)?.unwrap_or(0);
         self.sweep_request = state::read(cx.volume, SWEEP_REQUEST)?.unwrap_or(0);
+        // Another command may have replaced that request by a lower one.
+        let for_catalog = doubt::bad_catalog(cx.volume, &self.state)?.map_or(0, |(_, it)| it);
+        self.sweep_request = self.sweep_request.max(for_catalog);
         if request > self.sync_request.max(self.state.synced) {
             self.backlog.retry_until(wall_ms.saturating_add(cx.policy.retry_file_ms));
         } else if now_ms >= self.retries_due_ms {

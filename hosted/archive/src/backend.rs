@@ -8,24 +8,26 @@
 //! * An object is unreadable only if the target denies it or its disk fails, again and again, while
 //!   `owner` can be read from the device. Any other failure is an outage.
 
+mod direct;
 mod directory;
 mod s3;
 mod uploads;
 
+use crate::bad_catalogs::BadCatalogs;
 use crate::error::{Error, Result};
 use crate::names::{CATALOGS, DATA, OWNER};
 use crate::objects;
 use crate::owner::Owner;
 use crate::parallel::lock;
-use crate::store::{Listed, Store};
+use crate::store::{Listed, Origin, Store};
 use bytes::Bytes;
 use directory::Directory;
 use futures_util::StreamExt;
 use object_store::local::LocalFileSystem;
 use object_store::path::Path as Name;
-use object_store::{GetOptions, ObjectMeta, ObjectStore, ObjectStoreExt};
+use object_store::{ObjectMeta, ObjectStore, ObjectStoreExt};
 use std::ffi::OsString;
-use std::ops::Range;
+use std::io::ErrorKind;
 use std::path::Path;
 use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
@@ -75,6 +77,7 @@ pub(crate) struct Target {
     secrets: Vec<String>,
     /// The identity of the volume for which it writes.
     volume: Mutex<String>,
+    bad_catalogs: BadCatalogs,
 }
 
 impl Target {
@@ -84,7 +87,7 @@ impl Target {
         let runtime =
             tokio::runtime::Builder::new_multi_thread().worker_threads(4).enable_all().build();
         let runtime = runtime.map_err(|error| refused(&error.to_string()))?;
-        let volume = Mutex::default();
+        let (volume, bad_catalogs) = Default::default();
         if let Some(rest) = shown.strip_prefix("s3://") {
             let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
             let is_plain = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
@@ -104,6 +107,7 @@ impl Target {
                 directory: None,
                 secrets,
                 volume,
+                bad_catalogs,
             });
         }
         let directory = Path::new(&options.target).canonicalize().ok().filter(|it| it.is_dir());
@@ -113,7 +117,7 @@ impl Target {
         let store = Box::new(store.map_err(|error| refused(&error.to_string()))?);
         let (uploads, prefix, secrets) = Default::default();
         let directory = Some(Directory::new(directory));
-        Ok(Target { store, uploads, runtime, prefix, directory, secrets, volume })
+        Ok(Target { store, uploads, runtime, prefix, directory, secrets, volume, bad_catalogs })
     }
 
     pub(crate) fn directory(&self) -> Option<&Path> {
@@ -153,32 +157,34 @@ impl Target {
     }
 
     /// One attempt to read an object. The outer error is the library's.
-    fn fetch(&self, name: &str, bytes_max: u64) -> object_store::Result<Result<Bytes>> {
+    fn fetch(
+        &self,
+        name: &str,
+        bytes_max: u64,
+        origin: Origin,
+    ) -> object_store::Result<Result<Bytes>> {
+        let too_large = || Error::object(name, "is corrupt: it is too large");
+        if let Some(directory) = self.directory().filter(|_| origin == Origin::Device) {
+            let (path, store) = (directory.join(name), "directory");
+            let shown = path.display().to_string();
+            return match direct::read(&path, bytes_max) {
+                Ok(bytes) => Ok(bytes.ok_or_else(too_large)),
+                Err(error) if error.kind() == ErrorKind::NotFound => {
+                    Err(object_store::Error::NotFound { path: shown, source: error.into() })
+                }
+                Err(error) => {
+                    let source = format!("{shown}: {error}").into();
+                    Err(object_store::Error::Generic { store, source })
+                }
+            };
+        }
         self.runtime.block_on(async {
             let object = self.store.get(&Name::parse(format!("{}{name}", self.prefix))?).await?;
             match object.meta.size > bytes_max {
-                true => Ok(Err(Error::object(name, "is corrupt: it is too large"))),
+                true => Ok(Err(too_large())),
                 false => object.bytes().await.map(Ok),
             }
         })
-    }
-
-    /// One attempt to read an object's first byte. Returns the object's size.
-    fn fetch_byte(&self, name: &str) -> object_store::Result<Result<u64>> {
-        let location = Name::parse(format!("{}{name}", self.prefix))?;
-        let read = async |range: Option<Range<u64>>| {
-            let object =
-                self.store.get_opts(&location, GetOptions::new().with_range(range)).await?;
-            let size = object.meta.size;
-            object.into_stream().next().await.transpose().map(|_| Ok(size))
-        };
-        match self.runtime.block_on(read(Some(0..1))) {
-            // An empty object has no such range, and a server may ignore ranges.
-            Err(error) if error.to_string().to_lowercase().contains("range") => {
-                self.runtime.block_on(read(None))
-            }
-            result => result,
-        }
     }
 
     /// Reads from an object, and tells its fault from an outage.
@@ -272,16 +278,12 @@ impl Store for Target {
         put.map_err(|error| self.failure(&error))
     }
 
-    fn get(&self, name: &str, bytes_max: u64) -> Result<Option<Bytes>> {
-        self.read(name, || self.fetch(name, bytes_max))
+    fn get_from(&self, name: &str, bytes_max: u64, origin: Origin) -> Result<Option<Bytes>> {
+        self.read(name, || self.fetch(name, bytes_max, origin))
     }
 
     fn size(&self, name: &str) -> Result<Option<u64>> {
         Ok(self.head(name)?.map(|object| object.size))
-    }
-
-    fn probe(&self, name: &str) -> Result<Option<u64>> {
-        self.read(name, || self.fetch_byte(name))
     }
 
     fn time_ms(&self, name: &str) -> Result<Option<u64>> {
@@ -289,8 +291,11 @@ impl Store for Target {
     }
 
     fn check_readable(&self) -> Result<()> {
-        self.directory.iter().try_for_each(Directory::uncache_owner)?;
         self.get(OWNER, objects::OWNER_BYTES_MAX)?.map(drop).ok_or_else(objects::no_owner)
+    }
+
+    fn bad_catalogs(&self) -> &BadCatalogs {
+        &self.bad_catalogs
     }
 
     fn pause(&self, time: Duration) {

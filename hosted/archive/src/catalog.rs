@@ -246,8 +246,10 @@ impl Catalog {
     }
 
     pub(crate) fn read(store: &dyn Store, name: Serial) -> Result<Catalog> {
-        let bytes = store.get(&name.object(), OBJECT_BYTES_MAX)?;
-        Catalog::parse(name, &bytes.ok_or_else(|| objects::missing(store, &name.object()))?)
+        let bytes = store.get(&name.object(), OBJECT_BYTES_MAX).transpose();
+        let bytes = bytes.unwrap_or_else(|| Err(objects::missing(store, &name.object())));
+        let catalog = bytes.and_then(|bytes| Catalog::parse(name, &bytes));
+        catalog.map_err(|error| store.bad_catalogs().note(error))
     }
 }
 
@@ -279,26 +281,52 @@ pub(crate) fn list(store: &dyn Store) -> Result<Vec<(Serial, u64)>> {
     Ok(found)
 }
 
-/// Calls `each` with the catalogs from `head` back to `first`.
+/// The highest complete catalog below a name.
+pub(crate) fn complete_below(store: &dyn Store, above: Serial) -> Result<Option<Header>> {
+    for (name, _) in list(store)?.into_iter().rev().filter(|(name, _)| *name < above) {
+        let read = store.bad_catalogs().unless_skipped(Catalog::read(store, name))?;
+        if let Some(catalog) = read.filter(|it| it.header.base.is_some()) {
+            return Ok(Some(catalog.header));
+        }
+    }
+    Ok(None)
+}
+
+/// Calls `each` with the catalogs from `head` back to `first`. If one is skipped, the previous
+/// chain follows, since a sweep describes each inode only once.
 pub(crate) fn walk(
     store: &dyn Store,
     head: Serial,
-    first: Serial,
+    mut first: Serial,
     mut each: impl FnMut(Catalog) -> Result<()>,
 ) -> Result<()> {
-    let (mut name, mut archive) = (head, None);
+    let (mut name, mut archive, mut fsid, bad) = (head, None, None, store.bad_catalogs());
+    // After a skipped catalog, the next lower one of this volume is taken for its parent.
+    let (mut is_guess, mut has_skipped) = (false, false);
     loop {
-        let catalog = Catalog::read(store, name)?;
+        let catalog = bad.unless_skipped(Catalog::read(store, name))?;
+        let Some(catalog) = catalog.filter(|it| !is_guess || it.header.fsid == fsid) else {
+            if !std::mem::replace(&mut has_skipped, true) {
+                let previous = complete_below(store, first)?.filter(|it| it.fsid == fsid);
+                first = previous.and_then(|it| it.base).unwrap_or(first);
+            }
+            let lower = list(store)?.into_iter().rfind(|(it, _)| (first..name).contains(it));
+            let Some((lower, _)) = lower else { return Ok(()) };
+            (name, is_guess) = (lower, true);
+            continue;
+        };
         if *archive.get_or_insert_with(|| catalog.header.archive.clone()) != catalog.header.archive
         {
-            return Err(bad_header(name, "it belongs to another archive"));
+            return Err(bad.note(bad_header(name, "it belongs to another archive")));
         }
         let parent = catalog.header.parent.filter(|parent| *parent >= first);
+        (fsid, is_guess) = (catalog.header.fsid.clone(), false);
         each(catalog)?;
-        if name == first {
+        if name == first || has_skipped && parent.is_none() {
             return Ok(());
         }
-        name = parent.ok_or_else(|| bad_header(name, "its parent does not lead to the base"))?;
+        let broken = || bad.note(bad_header(name, "its parent does not lead to the base"));
+        name = parent.ok_or_else(broken)?;
     }
 }
 

@@ -10,9 +10,12 @@ use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
+use crate::record::BAD;
+use crate::report::{Report, log};
+use crate::state::{self, STATUS};
 use crate::status::Status;
 use crate::volume::Volume;
-use crate::{rebuild, verify};
+use crate::{doubt, rebuild, verify};
 use clap::{Args, CommandFactory, Parser, Subcommand};
 use indicatif::{HumanBytes, ProgressBar, ProgressFinish, ProgressStyle};
 use outrider_api::escape::plain;
@@ -102,7 +105,7 @@ enum Command {
     Prune(prune::Options),
     /// Fill an empty volume with the archive's files, offline. Run it again to resume it.
     ///
-    /// Exits with 3 if a file is missing or incomplete.
+    /// Exits with 3 if a file is missing or incomplete, or a catalog was skipped.
     Rebuild {
         #[command(flatten)]
         place: Place,
@@ -114,7 +117,7 @@ enum Command {
     },
     /// Bring back a file or a tree as it was at some time, or the files that a repair has lost.
     ///
-    /// Exits with 3 if a file is missing or incomplete.
+    /// Exits with 3 if a file is missing or incomplete, or a catalog was skipped.
     Restore(recover::Restore),
     /// List the kept versions of a path with their times, also of a deleted one.
     Versions {
@@ -168,6 +171,21 @@ impl Place {
         target.bind(&volume.identity())?;
         Ok((volume, target))
     }
+
+    /// The name of the target in an agent's report.
+    fn name_of(&self, target: &Target) -> String {
+        let name = target.directory().map_or(&*self.target.target, |path| path.as_os_str());
+        name.to_string_lossy().into_owned()
+    }
+}
+
+/// Runs a part of a command, and records the bad catalogs that it meets, however it ends.
+fn recording<T>(volume: &Mounted, target: &Target, part: impl FnOnce() -> Result<T>) -> Result<T> {
+    let result = part();
+    if let Err(error) = doubt::record_catalogs(volume, target) {
+        log(&format!("cannot record a bad catalog: {error}; run outrider archive sync --sweep"));
+    }
+    result
 }
 
 /// The exit code of a command that has worked, but found something wrong.
@@ -182,9 +200,7 @@ impl Program {
                 let policy = options.policy()?;
                 let (volume, target) = place.open(true)?;
                 // Other commands take it from the agent's report.
-                let name =
-                    target.directory().map_or(&*place.target.target, |path| path.as_os_str());
-                let name = name.to_string_lossy().into_owned();
+                let name = place.name_of(&target);
                 // An endpoint of a directory is unchecked, and may have a password.
                 let endpoint =
                     place.target.server.endpoint.filter(|_| target.directory().is_none());
@@ -199,8 +215,7 @@ impl Program {
                 let collect = || Status::read(&Mounted::open(&path, false)?)?.metrics();
                 let text = collect()?;
                 let Some(at) = listen else { return put(&text).map(|()| 0) };
-                let listener =
-                    metrics_http::listen(at, crate::report::log).map_err(Error::Refused)?;
+                let listener = metrics_http::listen(at, log).map_err(Error::Refused)?;
                 let page = || collect().map(Vec::from).map_err(|error| error.to_string());
                 metrics_http::run(&listener, page);
                 Ok(0)
@@ -232,7 +247,15 @@ fn code(is_well: bool) -> u8 {
 
 fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
     let (volume, target) = place.open(false)?;
-    let cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
+    let mut cx = Context::new(&volume, &target, Policy::with_threads(pass.threads.into()));
+    if state::unverified(&volume)?.is_some()
+        && let Some(report) = state::read::<Report>(&volume, STATUS)?
+        && report.target.trim_end_matches('/') != place.name_of(&target).trim_end_matches('/')
+        && volume.is_locked()?
+    {
+        log(&format!("the agent's target is {}, which still needs its own pass", report.target));
+        cx.policy.is_other_target = true;
+    }
     let bar = progress("{spinner} verifying: {bytes}, {bytes_per_sec}, {elapsed}");
     let found = verify::verify(&cx, pass.dry_run, &bar)?;
     drop(bar);
@@ -242,7 +265,7 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
         let names: Vec<String> = file.into_iter().chain(object).collect();
         let outcome = match bad.ino {
             _ if bad.repaired => "; rewritten",
-            None if !pass.dry_run => "; the agent is asked for new catalogs",
+            None => "; the agent is asked for new catalogs",
             _ => "",
         };
         format!("{}: {}{outcome}", names.join(": "), bad.problem)
@@ -259,6 +282,12 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
         found.bad.len() - left
     ));
     show(pass.json, &found, &lines)?;
+    if left == 0 && !volume.index(BAD, (0, 0))?.is_empty() {
+        log(
+            "some files count as failing until the agent has compared them with their copies; run \
+             outrider archive sync, and see outrider archive status",
+        );
+    }
     match found.unchecked.len() {
         0 => Ok(code(left == 0)),
         count => {

@@ -9,6 +9,7 @@ use crate::error::{Error, Result, unless_stale};
 use crate::names::{self, Hash};
 use crate::objects::put_verified;
 use crate::record::{Record, Window, bytes_of};
+use crate::store::Origin;
 use crate::volume::{Ino, Reader, Stat, data_ranges};
 use bytes::Bytes;
 use outrider_api::polling::Polling;
@@ -58,7 +59,7 @@ pub(crate) fn read(cx: &Context<'_>, reader: &Reader<'_>, ranges: &[Range<u64>])
 fn open_to_rewrite<'a>(cx: &Context<'a>, ino: Ino) -> Result<Option<Reader<'a>>> {
     let polling = Polling::start(Duration::from_secs(1), Duration::from_millis(50));
     loop {
-        match cx.volume.open(ino) {
+        match cx.volume.open(ino, Origin::Cache) {
             Err(error) if error.is_leased() && polling.pause() => {}
             Err(error) if error.is_leased() => return Ok(None),
             opened => return opened.map(Some),

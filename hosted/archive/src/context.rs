@@ -30,6 +30,8 @@ pub(crate) struct Policy {
     pub(crate) window_bytes: u64,
     /// The most inodes that each source adds to one catalog.
     pub(crate) catalog_inodes: usize,
+    /// The target may be a replica of the agent's.
+    pub(crate) is_other_target: bool,
 }
 
 impl Policy {
@@ -51,6 +53,7 @@ impl Policy {
             stage_threads: threads,
             window_bytes: WINDOW_BYTES_MAX,
             catalog_inodes: 5000,
+            is_other_target: false,
         }
     }
 }
@@ -61,6 +64,10 @@ pub(crate) struct Context<'a> {
     pub(crate) policy: Policy,
     /// Bounds the windows in memory that are being copied or verified.
     pub(crate) transfers: Semaphore,
+    /// The same for those that are compared before a release, which must not wait for copies.
+    pub(crate) comparisons: Semaphore,
+    /// The files whose release is in progress.
+    pub(crate) releasing: Mutex<BTreeSet<Ino>>,
     pub(crate) is_stopping: AtomicBool,
     /// The volume has passed the high watermark, and not yet come down to the low one.
     pub(crate) is_pressed: AtomicBool,
@@ -86,6 +93,8 @@ impl<'a> Context<'a> {
             volume,
             store,
             transfers: Semaphore::new(policy.threads),
+            comparisons: Semaphore::new(policy.threads),
+            releasing: Mutex::default(),
             policy,
             is_stopping: AtomicBool::new(false),
             is_pressed: AtomicBool::new(false),

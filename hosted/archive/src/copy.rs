@@ -13,8 +13,9 @@ use crate::names::{self, Hash, Serial};
 use crate::parallel;
 use crate::partial::Partial;
 use crate::record::{Access, Attributes, MARKER, Record, STRANDED, Window};
-use crate::report::Activity;
+use crate::report::{Activity, log};
 use crate::state::Term;
+use crate::store::Origin;
 use crate::volume::{Ino, Reader};
 use bytes::Bytes;
 use rustix::fs::FileType;
@@ -54,9 +55,15 @@ fn update(cx: &Context<'_>, job: Job, partial: &mut Option<Partial>) -> Result<b
         let has_data = stat.kind() == FileType::RegularFile && stat.size > 0;
         let version = match has_data {
             true if attributes.records.contains(&stat.version) => {
-                if attributes.bad.contains(&stat.version) && stat.offline_blocks == 0 {
+                if attributes.bad.contains(&stat.version) {
                     let record = Record::read(volume, ino, stat.version)?.ok_or(CHANGED)?;
-                    doubt::mend(cx, ino, &record)?;
+                    match doubt::mend(cx, ino, &record) {
+                        // It stays marked. A retry would read the whole copy in vain.
+                        Err(error @ Error::Object { .. }) if stat.offline_blocks > 0 => {
+                            log(&format!("inode {ino}: {error}"));
+                        }
+                        result => result?,
+                    }
                 }
                 Some(stat.version)
             }
@@ -87,7 +94,7 @@ fn copy_version(
 ) -> Result<u64> {
     let (volume, ino) = (cx.volume, job.ino);
     // Before the seal, since the holder of a lease may still have data to write.
-    let reader = volume.open(ino)?;
+    let reader = volume.open(ino, Origin::Cache)?;
     let version = volume.seal(ino)?;
     let stat = stat_of_version(cx, ino, version)?;
     if stat.size == 0 {

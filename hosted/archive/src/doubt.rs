@@ -1,34 +1,34 @@
-//! Doubt about a copy: how it is found, recorded and cleared, and that it blocks a release.
+//! Bad objects: how they are found, recorded in the volume, and replaced.
+//!
+//! The records serve `status`, `sync` and the repair. The safety of a release rests on its
+//! [`proof`] alone.
 //!
 //! # Invariants
 //!
-//! * A file whose copy has a bad object is entered in the index [`BAD`](crate::record::BAD),
-//!   whether it is online or not. If it is online, the agent's retries then [`mend`] the copy.
-//! * The entry goes only when the whole copy has been read and is good, or with its record.
-//! * Restored files share copies. So the lock file names a bad copy from before that entry, until
-//!   the copy is good or a [`Search`] has entered each of its files that has online data.
-//! * A release needs a copy that is not named there, a file without that entry, and a byte of each
-//!   object.
+//! * A file whose copy is bad is entered in the index [`BAD`](crate::record::BAD), whether it is
+//!   online or not. If it is online, the agent's retries then [`mend`] the copy.
+//! * The entry goes with its record, or when the agent has found the whole copy good. Another
+//!   command may have read a replica of the target.
+//! * A bad catalog of the volume's chain stays recorded until a later sweep has ended.
 
 use crate::content::{rewrite_list, rewrite_window};
 use crate::context::Context;
 use crate::error::{Error, Result, unless_stale};
 use crate::mutant::mutant;
-use crate::names::CopyId;
+use crate::names::Serial;
 use crate::objects;
 use crate::parallel::{self, lock};
-use crate::record::{Attributes, MARKER, Record, Window, bad_attribute, retry_attribute};
+use crate::proof;
+use crate::record::{Attributes, Record, bad_attribute, retry_attribute};
 use crate::report::log;
+use crate::state::{self, BAD_CATALOG, SWEEP_REQUEST, State};
+use crate::store::{Origin, Store};
 use crate::volume::{Ino, Volume};
 use indicatif::ProgressBar;
 use rustix::io::Errno;
-use std::collections::HashSet;
 use std::sync::Mutex;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-
-/// Begins the name of the lock file's attribute for a bad copy.
-const SUSPECT: &str = "scoutfs.hide.archive.suspect.";
 
 /// A missing, corrupt or unreadable object.
 pub(crate) struct Fault {
@@ -37,76 +37,36 @@ pub(crate) struct Fault {
     pub(crate) is_rewritten: bool,
 }
 
-/// Records that a copy is bad, whichever files name it.
-pub(crate) fn suspect(volume: &dyn Volume, id: CopyId) -> Result<()> {
-    volume.create_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"), &[]).map(drop)
-}
-
-fn is_suspect(volume: &dyn Volume, id: CopyId) -> Result<bool> {
-    Ok(volume.xattr(volume.lock_file(), format!("{SUSPECT}{id}").as_bytes())?.is_some())
-}
-
-/// The bad copies whose files are not all found yet.
-pub(crate) fn suspects(volume: &dyn Volume) -> Result<HashSet<String>> {
-    let id = |name: &Vec<u8>| Some(str::from_utf8(name).ok()?.strip_prefix(SUSPECT)?.to_owned());
-    Ok(volume.hidden_xattr_names(volume.lock_file())?.iter().filter_map(id).collect())
-}
-
-/// A pass over all files with records, which finds those of the [`suspects`].
-#[derive(Default)]
-pub(crate) struct Search {
-    ids: HashSet<String>,
-    after: Ino,
-}
-
-impl Search {
-    /// Looks at a catalog's worth of files, if any copy is suspect.
-    pub(crate) fn step(&mut self, cx: &Context<'_>) -> Result<()> {
-        let (volume, mut count) = (cx.volume, 0);
-        if self.ids.is_empty() {
-            *self = Search { ids: suspects(volume)?, after: 0 };
-        }
-        while !self.ids.is_empty() && count < cx.policy.catalog_inodes {
-            let found = volume.search(MARKER, self.after)?;
-            for id in self.ids.extract_if(|_| found.is_empty()) {
-                volume.remove_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"))?;
-            }
-            for ino in found {
-                match unless_stale(self.visit(volume, ino)) {
-                    // The next step tries again.
-                    Err(error) if error.is_transient() => return Ok(()),
-                    // A file whose record is unreadable is not released.
-                    Err(_) => volume.sync()?,
-                    Ok(_) => {}
-                }
-                (self.after, count) = (ino, count + 1);
-            }
-        }
-        Ok(())
+/// Records the bad catalogs of the volume's chain that this process has met, and asks for a sweep.
+pub(crate) fn record_catalogs(volume: &dyn Volume, store: &dyn Store) -> Result<()> {
+    let met = store.bad_catalogs().met();
+    if met.is_empty() {
+        return Ok(());
     }
-
-    fn visit(&self, volume: &dyn Volume, ino: Ino) -> Result<()> {
-        let stat = volume.stat(ino)?;
-        let record = Record::read(volume, ino, stat.version)?.filter(|_| stat.online_blocks > 0);
-        match record.filter(|record| self.ids.contains(&record.id.to_string())) {
-            Some(record) if is_suspect(volume, record.id)? => enter(volume, ino, record.version),
-            Some(_) | None => Ok(()),
-        }
+    let state = State::read(volume)?;
+    let chain = state.first().zip(state.head);
+    let bad = met.keys().rfind(|it| chain.is_some_and(|(first, head)| (first..=head).contains(it)));
+    mutant!(BadCatalogUnrecorded => let bad = None);
+    if let Some(name) = bad
+        && bad_catalog(volume, &state)?.is_none_or(|(known, _)| known < *name)
+    {
+        let request = state::barrier(volume)?.max(state.swept + 1);
+        state::write(volume, SWEEP_REQUEST, &request)?;
+        state::write(volume, BAD_CATALOG, &(name, request))?;
+        volume.sync()?;
     }
+    met.into_keys().for_each(|name| store.bad_catalogs().forget(name));
+    Ok(())
 }
 
-/// Records that the copy of a version is bad.
+/// A bad catalog that the chain still has, and the request for the sweep that replaces it.
+pub(crate) fn bad_catalog(volume: &dyn Volume, state: &State) -> Result<Option<(Serial, u64)>> {
+    let recorded: Option<(Serial, u64)> = state::read(volume, BAD_CATALOG)?;
+    Ok(recorded.filter(|(name, _)| state.first().is_some_and(|first| first <= *name)))
+}
+
+/// Records that the copy of a version is bad, and has the agent mend it if the file is online.
 pub(crate) fn mark(volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
-    match unless_stale(Record::read(volume, ino, version)) {
-        Ok(Some(Some(record))) => suspect(volume, record.id)?,
-        Ok(_) | Err(Error::Refused(_)) => {}
-        Err(error) => return Err(error),
-    }
-    enter(volume, ino, version)
-}
-
-/// Enters one file in the index, and has the agent mend its copy if it is online.
-fn enter(volume: &dyn Volume, ino: Ino, version: u64) -> Result<()> {
     let attempt = || {
         let (stat, found) = (volume.stat(ino)?, Attributes::list(volume, ino)?);
         if !found.bad.contains(&version) {
@@ -126,22 +86,12 @@ pub(crate) fn mark_offline(volume: &dyn Volume, ino: Ino) -> Result<()> {
     stat.map_or(Ok(()), |stat| mark(volume, ino, stat.version))
 }
 
-/// Ends the doubt about a copy that [`inspect`] has left good.
-pub(crate) fn clear(
-    volume: &dyn Volume,
-    ino: Ino,
-    record: &Record,
-    found: &Attributes,
-) -> Result<()> {
-    let Record { id, version, .. } = *record;
-    if is_suspect(volume, id)? {
-        volume.remove_xattr(volume.lock_file(), &format!("{SUSPECT}{id}"))?;
+/// Has the agent read a copy again, if that is recorded as bad.
+pub(crate) fn ask_to_recheck(volume: &dyn Volume, ino: Ino, found: &Attributes) -> Result<()> {
+    match found.bad.is_empty() {
+        true => Ok(()),
+        false => volume.create_xattr(ino, &retry_attribute(0), &[]).map(drop),
     }
-    if found.bad.contains(&version) && volume.stat(ino)?.version == version {
-        found.remove_retries(volume, ino)?;
-    }
-    let mut ended = found.bad.iter().filter(|bad| **bad <= version);
-    ended.try_for_each(|bad| volume.remove_xattr(ino, &bad_attribute(*bad)))
 }
 
 /// Reads a whole copy, and returns its faults. It marks the file for those that it has not
@@ -167,7 +117,7 @@ pub(crate) fn inspect(
         }
         match marked {
             Err(error) if error.is_transient() || error.is(Errno::ROFS) => {
-                problem = format!("{problem}; the file may still be released: {error}");
+                problem = format!("{problem}; cannot record that: {error}");
             }
             result => result?,
         }
@@ -182,7 +132,7 @@ pub(crate) fn inspect(
         })?,
     }
     parallel::map(cx.policy.threads, &windows, |window| {
-        let get = || objects::window_data(cx.store, record, window).map(drop);
+        let get = || objects::window_data(cx.store, record, window, Origin::Device).map(drop);
         let name = record.id.object(window.start());
         progress.inc(window.bytes());
         with_backoff(cx, &name, || cx.transfers.with_permit(get))
@@ -214,47 +164,46 @@ fn with_backoff<T>(cx: &Context<'_>, name: &str, read: impl Fn() -> Result<T>) -
 /// Rewrites the bad objects of a copy, and ends the doubt. Only an outage gives a transient error,
 /// so a target that refuses this file's requests holds up no other.
 pub(crate) fn mend(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<()> {
-    let faults = match inspect(cx, (ino, record), true, &ProgressBar::hidden()) {
+    let attempt = || {
+        let faults = inspect(cx, (ino, record), true, &ProgressBar::hidden())?;
+        for Fault { object, problem, is_rewritten } in faults {
+            if !is_rewritten {
+                return Err(Error::Object { name: object, problem });
+            }
+            log(&format!("inode {ino}: object {object}: {problem}; wrote it again"));
+        }
+        proof::prove(cx, ino, record)
+    };
+    match attempt() {
         Err(Error::Store(cause)) => {
             cx.store.check_readable()?;
             return Err(Error::Refused(format!("its copy cannot be read now: {cause}")));
         }
-        faults => faults?,
-    };
-    for Fault { object, problem, is_rewritten } in faults {
-        if !is_rewritten {
-            return Err(Error::Object { name: object, problem });
-        }
-        log(&format!("inode {ino}: object {object}: {problem}; wrote it again"));
+        result => result?,
     }
     cx.report().problems.retain(|old| old.ino != ino);
-    clear(cx.volume, ino, record, &Attributes::list(cx.volume, ino)?)
+    let found = Attributes::list(cx.volume, ino)?;
+    if cx.volume.stat(ino)?.version == record.version {
+        found.remove_retries(cx.volume, ino)?;
+    }
+    let mut ended = found.bad.iter().filter(|bad| **bad <= record.version);
+    ended.try_for_each(|bad| cx.volume.remove_xattr(ino, &bad_attribute(*bad)))
 }
 
-/// Whether a file may be released for all that is known about its copy, which this probes.
+/// Whether a file has passed its [`proof`], if necessary after its copy was mended.
 pub(crate) fn allows_release(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<bool> {
-    // In this order, since a search enters the file first.
-    let is_in_doubt = is_suspect(cx.volume, record.id)?
-        || Attributes::list(cx.volume, ino)?.bad.contains(&record.version);
-    mutant!(DoubtIgnored => let is_in_doubt = false);
-    if is_in_doubt {
-        // It had no retry if it was offline when it was marked.
-        return enter(cx.volume, ino, record.version).map(|()| false);
+    let mark = || mark(cx.volume, ino, record.version);
+    // It is left to the retries, lest each pass read it. It had none if it was marked offline.
+    if Attributes::list(cx.volume, ino)?.bad.contains(&record.version) {
+        return mark().map(|()| false);
     }
-    let probe = |window: &Window| {
-        let name = record.id.object(window.start());
-        let size = cx.store.probe(&name);
-        mutant!(ReleaseUnread => let size = cx.store.size(&name));
-        (size? == Some(window.bytes()))
-            .then_some(())
-            .ok_or_else(|| objects::missing(cx.store, &name))
-    };
-    let windows = objects::windows(cx.store, record);
-    match windows.and_then(|windows| parallel::map(cx.policy.threads, &windows, probe)) {
-        Err(Error::Object { .. }) => {
-            mark(cx.volume, ino, record.version)?;
-            mend(cx, ino, record).map(|()| true)
+    mutant!(ReleaseUnread => return Ok(true));
+    match proof::prove(cx, ino, record) {
+        Err(Error::Object { .. }) => mark().and_then(|()| mend(cx, ino, record))?,
+        Err(error) if matches!(error, Error::Refused(_)) || error.is(Errno::IO) => {
+            return mark().and(Err(error));
         }
-        result => result.map(|_| true),
+        result => result?,
     }
+    Ok(true)
 }

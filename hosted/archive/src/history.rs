@@ -43,6 +43,14 @@ impl Horizon {
         }
     }
 
+    /// Makes the bad catalogs that this process has met count as a gap. If the newest one is
+    /// deleted, no other shows that it is missing.
+    pub(crate) fn add_bad_catalogs(store: &dyn Store) -> Result<()> {
+        let gap = store.bad_catalogs().met().into_keys().next_back();
+        let stored = Horizon::read(store)?;
+        if gap > stored.gap { Horizon { gap, ..stored }.write(store) } else { Ok(()) }
+    }
+
     pub(crate) fn write(self, store: &dyn Store) -> Result<()> {
         put_verified(store, HORIZON, &names::json(&self).into())
     }
@@ -56,9 +64,12 @@ pub(crate) fn current(store: &dyn Store) -> Result<Option<Header>> {
         if let Some(Owner { term, head: Some(head), .. }) = owner
             && name.term < term
         {
-            return Ok(Some(Catalog::read(store, head)?.header));
+            let read = store.bad_catalogs().unless_skipped(Catalog::read(store, head))?;
+            return read
+                .map_or_else(|| catalog::complete_below(store, head), |it| Ok(Some(it.header)));
         }
-        let header = Catalog::read(store, name)?.header;
+        let read = store.bad_catalogs().unless_skipped(Catalog::read(store, name))?;
+        let Some(Catalog { header, .. }) = read else { continue };
         let is_owners = |owner: &Owner| header.volume.as_ref() == Some(&owner.volume);
         if header.base.is_some() && owner.as_ref().is_none_or(is_owners) {
             return Ok(Some(header));

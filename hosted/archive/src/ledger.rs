@@ -125,7 +125,7 @@ impl Ledger {
             hidden,
         };
         if let Some(head) = state.head.filter(|head| ledger.stored.binary_search(head).is_err()) {
-            return Err(objects::missing(cx.store, &head.object()));
+            return Err(cx.store.bad_catalogs().note(objects::missing(cx.store, &head.object())));
         }
         // Without a complete chain of its own, the volume may still need any other.
         let mut oldest = state.base.unwrap_or_default();
@@ -157,7 +157,9 @@ impl Ledger {
                     ledger.oldest_ms = Some(catalog.header.time_ms);
                 }
             }
-            ledger.note_gap(&catalog.header, horizon);
+            if let Some(gap) = ledger.note_gap(&catalog.header, horizon) {
+                cx.store.bad_catalogs().note(Error::object(&gap.object(), "is missing"));
+            }
             ledger.take(&catalog, &mut walk, (is_kept, is_young), state);
             progress.inc(catalog.entries.len() as u64);
         }
@@ -165,7 +167,8 @@ impl Ledger {
         Ok(ledger)
     }
 
-    fn note_gap(&mut self, header: &Header, before: Horizon) {
+    /// Returns the parent of a catalog, if that is missing.
+    fn note_gap(&mut self, header: &Header, before: Horizon) -> Option<Serial> {
         // Version 0.2 has pruned without a horizon.
         let is_pruned = |parent: &Serial| {
             *parent < before.oldest || header.outrider_catalog == 1 && *parent < self.stored[0]
@@ -173,6 +176,7 @@ impl Ledger {
         let is_missing = |parent: &Serial| self.stored.binary_search(parent).is_err();
         let gap = header.parent.filter(|parent| is_missing(parent) && !is_pruned(parent));
         self.horizon.gap = self.horizon.gap.max(gap);
+        gap
     }
 
     fn take(&mut self, catalog: &Catalog, walk: &mut Walk, ages: (bool, bool), state: &State) {

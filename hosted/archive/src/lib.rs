@@ -8,14 +8,14 @@
 //! | `names`, `record`, `objects`, `catalog`, `state`, `owner` | the formats |
 //! | `inventory`, `history`, `ledger` | what the catalogs say about inodes, times and copies |
 //! | `copy`, `partial`, `backlog`, `batch`, `agent`, `release`, `stage` | the policy, as steps |
-//! | `doubt`, `content`, `clock` | what it does about bad copies and wrong clocks |
+//! | `proof`, `doubt`, `bad_catalogs`, `content`, `clock` | bad objects and wrong clocks |
 //! | `daemon` | the threads that run those steps |
 //! | `verify`, `prune`, `rebuild`, `restore`, `status`, `cli` | the other commands |
 //!
 //! # Invariants
 //!
-//! * Only a version that was read back, and that a committed catalog names, is released.
-//! * No file is released while its copy is known to be bad.
+//! * Only a version that a committed catalog names is released.
+//! * Before each release, the file and its copy are read from their devices and compared.
 //! * Only bytes with the recorded hash are staged.
 //! * A copy is deleted only on proof that a user has deleted or changed each of its files.
 //! * All state is in the volume and the target. A process may be killed at any point.
@@ -24,6 +24,7 @@ mod adoption;
 mod agent;
 mod backend;
 mod backlog;
+mod bad_catalogs;
 mod batch;
 mod catalog;
 mod cli;
@@ -44,6 +45,7 @@ mod objects;
 mod owner;
 mod parallel;
 mod partial;
+mod proof;
 mod prune;
 mod rebuild;
 mod record;

@@ -4,10 +4,12 @@ mod lock_file;
 
 use crate::error::{During, Error, Result};
 use crate::parallel::lock;
+use crate::store::Origin;
 use crate::volume::{
     BLOCK, Child, Extent, Feed, Ino, LINKS_MAX, Limit, Page, Position, Reader, Space, Stat, Volume,
 };
 use lock_file::LockFile;
+use outrider_api::polling::Polling;
 use outrider_api::xattr::IdentityRecord;
 use outrider_api::{self as api, ByteRange, ExtentKind, IndexEntry, WaitKind, XattrMode};
 use rustix::fs::OFlags;
@@ -303,9 +305,10 @@ impl Volume for Mounted {
         }
     }
 
-    fn open(&self, ino: Ino) -> Result<Reader<'_>> {
+    fn open(&self, ino: Ino, origin: Origin) -> Result<Reader<'_>> {
         // This tells the holder of a lease to give it up, but does not wait for that.
-        let flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let mut flags = OFlags::RDONLY | OFlags::NOATIME | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        flags.set(OFlags::DIRECT, origin == Origin::Device);
         let file = self.api.open_inode(api::Ino(ino), flags).call("open a file")?;
         Ok(Box::new(move |at, buffer| match file.read_exact_at(buffer, at) {
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
@@ -319,8 +322,20 @@ impl Volume for Mounted {
         self.api.seal(api::Ino(ino)).call("seal a file")
     }
 
+    fn check_release(&self, ino: Ino, version: u64) -> Result<()> {
+        let nothing = ByteRange { at: 0, len: 0 };
+        self.api.release(api::Ino(ino), nothing, version).map(drop).call("release a file")
+    }
+
     fn release(&self, ino: Ino, version: u64) -> Result<()> {
-        self.api.release(api::Ino(ino), ByteRange::ALL, version).map(drop).call("release a file")
+        // The mount can learn late that this process has closed the file.
+        let polling = Polling::start(Duration::from_secs(1), Duration::from_millis(10));
+        loop {
+            match self.api.release(api::Ino(ino), ByteRange::ALL, version) {
+                Err(api::Error::Busy) if polling.pause() => {}
+                result => return result.map(drop).call("release a file"),
+            }
+        }
     }
 
     fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()> {

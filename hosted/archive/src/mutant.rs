@@ -4,9 +4,13 @@
 pub(crate) enum Mutant {
     /// A file becomes releasable before its catalog is stored.
     ReleaseBeforeCatalog,
-    /// A file is released although its copy is known to be bad.
-    DoubtIgnored,
-    /// A release checks only the sizes of the objects.
+    /// The proof for a release reads the target's cache.
+    ProofFromCache,
+    /// The proof for a release does not compare the file's bytes.
+    VersionProvesContent,
+    /// A command that meets a bad catalog only reports it.
+    BadCatalogUnrecorded,
+    /// A file is released without a proof.
     ReleaseUnread,
     /// The deletion of a restored file counts as that of its original.
     RestoredFileRetiresOriginal,

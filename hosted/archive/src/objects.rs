@@ -4,7 +4,7 @@ use crate::error::{Error, Result};
 use crate::mutant::mutant;
 use crate::names::{Hash, OWNER};
 use crate::record::{Record, Window};
-use crate::store::Store;
+use crate::store::{Origin, Store};
 use bytes::Bytes;
 
 /// The largest catalog or list that is read into memory.
@@ -52,8 +52,13 @@ pub(crate) fn no_owner() -> Error {
     Error::Store(format!("it has no object {OWNER}; check its name, and that it is mounted"))
 }
 
-fn get_verified(store: &dyn Store, name: &str, bytes_max: u64, hash: Hash) -> Result<Bytes> {
-    let bytes = store.get(name, bytes_max)?.ok_or_else(|| missing(store, name))?;
+fn get_verified(
+    store: &dyn Store,
+    name: &str,
+    (bytes_max, hash): (u64, Hash),
+    origin: Origin,
+) -> Result<Bytes> {
+    let bytes = store.get_from(name, bytes_max, origin)?.ok_or_else(|| missing(store, name))?;
     mutant!(StageUnverified => return Ok(bytes));
     match Hash::of(&bytes) == hash {
         true => Ok(bytes),
@@ -68,7 +73,7 @@ pub(crate) fn windows(store: &dyn Store, record: &Record) -> Result<Vec<Window>>
         return Ok(vec![Window { ranges, blake3: record.blake3 }]);
     }
     let name = record.id.object("list");
-    let list = get_verified(store, &name, OBJECT_BYTES_MAX, record.blake3)?;
+    let list = get_verified(store, &name, (OBJECT_BYTES_MAX, record.blake3), Origin::Device)?;
     let windows = serde_json::from_slice::<Vec<Window>>(&list).ok();
     windows
         .filter(|windows| Window::are_valid(windows, record))
@@ -76,9 +81,14 @@ pub(crate) fn windows(store: &dyn Store, record: &Record) -> Result<Vec<Window>>
 }
 
 /// The data of a window.
-pub(crate) fn window_data(store: &dyn Store, record: &Record, window: &Window) -> Result<Bytes> {
+pub(crate) fn window_data(
+    store: &dyn Store,
+    record: &Record,
+    window: &Window,
+    origin: Origin,
+) -> Result<Bytes> {
     let name = record.id.object(window.start());
-    let data = get_verified(store, &name, window.bytes(), window.blake3)?;
+    let data = get_verified(store, &name, (window.bytes(), window.blake3), origin)?;
     match data.len() as u64 == window.bytes() {
         true => Ok(data),
         false => Err(Error::object(&name, "is corrupt: its size differs")),

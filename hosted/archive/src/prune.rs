@@ -16,6 +16,7 @@ use crate::history::Horizon;
 use crate::ledger::{Fate, Ledger, Retention};
 use crate::names::{CopyId, DATA};
 use crate::parallel::{self, lock};
+use crate::report::log;
 use crate::state::{self, State};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -57,7 +58,15 @@ pub(crate) fn prune(cx: &Context<'_>, request: Request, progress: &ProgressBar) 
             "another volume owns the archive; prune it there, or run outrider archive adopt".into(),
         ));
     }
-    let mut ledger = Ledger::of_catalogs(cx, &state, retention, progress)?;
+    let mut ledger = match Ledger::of_catalogs(cx, &state, retention, progress) {
+        Err(error @ Error::Object { .. }) if !dry_run => {
+            if let Err(error) = Horizon::add_bad_catalogs(store) {
+                log(&format!("do not delete the bad catalog yet: {error}"));
+            }
+            return Err(error);
+        }
+        ledger => ledger?,
+    };
     let store_horizon = |horizon: Horizon| {
         let is_new = !dry_run && Horizon::read(store)? != horizon;
         if is_new { horizon.write(store) } else { Ok(()) }

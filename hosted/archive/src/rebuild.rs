@@ -19,7 +19,7 @@ use crate::catalog::{Catalog, Entry, Header};
 use crate::error::{During, Error, Result};
 use crate::history::{self, Horizon};
 use crate::mounted::{Call, Mounted};
-use crate::names::{Hash, Serial};
+use crate::names::{self, Hash, Serial};
 use crate::objects;
 use crate::owner::Owner;
 use crate::parallel;
@@ -71,6 +71,7 @@ pub(crate) struct Rebuilt {
     pub(crate) failed: u64,
     /// The archive has quota limits or projects, but the volume lacks that feature.
     pub(crate) lacks_quotas: bool,
+    pub(crate) skipped_catalogs: Vec<Serial>,
     /// Sentences about quota limits, and about the files in `lost+found`.
     pub(crate) remarks: Vec<String>,
 }
@@ -95,15 +96,23 @@ pub(crate) fn rebuild(
     bar: &ProgressBar,
 ) -> Result<Rebuilt> {
     let resumed: Option<Progress> = state::read(volume, REBUILD)?;
+    options.choice.prepare(store);
     let head = choose_head(volume, store, options, resumed.as_ref())?;
     bar.set_message("reading catalogs");
     let mut plan = Plan::new(store, &head, bar)?;
-    let (hash, keep_owner) = (plan.catalogs[0].1, options.keep_owner);
+    let skipped_catalogs = options.choice.skipped(store);
+    // The head does not determine a chain with gaps.
+    let hash = match skipped_catalogs.iter().any(|name| *name <= head.name) {
+        true => Hash::of(&names::json(&plan.catalogs)),
+        false => plan.catalogs[0].1,
+    };
+    let keep_owner = options.keep_owner;
     let has_quotas = volume.api.identity().call("identify the volume")?.has_quotas;
     let begun = Progress { head: head.name, hash, keep_owner, has_quotas, done: 0, failed: 0 };
     let mut progress = resumed.unwrap_or(begun);
     if progress.hash != hash {
-        return Err(Error::Refused("the rebuild began with another target; specify that".into()));
+        let text = "the rebuild began with another target; specify that, or use a new volume";
+        return Err(Error::Refused(text.into()));
     }
     state::write(volume, REBUILD, &progress)?;
     take_over(volume, store, &head, keep_owner || progress.keep_owner)?;
@@ -111,7 +120,12 @@ pub(crate) fn rebuild(
     bar.set_position(0);
     bar.set_length(plan.inodes);
     let mut tree = Tree::at_root(volume, store, displaced_name(&head))?;
-    let mut rebuilt = Rebuilt { catalog: head.name, time_ms: head.time_ms, ..Rebuilt::default() };
+    let mut rebuilt = Rebuilt {
+        catalog: head.name,
+        time_ms: head.time_ms,
+        skipped_catalogs,
+        ..Rebuilt::default()
+    };
     let limits = plan.limits.take().unwrap_or_default();
     let has_quotas = progress.has_quotas;
     if has_quotas {
@@ -179,6 +193,7 @@ pub(crate) fn take_over(
         let current = history::current_if_valid(store)?.map_or(head.name, |current| current.name);
         let owner = Owner::new(head.archive.clone(), volume);
         Owner { term: term.0, head: Some(current), ..owner }.write(store)?;
+        Horizon::add_bad_catalogs(store)?;
         // The last owner may have been pruning.
         Horizon::read(store)?.check(head)?;
     }

@@ -120,6 +120,20 @@ impl Window {
         bytes_of(&self.ranges)
     }
 
+    /// Its parts within these sorted ranges: the offset in the file, and the range in the object.
+    pub(crate) fn pieces(&self, wanted: &[Range<u64>]) -> Vec<(u64, Range<usize>)> {
+        let (mut pieces, mut at) = (Vec::new(), 0);
+        for range in &self.ranges {
+            for part in overlapping(wanted, range) {
+                let (start, end) = (part.start.max(range.start), part.end.min(range.end));
+                let within = |offset: u64| (at + offset - range.start) as usize;
+                pieces.push((start, within(start)..within(end)));
+            }
+            at += range.end - range.start;
+        }
+        pieces
+    }
+
     /// Whether the windows are in order, in whole blocks, and together hold the record's bytes.
     pub(crate) fn are_valid(windows: &[Window], record: &Record) -> bool {
         let mut end = 0;
@@ -138,6 +152,12 @@ impl Window {
 
 pub(crate) fn bytes_of(ranges: &[Range<u64>]) -> u64 {
     ranges.iter().map(|range| range.end - range.start).sum()
+}
+
+/// Those of the sorted ranges that overlap another.
+pub(crate) fn overlapping<'r>(sorted: &'r [Range<u64>], other: &Range<u64>) -> &'r [Range<u64>] {
+    let rest = &sorted[sorted.partition_point(|range| range.end <= other.start)..];
+    &rest[..rest.partition_point(|range| range.start < other.end)]
 }
 
 /// The parts of `within` outside the ranges, which are in order.

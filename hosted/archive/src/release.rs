@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Only the version that a mark names is released, and only while the volume owns the archive,
-//!   its chain of catalogs is complete, and [nothing speaks against](doubt) the copy.
+//!   its chain of catalogs is complete, and the file has just passed its [proof](crate::proof).
 //! * No pinned file is released, unless its owner's pins exceed their limit. One that is pinned
 //!   during its release is staged again at once.
 //! * All of that is read from the volume and the target, so a deposed agent may still release.
@@ -33,7 +33,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const UNDELIVERED_MAX: usize = 16;
 
 const PINNED: &str = "it is pinned; run outrider archive unpin";
-const IN_DOUBT: &str = "its copy is bad, and must be written again; try again later";
+const IN_DOUBT: &str =
+    "its copy is bad, or differs from it; root can see more in outrider archive status";
+const IN_PROGRESS: &str = "another thread is releasing it";
 
 /// Releases what the watermarks ask for, as far as files are marked. Returns the bytes released.
 pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
@@ -68,7 +70,9 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
                     cx.store.check_readable().map(|()| lock(&undelivered).push(error))
                 }
                 Err(error @ Error::Store(_)) => Err(error),
-                Err(error) if !error.is(Errno::BUSY) => blame(cx, now_ms, *ino, error),
+                Err(error) if !error.is(Errno::BUSY) && !error.is_leased() => {
+                    blame(cx, now_ms, *ino, error)
+                }
                 Ok(_) | Err(_) => Ok(()),
             }
         })?;
@@ -102,7 +106,9 @@ fn may_release(cx: &Context<'_>) -> Result<bool> {
     let state = State::read(cx.volume)?;
     let (Some(head), Some(base)) = (state.head, state.base) else { return Ok(false) };
     for name in [head.object(), base.object()] {
-        cx.store.size(&name)?.ok_or_else(|| objects::missing(cx.store, &name))?;
+        cx.store
+            .size(&name)?
+            .ok_or_else(|| cx.store.bad_catalogs().note(objects::missing(cx.store, &name)))?;
     }
     state.owns(cx.volume, cx.store)
 }
@@ -160,12 +166,30 @@ fn release_unless_pinned(
     mark: Mark,
     record: Record,
 ) -> Result<Option<&'static str>> {
-    let volume = cx.volume;
-    if !is_safe(cx, ino, &record)? {
-        return Ok(Some(IN_DOUBT));
+    // Two proofs would keep the file open for each other.
+    if !lock(&cx.releasing).insert(ino) {
+        return Ok(Some(IN_PROGRESS));
     }
+    let result = release_alone(cx, ino, stat, mark, record);
+    lock(&cx.releasing).remove(&ino);
+    result
+}
+
+fn release_alone(
+    cx: &Context<'_>,
+    ino: Ino,
+    stat: &Stat,
+    mark: Mark,
+    record: Record,
+) -> Result<Option<&'static str>> {
+    let volume = cx.volume;
     if pins::is_pinned(volume, ino, stat.uid)? {
         return move_mark(volume, ino, mark, mark.time_ms | pins::PARKED).map(|()| Some(PINNED));
+    }
+    // Otherwise each pass would read a file that is in use.
+    volume.check_release(ino, mark.version)?;
+    if !is_safe(cx, ino, &record)? {
+        return Ok(Some(IN_DOUBT));
     }
     volume.release(ino, mark.version)?;
     mutant!(LatePinIgnored => return end_release(cx, ino, stat, mark).map(|()| None));
@@ -184,7 +208,7 @@ fn end_release(cx: &Context<'_>, ino: Ino, stat: &Stat, mark: Mark) -> Result<()
     cx.volume.remove_xattr(ino, &mark.attribute())
 }
 
-/// Whether the volume's own archive delivers a copy that is not in doubt.
+/// Whether the volume's own archive has the file's online data.
 fn is_safe(cx: &Context<'_>, ino: Ino, record: &Record) -> Result<bool> {
     Ok(doubt::allows_release(cx, ino, record)?
         && Owner::expect(Owner::read(cx.store), &cx.volume.identity()).map(|()| true)?)

@@ -28,6 +28,7 @@ use crate::rebuild::plan::is_uncopied;
 use crate::rebuild::{Rebuilt, count_refusal, flags_of, make_private, set_flags};
 use crate::record::Record;
 use crate::report::log;
+use crate::state;
 use crate::state::State;
 use indicatif::ProgressBar;
 use rustix::fs::{self, AtFlags, Mode, OFlags, RenameFlags};
@@ -148,14 +149,14 @@ pub(crate) fn create(
         bar.inc(1);
         let made = if is_uncopied(entry) { Ok(()) } else { tree.make_file(entry) };
         if let (Err(Error::Object { .. }), Some(copy)) = (&made, &entry.copy) {
-            // The original may still have that copy, and good data.
+            // The original may still have that copy. Otherwise a pass finds the files that do.
             let own = unless_stale(Record::read(cx.volume, entry.ino, copy.version));
             let is_shared = own.map(|own| own.flatten().is_some_and(|own| own.id == copy.id));
             let mark = || doubt::mark(cx.volume, entry.ino, copy.version);
-            if let Err(error) = is_shared
-                .and_then(|it| if it { mark() } else { doubt::suspect(cx.volume, copy.id) })
+            if let Err(error) =
+                is_shared.and_then(|it| if it { mark() } else { state::ask_for_verify(cx.volume) })
             {
-                log(&format!("{}: its original may still be released: {error}", path(entry)));
+                log(&format!("{}: cannot record its bad copy: {error}", path(entry)));
             }
         }
         count_refusal(made, || path(entry))

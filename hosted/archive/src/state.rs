@@ -26,6 +26,8 @@ const PROBE: &str = "scoutfs.hide.archive.probe";
 pub(crate) const SYNC_REQUEST: &str = "scoutfs.hide.archive.sync";
 /// Likewise for a sweep.
 pub(crate) const SWEEP_REQUEST: &str = "scoutfs.hide.archive.sweep";
+/// The last catalog of the chain that was found bad, and the request for a sweep that this caused.
+pub(crate) const BAD_CATALOG: &str = "scoutfs.hide.archive.bad_catalog";
 pub(crate) const STATUS: &str = "scoutfs.hide.archive.status";
 /// The target may lack copies that files name. A whole pass of `verify` removes this.
 pub(crate) const UNVERIFIED: &str = "scoutfs.hide.archive.unverified";

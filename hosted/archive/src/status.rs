@@ -1,6 +1,7 @@
 //! The state of a volume's archiving, as any host can read it: for people, as JSON, and as metrics.
 
 use crate::daemon::now_ms;
+use crate::doubt;
 use crate::error::{Error, Result};
 use crate::mounted::{Call, Mounted};
 use crate::names::Serial;
@@ -79,7 +80,7 @@ pub(crate) fn failing_files(volume: &Mounted, state: &State) -> Result<u64> {
             failing.extend(entries.iter().map(|(_, ino)| *ino));
         }
     }
-    Ok(failing.len().max(crate::doubt::suspects(volume)?.len()) as u64)
+    Ok(failing.len() as u64)
 }
 
 impl Status {
@@ -122,11 +123,12 @@ impl Status {
             problems: report.problems.into_iter().map(located).collect(),
         };
         let is_unverified = state::unverified(volume)?.is_some();
-        status.judge(is_unverified, is_rebuilding);
+        let bad_catalog = doubt::bad_catalog(volume, &state)?.map(|(name, _)| name);
+        status.judge(is_unverified, bad_catalog, is_rebuilding);
         Ok(status)
     }
 
-    fn judge(&mut self, is_unverified: bool, is_rebuilding: bool) {
+    fn judge(&mut self, is_unverified: bool, bad_catalog: Option<Serial>, is_rebuilding: bool) {
         let mut reasons = Vec::new();
         match &self.agent {
             None if is_rebuilding => {
@@ -141,6 +143,9 @@ impl Status {
             Some(_) => {}
         }
         reasons.extend(is_unverified.then(|| state::VERIFY_REMEDY.into()));
+        reasons.extend(bad_catalog.map(|name| {
+            format!("catalog {name} is bad, so a rebuild would lack files until a sweep has ended")
+        }));
         let Errors { copy, catalog, release, stage } = &self.errors;
         let held = [("staging", stage), ("copying", copy), ("the catalog", catalog)];
         for (what, error) in held.into_iter().chain([("releasing", release)]) {

@@ -7,6 +7,7 @@ mod formats;
 mod histories;
 mod model;
 mod obstacles;
+mod proofs;
 mod recall;
 mod recovery;
 mod refusals;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Every file with offline data is found, also if it has lost all its attributes.
-//! * A file without a good copy is [marked](doubt::mark), in a dry run too.
+//! * A file without a good copy and a bad catalog are [recorded](doubt), in a dry run too.
 //! * A copy that the target does not deliver for now is not marked, and the pass goes on.
 
 use crate::catalog::{self, Catalog};
@@ -12,7 +12,7 @@ use crate::doubt::{self, Fault};
 use crate::error::{Error, Result, unless_stale};
 use crate::parallel::{self, lock};
 use crate::record::{Attributes, MARKER, STRANDED};
-use crate::state::{self, SWEEP_REQUEST, State};
+use crate::state::{self, State};
 use crate::volume::{Feed, Ino, Position, path_of};
 use indicatif::ProgressBar;
 use serde::Serialize;
@@ -61,6 +61,7 @@ pub(crate) fn verify(cx: &Context<'_>, dry_run: bool, progress: &ProgressBar) ->
     if found.bad.iter().any(is_left) {
         cx.volume.sync()?;
     } else if may_repair
+        && !cx.policy.is_other_target
         && found.unchecked.is_empty()
         && asked.is_some()
         && asked == state::unverified(cx.volume)?
@@ -89,11 +90,10 @@ impl Verifier<'_> {
             })
         });
         let Err(Error::Object { name, problem }) = walk else { return walk };
-        if self.may_repair {
-            // After the sweep, the chain no longer has that catalog.
-            state::write(cx.volume, SWEEP_REQUEST, &state::barrier(cx.volume)?)?;
-            cx.volume.sync()?;
-        }
+        let problem = match doubt::record_catalogs(cx.volume, cx.store) {
+            Ok(()) => problem,
+            Err(error) => format!("{problem}; cannot record that: {error}"),
+        };
         self.add(None, Some(name), problem, false);
         Ok(())
     }
@@ -144,7 +144,7 @@ impl Verifier<'_> {
             found.bytes += record.bytes;
             drop(found);
             match is_good && !self.dry_run {
-                true => doubt::clear(volume, ino, &record, &attributes),
+                true => doubt::ask_to_recheck(volume, ino, &attributes),
                 false => Ok(()),
             }
         };

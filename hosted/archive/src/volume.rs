@@ -1,6 +1,7 @@
 //! What the policy needs of a volume. `mounted` implements it, and so does the tests' model.
 
 use crate::error::{Error, Result};
+use crate::store::Origin;
 use outrider_api::quota::{Account, Limits};
 use serde::{Deserialize, Serialize};
 use std::ops::Range;
@@ -152,9 +153,11 @@ pub(crate) trait Volume: Sync {
     fn index(&self, major: u8, after: (u64, Ino)) -> Result<Vec<(u64, Ino)>>;
     /// The extents that end after an offset, in order. Unwritten ones count as holes.
     fn extents(&self, ino: Ino, from: u64) -> Result<Vec<Extent>>;
-    fn open(&self, ino: Ino) -> Result<Reader<'_>>;
+    fn open(&self, ino: Ino, origin: Origin) -> Result<Reader<'_>>;
     /// Returns a version that names the file's present content.
     fn seal(&self, ino: Ino) -> Result<u64>;
+    /// Fails as a release would, but changes nothing.
+    fn check_release(&self, ino: Ino, version: u64) -> Result<()>;
     fn release(&self, ino: Ino, version: u64) -> Result<()>;
     /// Brings offline blocks back, each piece at its offset.
     fn stage(&self, ino: Ino, version: u64, pieces: &[(u64, &[u8])]) -> Result<()>;

@@ -6,7 +6,7 @@
 //!   file system, whatever is mounted or unmounted meanwhile.
 //! * No descriptor outlives a call, so the target can be unmounted.
 //! * Nothing is created in a directory of the writing volume, by whichever mount it is reached.
-//! * A read of an object after its put comes from the device, not from the page cache.
+//! * A put leaves none of its pages in the page cache.
 
 use crate::error::{Error, Result};
 use crate::mounted::identity_of;
@@ -97,14 +97,6 @@ impl Directory {
             }
         }
         Ok(count)
-    }
-
-    /// Makes the next read of `owner` come from the device.
-    pub(super) fn uncache_owner(&self) -> Result<()> {
-        let uncache = |file: File| Ok(fs::fadvise(file, 0, None, fs::Advice::DontNeed)?);
-        unless_missing(File::open(self.path.join(OWNER)).and_then(uncache))
-            .map(drop)
-            .map_err(|error| self.failure(&error))
     }
 
     /// Opens the directory, if the volume may change this object in it.

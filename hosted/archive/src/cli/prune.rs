@@ -1,7 +1,7 @@
 //! The command `prune`.
 
 use super::run::millis;
-use super::{Pass, Place, progress, show};
+use super::{Pass, Place, progress, recording, show};
 use crate::clock;
 use crate::context::{Context, Policy};
 use crate::daemon::now_ms;
@@ -46,7 +46,8 @@ pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) ->
     let keep_ms = millis(*keep);
     let retention = Retention { keep_ms, since_ms: now_ms().saturating_sub(keep_ms) };
     let bar = progress("{spinner} {msg}: {human_pos}, {elapsed}");
-    let mut done = prune(&cx, Request { retention, dry_run, discards_lost: *discard_lost }, &bar)?;
+    let request = Request { retention, dry_run, discards_lost: *discard_lost };
+    let mut done = recording(&volume, &target, || prune(&cx, request, &bar))?;
     if !dry_run {
         // If the clocks are wrong, a put in progress fails and is repeated.
         done.deleted_temporary_files = target.delete_temporary(SystemTime::now() - DAY)?;

@@ -1,7 +1,7 @@
 //! The commands that bring files back from the archive: `rebuild`, `restore`, `versions` and
 //! `adopt`.
 
-use super::{Place, code, progress, show};
+use super::{Place, code, progress, recording, show};
 use crate::backend::{self, Target};
 use crate::context::{Context, Policy};
 use crate::error::{Error, Result};
@@ -80,7 +80,7 @@ pub(super) struct Restore {
     #[command(flatten)]
     choice: Choice,
     /// Restore all files that the volume has lost, as in a repair, to DIR/lost.
-    #[arg(long, conflicts_with_all = ["at", "catalog"])]
+    #[arg(long, conflicts_with_all = ["at", "catalog", "skip_bad_catalogs"])]
     lost: bool,
     /// The directory in which the file or tree is created, under its last name.
     #[arg(long, value_name = "DIR")]
@@ -118,7 +118,12 @@ pub(super) fn rebuild(place: &Place, options: &rebuild::Options, json: bool) -> 
 
 pub(super) fn restore(options: &Restore) -> Result<u8> {
     let (volume, store, whole) = options.archived.open()?;
-    let cx = Context::new(&volume, &store, Policy::with_threads(options.threads.into()));
+    recording(&volume, &store, || restore_path(options, &volume, &store, &whole))
+}
+
+fn restore_path(options: &Restore, volume: &Mounted, store: &Target, whole: &Path) -> Result<u8> {
+    let cx = Context::new(volume, store, Policy::with_threads(options.threads.into()));
+    options.choice.prepare(store);
     let bar = progress(BAR);
     bar.set_message("reading catalogs");
     let name =
@@ -126,9 +131,9 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
     let selection = match options.lost {
         true => Selection::of_lost(&cx, &bar)?,
         false => {
-            let (path, name) = (components(&volume, &whole), Text(name.as_bytes().to_vec()));
-            let select = |head| Selection::of_path(&store, head, (&path, name), &bar);
-            Some(options.choice.head(&store).and_then(select).map_err(with_remedy)?)
+            let (path, name) = (components(volume, whole), Text(name.as_bytes().to_vec()));
+            let select = |head| Selection::of_path(store, head, (&path, name), &bar);
+            Some(options.choice.head(store).and_then(select).map_err(with_remedy)?)
         }
     };
     let remarks = if options.lost { found::list(&cx)? } else { Vec::new() };
@@ -137,8 +142,9 @@ pub(super) fn restore(options: &Restore) -> Result<u8> {
         let first = if remarks.is_empty() { "no file is lost" } else { "no file's data is lost" };
         return report(options.json, &Rebuilt { remarks, ..Rebuilt::default() }, first.into());
     };
-    let mut done = restore::restore(&cx, &volume, selection, &options.to, &bar)?;
+    let mut done = restore::restore(&cx, volume, selection, &options.to, &bar)?;
     done.remarks.extend(remarks);
+    done.skipped_catalogs = options.choice.skipped(store);
     drop(bar);
     let first = format!(
         "restored {} and {}, with {}, to {}{}",
@@ -158,7 +164,8 @@ pub(super) fn versions(archived: &Archived, json: bool) -> Result<u8> {
     }
     let (volume, store, whole) = archived.open()?;
     let bar = progress("{spinner} reading catalogs: {human_pos}, {elapsed}");
-    let versions = versions::list(&store, &components(&volume, &whole), &bar)?;
+    let path = components(&volume, &whole);
+    let versions = recording(&volume, &store, || versions::list(&store, &path, &bar))?;
     drop(bar);
     if versions.is_empty() {
         let text = format!("no kept state has {}; check the path", archived.path.display());
@@ -191,7 +198,9 @@ pub(super) fn adopt(place: &Place, is_new: bool) -> Result<()> {
 
 fn with_remedy(error: Error) -> Error {
     match error {
-        Error::Object { .. } => Error::Refused(format!("{error}; choose an older one: --catalog")),
+        Error::Object { .. } => Error::Refused(format!(
+            "{error}; choose an older one: --catalog, or a later one with --skip-bad-catalogs"
+        )),
         error => error,
     }
 }
@@ -218,8 +227,12 @@ fn report(json: bool, done: &Rebuilt, first: String) -> Result<u8> {
         agreeing(count, &format!("file {one}"), &format!("files {other}"))
     });
     let quotas = done.lacks_quotas.then(|| rebuild::LACKS_QUOTAS.into());
-    let remarks = done.remarks.iter().cloned();
+    let skipped = done.skipped_catalogs.iter().map(|name| {
+        format!("catalog {name} was skipped; its files are missing, or have an older state")
+    });
+    let remarks = skipped.chain(done.remarks.iter().cloned());
     let lines: Vec<String> =
         [first].into_iter().chain(notes).chain(quotas).chain(remarks).collect();
-    show(json, done, &lines).map(|()| code(done.uncopied + done.failed == 0))
+    show(json, done, &lines)
+        .map(|()| code(done.uncopied + done.failed == 0 && done.skipped_catalogs.is_empty()))
 }

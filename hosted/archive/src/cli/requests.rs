@@ -1,6 +1,7 @@
 //! The commands that wait for the agent.
 
 use super::run::parse_interval;
+use crate::doubt;
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
 use crate::report::{Report, log};
@@ -76,7 +77,8 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
             }
         }
         let state = State::read(volume)?;
-        Ok(state.synced >= barrier && (!sweep || state.swept >= barrier))
+        let is_intact = doubt::bad_catalog(volume, &state)?.is_none();
+        Ok(is_intact && state.synced >= barrier && (!sweep || state.swept >= barrier))
     })?;
     if state::unverified(volume)?.is_some() {
         return Err(Error::Refused(state::VERIFY_REMEDY.into()));

@@ -14,19 +14,35 @@ const FUTURE_MS: u64 = 10_000;
 
 /// A state of the volume.
 #[derive(Debug, clap::Args)]
-#[group(id = "choice", multiple = false)]
+#[group(id = "choice")]
 pub(crate) struct Choice {
     /// The state at this time, such as '2026-03-01 14:30' or '2h ago' [default: the last]
     #[arg(long, value_name = "TIME", value_parser = super::time::parse)]
     at: Option<u64>,
     /// The state of this catalog.
-    #[arg(long, value_name = "NAME")]
+    #[arg(long, value_name = "NAME", conflicts_with = "at")]
     catalog: Option<Serial>,
+    /// Leave out the catalogs that are missing or corrupt, with the changes that only they have.
+    #[arg(long, conflicts_with = "at")]
+    skip_bad_catalogs: bool,
 }
 
 impl Choice {
     pub(super) fn is_given(&self) -> bool {
         self.at.is_some() || self.catalog.is_some()
+    }
+
+    /// Call this before the first catalog is read.
+    pub(crate) fn prepare(&self, store: &dyn Store) {
+        if self.skip_bad_catalogs {
+            store.bad_catalogs().skip();
+        }
+    }
+
+    /// The catalogs that have been left out. Logs what is wrong with each.
+    pub(crate) fn skipped(&self, store: &dyn Store) -> Vec<Serial> {
+        let met = store.bad_catalogs().met().into_iter().filter(|_| self.skip_bad_catalogs);
+        met.inspect(|(_, error)| log(&error.to_string())).map(|(name, _)| name).collect()
     }
 
     pub(crate) fn head(&self, store: &dyn Store) -> Result<Header> {

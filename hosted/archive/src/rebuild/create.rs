@@ -11,13 +11,14 @@
 use super::attributes::{self, LeftOut, flags_of, set_flags};
 use super::plan::DISPLACED;
 use crate::catalog::Entry;
+use crate::doubt;
 use crate::error::{During, Error, Result, unless_stale};
 use crate::mounted::{Call, Mounted};
 use crate::names;
 use crate::objects;
 use crate::parallel::{self, lock};
 use crate::record::{MARKER, RESTORED, RESTORING, Record, gaps};
-use crate::store::Store;
+use crate::store::{Origin, Store};
 use crate::volume::{Ino, ROOT, Volume};
 use outrider_api as api;
 use outrider_api::owner::path_of;
@@ -253,7 +254,11 @@ impl<'a> Tree<'a> {
         else {
             return left.into_result();
         };
-        let windows = objects::windows(self.store, &copy)?;
+        let windows = objects::windows(self.store, &copy);
+        if let Err(Error::Object { .. }) = windows {
+            doubt::mark(volume, ino, copy.version)?;
+        }
+        let windows = windows?;
         let is_protected = !flags_of(entry).is_empty();
         if is_protected {
             set_flags(&file, IFlags::empty())?;
@@ -270,7 +275,7 @@ impl<'a> Tree<'a> {
     /// Writes a copy's data into an empty file.
     fn fill(&self, file: &File, copy: &Record) -> Result<()> {
         parallel::map(STREAMS, &objects::windows(self.store, copy)?, |window| {
-            let mut data = objects::window_data(self.store, copy, window)?;
+            let mut data = objects::window_data(self.store, copy, window, Origin::Cache)?;
             window.ranges.iter().try_for_each(|range| {
                 let piece = data.split_to((range.end - range.start) as usize);
                 file.write_all_at(&piece, range.start).during("write a file")

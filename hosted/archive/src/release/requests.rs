@@ -89,7 +89,7 @@ impl Requests {
                 Ok(Outcome::AwaitsCatalog) => Some(UNCATALOGUED),
                 Ok(Outcome::Kept(reason)) => Some(reason),
                 Err(error) if error.is_stale() => Some(UNCOPIED),
-                Err(error) if error.is(Errno::BUSY) => Some(OPEN),
+                Err(error) if error.is(Errno::BUSY) || error.is_leased() => Some(OPEN),
                 Err(error) => blame(cx, now_ms, *ino, error).map(|()| Some(HELD_UP))?,
             };
             match unless_stale(answer(cx, *ino, reason)) {
@@ -147,7 +147,11 @@ fn attempt(cx: &Context<'_>, ino: Ino) -> Result<Outcome> {
         return Ok(Outcome::Kept(UNCOPIED));
     };
     let reason = release_unless_pinned(cx, ino, &stat, mark, record)?;
-    Ok(reason.map_or(Outcome::Released, Outcome::Kept))
+    Ok(match reason {
+        None => Outcome::Released,
+        Some(super::IN_PROGRESS) => Outcome::AwaitsNextPass,
+        Some(reason) => Outcome::Kept(reason),
+    })
 }
 
 fn answer(cx: &Context<'_>, ino: Ino, reason: Option<&str>) -> Result<()> {

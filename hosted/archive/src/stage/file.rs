@@ -4,6 +4,7 @@ use crate::context::Context;
 use crate::error::{Error, Result};
 use crate::objects;
 use crate::record::{Record, Window, gaps};
+use crate::store::Origin;
 use crate::volume::{Ino, data_ranges};
 use std::ops::Range;
 
@@ -62,23 +63,13 @@ impl File {
         let offline = data_ranges(volume, *ino, &self.span(index), true)?;
         let window = self.windows.get(index);
         let ranges = window.map_or(&[][..], |window| &window.ranges);
-        // The offset in the file, and the range in the object.
-        let (mut pieces, mut at) = (Vec::new(), 0);
-        for range in ranges {
-            let first = offline.partition_point(|part| part.end <= range.start);
-            for part in offline[first..].iter().take_while(|part| part.start < range.end) {
-                let (start, end) = (part.start.max(range.start), part.end.min(range.end));
-                let within = |offset: u64| (at + offset - range.start) as usize;
-                pieces.push((start, within(start)..within(end)));
-            }
-            at += range.end - range.start;
-        }
+        let pieces = window.map(|window| window.pieces(&offline)).unwrap_or_default();
         // A rebuild that could not read the list has left the holes offline.
         for hole in offline.iter().flat_map(|part| gaps(part, ranges)) {
             volume.punch(*ino, record.version, hole)?;
         }
         let Some(window) = window.filter(|_| !pieces.is_empty()) else { return Ok(()) };
-        let data = with_attempts(|| objects::window_data(cx.store, record, window))?;
+        let data = with_attempts(|| objects::window_data(cx.store, record, window, Origin::Cache))?;
         let pieces: Vec<(u64, &[u8])> =
             pieces.into_iter().map(|(at, of)| (at, &data[of])).collect();
         volume.stage(*ino, record.version, &pieces)?;

@@ -4,7 +4,7 @@
 //!   that sync gives it too, unless `prune` was told to keep less.
 //! * Every object of every offline file exists, and `verify` names exactly the files without one.
 //! * The copy of a file that was lost stays until it is restored, and then has the file's content.
-//! * An online file whose copy is known to be bad, or cannot be read, keeps its data.
+//! * An online file whose copy is corrupt or unreadable, also behind a cache, keeps its data.
 //! * Neither a restored tree nor one wrong clock changes any of that.
 //! * Without a loss, `prune` leaves nothing but the copies of the present files.
 
@@ -27,6 +27,7 @@ use crate::record::{Attributes, Record};
 use crate::restore::selection::{Selection, TOP};
 use crate::restore::versions;
 use crate::state::{self, SYNC_REQUEST, State};
+use crate::store::Origin;
 use crate::verify::verify;
 use crate::volume::{BLOCK, Ino, Limit, ROOT};
 use crate::{adoption, history, objects, rebuild};
@@ -70,7 +71,7 @@ fn contents(world: &World) -> BTreeSet<String> {
 fn content(process: &Process<'_>, record: &Record) -> Result<Vec<u8>> {
     let mut content = vec![0; record.size as usize];
     for window in objects::windows(process, record)? {
-        let mut data = objects::window_data(process, record, &window)?;
+        let mut data = objects::window_data(process, record, &window, Origin::Device)?;
         for range in window.ranges.iter().map(|it| it.start as usize..it.end as usize) {
             content[range.clone()].copy_from_slice(&data.split_to(range.len()));
         }
@@ -470,6 +471,7 @@ impl History<'_> {
     fn replace_volume(&mut self, mut new: World) -> World {
         let mut world = lock(self.world);
         (new.objects, new.now_ms) = (std::mem::take(&mut world.objects), world.now_ms);
+        new.cache = world.cache.take();
         new.violations.clone_from(&world.violations);
         std::mem::replace(&mut world, new)
     }
@@ -611,6 +613,7 @@ fn run(seed: u64) -> Checked {
     let world = &World::new();
     // So that clocks can be behind.
     lock(world).now_ms = 1_000_000_000_000;
+    lock(world).cache = Some(BTreeMap::new());
     let process = &Process::new(world);
     let mut history = History {
         world,
@@ -685,13 +688,8 @@ fn rebuild_ignores_owner_caught() {
 }
 
 #[test]
-fn doubt_ignored_caught() {
-    caught(Mutant::DoubtIgnored, 13, "has a bad object");
-}
-
-#[test]
-fn release_unread_caught() {
-    caught(Mutant::ReleaseUnread, 2, "has a bad object");
+fn proof_from_cache_caught() {
+    caught(Mutant::ProofFromCache, 2, "has a bad object");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 //! and stage by that.
 
 use crate::agent::Agent;
+use crate::bad_catalogs::BadCatalogs;
 use crate::catalog::{Entry, Header};
 use crate::context::{Context, Policy};
 use crate::error::{Error, Result};
@@ -10,8 +11,9 @@ use crate::names::OWNER;
 use crate::parallel::lock;
 use crate::prune::{self, Pruned, Request};
 use crate::rebuild::plan::Plan;
+use crate::record::Record;
 use crate::stage::Stager;
-use crate::store::{Listed, Store};
+use crate::store::{Listed, Origin, Store};
 use crate::volume::{
     BLOCK, Child, Extent, Feed, Ino, LOCK_FILE, Limit, Page, Position, ROOT, Reader, Space, Stat,
     Volume,
@@ -62,6 +64,9 @@ pub(super) struct World {
     /// The open transaction.
     seq: u64,
     pub(super) objects: BTreeMap<String, (Bytes, u64)>,
+    /// The objects as they were written, whatever their disk has done since. `None` for a target
+    /// without a cache.
+    pub(super) cache: Option<BTreeMap<String, Bytes>>,
     /// Puts that have failed, and still land.
     late: Vec<(String, Bytes)>,
     pub(super) is_target_down: bool,
@@ -188,13 +193,20 @@ pub(super) struct Process<'w> {
     pub(super) world: &'w Mutex<World>,
     pub(super) calls: AtomicUsize,
     pub(super) is_dead: AtomicBool,
+    pub(super) bad_catalogs: BadCatalogs,
     /// Runs before each call, with its number.
     pub(super) before: &'w (dyn Fn(&Process<'_>, usize) + Sync),
 }
 
 impl<'w> Process<'w> {
     pub(super) fn new(world: &'w Mutex<World>) -> Process<'w> {
-        Process { world, calls: 0.into(), is_dead: false.into(), before: &|_, _| {} }
+        Process {
+            world,
+            calls: 0.into(),
+            is_dead: false.into(),
+            bad_catalogs: BadCatalogs::default(),
+            before: &|_, _| {},
+        }
     }
 
     fn call(&self) -> Result<MutexGuard<'w, World>> {
@@ -314,16 +326,36 @@ pub(super) fn check_released(world: &Mutex<World>) {
             world.violations.push(format!("no catalog has the released inode {ino}"));
             continue;
         };
-        // The windows are derived from the model, not from the copy's list.
-        let data = inode.content.chunks(BLOCK as usize).zip(&inode.blocks).zip(0..);
-        let data: Vec<_> = data.filter(|((_, block), _)| **block != Block::Hole).collect();
-        for window in data.chunks(2) {
-            let wanted = window.iter().map(|((bytes, _), _)| *bytes).collect::<Vec<_>>().concat();
-            let name = copy.id.object(window[0].1 * BLOCK);
+        for (name, wanted) in objects_of(&inode, copy) {
             let is_wrong = world.objects.get(&name).is_none_or(|(bytes, _)| *bytes != wanted);
             if is_wrong || world.cold.contains(&name) {
                 world.violations.push(format!("released inode {ino} has a bad object"));
             }
+        }
+    }
+}
+
+/// The right objects of a copy. The windows are derived from the model, not from the copy's list.
+fn objects_of(inode: &Inode, copy: &Record) -> Vec<(String, Vec<u8>)> {
+    let data = inode.content.chunks(BLOCK as usize).zip(&inode.blocks).zip(0..);
+    let data: Vec<_> = data.filter(|((_, block), _)| **block != Block::Hole).collect();
+    let object = |window: &[((&[u8], _), u64)]| {
+        let bytes = window.iter().map(|((bytes, _), _)| *bytes).collect::<Vec<_>>().concat();
+        (copy.id.object(window[0].1 * BLOCK), bytes)
+    };
+    data.chunks(2).map(object).collect()
+}
+
+/// Notes a violation if an online file gets the record of a corrupt copy.
+fn check_record(world: &mut World, ino: Ino, name: &str, value: &[u8]) {
+    let inode = &world.inodes[&ino];
+    if name == Record::attribute(inode.stat.version) && world.offline(ino).is_none() {
+        let objects = objects_of(inode, &serde_json::from_slice(value).unwrap());
+        if objects
+            .iter()
+            .any(|(name, right)| world.objects.get(name).is_some_and(|it| it.0 != *right))
+        {
+            world.violations.push(format!("copied inode {ino} has a bad object"));
         }
     }
 }
@@ -345,12 +377,21 @@ impl Store for Process<'_> {
         }
         let now_ms = world.now_ms.saturating_add_signed(world.target_skew_ms);
         world.cold.remove(name);
+        if let Some(cache) = &mut world.cache {
+            cache.insert(name.to_owned(), bytes.clone());
+        }
         world.objects.insert(name.to_owned(), (bytes, now_ms));
         Ok(())
     }
 
-    fn get(&self, name: &str, _: u64) -> Result<Option<Bytes>> {
+    fn get_from(&self, name: &str, _: u64, origin: Origin) -> Result<Option<Bytes>> {
         let world = self.request()?;
+        let may_be_cached = origin == Origin::Cache && world.objects.contains_key(name);
+        if let Some(bytes) =
+            world.cache.as_ref().filter(|_| may_be_cached).and_then(|it| it.get(name))
+        {
+            return Ok(Some(bytes.clone()));
+        }
         if world.throttled.get(name).is_some_and(|until_ms| world.now_ms < *until_ms) {
             return Err(Error::Store("503 Service Unavailable".into()));
         }
@@ -364,8 +405,8 @@ impl Store for Process<'_> {
         Ok(self.request()?.objects.get(name).map(|(bytes, _)| bytes.len() as u64))
     }
 
-    fn probe(&self, name: &str) -> Result<Option<u64>> {
-        Ok(self.get(name, u64::MAX)?.map(|bytes| bytes.len() as u64))
+    fn bad_catalogs(&self) -> &BadCatalogs {
+        &self.bad_catalogs
     }
 
     fn time_ms(&self, name: &str) -> Result<Option<u64>> {
@@ -512,6 +553,7 @@ impl Volume for Process<'_> {
             return Err(failure(Errno::NOSPC));
         }
         if is_new {
+            check_record(&mut world, ino, name, value);
             world.change(ino).xattrs.insert(name.to_owned(), value.to_vec().into());
         }
         Ok(is_new)
@@ -552,7 +594,7 @@ impl Volume for Process<'_> {
         Ok(blocks.filter(|(_, block)| **block != Block::Hole).map(extent).take(PAGE).collect())
     }
 
-    fn open(&self, ino: Ino) -> Result<Reader<'_>> {
+    fn open(&self, ino: Ino, _: Origin) -> Result<Reader<'_>> {
         if lock(self.world).inode(ino)?.is_leased {
             return Err(failure(Errno::WOULDBLOCK));
         }
@@ -571,6 +613,11 @@ impl Volume for Process<'_> {
     fn seal(&self, ino: Ino) -> Result<u64> {
         self.sync()?;
         Ok(lock(self.world).inode(ino)?.stat.version)
+    }
+
+    fn check_release(&self, ino: Ino, version: u64) -> Result<()> {
+        let is_current = self.call()?.inode(ino)?.stat.version == version;
+        if is_current { Ok(()) } else { Err(failure(Errno::STALE)) }
     }
 
     fn release(&self, ino: Ino, version: u64) -> Result<()> {

@@ -17,7 +17,7 @@ use indicatif::ProgressBar;
 use std::sync::Mutex;
 
 /// Copies all files, and leaves them online.
-fn copied<'p>(process: &'p Process<'_>) -> Context<'p> {
+pub(super) fn copied<'p>(process: &'p Process<'_>) -> Context<'p> {
     let mut cx = process.context();
     cx.policy.high = 100;
     work(process.world, &cx, 3);
@@ -99,6 +99,9 @@ fn new_target_stays_unverified_while_it_lacks_a_copy() {
         lock(&world).is_target_full = is_full;
         verify(&cx, false, &ProgressBar::hidden()).unwrap();
         assert_eq!(state::unverified(&process).unwrap().is_some(), is_full);
+        if !is_full {
+            work(&world, &cx, 2);
+        }
         assert_eq!(process.index(BAD, (0, 0)).unwrap().len(), usize::from(is_full));
     }
 }

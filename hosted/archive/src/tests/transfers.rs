@@ -265,7 +265,9 @@ fn every_offline_file_without_a_good_copy_is_entered_in_the_index() {
         assert_eq!(process.index(BAD, (0, 0)).unwrap(), [(1, FILE)]);
         lock(world).change(FILE).xattrs.extend(whole.inodes[&FILE].xattrs.clone());
         lock(world).objects = whole.objects;
-        assert_eq!((bad(), process.index(BAD, (0, 0)).unwrap().len()), (0, 0));
+        assert_eq!(bad(), 0);
+        work(world, 0);
+        assert_eq!(process.index(BAD, (0, 0)).unwrap(), []);
     }
 }
 
