@@ -33,7 +33,6 @@ use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::{LoanPurpose, RUNS_MAX};
 use outrider_core::format::{Block, BlockNo, CommitNo};
 use outrider_core::mutant;
-use outrider_core::quorum::folded_voters;
 use outrider_core::store::reserves::Floors;
 use std::collections::BTreeSet;
 use zerocopy::IntoBytes;
@@ -94,7 +93,7 @@ impl Build<'_> {
         owned.union_with(&state.metadata);
         plan.released.iter().for_each(|extent| blocked.insert(*extent));
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
-        let voters = folded_voters(&cx.volume, &self.fixed.slots.map(|slot| slot.ok().flatten()));
+        let voters = self.fixed.voters(&cx.volume);
         let is_closed = state.has_reused_blocks.then_some(true);
         let changes = Changes { voters, is_closed, ..Changes::default() };
         let volume = cx.volume.changed(&changes, self.cluster_key);

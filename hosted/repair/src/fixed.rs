@@ -29,7 +29,8 @@ use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
 use outrider_core::mutant;
-use outrider_core::quorum::Slots;
+use outrider_core::quorum::{Slots, folded_voters};
+use outrider_hal::Endpoint;
 use std::collections::BTreeSet;
 use std::slice::from_mut;
 
@@ -138,6 +139,10 @@ impl Fixed {
                     {
                         text.push_str("; its address is lost, so set the servers with tune -Q");
                     }
+                    let is_last = fixed.slots[slot.index() + 1..].iter().all(Result::is_ok);
+                    if is_last && cx.volume.has_settings() {
+                        text.push_str(&fixed.describe_servers(&cx.volume));
+                    }
                     cx.note(NoteKind::Quorum, Some(slot.blkno(QUORUM_BLKNO)), text);
                 }
             }
@@ -169,6 +174,19 @@ impl Fixed {
             }
         }
         fixed
+    }
+
+    /// The servers of the repaired volume, unless they stay those of the super block.
+    pub(crate) fn voters(&self, volume: &Super) -> Option<[Option<Endpoint>; SLOTS]> {
+        folded_voters(volume, &self.slots.map(|slot| slot.ok().flatten()))
+    }
+
+    /// A lost quorum block may have had the only record of a server's address.
+    fn describe_servers(&self, volume: &Super) -> String {
+        let voters = self.voters(volume).unwrap_or(Slot::ALL.map(|it| volume.voter(it.number())));
+        let describe = |slot: Slot| Some(format!("slot {slot} at {}", voters[slot.index()]?));
+        let list = Slot::ALL.into_iter().filter_map(describe).collect::<Vec<_>>().join(", ");
+        format!("; the servers are now {list}; correct an outdated address with tune -Q")
     }
 
     fn check_supers(&mut self, cx: &mut Context<'_, '_>) {

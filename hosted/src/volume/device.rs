@@ -383,7 +383,7 @@ impl DeviceReader {
         let (bad, error) = match block.as_deref().map(|block| (verify(block), block)) {
             Ok((Ok(volume), _)) => {
                 let foreign = self.foreign_label();
-                let (volume, settings) = self.amend(&volume, self.blocks);
+                let (volume, settings) = self.amend(&volume, self.end());
                 return Ok(Ok(Found {
                     volume,
                     settings,
@@ -432,7 +432,7 @@ impl DeviceReader {
         SEARCHED.set((self.path.clone(), blocks)).expect("a command searches once");
     }
 
-    /// The end of a volume without a primary: that of the device, unless a search found another.
+    /// Where a volume of unknown size ends: with the device, unless a search has found its end.
     fn end(&self) -> u64 {
         let searched = SEARCHED.get().filter(|(path, _)| *path == self.path);
         searched.map_or(self.blocks, |(_, end)| self.blocks.min(*end))

@@ -20,7 +20,8 @@ use super::spare::{self, Metadata};
 use crate::failure::Failure;
 use crate::size;
 use outrider_core::format::block::{Magic, header};
-use outrider_core::format::layout::{BLOCKS_MIN, SUPER_BLKNO};
+use outrider_core::format::layout::{BLOCKS_MIN, QUORUM_BLKNO, SUPER_BLKNO};
+use outrider_core::format::quorum::{self, Slot};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
 use outrider_hosted::sys::log;
@@ -101,7 +102,8 @@ pub(crate) fn locate_volume(
     let unproven = match reader.find() {
         Ok(Ok(found)) if found.is_wiped => Some(found.volume.fsid()),
         Ok(Err(SuperError::NoVolume | SuperError::Corrupt(_))) | Err(_) => None,
-        Ok(_) => return Ok(()),
+        Ok(Ok(found)) => return find_growth(&reader, &found.volume, progress),
+        Ok(Err(_)) => return Ok(()),
     };
     let (mut search, start) = (Search::new(&reader), BLOCKS_MIN.min(reader.blocks()));
     search.scan(0..start, progress)?;
@@ -122,6 +124,43 @@ pub(crate) fn locate_volume(
     let spare = reader.unless_failing(spare)?;
     log::notice(&format!("found {} at the start of {}", spare.describe(), reader.name()));
     reader.remember_end(spare.end());
+    Ok(())
+}
+
+/// Searches for a later spare, if the record of the volume's growth may have been lost with a
+/// quorum block and its roots.
+fn find_growth(
+    reader: &DeviceReader,
+    volume: &Super,
+    progress: &mut dyn FnMut(Progress),
+) -> Result<(), Failure> {
+    let is_valid = |slot: Slot| {
+        let block = reader.read(slot.blkno(QUORUM_BLKNO));
+        block.is_ok_and(|it| quorum::parse(&it, &volume.volume(), QUORUM_BLKNO, slot).is_ok())
+    };
+    let (name, known) = (reader.name(), volume.blocks());
+    if !volume.has_settings() || known >= reader.blocks() || Slot::ALL.into_iter().all(is_valid) {
+        return Ok(());
+    }
+    log::notice(&format!("a quorum block is lost; searching {name} for the volume's end"));
+    let mut search = Search { fsid: Some(volume.fsid()), ..Search::new(reader) };
+    // Without a second ring, the repair reads all of the volume anyway.
+    search.scan(if volume.is_redundant() { known } else { 0 }..reader.blocks(), progress)?;
+    let spare = search.spares.get(&volume.fsid()).filter(|spare| spare.end() > known);
+    let end = spare.map_or(known, Spare::end);
+    if search.furthest.as_ref().is_some_and(|it| it.reach() >= end && it.verifies(volume)) {
+        let bytes = end * BLOCK_BYTES as u64;
+        return Err(Failure::new(format!(
+            "the volume on {name} has grown beyond {}, and its size is lost; keep an image of the \
+             device, and restore a backup. For the files below that size, use a loop device: \
+             losetup --find --show --sizelimit {bytes} {name}",
+            size::show(bytes)
+        )));
+    }
+    if let Some(spare) = spare {
+        log::notice(&format!("found {} at the start of {name}", spare.describe()));
+        reader.remember_end(end);
+    }
     Ok(())
 }
 

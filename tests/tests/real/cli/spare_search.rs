@@ -183,3 +183,27 @@ fn forced_mkfs_erases_the_spare_that_it_finds() {
     expect(&["mkfs", "-f"], &volume.device(), 0, "160 MiB");
     assert!(read_spare(&volume, 64 * MIB) == [0; BLOCK as usize]);
 }
+
+#[test]
+fn volume_that_grew_in_a_lost_term_keeps_its_size_on_a_larger_device() {
+    let Some(volume) = Volume::empty() else { return };
+    make(&volume, 64 * MIB, &["--no-redundancy"]);
+    mounted(&volume, |_| ());
+    let ring = || (64..128).map(|blkno| (blkno, read_spare(&volume, (blkno + 1) * BLOCK)));
+    let older: Vec<_> = ring().collect();
+    open(&volume).set_len(ODD).unwrap();
+    mounted(&volume, |at| {
+        expect(&["resize"], &volume.device(), 0, "");
+        fs::write(at.join("file"), "data").unwrap();
+    });
+    let spare = read_spare(&volume, ODD);
+    let roots = ring().filter(|block| !older.contains(block)).map(|(blkno, _)| blkno);
+    for blkno in roots.chain([32, ODD / BLOCK - 1]) {
+        open(&volume).write_all_at(&[0; BLOCK as usize], blkno * BLOCK).unwrap();
+    }
+    open(&volume).set_len(160 * MIB).unwrap();
+    expect(&["repair"], &volume.device(), 8, "its size is lost");
+    open(&volume).write_all_at(&spare, ODD - BLOCK).unwrap();
+    expect(&["repair", "-n"], &volume.device(), 4, "the servers are now slot 0 at 127.0.0.1:");
+    assert_repairable(&volume, ODD, b"data");
+}
