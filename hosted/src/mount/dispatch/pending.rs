@@ -84,7 +84,7 @@ impl Repeat {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Changed {
     pub(super) files: [Option<Ino>; 2],
-    /// It changes their contents too.
+    /// It changes their contents too, or forbids that.
     pub(super) has_contents: bool,
     /// The file whose waiters may have their data afterwards.
     pub(super) fills: Option<Ino>,
@@ -99,6 +99,12 @@ impl Changed {
             }
             Op::Setxattr { ino, .. } | Op::Removexattr { ino, .. } => {
                 Changed { files: [Some(*ino), None], ..Changed::default() }
+            }
+            // Stores to a mapping cannot be written back once the file has such a flag.
+            Op::Setattr { ino, set, .. }
+                if set.protection.is_some_and(|flags| flags.immutable || flags.append_only) =>
+            {
+                Changed { files: [Some(*ino), None], has_contents: true, fills: None }
             }
             _ => Changed::default(),
         }

@@ -3,6 +3,7 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::needs::Need;
 use crate::volume::Volume;
 use rustix::fs::{
     FallocateFlags, IFlags, XattrFlags, fallocate, ioctl_getflags, ioctl_setflags, setxattr,
@@ -12,6 +13,7 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, PermissionsExt, chown};
 use std::path::Path;
+use std::process::Command;
 use std::time::SystemTime;
 
 pub(crate) fn chattr(path: &Path, flags: IFlags) -> Result<(), Errno> {
@@ -95,6 +97,28 @@ fn a_protected_directory_keeps_its_names() {
                 ("move it", fs::rename(&dir, there.join("away"))),
             ];
             assert_eq!(done(tried), allowed);
+        }
+    });
+}
+
+#[test]
+fn flag_keeps_earlier_stores_to_a_mapping() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    let program = "import fcntl, mmap, struct, sys\n\
+        f = open(sys.argv[1], 'r+b')\n\
+        m = mmap.mmap(f.fileno(), 3)\n\
+        m[:] = b'new'\n\
+        fcntl.ioctl(f, 0x40086602, struct.pack('l', int(sys.argv[2])))\n\
+        m.flush()\n";
+    Volume::on_two_hosts(|here, there| {
+        for flag in [IFlags::IMMUTABLE, IFlags::APPEND].map(|flag| flag.bits().to_string()) {
+            fs::write(here.join(&flag), "old").unwrap();
+            let mut python = Command::new("python3");
+            python.args(["-c", program]).arg(here.join(&flag)).arg(&flag);
+            assert!(python.status().unwrap().success());
+            assert_eq!(fs::read(there.join(&flag)).unwrap(), b"new");
         }
     });
 }
