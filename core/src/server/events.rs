@@ -212,7 +212,7 @@ impl fmt::Display for ServerEvent {
                 f,
                 "the journal of client {client} waits for block {blkno}, which cannot be read; \
                  the client's locks stay held. Repair the device, or discard the client's last \
-                 syncs with outrider fenced PATH {client}"
+                 syncs with outrider fenced --discard-journal PATH {client}"
             ),
             ServerEvent::JournalEntryLost(client, bad) => {
                 write!(f, "{bad}; a journal entry of client {client} is not replayed")

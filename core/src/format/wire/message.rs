@@ -157,7 +157,8 @@ messages! {
         ///
         /// * Request: a `FenceRecord`.
         /// * Reply: nothing, once the end of all waits for that client is durable.
-        /// * Errors: `NotFound` if there is no such client; `Busy` if it is connected.
+        /// * Errors: `NotFound` if there is no such client; `Busy` if it is connected; `Io` if it
+        ///   is now fenced, but its journal cannot be read.
         Fence = 11, ONE.for_admin(), (fenced: FenceConfirmation) -> ();
         /// Lists the status of clients.
         ///

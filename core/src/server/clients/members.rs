@@ -89,7 +89,7 @@ pub(in crate::server) struct Member {
     pub(in crate::server) has_journal: bool,
     /// Its journal could not be read.
     pub(in crate::server) is_journal_unreadable: bool,
-    /// An operator fenced it after that failure, so unreadable entries are discarded.
+    /// An operator has since asked to discard the unreadable entries.
     pub(in crate::server) discards_journal: bool,
     /// The version of the retained files that it was last sent; 0 if none.
     pub(in crate::server) files_sent: u64,

@@ -539,6 +539,10 @@ impl Server<'_> {
             member.is_journal_unreadable = true;
             self.log.push(ServerEvent::JournalUnreadable(client, blkno));
         }
+        let is_stuck = unreadable.is_some() && !member.discards_journal;
+        if let Some(asked) = member.fence_waiter.take_if(|_| is_stuck) {
+            self.clients.answer(asked, Err(ErrorCode::Io));
+        }
         match stepped {
             Ok(Replayed::Entries(count)) => {
                 self.compactions.planner.on_recorded(now);

@@ -31,7 +31,16 @@ fn first_of(blocks: &[&BadBlock]) -> Option<String> {
 /// The problems in the leader's list, worst first.
 pub(super) fn problems(device: &str, list: &BadBlockList) -> Vec<String> {
     let (healing, lost): (Vec<_>, Vec<_>) = list.blocks.iter().partition(|bad| bad.is_recovered);
+    let is_awaited =
+        |bad: &&BadBlock| (bad.kind, bad.cause) == (Magic::JournalEntry, Cause::Unreadable);
+    let (awaited, lost): (Vec<_>, Vec<_>) = lost.into_iter().partition(is_awaited);
     let mut problems = Vec::new();
+    if let Some(blocks) = first_of(&awaited) {
+        problems.push(format!(
+            "{blocks}. Check the leader's path to the device. If a dead client still holds locks \
+             for that, `outrider fenced --discard-journal {device} ID` gives up its last syncs"
+        ));
+    }
     if let Some(blocks) = first_of(&lost) {
         let effect = match lost.iter().all(|bad| bad.kind == Magic::Super) {
             true => "No file is affected",

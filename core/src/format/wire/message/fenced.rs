@@ -11,8 +11,7 @@ record! {
     pub struct FenceRecord [24] {
         /// The client.
         client: U64,
-        /// The client's nonce if its watchdog, which knows the nonce, sends the confirmation; 0 for
-        /// a manual fence by an operator.
+        /// The client's nonce, or 0 to discard its journal if that has been found unreadable.
         nonce: [u8; 16],
     }
 }
@@ -23,7 +22,8 @@ pub struct FenceConfirmation {
     /// The client.
     pub client: ClientId,
     /// If present, the nonce that the client's record must have. It excludes a client with the same
-    /// ID on another volume on the same device, or in an older state of this volume.
+    /// ID on another volume on the same device, or in an older state of this volume. Without it,
+    /// the leader discards a journal that it has found unreadable.
     pub nonce: Option<[u8; 16]>,
 }
 
