@@ -312,6 +312,8 @@ mutants! {
     SyncfsBeforeDurable,
     /// Idle sync is requested, but never starts.
     IdleNotSynced,
+    /// A change that the mount must sync by itself is answered before it is durable.
+    ReplyBeforeDirsync,
     /// A client that unmounts without a server does not write its journal.
     UnmountNotLogged,
     /// A client completes an fsync although the eviction epoch block has changed.

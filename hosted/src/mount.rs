@@ -87,7 +87,8 @@ pub use continuity::{CrashState, State, rejoin};
 pub use control::latency::{LATENCY_BUCKETS, bucket_bound};
 pub use control::status::{
     COUNTERS_XATTR, EXPORT_LATENCIES_XATTR, FILE_LOCKS_XATTR, LATENCIES_XATTR, LOCKS_XATTR,
-    PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, VolumeStatus,
+    PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, SYNC_POLICY_XATTR,
+    VolumeStatus,
 };
 pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;

@@ -69,6 +69,7 @@ mod retained;
 mod seals;
 mod space;
 mod sync;
+mod sync_policy;
 mod table;
 mod tag_queries;
 mod tags;
@@ -78,6 +79,7 @@ mod xattrs;
 pub use changes::change_needs;
 pub use pools::{BlockPool, InoPool, TxnExtents};
 pub use sync::Synced;
+pub use sync_policy::SyncPolicy;
 pub use task::Task;
 
 use super::acl::AclKind;
@@ -161,6 +163,8 @@ pub struct Context<'a, 'm> {
     pub has_archive: bool,
     /// Contended files get locks of their own.
     pub has_inode_locks: bool,
+    /// The changes that are durable before their reply.
+    pub sync_policy: SyncPolicy,
 }
 
 /// The event that a task waits for. The task is run again when the event may have occurred, and
@@ -317,7 +321,7 @@ impl<'m> Fs<'m> {
         let (buffer, fills) = (buffer.as_mut(), FILLS_PER_ATTEMPT);
         let mut attempt = OpAttempt { fs: self, cx, task, caller, now: *now, buffer, fills };
         let result = match attempt.task.purpose {
-            Purpose::Request => attempt.execute(op),
+            Purpose::Request => attempt.execute_and_sync(op),
             Purpose::Delete(ino) => attempt.delete(ino).map(|deleted| Reply::Count(deleted.into())),
             Purpose::Confirm(ino) => attempt.is_unlinked(ino).map(|is| Reply::Count(is.into())),
             Purpose::Release(ino) => attempt.release_preallocation(ino).map(|()| Reply::Empty),
@@ -355,6 +359,7 @@ impl<'m> Fs<'m> {
 
     /// Ends a task that has finished or has changed nothing, and releases all that it holds.
     pub fn end_task(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+        self.drop_held_reply(task);
         if let Some(handle) = task.opened.take() {
             self.table.close(handle);
         }

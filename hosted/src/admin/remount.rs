@@ -8,7 +8,8 @@
 use super::unmount::exports_at;
 use crate::failure::Failure;
 use crate::volume::device::mount_error;
-use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR};
+use outrider_core::client::fs::SyncPolicy;
+use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR, SYNC_POLICY_XATTR};
 use outrider_hosted::sys::mountinfo::{mounts, status_xattr_name};
 use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
@@ -19,6 +20,14 @@ use std::path::Path;
 fn accepts_writes(at: &Path) -> bool {
     let mut value = [0];
     getxattr(at, status_xattr_name(at, READ_ONLY_XATTR), &mut value).is_err() || value == *b"0"
+}
+
+/// Whether a mount syncs at least these changes.
+fn syncs(at: &Path, policy: SyncPolicy) -> bool {
+    let mut value = [0];
+    policy == SyncPolicy::None
+        || getxattr(at, status_xattr_name(at, SYNC_POLICY_XATTR), &mut value).is_ok()
+            && value[0] >= b'0' + policy as u8
 }
 
 /// Changes the flags of a mount. `nodev`, `nosuid` and `noexec` stay as they are unless the option
@@ -42,6 +51,12 @@ pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
     if !options.read_only && !accepts_writes(&path) {
         return Err(Failure::new(format!(
             "{} was mounted with ro and cannot become writable; unmount it and mount it with rw",
+            at.display()
+        )));
+    }
+    if !syncs(&path, options.sync_policy) {
+        return Err(Failure::new(format!(
+            "a remount cannot add dirsync or wsync to {}; unmount it and mount it with that option",
             at.display()
         )));
     }

@@ -121,8 +121,8 @@ fn describe(text: &mut String, program: &Command, group: &Group, width: usize) {
 
 /// What holds for the options that are not in the table.
 pub(super) const OTHER_MOUNT_OPTIONS: &str = "Generic options of fstab, such as defaults, noauto, \
-    nofail, _netdev and x-..., are ignored. Unknown options are refused, and so are sync, dirsync, \
-    mand, strictatime and lazytime.";
+    nofail, _netdev and x-..., are ignored. Unknown options are refused, and so are sync, mand, \
+    strictatime and lazytime.";
 
 /// The end of `outrider mount --help`.
 pub(super) fn mount_options() -> String {

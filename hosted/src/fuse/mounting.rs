@@ -71,6 +71,8 @@ pub struct Options {
     pub relatime: bool,
     /// Directories are exempt from that.
     pub nodiratime: bool,
+    /// The mount table shows `dirsync`. The kernel does nothing else with that.
+    pub dirsync: bool,
     /// The file system type to use.
     pub fuseblk: Fuseblk,
     /// Selects the loop device of a `fuseblk` mount, and so its device number.
@@ -111,6 +113,7 @@ impl Default for Options {
             noexec: false,
             relatime: false,
             nodiratime: false,
+            dirsync: false,
             fuseblk: Fuseblk::Never,
             mount_id: 0,
             contexts: Vec::new(),
@@ -257,6 +260,7 @@ fn mount_flags(options: &Options) -> MountFlags {
         (options.noexec, MountFlags::NOEXEC),
         (!options.relatime, MountFlags::NOATIME),
         (options.nodiratime, MountFlags::NODIRATIME),
+        (options.dirsync, MountFlags::DIRSYNC),
     ];
     flags.into_iter().filter(|(on, _)| *on).map(|(_, flag)| flag).collect()
 }
@@ -271,6 +275,7 @@ fn attach_by_helper(path: &Path, options: &Options) -> io::Result<OwnedFd> {
         (options.read_only, ",ro"),
         (options.noexec, ",noexec"),
         (!options.relatime, ",noatime"),
+        (options.dirsync, ",dirsync"),
         (options.admits_others(), ",allow_other"),
     ] {
         list.push_str(if on { option } else { "" });

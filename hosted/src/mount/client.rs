@@ -254,6 +254,7 @@ impl Client for MountNode {
 
     fn volume_status(&self) -> VolumeStatus {
         VolumeStatus {
+            sync_policy: self.config().sync_policy,
             fsid: self.config().volume.fsid(),
             client: self.client().or(self.former_id),
             stable: self.stable(),

@@ -10,6 +10,7 @@ mod table;
 use super::rejoin::RejoinPolicy;
 use crate::duration;
 use crate::sys::log::{Directives, Level};
+use outrider_core::client::fs::SyncPolicy;
 use outrider_core::format::quorum::Slot;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -62,6 +63,8 @@ fields! {
     relatime: bool = false,
     /// Directories are exempt from that.
     nodiratime: bool = false,
+    /// The changes that are durable before their call returns.
+    sync_policy: SyncPolicy = SyncPolicy::None,
     /// Whether to mount as `fuseblk`. By default a writable mount does where it can.
     fuseblk: Option<bool> = None,
     /// How long sync(2), syncfs(2) and umount(2) wait for the mount.
@@ -166,7 +169,7 @@ impl std::fmt::Display for OptionError {
 impl std::error::Error for OptionError {}
 
 /// Options of other file systems that are refused.
-const UNSUPPORTED: [&str; 5] = ["sync", "dirsync", "mand", "strictatime", "lazytime"];
+const UNSUPPORTED: [&str; 4] = ["sync", "mand", "strictatime", "lazytime"];
 
 /// Options that are ignored: they describe every mount, or are meant for other readers of fstab.
 const IGNORED: &[&str] = &[

@@ -8,6 +8,7 @@ use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;
 use outrider_core::arena::Arena;
 use outrider_core::block::Chaos;
+use outrider_core::client::fs::SyncPolicy;
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, SnapshotVolume};
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
@@ -145,6 +146,8 @@ pub struct MountProgram {
     pub encrypts: bool,
     /// Whether the mount is read-only.
     pub read_only: bool,
+    /// The changes that are durable before their reply.
+    pub sync_policy: SyncPolicy,
     /// The state for a snapshot mount, which needs no server.
     pub snapshot: Option<SnapshotVolume<'static>>,
     /// Whether it evicts cache entries at random.
@@ -170,6 +173,7 @@ impl MountProgram {
             sends_boot_id: with_boot_id,
             is_copy,
             read_only,
+            sync_policy: SyncPolicy::None,
             host: None,
             snapshot: None,
             timing: platform::TIMING,
@@ -217,6 +221,7 @@ impl Program for MountProgram {
         config.read_only = self.read_only || self.snapshot.is_some();
         config.machine.host = self.host.unwrap_or_default();
         config.timing = self.timing;
+        config.sync_policy = self.sync_policy;
         config.encrypts = self.encrypts;
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();

@@ -271,6 +271,7 @@ impl<'m> Mount<'m> {
             feed_seq: self.seq,
             write_errors: 0,
             has_inode_locks: false,
+            sync_policy: Default::default(),
             has_archive: true,
             volume,
         };

@@ -75,6 +75,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(journals::UNREADABLE)
         }
         ReplayWithoutEpochWrite => Script(journals::WRONG_MANUAL_FENCE),
+        ReplyBeforeDirsync => Script(journals::dirsync::THEN_POWER_LOSS),
         IdleNotSynced => Script(journals::syncfs::IDLE),
         SyncfsBeforeDurable => Script(journals::syncfs::THEN_POWER_LOSS),
         UnmountNotLogged => Script(journals::syncfs::UNMOUNT_IN_OUTAGE),

@@ -113,6 +113,7 @@ pub const ALL: &[Script] = &[
     journals::DIES_IN_REPLAY,
     journals::UNREADABLE,
     journals::ABANDONED,
+    journals::dirsync::THEN_POWER_LOSS,
     journals::HANDED_OVER,
     journals::LOGGED_AND_DELETED,
     journals::LOGGED_AND_RECALLED,

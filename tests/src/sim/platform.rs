@@ -240,6 +240,7 @@ impl Platform {
             secret,
             read_only: false,
             encrypts: true,
+            sync_policy: Default::default(),
             discard_unit: DiscardUnit::BLOCK,
         }
     }

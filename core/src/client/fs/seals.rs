@@ -124,7 +124,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.edits_synced() < edits { Err(SYNC.into()) } else { Ok(()) }
     }
 
-    fn edits_synced(&self) -> u64 {
+    pub(super) fn edits_synced(&self) -> u64 {
         match self.cx.items.usage().dirty_items {
             0 => self.cx.items.edits(),
             _ => self.cx.synced.all,

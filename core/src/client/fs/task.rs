@@ -7,6 +7,7 @@ use super::HOLDS_MAX;
 use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
+use super::sync_policy::HeldReply;
 use crate::client::op::{FileState, Handle, Op, OpError, Reply, Transfer, WriteAt};
 use crate::format::Ino;
 use crate::format::key::Key;
@@ -203,6 +204,7 @@ pub struct Task {
     pub(super) attempts: Attempts,
     /// The edit count that must become durable.
     pub(super) sync: Option<u64>,
+    pub(super) held_reply: Option<HeldReply>,
     /// A handle to close when the task ends: one that it has opened, or is releasing.
     pub(super) opened: Option<Handle>,
     /// See [`file_state`](Self::file_state).
@@ -291,6 +293,9 @@ impl Task {
         if matches!(op, Op::Release { .. } | Op::Releasedir { .. }) {
             return None;
         }
+        if self.has_held_reply() {
+            return stalled.then_some(Err(OpError::Io));
+        }
         let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
         let moved = matches!(self.transfer_state, TransferState::Done(_, _)) || self.wiped;
         if moved && !reads && !stalled {
@@ -321,6 +326,12 @@ impl Task {
             OpState::Rename(RenameTask { pair: Some(pair), .. }) => [Some(pair.ino), pair.other],
             _ => [None; 2],
         }
+    }
+
+    /// Whether the task has made all its changes, and only waits for their sync.
+    #[must_use]
+    pub fn has_held_reply(&self) -> bool {
+        self.held_reply.is_some()
     }
 
     /// Whether the task has truncated an existing file.

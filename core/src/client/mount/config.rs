@@ -3,6 +3,7 @@
 use super::DiscardUnit;
 use super::limits::LimitsError;
 use crate::arena::ArenaFull;
+use crate::client::fs::SyncPolicy;
 use crate::format::super_block::Super;
 use crate::format::wire::greeting::Machine;
 use crate::{net, quorum};
@@ -95,6 +96,8 @@ pub struct MountConfig {
     pub encrypts: bool,
     /// The mount is read-only.
     pub read_only: bool,
+    /// The changes that are durable before their reply.
+    pub sync_policy: SyncPolicy,
     /// The unit in which the device frees space.
     pub discard_unit: DiscardUnit,
 }

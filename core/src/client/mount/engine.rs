@@ -45,6 +45,7 @@ macro_rules! context {
             write_errors: $engine.counters.flushes_failed,
             volume: $engine.space,
             has_inode_locks: $engine.config.volume.has_inode_locks(),
+            sync_policy: $engine.config.sync_policy,
             has_archive: $engine.config.volume.has_archive(),
         }
     };
@@ -131,6 +132,8 @@ impl<'m> Engine<'m> {
         };
         body.has_awaited_lock |=
             self.fs.begin_recheck(&mut cx, &mut body.task, &body.request.op, has_leader);
+        // Another request may change the attributes of that reply meanwhile.
+        body.has_awaited_lock |= body.task.has_held_reply();
         let blocked_on = match step {
             Step::Wait(Wait::Busy(ino)) if self.fs.is_claimed(ino) => Some(ino),
             _ => None,

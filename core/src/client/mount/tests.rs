@@ -121,6 +121,7 @@ impl Rig {
             secret: [4; 32],
             read_only,
             encrypts: true,
+            sync_policy: Default::default(),
             discard_unit: super::DiscardUnit::BLOCK,
         };
         let sessions_limits = ServerSessionsLimits {

@@ -8,6 +8,7 @@ use crate::volume::closed;
 use crate::volume::device::{DeviceReader, mount_error, system_error};
 use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::client::fs::SyncPolicy;
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
@@ -109,6 +110,7 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
         machine,
         secret,
         read_only: config.options.read_only,
+        sync_policy: config.options.sync_policy,
         encrypts: config.options.encrypt,
         discard_unit: discard_unit(config.device),
     })
@@ -233,6 +235,7 @@ fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Option
         noexec: options.noexec,
         relatime: options.relatime,
         nodiratime: options.nodiratime,
+        dirsync: options.sync_policy != SyncPolicy::None,
         fuseblk: match options.fuseblk {
             Some(true) => Fuseblk::Required,
             None if !options.read_only => Fuseblk::Preferred,

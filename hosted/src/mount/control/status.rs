@@ -2,6 +2,7 @@
 
 use super::latency::Latency;
 use crate::mount::rejoin::RejoinCounters;
+use outrider_core::client::fs::SyncPolicy;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::Op;
 use outrider_core::file_locks::{Family, FileLock, Kind};
@@ -27,6 +28,8 @@ pub use outrider_api::xattr::{PID_XATTR, SPACE_XATTR};
 pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";
 /// 1 if the mount's process rejects all changes; otherwise 0.
 pub const READ_ONLY_XATTR: &str = "outrider.read_only";
+/// 1 for a mount with `dirsync`, 2 for one with `wsync`; otherwise 0.
+pub const SYNC_POLICY_XATTR: &str = "outrider.sync_policy";
 
 /// The volume's identity and commit progress, as lines of `NAME VALUE`. Root only.
 pub const STATFS_XATTR: &str = "outrider.statfs";
@@ -54,6 +57,8 @@ pub struct VolumeStatus {
     pub root: CommitNo,
     /// The mount rejects all changes.
     pub read_only: bool,
+    /// The changes that are durable before their reply.
+    pub sync_policy: SyncPolicy,
     /// The volume's total and free blocks.
     pub space: (u64, u64),
 }
@@ -61,7 +66,8 @@ pub struct VolumeStatus {
 impl VolumeStatus {
     /// The text of [`STATFS_XATTR`].
     pub(in crate::mount) fn report(&self) -> String {
-        let VolumeStatus { fsid, client, stable, root, read_only: _, space: _ } = *self;
+        let VolumeStatus { fsid, client, stable, root, read_only: _, sync_policy: _, space: _ } =
+            *self;
         let client = client.map_or(0, |client| client.0);
         let (stable, root) = (stable.0, root.0);
         format!("fsid {fsid:016x}\nclient {client}\ncommitted_seq {stable}\nroot_commit {root}\n")

@@ -6,7 +6,7 @@ use crate::fuse::{Buffer, token};
 use crate::mount::control::status::{
     COUNTERS_XATTR, EXPORT_LATENCIES_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR,
     LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR,
-    report_file_locks, report_locks,
+    SYNC_POLICY_XATTR, report_file_locks, report_locks,
 };
 use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
@@ -61,6 +61,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         if name == READ_ONLY_XATTR {
             let read_only = self.client.with(|client, _| client.volume_status().read_only);
             return Some(Ok(vec![if read_only { b'1' } else { b'0' }]));
+        }
+        if name == SYNC_POLICY_XATTR {
+            let policy = self.client.with(|client, _| client.volume_status().sync_policy);
+            return Some(Ok(vec![b'0' + policy as u8]));
         }
         if name == SPACE_XATTR {
             let (blocks, free) = self.client.with(|client, _| client.volume_status().space);

@@ -5,6 +5,7 @@ use crate::mount::rejoin::RejoinPolicy;
 use crate::sys::log::Level;
 use crate::{duration, size};
 use outrider_api::metrics_http::parse_address;
+use outrider_core::client::fs::SyncPolicy;
 use outrider_core::format::quorum::Slot;
 use std::time::Duration;
 
@@ -123,6 +124,20 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         default: "diratime",
         help: "Whether that includes directories.",
         effect: Effect::Flag(|it, name| it.nodiratime = name == "nodiratime"),
+    },
+    MountOption {
+        forms: &["dirsync"],
+        default: "",
+        help: "A call that changes a directory returns when that is durable: creating, linking, \
+               renaming and removing. A remount does not change this.",
+        effect: Effect::Flag(|it, _| it.sync_policy = it.sync_policy.max(SyncPolicy::Directories)),
+    },
+    MountOption {
+        forms: &["wsync"],
+        default: "",
+        help: "The same, and also for attributes, extended attributes, truncation and \
+               fallocate(2), but not for writes. An NFS server needs this.",
+        effect: Effect::Flag(|it, _| it.sync_policy = SyncPolicy::Metadata),
     },
     MountOption {
         forms: &["context=LABEL", "fscontext=LABEL", "defcontext=LABEL", "rootcontext=LABEL"],

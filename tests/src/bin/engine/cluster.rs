@@ -150,6 +150,7 @@ impl Cluster {
             machine: Machine::default(),
             read_only: false,
             encrypts: true,
+            sync_policy: Default::default(),
             discard_unit: DiscardUnit::BLOCK,
         };
         // No journal: the benchmark measures the commit path to the server's trees.

@@ -3,6 +3,7 @@
 //!
 //! Power cuts at every write are covered by the [crash tests](crate::crash).
 
+pub mod dirsync;
 pub(super) mod stage;
 pub mod syncfs;
 

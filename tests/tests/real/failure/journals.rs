@@ -3,7 +3,8 @@
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::process::{program, until};
+use crate::faulty_device::{Fault, FaultyDevice};
+use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use rustix::fs::OFlags;
 use serde_json::Value;
@@ -97,4 +98,69 @@ fn journal_is_on_unless_nojournal() {
     }
     server.stop();
     volume.check();
+}
+
+/// Kills a mount after changes that only its journal has, and returns the client.
+fn crash_after(volume: &Volume, options: &str, change: impl FnOnce(&Path)) -> String {
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount_with("one", &format!("nowatchdog,{options}"));
+    // After this the client has all the locks and numbers that it needs.
+    File::create(at.join("old")).unwrap().sync_all().unwrap();
+    server.kill();
+    change(&at);
+    mount.kill();
+    json("status", &volume.device(), &[])["journals"][0]["client"].to_string()
+}
+
+#[test]
+fn dirsync_and_wsync_need_no_fsync() {
+    for (option, size) in [("dirsync", 0), ("wsync,dirsync", 7)] {
+        let Some(volume) = Volume::of_voters("128M", 1, 120_000) else { return };
+        crash_after(&volume, &format!("{option},nofuseblk"), |at| {
+            let mut remount = Command::new(program());
+            remount.args(["mount", "-o", "remount,wsync"]).arg(volume.device()).arg(at);
+            assert_eq!(remount.output().unwrap().status.success(), size > 0);
+            let file = File::create(at.join("new")).unwrap();
+            file.set_len(size).unwrap();
+        });
+        let (mount, at) = volume.mount_with("copy", "snapshot");
+        assert_eq!(fs::metadata(at.join("new")).unwrap().len(), size);
+        mount.stop();
+    }
+}
+
+#[test]
+fn fenced_discards_an_unreadable_journal_only_on_request() {
+    for discards in [false, true] {
+        let Some(volume) = Volume::of_voters("128M", 1, 120_000) else { return };
+        let client = crash_after(&volume, "rw", |at| {
+            File::create(at.join("new")).unwrap().sync_all().unwrap();
+        });
+        let image = fs::read(volume.device()).unwrap();
+        let entries = (0..).zip(image.chunks(4096)).filter(|(_, block)| &block[4..8] == b"ORje");
+        let fault = Fault::Unreadable(entries.map(|(blkno, _)| blkno).collect());
+        let device = FaultyDevice::over(&volume.device(), &fault);
+        let path = device.path();
+        let path = path.to_str().unwrap();
+        let serve = ["server", "--slot", "0", "--fenced", "any", path];
+        let mut server = Process::start(&mut volume.command(&serve));
+        server.expect_line("listens at");
+        for _ in 0..2 {
+            until("the leader cannot read the journal", || {
+                let output = volume.outrider(&["fenced", path, &client]);
+                assert!(!output.status.success());
+                String::from_utf8_lossy(&output.stderr).contains("is fenced, but").then_some(())
+            });
+        }
+        if discards {
+            volume.succeeds(&["fenced", "--discard-journal", path, &client]);
+        } else {
+            device.set_fault(Fault::None);
+            server.expect_line("replayed the journal of client");
+        }
+        server.stop();
+        let (mount, at) = volume.mount_with("copy", "snapshot");
+        assert_eq!(at.join("new").exists(), !discards);
+        mount.stop();
+    }
 }

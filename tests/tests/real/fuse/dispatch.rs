@@ -232,6 +232,7 @@ impl Client for Cores {
 
     fn volume_status(&self) -> VolumeStatus {
         VolumeStatus {
+            sync_policy: Default::default(),
             read_only: false,
             fsid: 0xfeed,
             client: None,

@@ -29,7 +29,7 @@ fn begin_sync(stage: &mut Cluster) -> u64 {
     stage.world.with(WRITER, |at: &mut Platform, _| at.mount.begin_sync()).expect("it runs")
 }
 
-fn lose_power_and_audit(stage: &mut Cluster) -> Result<(), Violation> {
+pub(super) fn lose_power_and_audit(stage: &mut Cluster) -> Result<(), Violation> {
     stage.world.lose_power();
     stage.boot()?;
     stage.audit()
