@@ -5,22 +5,25 @@ and continues on the other host. All that the service has synced must be there.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from guest import Guest, Job, until
-from hosts import MOUNT, Cluster, Stopwatch, each
+from guest import Failure, Guest, Job, until
+from hosts import MOUNT, Cluster, Result, Stopwatch, each
+from image import INSIDE
 from incidents import BUILD, POSTGRES, Incident, Workload, report, require
 
 MANUAL = Path(__file__).parents[2] / "docs/file-servers.md"
 # The address that moves with a file server.
 FLOATING = "10.77.0.100"
+SERVE_NFS = f"systemctl start nfs-server; ip address add {FLOATING}/24 dev eth0"
 Failover = Callable[[], None]
-Service = Callable[[Guest, Guest, Failover], None]
+Service = Callable[[Guest, Guest, Failover], Result]
 
 
-def with_failure(service: Service, cluster: Cluster) -> None:
+def with_failure(service: Service[Result], cluster: Cluster) -> Result:
     """Runs a service with its host, the other host, and the function that fails the first."""
     cluster.create_volume("--recovery-ms 11000")
     victim, other = cluster.choose(leader=True)
@@ -31,16 +34,33 @@ def with_failure(service: Service, cluster: Cluster) -> None:
         victim.power_off()
         until("it is fenced", lambda: other.attempt(f"outrider fenced {MOUNT} {client}")[0] == 0)
 
-    service(victim, other, fail)
+    result = service(victim, other, fail)
     victim.reboot()
+    return result
+
+
+def manual_file(path: str) -> str:
+    """A file of the manual, with the guests' network in place of its own."""
+    text = re.findall(rf"# {re.escape(path)}\n(.*?)\n(?:\n# /|```)", MANUAL.read_text(), re.S)
+    return f"{text[0]}\n".replace("10.0.0.", "10.77.0.")
 
 
 def configure(host: Guest, *paths: str) -> None:
-    """Installs these files of the manual, with the guests' network in place of its own."""
+    """Installs these files of the manual."""
     for path in paths:
-        text = re.findall(rf"# {re.escape(path)}\n(.*?)\n(?:\n# /|```)", MANUAL.read_text(), re.S)
-        contents = text[0].replace("10.0.0.", "10.77.0.") + "\n"
-        host.sh(f"mkdir -p {Path(path).parent}; cat > {path}", contents.encode())
+        host.sh(f"mkdir -p {Path(path).parent}; cat > {path}", manual_file(path).encode())
+
+
+@contextmanager
+def nfs_fstab(cluster: Cluster) -> Iterator[None]:
+    """Gives the hosts the manual's fstab. After a failure, the cluster's reset restores theirs."""
+    _, directory, kind, options, *_ = manual_file("/etc/fstab").split()
+    # A guest's disk is attached after its boot.
+    line = f"{cluster.device} {directory} {kind} {options},noauto 0 0"
+    script = f"echo {line} > /etc/fstab; systemctl daemon-reload; sync"
+    each(lambda host: host.sh(script), cluster.hosts)
+    yield
+    cluster.use_device(cluster.device)
 
 
 def await_lines(job: Job, word: str, count: int) -> None:
@@ -80,16 +100,26 @@ def postgres(victim: Guest, other: Guest, fail: Failover) -> None:
     print(f"  all {count} commits are there, and the checksums are valid")
 
 
-def nfs(victim: Guest, other: Guest, fail: Failover) -> None:
-    """The kernel's NFS server moves, while a client holds a lock, writes and makes directories."""
+def start_nfs(victim: Guest, other: Guest) -> None:
+    """Starts the kernel's NFS server on the victim, and mounts it at /mnt on the other host."""
     for host in victim, other:
         configure(host, "/etc/exports", "/etc/nfs.conf.d/outrider.conf", "/etc/sysctl.d/nfs.conf")
         configure(host, "/etc/systemd/system/nfs-server.service.d/scope.conf")
         host.sh(f"""systemctl daemon-reload; sysctl -p /etc/sysctl.d/nfs.conf
             mkdir -p {MOUNT}/export/made {MOUNT}/nfs""")
-    serve = f"systemctl start nfs-server; ip address add {FLOATING}/24 dev eth0"
-    victim.sh(serve)
+    victim.sh(f"sync {MOUNT}/export; {SERVE_NFS}")
     other.sh(f"mount -t nfs4 -o timeo=100 {FLOATING}:/ /mnt")
+
+
+def stop_nfs(host: Guest) -> None:
+    """Stops the client, and the server that has moved to its host."""
+    until("the client has unmounted", lambda: host.attempt("umount /mnt")[0] == 0)
+    host.sh(f"systemctl stop nfs-server nfsdcld; ip address del {FLOATING}/24 dev eth0")
+
+
+def nfs(victim: Guest, other: Guest, fail: Failover) -> None:
+    """The kernel's NFS server moves, while a client holds a lock, writes and makes directories."""
+    start_nfs(victim, other)
     other.sh("echo > /mnt/lock; : > /mnt/log")
     holder = Job(other, "flock -F /mnt/lock sh -c 'echo holds it; exec sleep 3600'")
     until("the client holds its lock", lambda: holder.said("holds"))
@@ -100,19 +130,57 @@ def nfs(victim: Guest, other: Guest, fail: Failover) -> None:
     await_lines(writing, "done", 20)
     watch = Stopwatch()
     fail()
-    other.sh(serve)
+    other.sh(SERVE_NFS)
     await_lines(writing, "done", 5)
     report("the client writes again after", watch())
     require(not can_lock(other, lock), "the NFS client has not reclaimed its lock")
     for job in making, writing, holder:
         job.stop()
-    until("the client has unmounted", lambda: other.attempt("umount /mnt")[0] == 0)
-    other.sh(f"systemctl stop nfs-server nfsdcld; ip address del {FLOATING}/24 dev eth0")
+    stop_nfs(other)
     written, made = writing.said("done"), set(making.said("done"))
     found = other.sh(f"cat {MOUNT}/export/log").split()
     require(found[: len(written)] == written, f"of {len(written)} lines the log has {found}")
     lost = made - set(other.sh(f"ls {MOUNT}/export/made").split())
-    print(f"  all {len(written)} writes are there; {len(lost)} of {len(made)} directories are lost")
+    require(not lost, f"these directories are lost: {sorted(lost)}")
+    print(f"  all {len(written)} writes and {len(made)} directories are there")
+
+
+def lost_nfs_steps(victim: Guest, other: Guest, fail: Failover) -> int:
+    """Fails the NFS server under changes of metadata, and counts the acknowledged ones it loses."""
+    start_nfs(victim, other)
+    other.put(INSIDE / "steps.py", "/usr/local/bin/steps")
+    # An idle mount syncs by itself, even between the steps of a slow client. These appends keep it
+    # busy, and `wsync` does not sync them.
+    busy = Job(victim, f"sh -c 'while echo >> {MOUNT}/busy; do :; done'")
+    steps = Job(other, "steps run /mnt/made")
+    await_lines(steps, "done", 30)
+    require(not busy.ended, f"the appends have failed: {busy.output}")
+    fail()
+    # No server runs yet, so the client cannot have repeated a step.
+    found = int(other.sh(f"steps count {MOUNT}/export/made"))
+    require(not steps.ended, f"the client has failed: {steps.output[-5:]}")
+    acknowledged = len(steps.said("done"))
+    print(f"  {acknowledged} steps were acknowledged, and the other host has {found}")
+    require(found <= acknowledged + 1, "more than one step was in flight")
+    other.sh(SERVE_NFS)
+    steps.stop()
+    stop_nfs(other)
+    return max(0, acknowledged - found)
+
+
+def nfs_metadata(cluster: Cluster) -> None:
+    """With `wsync`, no acknowledged step is lost."""
+    lost = with_failure(lost_nfs_steps, cluster)
+    require(not lost, f"{lost} acknowledged steps are lost")
+
+
+def nfs_metadata_unsynced(cluster: Cluster) -> None:
+    """Without `wsync`, steps are lost, unless the power fails just after a periodic commit."""
+    for _ in range(5):
+        if with_failure(lost_nfs_steps, cluster):
+            return
+        cluster.stop_volume()
+    raise Failure("no step was lost without wsync, so nfs-metadata shows nothing")
 
 
 def samba(victim: Guest, other: Guest, fail: Failover) -> None:
@@ -207,5 +275,9 @@ def chroot(victim: Guest, other: Guest, fail: Failover) -> None:
 
 SERVICES = {
     service.__name__: Incident(partial(with_failure, service))
-    for service in (postgres, nfs, samba, maildir, chroot)
+    for service in (postgres, samba, maildir, chroot)
+} | {
+    "nfs": Incident(partial(with_failure, nfs), device=nfs_fstab),
+    "nfs-metadata": Incident(nfs_metadata, device=nfs_fstab),
+    "nfs-metadata-unsynced": Incident(nfs_metadata_unsynced),
 }

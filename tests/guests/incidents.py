@@ -417,7 +417,7 @@ def overload(cluster: Cluster, minutes: int = 5) -> None:
 class Incident:
     """A failure and its checks."""
 
-    run: Callable[[Cluster], None]
+    run: Callable[[Cluster], object]
     needs_reservations: bool = False
     device: Callable[[Cluster], AbstractContextManager[object]] = nullcontext
     needs_two_iscsi_paths: bool = False
