@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "helpers of tests")]
 
 use outrider_core::node::{Action, Event, More, Node};
+use outrider_core::server::Server;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Instant, StreamId, Tag};
 use outrider_tests::check::Checker;
 use outrider_tests::scenario::{ALL, Report, Scenario};
@@ -52,6 +53,31 @@ fn run_is_a_function_of_its_seed() {
     }
 }
 
+/// A run in which a server crashes during a write that lands late. Random crashes seldom do that.
+fn run_with_late_write(scenario: &Scenario) -> Report {
+    let writer = |world: &World| {
+        let mut hosts = world.disk().writes().map(|(host, _)| host);
+        hosts.find(|host| world.guest::<Server<'_>>(*host).is_some())
+    };
+    for seed in 0..200 {
+        let mut world = (scenario.world)(seed);
+        if !world.injector().is_on(Fault::DiskLateWrite) {
+            continue;
+        }
+        world.run_until(3 * SECOND, |_| false).unwrap();
+        world.run_until(SECOND, |world| writer(world).is_some()).unwrap();
+        let Some(host) = writer(&world) else { continue };
+        world.restart_after(host, SECOND);
+        let report = scenario.run(&mut world);
+        assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
+        if report.coverage.missing(FaultSet::of(&[Fault::DiskLateWrite])).is_empty() {
+            println!("{} seed {seed} has a late write", scenario.name);
+            return report;
+        }
+    }
+    panic!("{} has no late write", scenario.name)
+}
+
 #[test]
 fn every_fault_happens() {
     let mut all = Coverage::new();
@@ -73,6 +99,11 @@ fn every_fault_happens() {
             };
             assert_eq!(report.violation, None, "{} seed {seed}", scenario.name);
             coverage.add(&report.coverage);
+            if coverage.missing(required_faults) == [Fault::DiskLateWrite]
+                && scenario.name != "counter"
+            {
+                coverage.add(&run_with_late_write(scenario).coverage);
+            }
             // `counter` runs all its seeds, to cover the rare faults.
             if scenario.name != "counter" && coverage.missing(required_faults).is_empty() {
                 break;
