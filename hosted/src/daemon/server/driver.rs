@@ -108,9 +108,6 @@ impl Owner<Node> for ServerDriver {
     }
 
     fn deliver(&mut self) {
-        if let (Some(queue), Some(fence)) = (&self.fence_queue, self.fence.take()) {
-            queue.push(fence);
-        }
         if let Some(watchdog) = &mut self.watchdog {
             self.watchdog_lost |= watchdog.report(self.report).is_err();
         }
@@ -119,6 +116,10 @@ impl Owner<Node> for ServerDriver {
             self.log.push(Level::Info, role.clone());
         }
         self.log.flush();
+        // After the flush, so that the log has an eviction before the result of its fence.
+        if let (Some(queue), Some(fence)) = (&self.fence_queue, self.fence.take()) {
+            queue.push(fence);
+        }
         if let Some(role) = role.filter(|_| !self.embedded) {
             sd_notify::status(&role);
             if self.is_in_quorum {
