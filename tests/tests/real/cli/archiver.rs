@@ -10,12 +10,37 @@ use crate::process::{build, memory_dir, program};
 use crate::volume::Volume;
 use std::path::Path;
 use std::process::Command;
+use std::sync::{Condvar, Mutex};
+
+static RUNNING: Mutex<usize> = Mutex::new(0);
+static ENDED: Condvar = Condvar::new();
+
+/// The permission to run a script, of which there is one for each core. The gate has more threads
+/// than that, because most tests wait. These compute, and their names make them start together.
+struct Permit;
+
+impl Permit {
+    fn acquire() -> Permit {
+        let cores = std::thread::available_parallelism().unwrap().get();
+        *ENDED.wait_while(RUNNING.lock().unwrap(), |running| *running >= cores).unwrap() += 1;
+        Permit
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        *RUNNING.lock().unwrap() -= 1;
+        ENDED.notify_one();
+    }
+}
 
 pub(super) fn run_script(test: &str) {
     run_test_of("archive.py", test);
 }
 
 pub(super) fn run_test_of(script: &str, test: &str) {
+    // Before the volume, with which the test's time limit begins.
+    let _permit = Permit::acquire();
     let Some(_can_mount) = Volume::empty() else { return };
     build("outrider-archive");
     let (mut python, dir) = (Command::new("python3"), memory_dir());
