@@ -245,14 +245,17 @@ def limits():
         def user(*words):
             done = subprocess.run([program, *words], user=USER, group=USER, extra_groups=[],
                                   cwd=job, text=True, capture_output=True, timeout=120)
-            return done.returncode, done.stderr
+            # This notice depends only on how long the agent takes.
+            notice = r"outrider-archive: waiting: no agent is running, or it is busy .*\n"
+            return done.returncode, re.sub(notice, "", done.stderr)
 
         assert user("release", ".")[0] == 0
         code, said = user("recall", ".")
         assert code == 3 and "the agent will release all except" in said, said
         # Either fits in the limit, however often it is pinned, but not both.
         for earlier, later in [("tree", "second"), ("second", "tree")]:
-            assert user("pin", earlier) == user("pin", earlier) == (0, "")
+            results = [user("pin", earlier) for _ in range(2)]
+            assert results == [(0, "")] * 2, (earlier, results)
             code, said = user("pin", later)
             assert code == 3 and "8.00 MiB, but its pins keep only" in said, (code, said)
             # Commands that run at once all get the count, for one file or for several.
