@@ -66,14 +66,19 @@ fn good_replica_does_not_clear_a_bad_copy() {
     for bad in [1, 0] {
         switch();
         assert_eq!(verify(&cx, false, &hidden).unwrap().bad.len(), bad);
+        assert_eq!(process.index(BAD, (0, 0)).unwrap().len(), 1);
     }
-    for bad in [1, 0] {
-        switch();
-        verify(&cx, false, &hidden).unwrap();
+    let marks_after_recheck = || {
         work(&world, &cx, 2);
-        assert_eq!(process.index(BAD, (0, 0)).unwrap().len(), bad);
         assert_eq!(process.index(RETRY, (0, 0)).unwrap(), []);
-    }
+        process.index(BAD, (0, 0)).unwrap().len()
+    };
+    switch();
+    assert_eq!(marks_after_recheck(), 1);
+    // Now the agent's own target is good.
+    switch();
+    verify(&cx, false, &hidden).unwrap();
+    assert_eq!(marks_after_recheck(), 0);
 }
 
 /// Whether a running agent replaces a corrupt base after a command has met it.
