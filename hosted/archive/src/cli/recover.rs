@@ -189,8 +189,9 @@ pub(super) fn adopt(place: &Place, is_new: bool) -> Result<()> {
     let (volume, target) = place.open(true)?;
     // Closing changes a volume's identity, so until it adopts the archive, it only stages.
     if volume.api.identity().call("identify the volume")?.is_closed {
-        let text = "the volume is closed, and its files must not replace their copies; restore \
-                    them, and run outrider tune --reopen first";
+        let text = "the volume is closed, and its files must not replace their copies; do not \
+                    reopen it, but run outrider archive rebuild on a new volume, with --at and a \
+                    time before the damage";
         return Err(Error::Refused(text.into()));
     }
     if is_new { adoption::begin_again(&volume, &target) } else { adoption::adopt(&volume, &target) }
