@@ -534,6 +534,14 @@ mutants! {
     CheckOutlastsRestore,
     /// A new leader renews a client's lease although it has a later transaction of that client.
     LeaseBeforeVerification,
+    /// A client renews its lease although its journal has a later entry than its memory.
+    LeaseWithJournalUnread,
+    /// A client with a transaction in doubt accepts a later one in a new leader's record.
+    DoubtEndsVerification,
+    /// A new leader renews a client's lease although it has a later loan request of that client.
+    LeaseWithLoansUnverified,
+    /// A reverted client reports its locks before it has read its journal.
+    LocksReportedUnverified,
     /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
     /// A voter takes a valid spare super block as proof that a wiped device is still its volume.

@@ -38,11 +38,13 @@ use super::fs::Synced;
 use super::items::ItemCache;
 use super::loans::{JournalLoan, Loans};
 use crate::arena::{Arena, ArenaFull};
-use crate::format::RunId;
-use crate::format::journal::{ENTRY_EXTENTS_MAX, JournalEntry, JournalOwner, half};
+use crate::format::block::Volume;
+use crate::format::journal::{ENTRY_BLOCKS, ENTRY_EXTENTS_MAX, JournalEntry, JournalOwner, half};
 use crate::format::super_block::Super;
 use crate::format::wire::message::{FREED_MAX, PoolPartRecord, PoolParts, USED_MAX};
+use crate::format::{Block, BlockNo, RunId};
 use crate::mutant;
+use core::ops::Range;
 use outrider_hal::{BlockRequest, Completion};
 use stack::{Overflow, Stack};
 use writer::Writer;
@@ -137,6 +139,23 @@ impl<'m> Journal<'m> {
     /// Sets the journal's blocks. Later calls have no effect.
     pub fn lend(&mut self, loan: JournalLoan, author: JournalOwner) {
         self.lent.get_or_insert((loan, author));
+    }
+
+    /// The blocks that hold its entries; none without a loan.
+    #[must_use]
+    pub fn entry_blocks(&self) -> Range<u64> {
+        self.lent.map_or(0..0, |(loan, _)| {
+            let BlockNo(start) = loan.blocks.start();
+            start..start + ENTRY_BLOCKS
+        })
+    }
+
+    /// Whether one of those blocks has an entry of this client that the client has not cut yet. Its
+    /// memory is then older than the volume.
+    #[must_use]
+    pub fn is_behind(&self, block: &Block, volume: &Volume, blkno: BlockNo) -> bool {
+        let entry = self.lent.and_then(|(_, own)| JournalEntry::open(block, volume, blkno, &own));
+        entry.is_some_and(|entry| entry.number > self.number)
     }
 
     /// The number of [edits](ItemCache::edits) that are durable, through entries or transactions.

@@ -536,6 +536,28 @@ impl<'m> Loans<'m> {
         })
     }
 
+    /// An empty request with the number of the last answered one. `None` if there is none, or if
+    /// the leader may have executed the next.
+    #[must_use]
+    pub fn repetition(&self) -> Option<LoanRequest<'_>> {
+        (self.number > 0 && self.pending.is_none()).then(|| LoanRequest {
+            number: self.number,
+            data_blocks: 0,
+            run_blocks: 0,
+            inodes: 0,
+            run_ids: 0,
+            journal_blocks: 0,
+            purpose: LoanPurpose::Unstated,
+            returned: PoolParts::new(&[]).expect("an empty list is valid"),
+        })
+    }
+
+    /// Whether the session has an unanswered request.
+    #[must_use]
+    pub fn is_sent(&self) -> bool {
+        self.pending.is_some_and(|asked| asked.sent)
+    }
+
     /// Whether a request has yet to be queued in the session, which then resends it as needed.
     #[must_use]
     pub fn is_unsent(&self) -> bool {

@@ -410,6 +410,8 @@ impl<'m> Node<'m> for Mount<'m> {
         next |= self.step_waits(now);
         if self.may_submit() {
             next |= self.step_under_lease(now);
+        } else if self.is_operating() {
+            next |= self.commit.send(now, self.conditions(), &mut self.engine, &mut self.link);
         }
         next |= self.step_background(now);
         next |= self.step_requests(now);

@@ -114,6 +114,19 @@ pub struct JournalOwner {
 }
 
 impl<'b> JournalEntry<'b> {
+    /// The entry in a block that was read from `blkno`, if it is an intact one of this author.
+    #[must_use]
+    pub fn open(
+        block: &'b Block,
+        volume: &Volume,
+        blkno: BlockNo,
+        author: &JournalOwner,
+    ) -> Option<JournalEntry<'b>> {
+        let (magic, seq) = (Magic::JournalEntry, Some(author.client.0));
+        block::open(block, volume, &ExpectedHeader { magic, blkno, seq }).ok()?;
+        JournalEntry::parse(&block.0, &author.nonce).ok()
+    }
+
     /// Parses a block that [`block::open`] has accepted.
     pub fn parse(bytes: &'b [u8], nonce: &[u8; 16]) -> Result<JournalEntry<'b>, Corruption> {
         let (header, rest) = EntryHeader::ref_from_prefix(bytes).map_err(|_| Corruption::Bounds)?;
@@ -194,11 +207,9 @@ pub fn replayable<'b>(
     (client, record): (ClientId, &ClientRecord),
     mut is_intact: impl FnMut(&ManifestEntry) -> bool,
 ) -> Vec<JournalEntry<'b>, { ENTRY_BLOCKS as usize }> {
+    let author = JournalOwner { client, nonce: record.nonce };
     let entries: [_; ENTRY_BLOCKS as usize] = core::array::from_fn(|at| {
-        let (magic, blkno) = (Magic::JournalEntry, start.plus(at as u64));
-        block::open(blocks[at], volume, &ExpectedHeader { magic, blkno, seq: Some(client.0) })
-            .ok()?;
-        JournalEntry::parse(&blocks[at].0, &record.nonce).ok()
+        JournalEntry::open(blocks[at], volume, start.plus(at as u64), &author)
     });
     let (mut replayed, mut base, mut refused) = (Vec::new(), record.entries_void.get(), None);
     while let Some(entry) = (entries.into_iter().flatten())

@@ -47,7 +47,12 @@ pub fn detector(mutant: Mutant) -> Detector {
         LinkDownSuccessor => Script(courtesy::SWITCH_FAILS),
         RestoredLeaderContinues | CheckOutlastsRestore => Script(scripted::reverts::SERVER_TOLD),
         OwnBlockOverwrittenUnread => Script(scripted::reverts::SERVER_UNTOLD),
-        LeaseBeforeVerification => Script(scripted::reverts::MOUNT),
+        LeaseWithLoansUnverified => Script(scripted::reverts::MOUNT_LOANS),
+        LocksReportedUnverified => Script(scripted::reverts::MOUNT_LOCKS),
+        LeaseWithJournalUnread => Script(scripted::reverts::MOUNT_JOURNAL),
+        LeaseBeforeVerification | DoubtEndsVerification => {
+            Script(scripted::reverts::MOUNT_IN_DOUBT)
+        }
         ImageUnlockedUnsynced
         | PausedGuestUnlocks
         | FormerOwnerResumes

@@ -319,9 +319,12 @@ fn awaits_device(engine: &Engine<'_>) -> bool {
 
 /// Whether a transaction is ready, and the session can take it.
 fn can_send(mount: Conditions, engine: &Engine<'_>, link: &Link<'_>) -> bool {
+    // The lease may be waiting for the answer to this transaction, which was sent before.
+    let verifies = link.is_verifying() && engine.transactions.is_in_doubt();
+    mutant!(DoubtEndsVerification => let verifies = false);
     engine.transactions.is_unsent()
         && engine.fs.declared.request().is_none()
-        && !link.lease.is_expired()
+        && (verifies || !link.lease.is_expired())
         && !mount.is_quiescing
         && link.is_up()
         && link.can_send(Kind::Transaction)

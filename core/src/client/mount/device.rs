@@ -8,7 +8,6 @@
 
 use super::Mount;
 use super::link::device_check::DeviceCheck;
-use super::membership::Refusal;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
@@ -132,8 +131,10 @@ impl<'m> Mount<'m> {
             TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.engine.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
             TAG_DEVICE_CHECK..TAG_ZEROING => {
-                if self.link.on_device_check(now, done, self.conditions(), &mut self.engine) {
-                    self.refuse(now, Refusal::VolumeGone);
+                if let Err(refusal) =
+                    self.link.on_device_check(now, done, self.conditions(), &mut self.engine)
+                {
+                    self.refuse(now, refusal);
                 }
             }
             TAG_ZEROING..TAG_COMPACT => {

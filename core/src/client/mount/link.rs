@@ -5,6 +5,7 @@ pub(super) mod device_check;
 mod leader;
 mod lease;
 mod reach_probe;
+mod verification;
 
 use super::{MountConfig, StartError};
 use crate::arena::Arena;
@@ -17,12 +18,14 @@ use device_check::DeviceCheck;
 use leader::LeaderLink;
 use lease::Lease;
 use outrider_hal::Instant;
+use verification::Verification;
 
 /// State of the client's relation to the leader.
 pub(super) struct Link<'m> {
     pub(super) leader: LeaderLink<'m>,
     pub(super) lease: Lease,
     device_check: DeviceCheck<'m>,
+    verification: Verification,
     client_info: ClientInfoState,
 }
 
@@ -43,6 +46,7 @@ impl<'m> Link<'m> {
             leader,
             lease: Lease::NONE,
             device_check: DeviceCheck::carve(arena, volume, config.timing.lease, check_tag)?,
+            verification: Verification::default(),
             client_info: ClientInfoState::default(),
         })
     }
@@ -97,6 +101,7 @@ impl<'m> Link<'m> {
         self.leader.on_admitted();
         self.device_check.on_admitted(self.leader.greeted(), greeted_at);
         self.lease.on_admitted(now, greeted_at);
+        self.verification.forget_journal();
         self.client_info.mark_unsent();
     }
 }

@@ -60,7 +60,7 @@ pub enum Refusal {
     OtherDevice(Endpoint),
     /// The device no longer holds the volume.
     VolumeGone,
-    /// The leader has a later transaction of this client: its memory is older than the volume.
+    /// The volume has a later transaction, loan or journal entry of this client than its memory.
     Reverted,
     /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
     InUse(Slot),

@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! * Every message is handled on arrival, even if nothing can be sent: the answers that free send
-//!   capacity may be queued after it.
+//!   capacity may be queued after it. The exception is a wait for the device, during a
+//!   verification of the journal.
 //! * A protocol violation ends the connection. The next greeting resynchronizes the state.
 
 use super::declarations::Declarations;
@@ -83,7 +84,7 @@ impl<'m> Mount<'m> {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
                     if renewed && self.is_operating() {
-                        self.link.lease.await_verification();
+                        self.link.await_verification(now);
                     }
                     if renewed {
                         self.engine.compactor.handle_new_leader();
@@ -96,6 +97,9 @@ impl<'m> Mount<'m> {
                 }
                 ClientSessionEvent::Message => {}
             }
+        }
+        if self.is_operating() && self.link.holds_messages(now) {
+            return Next::Idle;
         }
         for _ in 0..MESSAGES_PER_STEP {
             match self.take_message(now) {
@@ -229,6 +233,7 @@ impl<'m> Mount<'m> {
             Received::Lent => {
                 self.with_space(Space::on_lent);
                 self.membership.note_loan_done();
+                self.on_loan_answered(now, None);
             }
             Received::Durable(done) => self.on_transaction_done(now, done)?,
             Received::Root(root) => self.on_root(now, root)?,
@@ -251,6 +256,9 @@ impl<'m> Mount<'m> {
                     excluded.map_or(ClientAnswer::LockNotify, |_| ClientAnswer::PartialGrant);
                 self.link.answer(ticket, Ok(done));
             }
+            // Its journal may need locks that it does not know of. So the recovery must not end
+            // before its farewell or its eviction.
+            Received::Recover(_) if self.membership.refusal() == Some(Refusal::Reverted) => {}
             Received::Recover(from) => answer_recover(now, ticket, *from, engine, link)?,
             Received::Recall => {
                 self.trimmer.handle_recall();
@@ -312,7 +320,7 @@ impl<'m> Mount<'m> {
         self.note_root(&answer.root)?;
         self.scans.note_stable(answer.seq_stable);
         self.link.on_root(now, request, &answer.root, &mut self.engine)?;
-        self.verify_memory(now, answer.seq_open);
+        self.verify_transactions(now, answer.seq_open);
         if self.engine.transactions.seq().is_none() {
             if answer.seq_open == Seq(0) {
                 return Err(Violation);
@@ -332,12 +340,18 @@ impl<'m> Mount<'m> {
         self.scans.note_stable(done.stable);
         self.commit.on_durable(now, done, &mut self.engine);
         // A leader acknowledges only the client's last transaction, so it knows no later one.
-        self.verify_memory(now, Seq(0));
+        self.verify_transactions(now, Seq(0));
         Ok(())
     }
 
-    fn verify_memory(&mut self, now: Instant, recorded: Seq) {
-        if let Err(refusal) = self.link.verify_memory(now, recorded, &mut self.engine) {
+    fn verify_transactions(&mut self, now: Instant, recorded: Seq) {
+        if let Err(refusal) = self.link.verify_transactions(now, recorded, &mut self.engine) {
+            self.refuse(now, refusal);
+        }
+    }
+
+    fn on_loan_answered(&mut self, now: Instant, error: Option<ErrorCode>) {
+        if let Err(refusal) = self.link.on_loan_answered(now, error, &mut self.engine) {
             self.refuse(now, refusal);
         }
     }
@@ -363,6 +377,7 @@ impl<'m> Mount<'m> {
             Kind::AnnounceLimits => self.quotas.on_announced(now, 0),
             Kind::Root => self.link.lease.on_request_failed(later),
             Kind::Loan => {
+                self.on_loan_answered(now, Some(error));
                 self.with_space(|space, cx| space.on_refused(now, error, cx));
                 if let Err(refusal) = self.membership.note_loan_refused(error) {
                     self.refuse(now, refusal);

@@ -22,7 +22,7 @@ use super::slots::Park;
 use crate::client::budget::DirtyBudget;
 use crate::format::Ino;
 use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
-use crate::format::wire::message::{ClientRequest, LoanPurpose};
+use crate::format::wire::message::{ClientRequest, LoanPurpose, LoanRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::node::Next;
@@ -74,7 +74,9 @@ impl Space {
         cx.engine.loans.keep_data(cx.engine.has_write_behind);
         mutant!(ReturnedUnwritten => cx.engine.loans.keep_data(false));
         note_dirty(cx.engine);
-        cx.engine.loans.step();
+        if !cx.link.is_verifying() {
+            cx.engine.loans.step();
+        }
         let is_wider = cx.engine.narrow_dirty_budget();
         if cx.engine.loans.poll_wake() || is_wider {
             cx.engine.slots.wake(|park| matches!(park, Park::Inos | Park::Blocks | Park::Durable));
@@ -83,6 +85,7 @@ impl Space {
         }
         if cx.link.is_up() && !cx.mount.is_quiescing && cx.engine.journal.is_ready() {
             send_request(cx.engine, cx.link);
+            next |= cx.link.verify_loans(now, cx.engine, send);
         }
         next | self.retry_time(cx.engine)
     }
@@ -200,19 +203,20 @@ pub(super) fn has_last_releases(mount: Conditions, engine: &Engine<'_>, link: &L
 }
 
 fn send_request(engine: &mut Engine<'_>, link: &mut Link<'_>) {
-    let session = &mut link.leader.session;
     if engine.loans.is_unsent()
-        && session.can_request(Kind::Loan).is_ok()
-        && let Some(mut request) = engine.loans.request()
+        && link.can_send(Kind::Loan)
+        && engine.loans.request().is_some_and(|request| send(request, link))
     {
-        if !session.has_features(FEATURE_LOAN_PURPOSE) {
-            request.purpose = LoanPurpose::Unstated;
-        }
-        if session.request(&ClientRequest::Loan(request)).is_ok() {
-            engine.counters.loans += 1;
-            engine.loans.handle_sent();
-        }
+        engine.counters.loans += 1;
+        engine.loans.handle_sent();
     }
+}
+
+fn send(mut request: LoanRequest<'_>, link: &mut Link<'_>) -> bool {
+    if !link.has_features(FEATURE_LOAN_PURPOSE) {
+        request.purpose = LoanPurpose::Unstated;
+    }
+    link.send(&ClientRequest::Loan(request))
 }
 
 fn note_dirty(engine: &mut Engine<'_>) {

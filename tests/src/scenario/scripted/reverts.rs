@@ -6,15 +6,18 @@
 //! * A node whose later life has left a trace on the device stops, and writes nothing.
 
 use super::Script;
-use super::calls::{begin, begin_with, fsync};
-use super::journals::stage::{OTHER, WRITER, pair};
+use super::calls::{File, begin, begin_with, call, create_named, end, fsync, outcome, write};
+use super::journals::stage::{OTHER, WRITER, pair, writer};
 use crate::check::Violation;
-use crate::cluster::{Cluster, state};
+use crate::cluster::volume::formatted_without;
+use crate::cluster::{Builder, Cluster, state};
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::revert::{ClockAfter, Snapshot};
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::client::op::{FallocateMode, Op, WriteAt};
+use outrider_core::format::features::INCOMPAT_JOURNALS;
+use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::quorum::{Refusal, Role};
 use outrider_core::server::Server;
 use std::time::Duration;
@@ -30,13 +33,29 @@ pub const SERVER_UNTOLD: Script =
 /// A mount with an expired lease meets its old leader, or a new one that admits it.
 pub const MOUNT: Script = Script { name: "a mount is reverted", run: mount };
 
+/// The leader has heard nothing from a mount since its snapshot. Only the journal has its syncs.
+pub const MOUNT_JOURNAL: Script =
+    Script { name: "a mount is reverted after syncs to its journal", run: mount_journal };
+
+/// The snapshot is of a mount that has to send a transaction again.
+pub const MOUNT_IN_DOUBT: Script =
+    Script { name: "a mount is reverted with a transaction in doubt", run: mount_in_doubt };
+
+/// Since its snapshot, a mount has only returned blocks to a leader that is gone.
+pub const MOUNT_LOANS: Script =
+    Script { name: "a mount is reverted after it has returned blocks", run: mount_loans };
+
+/// Since its snapshot, a mount has got a lock, and synced under it. Another mount waits for that.
+pub const MOUNT_LOCKS: Script =
+    Script { name: "a mount is reverted after it has got a lock", run: mount_locks };
+
 /// Runs a cluster until `reach` names a host, and takes a snapshot of that.
 fn snapshot_at<T>(
-    seed: u64,
+    plan: impl Fn() -> Builder<'static>,
     reach: impl Fn(&mut Cluster) -> Result<(HostId, T), Violation>,
 ) -> Result<(Cluster, Snapshot, HostId, T), Violation> {
     let run = || {
-        let mut stage = pair(seed).certain_faults(&[]).start()?;
+        let mut stage = plan().certain_faults(&[]).start()?;
         commit_files(&mut stage, "early", 2)?;
         reach(&mut stage).map(|reached| (stage, reached))
     };
@@ -83,12 +102,15 @@ fn revert_and_tell(stage: &mut Cluster, snapshot: Snapshot, host: HostId) {
 
 fn told() -> Result<(), Violation> {
     for step in 0..12 {
-        let (mut stage, snapshot, host, ()) = snapshot_at(step.into(), |stage| {
-            stage.put("in flight")?;
-            stage.await_transaction()?;
-            stage.wait(step * step * 100 * MICRO)?;
-            Ok((stage.leader(), ()))
-        })?;
+        let (mut stage, snapshot, host, ()) = snapshot_at(
+            || pair(step.into()),
+            |stage| {
+                stage.put("in flight")?;
+                stage.await_transaction()?;
+                stage.wait(step * step * 100 * MICRO)?;
+                Ok((stage.leader(), ()))
+            },
+        )?;
         // A migration, a revert that may be within one renewal, or a later one.
         let files = [0, 1, 8, 8][step as usize % 4];
         commit_files(&mut stage, "late", files)?;
@@ -104,11 +126,14 @@ fn told() -> Result<(), Violation> {
         stage.audit()?;
     }
     for is_leader in [true, false] {
-        let (mut stage, snapshot, host, ()) = snapshot_at(20, |stage| {
-            let host = server(stage, is_leader);
-            stage.until("it checks the device", |world| world.is_reading(host, 0))?;
-            Ok((host, ()))
-        })?;
+        let (mut stage, snapshot, host, ()) = snapshot_at(
+            || pair(20),
+            |stage| {
+                let host = server(stage, is_leader);
+                stage.until("it checks the device", |world| world.is_reading(host, 0))?;
+                Ok((host, ()))
+            },
+        )?;
         stage.wait(3 * SECOND)?;
         revert_and_tell(&mut stage, snapshot, host);
         expect_stop(&mut stage, host)?;
@@ -119,12 +144,15 @@ fn told() -> Result<(), Violation> {
 fn untold() -> Result<(), Violation> {
     for is_leader in [true, false] {
         for clock in [ClockAfter::Present, ClockAfter::Saved] {
-            let (mut stage, snapshot, host, ()) = snapshot_at(30, |stage| {
-                let host = server(stage, is_leader);
-                stage.wait(10 * SECOND)?;
-                stage.until("it writes its block", |world| world.disk().is_writing(host))?;
-                stage.wait(50 * MILLI).map(|()| (host, ()))
-            })?;
+            let (mut stage, snapshot, host, ()) = snapshot_at(
+                || pair(30),
+                |stage| {
+                    let host = server(stage, is_leader);
+                    stage.wait(10 * SECOND)?;
+                    stage.until("it writes its block", |world| world.disk().is_writing(host))?;
+                    stage.wait(50 * MILLI).map(|()| (host, ()))
+                },
+            )?;
             commit_files(&mut stage, "late", 8)?;
             stage.wait(3 * SECOND)?;
             stage.world.revert(snapshot, clock);
@@ -144,11 +172,14 @@ fn mount() -> Result<(), Violation> {
     let sending: Reach = Cluster::await_transaction;
     for (has_new_leader, reach) in [(true, idle), (true, flushing), (true, sending), (false, idle)]
     {
-        let (mut stage, snapshot, host, file) = snapshot_at(40, |stage| {
-            let file = stage.sync("open")?;
-            reach(stage)?;
-            Ok((WRITER, file))
-        })?;
+        let (mut stage, snapshot, _, file) = snapshot_at(
+            || pair(40),
+            |stage| {
+                let file = stage.sync("open")?;
+                reach(stage)?;
+                Ok((WRITER, file))
+            },
+        )?;
         for number in 0..4 {
             stage.sync(&format!("late {number}"))?;
             stage.wait(4 * SECOND)?;
@@ -156,17 +187,135 @@ fn mount() -> Result<(), Violation> {
         if has_new_leader {
             stage.world.restart_after(stage.leader(), SECOND);
         }
-        stage.world.revert(snapshot, ClockAfter::Present);
-        // The append would take blocks that the later files have.
-        let (ino, handle, at, len) = (file.ino, file.handle, WriteAt::Offset(4), 1 << 15);
-        let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: true };
-        begin_with(&mut stage.world, host, write, &vec![7; len as usize]);
-        begin(&mut stage.world, host, fsync(file));
-        watch(&mut stage, host, 20 * SECOND)?;
-        stage.audit()?;
-        stage.until("the mount has stopped", |world| {
-            matches!(state(world, host), Some(MountState::Refused | MountState::Evicted))
-        })?;
+        revert_mount(&mut stage, snapshot, file)?;
     }
     Ok(())
+}
+
+fn mount_journal() -> Result<(), Violation> {
+    // Successive transactions and entries use each of the four entry blocks.
+    for (has_new_leader, commits, syncs) in (0..8).map(|it| (it & 4 == 0, it >> 1 & 1, it & 1)) {
+        let reach = |stage: &mut Cluster| {
+            commit_files(stage, "more", commits)?;
+            let file = stage.sync("open")?;
+            (0..syncs).try_for_each(|_| stage.sync("logged").map(drop))?;
+            stage.wait(100 * MILLI)?;
+            stage.partition(6 * SECOND);
+            Ok((WRITER, file))
+        };
+        let (mut stage, snapshot, host, file) = snapshot_at(|| pair(50), reach)?;
+        stage.sync("late")?;
+        stage.world.crash(host);
+        if has_new_leader {
+            stage.world.restart_after(stage.leader(), SECOND);
+        }
+        stage.wait(5 * SECOND)?;
+        revert_mount(&mut stage, snapshot, file)?;
+    }
+    Ok(())
+}
+
+fn mount_in_doubt() -> Result<(), Violation> {
+    let reach = |stage: &mut Cluster| {
+        let (file, mut blocks) = (stage.put("open")?, Vec::new());
+        let sent = writer(&stage.world).counters().transactions;
+        stage.until("a transaction is sent", |world| {
+            blocks.extend(world.disk().writes().filter(|it| it.0 == WRITER).map(|it| it.1));
+            writer(world).counters().transactions > sent
+        })?;
+        // The leader answers with an I/O error while it cannot read the run.
+        blocks.iter().for_each(|it| stage.world.disk_mut().make_unreadable(*it, true));
+        stage.await_transaction()?;
+        stage.wait(50 * MILLI)?;
+        blocks.iter().for_each(|it| stage.world.disk_mut().make_unreadable(*it, false));
+        Ok((WRITER, file))
+    };
+    // A journal would show the revert too.
+    let plan = || pair(60).on(formatted_without(2, INCOMPAT_JOURNALS));
+    let (mut stage, snapshot, _, file) = snapshot_at(plan, reach)?;
+    stage.sync("late")?;
+    stage.sync("later")?;
+    stage.wait(5 * SECOND)?;
+    stage.world.restart_after(stage.leader(), SECOND);
+    revert_mount(&mut stage, snapshot, file)
+}
+
+fn idle_writer(stage: &mut Cluster) -> Result<(HostId, File), Violation> {
+    let file = stage.sync("open")?;
+    stage.wait(30 * SECOND)?;
+    Ok((WRITER, file))
+}
+
+/// Stops the writer's machine for longer than its lease, and replaces the leader.
+fn stop_writer_and_leader(stage: &mut Cluster) -> Result<(), Violation> {
+    stage.world.crash(WRITER);
+    stage.world.restart_after(stage.leader(), SECOND);
+    stage.wait(5 * SECOND)
+}
+
+fn mount_loans() -> Result<(), Violation> {
+    let reach = |stage: &mut Cluster| {
+        let large = create_named(&mut stage.world, OTHER, "large")?;
+        idle_writer(stage).map(|(host, file)| (host, (file, large)))
+    };
+    let plan = || pair(70).each_mount(|it| it.timing.empty_commit = 1000 * SECOND);
+    let (mut stage, snapshot, _, (file, File { ino, handle, .. })) = snapshot_at(plan, reach)?;
+    let before = writer(&stage.world).counters();
+    // The other mount takes all space, so that the leader recalls the writer's.
+    for at in (0..1 << 30).step_by(1 << 20) {
+        let fill = Op::Fallocate { ino, handle, at, len: 1 << 20, mode: FallocateMode::Allocate };
+        let fill = begin(&mut stage.world, OTHER, fill);
+        if !matches!(outcome(&mut stage.world, OTHER, fill, 60 * SECOND)?, Some(Ok(_))) {
+            break;
+        }
+    }
+    let after = writer(&stage.world).counters();
+    let has_returned = after.loans > before.loans && after.transactions == before.transactions;
+    stage.require("the writer has only returned blocks", has_returned)?;
+    stop_writer_and_leader(&mut stage)?;
+    revert_mount(&mut stage, snapshot, file)
+}
+
+fn mount_locks() -> Result<(), Violation> {
+    let reach = |stage: &mut Cluster| {
+        let theirs = create_named(&mut stage.world, OTHER, "shared")?;
+        idle_writer(stage).map(|(host, _)| (host, theirs))
+    };
+    let (mut stage, snapshot, _, theirs) = snapshot_at(|| pair(80), reach)?;
+    let own = stage.open(WRITER, "shared")?.expect("it was created");
+    write(&mut stage.world, own, 0, b"synced")?;
+    call(&mut stage.world, WRITER, fsync(own))?;
+    let start = stage.journal().start;
+    stop_writer_and_leader(&mut stage)?;
+    let read = Op::Read { ino: theirs.ino, handle: theirs.handle, at: 0, len: 100 };
+    let read = begin(&mut stage.world, OTHER, read);
+    stage.world.revert(snapshot, ClockAfter::Present);
+    // The journal's reads fail until shortly after the admission.
+    let set_unreadable = |stage: &mut Cluster, is_so| {
+        (0..ENTRY_BLOCKS)
+            .for_each(|at| stage.world.disk_mut().make_unreadable(start.plus(at), is_so));
+    };
+    set_unreadable(&mut stage, true);
+    let greetings = writer(&stage.world).counters().greetings;
+    stage.until("it is admitted", |world| writer(world).counters().greetings > greetings)?;
+    stage.wait(450 * MILLI)?;
+    set_unreadable(&mut stage, false);
+    let found = end(&mut stage.world, OTHER, read)?.data;
+    stage.require("the other mount reads what was synced", found == b"synced")?;
+    stage.audit()
+}
+
+/// Reverts the writer, whose lease has expired since the snapshot, and checks that it stops.
+fn revert_mount(stage: &mut Cluster, snapshot: Snapshot, file: File) -> Result<(), Violation> {
+    stage.world.revert(snapshot, ClockAfter::Present);
+    // The append would take blocks that the later files have.
+    let (ino, handle, at, len) = (file.ino, file.handle, WriteAt::Offset(4), 1 << 15);
+    let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: true };
+    begin_with(&mut stage.world, WRITER, write, &vec![7; len as usize]);
+    begin(&mut stage.world, WRITER, fsync(file));
+    watch(stage, WRITER, 20 * SECOND)?;
+    stage.audit()?;
+    stage.until("the mount has stopped", |world| {
+        matches!(state(world, WRITER), Some(MountState::Refused | MountState::Evicted))
+    })
 }

@@ -9,6 +9,8 @@
 //!                       +--foreign--> read it again --foreign---------------------+
 //! ```
 //!
+//! For a [verification](super::verification) it first reads the entries of the client's journal.
+//!
 //! # Invariants
 //!
 //! * The lease ends at most one lease period after the leader was last seen to write to the
@@ -24,8 +26,10 @@
 
 use super::Link;
 use crate::arena::{Arena, ArenaFull};
+use crate::client::journal::Journal;
 use crate::client::mount::conditions::Conditions;
 use crate::client::mount::engine::Engine;
+use crate::client::mount::membership::Refusal;
 use crate::format::block::{Volume, header};
 use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
@@ -33,11 +37,15 @@ use crate::format::quorum::{Incarnation, Slot, parse};
 use crate::format::super_block::is_super_of;
 use crate::mutant;
 use crate::quorum::Leader;
+use core::ops::Range;
 use core::time::Duration;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
 
 /// Checks per lease period.
 const PER_LEASE: u32 = 4;
+/// Failed reads that one pass over the journal repeats, within half a period. A path may be stale
+/// after a revert, but a bad block must not suspend the mount for ever.
+const ENTRY_RETRIES: u32 = 4;
 
 /// State of the device check.
 pub(crate) struct DeviceCheck<'m> {
@@ -60,6 +68,12 @@ pub(crate) struct DeviceCheck<'m> {
     due: Instant,
     next: NextRead,
     head: Head,
+    /// The entry blocks of the journal that have yet to be read, and whether one is in flight.
+    entries: Range<u64>,
+    is_reading_entry: bool,
+    /// The time of the next such read, and the repetitions that are left.
+    entry_due: Instant,
+    entry_retries: u32,
     /// The session was up at the last step.
     was_served: bool,
     /// The read buffer; `None` while a read is in flight.
@@ -86,8 +100,10 @@ enum NextRead {
 enum Finding {
     /// Nothing new.
     Nothing,
-    /// The leader writes to this device.
-    Written,
+    /// The leader writes to this device, or the client knows what its journal has.
+    Current,
+    /// The journal has an entry that the client does not know.
+    Reverted,
     /// The device holds something else.
     Replaced,
 }
@@ -116,6 +132,10 @@ impl<'m> DeviceCheck<'m> {
             due: Instant(0),
             next: NextRead::Quorum,
             head: Head::default(),
+            entries: 0..0,
+            is_reading_entry: false,
+            entry_due: Instant(0),
+            entry_retries: 0,
             was_served: false,
             block: arena.slice(1, |_| Block::ZERO)?.first_mut(),
             began: Instant(0),
@@ -144,13 +164,29 @@ impl<'m> DeviceCheck<'m> {
         self.proven_at
     }
 
+    /// Starts to compare the journal's entries with the client's memory.
+    pub(super) fn read_journal(&mut self, now: Instant, journal: &Journal<'_>) {
+        self.entries = journal.entry_blocks();
+        (self.entry_due, self.entry_retries) = (now, ENTRY_RETRIES);
+    }
+
+    /// Whether that is in progress.
+    pub(super) fn is_reading_journal(&self) -> bool {
+        self.is_reading_entry || !self.entries.is_empty()
+    }
+
     /// The time of the next read.
     fn next_time(&self) -> Option<Instant> {
-        (self.slot.is_some() && self.block.is_some()).then_some(self.due)
+        let due = if self.entries.is_empty() { self.due } else { self.entry_due };
+        (self.slot.is_some() && self.block.is_some()).then_some(due)
     }
 
     fn poll_request(&mut self, now: Instant) -> Option<BlockRequest<'m>> {
         let blkno = match self.next {
+            _ if let Some(entry) = self.entries.next() => {
+                self.is_reading_entry = true;
+                BlockNo(entry)
+            }
             NextRead::Quorum => {
                 self.began = now;
                 self.slot?.blkno(QUORUM_BLKNO)
@@ -162,10 +198,25 @@ impl<'m> DeviceCheck<'m> {
         Some(BlockRequest { tag: Tag(self.tag), op: BlockOp::Read(blkno, block) })
     }
 
-    fn handle_completion(&mut self, done: Completion<'m>, writes: bool) -> Finding {
+    fn handle_completion(
+        &mut self,
+        done: Completion<'m>,
+        writes: bool,
+        journal: &Journal<'_>,
+    ) -> Finding {
         let BlockOp::Read(blkno, block) = done.op else {
             unreachable!("the device check only reads")
         };
+        if core::mem::take(&mut self.is_reading_entry) {
+            if done.result.is_err() && self.entry_retries > 0 {
+                self.entry_retries -= 1;
+                self.entries.start = self.entries.start.min(blkno.0);
+                self.entry_due = self.entry_due.plus(self.period / (2 * ENTRY_RETRIES));
+            }
+            let is_behind = done.result.is_ok() && journal.is_behind(block, &self.volume, blkno);
+            self.block = Some(block);
+            return if is_behind { Finding::Reverted } else { Finding::Current };
+        }
         let head = |nth| match writes && nth < HEAD_BLKNOS.len() {
             true => NextRead::Head { nth, is_second_read: false },
             false => NextRead::Quorum,
@@ -177,7 +228,7 @@ impl<'m> DeviceCheck<'m> {
         let (shown, next) = match (self.next, done.result) {
             (NextRead::Quorum | NextRead::Super, Err(_)) => {
                 self.proven_at = self.proven_at.max(self.began);
-                (Finding::Written, NextRead::Quorum)
+                (Finding::Current, NextRead::Quorum)
             }
             (NextRead::Quorum, Ok(())) if header(block).fsid.get() != fsid => {
                 (Finding::Nothing, NextRead::Super)
@@ -218,7 +269,7 @@ impl<'m> DeviceCheck<'m> {
             self.proven_at = self.proven_at.max(self.seen_at);
         }
         (self.seq, self.seen_at) = (seq, self.began);
-        if is_written { Finding::Written } else { Finding::Nothing }
+        if is_written { Finding::Current } else { Finding::Nothing }
     }
 }
 
@@ -243,25 +294,25 @@ impl<'m> Link<'m> {
         }
     }
 
-    /// Handles the completion of a device check's read. Returns whether the mount must fail,
-    /// because the device holds something else.
-    #[must_use]
+    /// Handles the completion of a device check's read. Fails if the mount must.
     pub(crate) fn on_device_check(
         &mut self,
         now: Instant,
         done: Completion<'m>,
         mount: Conditions,
         engine: &mut Engine<'_>,
-    ) -> bool {
-        let finding = self.device_check.handle_completion(done, !mount.is_read_only);
+    ) -> Result<(), Refusal> {
+        let finding =
+            self.device_check.handle_completion(done, !mount.is_read_only, &engine.journal);
         mutant!(MountWithoutDeviceCheck => let finding = Finding::Nothing);
         match finding {
             _ if mount.has_ended() => {}
             Finding::Nothing => {}
-            Finding::Written => self.extend_lease(now, engine),
-            Finding::Replaced => return true,
+            Finding::Current => self.extend_lease(now, engine),
+            Finding::Replaced => return Err(Refusal::VolumeGone),
+            Finding::Reverted => return Err(Refusal::Reverted),
         }
-        false
+        Ok(())
     }
 
     /// The device check's next read, unless the mount has ended.

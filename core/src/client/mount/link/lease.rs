@@ -8,17 +8,13 @@
 //!
 //! * `until` is at most one lease period after both `renewed_at` and the leader's last observed
 //!   write to the device: see [`device_check`](super::device_check). A snapshot mount is exempt.
-//! * `until` stays while `is_unverified`. A new leader has no session from which it could tell that
-//!   the client was reverted to a memory snapshot, so the client first compares its transactions
-//!   with the leader's record.
+//! * `until` stays during a [verification](super::verification).
 //! * At most one root request is outstanding.
 
 use super::Link;
 use crate::client::mount::Violation;
 use crate::client::mount::engine::Engine;
-use crate::client::mount::membership::Refusal;
 use crate::client::mount::slots::{Park, Slots};
-use crate::format::Seq;
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::mutant;
 use crate::node::Next;
@@ -40,7 +36,6 @@ pub(crate) struct Lease {
     renewed_at: Instant,
     until: Instant,
     is_expired: bool,
-    is_unverified: bool,
     request: Option<RootRequest>,
     /// The time of the next renewal.
     request_at: Instant,
@@ -58,7 +53,6 @@ impl Lease {
         renewed_at: Instant(0),
         until: Instant(0),
         is_expired: true,
-        is_unverified: false,
         request: None,
         request_at: Instant(0),
         is_root_wanted: false,
@@ -135,11 +129,6 @@ impl Lease {
         self.request_at = now;
     }
 
-    /// Keeps a new leader's renewals from counting until [`Link::verify_memory`].
-    pub(crate) fn await_verification(&mut self) {
-        self.is_unverified = true;
-    }
-
     /// Takes the outstanding request, which has been answered.
     pub(crate) fn take_request(&mut self) -> Option<RootRequest> {
         self.request.take()
@@ -158,39 +147,19 @@ impl Lease {
 impl Link<'_> {
     /// Extends the lease as far as the last renewal and the device check allow.
     pub(crate) fn extend_lease(&mut self, now: Instant, engine: &mut Engine<'_>) {
-        let lease = &mut self.lease;
-        mutant!(LeaseBeforeVerification => lease.is_unverified = false);
-        if lease.is_unverified {
+        self.verify_journal(now, engine);
+        if self.is_verifying() {
             return;
         }
+        let lease = &mut self.lease;
         let from = lease.renewed_at.min(self.device_check.proven_at());
         mutant!(MountWithoutDeviceCheck => let from = lease.renewed_at);
         let until = from.plus(engine.config.timing.lease);
         lease.until = lease.until.max(until);
+        if lease.until > now {
+            self.verification.forget_journal();
+        }
         engine.locks.handle_lease(now, until);
-    }
-
-    /// Compares the client's open transaction with the one that a new leader has recorded. Fails if
-    /// the client's memory is older.
-    pub(crate) fn verify_memory(
-        &mut self,
-        now: Instant,
-        recorded: Seq,
-        engine: &mut Engine<'_>,
-    ) -> Result<(), Refusal> {
-        let transactions = &engine.transactions;
-        let is_behind = transactions.is_behind(recorded);
-        // The transaction in flight may be the difference. Its answer decides.
-        if !self.lease.is_unverified || is_behind && transactions.is_sent() {
-            return Ok(());
-        }
-        // So may one that is to be sent again, which needs the lease.
-        if is_behind && !transactions.is_in_doubt() {
-            return Err(Refusal::Reverted);
-        }
-        self.lease.is_unverified = false;
-        self.extend_lease(now, engine);
-        Ok(())
     }
 
     /// Sends a root request if a renewal is due, or if the reader or a feed walk needs a root.
