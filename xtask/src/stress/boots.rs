@@ -30,6 +30,9 @@ const DHCP: &str = "slot=0";
 const SMBIOS_3: &str = "-machine smbios-entry-point-type=64";
 /// The largest area of memory is then above 4 GiB.
 const HIGH_MEMORY: &str = "-m 512M -machine max-ram-below-4g=256M";
+/// It replaces the firmware with OVMF's single file: Debian 12's usual build hangs on such a
+/// processor, even without a disk.
+const WIDE_ADDRESSES: &str = "-cpu max,phys-bits=48 -m 128M -bios /usr/share/ovmf/OVMF.fd";
 /// Devices that managers add, and firmware drives.
 const DESKTOP: &str =
     "-vga std -smp 2 -usb -device usb-tablet -device virtio-balloon -device virtio-serial";
@@ -46,7 +49,7 @@ const CASES: [(&str, Case); 11] = [
     ("uefi_blk_dhcp", Case(Q35, Ovmf, Cd, Block, FwCfg, DHCP, DESKTOP)),
     ("uefi_scsi_static", Case(Q35, Ovmf, Cd, Scsi, SerialNumber, STATIC, SMBIOS_3)),
     ("uefi_scsi_dhcp", Case(Pc, Ovmf, Disk, Scsi, Nowhere, "", DESKTOP)),
-    ("uefi_48_bits", Case(Q35, Ovmf, Cd, Block, OemString, STATIC, "-cpu max,phys-bits=48")),
+    ("uefi_48_bits", Case(Q35, SeaBios, Cd, Block, OemString, STATIC, WIDE_ADDRESSES)),
     ("kernel_smbios", Case(Q35, SeaBios, Kernel, Block, OemString, STATIC, "")),
     ("kernel_fw_cfg", Case(Microvm, SeaBios, Kernel, Block, FwCfg, STATIC, "")),
 ];
@@ -88,7 +91,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
         return Err(Failure(format!("no case matches; the cases are {names} and {LAUNCHER}")));
     }
     tools.need_mounts()?;
-    let uefi = options.cases().any(|(_, Case(_, firmware, ..))| firmware == Ovmf).then_some(UEFI);
+    let uefi = options.cases().any(|(name, _)| name.starts_with("uefi")).then_some(UEFI);
     tools.need_all(needed_tools().chain(&uefi))?;
     let (image, program) = (image::build()?, build_program(Profile::Dev)?);
     iso::build(tools, &image)?;
