@@ -718,6 +718,8 @@ mutants! {
     ChargedApart,
     /// The deletion of an inode that is not counted lowers the usage counters.
     UncountedCredited,
+    /// No limit applies to extended attributes and hard links.
+    MetadataUnlimited,
     /// A shard is given to another client before the journal of its last one is replayed.
     ShardBeforeReplay,
     /// An account is evicted from a client's table before its counter is committed.

@@ -128,7 +128,7 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
         # Bit 7: quotas.
-        demand(incompat & ~0x2bf1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x22bf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -453,15 +453,16 @@ TAGS = (b"hide", b"srch", b"indx", b"totl")
 
 class Inode:
     def __init__(self, ino, value):
-        demand(len(value) in (144, 148), f"inode {ino}: size")
-        self.project = int.from_bytes(value[144:], "little")
-        demand(bool(self.project) == (len(value) == 148), f"inode {ino}: project")
+        demand(len(value) in (144, 148, 152), f"inode {ino}: size")
+        self.project = int.from_bytes(value[144:148], "little")
+        self.sectors = int.from_bytes(value[148:], "little")
+        demand(len(value) == 144 or any(value[-4:]), f"inode {ino}: the last field")
         (version, zero, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
          self.offline, self.next_pos, self.next_xattr, self.nlink, self.uid, self.gid, self.mode,
          self.rdev, self.unwritten) = struct.unpack_from("<HHI8QIIIIII", value)
         times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
         self.atime, self.ctime, self.mtime, self.crtime = times
-        demand(version == 1 + bool(self.project), f"inode {ino}: version")
+        demand(version == 1 + (len(value) - 144) // 4, f"inode {ino}: version")
         demand(zero == 0, f"inode {ino}: reserved bytes")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
         demand(self.flags & ~(15 | SEALED | COUNTED) == 0, f"inode {ino}: flags")
@@ -555,7 +556,8 @@ class Files:
         changes = list(self.counters)
         for inode in self.inodes.values():
             demand(inode.flags & COUNTED or not self.is_all_counted, f"inode {inode.ino}: counted")
-            credit = (-1, -inode.online - inode.offline - inode.unwritten, -inode.offline)
+            blocks = inode.online + inode.offline + inode.unwritten + inode.sectors // 8
+            credit = (-1, -blocks, -inode.offline)
             owners = [(USER, inode.uid), (GROUP, inode.gid)]
             owners += [(PROJECT, inode.project)] if inode.project else []
             if inode.flags & COUNTED:

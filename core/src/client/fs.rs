@@ -161,6 +161,8 @@ pub struct Context<'a, 'm> {
     pub volume: Statfs,
     /// The volume has the feature `archive`, as far as the mount has heard.
     pub has_archive: bool,
+    /// Likewise for the feature `metadata-quotas`.
+    pub has_metadata_quotas: bool,
     /// Contended files get locks of their own.
     pub has_inode_locks: bool,
     /// The changes that are durable before their reply.

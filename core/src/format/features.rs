@@ -31,6 +31,9 @@ pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 /// Incompatible feature: the leader serves only encrypted connections. It changes nothing on the
 /// device.
 pub const INCOMPAT_WIRE_ENCRYPTION: u64 = 1 << 13;
+/// Incompatible feature: extended attributes and hard links are charged as space. It takes effect
+/// only with [`INCOMPAT_QUOTAS`].
+pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
 
 /// Not a feature, but a mark in the same field of the super block: after a repair, any file may
 /// show the data of another. Mounts serve only the administrator, and older programs refuse the
@@ -66,6 +69,12 @@ pub const FEATURES: &[Feature] = &[
     Feature {
         bit: INCOMPAT_WIRE_ENCRYPTION,
         name: "wire-encryption",
+        is_online: true,
+        is_default: false,
+    },
+    Feature {
+        bit: INCOMPAT_METADATA_QUOTAS,
+        name: "metadata-quotas",
         is_online: true,
         is_default: false,
     },

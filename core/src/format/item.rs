@@ -55,8 +55,11 @@ pub const INODE_VERSION: u16 = 1;
 /// [`InodeRecord::version`] of an inode with a project.
 pub const INODE_VERSION_PROJECT: u16 = 2;
 
+/// [`InodeRecord::version`] of an inode that is charged for metadata.
+pub const INODE_VERSION_METADATA: u16 = 3;
+
 /// Maximum length of an inode's value, in bytes.
-pub const INODE_BYTES_MAX: usize = size_of::<InodeRecord>() + size_of::<u32>();
+pub const INODE_BYTES_MAX: usize = size_of::<InodeRecord>() + 2 * size_of::<u32>();
 
 /// The value of an inode item.
 pub type InodeValue = heapless::Vec<u8, INODE_BYTES_MAX>;
@@ -73,7 +76,8 @@ record! {
     /// An inode.
     pub struct InodeRecord [144] {
         /// 1 for the layout below. 2, on volumes with bit 7 of `incompat`: a project follows, which
-        /// has 4 bytes and is not 0.
+        /// has 4 bytes and is not 0. 3, with bit 17: a project or 0 follows, and then the charged
+        /// sectors of metadata, which have 4 bytes and are not 0.
         version: U16,
         /// Zero.
         reserved: [u8; 2],
@@ -303,6 +307,8 @@ pub struct Inode {
     pub counted: bool,
     /// Project; 0 for none.
     pub project: u32,
+    /// The charge for its extended attributes and further links, in units of 512 bytes.
+    pub metadata_sectors: u32,
     /// Size in bytes.
     pub size: u64,
     /// Transaction that last changed the inode.
@@ -352,6 +358,7 @@ impl Inode {
             sealed: false,
             counted: false,
             project: 0,
+            metadata_sectors: 0,
             size: 0,
             meta_seq: Seq(0),
             data_seq: Seq(0),
@@ -375,13 +382,14 @@ impl Inode {
     /// Parses the value of an inode item.
     pub fn parse(value: &[u8]) -> Result<Inode, Corruption> {
         let (record, rest) = InodeRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
-        let project = match (record.version.get(), rest) {
-            (INODE_VERSION_PROJECT, &[a, b, c, d]) => u32::from_le_bytes([a, b, c, d]),
-            (_, []) => 0,
+        let added = <[U32]>::ref_from_bytes(rest).map_err(|_| Corruption::Bounds)?;
+        let (project, metadata_sectors) = match (record.version.get(), added) {
+            (INODE_VERSION_METADATA, [project, sectors]) => (project.get(), sectors.get()),
+            (INODE_VERSION_PROJECT, [project]) => (project.get(), 0),
+            (_, []) => (0, 0),
             (_, _) => return Err(Corruption::Bounds),
         };
-        let version = if project == 0 { INODE_VERSION } else { INODE_VERSION_PROJECT };
-        if record.version.get() != version || record.flags.get() & !INODE_FLAGS != 0 {
+        if record.flags.get() & !INODE_FLAGS != 0 {
             return Err(Corruption::Value);
         }
         if record.reserved != [0; 2] {
@@ -402,6 +410,7 @@ impl Inode {
             sealed: record.flags.get() & INODE_SEALED != 0,
             counted: record.flags.get() & INODE_COUNTED != 0,
             project,
+            metadata_sectors,
             size: record.size.get(),
             meta_seq: record.meta_seq.into(),
             data_seq: record.data_seq.into(),
@@ -420,7 +429,11 @@ impl Inode {
             mtime: Time::parse(&record.mtime)?,
             crtime: Time::parse(&record.crtime)?,
         };
-        if inode.is_sane() { Ok(inode) } else { Err(Corruption::Value) }
+        if inode.is_sane() && inode.version() == record.version.get() {
+            Ok(inode)
+        } else {
+            Err(Corruption::Value)
+        }
     }
 
     /// Whether the fields are in range and consistent with the file type.
@@ -465,12 +478,23 @@ impl Inode {
     /// Encodes the inode as an item value.
     #[must_use]
     pub fn emit(&self) -> InodeValue {
-        let project = self.project.to_le_bytes();
+        // Each version adds one field.
+        let added = [self.project, self.metadata_sectors].map(U32::new);
+        let added = &added[..usize::from(self.version() - INODE_VERSION)];
         let mut value = InodeValue::new();
-        for part in [self.record().as_bytes(), if self.project == 0 { &[] } else { &project }] {
+        for part in [self.record().as_bytes(), added.as_bytes()] {
             value.extend_from_slice(part).expect("the value has room for both parts");
         }
         value
+    }
+
+    /// The lowest version that has all its fields.
+    fn version(&self) -> u16 {
+        match (self.project, self.metadata_sectors) {
+            (0, 0) => INODE_VERSION,
+            (_, 0) => INODE_VERSION_PROJECT,
+            (_, _) => INODE_VERSION_METADATA,
+        }
     }
 
     /// The part of the value that every version has.
@@ -482,9 +506,8 @@ impl Inode {
             | flag(self.protection.append_only, INODE_APPEND_ONLY)
             | flag(self.sealed, INODE_SEALED)
             | flag(self.counted, INODE_COUNTED);
-        let version = if self.project == 0 { INODE_VERSION } else { INODE_VERSION_PROJECT };
         InodeRecord {
-            version: version.into(),
+            version: self.version().into(),
             reserved: [0; 2],
             flags: flags.into(),
             size: self.size.into(),
@@ -508,7 +531,13 @@ impl Inode {
         }
     }
 
-    /// The blocks that `st_blocks` shows and that quotas count.
+    /// The blocks that quotas count. Less than a block of metadata is free.
+    #[must_use]
+    pub fn charged_blocks(&self) -> u64 {
+        self.blocks() + u64::from(self.metadata_sectors) / (super::BLOCK_BYTES as u64 / 512)
+    }
+
+    /// The blocks that `st_blocks` shows.
     #[must_use]
     pub fn blocks(&self) -> u64 {
         self.online_blocks + self.offline_blocks + u64::from(self.unwritten_blocks)

@@ -92,7 +92,7 @@ impl Limits {
 pub struct Usage {
     /// Inodes.
     pub inodes: i64,
-    /// Blocks, as `st_blocks` counts them.
+    /// Blocks, as [`Inode::charged_blocks`] counts them.
     pub blocks: i64,
     /// The offline blocks among them.
     pub offline_blocks: i64,
@@ -105,7 +105,7 @@ impl Usage {
     /// What a counted inode is charged to each of its [`accounts`].
     #[must_use]
     pub fn of(inode: &Inode) -> Usage {
-        let (blocks, offline_blocks) = (inode.blocks(), inode.offline_blocks);
+        let (blocks, offline_blocks) = (inode.charged_blocks(), inode.offline_blocks);
         Usage { inodes: 1, blocks: blocks as i64, offline_blocks: offline_blocks as i64 }
     }
 

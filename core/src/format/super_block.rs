@@ -17,8 +17,8 @@
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::features::{
-    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
-    INCOMPAT_SETTINGS,
+    INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_METADATA_QUOTAS,
+    INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
 };
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
@@ -629,6 +629,12 @@ impl Super {
     #[must_use]
     pub fn has_quotas(&self) -> bool {
         self.has_feature(INCOMPAT_QUOTAS)
+    }
+
+    /// Whether [`INCOMPAT_METADATA_QUOTAS`] is in effect.
+    #[must_use]
+    pub fn has_metadata_quotas(&self) -> bool {
+        self.has_quotas() && self.has_feature(INCOMPAT_METADATA_QUOTAS)
     }
 
     /// Whether mounts have journals.

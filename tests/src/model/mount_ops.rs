@@ -273,6 +273,7 @@ impl<'m> Mount<'m> {
             has_inode_locks: false,
             sync_policy: Default::default(),
             has_archive: true,
+            has_metadata_quotas: false,
             volume,
         };
         (&mut self.fs, cx)
@@ -820,6 +821,7 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         protection: Protection::NONE,
         sealed: false,
         counted: false,
+        metadata_sectors: 0,
         project: 0,
         unwritten_blocks: 0,
         size: 0,

@@ -49,6 +49,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         OwnBlockOverwrittenUnread => Script(scripted::reverts::SERVER_UNTOLD),
         LeaseWithLoansUnverified => Script(scripted::reverts::MOUNT_LOANS),
         LocksReportedUnverified => Script(scripted::reverts::MOUNT_LOCKS),
+        MetadataUnlimited => Script(scripted::quotas::metadata::LIMITED),
         LeaseWithJournalUnread => Script(scripted::reverts::MOUNT_JOURNAL),
         LeaseBeforeVerification | DoubtEndsVerification => {
             Script(scripted::reverts::MOUNT_IN_DOUBT)

@@ -154,6 +154,7 @@ pub const ALL: &[Script] = &[
     offline::moves::APPENDED,
     offline::moves::CROSSED,
     quotas::offline::NO_ROOM,
+    quotas::metadata::LIMITED,
     reloads::KEEPS_CHANGES,
     reloads::KEEPS_ORPHANS,
     reloads::KEEPS_FILE_LOCKS,

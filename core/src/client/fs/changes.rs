@@ -23,12 +23,11 @@ use crate::lock::{LockName, Scope};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// Edits in the largest change: all parts of an xattr, the inode, and its move in two indices.
-/// An xattr moves it in only one, which leaves room for the two items that tags imply. Changes with
-/// usage counters or limits have fewer.
-const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 5;
+/// Edits in the largest change: all parts of an xattr, the inode, its move in one index, and the
+/// counters of its three accounts. An xattr with tags is not charged, and implies two items.
+const EDITS_MAX: usize = XATTR_PARTS_MAX as usize + 6;
 
-/// Total value bytes in such a change.
+/// Total value bytes in such a change. The last part is short, which leaves room for the counters.
 const BYTES_MAX: usize = XATTR_PARTS_MAX as usize * VALUE_BYTES_MAX + INODE_BYTES_MAX;
 
 /// Per-item overhead in a run, in bytes.

@@ -410,7 +410,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             inode.nlink = 0;
             parent.nlink = parent.nlink.checked_sub(1).ok_or(OpError::Io)?;
         } else {
-            inode.nlink = inode.nlink.checked_sub(1).ok_or(OpError::Io)?;
+            self.set_links(inode, inode.nlink.checked_sub(1).ok_or(OpError::Io)?)?;
         }
         Ok(inode.nlink == 0)
     }
@@ -440,7 +440,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let (mut to, mut linked) = (parent, inode);
         self.add_entry(dir, &mut to, name, ino, inode.kind)?;
-        linked.nlink += 1;
+        self.set_links(&mut linked, inode.nlink + 1)?;
         linked.project = if is_first { parent.project } else { inode.project };
         linked.ctime = self.now;
         self.rewrite_inode(dir, &parent, to, false);

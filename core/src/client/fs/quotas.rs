@@ -10,6 +10,7 @@
 mod accounts;
 mod charges;
 mod limits;
+mod metadata;
 mod projects;
 
 pub(super) use accounts::Accounts;

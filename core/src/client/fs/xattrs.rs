@@ -18,7 +18,7 @@ use crate::format::key::{ItemKey, Key, name_hash};
 use crate::format::tags::Tags;
 use crate::lock::Mode;
 
-const TRUSTED: &[u8] = b"trusted.";
+pub(super) const TRUSTED: &[u8] = b"trusted.";
 
 /// The namespace of ACLs, and of nothing else. Programs that list a directory read them, and treat
 /// a permission error as a failure.
@@ -187,6 +187,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let xattr = Xattr::new(name, value.unwrap_or_default()).ok_or(OpError::TooBig)?;
         let old_parts = before.map_or(0, |stored| stored.parts);
         let new_parts = if value.is_some() { xattr.parts() } else { 0 };
+        self.charge_xattr(inode, name, [old_parts, new_parts])?;
         let hash = name_hash(&self.fs.secret, name.bytes());
         let old = before.map(Stored::head).transpose()?.map(|head| head.start);
         self.edit_tags(name, (ino, hash, id), old, value)?;

@@ -47,6 +47,7 @@ macro_rules! context {
             has_inode_locks: $engine.config.volume.has_inode_locks(),
             sync_policy: $engine.config.sync_policy,
             has_archive: $engine.config.volume.has_archive(),
+            has_metadata_quotas: $engine.config.volume.has_metadata_quotas(),
         }
     };
 }

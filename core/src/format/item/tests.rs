@@ -28,6 +28,7 @@ fn inodes() -> impl Strategy<Value = Inode> {
             protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
             sealed: kind == FileKind::Regular && ids.2 % 3 == 1,
             counted: ids.2 % 2 == 1,
+            metadata_sectors: if ids.2 % 5 == 0 { ids.2 } else { 0 },
             project: if ids.0 % 2 == 1 { ids.3 } else { 0 },
             unwritten_blocks: blocks as u32,
             size: match kind {
@@ -188,6 +189,7 @@ fn sample() -> Inode {
         protection: Protection::NONE,
         sealed: false,
         counted: false,
+        metadata_sectors: 0,
         project: 0,
         unwritten_blocks: 0,
         size: 0x0102_0304,

@@ -217,6 +217,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "gid": inode.gid,
                 "project": inode.project,
                 "counted": inode.counted,
+                "metadata_sectors": inode.metadata_sectors,
                 "sealed": inode.sealed,
                 "size": inode.size,
                 "rdev": inode.rdev,

@@ -1,6 +1,7 @@
 //! Scripts in which usage is counted and limits are enforced.
 
 pub(super) mod cluster;
+pub mod metadata;
 pub mod offline;
 
 use super::calls::{File, begin, begin_with, call, fsync, open, outcome, write};

@@ -11,6 +11,7 @@ use crate::cli::online::outrider;
 use crate::needs::Need;
 use crate::process::{is_alone, until, unused_port};
 use crate::volume::Volume;
+use rustix::fs::{XattrFlags, setxattr};
 use rustix::io::Errno;
 use serde_json::{Value, json};
 use std::fs::{self, File};
@@ -54,6 +55,28 @@ fn with_volume(work: impl FnOnce(&Volume, &Path, &Path)) {
     let reader = concat!(env!("CARGO_MANIFEST_DIR"), "/independent/read_volume.py");
     let output = Command::new("python3").arg(reader).arg(volume.device()).output().unwrap();
     assert!(output.status.success(), "{output:?}");
+}
+
+#[test]
+fn attributes_and_links_count_with_metadata_quotas() {
+    with_quotas(|here, _| {
+        let (dir, file) = (here.join("dir"), here.join("dir/file"));
+        outrider(here, &["enable", "metadata-quotas", "PATH"], 0);
+        fs::create_dir(&dir).unwrap();
+        quota(&dir, "set --bytes 64K", 0);
+        File::create(&file).unwrap();
+        let set = |path, name| setxattr(path, name, &vec![1; 60_000], XattrFlags::empty());
+        assert_eq!([set(&*file, "user.a"), set(&*file, "user.b")], [Ok(()), Err(Errno::DQUOT)]);
+        let link = |number: u32| errno(fs::hard_link(&file, dir.join(number.to_string())));
+        assert_eq!((0..8).find_map(link), None);
+        assert_eq!(link(8), Some(Errno::DQUOT));
+        // A name that a rename replaces is credited too.
+        File::create(dir.join("other")).unwrap();
+        fs::rename(dir.join("other"), dir.join("0")).unwrap();
+        assert_eq!(link(8), None);
+        // Both readers then also see a charged inode without a project.
+        set(here, "user.a").unwrap();
+    });
 }
 
 #[test]

@@ -7,7 +7,7 @@
 //!   inode's flag decides that, even on a client that has not yet heard that the volume has quotas.
 //! * An inode that is not counted is never credited. It becomes counted, with its whole charge,
 //!   when it grows, when its accounts change, or by a scan.
-//! * One change alters the charge of one inode, or of two that keep their owners and groups.
+//! * One change alters the charge of one inode, or of three that keep their owners and groups.
 
 use super::accounts::{Need, Unavailable};
 use crate::client::fs::{OpAttempt, Stop, Wait};
@@ -18,8 +18,9 @@ use crate::format::quota::{Usage, accounts};
 use crate::mutant;
 use heapless::Vec;
 
-/// The accounts of one inode before and after a change, or those of two inodes.
-const ACCOUNTS_MAX: usize = 6;
+/// The accounts that a rename can change: those of a whiteout and of the inode that loses a link,
+/// and two projects of the moved one.
+const ACCOUNTS_MAX: usize = 8;
 
 /// The changes of accounts in one change, or that of a total.
 #[derive(Debug, Default)]
@@ -58,7 +59,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(in crate::client::fs) fn charge(&mut self, old: Option<&Inode>, mut new: Inode) -> Inode {
         let is_moved =
             |old: &Inode| (old.uid, old.gid, old.project) != (new.uid, new.gid, new.project);
-        let grows = old.is_none_or(|old| is_moved(old) || new.blocks() > old.blocks());
+        let grows =
+            old.is_none_or(|old| is_moved(old) || new.charged_blocks() > old.charged_blocks());
         let is_same = old.is_some_and(|old| !is_moved(old) && Usage::of(old) == Usage::of(&new));
         new.counted |= grows && self.fs.accounts.is_enabled();
         if new.counted && !(is_same && old.is_some_and(|old| old.counted)) {

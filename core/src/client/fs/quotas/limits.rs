@@ -151,7 +151,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Admits between `least` and `most` of a resource, and returns the amount.
-    fn admit(
+    pub(super) fn admit(
         &mut self,
         owners: &[Account],
         resource: Resource,
@@ -200,7 +200,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
         self.admit(&owners, Resource::Inodes, (1, 1))?;
-        match inode.blocks() {
+        match inode.charged_blocks() {
             0 => Ok(()),
             blocks => self.admit(&owners, Resource::Blocks, (blocks, blocks)).map(drop),
         }

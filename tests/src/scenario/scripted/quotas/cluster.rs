@@ -45,10 +45,14 @@ impl Cluster {
 
     /// Asks the leader to enable quotas. Returns the host that waits for the answer.
     pub(in crate::scenario::scripted) fn begin_enabling(&mut self) -> HostId {
+        self.begin_enabling_feature(INCOMPAT_QUOTAS)
+    }
+
+    pub(super) fn begin_enabling_feature(&mut self, features: u64) -> HostId {
         let program = ConfigurerProgram(self.volume);
         let host = self.world.add_host("operator", program);
         self.world.boot(host);
-        let wanted = Wanted { blocks: 0, features: INCOMPAT_QUOTAS };
+        let wanted = Wanted { blocks: 0, features };
         self.world.with(host, |at: &mut Configurer, _| at.ask(wanted));
         host
     }
