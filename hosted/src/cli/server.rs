@@ -73,6 +73,9 @@ pub(crate) struct Options {
     /// Be the embedded server of a mount: exit at the end of standard input.
     #[arg(long, hide = true)]
     attached: bool,
+    /// After a signal, stay while clients have no other server. Exit at the end of standard input.
+    #[arg(long, hide = true, conflicts_with = "attached")]
+    supervised: bool,
     /// Log to the system log.
     #[arg(long, hide = true)]
     log: bool,
@@ -112,6 +115,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         metrics: options.metrics,
         watchdog: !options.no_watchdog,
         embedded: options.attached,
+        supervised: options.supervised,
         system_log: options.log,
     })
 }

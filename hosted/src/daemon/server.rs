@@ -74,6 +74,8 @@ pub(crate) struct Config<'a> {
     pub(crate) watchdog: bool,
     /// The parent process is a mount.
     pub(crate) embedded: bool,
+    /// The parent process is the Kubernetes driver, which reads an error from standard output.
+    pub(crate) supervised: bool,
     /// The watchdog logs to the system log.
     pub(crate) system_log: bool,
 }
@@ -84,8 +86,12 @@ pub(crate) fn run(config: &Config<'_>) -> Result<u8, Failure> {
     match serve(config) {
         Ok(()) => Ok(0),
         Err(Failure { status, what }) if config.embedded => {
-            main_loop::send_to_mount(&format!("{FAILED}{what}"));
+            main_loop::send_to_parent(&format!("{FAILED}{what}"));
             Ok(status)
+        }
+        Err(failure) if config.supervised => {
+            main_loop::send_to_parent(&failure.what);
+            Err(failure)
         }
         Err(failure) => Err(failure),
     }
@@ -152,6 +158,9 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
 
     let outcome = match config.embedded {
         true => main_loop::embedded(runner, &mut signals, &main_waker, &outcome),
+        false if config.supervised => {
+            main_loop::supervised(runner, &mut signals, &main_waker, &outcome)
+        }
         false => main_loop::standalone(runner, &mut signals, &main_waker, &outcome, device),
     };
     let outcome = outcome.map_err(failed)?;

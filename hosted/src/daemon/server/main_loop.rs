@@ -7,6 +7,8 @@
 //! * An embedded server shuts down at the end of its standard input. An earlier signal does not
 //!   stop it, because the mount needs its server until it has left. But the server then does not
 //!   stay for other clients: a host that shuts down signals each process once, and waits for it.
+//! * A supervised server shuts down at the end of its standard input. After any number of signals,
+//!   it shuts down only when it has no clients, or they have another server.
 
 use super::driver::is_in_quorum;
 use super::{Node, Outcome};
@@ -89,11 +91,11 @@ pub(super) fn embedded(
         });
         if is_ready && !sent_ready {
             sent_ready = true;
-            send_to_mount(READY);
+            send_to_parent(READY);
         }
         if is_needed && !sent_stays {
             sent_stays = true;
-            send_to_mount(STAYS);
+            send_to_parent(STAYS);
         }
         let is_leaving = exit == Some(MountExit::Left) && !signalled;
         if signals.wait(waker, is_leaving.then(|| BootClock.now().plus(POLL_INTERVAL)))?.is_some() {
@@ -105,8 +107,38 @@ pub(super) fn embedded(
     }
 }
 
-/// Sends a line to the mount. Fails only if the mount has exited, and then needs no answer.
-pub(super) fn send_to_mount(line: &str) {
+/// Runs until the parent process closes standard input, or no client needs a signalled server.
+pub(super) fn supervised(
+    runner: Runner<Node>,
+    signals: &mut Signals,
+    waker: &Waker,
+    outcome: &Receiver<Outcome>,
+) -> io::Result<Outcome> {
+    let (node, mut runner) = (runner.handle(), Some(runner));
+    let end_of_input = watch_mount(waker.clone())?;
+    let (mut signalled, mut logged) = (false, false);
+    loop {
+        if let Some(outcome) = poll_outcome(&mut runner, outcome)? {
+            return Ok(outcome);
+        }
+        let stays = node.with(|server, now| {
+            if end_of_input.get().is_some() {
+                server.stop();
+            } else if signalled {
+                server.leave(now);
+            }
+            server.stays()
+        });
+        if stays && !std::mem::replace(&mut logged, true) {
+            notice("this is the last server; serving until all mounts have left");
+        }
+        let until = (signalled && !logged).then(|| BootClock.now().plus(POLL_INTERVAL));
+        signalled |= signals.wait(waker, until)?.is_some();
+    }
+}
+
+/// Sends a line to the parent process. Fails only if that has exited, and then needs no answer.
+pub(super) fn send_to_parent(line: &str) {
     let mut stdout = io::stdout().lock();
     let _ = writeln!(stdout, "{}", plain(line)).and_then(|()| stdout.flush());
 }
