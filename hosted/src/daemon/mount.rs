@@ -31,6 +31,7 @@ pub(crate) mod follow;
 pub(crate) mod inheritance;
 mod messages;
 mod phases;
+mod predecessors;
 mod program;
 mod rejoin;
 mod reload;
@@ -71,6 +72,7 @@ use outrider_hosted::sys::priority;
 use outrider_hosted::sys::saved::Purpose;
 use outrider_hosted::sys::signals::Signals;
 use outrider_repair::SharedOverlay;
+use predecessors::Predecessors;
 use reload::Reloader;
 use status::Shared;
 use std::io;
@@ -177,6 +179,7 @@ pub(crate) fn run_checked(
     let opened = (!options.read_only).then(|| data.open_async_writer());
     let log = |error| log::info(&format!("all writes will be blocking calls: {error}"));
     let (writer, probe) = opened.and_then(|opened| opened.map_err(log).ok()).unzip();
+    let predecessors = Predecessors::open(config, probe.as_ref()).map_err(failed)?;
     let watchdog = WatchdogFeed::start(config, &shared, node_waker.clone(), probe)?;
     inheritance.commit().map_err(failed)?;
     let start =
@@ -198,6 +201,7 @@ pub(crate) fn run_checked(
     let runner =
         priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;
     let node = runner.handle();
+    predecessors.map(|it| it.start(node.clone())).transpose().map_err(failed)?;
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     requests.fail_offline(config.options.fails_offline);
     // A successor's node has output at once, for which the connection must be there.

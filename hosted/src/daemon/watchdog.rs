@@ -56,7 +56,7 @@ mod process;
 mod protocol;
 mod restart;
 
-pub(crate) use fencing::report_exit;
+pub(crate) use fencing::{report_exit, send_report};
 pub(crate) use handle::{Watchdog, WatchedMount};
 pub(crate) use process::monitor;
 pub(crate) use protocol::{ClientName, Report};

@@ -21,11 +21,15 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 use std::sync::Arc;
 
 /// The first byte that may be locked. The locks of slots and of reservations lie below it.
 const FIRST_BYTE: i64 = (1 << 62) + (1 << 32);
+const END_BYTE: i64 = FIRST_BYTE + (1 << 32);
 
 /// The device, opened for asynchronous writes only.
 #[derive(Debug)]
@@ -64,9 +68,42 @@ impl AsyncWriter {
 impl WriteProbe {
     /// Whether the writer is closed, and all its writes have ended.
     pub fn is_drained(&self) -> io::Result<bool> {
-        let mut lock = write_lock(self.byte);
-        lock.l_type = libc::F_RDLCK as libc::c_short;
-        fcntl(&self.file, FcntlArg::F_OFD_GETLK(&mut lock))?;
-        Ok(lock.l_type == libc::F_UNLCK as libc::c_short)
+        is_unlocked(&self.file, self.byte..self.byte + 1)
     }
+}
+
+/// A test of all writers that have opened one inode, except for the caller's own.
+#[derive(Debug)]
+pub struct OtherWriters {
+    file: File,
+    own_byte: i64,
+}
+
+impl OtherWriters {
+    /// `own` is the probe of the caller's writer on this device, if it has one.
+    pub fn open(device: &Path, own: Option<&WriteProbe>) -> io::Result<OtherWriters> {
+        let file = own.map_or_else(|| File::open(device), |own| own.file.try_clone())?;
+        Ok(OtherWriters { file, own_byte: own.map_or(END_BYTE, |own| own.byte) })
+    }
+
+    /// The inode's file system and number. Another node of the same device has other locks.
+    pub fn inode(&self) -> io::Result<(u64, u64)> {
+        self.file.metadata().map(|found| (found.dev(), found.ino()))
+    }
+
+    /// Whether they are all closed, and all their writes have ended.
+    pub fn are_drained(&self) -> io::Result<bool> {
+        Ok(is_unlocked(&self.file, FIRST_BYTE..self.own_byte)?
+            && is_unlocked(&self.file, self.own_byte + 1..END_BYTE)?)
+    }
+}
+
+fn is_unlocked(file: &File, bytes: Range<i64>) -> io::Result<bool> {
+    if bytes.is_empty() {
+        return Ok(true);
+    }
+    let mut lock = write_lock(bytes.start);
+    (lock.l_type, lock.l_len) = (libc::F_RDLCK as libc::c_short, bytes.end - bytes.start);
+    fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock))?;
+    Ok(lock.l_type == libc::F_UNLCK as libc::c_short)
 }

@@ -41,6 +41,10 @@ const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
 /// The id of the physical or virtual hardware. Only root can read it.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
 
+/// The environment variable with a directory in which mounts record their clients, so that a later
+/// mount can report their exit. The Kubernetes driver sets it.
+pub const CLIENTS_VARIABLE: &str = "OUTRIDER_CLIENTS_DIR";
+
 const RUNTIME_DIR: &str = "/run/outrider";
 
 /// The identity of a server that starts now on this host.

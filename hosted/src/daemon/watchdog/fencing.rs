@@ -95,7 +95,7 @@ fn is_gone(mount: &WatchedMount) -> bool {
 }
 
 /// Makes one attempt. Succeeds if the leader no longer has a record of the client.
-fn send_report(device: &Path, name: ClientName) -> Result<(), String> {
+pub(crate) fn send_report(device: &Path, name: ClientName) -> Result<(), String> {
     let reader = DeviceReader::open(device).map_err(|failure| failure.what)?;
     let volume = reader.volume().map_err(|failure| failure.what)?;
     let leader = connection::leader(&reader, &volume).map_err(|failure| failure.what)?;
