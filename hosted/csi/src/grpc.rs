@@ -11,6 +11,7 @@ pub(crate) mod in_progress;
 use crate::error::{Context, Result, unless};
 use crate::messages::{Capabilities, Capability, Empty, Enumerated, GetPluginInfoResponse};
 use crate::metrics::CALLS;
+use crate::process::{POLL_INTERVAL, Stop};
 use outrider_hosted::sys::log;
 use prost::Message;
 use rustix::fs::{Mode, fchmod, unlink};
@@ -18,7 +19,7 @@ use rustix::io::Errno;
 use rustix::net::{self, AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 use std::collections::HashMap;
 use std::convert::Infallible;
-use std::os::unix::fs::FileTypeExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -108,12 +109,32 @@ impl<S: Send + Sync + 'static> Services<S> {
         let runtime = runtime.enable_all().max_blocking_threads(THREADS_MAX).build();
         runtime.cannot("start the server")?.block_on(async {
             let listener = listen(socket).cannot(format!("listen at {socket:?}"))?;
+            remove_on_stop(socket)?;
             log::notice(&format!("serving CSI at {}", socket.display()));
             let server = tonic::transport::Server::builder();
             let served = server.serve_with_incoming(router, UnixListenerStream::new(listener));
             served.await.map_err(|error| Status::from_error(error.into()))
         })
     }
+}
+
+/// Ends the process on SIGTERM, without its socket, which kubelet would keep trying to register.
+fn remove_on_stop(socket: &Path) -> Result<()> {
+    let inode = |path: &Path| path.symlink_metadata().map(|it| it.ino()).ok();
+    let (stop, own, socket) = (Stop::catch()?, inode(socket), socket.to_owned());
+    std::thread::spawn(move || {
+        while !stop.is_requested() {
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        // The successor of a pod that was deleted by force may have replaced it.
+        if inode(&socket) == own
+            && let Err(error) = unlink(&socket)
+        {
+            log::warn(&format!("cannot remove {socket:?}: {error}"));
+        }
+        std::process::exit(0);
+    });
+    Ok(())
 }
 
 /// Counts a call, and logs its error.

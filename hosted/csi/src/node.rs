@@ -2,6 +2,7 @@
 //! keeps no state, so pods do not notice its restart.
 
 mod bind;
+mod read_only;
 mod statistics;
 mod targets;
 pub(crate) mod upgrade;
@@ -39,13 +40,16 @@ pub(crate) struct Options {
     /// HTTP/2 authority, where the server accepts a percent sign only before an @.
     #[arg(long)]
     socket: PathBuf,
+    /// Let kubelet give all files of a claim to a pod's fsGroup, and not only the top directory.
+    #[arg(long, env = "OUTRIDER_RECURSIVE_FS_GROUP")]
+    recursive_fs_group: bool,
     /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
     #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
-    let Options { state, driver, node, socket, metrics } = options;
+    let Options { state, driver, node, socket, recursive_fs_group, metrics } = options;
     metrics.map(crate::metrics::serve).transpose()?;
     let info = PluginInfo {
         kind: "CSIPlugin".to_owned(),
@@ -53,7 +57,9 @@ pub(crate) fn run(options: Options) -> Result<()> {
         endpoint: std::path::absolute(&socket).cannot("find the socket")?.display().to_string(),
         supported_versions: vec!["1.0.0".to_owned()],
     };
-    let all = [GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER, VOLUME_MOUNT_GROUP];
+    let mut all = vec![GET_VOLUME_STATS, VOLUME_CONDITION, SINGLE_NODE_MULTI_WRITER];
+    all.extend((!recursive_fs_group).then_some(VOLUME_MOUNT_GROUP));
+    crate::metrics::UNPROTECTED_TARGETS.set(0);
     let (targets, statistics) = (Targets::new(state.clone()), Statistics::new(state.clone()));
     std::thread::spawn(move || upgrade::run(&state));
     Services::new(&driver, Arc::new(targets))

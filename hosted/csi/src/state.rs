@@ -3,6 +3,8 @@
 //! | entry | is |
 //! |---|---|
 //! | `mnt` | the mount point of the volume |
+//! | `ro` | that of its read-only mount. The node plugin creates it to ask for that mount |
+//! | `clients` | the mounts' records, by which a later mount fences one that was killed |
 //! | `bin/outrider` | the program that the mount runs, and reloads |
 //! | `publish.lock` | shared while a claim is being published; exclusive for the unmount |
 //! | `install.lock` | exclusive while the program is replaced |
@@ -10,6 +12,7 @@
 
 use crate::error::{Context, Result, unless};
 use crate::volume::Mounted;
+use outrider_api::xattr::{self, PID_XATTR};
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts};
 use rustix::fs::{FlockOperation, Mode, flock, mkdir};
 use rustix::io::Errno;
@@ -30,6 +33,9 @@ pub(crate) struct State {
     /// The UUID of the volume.
     #[arg(long, env = "OUTRIDER_UUID", value_parser = parse_uuid)]
     uuid: Uuid,
+    /// The methods concern the read-only mount.
+    #[arg(skip)]
+    is_read_only: bool,
 }
 
 pub(crate) fn parse_uuid(text: &str) -> std::result::Result<Uuid, String> {
@@ -41,8 +47,22 @@ impl State {
         self.uuid
     }
 
+    /// The same directory, with the read-only mount in place of the writable one.
+    pub(crate) fn read_only(&self) -> State {
+        State { is_read_only: true, ..self.clone() }
+    }
+
+    pub(crate) fn clients(&self) -> PathBuf {
+        self.dir.join("clients")
+    }
+
+    /// The process of a live mount.
+    pub(crate) fn mount_pid(&self) -> Option<String> {
+        String::from_utf8(xattr::value(&self.mount_point(), PID_XATTR).ok()?).ok()
+    }
+
     pub(crate) fn mount_point(&self) -> PathBuf {
-        self.dir.join("mnt")
+        self.dir.join(if self.is_read_only { "ro" } else { "mnt" })
     }
 
     pub(crate) fn program(&self) -> PathBuf {

@@ -7,26 +7,23 @@
 //! # Invariants
 //!
 //! * Only a device that holds the recorded volume is mounted.
-//! * A live mount is not unmounted while a target of it exists, or is being published.
+//! * The read-only mount runs from the first request for it until this process stops.
+//! * Neither mount is unmounted while a target of a live one exists, or is being published.
 //! * No error ends the process while the mount is alive.
 
 mod connection;
+mod mount;
 
-use crate::error::{Context, ErrorLog, Result};
-use crate::process::{
-    POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer, output, outrider, outrider_path,
-    terminate,
-};
-use crate::state::{INSTALL_LOCK, PUBLISH_LOCK, SUPERVISOR_LOCK, State};
+use crate::error::{Context, ErrorLog, Result, unless};
+use crate::process::{POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer};
+use crate::state::{PUBLISH_LOCK, SUPERVISOR_LOCK, State};
 use crate::volume::device;
-use connection::{Connection, in_use};
-use outrider_hosted::sys::log;
-use rustix::fs::FlockOperation;
-use rustix::mount::{UnmountFlags, unmount};
+use connection::in_use;
+use mount::Mount;
+use rustix::fs::{FlockOperation, rmdir};
+use rustix::io::Errno;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
-use std::process::{Child, Command};
-use tonic::Status;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -41,14 +38,10 @@ pub(crate) struct Options {
 }
 
 struct Supervisor {
-    options: Options,
+    state: State,
     stop: Stop,
-    /// The mount's first process, until it has exited.
-    child: Option<Child>,
-    /// The mount that was last seen alive.
-    connection: Option<Connection>,
-    /// The failure of the unmount, which becomes that of the process.
-    loss: Option<Status>,
+    writable: Mount,
+    read_only: Mount,
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
@@ -56,16 +49,17 @@ pub(crate) fn run(options: Options) -> Result<()> {
     // The predecessor of a pod that was deleted by force may still run.
     let _lock = options.state.lock(SUPERVISOR_LOCK, FlockOperation::LockExclusive)?;
     exempt_from_oom_killer();
+    let (writable, read_only) = (Mount::writable(&options), Mount::read_only(&options));
     let mut supervisor =
-        Supervisor { options, stop: Stop::catch()?, child: None, connection: None, loss: None };
+        Supervisor { state: options.state, stop: Stop::catch()?, writable, read_only };
     let mut errors = ErrorLog::default();
     loop {
         if errors.check(supervisor.step()) == Some(ControlFlow::Break(())) {
-            return supervisor.loss.map_or(Ok(()), Err);
+            return supervisor.writable.loss.or(supervisor.read_only.loss).map_or(Ok(()), Err);
         }
         match supervisor.stop.is_requested() {
             true => std::thread::sleep(POLL_INTERVAL * 5),
-            false if supervisor.child.is_some() && supervisor.connection.is_none() => {
+            false if supervisor.writable.is_starting() || supervisor.read_only.is_starting() => {
                 supervisor.stop.sleep(POLL_INTERVAL);
             }
             false => supervisor.stop.sleep(RETRY_DELAY),
@@ -75,80 +69,41 @@ pub(crate) fn run(options: Options) -> Result<()> {
 
 impl Supervisor {
     fn step(&mut self) -> Result<ControlFlow<()>> {
-        if let Some(child) = &mut self.child
-            && let Some(status) = child.try_wait().cannot("wait for the mount")?
-        {
-            log::warn(&format!("the mount's process has exited: {status}"));
-            self.child = None;
+        let (writable, read_only) = (self.writable.observe(), self.read_only.observe());
+        if !self.stop.is_requested() {
+            let writable = writable.and_then(|()| self.writable.start());
+            let read_only = read_only.and_then(|()| self.start_read_only());
+            return writable.and(read_only).map(ControlFlow::Continue);
         }
-        let is_mounted = self.probe()?;
-        if !is_mounted && let Some(connection) = &self.connection {
-            connection.end()?;
-            self.connection = None;
-        }
-        match (is_mounted, self.stop.is_requested()) {
-            (false, false) if self.child.is_none() => self.child = Some(self.mount()?),
-            (_, false) => {}
-            (true, true) => self.unmount()?,
-            (false, true) => {
-                // A mount that was starting may have become usable since the probe.
-                let _lock = self.exclude_publishing()?;
-                if self.options.state.mount()?.is_none() {
-                    self.child.as_mut().map(terminate).transpose()?;
-                    return Ok(ControlFlow::Break(()));
-                }
-            }
-        }
-        Ok(ControlFlow::Continue(()))
-    }
-
-    /// Whether the mount point has a live mount. A dead one is detached.
-    fn probe(&mut self) -> Result<bool> {
-        let Some(mount) = self.options.state.mount()? else { return Ok(false) };
-        let known = std::mem::replace(&mut self.connection, Connection::find(&mount)?);
-        if self.connection.is_none() {
-            log::error("the mount is dead; delete the pods that use its claims on this node");
-            unmount(&mount.path, UnmountFlags::DETACH).cannot("detach the dead mount")?;
-        } else if known.is_none() {
-            log::notice("the mount is ready");
-        }
-        Ok(self.connection.is_some())
-    }
-
-    fn mount(&self) -> Result<Child> {
-        let Options { state, device, options } = &self.options;
-        device::verify(device, state.uuid())?;
-        state.create_mount_point()?;
-        let lock = state.lock(INSTALL_LOCK, FlockOperation::LockExclusive)?;
-        // This pod may be older than the node plugin, and must not undo an upgrade.
-        if output(Command::new(state.program()).arg("--version")).is_err() {
-            state.install(&outrider_path()?, |_| Ok(()))?;
-        }
-        drop(lock);
-        let options = format!("nodev,nosuid,noserver=wait,{options}");
-        let mut mount = Command::new(state.program());
-        mount.args(["mount", "-f", "-o", options.trim_end_matches(',')]);
-        mount.arg(device).arg(state.mount_point()).spawn().cannot("start the mount")
-    }
-
-    /// Fails if the volume stays mounted.
-    fn unmount(&mut self) -> Result<()> {
-        let check_unused = || self.connection.iter().try_for_each(Connection::check_unused);
+        writable.and(read_only)?;
         // Without this first check, the lock would make publishing fail now and then.
-        check_unused()?;
-        let _lock = self.exclude_publishing()?;
-        check_unused()?;
-        let state = &self.options.state;
-        match output(outrider(&["umount"])?.arg(state.mount_point())) {
-            Err(error) if state.mount()?.is_some() => return Err(error),
-            result => self.loss = result.err(),
+        if let Err(in_use) = self.check_unused() {
+            return self.start_read_only().and(Err(in_use));
+        }
+        let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockExclusive)?;
+        let _lock = lock.ok_or_else(in_use)?;
+        self.check_unused()?;
+        if !(self.read_only.stop()? && self.writable.stop()?) {
+            return Ok(ControlFlow::Continue(()));
+        }
+        let request = self.state.read_only().mount_point();
+        ErrorLog::default()
+            .check(unless(Errno::NOENT, rmdir(&request)).cannot(format!("remove {request:?}")));
+        Ok(ControlFlow::Break(()))
+    }
+
+    /// Starts the read-only mount if the node plugin has asked for it.
+    fn start_read_only(&mut self) -> Result<()> {
+        let state = self.state.read_only();
+        // The attributes of a mount's root could wait for a server.
+        if state.mount()?.is_none() && !self.read_only.is_starting() && state.mount_point().exists()
+        {
+            self.read_only.start()?;
         }
         Ok(())
     }
 
-    fn exclude_publishing(&self) -> Result<std::fs::File> {
-        let lock =
-            self.options.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockExclusive)?;
-        lock.ok_or_else(in_use)
+    fn check_unused(&self) -> Result<()> {
+        self.writable.check_unused().and_then(|()| self.read_only.check_unused())
     }
 }

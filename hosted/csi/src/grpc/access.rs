@@ -8,8 +8,8 @@ use crate::messages::access_mode::{
 };
 use tonic::Status;
 
-/// The mount options of a claim. The last three only name what every target has anyway.
-const OPTIONS: [&str; 5] = ["ro", "noexec", "rw", "nodev", "nosuid"];
+/// The mount options of a claim. The last four only name what a target has by default.
+const OPTIONS: [&str; 6] = ["ro", "noexec", "rw", "nodev", "nosuid", "noatime"];
 
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Access {

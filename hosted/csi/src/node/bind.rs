@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::Path;
 
-/// Mounts a directory at `target`. Needs Linux 5.12.
+/// Mounts a directory or file at `target`. Needs Linux 5.12.
 pub(super) fn bind(source: impl AsFd, target: &Path, access: Access) -> io::Result<()> {
     let how = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     let tree = open_tree(source, "", how | OpenTreeFlags::AT_EMPTY_PATH)?;

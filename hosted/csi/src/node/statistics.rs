@@ -4,7 +4,7 @@
 //!
 //! * A call ends within [`TIMEOUT`], and at most one thread waits for each target.
 
-use super::targets::{mount_at, target_path};
+use super::targets::{current_devices, mount_at, target_path};
 use crate::error::{Context, Result};
 use crate::grpc::in_progress::InProgress;
 use crate::messages::{NodeGetVolumeStatsResponse, TargetRequest, VolumeCondition, VolumeUsage};
@@ -15,7 +15,7 @@ use outrider_hosted::sys::mountinfo::MountEntry;
 use outrider_hosted::sys::timed_call::with_timeout;
 use std::path::Path;
 use std::time::Duration;
-use tonic::Status;
+use tonic::{Code, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const BYTES: i32 = 1;
@@ -32,7 +32,13 @@ impl Statistics {
     }
 
     pub(super) fn read(&self, request: &TargetRequest) -> Result<NodeGetVolumeStatsResponse> {
-        let path = target_path(&self.state, &request.path)?;
+        if request.volume_id.is_empty() || request.path.is_empty() {
+            return Err(Status::invalid_argument("the volume id or the path is missing"));
+        }
+        let path = target_path(&self.state, &request.path).map_err(|error| match error.code() {
+            Code::InvalidArgument => Status::not_found(error.message()),
+            _ => error,
+        })?;
         let source = Source::parse(&request.volume_id, self.state.uuid())?;
         let target = mount_at(&path)?.filter(MountEntry::is_outrider);
         let target = target.ok_or_else(|| Status::not_found(format!("{path:?} is no target")))?;
@@ -58,8 +64,10 @@ impl Statistics {
 }
 
 fn usage_of(state: &State, source: &Source, target: &MountEntry) -> Result<Vec<VolumeUsage>> {
-    if state.mount()?.is_none_or(|own| own.device != target.device) {
-        return Err(Status::unavailable("the mount of this target has ended; delete the pod"));
+    if !current_devices(state)?.contains(&target.device) {
+        return Err(Status::unavailable(
+            "the mount of this target has ended; if that lasts, delete the pod",
+        ));
     }
     let volume = state.volume()?;
     volume.check_open()?;

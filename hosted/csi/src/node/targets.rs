@@ -5,8 +5,12 @@
 //! * The mount table is the only record of the targets.
 //! * Unpublishing sends no request to the mount, so it works while that is dead or has no server.
 //!   It removes no file.
+//! * Kubelet repeats each publish. For a current target, that too sends no request to the mount.
+//! * A dead target is covered, not detached: a container that started in between would write to
+//!   the node's own disk.
 
 use super::bind::bind;
+use super::read_only::{self, Unprotected};
 use crate::error::{Context, Result, unless};
 use crate::grpc::access::Access;
 use crate::grpc::in_progress::InProgress;
@@ -15,53 +19,87 @@ use crate::state::{PUBLISH_LOCK, State};
 use crate::volume::claims;
 use crate::volume::dir::Dir;
 use crate::volume::id::Source;
+use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve};
-use rustix::fs::{FlockOperation, Mode, mkdir, rmdir};
+use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, mkdir, openat2, rmdir};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use std::path::{Component, Path, PathBuf};
 use std::sync::Mutex;
-use tonic::Status;
+use tonic::{Code, Status};
 
 pub(super) struct Targets {
     state: State,
     calls: InProgress,
     /// Held from reading the mount table until the new target is in it.
     attaching: Mutex<()>,
+    unprotected: Unprotected,
 }
 
 impl Targets {
     pub(super) fn new(state: State) -> Targets {
-        Targets { state, calls: InProgress::default(), attaching: Mutex::new(()) }
+        Targets {
+            state,
+            calls: InProgress::default(),
+            attaching: Mutex::new(()),
+            unprotected: Unprotected::default(),
+        }
     }
 
     pub(super) fn publish(&self, request: &NodePublishVolumeRequest) -> Result<Empty> {
         let target = target_path(&self.state, &request.target_path)?;
         let missing = || Status::invalid_argument("the volume capability is missing");
         let mut access = Access::parse(request.volume_capability.as_ref().ok_or_else(missing)?)?;
+        // With `readonly`, kubelet also tells the container runtime.
+        let needs_superblock = access.is_read_only && !request.readonly;
         access.is_read_only |= request.readonly;
         let source = Source::parse(&request.volume_id, self.state.uuid())?;
         let _call = self.calls.begin(&target.to_string_lossy())?;
+        if !self.is_published(&source, &target, access).unwrap_or(false) {
+            let is_repeated = mount_at(&target)?.is_some();
+            self.create(&source, &target, access, needs_superblock).map_err(|error| {
+                // After a final error, kubelet may delete its record of a target that is in use.
+                let is_final = !is_repeated || error.code() == Code::AlreadyExists;
+                if is_final { error } else { Status::unavailable(error.message()) }
+            })?;
+        }
+        if needs_superblock {
+            self.unprotected.update(&target, mount_at(&target)?.is_some_and(|it| it.is_writable));
+        }
+        Ok(Empty {})
+    }
+
+    fn create(
+        &self,
+        source: &Source,
+        target: &Path,
+        access: Access,
+        needs_superblock: bool,
+    ) -> Result<()> {
         let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)?;
         let _lock = lock.ok_or_else(stopping)?;
         let volume = self.state.volume()?;
         volume.check_open()?;
-        let data = claims::open(&volume, &source)?;
-        if self.is_published(&source, &target, access)? {
-            return Ok(Empty {});
+        let mut data = claims::open(&volume, source)?;
+        if self.is_published(source, target, access)? {
+            return Ok(());
         }
-        if let (Source::Claim(_), Some(group), false) = (&source, access.group, access.is_read_only)
+        if let (Source::Claim(_), Some(group), false) = (source, access.group, access.is_read_only)
         {
             claims::assign_group(&volume, &data, group)?;
         }
-        self.attach(&source, &data, &target, access).map(|()| Empty {})
+        if needs_superblock && let Some(volume) = read_only::open(&self.state)? {
+            data = claims::open(&volume, source)?;
+        }
+        self.attach(source, &data, target, access)
     }
 
     /// Fails if the request conflicts with a target that exists.
     fn is_published(&self, source: &Source, target: &Path, access: Access) -> Result<bool> {
         let (own, root) =
             (self.state.mount()?.ok_or_else(stopping)?, Path::new("/").join(source.path()));
-        let is_of_source = |it: &MountEntry| it.device == own.device && it.root == root;
+        let devices = current_devices(&self.state)?;
+        let is_of_source = |it: &MountEntry| devices.contains(&it.device) && it.root == root;
         let has = |it: &MountEntry, flag| it.flags.split(',').any(|other| other == flag);
         let has_flags = |it: &MountEntry| {
             let wanted = [("ro", access.is_read_only), ("noexec", access.is_noexec)];
@@ -70,8 +108,8 @@ impl Targets {
         let table = table()?;
         match table.iter().rfind(|it| it.path == target) {
             Some(it) if is_of_source(it) && has_flags(it) => Ok(true),
-            // A target of an earlier mount of this node is dead, and is replaced.
-            Some(it) if !(it.is_outrider() && it.root == root && it.device != own.device) => {
+            // A target of an earlier mount of this node is dead, and is covered.
+            Some(it) if !(it.is_outrider() && it.root == root && !is_of_source(it)) => {
                 Err(Status::already_exists(format!("{target:?} has {:?} ({})", it.root, it.flags)))
             }
             _ if access.is_exclusive && table.iter().any(is_of_source) => {
@@ -86,7 +124,10 @@ impl Targets {
         if self.is_published(source, target, access)? {
             return Ok(());
         }
-        detach(target)?;
+        if let Some(dead) = mount_at(target)? {
+            // These come first, so that a repeated call completes them.
+            cover_subpaths(&dead, data, access)?;
+        }
         unless(Errno::EXIST, mkdir(target, Mode::empty())).cannot(format!("create {target:?}"))?;
         bind(data, target, access).cannot(format!("mount {:?} at {target:?}", data.path()))
     }
@@ -98,9 +139,32 @@ impl Targets {
         let target = target_path(&self.state, &request.path)?;
         let _call = self.calls.begin(&target.to_string_lossy())?;
         detach(&target)?;
+        self.unprotected.update(&target, false);
         unless(Errno::NOENT, rmdir(&target)).cannot(format!("remove {target:?}"))?;
         Ok(Empty {})
     }
+}
+
+/// Covers the bind mounts that kubelet has made of a dead target for `subPath`. It would fail on
+/// them at each start of their containers.
+fn cover_subpaths(dead: &MountEntry, data: &Dir, access: Access) -> Result<()> {
+    // A target is POD/volumes/PLUGIN/VOLUME/mount.
+    let volume = dead.path.parent().and_then(Path::file_name);
+    let Some((pod, volume)) = dead.path.ancestors().nth(4).zip(volume) else { return Ok(()) };
+    let subpaths = pod.join("volume-subpaths").join(volume);
+    for mount in table()?.iter().filter(|it| it.path.starts_with(&subpaths)) {
+        let is_exposed = mount_at(&mount.path)?.is_some_and(|top| top.device == dead.device);
+        let (Ok(below), true) = (mount.root.strip_prefix(&dead.root), is_exposed) else { continue };
+        let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+        let flags = OFlags::PATH | OFlags::CLOEXEC;
+        let source = openat2(data, Path::new(".").join(below), flags, Mode::empty(), resolve);
+        let covered = source.map_err(Into::into).and_then(|it| bind(it, &mount.path, access));
+        // Another node may have removed it. That must not keep the pod's other containers waiting.
+        if let Err(error) = covered {
+            log::warn(&format!("cannot repair {:?}: {error}; delete its pod", mount.path));
+        }
+    }
+    Ok(())
 }
 
 fn stopping() -> Status {
@@ -109,6 +173,12 @@ fn stopping() -> Status {
 
 fn table() -> Result<Vec<MountEntry>> {
     mounts().cannot("read the mount table")
+}
+
+/// The device numbers of the node's mounts.
+pub(super) fn current_devices(state: &State) -> Result<Vec<String>> {
+    let both = [state.mount()?, state.read_only().mount()?];
+    Ok(both.into_iter().flatten().map(|it| it.device).collect())
 }
 
 /// What is mounted at a target.
@@ -137,6 +207,10 @@ pub(super) fn target_path(state: &State, text: &str) -> Result<PathBuf> {
     let parts = path.parent().zip(path.file_name()).filter(|_| path.is_absolute() && !is_odd);
     let (parent, name) = parts.ok_or_else(refused)?;
     let path = resolve(&table()?, parent).cannot(format!("resolve {parent:?}"))?.join(name);
-    let own = state.mount_point();
-    if path.starts_with(&own) || own.starts_with(&path) { Err(refused()) } else { Ok(path) }
+    let overlaps = |own: PathBuf| path.starts_with(&own) || own.starts_with(&path);
+    if overlaps(state.mount_point()) || overlaps(state.read_only().mount_point()) {
+        Err(refused())
+    } else {
+        Ok(path)
+    }
 }

@@ -11,7 +11,6 @@ use crate::error::{Context, ErrorLog, Result};
 use crate::metrics::RELOAD_PENDING;
 use crate::process::{RETRY_DELAY, output, outrider, outrider_path};
 use crate::state::{INSTALL_LOCK, State};
-use outrider_api::xattr::{self, PID_XATTR};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::enter_namespace;
 use rustix::fs::FlockOperation;
@@ -26,12 +25,27 @@ use tonic::Status;
 /// A refused reload may pause the mount, so it is not repeated often.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Returns when the mount runs this image's program.
+/// Upgrades the node's mounts, and never returns.
 pub(super) fn run(state: &State) {
+    let read_only = || state.read_only().mount().ok();
+    loop {
+        let before = read_only();
+        upgrade(state);
+        // A read-only mount that was starting meanwhile may have the earlier program.
+        while read_only() == before {
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+}
+
+/// Returns when the mounts run this image's program.
+fn upgrade(state: &State) {
+    let both =
+        || Ok(step(state)? && (state.read_only().mount()?.is_none() || step(&state.read_only())?));
     RELOAD_PENDING.set(1);
     let (mut errors, mut delay) = (ErrorLog::default(), RETRY_DELAY);
     loop {
-        match errors.check(step(state)) {
+        match errors.check(both()) {
             Some(true) => break,
             Some(false) => delay = RETRY_DELAY,
             None => delay = RETRY_DELAY_MAX.min(delay * 2),
@@ -44,7 +58,11 @@ pub(super) fn run(state: &State) {
 
 /// Fails while the mount runs another program. That stops a rollout at the first node.
 pub(crate) fn check_done(state: &State) -> Result<()> {
-    match mount_pid(state) {
+    check_mount(state).and_then(|()| check_mount(&state.read_only()))
+}
+
+fn check_mount(state: &State) -> Result<()> {
+    match state.mount_pid() {
         Some(pid) if !is_current(&program_of(&pid))? => {
             Err(Status::unavailable("the mount does not run the program of this image"))
         }
@@ -54,7 +72,7 @@ pub(crate) fn check_done(state: &State) -> Result<()> {
 
 /// Returns false if there is no live mount yet.
 fn step(state: &State) -> Result<bool> {
-    let pid = mount_pid(state);
+    let pid = state.mount_pid();
     let _lock = state.lock(INSTALL_LOCK, FlockOperation::LockExclusive)?;
     if !state.program().exists() || !is_current(&state.program())? {
         state.install(&outrider_path()?, |new| {
@@ -69,11 +87,7 @@ fn step(state: &State) -> Result<bool> {
         }
         log::notice(&reloaded?);
     }
-    check_done(state).map(|()| true)
-}
-
-fn mount_pid(state: &State) -> Option<String> {
-    String::from_utf8(xattr::value(&state.mount_point(), PID_XATTR).ok()?).ok()
+    check_mount(state).map(|()| true)
 }
 
 fn program_of(pid: &str) -> PathBuf {

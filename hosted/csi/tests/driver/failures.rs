@@ -2,8 +2,10 @@
 
 use crate::node::{Node, OTHER_UUID, PROGRAM, UUID, driver, in_pod, size, supervisor};
 use crate::plugin::{MIB, Plugin, Socket, capability, fails};
+use outrider_api::xattr::{self, PID_XATTR};
 use outrider_cluster::process::{Process, until};
 use outrider_cluster::volume::await_restartable;
+use outrider_hosted::platform::async_writes::AsyncWriter;
 use rustix::process::Signal;
 use std::io::Write;
 use std::{fs, thread};
@@ -98,6 +100,7 @@ fn without_a_server_calls_wait_once_and_targets_are_unpublished() {
         let (id, target) = node.published("a");
         node.server.stop();
         assert!(until("a problem", || node.plugin.problem(&id, &target)).contains("not respond"));
+        node.plugin.publish(&id, &target).unwrap();
         let calls = [(); 2].map(|()| {
             let socket = node.controller.socket.clone();
             thread::spawn(move || socket.create("b").map_err(|error| error.code()))
@@ -146,7 +149,7 @@ fn lost_mount_is_replaced_beside_its_dead_targets() {
         assert!(node.plugin.problem(&a, &a_target).unwrap().contains("delete the pod"));
         node.plugin.unpublish(&b, &b_target).unwrap();
         node.plugin.publish(&a, &a_target).unwrap();
-        assert_eq!(node.sh("cat a/f"), "text");
+        assert_eq!(node.sh("cat a/f; findmnt -n a | wc -l"), "text\n2");
         node.plugin.unpublish(&a, &a_target).unwrap();
     });
 }
@@ -172,6 +175,7 @@ fn new_plugin_reloads_the_mount_unless_its_program_cannot_start() {
     Node::test(|node| {
         let (id, target) = node.published("a");
         let (mut open, pid) = (fs::File::create(target.join("f")).unwrap(), node.mount_pid());
+        node.plugin.publish_read_only(&id, &node.path("t"));
         node.plugin.process.kill();
         node.sh("mkdir new; cp $CSI new; cp /bin/false new/outrider");
         let mut plugin = in_pod(&node.volume, node.path("new/outrider-csi"));
@@ -183,6 +187,9 @@ fn new_plugin_reloads_the_mount_unless_its_program_cannot_start() {
         node.plugin.process = Process::start(&mut plugin);
         node.plugin.process.expect_line("the mount runs the program of this image");
         node.sh(&format!("cmp new/outrider /proc/{pid}/exe"));
+        let reader = String::from_utf8(xattr::value(&node.path("t"), PID_XATTR).unwrap()).unwrap();
+        node.sh(&format!("test {reader} != {pid}; cmp new/outrider /proc/{reader}/exe"));
+        node.plugin.unpublish(&id, &node.path("t")).unwrap();
         open.write_all(b"text").and_then(|()| open.sync_all()).unwrap();
         drop(open);
         node.plugin.unpublish(&id, &target).unwrap();
@@ -216,5 +223,33 @@ fn mount_point_that_an_operator_unmounts_returns_after_a_drain() {
         node.plugin.unpublish(&id, &target).unwrap();
         node.supervisor.expect_line("the mount is ready");
         assert_eq!(fs::read(node.data("a").join("f")).unwrap(), b"text\n");
+    });
+}
+
+#[test]
+fn killed_mount_is_fenced_only_after_its_writes_have_ended() {
+    Node::test(|node| {
+        node.supervisor.stop();
+        node.sh("rm -rf clients");
+        node.supervisor = Process::start(supervisor(&node.volume).arg("--options=nowatchdog"));
+        node.supervisor.expect_line("the mount is ready");
+        until("a record", || (!node.sh("cat clients/* || true").is_empty()).then_some(()));
+        let client = node.volume.leader()["mounts"][0]["client"].as_u64().unwrap();
+        let is_listed = |node: &Node| {
+            node.volume.leader()["mounts"]
+                .as_array()
+                .unwrap()
+                .iter()
+                .any(|it| it["client"] == client)
+        };
+        // Stands for a write that outlives the process.
+        let device = fs::File::open(node.volume.device()).unwrap();
+        let writer = AsyncWriter::open(&device, std::sync::Arc::default()).unwrap();
+        node.signal_mount(Signal::KILL);
+        node.supervisor.expect_line(&format!("client {client}: its writes have not ended"));
+        assert!(is_listed(node));
+        drop(writer);
+        node.supervisor.expect_line(&format!("reported the exit of the earlier client {client}"));
+        assert!(!is_listed(node));
     });
 }

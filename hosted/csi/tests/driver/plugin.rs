@@ -108,6 +108,14 @@ impl Socket {
         self.publish_as(id, target, capability(5, "", ""), false)
     }
 
+    /// For a pod without `readOnly`. Like kubelet, it repeats the call while the mount starts.
+    pub(crate) fn publish_read_only(&self, id: &str, target: &Path) {
+        until("a read-only target", || {
+            let result = self.publish_as(id, target, capability(5, "ro", ""), false);
+            result.map_err(|error| assert_eq!(error.code(), Code::Unavailable, "{error}")).ok()
+        });
+    }
+
     pub(crate) fn unpublish(&self, id: &str, target: &Path) -> Result<(), Status> {
         self.call("/csi.v1.Node/NodeUnpublishVolume", about(id, target))
     }

@@ -3,6 +3,7 @@
 use crate::node::{Node, UUID};
 use crate::plugin::{MIB, capability, fails};
 use outrider_csi::messages::access_mode::*;
+use rustix::process::Signal;
 use tonic::Code;
 
 #[test]
@@ -72,11 +73,16 @@ fn wrong_target_paths_lose_nothing() {
     Node::test(|node| {
         let id = node.controller.create("a").unwrap();
         node.sh("mkdir full; touch full/f; ln -s mnt link");
-        let inside = ["mnt", "link/kubernetes", "full/../x", ""].map(|it| node.path(it));
+        let inside = ["mnt", "ro", "link/kubernetes", "full/../x", ""].map(|it| node.path(it));
         for path in inside.into_iter().chain(["".into(), "relative".into()]) {
             fails(node.plugin.publish(&id, &path), Code::InvalidArgument);
             fails(node.plugin.unpublish(&id, &path), Code::InvalidArgument);
         }
+        for id in [&id, "unknown"] {
+            fails(node.plugin.stats(id, "some/path".as_ref()), Code::NotFound);
+        }
+        fails(node.plugin.stats("", "some/path".as_ref()), Code::InvalidArgument);
+        fails(node.plugin.stats(&id, "".as_ref()), Code::InvalidArgument);
         node.plugin.publish(&id, &node.path("link")).unwrap_err();
         node.plugin.unpublish(&id, &node.path("link")).unwrap_err();
         node.plugin.unpublish(&id, &node.path("full")).unwrap_err();
@@ -105,5 +111,48 @@ fn root_of_a_container_stays_in_its_claim() {
         }
         node.sh(&format!("{CONTAINER} mknod a/null c 1 3; ! cat a/null"));
         node.plugin.unpublish(&id, &target).unwrap();
+    });
+}
+
+#[test]
+fn read_only_target_stays_so_when_its_flags_are_cleared() {
+    Node::test(|node| {
+        let ((id, writable), target) = (node.published("a"), node.path("t"));
+        let plugin = &node.plugin;
+        plugin.publish_as(&id, &target, capability(5, "ro noatime", ""), true).unwrap();
+        node.sh("test ! -e ro");
+        plugin.unpublish(&id, &target).unwrap();
+        for _ in 0..2 {
+            plugin.publish_read_only(&id, &target);
+        }
+        let found = node.sh("for text in one two; do echo $text >a/f; cat t/f; done");
+        assert_eq!((&*found, plugin.usage(&id, &target)[0].total), ("one\ntwo", MIB));
+        // As runc does.
+        let found = node.sh("mount -io remount,bind,rw t; ! LC_ALL=C rm t/f 2>&1");
+        assert!(found.contains("Read-only file system"), "{found}");
+        plugin.unpublish(&id, &writable).unwrap();
+        node.supervisor.signal(Signal::TERM);
+        node.supervisor.expect_line("drain the node");
+        node.sh("cat t/f; $CSI mount-ready");
+        plugin.unpublish(&id, &target).unwrap();
+        assert!(node.supervisor.wait().success());
+        node.sh("test ! -e ro");
+    });
+}
+
+#[test]
+fn read_only_target_without_a_second_mount_gives_a_warning() {
+    Node::test(|node| {
+        node.supervisor.stop();
+        // As the supervisor of version 0.3 starts it.
+        let (mount, _) = node.volume.mount("mnt");
+        let (id, target) = (node.controller.create("a").unwrap(), node.path("t"));
+        node.plugin.publish_read_only(&id, &target);
+        node.plugin.process.expect_line("set readOnly in its pod");
+        node.sh("! touch t/f");
+        node.plugin.unpublish(&id, &target).unwrap();
+        node.plugin.process.stop();
+        assert!(!node.plugin.socket.0.exists());
+        mount.stop();
     });
 }
