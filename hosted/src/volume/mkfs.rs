@@ -123,7 +123,13 @@ fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> {
     let what = match reader.signature()? {
         Some(what) => what,
         None if search::has_current_spare(reader)? => signature::REST,
-        None => return refuse_if_unreadable(reader),
+        None => {
+            refuse_if_unreadable(reader)?;
+            match signature::find_distant(reader.blocks(), |at, to| reader.read_or_zero(at, to))? {
+                Some(what) => what,
+                None => return refuse_if_unreadable(reader),
+            }
+        }
     };
     let is_corrupt = signature::is_ours(what) && reader.volume_to_use().is_err();
     let keep = if is_corrupt { "outrider repair -n shows what can be recovered, and " } else { "" };

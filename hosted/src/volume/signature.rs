@@ -6,8 +6,11 @@
 //! # Invariants
 //!
 //! * Any non-zero byte in the first MiB counts as data, whether or not its format is known.
+//! * Only mkfs looks for [distant labels](find_distant). On a volume, those places may hold a
+//!   user's file or what an earlier format has left.
 
 use outrider_core::format::{BLOCK_BYTES, head, marker};
+use outrider_hal::{Block, BlockNo};
 
 /// A format's magic number and its offset.
 struct Magic {
@@ -45,6 +48,35 @@ const END_MAGICS: &[Magic] = &[
     magic("a GPT partition table", 4096 - 512, b"EFI PART"),
 ];
 
+const RAID: &str = "a member of a RAID array";
+/// The labels after the first MiB. Each begins a block.
+const LATE_MAGICS: &[Magic] = &[
+    magic("a VMFS volume", 1 << 20, &0xc001_d00d_u32.to_le_bytes()),
+    magic("a VMFS file system", 2 << 20, &0x2fab_f15e_u32.to_le_bytes()),
+    magic("a LUKS volume", 1 << 20, b"SKUL\xba\xbe"),
+    magic("a LUKS volume", 2 << 20, b"SKUL\xba\xbe"),
+    magic("a LUKS volume", 4 << 20, b"SKUL\xba\xbe"),
+];
+/// The blocks at the end that are searched for [`TAIL_MAGICS`].
+const TAIL_BLOCKS: u64 = 512;
+/// The labels whose sector depends on their version and the device's size, by their offset in it.
+const TAIL_MAGICS: &[Magic] = &[
+    magic(RAID, 0, &0xa92b_4efc_u32.to_le_bytes()), // md 0.90 and 1.0
+    magic(RAID, 0, &0xa92b_4efc_u32.to_be_bytes()),
+    magic(RAID, 0, &0xde11_de11_u32.to_be_bytes()), // DDF
+    magic(RAID, 0, &0x5a78_16f3_u32.to_le_bytes()), // HighPoint
+    magic(RAID, 0, b"Intel Raid ISM Cfg Sig. "),
+    magic(RAID, 0, b"Promise Technology, Inc."),
+    magic(RAID, 0, b"NVIDIA"),
+    magic(RAID, 0, b"$XIDE$"), // LSI
+    magic(RAID, 256, b"DPTM"), // Adaptec
+    magic("a DRBD device", 60, &0x8374_026b_u32.to_be_bytes()),
+    magic("a DRBD device", 60, &0x8374_026c_u32.to_be_bytes()),
+    magic("a DRBD device", 60, &0x8374_026d_u32.to_be_bytes()),
+    magic("a member of a ZFS pool", 0, &0x00ba_b10c_u64.to_le_bytes()),
+    magic("a member of a ZFS pool", 0, &0x00ba_b10c_u64.to_be_bytes()),
+];
+
 fn named(magics: &[Magic], bytes: &[u8]) -> Option<&'static str> {
     let matches = |magic: &&Magic| {
         bytes.get(magic.offset..).is_some_and(|rest| rest.starts_with(magic.bytes))
@@ -62,6 +94,27 @@ pub(crate) fn find(start: &[u8], end: &[u8]) -> Option<&'static str> {
         .or_else(|| named(MAGICS, start))
         .or(named(END_MAGICS, end))
         .or(has_data.then_some(UNKNOWN))
+}
+
+/// Describes a device of this many blocks by the labels that [`find`] does not see. `read` fills
+/// blocks from a block number on.
+pub(crate) fn find_distant<E>(
+    blocks: u64,
+    read: impl Fn(BlockNo, &mut [Block]) -> Result<(), E>,
+) -> Result<Option<&'static str>, E> {
+    let mut some = vec![Block::ZERO; blocks.min(TAIL_BLOCKS) as usize];
+    for magic in LATE_MAGICS {
+        let blkno = (magic.offset / BLOCK_BYTES) as u64;
+        if blkno < blocks {
+            read(BlockNo(blkno), &mut some[..1])?;
+            if some[0].0.starts_with(magic.bytes) {
+                return Ok(Some(magic.name));
+            }
+        }
+    }
+    read(BlockNo(blocks.saturating_sub(TAIL_BLOCKS)), &mut some)?;
+    let mut sectors = some.iter().flat_map(|block| block.0.chunks(512));
+    Ok(sectors.find_map(|sector| named(TAIL_MAGICS, sector)))
 }
 
 /// Whether a result of [`find`] is a volume or a part of one.
