@@ -8,7 +8,9 @@ use crate::xattr::{
     UNCHECKED_XATTR_PREFIX,
 };
 use outrider_core::crc32c::crc32c;
-use outrider_core::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_CLOSED, INCOMPAT_QUOTAS};
+use outrider_core::format::features::{
+    INCOMPAT_ARCHIVE, INCOMPAT_CLOSED, INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
+};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxAttributes, StatxFlags, statx};
 use rustix::io::Errno;
@@ -47,6 +49,8 @@ pub struct Identity {
     pub has_archive: bool,
     /// The volume has the feature `quotas`.
     pub has_quotas: bool,
+    /// The volume has the feature `metadata-quotas`.
+    pub has_metadata_quotas: bool,
     /// The volume is closed: any file may show the data of another, and must not replace a copy.
     pub is_closed: bool,
 }
@@ -102,10 +106,18 @@ impl Volume {
         })?;
         let (record, _) = IdentityRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
         let IdentityRecord { uuid, fsid, features, key_hash } = record;
-        let [has_archive, has_quotas, is_closed] =
-            [INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_CLOSED]
+        let [has_archive, has_quotas, has_metadata_quotas, is_closed] =
+            [INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_METADATA_QUOTAS, INCOMPAT_CLOSED]
                 .map(|bit| features.get() & bit != 0);
-        Ok(Identity { uuid, fsid: fsid.get(), key_hash, has_archive, has_quotas, is_closed })
+        Ok(Identity {
+            uuid,
+            fsid: fsid.get(),
+            key_hash,
+            has_archive,
+            has_quotas,
+            has_metadata_quotas,
+            is_closed,
+        })
     }
 
     /// The volume's size and free space, whatever quota limits the mount point has.

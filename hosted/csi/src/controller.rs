@@ -2,10 +2,14 @@
 //!
 //! It watches the API server itself, and calls the functions of its CSI Controller service.
 
+mod adoption;
+pub(crate) mod claims;
 mod copies;
 mod parameters;
 mod provisioner;
+mod purge;
 mod service;
+mod table;
 pub(crate) mod trash;
 mod watch;
 
@@ -16,11 +20,11 @@ use crate::kubernetes::nodes::Nodes;
 use crate::messages::Capabilities;
 use crate::state::State;
 use provisioner::Provisioner;
+use purge::{Purge, Retention};
 use service::Controller;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 const CREATE_DELETE_VOLUME: i32 = 1;
 const EXPAND_VOLUME: i32 = 9;
@@ -31,7 +35,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     state: State,
     #[command(flatten)]
-    endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     /// The name of the CSIDriver object.
     #[arg(long, env = "OUTRIDER_DRIVER")]
     driver: String,
@@ -43,25 +47,26 @@ pub(crate) struct Options {
     no_watch: bool,
     #[command(flatten)]
     nodes: Nodes,
-    /// How long a deleted claim can be restored.
-    #[arg(long, default_value = "24h", value_parser = humantime::parse_duration)]
-    trash_time: Duration,
+    #[command(flatten)]
+    retention: Retention,
     /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
     #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
-    let Options { state, driver, trash_time, .. } = options;
+    let Options { state, driver, retention, .. } = options;
     options.metrics.map(crate::metrics::serve).transpose()?;
-    let controller = Arc::new(Controller::new(state.clone()));
-    if !options.no_watch {
-        let (api, controller) = (options.endpoint.connect()?, Arc::clone(&controller));
+    let controller = Arc::new(Controller::new(state));
+    let api = (!options.no_watch).then(|| options.endpoint.connect()).transpose()?;
+    let purge = Purge::new(Arc::clone(&controller), api.clone(), &retention);
+    if let Some(api) = api {
+        let controller = Arc::clone(&controller);
         let provisioner = Provisioner::new(api.clone(), &driver, controller, options.nodes);
         std::thread::spawn(move || watch::run(&api, &provisioner));
     }
-    let Some(socket) = options.socket else { trash::empty(&state, trash_time) };
-    std::thread::spawn(move || trash::empty(&state, trash_time));
+    let Some(socket) = options.socket else { purge.run() };
+    std::thread::spawn(move || purge.run());
     let all = [CREATE_DELETE_VOLUME, EXPAND_VOLUME, SINGLE_NODE_MULTI_WRITER];
     Services::new(&driver, controller)
         .constant("/csi.v1.Controller/ControllerGetCapabilities", Capabilities::of(&all))

@@ -39,6 +39,14 @@ pub(crate) fn unless<T>(
     }
 }
 
+/// Whether a change was made. It is no error that the volume has no space for it.
+pub(crate) fn had_space(result: Result<()>) -> Result<bool> {
+    match result {
+        Err(error) if error.code() == Code::ResourceExhausted => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
 /// The log of a step that is repeated. It shows an error once, until the result changes.
 #[derive(Default)]
 pub(crate) struct ErrorLog {

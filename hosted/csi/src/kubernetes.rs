@@ -2,6 +2,7 @@
 //! bindings would take longer to compile than the rest of it.
 
 pub(crate) mod api;
+pub(crate) mod events;
 pub(crate) mod nodes;
 pub(crate) mod objects;
 pub(crate) mod quantity;

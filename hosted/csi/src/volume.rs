@@ -19,7 +19,9 @@ pub(crate) mod claims;
 pub(crate) mod device;
 pub(crate) mod dir;
 pub(crate) mod id;
+pub(crate) mod metadata_quotas;
 mod mounted;
+pub(crate) mod pressure;
 mod removal;
 pub(crate) mod trash;
 

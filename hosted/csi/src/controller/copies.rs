@@ -9,44 +9,37 @@
 
 use crate::error::Result;
 use crate::kubernetes::api::Api;
-use crate::kubernetes::objects::volumes_of;
+use crate::kubernetes::objects::{Holder, Holders, holders};
+use crate::volume::id::Name;
 use serde_json::Value;
 use std::sync::Mutex;
 use tonic::Status;
+use uuid::Uuid;
 
 #[derive(Default)]
 pub(super) struct Copies {
     /// The volumes of the last list.
-    listed: Mutex<Vec<Listed>>,
-}
-
-#[derive(PartialEq)]
-struct Listed {
-    name: Value,
-    version: Value,
-    handle: Value,
-}
-
-impl Listed {
-    fn of(volume: &Value) -> Listed {
-        let [name, version] =
-            ["name", "resourceVersion"].map(|key| volume["metadata"][key].clone());
-        Listed { name, version, handle: volume["spec"]["csi"]["volumeHandle"].clone() }
-    }
+    listed: Mutex<Holders>,
 }
 
 impl Copies {
-    /// Fails if another PersistentVolume has the handle of this one.
-    pub(super) fn check_none(&self, api: &Api, driver: &str, volume: &Value) -> Result<()> {
-        let own = Listed::of(volume);
+    /// Fails if a PersistentVolume other than this one names the claim.
+    pub(super) fn check_none(
+        &self,
+        api: &Api,
+        uuid: Uuid,
+        claim: &Name,
+        volume: &Value,
+    ) -> Result<()> {
+        let own = Holder::of(volume);
         let mut listed = self.listed.lock().expect("a panic ends the process");
-        if !listed.contains(&own) {
-            *listed = volumes_of(api, driver)?.iter().map(Listed::of).collect();
+        if !listed.get(claim).is_some_and(|all| all.contains(&own)) {
+            *listed = holders(api, uuid)?;
         }
         // A retry thus gets a new list.
-        listed.retain(|it| it.name != own.name);
-        let Some(copy) = listed.iter().find(|it| it.handle == own.handle) else { return Ok(()) };
-        let why = format!("PersistentVolume {} has the same directory", copy.name);
+        let all = listed.remove(claim).unwrap_or_default();
+        let Some(copy) = all.iter().find(|it| it.name != own.name) else { return Ok(()) };
+        let why = format!("PersistentVolume {:?} has the same directory", copy.name);
         Err(Status::failed_precondition(why))
     }
 }

@@ -12,6 +12,8 @@ use tonic::Status;
 pub(super) const CLAIM_NAMESPACE: &str = "csi.storage.k8s.io/pvc/namespace";
 pub(super) const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 const VOLUME_NAME: &str = "csi.storage.k8s.io/pv/name";
+/// Classes that were written for other drivers have it. A directory has no type to choose.
+const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
 const OBJECT_NAME_BYTES_MAX: usize = 253;
 
 /// The sizes in whole blocks that satisfy a request. There is at least one.
@@ -30,7 +32,7 @@ pub(super) fn sizes(range: &CapacityRange) -> Result<RangeInclusive<u64>> {
 
 /// The record of a claim with these parameters, and no size yet.
 pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
-    let mut settings = Settings { mode: 0o777, bytes_per_inode: 16 << 10 };
+    let mut settings = Settings { mode: 0o777, bytes_per_inode: 16 << 10, trash_time_s: None };
     for (key, value) in parameters {
         let bad = |why| Status::invalid_argument(format!("parameter {key:?} = {value:?}: {why}"));
         match key.as_str() {
@@ -42,12 +44,18 @@ pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
                 let bytes = value.parse().ok().filter(|bytes| *bytes >= 512);
                 settings.bytes_per_inode = bytes.ok_or_else(|| bad("give a number from 512"))?;
             }
+            "trashTime" => {
+                let time =
+                    humantime::parse_duration(value).map_err(|_| bad("give a time, such as 2h"))?;
+                settings.trash_time_s = Some(time.as_secs());
+            }
+            FS_TYPE => {}
             CLAIM_NAMESPACE | CLAIM_NAME | VOLUME_NAME => {
                 if value.len() > OBJECT_NAME_BYTES_MAX {
                     return Err(bad("the name is too long"));
                 }
             }
-            _ => return Err(bad("the known parameters are mode and bytesPerInode")),
+            _ => return Err(bad("the known parameters are mode, bytesPerInode and trashTime")),
         }
     }
     let [namespace, name] = [CLAIM_NAMESPACE, CLAIM_NAME].map(|key| parameters.get(key).cloned());

@@ -7,12 +7,14 @@
 //! * A directory is deleted only for a PersistentVolume that this driver provisioned, that has the
 //!   directory's name, is `Released`, and has the policy `Delete`. Its finalizer stays until then.
 //! * That name comes from the claim's UID, so a new claim never gets the files of an old one.
+//! * The last claim of a PersistentVolume is recorded before its directory moves to the trash.
 
 use super::copies::Copies;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
 use super::service::Controller;
 use crate::error::Result;
 use crate::kubernetes::api::Api;
+use crate::kubernetes::events::Events;
 use crate::kubernetes::nodes::Nodes;
 use crate::kubernetes::objects::{
     self, FINALIZER, PROVISIONED_BY, VOLUMES, is_terminating, items, text,
@@ -24,6 +26,7 @@ use crate::messages::{
     Enumerated, MountVolume, VolumeCapability,
 };
 use crate::volume::Lock;
+use crate::volume::claims;
 use crate::volume::id::Name;
 use outrider_hosted::sys::log;
 use serde_json::{Value, json};
@@ -42,6 +45,20 @@ pub(super) enum Change {
     Delete,
     AddFinalizer,
     RemoveFinalizer,
+    /// For a volume that is bound to another claim than the one it was created for.
+    RecordOwner,
+}
+
+impl Change {
+    /// The reason in the event of a failure, if a user waits for the change.
+    fn reason(self) -> Option<&'static str> {
+        match self {
+            Change::Provision => Some("ProvisioningFailed"),
+            Change::Expand => Some("VolumeResizeFailed"),
+            Change::Delete => Some("VolumeFailedDelete"),
+            Change::AddFinalizer | Change::RemoveFinalizer | Change::RecordOwner => None,
+        }
+    }
 }
 
 pub(super) struct Provisioner {
@@ -50,6 +67,7 @@ pub(super) struct Provisioner {
     controller: Arc<Controller>,
     nodes: Nodes,
     copies: Copies,
+    events: Events,
 }
 
 impl Provisioner {
@@ -59,7 +77,8 @@ impl Provisioner {
         controller: Arc<Controller>,
         nodes: Nodes,
     ) -> Provisioner {
-        Provisioner { api, driver: driver.to_owned(), controller, nodes, copies: Copies::default() }
+        let (copies, events) = (Copies::default(), Events::new(api.clone(), driver));
+        Provisioner { api, driver: driver.to_owned(), controller, nodes, copies, events }
     }
 
     /// The change that an object asks for, if any.
@@ -70,6 +89,7 @@ impl Provisioner {
             let size = quantity::bytes(&status["capacity"]["storage"]);
             return match text(&spec["volumeName"]) {
                 _ if is_terminating(object) => None,
+                "" if has_populator(object) => None,
                 "" => is_own(PROVISIONER).then_some(Change::Provision),
                 _ => (size? < requested(object).ok()?.required_bytes).then_some(Change::Expand),
             };
@@ -79,14 +99,17 @@ impl Provisioner {
         }
         let deletes = spec["persistentVolumeReclaimPolicy"] == "Delete";
         let has_finalizer = items(&metadata["finalizers"]).contains(&FINALIZER.into());
-        match (deletes, is_terminating(object), text(&status["phase"])) {
+        let change = match (deletes, is_terminating(object), text(&status["phase"])) {
             // Its directory is in the trash, or was restored from there.
             (_, true, _) if !has_finalizer => None,
             (true, _, "Released") => Some(Change::Delete),
             (true, false, _) => (!has_finalizer).then_some(Change::AddFinalizer),
             (true, true, "Bound") => None,
             (_, _, _) => has_finalizer.then_some(Change::RemoveFinalizer),
-        }
+        };
+        let uid = spec["claimRef"]["uid"].as_str();
+        let is_rebound = uid.is_some_and(|uid| metadata["name"] != format!("pvc-{uid}"));
+        change.or(is_rebound.then_some(Change::RecordOwner))
     }
 
     /// Makes the change that the object at this path asks for. A failure becomes an event of it.
@@ -94,27 +117,42 @@ impl Provisioner {
         let lock = self.controller.state().volume().and_then(|it| it.lock(Lock::Controller));
         let Some(object) = self.api.get(path)? else { return Ok(()) };
         let Some(change) = self.change(&object) else { return Ok(()) };
-        let (reason, result) = match change {
-            Change::Provision => {
-                ("ProvisioningFailed", lock.and_then(|_lock| self.provision(&object)))
-            }
+        let result = match change {
+            Change::Provision => lock.and_then(|_lock| self.provision(&object)),
             Change::Expand => {
                 let Some(volume) = self.own_volume(&object)? else { return Ok(()) };
-                ("VolumeResizeFailed", lock.and_then(|_lock| self.expand(&object, &volume)))
+                lock.and_then(|_lock| self.expand(&object, &volume))
             }
-            Change::Delete => ("VolumeFailedDelete", lock.and_then(|_lock| self.delete(&object))),
+            Change::Delete => lock.and_then(|_lock| self.delete(&object)),
+            Change::RecordOwner => lock.and_then(|_lock| self.record_owner(&object)),
             Change::AddFinalizer | Change::RemoveFinalizer => {
-                return self.set_finalizer(&object, change == Change::AddFinalizer).map(drop);
+                self.set_finalizer(&object, change == Change::AddFinalizer).map(drop)
             }
         };
         if let Err(error) = &result
             && error.code() != Code::Aborted
-            && let Err(failed) =
-                objects::warn(&self.api, &self.driver, &object, reason, error.message())
         {
-            log::warn(&format!("cannot record an event: {}", failed.message()));
+            self.warn(&object, change, error.message());
         }
         result
+    }
+
+    /// Gives the object at this path an event if it waits for a change, without using the mount.
+    pub(super) fn report_delay(&self, path: &str, why: &str) -> Result<()> {
+        if let Some(object) = self.api.get(path)?
+            && let Some(change) = self.change(&object)
+            && (change != Change::Expand || self.own_volume(&object)?.is_some())
+        {
+            log::warn(&format!("{path}: {why}"));
+            self.warn(&object, change, why);
+        }
+        Ok(())
+    }
+
+    fn warn(&self, object: &Value, change: Change, message: &str) {
+        if let Some(Err(error)) = change.reason().map(|it| self.events.warn(object, it, message)) {
+            log::warn(&format!("cannot record an event: {}", error.message()));
+        }
     }
 
     fn provision(&self, claim: &Value) -> Result<()> {
@@ -169,15 +207,30 @@ impl Provisioner {
         self.api.patch(&status, claim, json!({ "status": field })).map(drop)
     }
 
+    /// The directory of a PersistentVolume. A copy of one shares a directory with another
+    /// namespace, and does not own it.
+    fn own_directory(&self, volume: &Value) -> Option<Name> {
+        let name = Name::encode(text(&volume["metadata"]["name"])).ok()?;
+        objects::directory(volume, self.controller.state().uuid()).filter(|it| *it == name)
+    }
+
+    fn record_owner(&self, volume: &Value) -> Result<()> {
+        let field = |key| volume["spec"]["claimRef"][key].as_str().map(str::to_owned);
+        let owner = field("namespace").zip(field("name"));
+        let Some((name, owner)) = self.own_directory(volume).zip(owner) else { return Ok(()) };
+        claims::record_owner(&self.controller.state().volume()?, &name, owner)
+    }
+
     fn delete(&self, volume: &Value) -> Result<()> {
         let name = Name::encode(text(&volume["metadata"]["name"]))?;
-        let volume_id = name.volume_id(self.controller.state().uuid());
-        // A copy of a PersistentVolume shares a claim with another namespace, and does not own it.
-        if volume["spec"]["csi"]["volumeHandle"] != volume_id {
+        let uuid = self.controller.state().uuid();
+        let volume_id = name.volume_id(uuid);
+        if self.own_directory(volume).is_none() {
             let why = format!("its handle is not {volume_id}; set its reclaim policy to Retain");
             return Err(Status::failed_precondition(why));
         }
-        self.copies.check_none(&self.api, &self.driver, volume)?;
+        self.copies.check_none(&self.api, uuid, &name, volume)?;
+        self.record_owner(volume)?;
         self.controller.delete(&DeleteVolumeRequest { volume_id })?;
         let volume = self.set_finalizer(volume, false)?;
         if is_terminating(&volume) {
@@ -194,6 +247,16 @@ impl Provisioner {
         let change = json!({ "metadata": { "finalizers": finalizers } });
         self.api.patch(&objects::path(volume), volume, change)
     }
+}
+
+/// Whether the claim's source is neither a claim nor a snapshot. Another controller then fills a
+/// volume through a claim of its own, and binds it to this one.
+fn has_populator(claim: &Value) -> bool {
+    let source = &claim["spec"]["dataSourceRef"];
+    !matches!(
+        (text(&source["apiGroup"]), text(&source["kind"])),
+        ("", _) | ("snapshot.storage.k8s.io", "VolumeSnapshot")
+    )
 }
 
 fn requested(claim: &Value) -> Result<CapacityRange> {

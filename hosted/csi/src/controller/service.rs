@@ -13,6 +13,7 @@ use crate::state::State;
 use crate::volume::claims;
 use crate::volume::id::{Name, Source};
 use crate::volume::trash::Trash;
+use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::{Code, Status};
 
 /// The size of a claim that requires none.
@@ -21,11 +22,17 @@ const DEFAULT_BYTES: u64 = 1 << 30;
 pub(super) struct Controller {
     state: State,
     calls: InProgress,
+    has_deleted: AtomicBool,
 }
 
 impl Controller {
     pub(super) fn new(state: State) -> Controller {
-        Controller { state, calls: InProgress::default() }
+        Controller { state, calls: InProgress::default(), has_deleted: AtomicBool::new(false) }
+    }
+
+    /// Whether a claim was deleted since the last call.
+    pub(super) fn take_has_deleted(&self) -> bool {
+        self.has_deleted.swap(false, Ordering::Relaxed)
     }
 
     pub(super) fn state(&self) -> &State {
@@ -64,7 +71,9 @@ impl Controller {
             name => name?,
         };
         let _call = self.calls.begin(name.as_str())?;
-        Trash::open(&self.state.volume()?)?.add(&name).map(|()| Empty {})
+        Trash::open(&self.state.volume()?)?.add(&name)?;
+        self.has_deleted.store(true, Ordering::Relaxed);
+        Ok(Empty {})
     }
 
     pub(super) fn expand(

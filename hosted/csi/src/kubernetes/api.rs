@@ -3,23 +3,27 @@
 //! # Invariants
 //!
 //! * A patch or a deletion applies only to the version of the object that was read.
-//! * The token is read for each request, because kubelet replaces it.
+//! * The token and the certificates are read for each request, because kubelet replaces them.
+//! * After a reply with `Retry-After`, all requests wait for that time, up to [`PAUSE_MAX`].
 
 use crate::error::{Context, Result};
 use reqwest::blocking::{Client, RequestBuilder, Response};
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Certificate, Method, StatusCode};
 use serde_json::{Value, json};
 use std::error::Error;
 use std::io::BufReader;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 use std::{env, fs};
 use tonic::{Code, Status};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// The server ends a watch after this time.
 const WATCH_TIME: Duration = Duration::from_secs(300);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+const PAGE_OBJECTS: u32 = 500;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Endpoint {
@@ -32,22 +36,20 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
+    /// Whether this is a pod, or the URL is given.
+    pub(crate) fn is_known(&self) -> bool {
+        self.api.is_some() || cluster_url().is_some()
+    }
+
     pub(crate) fn connect(&self) -> Result<Api> {
         let outside = || Status::failed_precondition("this is not a pod; give --api and --account");
         let url = self.api.clone().or_else(cluster_url).ok_or_else(outside)?;
-        let path = self.account.join("ca.crt");
-        let roots =
-            Certificate::from_pem_bundle(&fs::read(&path).cannot(format!("read {path:?}"))?);
         // This fails only if an earlier call has installed it.
         #[allow(deprecated, reason = "the alternative, aws-lc, takes minutes to compile")]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let client = Client::builder().no_proxy().connect_timeout(REQUEST_TIMEOUT);
-        let client = roots.and_then(|roots| client.tls_certs_only(roots).build());
-        Ok(Api {
-            client: client.map_err(|it| unreachable(&it))?,
-            url,
-            account: self.account.clone(),
-        })
+        let api = Api { url, account: self.account.clone(), shared: Arc::default() };
+        api.client()?;
+        Ok(api)
     }
 }
 
@@ -59,9 +61,17 @@ fn cluster_url() -> Option<String> {
 
 #[derive(Clone)]
 pub(crate) struct Api {
-    client: Client,
     url: String,
     account: PathBuf,
+    shared: Arc<Mutex<Shared>>,
+}
+
+/// What all threads that use one [`Api`] have in common.
+#[derive(Default)]
+struct Shared {
+    /// The text of `ca.crt`, and the client that trusts it.
+    client: Option<(String, Client)>,
+    paused_until: Option<Instant>,
 }
 
 impl Api {
@@ -72,7 +82,7 @@ impl Api {
 
     /// The current state of an object, if it exists.
     pub(crate) fn get(&self, path: &str) -> Result<Option<Value>> {
-        match call(self.request(Method::GET, path)?) {
+        match self.call(self.request(Method::GET, path)?) {
             Err(error) if error.code() == Code::NotFound => Ok(None),
             result => result.map(Some),
         }
@@ -95,30 +105,76 @@ impl Api {
         self.change(Method::DELETE, path, "application/json", &options).map(drop)
     }
 
-    /// Passes on each object of a collection, and then each change, until the server ends the
-    /// watch. Since every watch starts with all objects, no change is lost between two.
-    pub(crate) fn watch(&self, collection: &str, mut on_object: impl FnMut(&Value)) -> Result<()> {
-        let seconds = WATCH_TIME.as_secs();
-        // Version 0 starts from the server's cache, which need not catch up with etcd first.
-        let path = format!("{collection}?watch=true&resourceVersion=0&timeoutSeconds={seconds}");
-        let events = send(self.request(Method::GET, &path)?.timeout(WATCH_TIME + REQUEST_TIMEOUT))?;
+    /// Passes on each current object of a collection, and returns the version that all pages show.
+    pub(crate) fn list(
+        &self,
+        collection: &str,
+        mut on_object: impl FnMut(&Value),
+    ) -> Result<String> {
+        let missing = || Status::unavailable(format!("the API server has no list {collection}"));
+        let (mut token, mut first_version) = (String::new(), None);
+        loop {
+            let path = format!("{collection}?limit={PAGE_OBJECTS}&continue={token}");
+            let mut page = self.call(self.request(Method::GET, &path)?)?;
+            first_version = first_version.or(version(&page));
+            // The objects in a list have no kind.
+            let kind = Value::from(page["kind"].as_str().and_then(|it| it.strip_suffix("List")));
+            for object in page.get_mut("items").and_then(Value::as_array_mut).ok_or_else(missing)? {
+                object.as_object_mut().ok_or_else(missing)?.insert("kind".into(), kind.clone());
+                on_object(object);
+            }
+            match page["metadata"]["continue"].as_str() {
+                None | Some("") => return first_version.ok_or_else(missing),
+                Some(next) => token = query_value(next),
+            }
+        }
+    }
+
+    /// Passes on each change of a collection until the server ends the watch, and returns the
+    /// version to resume at. Without one it starts with all objects, so no change is lost.
+    pub(crate) fn watch(
+        &self,
+        collection: &str,
+        after: Option<String>,
+        mut on_object: impl FnMut(&Value),
+    ) -> Result<Option<String>> {
+        let mut after = match after.map_or_else(|| self.list(collection, &mut on_object), Ok) {
+            // The chart of version 0.3 lets the controller watch claims, but not list them.
+            Err(error) if error.code() == Code::PermissionDenied => None,
+            result => Some(result?),
+        };
+        // Version 0 gives all objects, in any order. With bookmarks it would ask for a streaming
+        // list, which not every etcd supports.
+        let resumed = |version| format!("{}&allowWatchBookmarks=true", query_value(version));
+        let (start, seconds) = (after.as_deref().map_or("0".into(), resumed), WATCH_TIME.as_secs());
+        let path =
+            format!("{collection}?watch=true&resourceVersion={start}&timeoutSeconds={seconds}");
+        let request = self.request(Method::GET, &path)?.timeout(WATCH_TIME + REQUEST_TIMEOUT);
+        let events = self.send(request)?;
         for event in serde_json::Deserializer::from_reader(BufReader::new(events)).into_iter() {
             let event: Value = event.cannot(format!("watch {collection}"))?;
             if event["type"] == "ERROR" {
                 let why = &event["object"]["message"];
                 return Err(Status::unavailable(format!("cannot watch {collection}: {why}")));
             }
-            on_object(&event["object"]);
+            after = after.and(version(&event["object"]));
+            if event["type"] != "BOOKMARK" {
+                on_object(&event["object"]);
+            }
         }
-        Ok(())
+        Ok(after)
     }
 
     fn change(&self, method: Method, path: &str, kind: &str, body: &Value) -> Result<Value> {
-        call(self.request(method, path)?.header(CONTENT_TYPE, kind).body(body.to_string()))
+        self.call(self.request(method, path)?.header(CONTENT_TYPE, kind).body(body.to_string()))
     }
 
     fn request(&self, method: Method, path: &str) -> Result<RequestBuilder> {
-        let request = self.client.request(method, format!("{}{path}", self.url));
+        let paused_until = self.shared().paused_until;
+        if let Some(until) = paused_until {
+            std::thread::sleep(until.saturating_duration_since(Instant::now()));
+        }
+        let request = self.client()?.request(method, format!("{}{path}", self.url));
         Ok(request.bearer_auth(self.account_file("token")?).timeout(REQUEST_TIMEOUT))
     }
 
@@ -126,24 +182,62 @@ impl Api {
         let path = self.account.join(name);
         Ok(fs::read_to_string(&path).cannot(format!("read {path:?}"))?.trim().to_owned())
     }
+
+    fn shared(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().expect("a panic ends the process")
+    }
+
+    fn client(&self) -> Result<Client> {
+        let (text, mut shared) = (self.account_file("ca.crt")?, self.shared());
+        if let Some((_, client)) = shared.client.as_ref().filter(|(trusted, _)| *trusted == text) {
+            return Ok(client.clone());
+        }
+        let builder = Client::builder().no_proxy().connect_timeout(REQUEST_TIMEOUT);
+        let client = Certificate::from_pem_bundle(text.as_bytes())
+            .and_then(|roots| builder.tls_certs_only(roots).build())
+            .map_err(|error| unreachable(&error))?;
+        shared.client = Some((text, client.clone()));
+        Ok(client)
+    }
+
+    fn call(&self, request: RequestBuilder) -> Result<Value> {
+        serde_json::from_reader(BufReader::new(self.send(request)?))
+            .cannot("read the API server's reply")
+    }
+
+    fn send(&self, request: RequestBuilder) -> Result<Response> {
+        let response = request.send().map_err(|error| unreachable(&error))?;
+        let status = response.status();
+        let code = match status {
+            _ if status.is_success() => return Ok(response),
+            StatusCode::NOT_FOUND => Code::NotFound,
+            StatusCode::FORBIDDEN => Code::PermissionDenied,
+            StatusCode::CONFLICT => Code::Aborted,
+            _ => Code::Unavailable,
+        };
+        let pause_s =
+            response.headers().get(RETRY_AFTER).and_then(|it| it.to_str().ok()?.parse().ok());
+        if let Some(pause) = pause_s.map(Duration::from_secs) {
+            let mut shared = self.shared();
+            shared.paused_until =
+                shared.paused_until.max(Some(Instant::now() + pause.min(PAUSE_MAX)));
+        }
+        let body: Value = serde_json::from_reader(BufReader::new(response)).unwrap_or_default();
+        let why = body["message"].as_str().unwrap_or("no reason");
+        Err(Status::new(code, format!("the API server answers {status}: {why}")))
+    }
 }
 
-fn call(request: RequestBuilder) -> Result<Value> {
-    serde_json::from_reader(BufReader::new(send(request)?)).cannot("read the API server's reply")
+fn version(object: &Value) -> Option<String> {
+    object["metadata"]["resourceVersion"].as_str().map(str::to_owned)
 }
 
-fn send(request: RequestBuilder) -> Result<Response> {
-    let response = request.send().map_err(|error| unreachable(&error))?;
-    let status = response.status();
-    let code = match status {
-        _ if status.is_success() => return Ok(response),
-        StatusCode::NOT_FOUND => Code::NotFound,
-        StatusCode::CONFLICT => Code::Aborted,
-        _ => Code::Unavailable,
+fn query_value(text: &str) -> String {
+    let encode = |byte: u8| match byte.is_ascii_alphanumeric() {
+        true => char::from(byte).to_string(),
+        false => format!("%{byte:02X}"),
     };
-    let body: Value = serde_json::from_reader(BufReader::new(response)).unwrap_or_default();
-    let why = body["message"].as_str().unwrap_or("no reason");
-    Err(Status::new(code, format!("the API server answers {status}: {why}")))
+    text.bytes().map(encode).collect()
 }
 
 fn unreachable(error: &(dyn Error + 'static)) -> Status {

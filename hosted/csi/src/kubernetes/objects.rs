@@ -3,9 +3,11 @@
 use super::api::Api;
 use crate::error::Result;
 use crate::messages::Volume;
+use crate::volume::id::Name;
 use serde_json::{Value, json};
-use std::time::SystemTime;
+use std::collections::HashMap;
 use tonic::Status;
+use uuid::Uuid;
 
 pub(crate) const VOLUMES: &str = "/api/v1/persistentvolumes";
 pub(crate) const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
@@ -65,6 +67,10 @@ pub(crate) fn persistent_volume(
     mut spec: Value,
 ) -> Value {
     let driver = &class["provisioner"];
+    // Kubelet passes only the first mode to the driver, so that must be the widest.
+    if let Some(modes) = spec["accessModes"].as_array_mut() {
+        modes.sort_by_key(|mode| (mode != "ReadWriteMany", mode == "ReadOnlyMany"));
+    }
     spec["storageClassName"] = class["metadata"]["name"].clone();
     spec["persistentVolumeReclaimPolicy"] = class["reclaimPolicy"].clone();
     spec["mountOptions"] = class["mountOptions"].clone();
@@ -82,33 +88,53 @@ pub(crate) fn capacity(bytes: i64) -> Value {
     json!({ "storage": format!("{}Ki", bytes / 1024) })
 }
 
-/// Adds a warning to the events that `kubectl describe` shows for an object.
-pub(crate) fn warn(
-    api: &Api,
-    driver: &str,
-    object: &Value,
-    reason: &str,
-    message: &str,
-) -> Result<()> {
-    let namespace = object["metadata"]["namespace"].as_str().unwrap_or("default");
-    let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
-    let event = json!({
-        "metadata": { "generateName": "outrider-" },
-        "involvedObject": reference(object),
-        "type": "Warning", "reason": reason, "message": message, "source": { "component": driver },
-        "count": 1, "firstTimestamp": now, "lastTimestamp": now,
-    });
-    api.create(&format!("/api/v1/namespaces/{namespace}/events"), &event).map(drop)
+/// The claim's directory on this volume that a PersistentVolume names.
+pub(crate) fn directory(volume: &Value, uuid: Uuid) -> Option<Name> {
+    Name::of_id(text(&volume["spec"]["csi"]["volumeHandle"]), uuid)
+}
+
+/// One version of a PersistentVolume that names a claim's directory.
+#[derive(PartialEq)]
+pub(crate) struct Holder {
+    pub(crate) name: String,
+    version: String,
+}
+
+impl Holder {
+    pub(crate) fn of(volume: &Value) -> Holder {
+        let [name, version] =
+            ["name", "resourceVersion"].map(|key| text(&volume["metadata"][key]).to_owned());
+        Holder { name, version }
+    }
+}
+
+/// The directories that have at least one.
+pub(crate) type Holders = HashMap<Name, Vec<Holder>>;
+
+/// The driver's name is ignored, because another release may serve the same volume.
+pub(crate) fn holders(api: &Api, uuid: Uuid) -> Result<Holders> {
+    let mut all = Holders::new();
+    api.list(VOLUMES, |volume| {
+        if let Some(claim) = directory(volume, uuid) {
+            all.entry(claim).or_default().push(Holder::of(volume));
+        }
+    })?;
+    Ok(all)
+}
+
+/// Fails if a PersistentVolume names the claim's directory.
+pub(crate) fn check_no_holder(api: &Api, uuid: Uuid, claim: &Name) -> Result<()> {
+    let Some(all) = holders(api, uuid)?.remove(claim) else { return Ok(()) };
+    let why = format!("PersistentVolume {} names this directory; delete it first", all[0].name);
+    Err(Status::failed_precondition(why))
 }
 
 /// The PersistentVolumes that name the driver.
 pub(crate) fn volumes_of(api: &Api, driver: &str) -> Result<Vec<Value>> {
-    let Some(Value::Array(mut all)) =
-        api.get(VOLUMES)?.and_then(|mut it| it.get_mut("items").map(Value::take))
-    else {
-        return Err(Status::unavailable("the API server has no list of volumes"));
-    };
-    all.retain(|it| it["spec"]["csi"]["driver"] == driver);
+    let mut all = Vec::new();
+    api.list(VOLUMES, |it| {
+        all.extend((it["spec"]["csi"]["driver"] == driver).then(|| it.clone()));
+    })?;
     Ok(all)
 }
 

@@ -5,11 +5,13 @@
 //! * A claim exists once it has its [`Record`]. That is written after its limits are durable, so
 //!   no pod gets a directory without them. A retry completes a directory that has no record.
 //! * `Record::bytes` never falls, and is never above the limit.
+//! * Version 0.3 can read every record. It ignores the fields that it does not know.
 
 use super::dir::Dir;
-use super::id::{CLAIMS, DATA, Name, Source, TOP};
+use super::id::{CLAIMS, DATA, Name, Source, TOP, TRASH};
+use super::metadata_quotas;
 use super::mounted::{Lock, Mounted};
-use crate::error::{Context, Result};
+use crate::error::{Context, Result, had_space};
 use crate::process::{output, outrider};
 use outrider_hosted::sys::log;
 use rustix::fs::{Gid, Mode, fchmod, fchown, fstat};
@@ -25,25 +27,35 @@ const INODES_MIN: u64 = 1024;
 pub(crate) struct Settings {
     /// The first permissions of the directory.
     pub(crate) mode: u32,
-    /// Metadata is not charged as space, so each claim also has a limit on inodes.
+    /// Inodes are not charged as space, so each claim also has a limit on them.
     pub(crate) bytes_per_inode: u64,
+    /// The time in the trash, in place of the controller's.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) trash_time_s: Option<u64>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) bytes: u64,
     pub(crate) settings: Settings,
-    /// The namespace and name of the PersistentVolumeClaim, to find it in the trash.
-    pub(crate) owner: Option<(String, String)>,
+    /// The last PersistentVolumeClaim, or [`LOST_OWNER`].
+    pub(crate) owner: Option<Owner>,
 }
+
+/// The namespace and name of a PersistentVolumeClaim.
+pub(crate) type Owner = (String, String);
+/// An owner for whose name a full volume had no space. Unlike `None`, it matches no claim.
+pub(crate) const LOST_OWNER: Owner = (String::new(), String::new());
 
 /// Creates a claim unless it exists, and returns its record.
 pub(crate) fn create(volume: &Mounted, name: &Name, record: Record) -> Result<Record> {
+    metadata_quotas::enable_if_new(volume)?;
     let _lock = volume.lock(Lock::Claims)?;
     if let Some((claim, existing)) = find(volume, name)? {
         return claim.sync().map(|()| existing);
     }
     check_size(volume, record.bytes)?;
+    volume.prepare_deletion()?;
     let claim = volume.top()?.ensure(CLAIMS)?.ensure(name.as_str())?;
     let data = claim.ensure(DATA)?;
     // It may have inherited ACLs and a group from the volume's root.
@@ -60,7 +72,7 @@ pub(crate) fn create(volume: &Mounted, name: &Name, record: Record) -> Result<Re
 pub(crate) fn expand(volume: &Mounted, name: &Name, bytes: u64) -> Result<u64> {
     let _lock = volume.lock(Lock::Claims)?;
     let source = Source::Claim(name.clone());
-    let (claim, record) = find(volume, name)?.ok_or_else(|| not_found(&source))?;
+    let (claim, record) = find(volume, name)?.ok_or_else(|| not_found(volume, &source))?;
     if bytes <= record.bytes {
         return claim.sync().map(|()| record.bytes);
     }
@@ -70,13 +82,36 @@ pub(crate) fn expand(volume: &Mounted, name: &Name, bytes: u64) -> Result<u64> {
     Ok(bytes)
 }
 
+/// Replaces the owner of a claim, if that exists. This also succeeds on a full volume.
+pub(crate) fn record_owner(volume: &Mounted, name: &Name, owner: Owner) -> Result<()> {
+    let _lock = volume.lock(Lock::Claims)?;
+    let Some((claim, old)) = find(volume, name)? else { return Ok(()) };
+    let write = |owner| claim.set_attribute(RECORD, &Record { owner: Some(owner), ..old });
+    if old.owner.as_ref() != Some(&owner) && !had_space(write(owner))? && old.owner.is_some() {
+        // A shorter value needs no space.
+        write(LOST_OWNER)?;
+    }
+    claim.sync()
+}
+
+/// The names of all directories of claims, also of those without a record.
+pub(crate) fn list(volume: &Mounted) -> Result<Vec<Name>> {
+    let names = volume.top()?.ensure(CLAIMS)?.names()?;
+    Ok(names.iter().filter_map(|name| Name::parse(name.to_str()?)).collect())
+}
+
+/// `None` unless the claim's creation was completed.
+pub(crate) fn record(volume: &Mounted, name: &Name) -> Result<Option<Record>> {
+    Ok(find(volume, name)?.map(|(_, record)| record))
+}
+
 /// The directory that pods see, or NOT_FOUND.
 pub(crate) fn open(volume: &Mounted, source: &Source) -> Result<Dir> {
     let found = match source {
         Source::Claim(name) => find(volume, name)?.map_or(Ok(None), |(dir, _)| dir.find(DATA)),
         Source::Static(path) => volume.root().find(path),
     };
-    found?.ok_or_else(|| not_found(source))
+    found?.ok_or_else(|| not_found(volume, source))
 }
 
 /// Gives a claim's directory to a pod's `fsGroup`, unless it has a group. Permissions are only
@@ -103,8 +138,22 @@ fn find(volume: &Mounted, name: &Name) -> Result<Option<(Dir, Record)>> {
     Ok(claim.attribute(RECORD)?.map(|record| (claim, record)))
 }
 
-fn not_found(source: &Source) -> Status {
-    Status::not_found(format!("{:?} does not exist on the volume", source.path()))
+fn not_found(volume: &Mounted, source: &Source) -> Status {
+    let remedy = |entry| format!("; it is in the trash, so run outrider-csi trash restore {entry}");
+    match in_trash(volume, source).map(|entry| entry.map(remedy).unwrap_or_default()) {
+        Ok(remedy) => {
+            Status::not_found(format!("{:?} does not exist on the volume{remedy}", source.path()))
+        }
+        Err(error) => error,
+    }
+}
+
+/// The name of a claim's latest entry in the trash.
+fn in_trash(volume: &Mounted, source: &Source) -> Result<Option<String>> {
+    let Source::Claim(name) = source else { return Ok(None) };
+    let Some(trash) = volume.root().find([TOP, TRASH].join("/"))? else { return Ok(None) };
+    let mut entries = trash.names()?.into_iter().map(|it| it.display().to_string());
+    Ok(entries.rfind(|it| it.split('@').next() == Some(name.as_str())))
 }
 
 fn check_size(volume: &Mounted, bytes: u64) -> Result<()> {

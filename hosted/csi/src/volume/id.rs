@@ -13,12 +13,14 @@ use uuid::Uuid;
 /// The driver's directory in the volume's root.
 pub(super) const TOP: &str = "kubernetes";
 pub(super) const CLAIMS: &str = "claims";
+pub(super) const TRASH: &str = "trash";
+pub(super) const EXPIRED: &str = "expired";
 pub(super) const DATA: &str = "data";
 /// Leaves room in a file name for the time of the deletion.
 const NAME_BYTES_MAX: usize = 230;
 
 /// The name of a claim's directory.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Name(String);
 
 fn is_plain(byte: u8) -> bool {
@@ -39,6 +41,14 @@ impl Name {
     pub(crate) fn parse(name: &str) -> Option<Name> {
         let is_safe = name.bytes().all(|byte| is_plain(byte) || byte == b'%');
         (is_safe && (1..=NAME_BYTES_MAX).contains(&name.len())).then(|| Name(name.to_owned()))
+    }
+
+    /// The claim of this volume that an id names, however it spells the UUID.
+    pub(crate) fn of_id(id: &str, uuid: Uuid) -> Option<Name> {
+        match Source::parse(id, uuid).ok()? {
+            Source::Claim(name) => Some(name),
+            Source::Static(_) => None,
+        }
     }
 
     pub(crate) fn as_str(&self) -> &str {

@@ -1,7 +1,7 @@
 //! The root directory of a live mount of the right volume.
 
-use super::dir::Dir;
-use super::id::TOP;
+use super::dir::{Dir, first_names};
+use super::id::{CLAIMS, EXPIRED, TOP, TRASH};
 use crate::error::{Context, Result};
 use crate::process::{outrider, report};
 use crate::reports::Space;
@@ -15,6 +15,9 @@ use uuid::Uuid;
 /// The attribute that marks the top directory as the driver's. Its value is the layout's version.
 const LAYOUT: &str = "trusted.csi.layout";
 const VERSION: u32 = 1;
+/// Marks a top directory that a driver after version 0.3 has set up. It is written before
+/// [`LAYOUT`], so a crash does not lose it.
+const AFTER_0_3: &str = "trusted.csi.after-0.3";
 
 /// The locks that hold among all nodes. `Claims` is taken last. None is held while the driver is
 /// idle, since an open file would prevent the unmount.
@@ -22,10 +25,20 @@ const VERSION: u32 = 1;
 pub(crate) enum Lock {
     /// From reading a Kubernetes object until it is updated, so that one controller acts at a time.
     Controller,
-    /// While the files of expired claims are removed.
+    /// While the files of expired claims are removed, or claims are chosen to expire early.
     Removal,
     /// For each change of `claims` and `trash`.
     Claims,
+}
+
+impl Lock {
+    fn file_name(self) -> &'static str {
+        match self {
+            Lock::Controller => "controller.lock",
+            Lock::Removal => "removal.lock",
+            Lock::Claims => "claims.lock",
+        }
+    }
 }
 
 pub(crate) struct Mounted {
@@ -75,6 +88,7 @@ impl Mounted {
         if version.is_none() {
             let stat = fstat(&top).cannot(format!("examine {:?}", top.path()))?;
             if stat.st_uid == 0 && stat.st_mode & 0o077 == 0 && top.names()?.is_empty() {
+                top.set_attribute(AFTER_0_3, &true)?;
                 top.set_attribute(LAYOUT, &VERSION)?;
             }
             // Another thread may have marked and filled it meanwhile.
@@ -88,16 +102,41 @@ impl Mounted {
         Err(Status::failed_precondition(format!("{:?} {why}", top.path())))
     }
 
+    /// The calls that are not those of POSIX.
+    pub(super) fn calls(&self) -> Result<Volume> {
+        // `ino_of` fails if the path now has another mount.
+        let volume =
+            Volume::open(self.root.path()).and_then(|it| it.ino_of(&self.root).map(|_| it));
+        volume.cannot(format!("examine {:?}", self.root.path()))
+    }
+
+    /// Whether the volume has no other files, was not set up by version 0.3, and never had a claim.
+    /// Every version creates the file of [`Lock::Claims`] before its first claim.
+    pub(super) fn is_new(&self) -> Result<bool> {
+        let top = self.top()?;
+        Ok(top.attribute(AFTER_0_3)? == Some(true)
+            && !top.names()?.contains(&Lock::Claims.file_name().into())
+            && first_names(&self.root, 2).cannot("read the volume's root")?.len() == 1)
+    }
+
+    /// Creates what the deletion of a claim needs, since the volume may be full by then.
+    pub(super) fn prepare_deletion(&self) -> Result<()> {
+        let top = self.top()?;
+        [CLAIMS, TRASH, EXPIRED].into_iter().try_for_each(|name| top.ensure(name).map(drop))?;
+        [Lock::Controller, Lock::Removal]
+            .into_iter()
+            .try_for_each(|it| self.lock_file(it).map(drop))
+    }
+
     /// Waits for a lock, which is held until the descriptor is closed.
     pub(crate) fn lock(&self, lock: Lock) -> Result<OwnedFd> {
-        let name = match lock {
-            Lock::Controller => "controller.lock",
-            Lock::Removal => "removal.lock",
-            Lock::Claims => "claims.lock",
-        };
-        let flags = OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let file = openat(self.top()?, name, flags, Mode::RUSR).cannot(format!("open {name}"))?;
-        flock(&file, FlockOperation::LockExclusive).cannot(format!("lock {name}"))?;
+        let file = self.lock_file(lock)?;
+        flock(&file, FlockOperation::LockExclusive).cannot(format!("lock {}", lock.file_name()))?;
         Ok(file)
+    }
+
+    fn lock_file(&self, lock: Lock) -> Result<OwnedFd> {
+        let (name, flags) = (lock.file_name(), OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC);
+        openat(self.top()?, name, flags, Mode::RUSR).cannot(format!("open {name}"))
     }
 }

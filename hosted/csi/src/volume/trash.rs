@@ -2,26 +2,28 @@
 //!
 //! # Invariants
 //!
-//! * An entry expires only when two measures agree: the wall clock, and the time for which
+//! * An entry is due only when two measures agree: the wall clock, and the time for which
 //!   controllers have seen it. A wrong clock shortens only the first, and a second controller only
 //!   the other.
 //! * An entry is whole. It moves to `expired` before the first of its files is removed.
+//! * No step from the deletion of a claim to the removal of its files needs free space.
 
 use super::claims::{RECORD, Record};
 use super::dir::Dir;
-use super::id::{CLAIMS, Name};
+use super::id::{CLAIMS, EXPIRED, Name, TRASH};
 use super::mounted::{Lock, Mounted};
 use super::removal::remove_tree;
-use crate::error::{Context, Result};
+use crate::error::{Context, Result, had_space};
 use outrider_hosted::sys::log;
+use rustix::fs::fstat;
 use std::collections::HashMap;
 use std::time::{Duration, Instant, SystemTime};
 use tonic::{Code, Status};
 
-const TRASH: &str = "trash";
-const EXPIRED: &str = "expired";
 /// The attribute with the seconds for which controllers have seen an entry.
 const AGE: &str = "trusted.csi.age";
+/// The longest time between two counts of an entry.
+pub(crate) const INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The name of an entry.
 #[derive(Debug, Clone)]
@@ -71,11 +73,8 @@ impl<'v> Trash<'v> {
         if self.claims.find(claim.as_str())?.is_none() {
             return self.claims.sync();
         }
-        match self.add_with_time(&self.claims, claim) {
-            Err(error) if error.code() == Code::ResourceExhausted => {
-                self.claims.rename(claim.as_str(), &self.entries, claim.as_str())?;
-            }
-            result => result?,
+        if !had_space(self.add_with_time(&self.claims, claim))? {
+            self.claims.rename(claim.as_str(), &self.entries, claim.as_str())?;
         }
         log::notice(&format!("moved claim {} to the trash", claim.as_str()));
         Ok(())
@@ -120,6 +119,14 @@ impl<'v> Trash<'v> {
         self.entries.rename(&entry.name(), &self.expired, &entry.name())
     }
 
+    /// As [`expire`](Self::expire), for an entry that another process may have taken meanwhile.
+    pub(crate) fn expire_if_present(&self, entry: &Entry) -> Result<()> {
+        match self.expire(entry) {
+            Err(error) if error.code() == Code::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
     /// Removes the files of all expired entries. One that fails does not stop the others.
     pub(crate) fn remove_expired(&self) -> Result<()> {
         let _lock = self.volume.lock(Lock::Removal)?;
@@ -139,42 +146,66 @@ fn not_found(entry: &Entry) -> Status {
 /// One controller's count of the time that entries spend in the trash.
 pub(crate) struct Expiry {
     trash_time: Duration,
-    /// Until when each entry's time has been added to its [`AGE`].
-    counted_until: HashMap<String, Instant>,
+    counts: HashMap<String, Count>,
+}
+
+struct Count {
+    /// Until when the entry's time has been added to its [`AGE`].
+    added_until: Instant,
+    next_at: Instant,
 }
 
 impl Expiry {
     pub(crate) fn new(trash_time: Duration) -> Expiry {
-        Expiry { trash_time, counted_until: HashMap::new() }
+        Expiry { trash_time, counts: HashMap::new() }
     }
 
-    /// Adds the time since the last step to each entry, and expires those that are old enough.
-    pub(crate) fn step(&mut self, trash: &Trash<'_>) -> Result<()> {
-        let mut known = std::mem::take(&mut self.counted_until);
+    /// Counts the entries whose turn it is, and appends those that are old enough to `due`. One
+    /// that fails does not stop the others.
+    pub(crate) fn step(&mut self, trash: &Trash<'_>, due: &mut Vec<Entry>) -> Result<()> {
+        let (entries, now) = (trash.list()?, Instant::now());
+        let mut known = std::mem::take(&mut self.counts);
         let mut result = Ok(());
-        for entry in trash.list()? {
-            let mut since = known.remove(&entry.name()).unwrap_or_else(Instant::now);
-            result = result.and(self.count(trash, &entry, &mut since));
-            self.counted_until.insert(entry.name(), since);
+        for entry in entries {
+            let name = entry.name();
+            let mut count = known.remove(&name).unwrap_or(Count { added_until: now, next_at: now });
+            if count.next_at <= now {
+                let is_due = self.count(trash, &entry, &mut count);
+                result = result.and(is_due.map(|is_due| due.extend(is_due.then_some(entry))));
+            }
+            self.counts.insert(name, count);
         }
         result
     }
 
-    fn count(&self, trash: &Trash<'_>, entry: &Entry, since: &mut Instant) -> Result<()> {
+    fn count(&self, trash: &Trash<'_>, entry: &Entry, count: &mut Count) -> Result<bool> {
         let _lock = trash.volume.lock(Lock::Claims)?;
-        let (name, added_s) = (entry.name(), since.elapsed().as_secs());
-        let Some(dir) = trash.entries.find(&name)? else { return Ok(()) };
-        let Some(deleted_at) = entry.deleted_at() else {
-            let record = trash.record(entry)?;
-            return record.map_or(Ok(()), |_| trash.add_with_time(&trash.entries, &entry.claim));
+        let Some(dir) = trash.entries.find(entry.name())? else { return Ok(false) };
+        let record: Option<Record> = dir.attribute(RECORD)?;
+        let own_time_s = record.as_ref().and_then(|it| it.settings.trash_time_s);
+        let trash_time = own_time_s.map_or(self.trash_time, Duration::from_secs);
+        let counted = count.added_until.elapsed();
+        // The interval grows for an entry that stays although it is due.
+        count.next_at = Instant::now() + (trash_time.max(counted) / 10).min(INTERVAL_MAX);
+        let deleted_at = match entry.deleted_at() {
+            Some(time) => time,
+            None if record.is_none() => return Ok(false),
+            None if had_space(trash.add_with_time(&trash.entries, &entry.claim))? => {
+                return Ok(false);
+            }
+            // The move to the trash was the directory's last change.
+            None => {
+                let ctime_s = fstat(&dir).cannot(format!("examine {:?}", dir.path()))?.st_ctime;
+                SystemTime::UNIX_EPOCH + Duration::from_secs(ctime_s.try_into().unwrap_or(0))
+            }
         };
-        let age_s = added_s.saturating_add(dir.attribute(AGE)?.unwrap_or(0));
+        let age_s = counted.as_secs().saturating_add(dir.attribute(AGE)?.unwrap_or(0));
         let by_clock = deleted_at.elapsed().unwrap_or_default();
-        if by_clock.min(Duration::from_secs(age_s)) >= self.trash_time {
-            return trash.entries.rename(&name, &trash.expired, &name);
+        let is_due = by_clock.min(Duration::from_secs(age_s)) >= trash_time;
+        // On a full volume, the count goes on in memory.
+        if !is_due && entry.deleted_s.is_some() && had_space(dir.set_attribute(AGE, &age_s))? {
+            count.added_until += Duration::from_secs(counted.as_secs());
         }
-        dir.set_attribute(AGE, &age_s)?;
-        *since += Duration::from_secs(added_s);
-        Ok(())
+        Ok(is_due)
     }
 }

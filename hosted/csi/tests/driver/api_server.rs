@@ -1,5 +1,5 @@
 //! A stand-in for the API server: objects by path, with versions and merge patches. A watch shows
-//! each object once, and ends. No controller of Kubernetes runs.
+//! each newer object, and ends. A page of a list has two objects. No controller of Kubernetes runs.
 
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -10,12 +10,19 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) const VOLUMES: &str = "/api/v1/persistentvolumes";
+const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
 
 #[derive(Default)]
 pub(crate) struct Store {
     pub(crate) objects: BTreeMap<String, Value>,
     /// Outdated objects that watches show first.
     pub(crate) stale: BTreeMap<String, Value>,
+    /// The method and target of each request.
+    pub(crate) requests: Vec<String>,
+    /// The status with which all requests fail.
+    pub(crate) failure: Option<u32>,
+    /// Whether the list of claims is forbidden.
+    pub(crate) hides_claims: bool,
     version: u64,
 }
 
@@ -67,6 +74,8 @@ impl Store {
     }
 
     fn answer(&mut self, method: &str, target: &str, body: &Value) -> Result<String, u32> {
+        self.requests.push(format!("{method} {target}"));
+        self.failure.map_or(Ok(()), Err)?;
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let (path, kind) = (path.trim_end_matches("/status"), path.rsplit('/').next());
         let all = self.stale.iter().chain(&self.objects);
@@ -76,10 +85,36 @@ impl Store {
             old.map(|it| it["metadata"]["resourceVersion"] == body[field]["resourceVersion"])
         };
         match method {
-            "GET" if !query.is_empty() => {
-                Ok(all.map(|it| json!({ "object": it }).to_string()).collect())
+            "GET" if query.contains("watch=true") => {
+                let after = number(query, "resourceVersion=");
+                let version =
+                    |it: &Value| number(it["metadata"]["resourceVersion"].as_str().unwrap(), "");
+                let events = all.filter(|it| version(it) > after).map(|it| json!({ "object": it }));
+                let has_bookmarks = query.contains("allowWatchBookmarks=true");
+                // That is a streaming list, which Kubernetes refuses with an older etcd.
+                if has_bookmarks && after == 0 {
+                    return Err(500);
+                }
+                let object = json!({ "metadata": { "resourceVersion": self.version.to_string() } });
+                let bookmark = json!({ "type": "BOOKMARK", "object": object });
+                let events = events.chain(has_bookmarks.then_some(bookmark));
+                Ok(events.map(|it| it.to_string()).collect())
             }
-            "GET" if path == VOLUMES => Ok(json!({ "items": Vec::from_iter(all) }).to_string()),
+            "GET" if path == CLAIMS && self.hides_claims => Err(403),
+            "GET" if number(query, "limit=") > 0 => {
+                let first = number(query, "continue=");
+                let mut page = Vec::from_iter(all.skip(first).take(2).cloned());
+                page.iter_mut().for_each(|it| it["kind"] = Value::Null);
+                let kind = if path == CLAIMS {
+                    "PersistentVolumeClaimList"
+                } else {
+                    "PersistentVolumeList"
+                };
+                let next = (page.len() == 2).then(|| (first + 2).to_string());
+                let version = self.version.to_string();
+                let metadata = json!({ "continue": next, "resourceVersion": version });
+                Ok(json!({ "kind": kind, "items": page, "metadata": metadata }).to_string())
+            }
             "GET" => old.map(Value::to_string),
             "PATCH" if is_current("metadata")? => Ok(self.apply(path, body)),
             "DELETE" if is_current("preconditions")? => {
@@ -99,6 +134,11 @@ impl Store {
     }
 }
 
+/// A number in a query, or 0.
+fn number(query: &str, prefix: &str) -> usize {
+    query.split('&').find_map(|it| it.strip_prefix(prefix)?.parse().ok()).unwrap_or(0)
+}
+
 fn merge(object: &mut Value, change: &Value) {
     match change.as_object() {
         Some(fields) => fields.iter().for_each(|(key, value)| merge(&mut object[key], value)),
@@ -116,5 +156,6 @@ fn serve(mut stream: &TcpStream, store: &Mutex<Store>) -> io::Result<()> {
     let [method, target, _] = words[..] else { return Ok(()) };
     let answer = store.lock().unwrap().answer(method, target, &body.unwrap_or_default());
     let (status, text) = answer.map_or_else(|status| (status, String::new()), |text| (200, text));
-    write!(stream, "HTTP/1.1 {status} -\r\nconnection: close\r\n\r\n{text}")
+    let pause = if status == 429 { "retry-after: 1\r\n" } else { "" };
+    write!(stream, "HTTP/1.1 {status} -\r\n{pause}connection: close\r\n\r\n{text}")
 }

@@ -6,11 +6,11 @@ use crate::plugin::MIB;
 use outrider_cluster::process::until;
 use serde_json::{Value, json};
 
-const CLAIM: &str = "/api/v1/namespaces/team/persistentvolumeclaims/files";
-const VOLUME: &str = "/api/v1/persistentvolumes/pvc-7";
+pub(crate) const CLAIM: &str = "/api/v1/namespaces/team/persistentvolumeclaims/files";
+pub(crate) const VOLUME: &str = "/api/v1/persistentvolumes/pvc-7";
 
 /// Starts a controller beside a new claim.
-fn start(node: &mut Node, spec: &Value) -> ApiServer {
+pub(crate) fn start(node: &mut Node, spec: &Value) -> ApiServer {
     let api = ApiServer::start(node.volume.dir());
     let class = json!({ "provisioner": DRIVER, "reclaimPolicy": "Delete", "mountOptions": ["ro"] });
     api.apply("/apis/storage.k8s.io/v1/storageclasses/class", &class);
@@ -23,16 +23,16 @@ fn start(node: &mut Node, spec: &Value) -> ApiServer {
     api
 }
 
-fn request(size: &str) -> Value {
+pub(crate) fn request(size: &str) -> Value {
     json!({ "resources": { "requests": { "storage": size } } })
 }
 
-fn expect_event(api: &ApiServer, part: &str) {
+pub(crate) fn expect_event(api: &ApiServer, part: &str) {
     let has = |it: &Value| it["message"].as_str().is_some_and(|text| text.contains(part));
     until(part, || api.store().objects.values().any(has).then_some(()));
 }
 
-fn released() -> Value {
+pub(crate) fn released() -> Value {
     json!({ "status": { "phase": "Released" } })
 }
 
@@ -119,5 +119,74 @@ fn volume_keeps_its_finalizer_without_a_mount() {
             before["metadata"]["finalizers"]
         );
         node.sh(&format!("$CSI unused {} 2>&1 | grep pvc-7", api.options));
+    });
+}
+
+#[test]
+fn widest_access_mode_comes_first() {
+    Node::test(|node| {
+        let mut spec = request("1Mi");
+        spec["accessModes"] = json!(["ReadOnlyMany", "ReadWriteOnce", "ReadWriteMany"]);
+        let api = start(node, &spec);
+        let modes = until("a volume", || api.get(VOLUME))["spec"]["accessModes"].take();
+        assert_eq!(modes, json!(["ReadWriteMany", "ReadWriteOnce", "ReadOnlyMany"]));
+    });
+}
+
+/// Adds a claim like the first, which watches show after it. Its name is also its UID.
+fn add_claim(api: &ApiServer, name: &str, source: Value) {
+    let mut claim = api.get(CLAIM).unwrap();
+    (claim["metadata"]["uid"], claim["spec"]["dataSourceRef"]) = (name.into(), source);
+    api.apply(&CLAIM.replace("files", name), &claim);
+}
+
+/// The names of the objects of all events with this text.
+pub(crate) fn warned(api: &ApiServer, part: &str) -> Vec<Value> {
+    let has = |it: &&Value| it["message"].as_str().is_some_and(|text| text.contains(part));
+    api.store()
+        .objects
+        .values()
+        .filter(has)
+        .map(|it| it["involvedObject"]["name"].clone())
+        .collect()
+}
+
+#[test]
+fn claim_of_a_populator_is_left_alone_and_a_clone_is_refused() {
+    Node::test(|node| {
+        let mut spec = request("1Mi");
+        spec["dataSourceRef"] = json!({ "apiGroup": "example.org", "kind": "Import" });
+        let api = start(node, &spec);
+        add_claim(&api, "twin", json!({ "kind": "PersistentVolumeClaim" }));
+        expect_event(&api, "no dataSourceRef");
+        assert_eq!(warned(&api, "no dataSourceRef"), ["twin"]);
+        assert_eq!(api.get(VOLUME), None);
+    });
+}
+
+#[test]
+fn copy_with_another_spelling_of_the_uuid_keeps_the_directory() {
+    Node::test(|node| {
+        let api = start(node, &request("1Mi"));
+        until("a volume", || api.get(VOLUME));
+        let csi = json!({ "driver": DRIVER, "volumeHandle": UUID.replace('-', "") + "/pvc-7" });
+        // The copy is on the second page.
+        api.apply(&format!("{VOLUMES}/other"), &json!({}));
+        api.apply(&format!("{VOLUMES}/twin"), &json!({ "spec": { "csi": csi } }));
+        api.apply(VOLUME, &released());
+        expect_event(&api, "has the same directory");
+        assert!(node.data("pvc-7").exists());
+    });
+}
+
+#[test]
+fn without_a_server_each_pending_claim_gets_an_event() {
+    Node::test(|node| {
+        node.server.stop();
+        let api = start(node, &request("1Mi"));
+        add_claim(&api, "second", Value::Null);
+        until("both events", || (warned(&api, "a server pod").len() == 2).then_some(()));
+        node.server = node.volume.serve();
+        until("both volumes", || api.get(VOLUME).and(api.get(&format!("{VOLUMES}/pvc-second"))));
     });
 }

@@ -1,8 +1,36 @@
 //! The expiry and the removal of deleted claims.
 
-use crate::node::Node;
+use crate::api_server::{ApiServer, VOLUMES};
+use crate::node::{DRIVER, Node};
 use crate::plugin::{MIB, range};
 use outrider_cluster::process::until;
+use serde_json::json;
+
+/// A script that leaves no space for data or names.
+pub(crate) const FILL: &str = "for n in 1 2 3; do cat /dev/zero >big$n || :; sync .; done
+    n=0; while true >$(printf %0200d $n); do n=$((n + 1)); done";
+
+/// Creates a claim with a file of this size, and returns its id.
+fn filled(node: &Node, name: &str, size: &str) -> String {
+    let claim = node.controller.create_with(name, |it| it.capacity_range = range(256 * MIB, 0));
+    node.sh(&format!("cd mnt/kubernetes/claims/{name}/data; fallocate -l {size} f; sync f"));
+    claim.unwrap().volume_id
+}
+
+/// Waits until the trash has exactly these claims, and the others are removed.
+fn expect_left(node: &Node, left: &str) {
+    let list = || node.sh("cd mnt/kubernetes; echo $(ls trash | cut -d@ -f1; ls expired)");
+    until(left, || (list() == left).then_some(()));
+}
+
+/// Deletes a claim whose class has no trash time, and waits for the step that removes it.
+fn step(node: &Node, left: &str) {
+    let all = [("trashTime", "0s"), ("csi.storage.k8s.io/fstype", "ext4")];
+    let all = all.map(|(key, value)| (key.into(), value.into()));
+    let claim = node.controller.create_with("scratch", |it| it.parameters = all.into());
+    node.controller.delete(&claim.unwrap().volume_id).unwrap();
+    expect_left(node, left);
+}
 
 #[test]
 fn hostile_tree_is_removed_with_its_limit_and_nothing_else() {
@@ -52,14 +80,68 @@ fn entry_expires_only_by_both_the_clock_and_its_counted_age() {
 #[test]
 fn claim_that_has_filled_the_volume_can_be_deleted() {
     Node::test(|node| {
+        node.restart_controller("--no-watch --trash-min-free-percent 0");
         let large = node.controller.create_with("a", |it| it.capacity_range = range(256 * MIB, 0));
         let ids = [large.unwrap().volume_id, node.controller.create("b").unwrap()];
-        node.sh("$CSI trash list; cd mnt/kubernetes/claims/a/data
-            for n in 1 2 3; do cat /dev/zero >big$n || :; sync .; done
-            n=0; while true >$(printf %0200d $n); do n=$((n + 1)); done");
+        node.sh(&format!("cd mnt/kubernetes/claims/a/data; {FILL}"));
         ids.iter().for_each(|id| node.controller.delete(id).unwrap());
         node.sh("cd mnt/kubernetes/trash; $CSI trash delete a*");
         node.restart_controller("--no-watch --trash-time 1s");
         until("expiry", || node.sh("ls mnt/kubernetes/trash").is_empty().then_some(()));
     });
+}
+
+#[test]
+fn full_volume_empties_its_trash_by_time_and_for_space() {
+    for options in ["--trash-time 2s --trash-min-free-percent 0", "--trash-time 24h"] {
+        Node::test(|node| {
+            node.restart_controller(&format!("--no-watch {options}"));
+            let id = filled(node, "a", "1M");
+            node.sh(&format!("cd mnt/kubernetes/claims/a/data; {FILL}"));
+            node.controller.delete(&id).unwrap();
+            expect_left(node, "");
+        });
+    }
+}
+
+#[test]
+fn trash_yields_only_what_is_needed_although_the_space_returns_late() {
+    Node::test(|node| {
+        let ids = [("a", "1M"), ("b", "50M"), ("c", "50M")].map(|it| filled(node, it.0, it.1));
+        let _open = std::fs::File::open(node.data("b").join("f")).unwrap();
+        node.sh("cd mnt/kubernetes; mv claims/a trash/a@1; mv claims/b trash/b@2");
+        node.controller.delete(&ids[2]).unwrap();
+        step(node, "a b c");
+        filled(node, "live", "$(($(df -m --output=avail . | tail -1) - 12))M");
+        expect_left(node, "a c");
+        node.restart_controller("--no-watch");
+        (0..3).for_each(|_| step(node, "a c"));
+    });
+}
+
+#[test]
+fn entry_stays_while_a_volume_names_it_or_the_api_server_fails() {
+    for options in ["--trash-time 0s", "--trash-min-free-percent 100"] {
+        Node::test(|node| {
+            node.restart_controller("--no-watch --trash-min-free-percent 0");
+            let ids = [filled(node, "a", "60M"), filled(node, "b", "40M")];
+            filled(node, "live", "$(($(df -m --output=avail . | tail -1) - 20))M");
+            node.sh("cd mnt/kubernetes; mv claims/a trash/a@1; mv claims/b trash/b@2");
+            let (api, path) = (ApiServer::start(node.volume.dir()), format!("{VOLUMES}/back"));
+            let csi = json!({ "driver": DRIVER, "volumeHandle": ids[0] });
+            api.apply(&path, &json!({ "spec": { "csi": csi } }));
+            api.store().failure = Some(429);
+            node.restart_controller(&format!("{options} {}", api.options));
+            node.controller.process.expect_line("the trash is not emptied");
+            expect_left(node, "a b");
+            api.store().failure = None;
+            node.controller.process.expect_line("PersistentVolume back names it");
+            expect_left(node, "a");
+            let error = node.plugin.publish(&ids[0], &node.path("t")).unwrap_err();
+            assert!(error.message().contains("trash restore a@1"), "{error}");
+            let delete = format!("$CSI trash delete a@1 {}", api.options);
+            node.sh(&format!("{delete} 2>&1 | grep 'PersistentVolume back'; {delete} --force"));
+            expect_left(node, "");
+        });
+    }
 }
