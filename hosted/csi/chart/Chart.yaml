@@ -4,5 +4,4 @@ description: ReadWriteMany claims on one shared disk
 type: application
 version: 0.3.0
 appVersion: 0.3.0
-# The servers' preStop hook needs the sleep action.
 kubeVersion: ">=1.30.0-0"

@@ -42,3 +42,8 @@ groups:
       - alert: OutriderDriverCallsFail
         expr: increase(outrider_csi_calls_total{code!="Ok"}[5m]) > 0
         for: 15m
+      - alert: OutriderMountPodDeleted
+        expr: outrider_csi_stopping_mounts > 0
+        for: 15m
+      - alert: OutriderReadOnlyNotEnforced
+        expr: outrider_csi_unprotected_targets > 0

@@ -4,18 +4,21 @@ device: ""
 format: false
 # Use the existing volume with this UUID. It needs the features `quotas` and `settings`.
 uuid: ""
-# The most nodes that can mount a new volume. It cannot be raised later.
+# The most mounts of a new volume: one or two for each node. It cannot be raised later.
 clients: 256
 # Further arguments of `outrider mkfs`, such as --lease-ms=2000.
 mkfsOptions: []
 # Fence dead nodes with SCSI-3 or NVMe persistent reservations. `false` does not turn them off.
 reservations: false
-# Servers whose node is off for good, as slot: "ID". The slot's new pod logs the ID.
+# Servers whose node is off for good, as slot: "ID". An event of the slot's new pod has the ID.
 fenced: {}
 
 # The labels of the nodes that have the disk. A claim keeps those that it was created with.
 nodeSelector: {}
 kubeletDir: /var/lib/kubelet
+# Each node keeps the mount and its program below this directory, which must not be `noexec`.
+# Do not change it while mounts run.
+stateDir: /var/lib/outrider
 
 # Default: localhost/outrider:VERSION, the name in the OCI archive.
 image: ""
@@ -46,11 +49,16 @@ mount:
   requests: {cpu: 100m, memory: 256Mi}
 
 node:
+  # Let kubelet give all files of a claim to a pod's fsGroup, and not only the top directory.
+  # The pods of a node whose mount container has died must then be deleted.
+  recursiveFsGroup: false
   requests: {cpu: 10m, memory: 32Mi}
 
 controller:
   # How long a deleted claim stays in the trash.
   trashTime: 24h
+  # With less free space on the volume, the oldest entries expire early. 0 turns that off.
+  trashMinFreePercent: 10
   tolerations: []
   requests: {cpu: 10m, memory: 32Mi}
 
@@ -60,14 +68,17 @@ storageClass:
   name: ""
   default: false
   reclaimPolicy: Delete
-  # Strings: `mode` of a new claim (default "0777"), and `bytesPerInode` (default "16384").
+  # Strings: `mode` of a new claim (default "0777"), `bytesPerInode` (default "16384"), and
+  # `trashTime` (default: the controller's).
   parameters: {}
-  # `ro` and `noexec`.
+  # `ro`. Also `noexec`, `nodev`, `nosuid` and `noatime`, which a container runtime may clear.
   mountOptions: []
 
 metrics:
   # Serve Prometheus metrics, without authentication. Servers and mounts use ports of the node.
   enabled: false
+  # Listen on [::] instead of 0.0.0.0.
+  ipv6: false
   serverPort: 9476
   mountPort: 9477
   driverPort: 9478

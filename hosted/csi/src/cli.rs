@@ -3,6 +3,7 @@
 use crate::controller::{self, trash};
 use crate::kubernetes::api::Endpoint;
 use crate::kubernetes::objects::check_unused;
+use crate::rollout::Rollout;
 use crate::state::State;
 use crate::{node, server, supervisor};
 use clap::Parser;
@@ -21,7 +22,24 @@ enum Command {
     /// Publish claims to the pods of this node, and upgrade its mount.
     Node(node::Options),
     /// Create, expand and delete claims.
-    Controller(controller::Options),
+    Controller {
+        #[command(flatten)]
+        options: controller::Options,
+        /// Also complete the rollouts of this Helm release.
+        #[arg(long, env = "OUTRIDER_RELEASE")]
+        release: Option<String>,
+    },
+    /// Wait until the volume exists, and meanwhile replace the pods of a failed install.
+    AwaitVolume {
+        #[command(flatten)]
+        endpoint: Endpoint,
+        /// The Helm release.
+        #[arg(long)]
+        release: String,
+        /// The ConfigMap that records the volume's UUID.
+        #[arg(long)]
+        record: String,
+    },
     /// List, restore or remove deleted claims.
     Trash {
         #[command(flatten)]
@@ -29,8 +47,16 @@ enum Command {
         #[command(subcommand)]
         action: trash::Action,
     },
+    /// List, adopt or delete the directories of claims.
+    Claims(controller::claims::Options),
     /// Exit with 0 if a slot's server leads or stands by.
-    ServerReady(server::Slot),
+    ServerReady {
+        #[command(flatten)]
+        slot: server::Slot,
+        /// Ask for the server at this address instead, which may be in a spare slot.
+        #[arg(long, env = "NODE_IP")]
+        ip: Option<std::net::IpAddr>,
+    },
     /// Exit with 0 if the volume is mounted on this node.
     MountReady(State),
     /// Exit with 0 unless the mount has yet to reload this image's program.
@@ -51,12 +77,18 @@ enum Command {
 pub fn run() -> ExitCode {
     log::init();
     let result = match Command::parse() {
-        Command::Server(options) => server::run(&options),
+        Command::Server(options) => server::run(options),
         Command::Mount(options) => supervisor::run(options),
         Command::Node(options) => node::run(options),
-        Command::Controller(options) => controller::run(options),
+        Command::Controller { options, release } => release
+            .map_or(Ok(()), |it| Rollout::new(&options.endpoint, it).map(Rollout::start))
+            .and_then(|()| controller::run(options)),
+        Command::AwaitVolume { endpoint, release, record } => {
+            Rollout::new(&endpoint, release).map(|it| it.run_until_recorded(&record))
+        }
         Command::Trash { state, action } => trash::run(&state, &action),
-        Command::ServerReady(slot) => slot.check_ready(),
+        Command::Claims(options) => controller::claims::run(&options),
+        Command::ServerReady { slot, ip } => slot.check_ready(ip),
         Command::MountReady(state) => state.volume().map(drop),
         Command::NodeReady(state) => node::upgrade::check_done(&state),
         Command::Unused { endpoint, driver } => {

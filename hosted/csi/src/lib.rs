@@ -4,6 +4,7 @@
 //! | module | has |
 //! |---|---|
 //! | `server`, `supervisor`, `node`, `controller` | the first process of each kind of pod |
+//! | `rollout` | the steps of an upgrade that Kubernetes does not take |
 //! | `volume` | claims and the trash, as they are stored |
 //! | `grpc`, [`messages`] | the Container Storage Interface (CSI) on a socket |
 //! | `kubernetes` | the client of the API server |
@@ -19,6 +20,7 @@ mod metrics;
 mod node;
 mod process;
 mod reports;
+mod rollout;
 mod server;
 mod state;
 mod supervisor;

@@ -42,4 +42,11 @@ pub(crate) struct Servers {
 pub(crate) struct Server {
     pub(crate) slot: u8,
     pub(crate) state: String,
+    pub(crate) endpoint: Option<std::net::SocketAddr>,
+}
+
+impl Server {
+    pub(crate) fn is_serving(&self) -> bool {
+        matches!(&*self.state, "leader" | "standby")
+    }
 }

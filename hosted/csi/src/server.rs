@@ -5,26 +5,39 @@
 //! * A server starts only on the recorded volume.
 //! * Only an operator confirms that a predecessor is fenced, and by its id. A deleted pod or node
 //!   proves nothing.
+//! * After SIGTERM the last server stays while the volume has mounts, unless its StatefulSet waits
+//!   for this pod to end.
 
+mod pod;
 mod record;
+mod slots;
 
 use crate::error::{Context, ErrorLog, Result};
 use crate::process::{
     POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer, output, outrider, report, terminate,
 };
-use crate::reports::{Reservations, Servers};
+use crate::reports::{Reservations, Server, Servers};
 use crate::volume::device;
+use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log;
-use std::io::ErrorKind;
+use pod::{Pod, Warnings};
+use slots::Slots;
+use std::io::{ErrorKind, read_to_string};
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+use std::thread;
 use std::time::Duration;
 use tonic::Status;
 use uuid::Uuid;
 
 /// Each attempt to turn reservations on involves all nodes.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(60);
+/// The interval at which a pod with a spare slot looks whether it still needs that.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Slot {
@@ -56,6 +69,10 @@ pub(crate) struct Options {
     /// A directory in which the file with a slot's number holds the id of its fenced server.
     #[arg(long)]
     fenced_dir: Option<PathBuf>,
+    /// The name of this pod. Without it, there are no events and no spare slots, and SIGTERM stops
+    /// even the last server.
+    #[arg(long, env = "OUTRIDER_POD")]
+    pod: Option<String>,
     /// Turn persistent reservations on.
     #[arg(long)]
     reservations: bool,
@@ -64,26 +81,109 @@ pub(crate) struct Options {
     arguments: Vec<String>,
 }
 
-pub(crate) fn run(options: &Options) -> Result<()> {
+pub(crate) fn run(options: Options) -> Result<()> {
     device::verify_machine_id()?;
     exempt_from_oom_killer();
-    let (stop, mut errors) = (Stop::catch()?, ErrorLog::default());
-    let Slot { device, number } = &options.slot;
-    let mut uuid = None;
+    let (options, stop) = (Arc::new(options), Stop::catch()?);
+    let pod = options.pod.as_ref().map(|name| Pod::new(&options.record, name)).transpose()?;
+    let (mut warnings, mut service) = (Warnings::start(pod.clone()), None);
     while !stop.is_requested() {
-        if uuid.is_none() {
-            uuid = errors.check(options.record.volume(device, *number, options.address()));
-            if let Some(uuid) = uuid {
-                let (slot, reserves) = (options.slot.clone(), options.reservations && *number == 0);
-                std::thread::spawn(move || slot.configure(uuid, reserves));
-            }
-        }
-        if let Some(uuid) = uuid {
-            errors.check(options.serve(uuid, &stop));
+        service = service.or_else(|| warnings.check(Service::start(&options, pod.clone())));
+        if let Some(service) = &service {
+            warnings.check(service.serve(&stop));
         }
         stop.sleep(RETRY_DELAY);
     }
     Ok(())
+}
+
+/// What the pod has once its volume is known.
+struct Service {
+    options: Arc<Options>,
+    uuid: Uuid,
+    pod: Option<Pod>,
+    slots: Option<Arc<Mutex<Slots>>>,
+    /// The server should restart in another slot. Changes under the lock of `slots`.
+    is_misplaced: Arc<AtomicBool>,
+    /// Takes the slot of each server that has started.
+    started: Sender<u8>,
+}
+
+impl Service {
+    fn start(options: &Arc<Options>, pod: Option<Pod>) -> Result<Service> {
+        let slot = options.slot.clone();
+        let uuid = options.record.volume(&slot.device, slot.number, options.address())?;
+        let slots = pod.clone().map(|pod| Slots::load(Arc::clone(options), pod)).transpose()?;
+        let (slots, is_misplaced) =
+            (slots.map(Mutex::new).map(Arc::new), Arc::<AtomicBool>::default());
+        if let Some(slots) = slots.clone() {
+            let (is_misplaced, device) = (Arc::clone(&is_misplaced), slot.device.clone());
+            let mut warnings = Warnings::start(pod.clone());
+            thread::spawn(move || {
+                loop {
+                    thread::sleep(REVIEW_INTERVAL);
+                    let mut slots = locked(&slots);
+                    if !slots.is_plain() {
+                        let reviewed = device::verify(&device, uuid).and_then(|()| slots.review());
+                        is_misplaced
+                            .store(warnings.check(reviewed) == Some(true), Ordering::Relaxed);
+                    }
+                }
+            });
+        }
+        let ((started, starts), reserves) = (channel(), options.reservations && slot.number == 0);
+        thread::spawn(move || slot.configure(uuid, reserves, &starts));
+        Ok(Service { options: Arc::clone(options), uuid, pod, slots, is_misplaced, started })
+    }
+
+    /// Runs one server process to its end.
+    fn serve(&self, stop: &Stop) -> Result<()> {
+        device::verify(&self.options.slot.device, self.uuid)?;
+        let slot =
+            self.slots.as_deref().map(locked).map_or(Ok(self.options.slot.number), |mut it| {
+                self.is_misplaced.store(false, Ordering::Relaxed);
+                it.choose()
+            })?;
+        let mut child = self.options.spawn(slot)?;
+        self.started.send(slot).expect("the thread outlives the sender");
+        let is_wanted = || !stop.is_requested() && !self.is_misplaced.load(Ordering::Relaxed);
+        while is_wanted() && child.try_wait().cannot("wait for the server")?.is_none() {
+            thread::sleep(POLL_INTERVAL);
+        }
+        // The end of its input stops even the last server.
+        let input = child.stdin.take();
+        match self.pod.clone().filter(|_| stop.is_requested()) {
+            Some(pod) => drop(thread::spawn(move || {
+                pod.wait_until_dismissed();
+                drop(input);
+            })),
+            None => drop(input),
+        }
+        let status = terminate(&mut child)?;
+        if status.success() {
+            return Ok(());
+        }
+        let why = child.stdout.map(read_to_string).transpose().cannot("read the server's error")?;
+        let Some(id) = why.as_deref().and_then(unfenced_id) else {
+            let why = why.filter(|it| !it.is_empty()).unwrap_or(status.to_string());
+            return Err(Status::internal(format!("the server has exited: {}", why.trim())));
+        };
+        self.slots.iter().try_for_each(|slots| locked(slots).on_refusal(slot, id))?;
+        Err(unfenced(slot, id))
+    }
+}
+
+/// The id for which a message of `outrider` asks a confirmation.
+fn unfenced_id(message: &str) -> Option<&str> {
+    message.rsplit_once(" --fenced ")?.1.split_whitespace().next().filter(|id| id.len() == 32)
+}
+
+fn unfenced(slot: u8, id: &str) -> Status {
+    Status::failed_precondition(format!(
+        "the last server of slot {slot} did not stop cleanly on another node, and may still \
+         write; to release the slot, make sure that its node is off, and run helm upgrade with \
+         --reuse-values --set-string fenced.{slot}={id}"
+    ))
 }
 
 impl Options {
@@ -91,27 +191,20 @@ impl Options {
         SocketAddr::new(self.ip, self.port)
     }
 
-    /// Runs one server process to its end.
-    fn serve(&self, uuid: Uuid, stop: &Stop) -> Result<()> {
-        device::verify(&self.slot.device, uuid)?;
-        let (slot, address) = (self.slot.number.to_string(), self.address().to_string());
+    fn spawn(&self, slot: u8) -> Result<Child> {
+        let (number, address) = (slot.to_string(), self.address().to_string());
         // A server that cannot listen would count as ready, and could become the leader.
         TcpListener::bind(self.address()).cannot(format!("listen at {address}"))?;
-        let mut server = self.slot.command(&["server", "--slot", &slot, "--address", &address])?;
-        server.args(self.fenced()?.map(|id| format!("--fenced={id}"))).args(&self.arguments);
-        let mut child = server.spawn().cannot("start the server")?;
-        while !stop.is_requested() && child.try_wait().cannot("wait for the server")?.is_none() {
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        match terminate(&mut child)? {
-            status if status.success() => Ok(()),
-            status => Err(Status::internal(format!("the server has exited: {status}"))),
-        }
+        let mut server =
+            self.slot.command(&["server", "--slot", &number, "--address", &address])?;
+        server.args(self.fenced(slot)?.map(|id| format!("--fenced={id}"))).args(&self.arguments);
+        server.arg("--supervised").stdin(Stdio::piped()).stdout(Stdio::piped());
+        server.spawn().cannot("start the server")
     }
 
-    fn fenced(&self) -> Result<Option<String>> {
+    fn fenced(&self, slot: u8) -> Result<Option<String>> {
         let Some(dir) = &self.fenced_dir else { return Ok(None) };
-        let path = dir.join(self.slot.number.to_string());
+        let path = dir.join(slot.to_string());
         match std::fs::read_to_string(&path) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Ok(id) if id.trim() == "any" => Err(Status::invalid_argument(
@@ -129,36 +222,55 @@ impl Slot {
         Ok(command)
     }
 
-    /// Fails unless the slot's server leads or stands by.
-    pub(crate) fn check_ready(&self) -> Result<()> {
-        let Servers { servers } = report(&mut self.command(&["servers", "list"])?)?;
-        let own = servers.iter().find(|server| server.slot == self.number);
-        match own.map_or("unused", |server| server.state.as_str()) {
-            "leader" | "standby" => Ok(()),
-            state => Err(Status::unavailable(format!("slot {} is {state}", self.number))),
-        }
+    fn servers(&self) -> Result<Vec<Server>> {
+        Ok(report::<Servers>(&mut self.command(&["servers", "list"])?)?.servers)
     }
 
-    /// Makes the changes of the volume that need a running server.
-    fn configure(&self, uuid: Uuid, reserves: bool) {
-        let repeat = |interval, step: fn(&Slot) -> Result<()>| {
-            let mut errors = ErrorLog::default();
-            std::thread::sleep(RETRY_DELAY);
-            while errors
-                .check(device::verify(&self.device, uuid).and_then(|()| step(self)))
-                .is_none()
-            {
-                std::thread::sleep(interval);
-            }
+    /// Fails unless a server leads or stands by: that of a node in any slot, or else this slot's.
+    pub(crate) fn check_ready(&self, node: Option<IpAddr>) -> Result<()> {
+        let servers = self.servers()?;
+        let is_own = |it: &Server| match node {
+            Some(_) => it.endpoint.map(|at| at.ip()) == node,
+            None => it.slot == self.number,
         };
-        repeat(RETRY_DELAY, Slot::add);
-        if reserves {
-            repeat(RESERVE_INTERVAL, Slot::reserve);
+        if servers.iter().any(|it| is_own(it) && it.is_serving()) {
+            return Ok(());
+        }
+        let own = servers.iter().find(|server| server.slot == self.number);
+        let state = own.map_or("unused", |server| server.state.as_str());
+        Err(Status::unavailable(format!(
+            "this pod does not serve; slot {} is {state}",
+            self.number
+        )))
+    }
+
+    /// Makes the changes of the volume that need a running server, after each start of one.
+    fn configure(&self, uuid: Uuid, mut reserves: bool, starts: &Receiver<u8>) {
+        let mut errors = ErrorLog::default();
+        while let Ok(mut slot) = starts.recv() {
+            loop {
+                thread::sleep(RETRY_DELAY);
+                slot = starts.try_iter().last().unwrap_or(slot);
+                let added = device::verify(&self.device, uuid).and_then(|()| self.add(slot));
+                if errors.check(added).is_some() {
+                    break;
+                }
+            }
+            if std::mem::take(&mut reserves) {
+                let (own, mut errors) = (self.clone(), ErrorLog::default());
+                let reserve =
+                    move || device::verify(&own.device, uuid).and_then(|()| own.reserve());
+                thread::spawn(move || {
+                    while errors.check(reserve()).is_none() {
+                        thread::sleep(RESERVE_INTERVAL);
+                    }
+                });
+            }
         }
     }
 
-    fn add(&self) -> Result<()> {
-        log::notice(&output(&mut self.command(&["servers", "add", &self.number.to_string()])?)?);
+    fn add(&self, slot: u8) -> Result<()> {
+        log::notice(&output(&mut self.command(&["servers", "add", &slot.to_string()])?)?);
         Ok(())
     }
 

@@ -1,3 +1,8 @@
+{{/*
+With --reuse-values, the values that version 0.3 lacks are missing, and the image may be of that
+version. So templates have defaults for later values, and pass them in the environment.
+*/}}
+
 {{- define "outrider.driver" -}}
 {{ .Release.Name }}.csi.outrider
 {{- end }}
@@ -8,7 +13,24 @@
 
 {{/* The directory with the mount and its program, at the same path on the node and in pods. */}}
 {{- define "outrider.state" -}}
-/var/lib/outrider/{{ .Release.Name }}
+{{ .Values.stateDir | default "/var/lib/outrider" }}/{{ .Release.Name }}
+{{- end }}
+
+{{- define "outrider.anyAddress" -}}
+{{ if .Values.metrics.ipv6 }}[::]{{ else }}0.0.0.0{{ end }}
+{{- end }}
+
+{{/* The node plugin's socket, whose path can have 107 bytes. */}}
+{{- define "outrider.socket" -}}
+{{- $form := "%s/plugins_registry/%s@csi.sock" }}
+{{- $path := printf $form .Values.kubeletDir (include "outrider.driver" .) }}
+{{- if gt (len $path) 107 }}
+{{- $path = printf $form .Values.kubeletDir (include "outrider.driver" . | sha256sum | trunc 12) }}
+{{- end }}
+{{- if gt (len $path) 107 }}
+{{- fail "kubeletDir is too long for the path of a socket: use at most 68 characters" }}
+{{- end }}
+{{- $path }}
 {{- end }}
 
 {{/* The ConfigMap in which server 0 records the format. It survives an uninstall. */}}
@@ -101,4 +123,20 @@ kind: ClusterRole
 metadata:
   name: {{ $name }}
   labels: {{- include "outrider.labels" . | nindent 4 }}
+{{- end }}
+
+{{/* The Role of a component's service account, whose rules must follow. */}}
+{{- define "outrider.role" -}}
+{{- $release := (first .).Release }}
+{{- $name := print $release.Name "-" (last .) -}}
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata: {{- include "outrider.metadata" . | nindent 2 }}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
+subjects:
+  - {kind: ServiceAccount, name: {{ $name }}, namespace: {{ quote $release.Namespace }}}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata: {{- include "outrider.metadata" . | nindent 2 }}
 {{- end }}

@@ -8,18 +8,41 @@ kind: Deployment
 metadata: {{- include "outrider.metadata" $self | nindent 2 }}
 spec:
   replicas: 1
-  strategy: {type: Recreate}
+  # Locks on the volume order two controllers, so a new one need not wait for a pod on a lost node.
+  strategy:
+    type: RollingUpdate
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
     matchLabels: {{- include "outrider.labels" $self | nindent 6 }}
   template:
     metadata:
       labels: {{- include "outrider.labels" $self | nindent 8 }}
+      annotations: {kubectl.kubernetes.io/default-container: controller}
     spec:
       {{- include "outrider.pod" . | nindent 6 }}
       hostPID: true
       serviceAccountName: {{ .Release.Name }}-controller
       priorityClassName: system-cluster-critical
-      tolerations: {{ toJson .Values.controller.tolerations }}
+      tolerations:
+        {{- range .Values.controller.tolerations }}
+        - {{ toJson . }}
+        {{- end }}
+        {{- range list "unreachable" "not-ready" }}
+        - key: node.kubernetes.io/{{ . }}
+          operator: Exists
+          effect: NoExecute
+          tolerationSeconds: 10
+        {{- end }}
+      {{- $record := lookup "v1" "ConfigMap" .Release.Namespace (include "outrider.record" .) }}
+      {{- if not (or .Values.uuid (dig "data" "uuid" "" $record)) }}
+      initContainers:
+        - {{ include "outrider.container" (list . "await-volume") | indent 10 | trim }}
+          resources:
+            requests: {{ toJson .Values.controller.requests }}
+          args:
+            - --release={{ .Release.Name }}
+            - --record={{ include "outrider.record" . }}
+      {{- end }}
       containers:
         - {{ include "outrider.container" $self | indent 10 | trim }}
           securityContext: {privileged: true}
@@ -33,11 +56,16 @@ spec:
             - --driver=$(OUTRIDER_DRIVER)
             - --trash-time={{ .Values.controller.trashTime }}
             {{- if .Values.metrics.enabled }}
-            - --metrics=0.0.0.0:{{ .Values.metrics.driverPort }}
+            - --metrics={{ include "outrider.anyAddress" . }}:{{ .Values.metrics.driverPort }}
             {{- end }}
           env:
             {{- include "outrider.env" . | nindent 12 }}
             - {name: OUTRIDER_DRIVER, value: {{ include "outrider.driver" . }}}
+            - {name: OUTRIDER_RELEASE, value: {{ quote .Release.Name }}}
+            {{- if hasKey .Values.controller "trashMinFreePercent" }}
+            - name: OUTRIDER_TRASH_MIN_FREE_PERCENT
+              value: {{ quote .Values.controller.trashMinFreePercent }}
+            {{- end }}
             {{- with $labels }}
             - {name: OUTRIDER_NODE_LABELS, value: {{ join "," . | quote }}}
             {{- end }}
@@ -45,4 +73,9 @@ spec:
             - name: state
               mountPath: {{ include "outrider.state" . }}
               mountPropagation: HostToContainer
-      volumes: {{- include "outrider.stateVolume" . | nindent 8 }}
+            # For `outrider enable`, which finds the leader on the disk.
+            - {name: dev, mountPath: /dev}
+      volumes:
+        - name: dev
+          hostPath: {path: /dev, type: Directory}
+        {{- include "outrider.stateVolume" . | nindent 8 }}

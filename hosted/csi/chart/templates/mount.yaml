@@ -6,14 +6,16 @@
 {{- $options = append $options (printf "context=%q" .) }}
 {{- end }}
 {{- if .Values.metrics.enabled }}
-{{- $options = append $options (print "metrics=0.0.0.0:" .Values.metrics.mountPort) }}
+{{- $address := print (include "outrider.anyAddress" .) ":" .Values.metrics.mountPort }}
+{{- $options = append $options (print "metrics=" $address) }}
 {{- end }}
 {{- $self := list . "mount" }}
 apiVersion: apps/v1
 kind: DaemonSet
 metadata: {{- include "outrider.metadata" $self | nindent 2 }}
 spec:
-  # A new mount cannot serve running pods. The node plugin upgrades the program in place.
+  # A new mount cannot serve running pods. The node plugin upgrades the program in place, and the
+  # controller labels the pod as updated.
   updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {{- include "outrider.labels" $self | nindent 6 }}

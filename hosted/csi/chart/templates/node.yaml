@@ -32,12 +32,15 @@ spec:
             - --node=$(NODE_NAME)
             # To register, kubelet sends the percent-encoded path as the HTTP/2 authority. The
             # driver's library accepts that encoding only before an @.
-            - --socket={{ $registry }}/{{ include "outrider.driver" . }}@csi.sock
+            - --socket={{ include "outrider.socket" . }}
             {{- if .Values.metrics.enabled }}
-            - --metrics=0.0.0.0:{{ .Values.metrics.driverPort }}
+            - --metrics={{ include "outrider.anyAddress" . }}:{{ .Values.metrics.driverPort }}
             {{- end }}
           env:
             {{- include "outrider.env" . | nindent 12 }}
+            {{- if .Values.node.recursiveFsGroup }}
+            - {name: OUTRIDER_RECURSIVE_FS_GROUP, value: "true"}
+            {{- end }}
             - name: NODE_NAME
               valueFrom:
                 fieldRef: {fieldPath: spec.nodeName}

@@ -1,12 +1,21 @@
 {{ include "outrider.account" (list . "controller") }}
 rules:
-  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, watch]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get, list, watch]}
   - {apiGroups: [""], resources: [persistentvolumeclaims/status], verbs: [patch]}
   - apiGroups: [""]
     resources: [persistentvolumes]
     verbs: [get, list, watch, create, patch, delete]
-  - {apiGroups: [""], resources: [events], verbs: [create]}
+  - {apiGroups: [""], resources: [events], verbs: [create, patch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
+---
+{{ include "outrider.role" (list . "controller") }}
+rules:
+  - {apiGroups: [apps], resources: [daemonsets, statefulsets], verbs: [get]}
+  - {apiGroups: [""], resources: [pods], verbs: [list, patch, delete]}
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [{{ include "outrider.record" . }}]
+    verbs: [get]
 ---
 {{ include "outrider.account" (list . "unused") }}
 rules:
@@ -17,9 +26,7 @@ rules:
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
 ---
-apiVersion: rbac.authorization.k8s.io/v1
-kind: Role
-metadata: {{- include "outrider.metadata" (list . "server") | nindent 2 }}
+{{ include "outrider.role" (list . "server") }}
 rules:
   # RBAC cannot limit `create` to a name.
   - {apiGroups: [""], resources: [configmaps], verbs: [create]}
@@ -27,13 +34,8 @@ rules:
     resources: [configmaps]
     resourceNames: [{{ include "outrider.record" . }}]
     verbs: [get, patch]
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: RoleBinding
-metadata: {{- include "outrider.metadata" (list . "server") | nindent 2 }}
-roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ .Release.Name }}-server}
-subjects:
-  - kind: ServiceAccount
-    name: {{ .Release.Name }}-server
-    namespace: {{ quote .Release.Namespace }}
+  # To find out why the pod is being stopped, and to report why its server does not start.
+  - {apiGroups: [""], resources: [pods, namespaces], verbs: [get]}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get]}
+  - {apiGroups: [""], resources: [events], verbs: [create, patch]}
 {{- end }}

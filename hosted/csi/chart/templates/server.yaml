@@ -26,6 +26,8 @@ spec:
         {{- range .Values.server.tolerations }}
         - {{ toJson . }}
         {{- end }}
+      # The last server stays for the mounts, which wait a day for their pods.
+      terminationGracePeriodSeconds: 86700
       affinity:
         podAntiAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -65,7 +67,7 @@ spec:
             {{- end }}
             - --
             {{- if .Values.metrics.enabled }}
-            - --metrics=0.0.0.0:{{ .Values.metrics.serverPort }}
+            - --metrics={{ include "outrider.anyAddress" . }}:{{ .Values.metrics.serverPort }}
             {{- end }}
             {{- range .Values.server.options }}
             - {{ quote . }}
@@ -74,6 +76,9 @@ spec:
             - name: OUTRIDER_SLOT
               valueFrom:
                 fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
+            - name: OUTRIDER_POD
+              valueFrom:
+                fieldRef: {fieldPath: metadata.name}
             - name: NODE_IP
               valueFrom:
                 fieldRef: {fieldPath: status.hostIP}
@@ -82,10 +87,6 @@ spec:
               command: [/usr/bin/outrider-csi, server-ready, --device, {{ quote .Values.device }}]
             periodSeconds: 5
             timeoutSeconds: 10
-          lifecycle:
-            # An uninstall stops all pods at once, and a mount needs a server to leave cleanly.
-            preStop:
-              sleep: {seconds: 5}
           volumeMounts:
             {{- include "outrider.hostMounts" . | nindent 12 }}
             - {name: fenced, mountPath: /etc/outrider/fenced, readOnly: true}

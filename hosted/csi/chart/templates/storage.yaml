@@ -6,6 +6,8 @@ metadata:
 spec:
   attachRequired: false
   fsGroupPolicy: File
+  # A repeated publish repairs a dead target. But kubelet would also repeat its walk for fsGroup.
+  requiresRepublish: {{ not .Values.node.recursiveFsGroup }}
   seLinuxMount: false
   volumeLifecycleModes: [Persistent]
 {{- if .Values.storageClass.create }}

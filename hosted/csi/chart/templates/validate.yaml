@@ -15,6 +15,10 @@
 {{- if not (or .server.replicas .uuid) }}
 {{- fail "servers outside the cluster need uuid: `outrider probe DEVICE` prints it" }}
 {{- end }}
+{{- $bytesPerInode := get (.storageClass.parameters | default dict) "bytesPerInode" }}
+{{- if and $.Release.IsInstall $bytesPerInode (lt (float64 $bytesPerInode) 512.0) }}
+{{- fail "storageClass.parameters.bytesPerInode must be at least 512" }}
+{{- end }}
 {{- if and .reservations (not .server.replicas) }}
 {{- fail "reservations needs servers in the cluster: run `outrider reserve on` instead" }}
 {{- end }}

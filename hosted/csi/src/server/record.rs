@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `formatting`, `formatter` | the UUID of a format that has begun, and its node's address |
 //! | `uuid` | the UUID of the volume. No other pod starts without it |
+//! | `slot-N` | the pod that [holds](super::slots) the slot |
 //!
 //! # Invariants
 //!
@@ -31,13 +32,13 @@ const STABLE_NAMES: &str = "/dev/disk/by-id";
 #[derive(Debug, clap::Args)]
 pub(super) struct Record {
     #[command(flatten)]
-    endpoint: Endpoint,
+    pub(super) endpoint: Endpoint,
     /// The name of the CSIDriver object.
     #[arg(long, env = "OUTRIDER_DRIVER")]
-    driver: String,
+    pub(super) driver: String,
     /// The ConfigMap that records the volume's UUID.
     #[arg(long = "record")]
-    name: String,
+    pub(super) name: String,
     /// Create the volume, if the cluster never had one and the disk is blank.
     #[arg(long)]
     format: bool,
@@ -95,17 +96,20 @@ impl Record {
         check_unused(&map.api, &self.driver)
             .or_else(|error| refuse(format!("the disk is not formatted: {}", error.message())))?;
         let (node, formatter) = (address.ip().to_string(), &map.object["data"]["formatter"]);
-        if begun.is_some() && *formatter != node {
+        if begun.is_some() && !formatter.is_null() && *formatter != node {
             let remedy = format!("if that has ended, delete ConfigMap {}", self.name);
             return refuse(format!("node {formatter} has begun to format the disk; {remedy}"));
         }
+        device::verify_blank(device)?;
         let uuid = begun.map_or_else(random_uuid, Ok)?;
         map.write(&json!({ "formatting": uuid.to_string(), "formatter": node }))?;
         let mut mkfs = outrider(&["mkfs", "-U", &uuid.to_string()])?;
         mkfs.args(&self.mkfs_option).args(["-O", "quotas", "-Q"]);
-        output(mkfs.arg(format!("0,{node},{}", address.port())).arg(device)).or_else(|error| {
-            refuse(format!("the driver formats only a blank disk: {}", error.message()))
-        })?;
+        if let Err(error) = output(mkfs.arg(format!("0,{node},{}", address.port())).arg(device)) {
+            // This attempt has ended, and a corrected pod may run on another node.
+            map.write(&json!({ "formatter": null }))?;
+            return refuse(format!("the disk is not formatted: {}", error.message()));
+        }
         log::notice(&format!("created volume {uuid} on {}", device.display()));
         Ok(uuid)
     }
@@ -117,16 +121,16 @@ fn random_uuid() -> Result<Uuid> {
     Ok(uuid::Builder::from_random_bytes(bytes).into_uuid())
 }
 
-struct ConfigMap {
+pub(super) struct ConfigMap {
     api: Api,
     collection: String,
     name: String,
     /// Null if it does not exist.
-    object: Value,
+    pub(super) object: Value,
 }
 
 impl ConfigMap {
-    fn read(api: Api, name: &str) -> Result<ConfigMap> {
+    pub(super) fn read(api: Api, name: &str) -> Result<ConfigMap> {
         let collection = format!("/api/v1/namespaces/{}/configmaps", api.namespace()?);
         let object = api.get(&format!("{collection}/{name}"))?.unwrap_or_default();
         Ok(ConfigMap { api, collection, name: name.to_owned(), object })
@@ -138,7 +142,7 @@ impl ConfigMap {
     }
 
     /// Sets keys. Fails if the object has changed since it was read.
-    fn write(&mut self, data: &Value) -> Result<()> {
+    pub(super) fn write(&mut self, data: &Value) -> Result<()> {
         let change = json!({ "metadata": { "name": self.name }, "data": data });
         self.object = match &self.object {
             Value::Null => self.api.create(&self.collection, &change)?,

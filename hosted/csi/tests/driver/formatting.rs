@@ -1,4 +1,4 @@
-//! The server pod: when it formats the disk, and when it refuses.
+//! The server pod: when it formats the disk, when it refuses, its slots and its end.
 
 use crate::api_server::{ApiServer, VOLUMES};
 use crate::node::{DRIVER, OTHER_UUID, PROGRAM, UUID, has_machine_id};
@@ -16,6 +16,8 @@ use std::os::unix::fs::FileExt;
 use std::process::Command;
 
 const RECORD: &str = "/api/v1/namespaces/own/configmaps/volume";
+const NAMESPACE: &str = "/api/v1/namespaces/own";
+const SET: &str = "/apis/apps/v1/namespaces/own/statefulsets/server";
 const FORMAT: &str = "--device /dev/disk/by-id/disk --slot server-0 --format";
 
 struct Site {
@@ -52,6 +54,17 @@ impl Site {
         let mut sh = unshared("sh");
         sh.current_dir(self.volume.dir()).args(["-ec", script]).arg(self.volume.device());
         Process::start(sh.arg(PROGRAM).args(format!("{words} {api} {options}").split(' ')))
+    }
+
+    fn start_pod(&self, ordinal: u8) -> Process {
+        let pod = json!({ "kind": "Pod", "metadata": { "namespace": "own" } });
+        self.api.apply(&format!("{NAMESPACE}/pods/server-{ordinal}"), &pod);
+        let options = format!("{FORMAT} --pod server-0 --fenced-dir .");
+        self.start(&options.replace("-0", &format!("-{ordinal}")))
+    }
+
+    fn await_ready(&self, slot: &str) {
+        until("a server", || self.is_ready(slot).then_some(()));
     }
 
     fn refuses(&self, options: &str, why: &str) {
@@ -102,8 +115,10 @@ fn each_doubt_prevents_the_format() {
     site.api.store().objects.clear();
     site.wipe().write_all_at(b"data", 70_000).unwrap();
     site.refuses(FORMAT, "only a blank disk");
+    site.wipe().write_all_at(b"label", 1 << 20).unwrap();
+    site.refuses(FORMAT, "only a blank disk");
     site.wipe();
-    site.api.apply(RECORD, &json!({ "data": { "formatter": "127.0.0.2" } }));
+    site.api.apply(RECORD, &json!({ "data": { "formatting": UUID, "formatter": "127.0.0.2" } }));
     site.refuses(FORMAT, "has begun to format");
 }
 
@@ -113,6 +128,7 @@ fn existing_volume_is_used_only_by_its_uuid() {
     let adopt = format!("{FORMAT} --uuid {UUID}");
     site.volume.format(1, &["-U", UUID]).unwrap();
     site.refuses(FORMAT, "only a blank disk");
+    site.refuses(FORMAT, &format!("uuid={UUID}"));
     site.refuses(&adopt, "needs the features");
     site.volume.succeeds(&["tune", "--quotas", "volume"]);
     // The second case is a server that was killed between mkfs and the record.
@@ -144,4 +160,58 @@ fn interrupted_reservation_is_tried_again() {
     // So `reserve on` refuses a file.
     server.expect_line("use a SCSI or NVMe disk");
     server.stop();
+}
+
+#[test]
+fn last_server_stays_for_a_mount_unless_its_pod_is_replaced() {
+    let Some(site) = Site::new() else { return };
+    let deleted = json!({ "metadata": { "deletionTimestamp": "now" } });
+    site.api.apply(NAMESPACE, &json!({}));
+    site.api.apply(SET, &json!({}));
+    let mut server = site.start_pod(0);
+    site.await_ready("0");
+    let (mount, at) = site.volume.mount("mnt");
+    let write = || {
+        fs::write(at.join("file"), "text").unwrap();
+        site.await_ready("0");
+    };
+    // A node that shuts down signals every process.
+    kill_process(server.children_with("--address")[0], Signal::TERM).unwrap();
+    server.expect_line("this is the last server");
+    server.signal(Signal::TERM);
+    write();
+    site.api.apply(&format!("{NAMESPACE}/pods/server-0"), &deleted);
+    assert!(server.wait().success());
+
+    site.api.apply(NAMESPACE, &deleted);
+    let mut server = site.start_pod(0);
+    server.expect_line("listens at");
+    server.signal(Signal::TERM);
+    server.expect_line("this is the last server");
+    write();
+    mount.stop();
+    assert!(server.wait().success());
+    site.volume.check();
+}
+
+#[test]
+fn refused_pod_serves_in_a_spare_slot_until_its_own_is_released() {
+    const ID: &str = "0123456789abcdef0123456789abcdef";
+    let Some(site) = Site::new() else { return };
+    let mut leader = site.start_pod(0);
+    site.await_ready("0");
+    // A volume in a file never refuses a slot. Pod 2 has the first spare.
+    let refused = json!({ "ordinal": 1, "refusal": { "node": "127.0.0.1", "id": ID } });
+    let slots = json!({ "slot-1": refused.to_string(), "slot-6": r#"{"ordinal": 2}"# });
+    site.api.apply(RECORD, &json!({ "data": slots }));
+    let mut moved = site.start_pod(1);
+    site.await_ready("5");
+    let remedy = format!("fenced.1={ID}");
+    until("an event", || json!(site.api.store().objects).to_string().find(&remedy));
+    fs::write(site.volume.dir().join("1"), ID).unwrap();
+    moved.expect_line("removed slot 5");
+    site.await_ready("1");
+    assert!(site.api.get(RECORD).unwrap()["data"]["slot-5"].is_null());
+    moved.stop();
+    leader.stop();
 }

@@ -1,0 +1,104 @@
+//! A server's own pod: why it is being stopped, and its events.
+
+use super::record::{ConfigMap, Record};
+use crate::error::{ErrorLog, Result};
+use crate::kubernetes::api::Api;
+use crate::kubernetes::events::Events;
+use crate::kubernetes::objects::is_terminating;
+use crate::process::RETRY_DELAY;
+use serde_json::Value;
+use std::sync::mpsc::{SyncSender, sync_channel};
+use tonic::{Code, Status};
+
+/// An [`ErrorLog`] whose errors also become events of the pod.
+pub(super) struct Warnings {
+    log: ErrorLog,
+    events: Option<SyncSender<Status>>,
+}
+
+impl Warnings {
+    pub(super) fn start(pod: Option<Pod>) -> Warnings {
+        Warnings { log: ErrorLog::default(), events: pod.map(Pod::start_warnings) }
+    }
+
+    pub(super) fn check<T>(&mut self, result: Result<T>) -> Option<T> {
+        if let (Err(error), Some(events)) = (&result, &self.events) {
+            // If earlier events are still being sent, the next attempt repeats this one.
+            let _ = events.try_send(error.clone());
+        }
+        self.log.check(result)
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct Pod {
+    api: Api,
+    namespace: String,
+    name: String,
+    driver: String,
+    /// The name of the volume's ConfigMap.
+    record: String,
+}
+
+impl Pod {
+    pub(super) fn new(record: &Record, name: &str) -> Result<Pod> {
+        let (api, driver) = (record.endpoint.connect()?, record.driver.clone());
+        let (namespace, record) = (api.namespace()?, record.name.clone());
+        Ok(Pod { api, namespace, name: name.to_owned(), driver, record })
+    }
+
+    /// Returns when the pod is deleted while its StatefulSet stays: in a rolling restart, a drain
+    /// or a change of scale. No successor can start before this pod has ended.
+    pub(super) fn wait_until_dismissed(&self) {
+        let mut errors = ErrorLog::default();
+        loop {
+            let is_dismissed = self.is_dismissed().or_else(|error| match error.code() {
+                // A rollback to the chart of version 0.3 leaves this right. An uninstall does not.
+                Code::PermissionDenied => Ok(!self.record()?.object.is_null()),
+                _ => Err(error),
+            });
+            if errors.check(is_dismissed) == Some(true) {
+                return;
+            }
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+
+    fn is_dismissed(&self) -> Result<bool> {
+        let stays = |object: Option<Value>| object.is_some_and(|it| !is_terminating(&it));
+        let set = self.name.rsplit_once('-').map_or("", |(set, _)| set);
+        let set = format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}", self.namespace);
+        // The deletion of a namespace begins with its pods.
+        Ok(!stays(self.object()?) && stays(self.api.get(&set)?) && stays(self.get("")?))
+    }
+
+    /// Starts a thread that turns errors into events, so that no restart waits for the API server.
+    fn start_warnings(self) -> SyncSender<Status> {
+        let (sender, warnings) = sync_channel::<Status>(1);
+        std::thread::spawn(move || {
+            let (events, mut errors) =
+                (Events::new(self.api.clone(), &self.driver), ErrorLog::default());
+            let mut pod = None;
+            for warning in warnings {
+                pod = pod.or_else(|| errors.check(self.object())?);
+                if let Some(pod) = &pod {
+                    errors.check(events.warn(pod, "ServerBlocked", warning.message()));
+                }
+            }
+        });
+        sender
+    }
+
+    pub(super) fn record(&self) -> Result<ConfigMap> {
+        ConfigMap::read(self.api.clone(), &self.record)
+    }
+
+    fn object(&self) -> Result<Option<Value>> {
+        self.get(&format!("/pods/{}", self.name))
+    }
+
+    /// The namespace, or an object at a path below it.
+    fn get(&self, path: &str) -> Result<Option<Value>> {
+        self.api.get(&format!("/api/v1/namespaces/{}{path}", self.namespace))
+    }
+}
