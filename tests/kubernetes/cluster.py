@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import secrets
+import signal
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
@@ -42,6 +43,16 @@ class Node:
                         found.append(int(process.name))
         return found
 
+    def container(self, pod: api.Object) -> list[str]:
+        """The node's pids of a pod's container. Without cgroups, its mount namespace tells."""
+        name = pod["status"]["containerStatuses"][0]["containerID"].split("/")[-1]
+        first = f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{name}/init.pid"
+        return self.sh(f"pgrep --nslist mnt --ns $(cat {first})").split()
+
+    def signal(self, pids: list[str], *signals: str) -> None:
+        """Sends each signal to those of the processes that still exist."""
+        self.sh("; ".join(f"kill -{name} {' '.join(pids)} || true" for name in signals))
+
 
 class Cluster:
     def __init__(self, state: Path, directory: Path) -> None:
@@ -55,7 +66,7 @@ class Cluster:
         self.isolate()
         self.write_credentials()
         self.start_control_plane()
-        self.nodes = [self.boot(number) for number in (1, 2)]
+        self.nodes = [self.boot(number, f"n{number}") for number in (1, 2)]
         wait("the nodes", lambda: sum(map(api.is_ready, api.items("nodes"))) == 2)
         wait("untainted nodes", lambda: all("taints" not in n["spec"] for n in api.items("nodes")))
         wait("the service account", lambda: api.get("namespaces/default/serviceaccounts/default"))
@@ -125,8 +136,7 @@ class Cluster:
             --flex-volume-plugin-dir flex --kube-api-qps 1000 --kube-api-burst 1000""",
         )
 
-    def boot(self, number: int) -> Node:
-        name = f"n{number}"
+    def boot(self, number: int, name: str) -> Node:
         home = self.state / name
         home.mkdir()
         boot: list[Word] = ["bash", HERE / "node/boot.sh", str(number), self.disk.attach(), DEVICE]
@@ -135,6 +145,19 @@ class Cluster:
         init = child_of(process.pid)
         run(*f"ip link add {name} master nodes up type veth peer name eth0 netns {init}".split())
         return Node(name, init)
+
+    def power_off(self, node: Node) -> None:
+        """Kills all processes of a node, and takes it off the network."""
+        run("ip", "link", "delete", node.name)
+        os.kill(node.init, signal.SIGKILL)
+        wait(f"the end of {node.name}", lambda: not Path(f"/proc/{node.init}").exists())
+        self.nodes.remove(node)
+
+    def replace(self, node: Node) -> None:
+        """Boots another machine, with another address, under the name of one that is off."""
+        (self.state / node.name).rename(self.state / "n0")
+        self.nodes.append(self.boot(3, node.name))
+        self.nodes.sort(key=lambda it: it.name)
 
     def save_objects(self) -> None:
         """Logs the objects and events, if the API server answers."""

@@ -6,18 +6,18 @@ import shutil
 from pathlib import Path
 from typing import Any
 
-from commands import HERE, run
+from commands import HERE, ROOT, run
 
 BUSYBOX = "busybox:stable"
 NEXT = "localhost/outrider:next"
+OLD = "localhost/outrider:old"
 
 
-def build(archive: Path, state: Path) -> dict[str, Path]:
-    """Fills `state/images`. Returns the driver's two images, each with its `outrider`."""
-    layout, first, second = state / "layout", state / "first", state / "next"
-    for directory in state / "images", layout, first:
+def unpack(archive: Path, root: Path) -> tuple[str, dict[str, Any]]:
+    """Extracts the files of an OCI archive. Returns the image's name and configuration."""
+    layout = root.with_suffix(".layout")
+    for directory in layout, root:
         directory.mkdir()
-    shutil.copy(archive, state / "images")
     run("tar", "-xf", archive, "-C", layout)
 
     def blob(descriptor: dict[str, str]) -> Path:
@@ -25,8 +25,27 @@ def build(archive: Path, state: Path) -> dict[str, Path]:
 
     [entry] = json.loads((layout / "index.json").read_text())["manifests"]
     manifest = json.loads(blob(entry).read_text())
+    run("tar", "-xf", blob(manifest["layers"][0]), "-C", root)
     config = json.loads(blob(manifest["config"]).read_text())
-    run("tar", "-xf", blob(manifest["layers"][0]), "-C", first)
+    return entry["annotations"]["io.containerd.image.name"], config
+
+
+def add_old(archive: Path, commit: str, state: Path) -> Path:
+    """Adds the image of an earlier release. Returns a directory with its files and its `chart`."""
+    root, chart = state / "old", state / "chart.tar"
+    pack(root, OLD, unpack(archive, root)[1])
+    git = ["git", "-c", f"safe.directory={ROOT}", "archive", f"--output={chart}"]
+    run(*git, f"{commit}:hosted/csi", "chart", cwd=ROOT)
+    run("tar", "-xf", chart, "-C", root)
+    return root
+
+
+def build(archive: Path, state: Path) -> dict[str, Path]:
+    """Fills `state/images`. Returns the driver's two images, each with its `outrider`."""
+    first, second = state / "first", state / "next"
+    (state / "images").mkdir()
+    shutil.copy(archive, state / "images")
+    name, config = unpack(archive, first)
     shutil.copytree(first, second)
     with open(second / "usr/bin/outrider", "ab") as program:
         program.write(b"the next version")
@@ -35,7 +54,6 @@ def build(archive: Path, state: Path) -> dict[str, Path]:
     idle = ["sh", "-c", "trap exit TERM; sleep 1000d & wait"]
     process = {"Entrypoint": idle, "Env": ["PATH=/bin:/usr/bin:/outrider"]}
     pack(state / "busybox", BUSYBOX, config | {"config": process})
-    name = entry["annotations"]["io.containerd.image.name"]
     return {name: first / "usr/bin/outrider", NEXT: second / "usr/bin/outrider"}
 
 

@@ -27,6 +27,8 @@ def parse() -> argparse.Namespace:
     add("--keep", action="store_true", help="stay until Ctrl-C")
     add("--minutes", type=int, required=True, help="the duration of `faults`")
     add("--image", type=Path, required=True, help="the driver's OCI archive")
+    add("--old-image", type=Path, help="that of the release from which `upgrade` starts")
+    add("--old-commit", help="the commit of that release")
     add("--directory", type=Path, required=True, help="for the tools, the state and the logs")
     add("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -41,6 +43,8 @@ def run_checks(options: argparse.Namespace) -> int:
     names = options.checks or ([] if options.keep else list(CHECKS))
     cluster, status = Cluster(options.directory / "state", options.directory), 0
     release = Release(cluster, images.build(options.image, cluster.state), options.minutes)
+    if options.old_image:
+        release.old = images.add_old(options.old_image, options.old_commit, cluster.state)
     try:
         cluster.start()
         for name in names:

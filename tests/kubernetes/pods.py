@@ -35,9 +35,13 @@ def create_class(name: str, **fields: object) -> None:
     api.apply({"metadata": {"name": name}, "provisioner": "outrider.csi.outrider"} | kind | fields)
 
 
+def volume_of(claim: str) -> str:
+    return str(api.get(f"{CLAIMS}/{claim}")["spec"]["volumeName"])
+
+
 def directory_of(claim: str) -> str:
     """The claim's directory on a node."""
-    volume = api.get("persistentvolumes/" + api.get(f"{CLAIMS}/{claim}")["spec"]["volumeName"])
+    volume = api.get(f"persistentvolumes/{volume_of(claim)}")
     return f"{MOUNT}/kubernetes/claims/{volume['spec']['csi']['volumeHandle'].split('/')[1]}/data"
 
 

@@ -1,5 +1,6 @@
 """The Helm release `outrider` and its volume, as the checks pass them on to each other."""
 
+import json
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -8,17 +9,26 @@ import pods
 from cluster import Cluster, Node
 from commands import ROOT, Word, expect, run, wait
 from disk import DEVICE
+from images import OLD
 
 CHART = ROOT / "hosted/csi/chart"
 OWN_PODS = "namespaces/outrider/pods"
 
 
 def helm(*words: Word) -> str:
-    return run("helm", "--namespace=outrider", *words)
+    return run("helm", "--namespace=outrider", *words, seconds=330)
 
 
 def kubectl(*words: Word) -> str:
     return run("kubectl", "--namespace=outrider", *words)
+
+
+def delete_mount_pods(*options: str) -> None:
+    kubectl("delete", "pods", "--selector=app.kubernetes.io/component=mount", *options)
+
+
+def own_pods(component: str) -> list[api.Object]:
+    return api.items(f"{OWN_PODS}?labelSelector=app.kubernetes.io/component={component}")
 
 
 def trash(*words: str) -> str:
@@ -30,8 +40,8 @@ def trash_entries(claim: str) -> list[str]:
     return [row[0] for row in rows if row[1] == f"default/{claim}"]
 
 
-def is_mounted(node: Node) -> bool:
-    return f" {pods.MOUNT} " in Path(f"/proc/{node.init}/mountinfo").read_text()
+def is_mounted(node: Node, at: str = pods.MOUNT) -> bool:
+    return f" {at} " in Path(f"/proc/{node.init}/mountinfo").read_text()
 
 
 @dataclass
@@ -41,6 +51,8 @@ class Release:
     images: dict[str, Path]
     # The duration of the check `faults`.
     minutes: int
+    # The files of version 0.3, if a check needs them.
+    old: Path = Path()
 
     @property
     def outrider(self) -> Path:
@@ -49,16 +61,21 @@ class Release:
     def is_installed(self) -> bool:
         return bool(api.items("namespaces/outrider/secrets?labelSelector=owner=helm"))
 
-    def install(self, values: str = "format=true") -> None:
+    def install(self, values: str = "format=true", chart: Path = CHART) -> None:
         """Installs the chart, and does not wait for its pods."""
         common = rf"device={DEVICE},metrics.enabled=true,nodeSelector.kubernetes\.io/os=linux"
-        helm("install", "outrider", CHART, "--create-namespace", f"--set={common},{values}")
+        helm("install", "outrider", chart, "--create-namespace", f"--set={common},{values}")
 
     def ensure(self) -> None:
         """Installs the chart if necessary, and waits for it."""
         if not self.is_installed():
             self.install()
         self.wait_ready()
+
+    def mounts(self) -> list[api.Object]:
+        """The clients that the leader has, also unfenced ones."""
+        status = json.loads(run(self.outrider, "status", "--json", self.cluster.device))
+        return list(status["leader"]["mounts"])
 
     def wait_ready(self) -> None:
         """Waits for the controller, and for each node's server, mount and plugin."""
@@ -68,18 +85,17 @@ class Release:
         """Changes to the other image."""
         now = kubectl("get", "ds/outrider-node", "-ojsonpath={..containers[0].image}")
         [image] = set(self.images) - {now}
-        helm("upgrade", "outrider", CHART, "--reuse-values", f"--set=image={image}")
-        for workload in "ds/outrider-node", "sts/outrider-server", "deploy/outrider-controller":
-            kubectl("rollout", "status", workload)
+        helm("upgrade", "outrider", CHART, "--reuse-values", "--wait", f"--set=image={image}")
         self.wait_running(image)
 
     def wait_running(self, image: str) -> None:
         """Waits until every mount and server runs the image's program."""
-        program = self.images[image].read_bytes()
+        program = (self.images | {OLD: self.old / "usr/bin/outrider"})[image].read_bytes()
 
         def runs_it(node: Node, command: str) -> bool:
             found = node.processes("outrider", command)
-            return [Path(f"/proc/{pid}/exe").read_bytes() for pid in found] == [program]
+            count = 1 + (command == "mount" and is_mounted(node, f"{pods.STATE}/ro"))
+            return [Path(f"/proc/{pid}/exe").read_bytes() for pid in found] == [program] * count
 
         for node in self.cluster.nodes:
             for command in "mount", "server":

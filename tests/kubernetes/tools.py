@@ -6,8 +6,8 @@ from pathlib import Path
 from commands import expect, run
 
 CONDA = [f"kubernetes-{part}=1.34" for part in ("server", "node", "client")]
-CONDA += ["kubernetes-helm=4", "etcd"]
-DEBIAN = ["containerd", "runc", "busybox-static", "containernetworking-plugins"]
+CONDA += ["kubernetes-helm=4", "etcd", "runc>=1.4"]
+DEBIAN = ["containerd", "busybox-static", "containernetworking-plugins"]
 
 
 def fetch(tools: Path) -> None:

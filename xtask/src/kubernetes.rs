@@ -1,10 +1,14 @@
 //! A Kubernetes cluster in namespaces: builds the image, and runs `tests/kubernetes/main.py`.
 
 use crate::package::oci;
+use crate::stress::upgrade::build_commit;
 use crate::tools::{Failure, IP, POSTGRES, PYTHON, Profile, Tool, Tools, root, target};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
+
+/// The commit of version 0.3, from which the check `upgrade` starts.
+const OLD: &str = "8372550c";
 
 const TOOLS: [Tool; 5] = [
     PYTHON,
@@ -17,7 +21,8 @@ const TOOLS: [Tool; 5] = [
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The checks to run: values, page, claims, access, isolation, metrics, postgres, faults,
-    /// uninstall, wiped, external, numbers. Default: all, or none with `--keep`.
+    /// container, shutdown, uninstall, wiped, external, corrected, upgrade, lost, numbers. Default:
+    /// all, or none with `--keep`.
     checks: Vec<String>,
     /// Leave the cluster running until Ctrl-C, with the chart installed or as a failure left it.
     #[arg(long)]
@@ -28,6 +33,9 @@ pub(crate) struct Options {
     /// Take `outrider` and `outrider-csi` from this directory, instead of building them.
     #[arg(long, value_name = "DIR", conflicts_with = "dev")]
     programs: Option<PathBuf>,
+    /// The same for the programs of version 0.3, which the check `upgrade` needs.
+    #[arg(long, value_name = "DIR")]
+    old_programs: Option<PathBuf>,
     /// Duration of the check `faults`, which injects each fault at least once.
     #[arg(long, default_value_t = 10)]
     minutes: u32,
@@ -44,6 +52,13 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     let dir = target().join("kubernetes");
     let mut python = Command::new(PYTHON.program);
     python.arg("-B").arg(root().join("tests/kubernetes/main.py"));
+    let runs_all = options.checks.is_empty() && !options.keep;
+    if runs_all || options.checks.iter().any(|check| check == "upgrade") {
+        let old = options.old_programs.clone();
+        let old = old.map_or_else(|| build_commit(OLD, true, &oci::PROGRAMS), Ok)?;
+        python.arg("--old-image").arg(oci::archive(&dir.join("old"), &old)?);
+        python.args(["--old-commit", OLD]);
+    }
     python.arg("--image").arg(oci::archive(&dir, &programs)?).arg("--directory").arg(dir);
     python.arg(format!("--minutes={}", options.minutes)).args(options.keep.then_some("--keep"));
     let error = python.args(&options.checks).exec();

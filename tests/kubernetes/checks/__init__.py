@@ -2,7 +2,8 @@
 
 from typing import Callable
 
-from checks import claims, faults, isolation, lifecycle, metrics, numbers, page, postgres, values
+from checks import claims, faults, isolation, lifecycle, metrics, numbers, outages, page, postgres
+from checks import upgrades, values
 from release import Release
 
 CHECKS: dict[str, Callable[[Release], None]] = {
@@ -14,8 +15,13 @@ CHECKS: dict[str, Callable[[Release], None]] = {
     "metrics": metrics.check,
     "postgres": postgres.check,
     "faults": faults.check,
+    "container": outages.check_container,
+    "shutdown": outages.check_shutdown,
     "uninstall": lifecycle.check_uninstall,
     "wiped": lifecycle.check_wiped,
     "external": lifecycle.check_external,
+    "corrected": upgrades.check_corrected,
+    "upgrade": upgrades.check,
+    "lost": outages.check_lost,
     "numbers": numbers.check,
 }

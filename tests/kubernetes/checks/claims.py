@@ -4,7 +4,7 @@ import api
 import pods
 from commands import expect, expect_equal, expect_refusal, run, wait
 from pods import MOUNT, create_claim, create_class, create_pod, pod_spec, request_claim
-from release import Release, trash, trash_entries
+from release import Release, delete_mount_pods, trash, trash_entries
 
 
 def statistic(name: str) -> list[float]:
@@ -70,10 +70,31 @@ def check_access(release: Release) -> None:
 
     execute = "cp /bin/busybox /data/true; /data/true"
     member.sh(execute)
-    expect_refusal("Permission denied", owner.sh, execute)
+    # A container runtime may clear `noexec`, so it is certain only on the node.
+    owner.sh("cp /bin/busybox /data/true")
+    on_node = f"/var/lib/kubelet/pods/*/volumes/*/{pods.volume_of('single')}/mount/true"
+    expect_refusal("Permission denied", release.cluster.nodes[0].sh, on_node)
     expect_equal("the class's mode", owner.sh("stat -c %a /data"), "750")
 
     second = create_pod("second", pod_spec("single", "n2"))
     wait("the refusal of a second pod", lambda: "ReadWriteOncePod" in api.warnings("second"))
     owner.delete()
     second.sh("cmp /bin/busybox /data/true")
+    check_read_only(release)
+
+
+def check_read_only(release: Release) -> None:
+    """Pods that do not ask for `readOnly` themselves."""
+    create_claim("set", accessModes=["ReadOnlyMany"])
+    directory, writer = pods.directory_of("set"), release.cluster.nodes[1]
+    writer.sh(f"mkdir {directory}/sub")
+    part = pod_spec("set", "n1")
+    part["containers"][0]["volumeMounts"][0] |= {"subPath": "sub", "mountPath": "/data/sub"}
+    for pod in create_pod("whole", pod_spec("set", "n1")), create_pod("part", part):
+        writer.sh(f"echo {pod.name} >{directory}/sub/file")
+        expect_refusal("Read-only file system", pod.sh, "rm /data/sub/file")
+        expect_equal("the other node's change", pod.sh("cat /data/sub/file"), pod.name)
+    pods.delete_all()
+    delete_mount_pods()
+    release.wait_ready()
+    expect_equal("mounts without the read-only one", len(release.mounts()), 2)

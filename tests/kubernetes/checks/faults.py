@@ -9,7 +9,7 @@ import api
 import pods
 from cluster import Node
 from commands import expect, run, wait
-from release import OWN_PODS, Release, kubectl
+from release import OWN_PODS, Release, delete_mount_pods, kubectl
 from writers import Writers
 
 # What a pod may get from a mount that restarts. The second is for Linux before 6.9.
@@ -76,10 +76,6 @@ def swap_servers(_: Release, __: Node) -> None:
     wait("a node for server 0", lambda: "nodeName" in api.get(first)["spec"])
     kubectl("uncordon", before)
     kubectl("scale", "sts/outrider-server", "--replicas=2")
-
-
-def delete_mount_pods(*options: str) -> None:
-    kubectl("delete", "pods", "--selector=app.kubernetes.io/component=mount", *options)
 
 
 # The upgrade replaces the killed containers' pods, so kubelet's restart delay does not grow.

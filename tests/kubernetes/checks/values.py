@@ -17,11 +17,18 @@ REFUSED = {
     "server.port=7001": "multipleOf",
     "fenced.1=12": "want string",
     "storageClass.mountOptions={suid}": "must be one of",
+    f"kubeletDir=/{'k' * 68}": "kubeletDir is too long",
     "metrics.podMonitor=true": "need metrics.enabled",
 }
 # Values, and a part of the manifests.
 ACCEPTED = {
     "format=true,mkfsOptions={--lease-ms=2000}": "--mkfs-option=--lease-ms=2000",
+    "enabled=true,stateDir=/opt/state": "path: /opt/state/other",
+    f"kubeletDir=/{'k' * 67}": "@csi.sock",
+    "metrics.enabled=true,metrics.ipv6=true": "--metrics=[::]:9476",
+    "node.recursiveFsGroup=true": "requiresRepublish: false",
+    "storageClass.mountOptions={noatime}": '["noatime"]',
+    "controller.trashMinFreePercent=0": 'value: "0"',
     "reservations=true": "--reservations",
     "fenced.1=12ab": '{"1":"12ab"}',
     "mount.idmap=true,mount.seLinuxContext=u:r:t:s0": r"--options=idmap,context=\"u:r:t:s0\"",
@@ -31,13 +38,15 @@ ACCEPTED = {
 }
 
 
-def render(values: str) -> str:
-    return run("helm", "template", "other", CHART, f"--set=device={DEVICE}", f"--set={values}")
+def render(values: str, option: str = "--set") -> str:
+    return run("helm", "template", "other", CHART, f"--set=device={DEVICE}", option, values)
 
 
 def check(_: Release) -> None:
     for values, reason in REFUSED.items():
         expect_refusal(reason, render, values)
+    dense = "storageClass.parameters.bytesPerInode=511"
+    expect_refusal("at least 512", render, dense, "--set-string")
     manifests = render(",".join(ACCEPTED))
     for values, text in ACCEPTED.items():
         expect(text in manifests, f"{values} does not give {text}")

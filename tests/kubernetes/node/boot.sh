@@ -1,10 +1,10 @@
 #!/bin/bash
 # boot.sh NUMBER LOOP_DEVICE DISK_PATH TOOLS LOGS: process 1 of a node, in its new namespaces.
-# The working directory is the node's own.
+# The working directory is the node's own, and has its name.
 set -eu
 [ $$ = 1 ]
 number=$1 loop=$2 disk=$3 tools=$4 logs=$5 here=${0%/*}
-hostname "n$number"
+hostname "${PWD##*/}"
 
 # Kubelet sets these for the whole host, or exits. It gets stand-ins with the values that it wants.
 mount --bind -o ro /proc/sys /proc/sys
@@ -46,7 +46,7 @@ ip address add "192.0.2.1$number/24" dev pods
 cat >/run/node/networks/pods.conflist <<END
 {"cniVersion": "1.0.0", "name": "pods", "plugins": [{"type": "bridge", "bridge": "pods", "ipam": {
   "type": "host-local", "subnet": "192.0.2.0/24",
-  "rangeStart": "192.0.2.$((number * 64))", "rangeEnd": "192.0.2.$((number * 64 + 63))"}}]}
+  "rangeStart": "192.0.2.$((number * 64))", "rangeEnd": "192.0.2.$((number * 64 + 62))"}}]}
 END
 ln -s "$tools/debian/usr/lib/cni" /run/node/cni
 

@@ -16,7 +16,7 @@ use std::process::Command;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Each program and its crate.
-const PROGRAMS: [(&str, &str); 2] =
+pub(crate) const PROGRAMS: [(&str, &str); 2] =
     [("outrider", "outrider-hosted"), ("outrider-csi", "outrider-csi")];
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const CONFIG: &str = "application/vnd.oci.image.config.v1+json";

@@ -125,6 +125,15 @@ fn old_program(from: &str, dev: bool) -> Result<PathBuf, Failure> {
     if file.is_file() {
         return file.canonicalize().map_err(|error| Failure(format!("{from}: {error}")));
     }
+    Ok(build_commit(from, dev, &[("outrider", "outrider-hosted")])?.join("outrider"))
+}
+
+/// Builds programs of a commit, each given with its crate. Returns their directory.
+pub(crate) fn build_commit(
+    from: &str,
+    dev: bool,
+    programs: &[(&str, &str)],
+) -> Result<PathBuf, Failure> {
     let git = |args: &[&str]| {
         let mut git = Command::new("git");
         git.current_dir(root()).args(args);
@@ -141,13 +150,14 @@ fn old_program(from: &str, dev: bool) -> Result<PathBuf, Failure> {
     succeed("git archive", archive.arg(&sources).arg(commit.trim()))?;
     succeed("tar", Command::new("tar").current_dir(&dir).arg("-xf").arg(&sources))?;
     let mut build = cargo_build();
-    build.current_dir(&dir).args(["--locked", "--package", "outrider-hosted", "--bin", "outrider"]);
+    build.current_dir(&dir).arg("--locked");
+    build.args(programs.iter().flat_map(|&(name, package)| ["--package", package, "--bin", name]));
     build.arg("--target-dir").arg(dir.join("target"));
     if !dev {
         build.arg("--release");
     }
     succeed(&format!("building outrider of {from}"), &mut build)?;
-    Ok(dir.join("target").join(if dev { "debug" } else { "release" }).join("outrider"))
+    Ok(dir.join("target").join(if dev { "debug" } else { "release" }))
 }
 
 fn can_reload(program: &Path) -> Result<bool, Failure> {
