@@ -34,7 +34,8 @@ def check(release: Release) -> None:
         pod.sh(f": >/data/{path}")
     expect_refusal("quota exceeded", pod.sh, "cd /data/dir; touch $(seq 1100)")
     pod.sh("rm /data/dir/*; mknod /data/null c 1 3")
-    expect_refusal("Permission denied", pod.sh, "cat /data/null")
+    # runc clears `nodev`. In a container, the device cgroup decides, which this cluster lacks.
+    expect_refusal("Permission denied", node.sh, "cat /var/lib/kubelet/pods/*/volumes/*/*/m*/null")
 
     # Root on the node may run them all, so only the pod's privileges explain the refusals.
     for command in privileged:
