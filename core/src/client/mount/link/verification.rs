@@ -34,6 +34,8 @@ enum LoanCheck {
     Done,
     Due,
     Sent,
+    /// The leader could not tell. It is asked again after the next renewal.
+    Undecided,
 }
 
 /// The comparisons that are pending.
@@ -46,6 +48,13 @@ pub(super) struct Verification {
 }
 
 impl Verification {
+    /// Handles the answer to a root request.
+    pub(super) fn on_renewed(&mut self) {
+        if self.loans == LoanCheck::Undecided {
+            self.loans = LoanCheck::Due;
+        }
+    }
+
     /// Makes the next verification read the journal again.
     pub(super) fn forget_journal(&mut self) {
         self.is_journal_requested = false;
@@ -139,10 +148,11 @@ impl Link<'_> {
         if self.verification.loans != LoanCheck::Sent {
             return Ok(());
         }
-        if error == Some(ErrorCode::Invalid) {
-            return Err(Refusal::Reverted);
-        }
-        self.verification.loans = LoanCheck::Done;
+        self.verification.loans = match error {
+            None => LoanCheck::Done,
+            Some(ErrorCode::Invalid) => return Err(Refusal::Reverted),
+            Some(_) => LoanCheck::Undecided,
+        };
         self.extend_lease(now, engine);
         Ok(())
     }
