@@ -18,7 +18,7 @@ use crate::messages::{Empty, NodePublishVolumeRequest, TargetRequest};
 use crate::state::{PUBLISH_LOCK, State};
 use crate::volume::claims;
 use crate::volume::dir::Dir;
-use crate::volume::id::Source;
+use crate::volume::id::{Source, TOP};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve};
 use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, mkdir, openat2, rmdir};
@@ -100,6 +100,12 @@ impl Targets {
             (self.state.mount()?.ok_or_else(stopping)?, Path::new("/").join(source.path()));
         let devices = current_devices(&self.state)?;
         let is_of_source = |it: &MountEntry| devices.contains(&it.device) && it.root == root;
+        // The directory of a static volume may be renamed under a running pod, which keeps it.
+        let is_renamed = |it: &MountEntry| {
+            matches!(source, Source::Static(_))
+                && devices.contains(&it.device)
+                && !it.root.starts_with(Path::new("/").join(TOP))
+        };
         let has = |it: &MountEntry, flag| it.flags.split(',').any(|other| other == flag);
         let has_flags = |it: &MountEntry| {
             let wanted = [("ro", access.is_read_only), ("noexec", access.is_noexec)];
@@ -107,9 +113,9 @@ impl Targets {
         };
         let table = table()?;
         match table.iter().rfind(|it| it.path == target) {
-            Some(it) if is_of_source(it) && has_flags(it) => Ok(true),
+            Some(it) if (is_of_source(it) || is_renamed(it)) && has_flags(it) => Ok(true),
             // A target of an earlier mount of this node is dead, and is covered.
-            Some(it) if !(it.is_outrider() && it.root == root && !is_of_source(it)) => {
+            Some(it) if !it.is_outrider() || devices.contains(&it.device) => {
                 Err(Status::already_exists(format!("{target:?} has {:?} ({})", it.root, it.flags)))
             }
             _ if access.is_exclusive && table.iter().any(is_of_source) => {
@@ -159,9 +165,12 @@ fn cover_subpaths(dead: &MountEntry, data: &Dir, access: Access) -> Result<()> {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         let source = openat2(data, Path::new(".").join(below), flags, Mode::empty(), resolve);
         let covered = source.map_err(Into::into).and_then(|it| bind(it, &mount.path, access));
-        // Another node may have removed it. That must not keep the pod's other containers waiting.
-        if let Err(error) = covered {
-            log::warn(&format!("cannot repair {:?}: {error}; delete its pod", mount.path));
+        match covered.as_ref().map_err(Errno::from_io_error) {
+            // Another node has removed or replaced it. The pod's other containers must not wait.
+            Err(Some(error @ (Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::INVAL))) => {
+                log::warn(&format!("cannot repair {:?}: {error}; delete its pod", mount.path));
+            }
+            _ => covered.cannot(format!("repair {:?}", mount.path))?,
         }
     }
     Ok(())

@@ -11,7 +11,7 @@ use tonic::Status;
 use uuid::Uuid;
 
 /// The driver's directory in the volume's root.
-pub(super) const TOP: &str = "kubernetes";
+pub(crate) const TOP: &str = "kubernetes";
 pub(super) const CLAIMS: &str = "claims";
 pub(super) const TRASH: &str = "trash";
 pub(super) const EXPIRED: &str = "expired";

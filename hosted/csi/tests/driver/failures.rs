@@ -139,7 +139,10 @@ fn lost_mount_is_replaced_beside_its_dead_targets() {
         node.supervisor = Process::start(supervisor(&node.volume).arg("--options=nowatchdog"));
         node.supervisor.expect_line("the mount is ready");
         let [(a, a_target), (b, b_target)] = ["a", "b"].map(|name| node.published(name));
-        node.sh("echo text >a/f; sync a/f");
+        let (moved, moved_target) = (format!("{UUID}:/set"), node.path("moved"));
+        node.sh("mkdir mnt/set");
+        node.plugin.publish(&moved, &moved_target).unwrap();
+        node.sh("mv mnt/set mnt/old; mkdir -p mnt/set/new; echo text >a/f; sync a/f");
         node.supervisor.signal(Signal::STOP);
         node.signal_mount(Signal::KILL);
         until("a dead mount", || node.plugin.problem(&a, &a_target));
@@ -148,6 +151,9 @@ fn lost_mount_is_replaced_beside_its_dead_targets() {
         node.supervisor.expect_line("the mount is ready");
         assert!(node.plugin.problem(&a, &a_target).unwrap().contains("delete the pod"));
         node.plugin.unpublish(&b, &b_target).unwrap();
+        node.plugin.publish(&moved, &moved_target).unwrap();
+        assert_eq!(node.sh("ls moved"), "new");
+        node.plugin.unpublish(&moved, &moved_target).unwrap();
         node.plugin.publish(&a, &a_target).unwrap();
         assert_eq!(node.sh("cat a/f; findmnt -n a | wc -l"), "text\n2");
         node.plugin.unpublish(&a, &a_target).unwrap();

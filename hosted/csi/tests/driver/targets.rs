@@ -64,6 +64,10 @@ fn static_volume_is_a_plain_directory_that_never_changes() {
         fails(node.controller.delete(&id), Code::InvalidArgument);
         fails(node.controller.expand(&id, MIB), Code::InvalidArgument);
         assert_eq!(node.sh("touch t/f; ls mnt/srv/data; stat -c '%a %g' t"), "f\n755 0");
+        // Kubelet repeats the call, also after the directory has been replaced.
+        node.sh("mv mnt/srv/data mnt/srv/old; mkdir mnt/srv/data");
+        node.plugin.publish(&id, &target).unwrap();
+        assert_eq!(node.sh("ls t"), "f");
         node.plugin.unpublish(&id, &target).unwrap();
     });
 }
