@@ -47,3 +47,6 @@ groups:
         for: 15m
       - alert: OutriderReadOnlyNotEnforced
         expr: outrider_csi_unprotected_targets > 0
+      - alert: OutriderMetadataUnlimited
+        expr: outrider_csi_metadata_unlimited > 0
+        for: 1d

@@ -25,6 +25,9 @@ pub(crate) static STOPPING_MOUNTS: LazyLock<IntGauge> =
 pub(crate) static FAILING_OBJECTS: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("outrider_csi_failing_objects", "Claims and volumes whose last change has failed")
 });
+pub(crate) static METADATA_UNLIMITED: LazyLock<IntGauge> = LazyLock::new(|| {
+    gauge("outrider_csi_metadata_unlimited", "1 if the volume lacks the feature metadata-quotas")
+});
 pub(crate) static TRASH_ENTRIES: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("outrider_csi_trash_entries", "Deleted claims that can be restored"));
 

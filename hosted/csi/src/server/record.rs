@@ -104,7 +104,7 @@ impl Record {
         let uuid = begun.map_or_else(random_uuid, Ok)?;
         map.write(&json!({ "formatting": uuid.to_string(), "formatter": node }))?;
         let mut mkfs = outrider(&["mkfs", "-U", &uuid.to_string()])?;
-        mkfs.args(&self.mkfs_option).args(["-O", "quotas", "-Q"]);
+        mkfs.args(&self.mkfs_option).args(["-O", "quotas,metadata-quotas", "-Q"]);
         if let Err(error) = output(mkfs.arg(format!("0,{node},{}", address.port())).arg(device)) {
             // This attempt has ended, and a corrected pod may run on another node.
             map.write(&json!({ "formatter": null }))?;

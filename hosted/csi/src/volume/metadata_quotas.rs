@@ -7,6 +7,7 @@
 
 use super::mounted::Mounted;
 use crate::error::{Context, Result};
+use crate::metrics::METADATA_UNLIMITED;
 use crate::process::{output, outrider};
 use outrider_hosted::sys::log;
 use std::sync::Once;
@@ -16,7 +17,7 @@ static LOGGED: Once = Once::new();
 
 /// Enables the feature on a new volume. A refusal, as by an old node, is only a warning.
 pub(super) fn enable_if_new(volume: &Mounted) -> Result<()> {
-    if !volume.is_new()? {
+    if !volume.is_new()? || is_enabled(volume)? {
         return warn_if_missing(volume);
     }
     match output(outrider(&["enable", "metadata-quotas"])?.arg(volume.root().path())) {
@@ -28,13 +29,16 @@ pub(super) fn enable_if_new(volume: &Mounted) -> Result<()> {
 
 /// Warns once if the operator has to enable the feature.
 pub(crate) fn warn_if_missing(volume: &Mounted) -> Result<()> {
-    if !LOGGED.is_completed()
-        && !volume.is_new()?
-        && !volume.calls()?.identity().cannot("read the volume's features")?.has_metadata_quotas
-    {
+    let is_missing = !volume.is_new()? && !is_enabled(volume)?;
+    METADATA_UNLIMITED.set(is_missing.into());
+    if is_missing {
         warn(volume, "");
     }
     Ok(())
+}
+
+fn is_enabled(volume: &Mounted) -> Result<bool> {
+    Ok(volume.calls()?.identity().cannot("read the volume's features")?.has_metadata_quotas)
 }
 
 fn warn(volume: &Mounted, remark: &str) {
