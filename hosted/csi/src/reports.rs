@@ -32,6 +32,24 @@ pub(crate) struct Reservations {
     pub(crate) setting: String,
 }
 
+/// `outrider status`, with a leader that answers.
+#[derive(Debug, Deserialize)]
+pub(crate) struct ClusterStatus {
+    pub(crate) leader: Leader,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Leader {
+    pub(crate) mounts: Vec<Client>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Client {
+    pub(crate) client: u64,
+    pub(crate) standing: String,
+    pub(crate) host_name: Option<String>,
+}
+
 /// `outrider servers list`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Servers {

@@ -8,6 +8,7 @@
 //! * After SIGTERM the last server stays while the volume has mounts, unless its StatefulSet waits
 //!   for this pod to end.
 
+mod evicted_mounts;
 mod pod;
 mod record;
 mod slots;
@@ -34,6 +35,8 @@ use std::time::Duration;
 use tonic::Status;
 use uuid::Uuid;
 
+/// The reason in the events of a server that cannot start, or not in its own slot.
+const BLOCKED: &str = "ServerBlocked";
 /// Each attempt to turn reservations on involves all nodes.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval at which a pod with a spare slot looks whether it still needs that.
@@ -86,7 +89,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
     exempt_from_oom_killer();
     let (options, stop) = (Arc::new(options), Stop::catch()?);
     let pod = options.pod.as_ref().map(|name| Pod::new(&options.record, name)).transpose()?;
-    let (mut warnings, mut service) = (Warnings::start(pod.clone()), None);
+    let (mut warnings, mut service) = (Warnings::start(pod.clone(), BLOCKED), None);
     while !stop.is_requested() {
         service = service.or_else(|| warnings.check(Service::start(&options, pod.clone())));
         if let Some(service) = &service {
@@ -118,7 +121,7 @@ impl Service {
             (slots.map(Mutex::new).map(Arc::new), Arc::<AtomicBool>::default());
         if let Some(slots) = slots.clone() {
             let (is_misplaced, device) = (Arc::clone(&is_misplaced), slot.device.clone());
-            let mut warnings = Warnings::start(pod.clone());
+            let mut warnings = Warnings::start(pod.clone(), BLOCKED);
             thread::spawn(move || {
                 loop {
                     thread::sleep(REVIEW_INTERVAL);
@@ -130,6 +133,9 @@ impl Service {
                     }
                 }
             });
+        }
+        if let (Some(pod), options) = (pod.clone(), Arc::clone(options)) {
+            thread::spawn(move || evicted_mounts::watch(&options, pod));
         }
         let ((started, starts), reserves) = (channel(), options.reservations && slot.number == 0);
         thread::spawn(move || slot.configure(uuid, reserves, &starts));

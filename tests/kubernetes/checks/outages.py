@@ -100,6 +100,8 @@ def check_lost(release: Release) -> None:
     kubectl("annotate", "pod", name, "changed=fenced")
     wait("the return from the spare", lambda: slots(release) == {0: "serving", 1: "serving"}, 240)
     [dead] = (it["client"] for it in release.mounts() if not it["connected"])
+    for_mount = f"not fenced: client {dead}"
+    wait("its event", lambda: any(for_mount in api.warnings(f"outrider-server-{n}") for n in "01"))
     run(release.outrider, "fenced", cluster.device, str(dead))
     writers.wait_progress()
     writers.stop()

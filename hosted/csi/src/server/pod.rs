@@ -17,8 +17,8 @@ pub(super) struct Warnings {
 }
 
 impl Warnings {
-    pub(super) fn start(pod: Option<Pod>) -> Warnings {
-        Warnings { log: ErrorLog::default(), events: pod.map(Pod::start_warnings) }
+    pub(super) fn start(pod: Option<Pod>, reason: &'static str) -> Warnings {
+        Warnings { log: ErrorLog::default(), events: pod.map(|it| it.start_warnings(reason)) }
     }
 
     pub(super) fn check<T>(&mut self, result: Result<T>) -> Option<T> {
@@ -73,7 +73,7 @@ impl Pod {
     }
 
     /// Starts a thread that turns errors into events, so that no restart waits for the API server.
-    fn start_warnings(self) -> SyncSender<Status> {
+    fn start_warnings(self, reason: &'static str) -> SyncSender<Status> {
         let (sender, warnings) = sync_channel::<Status>(1);
         std::thread::spawn(move || {
             let (events, mut errors) =
@@ -82,7 +82,7 @@ impl Pod {
             for warning in warnings {
                 pod = pod.or_else(|| errors.check(self.object())?);
                 if let Some(pod) = &pod {
-                    errors.check(events.warn(pod, "ServerBlocked", warning.message()));
+                    errors.check(events.warn(pod, reason, warning.message()));
                 }
             }
         });
