@@ -7,7 +7,7 @@ from statistics import median
 
 import api
 from cluster import Node
-from commands import HERE, expect_equal, wait
+from commands import HERE, expect, wait
 from pods import Pod, create_claim, create_pod, directory_of, is_bound, pod_spec, request_claim
 from release import Release
 from writers import Writers
@@ -61,7 +61,8 @@ def measure_publishing(pod: Pod) -> None:
     pod.sh("for d in $(seq 100); do mkdir /data/$d; cd /data/$d; touch $(seq 1000); done", 600)
     seconds, count = total("sum"), total("count")
     create_pod("many-files", pod_spec("bench", "n2", fsGroup=2000)).sh("test -e /data/100/1000")
-    expect_equal("kubelet's mount operations", total("count") - count, 1)
+    # Kubelet repeats the publish, so the time may include repetitions.
+    expect(total("count") > count, "kubelet has counted no mount operation")
     report("publishing a claim with 10^5 files", f"{total('sum') - seconds:.3f} s", "1 s")
 
 
