@@ -208,6 +208,9 @@ pub struct ItemCache<'m> {
     probation: List,
     /// Recently used clean items.
     protected: List,
+    /// The chunks of their values, and the limit on that.
+    protected_chunks: u32,
+    protected_chunks_max: u32,
     dirty_items: u32,
     dirty_chunks: u32,
     /// The current limits on dirty items and chunks: see [`set_dirty_max`](Self::set_dirty_max).
@@ -248,6 +251,8 @@ impl<'m> ItemCache<'m> {
             unlogged: Unlogged::carve(arena)?,
             probation: List::EMPTY,
             protected: List::EMPTY,
+            protected_chunks: 0,
+            protected_chunks_max: limits.protected_chunks(),
             dirty_items: 0,
             dirty_chunks: 0,
             dirty_max: (limits.dirty_items, limits.dirty_chunks),
@@ -448,10 +453,7 @@ impl<'m> ItemCache<'m> {
 
     /// Removes a clean item.
     fn drop_item(&mut self, key: &Key, id: u32) {
-        match self.slots[id as usize].flags & PROTECTED {
-            0 => self.probation.remove(self.links, id),
-            _ => self.protected.remove(self.links, id),
-        }
+        self.unlist(id);
         self.free_slot(key, id);
     }
 

@@ -12,7 +12,7 @@
 use super::batch::Phase;
 use super::fill::one_key;
 use super::values::VALUE_BYTES_MAX;
-use super::{BLIND, DIRTY, ItemCache, Key, Miss, Needs, PERSISTENT, PROTECTED, TOMBSTONE, marks};
+use super::{BLIND, DIRTY, ItemCache, Key, Miss, Needs, PERSISTENT, TOMBSTONE, marks};
 use crate::block::Chaos;
 use crate::error::Error;
 
@@ -261,20 +261,16 @@ impl ItemCache<'_> {
 
     /// Replaces an item's value, or makes it a tombstone.
     fn rewrite(&mut self, id: u32, value: Option<&[u8]>) {
-        let old_chunks = self.chunks(id);
-        let slot = &mut self.slots[id as usize];
-        if slot.flags & DIRTY != 0 {
-            self.dirty_chunks -= old_chunks;
+        if self.slots[id as usize].flags & DIRTY != 0 {
+            self.dirty_chunks -= self.chunks(id);
         } else {
             self.dirty_items += 1;
-            match slot.flags & PROTECTED {
-                0 => self.probation.remove(self.links, id),
-                _ => self.protected.remove(self.links, id),
-            }
+            self.unlist(id);
         }
+        let slot = &mut self.slots[id as usize];
         let tombstone = if value.is_none() { TOMBSTONE } else { 0 };
         let old_marks = marks(slot.flags);
-        slot.flags = slot.flags & !(TOMBSTONE | PROTECTED) | tombstone | self.open.bit();
+        slot.flags = slot.flags & !TOMBSTONE | tombstone | self.open.bit();
         let value = value.unwrap_or(&[]);
         self.values.release(slot.head, slot.len);
         slot.head = self.values.store(value);

@@ -17,6 +17,8 @@
 //!
 //! # Invariants
 //!
+//! * Protected items leave a quarter of the clean slots and chunks to probation, unless one
+//!   operation's reads need more. Otherwise a fill would evict its own items as it inserts them.
 //! * Dirty items are on no list. A dirty or protected item ends a window.
 //! * An eviction removes at least one item, and examines at most [`WINDOW`] + 1 in each direction.
 //! * Splitting a range never exceeds the range slots: the least recently used range is evicted, and
@@ -59,14 +61,25 @@ impl ItemCache<'_> {
         slot.flags |= PROTECTED;
         self.probation.remove(self.links, id);
         self.protected.push_back(self.links, id);
-        // A quarter is left for probation. The limits ensure that the rest holds one operation's
-        // items.
-        if self.protected.len() > self.limits.clean_items() / 4 * 3 {
+        self.protected_chunks += self.chunks(id);
+        while self.protected.len() > self.limits.clean_items() / 4 * 3
+            || self.protected_chunks > self.protected_chunks_max
+        {
             let oldest = self.protected.front().expect("it is not empty");
-            self.protected.remove(self.links, oldest);
-            self.slots[oldest as usize].flags &= !PROTECTED;
+            self.unlist(oldest);
             self.probation.push_back(self.links, oldest);
         }
+    }
+
+    /// Takes a clean item off its list.
+    pub(super) fn unlist(&mut self, id: u32) {
+        let slot = &mut self.slots[id as usize];
+        if slot.flags & PROTECTED == 0 {
+            return self.probation.remove(self.links, id);
+        }
+        slot.flags &= !PROTECTED;
+        self.protected.remove(self.links, id);
+        self.protected_chunks -= self.chunks(id);
     }
 
     /// Evicts one victim and its window. Returns false if there is no clean item.

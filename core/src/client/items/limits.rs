@@ -145,4 +145,11 @@ impl Limits {
     pub(super) fn clean_items(&self) -> u32 {
         self.items - self.dirty_items
     }
+
+    /// The most chunks that protected items may have.
+    pub(super) fn protected_chunks(&self) -> u32 {
+        let least = Limits::least(self.change);
+        (self.chunks.saturating_sub(self.dirty_chunks) / 4 * 3)
+            .max(least.chunks - least.dirty_chunks)
+    }
 }

@@ -84,6 +84,7 @@ fn audit(cache: &mut ItemCache<'_>) {
         assert_eq!(&found, expected);
         assert_eq!(list.len() as usize, found.len());
     }
+    assert_eq!(cache.protected_chunks, listed[1].iter().map(|id| cache.chunks(*id)).sum::<u32>());
     let mut ranges = 0;
     let mut at = Some(FIRST);
     while let Some(range) = at.and_then(|at| cache.ranges.next(&at)) {
@@ -615,6 +616,25 @@ fn hot_negative_lookup_stays_cached() {
             assert_eq!(read(cache, 3), Ok(None));
         }
         assert!(read(cache, 2000).is_err());
+    });
+}
+
+#[test]
+fn fill_stays_cached_after_used_items_have_taken_all_chunks() {
+    let limits = Limits { items: 8000, chunks: 8000, ..Limits::least(CHANGE) };
+    with_cache(&limits, |cache| {
+        // The values need several times the chunks, long before the slots run out.
+        for first in (0..4000).step_by(100) {
+            let range = Range { first: key(first), last: key(first + 99) };
+            let id = cache.fill_begin(&range, &range.first, CommitNo(1)).unwrap();
+            for number in first..first + 100 {
+                cache.fill_item(id, &key(number), &[1; VALUE_BYTES_MAX]).unwrap();
+            }
+            cache.fill_end(id, &range.last).unwrap();
+            let misses = (first..first + 100).filter(|number| read(cache, *number).is_err());
+            assert_eq!(misses.count(), 0, "from item {first}");
+        }
+        audit(cache);
     });
 }
 
