@@ -260,7 +260,7 @@ fn closed_volume_cannot_write_to_its_archive() {
     let mut server = volume.serve();
     namespace.sh("$OUTRIDER mount $D/volume $D/at; echo other > $D/at/home/file");
     namespace.sh(&format!("{agent}; until grep -q 'only stages' $D/log; do sleep 0.1; done"));
-    fails(&namespace, "$OUTRIDER archive adopt $D/at $D/target", REMEDY);
+    fails(&namespace, "$OUTRIDER archive adopt $D/at $D/target", "run outrider archive rebuild");
     fails(&namespace, "$OUTRIDER archive prune --keep 0s $D/at $D/target", "owns the archive");
     namespace.sh("$OUTRIDER umount $D/at");
     server.stop();
