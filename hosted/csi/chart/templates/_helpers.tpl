@@ -1,6 +1,6 @@
 {{/*
-With --reuse-values, the values that version 0.3 lacks are missing, and the image may be of that
-version. So templates have defaults for later values, and pass them in the environment.
+With --reuse-values, the values that version 0.3 lacks are missing. So templates have defaults
+for later values.
 */}}
 
 {{- define "outrider.driver" -}}
