@@ -542,6 +542,14 @@ mutants! {
     LeaseWithLoansUnverified,
     /// A reverted client reports its locks before it has read its journal.
     LocksReportedUnverified,
+    /// A client that was paused keeps its locks under a new leader.
+    LocksKeptAfterPause,
+    /// Such a client writes under a lock while it invalidates the clean pages.
+    WritersAdmittedAfterPause,
+    /// Such a client reports a lock, because a read has begun under it.
+    RequestKeepsLockAfterPause,
+    /// The lock of a writable mapping is released without a transaction.
+    MappingReleasedWithoutCommit,
     /// A device with a foreign label is used, because the super block is intact.
     HeadIgnored,
     /// A voter takes a valid spare super block as proof that a wiped device is still its volume.

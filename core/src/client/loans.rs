@@ -552,10 +552,10 @@ impl<'m> Loans<'m> {
         })
     }
 
-    /// Whether the session has an unanswered request.
+    /// Whether a request has yet to be executed or refused for good.
     #[must_use]
-    pub fn is_sent(&self) -> bool {
-        self.pending.is_some_and(|asked| asked.sent)
+    pub fn is_pending(&self) -> bool {
+        self.pending.is_some()
     }
 
     /// Whether a request has yet to be queued in the session, which then resends it as needed.

@@ -412,7 +412,12 @@ impl<'m> Node<'m> for Mount<'m> {
             next |= self.step_under_lease(now);
         } else if self.is_operating() {
             next |= self.commit.send(now, self.conditions(), &mut self.engine, &mut self.link);
+            if self.link.awaits_releases() {
+                aborts::restart_after_pause(now, &mut self.engine);
+                next |= self.revokes.step(now, &mut self.commit, &mut self.engine);
+            }
         }
+        next |= self.link.step_releases(now, &mut self.engine);
         next |= self.step_background(now);
         next |= self.step_requests(now);
         next |= self.step_membership(now);

@@ -65,6 +65,7 @@ mod limits;
 mod messages;
 mod narrowing;
 pub mod pages;
+pub mod pauses;
 mod reload;
 mod trace;
 
@@ -209,6 +210,8 @@ struct Lock {
     history: History,
     retry_at: Option<Instant>,
     retries: u8,
+    /// It is being released because of [a pause](pauses).
+    predates_pause: bool,
 }
 
 impl Lock {
@@ -229,6 +232,7 @@ impl Lock {
         history: History::NONE,
         retry_at: None,
         retries: 0,
+        predates_pause: false,
     };
 
     /// Whether an operation may use the lock now, ignoring the lease.
@@ -245,7 +249,8 @@ impl Lock {
                 Phase::Drain { .. } | Phase::DropItems => to,
             },
         };
-        drained.covers(wanted)
+        mutant!(WritersAdmittedAfterPause => return drained.covers(wanted));
+        drained.covers(wanted) && !(self.predates_pause && wanted.writes())
     }
 
     fn has_waiting_writer(&self) -> bool {
@@ -616,6 +621,7 @@ impl<'m> LockClient<'m> {
             lock.revoke = None;
             if lock.mode == Mode::Null {
                 lock.history.end_holding_period();
+                lock.predates_pause = false;
             }
             if !lock.mode.reads() {
                 lock.cached = CachedState::NONE;

@@ -49,6 +49,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         OwnBlockOverwrittenUnread => Script(scripted::reverts::SERVER_UNTOLD),
         LeaseWithLoansUnverified => Script(scripted::reverts::MOUNT_LOANS),
         LocksReportedUnverified => Script(scripted::reverts::MOUNT_LOCKS),
+        LocksKeptAfterPause
+        | RequestKeepsLockAfterPause
+        | WritersAdmittedAfterPause
+        | MappingReleasedWithoutCommit => Script(scripted::reverts::MOUNT_RELEASES),
         MetadataUnlimited => Script(scripted::quotas::metadata::LIMITED),
         LeaseWithJournalUnread => Script(scripted::reverts::MOUNT_JOURNAL),
         LeaseBeforeVerification | DoubtEndsVerification => {

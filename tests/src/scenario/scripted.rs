@@ -217,6 +217,7 @@ pub const ALL: &[Script] = &[
     reverts::MOUNT,
     reverts::MOUNT_LOANS,
     reverts::MOUNT_LOCKS,
+    reverts::MOUNT_RELEASES,
     reverts::MOUNT_JOURNAL,
     reverts::MOUNT_IN_DOUBT,
     write_errors::TRANSIENT,

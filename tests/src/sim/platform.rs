@@ -406,6 +406,9 @@ impl Platform {
                 Answer::Done { result, buffer, ttl } => {
                     self.reply_ttl.insert(id, ttl);
                     let mut data = std::mem::take(&mut running.read);
+                    if let (Op::Read { .. }, Ok(Reply::Count(0))) = (&running.call.op, &result) {
+                        data.clear();
+                    }
                     if let Some(op_buffer) = buffer {
                         if matches!(result, Ok(Reply::Bytes)) {
                             data = op_buffer.buf[..op_buffer.len].to_vec();
@@ -416,6 +419,10 @@ impl Platform {
                     self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
                 }
                 Answer::Transfer(transfer) => {
+                    if let Op::Read { at, .. } = running.call.op {
+                        // The core may repeat a part of the read.
+                        running.read.truncate((transfer.ranges[0].at - at) as usize);
+                    }
                     running.block_ios = pieces(&transfer);
                     running.transfer_result = Some(Ok(()));
                     let is_deferred = match self.write_fault {

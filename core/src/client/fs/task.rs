@@ -357,6 +357,12 @@ impl Task {
         }
     }
 
+    /// Whether the task has transferred and listed nothing.
+    #[must_use]
+    pub fn is_at_start(&self) -> bool {
+        self.progress == 0 && self.transfer_state == TransferState::Idle
+    }
+
     /// Forgets the attempts of a request, after [`Fs::end_task`](super::Fs::end_task).
     pub fn restart(&mut self) {
         *self = Task { is_first_call: self.is_first_call, ..Task::for_request() };

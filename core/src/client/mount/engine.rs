@@ -183,6 +183,7 @@ impl<'m> Engine<'m> {
         mutant!(ReloadBeforeCommit => return false);
         self.items.usage().dirty_items > 0
             || self.loans.has_uncommitted()
+            || self.locks.needs_commit()
             || !self.journal.is_void()
     }
 

@@ -23,6 +23,7 @@
 use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
+use super::ops::aborts;
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, Reply};
 use crate::format::wire::ErrorCode;
@@ -222,17 +223,12 @@ impl Freeze {
         if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
             return false;
         }
-        engine.end_task(now, at);
-        if matches!(engine.slots.body(at).request.op, Op::UpdateAtime { .. }) {
+        if matches!(body.request.op, Op::UpdateAtime { .. }) {
+            engine.end_task(now, at);
             engine.slots.finish(at, Ok(Reply::Empty));
-            return true;
+        } else {
+            aborts::restart(now, at, Stage::Parked(Park::Frozen), engine);
         }
-        engine.slots.wake_busy(at, None);
-        let body = engine.slots.body(at);
-        body.task.restart();
-        // Like a wait for a lock, this one may outlast an invalidation of the kernel's caches.
-        body.has_awaited_lock = true;
-        engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
         true
     }
 }
@@ -241,6 +237,7 @@ fn is_committed(engine: &Engine<'_>) -> bool {
     let is_dirty = engine.is_dirty();
     mutant!(FreezeBeforeCommit => let is_dirty = false);
     !is_dirty
+        && !engine.locks.needs_commit()
         && engine.transactions.is_idle()
         && !engine.journal.is_writing()
         && !engine.has_write_behind

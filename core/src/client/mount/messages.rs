@@ -69,6 +69,7 @@ enum Received {
 impl<'m> Mount<'m> {
     /// Handles session events and incoming messages.
     pub(super) fn step_messages(&mut self, now: Instant) -> Next {
+        self.link.note_step(now, self.engine.config.timing.lease);
         self.link.leader.session.step(now);
         self.link.leader.step(now);
         while let Some(end) = self.link.leader.poll_lost(now) {
@@ -79,7 +80,6 @@ impl<'m> Mount<'m> {
         {
             self.refuse(now, Refusal::OtherDevice(at));
         }
-        self.link.check_leader_writes(now, self.engine.config.timing.lease, self.is_operating());
         while let Some(event) = self.link.leader.session.poll_event() {
             match event {
                 ClientSessionEvent::Up { term, renewed, .. } => {
@@ -93,11 +93,12 @@ impl<'m> Mount<'m> {
                         self.bad_blocks.on_new_leader();
                         file_locks::on_new_leader(&mut self.engine, &self.link);
                     }
-                    self.on_up(now, term);
+                    self.on_up(now, term, renewed);
                 }
                 ClientSessionEvent::Message => {}
             }
         }
+        self.link.check_leader_writes(now, self.engine.config.timing.lease, self.is_operating());
         if self.is_operating() && self.link.holds_messages(now) {
             return Next::Idle;
         }
@@ -112,7 +113,7 @@ impl<'m> Mount<'m> {
     }
 
     /// Handles admission by a leader, which will recover the held locks as in every term.
-    fn on_up(&mut self, now: Instant, term: Term) {
+    fn on_up(&mut self, now: Instant, term: Term, is_new_leader: bool) {
         self.engine.counters.greetings += 1;
         self.engine.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.membership.lifecycle() == Lifecycle::Evicted {
@@ -121,6 +122,9 @@ impl<'m> Mount<'m> {
         }
         if self.engine.locks.handle_greeting(term, true).is_err() {
             return self.on_violation();
+        }
+        if is_new_leader {
+            self.link.release_after_pause(now, &mut self.engine);
         }
         self.link.on_admitted(now);
         self.waiters.watch.advance(now);

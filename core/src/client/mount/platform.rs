@@ -216,6 +216,9 @@ impl<'m> Mount<'m> {
     /// Completes an invalidation.
     pub fn invalidated(&mut self, now: Instant, invalidation: &Invalidation) {
         self.trace_invalidation_finished(now, invalidation);
+        if let Some(open) = self.engine.transactions.seq() {
+            self.engine.locks.mark_written_back(invalidation, open);
+        }
         self.engine.locks.invalidated(now, invalidation);
     }
 

@@ -78,6 +78,7 @@ impl Mount<'_> {
             && self.engine.fs.declared.request().is_none()
             && !self.notices.wants_device_size()
             && !self.is_freezing()
+            && !self.engine.locks.is_releasing_after_pause()
             && self.engine.file_locks.is_at_rest()
             && self.link.leader.session.is_at_rest();
         match self.membership.lifecycle() {

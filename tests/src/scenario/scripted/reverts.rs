@@ -11,11 +11,13 @@ use super::journals::stage::{OTHER, WRITER, pair, writer};
 use crate::check::Violation;
 use crate::cluster::volume::formatted_without;
 use crate::cluster::{Builder, Cluster, state};
+use crate::model::OpOutput;
+use crate::sim::platform::Platform;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::revert::{ClockAfter, Snapshot};
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{FallocateMode, Op, WriteAt};
+use outrider_core::client::op::{FallocateMode, Op, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::features::INCOMPAT_JOURNALS;
 use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::quorum::{Refusal, Role};
@@ -48,6 +50,10 @@ pub const MOUNT_LOANS: Script =
 /// Since its snapshot, a mount has got a lock, and synced under it. Another mount waits for that.
 pub const MOUNT_LOCKS: Script =
     Script { name: "a mount is reverted after it has got a lock", run: mount_locks };
+
+/// Since its snapshot, a mount has only released a clean lock. Another mount has used that.
+pub const MOUNT_RELEASES: Script =
+    Script { name: "a mount is reverted after it has released a lock", run: mount_releases };
 
 /// Runs a cluster until `reach` names a host, and takes a snapshot of that.
 fn snapshot_at<T>(
@@ -298,11 +304,81 @@ fn mount_locks() -> Result<(), Violation> {
     set_unreadable(&mut stage, true);
     let greetings = writer(&stage.world).counters().greetings;
     stage.until("it is admitted", |world| writer(world).counters().greetings > greetings)?;
-    stage.wait(450 * MILLI)?;
+    stage.wait(200 * MILLI)?;
     set_unreadable(&mut stage, false);
     let found = end(&mut stage.world, OTHER, read)?.data;
     stage.require("the other mount reads what was synced", found == b"synced")?;
     stage.audit()
+}
+
+fn mount_releases() -> Result<(), Violation> {
+    // The file has no pages, clean ones, or ones that may be dirty. The other mount may have left.
+    for (pages, is_held) in [(None, true), (None, false), (Some(false), false), (Some(true), true)]
+    {
+        let reach = |stage: &mut Cluster| {
+            let file @ File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "log")?;
+            write(&mut stage.world, file, 0, b"first ")?;
+            if let Some(stores) = pages {
+                let fault = Op::ReadPages { ino, handle, at: 0, len: 4096, stores };
+                call(&mut stage.world, WRITER, fault)?;
+            }
+            stage.wait(30 * SECOND)?;
+            // A read is in progress at the snapshot.
+            let read = begin(&mut stage.world, WRITER, Op::Read { ino, handle, at: 0, len: 100 });
+            stage.wait(MICRO).map(|()| (WRITER, (file, read)))
+        };
+        let plan = || pair(90).each_mount(|it| it.timing.empty_commit = 1000 * SECOND);
+        let (mut stage, snapshot, _, (file, read)) = snapshot_at(plan, reach)?;
+        let how = OpenHow::new(OpenAccess::ReadWrite);
+        let open = begin(&mut stage.world, OTHER, Op::Open { ino: file.ino, how });
+        let Reply::Opened(handle) = end_invalidating(&mut stage, OTHER, open)?.reply else {
+            unreachable!("an open gives a handle")
+        };
+        let theirs = File { host: OTHER, handle, ..file };
+        let appended = append(&mut stage, theirs, b"second ");
+        end_invalidating(&mut stage, OTHER, appended)?;
+        if !is_held {
+            stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
+            stage.wait(SECOND)?;
+        }
+        stop_writer_and_leader(&mut stage)?;
+        if pages == Some(true) {
+            revert_mount(&mut stage, snapshot, file)?;
+            continue;
+        }
+        stage.world.revert(snapshot, ClockAfter::Present);
+        let appended = append(&mut stage, file, b"third");
+        // The kernel is slow to invalidate.
+        stage.wait(3 * SECOND)?;
+        end_invalidating(&mut stage, WRITER, appended)?;
+        let is_repeated = end(&mut stage.world, WRITER, read)?.data.starts_with(b"first second");
+        stage.require("the read is repeated under a new grant", is_repeated || pages.is_some())?;
+        let File { host, ino, handle } = if is_held { theirs } else { file };
+        let found = call(&mut stage.world, host, Op::Read { ino, handle, at: 0, len: 100 })?.data;
+        stage.require("no append is overwritten", found == b"first second third")?;
+        stage.audit_volume()?;
+    }
+    Ok(())
+}
+
+fn append(stage: &mut Cluster, File { host, ino, handle }: File, data: &[u8]) -> u64 {
+    let (at, len) = (WriteAt::End, data.len() as u32);
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    begin_with(&mut stage.world, host, op, data)
+}
+
+/// Waits for a call, while the writer's kernel completes its invalidations.
+fn end_invalidating(stage: &mut Cluster, host: HostId, call: u64) -> Result<OpOutput, Violation> {
+    for _ in 0..100 {
+        stage.world.with(WRITER, |at: &mut Platform, now| {
+            at.invalidations.drain(..).for_each(|it| at.mount.invalidated(now, &it));
+        });
+        if let Some(result) = outcome(&mut stage.world, host, call, 100 * MILLI)? {
+            stage.require("the call succeeds", result.is_ok())?;
+            return Ok(result.expect("it was checked"));
+        }
+    }
+    end(&mut stage.world, host, call)
 }
 
 /// Reverts the writer, whose lease has expired since the snapshot, and checks that it stops.

@@ -193,7 +193,7 @@ impl Link<'_> {
             engine.reader.answer_root(root).map_err(|_| Violation)?;
         }
         self.lease.renew(request.at);
-        self.verification.on_renewed();
+        self.verification.on_renewed(request.at);
         self.extend_lease(now, engine);
         self.leader.reset_backoff();
         Ok(())

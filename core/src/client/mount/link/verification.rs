@@ -11,11 +11,16 @@
 //! | its journal | under a new leader, and after the lease has expired | reading the entries |
 //! | its loans | under a new leader, if the lease has expired | repeating its last request |
 //!
+//! The release of a clean lock leaves no such trace. A revert looks like a pause, so a client that
+//! has been paused, and then meets a new leader, [releases its locks](crate::lock::client::pauses).
+//!
 //! # Invariants
 //!
 //! * While any of these is pending, the lease is not extended, and no new loan request is made.
 //! * Without a lease, no message is handled while the journal is being read. A report of the
 //!   snapshot's locks would let other clients at files that the journal has yet to change.
+//! * The lease and the messages also wait for those releases, for a bounded time. A report of a
+//!   lock that another client has been granted since would have one of the two evicted.
 
 use super::Link;
 use crate::client::mount::engine::Engine;
@@ -25,7 +30,15 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::LoanRequest;
 use crate::mutant;
 use crate::node::Next;
+use core::time::Duration;
 use outrider_hal::Instant;
+
+/// A gap between two steps of more than this fraction of a lease is a pause. The device check
+/// causes steps twice as often.
+const PAUSE_DIVISOR: u32 = 2;
+/// The releases after a pause are awaited for this fraction of a lease. An invalidation of pages
+/// may need a request, which needs the lease.
+const RELEASE_DIVISOR: u32 = 8;
 
 /// The progress of the comparison of loans.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,11 +58,17 @@ pub(super) struct Verification {
     /// The journal's read has begun, since the last admission and the last valid lease.
     is_journal_requested: bool,
     loans: LoanCheck,
+    stepped_at: Option<Instant>,
+    /// The end of the last pause, until a leader has answered a later request.
+    resumed_at: Option<Instant>,
+    /// The end of the wait for the releases after a pause.
+    releases_until: Option<Instant>,
 }
 
 impl Verification {
-    /// Handles the answer to a root request.
-    pub(super) fn on_renewed(&mut self) {
+    /// Handles the answer to a root request that was made at this time.
+    pub(super) fn on_renewed(&mut self, requested_at: Instant) {
+        self.resumed_at.take_if(|at| *at <= requested_at);
         if self.loans == LoanCheck::Undecided {
             self.loans = LoanCheck::Due;
         }
@@ -72,17 +91,53 @@ impl Link<'_> {
         }
     }
 
+    /// Records the time of a step, and a pause before it.
+    pub(crate) fn note_step(&mut self, now: Instant, lease: Duration) {
+        let last = self.verification.stepped_at.replace(now);
+        if last.is_some_and(|at| now.since(at) > lease / PAUSE_DIVISOR) {
+            self.verification.resumed_at = Some(now);
+        }
+    }
+
+    /// Begins to release the locks if the client has been paused. A new leader has been greeted.
+    pub(crate) fn release_after_pause(&mut self, now: Instant, engine: &mut Engine<'_>) {
+        mutant!(LocksKeptAfterPause => return);
+        if self.verification.resumed_at.take().is_some() {
+            engine.locks.release_after_pause(now);
+            let wait = engine.config.timing.lease / RELEASE_DIVISOR;
+            self.verification.releases_until = Some(now.plus(wait));
+        }
+    }
+
+    /// Whether those releases are awaited. They then proceed without a lease.
+    pub(crate) fn awaits_releases(&self) -> bool {
+        self.verification.releases_until.is_some()
+    }
+
+    /// Ends the wait for those releases, once they are done or late.
+    pub(crate) fn step_releases(&mut self, now: Instant, engine: &mut Engine<'_>) -> Next {
+        let Some(until) = self.verification.releases_until else { return Next::Idle };
+        if now < until && engine.locks.is_releasing_after_pause() {
+            return Next::At(until);
+        }
+        self.verification.releases_until = None;
+        self.extend_lease(now, engine);
+        Next::Again
+    }
+
     /// Whether a comparison is pending.
     pub(crate) fn is_verifying(&self) -> bool {
         self.verification.awaits_transactions
             || self.verification.loans != LoanCheck::Done
             || self.device_check.is_reading_journal()
+            || self.awaits_releases()
     }
 
     /// Whether the leader's messages must wait.
     pub(crate) fn holds_messages(&self, now: Instant) -> bool {
         mutant!(LocksReportedUnverified => return false);
-        self.lease.until() <= now && self.device_check.is_reading_journal()
+        self.awaits_releases()
+            || self.lease.until() <= now && self.device_check.is_reading_journal()
     }
 
     /// Begins to read the journal, if an extension of the lease needs that.
@@ -117,14 +172,14 @@ impl Link<'_> {
         Ok(())
     }
 
-    /// Repeats the last loan request with `send`, once none is in flight.
+    /// Repeats the last loan request with `send`, once none is pending.
     pub(crate) fn verify_loans(
         &mut self,
         now: Instant,
         engine: &mut Engine<'_>,
         send: impl FnOnce(LoanRequest<'_>, &mut Self) -> bool,
     ) -> Next {
-        if self.verification.loans != LoanCheck::Due || engine.loans.is_sent() {
+        if self.verification.loans != LoanCheck::Due || engine.loans.is_pending() {
             return Next::Idle;
         }
         let Some(request) = engine.loans.repetition() else {

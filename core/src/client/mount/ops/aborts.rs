@@ -1,10 +1,11 @@
-//! Aborting operations: on a signal, or when the mount ends.
+//! Aborting operations: on a signal, when the mount ends, or to start them again.
 
 use crate::client::mount::conditions::Conditions;
 use crate::client::mount::engine::Engine;
 use crate::client::mount::orphans::Orphans;
 use crate::client::mount::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, OpError, Reply};
+use crate::lock::client::OpId;
 use crate::mutant;
 use outrider_hal::Instant;
 
@@ -69,5 +70,41 @@ pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &m
         engine.end_task(now, at);
         engine.slots.wake_busy(at, None);
         engine.slots.end(at);
+    }
+}
+
+/// Makes a request that has changed nothing start again, from this stage.
+pub(in crate::client::mount) fn restart(
+    now: Instant,
+    at: usize,
+    stage: Stage,
+    engine: &mut Engine<'_>,
+) {
+    engine.end_task(now, at);
+    engine.slots.wake_busy(at, None);
+    let body = engine.slots.body(at);
+    body.task.restart();
+    // Like a wait for a lock, this may outlast an invalidation of the kernel's caches.
+    body.has_awaited_lock = true;
+    engine.slots.set_stage(at, stage);
+}
+
+/// Restarts the requests that can give up a lock from before a pause.
+pub(crate) fn restart_after_pause(now: Instant, engine: &mut Engine<'_>) {
+    mutant!(RequestKeepsLockAfterPause => return);
+    for at in 0..engine.slots.high_water() {
+        let rests = matches!(
+            engine.slots.stage(at),
+            Stage::Ready | Stage::Parked(Park::Fill { .. } | Park::Lock | Park::Busy)
+        );
+        if !rests || !engine.locks.uses_lock_from_before_pause(OpId(at as u32)) {
+            continue;
+        }
+        let body = engine.slots.body(at);
+        // The invalidation of pages waits for a page read whose transfer has begun.
+        let is_repeatable = matches!(body.request.op, Op::Read { .. }) || body.task.is_at_start();
+        if body.deletes.is_none() && is_repeatable && body.task.can_restart(&body.request.op) {
+            restart(now, at, Stage::Ready, engine);
+        }
     }
 }
