@@ -85,8 +85,8 @@ pub mod tags;
 mod transfer;
 
 pub use arguments::{
-    FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, Whence,
-    WriteAt, XattrMode,
+    FallocateMode, NewMode, NewNode, OpenAccess, OpenHow, RenameMode, SetAttr, SetTime, SyncScope,
+    Whence, WriteAt, XattrMode,
 };
 pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts};
 pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
@@ -429,7 +429,7 @@ pub enum Op {
         /// Clear set-ID.
         clear_setid: bool,
         /// Reply only when the write is durable, with the errors of [`Op::Fsync`].
-        sync: bool,
+        sync: Option<SyncScope>,
     },
     /// Reports that a descriptor of the open file was closed. [`Reply::Empty`], or the error of an
     /// earlier write that was acknowledged before it completed.

@@ -14,8 +14,8 @@ use crate::sys::fitrim::FstrimRange;
 use outrider_api::xattr::UNCHECKED_XATTR_PREFIX;
 use outrider_core::client::op::{
     FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
-    OpenHow, RenameMode, SetAttr, SetTime, TARGET_BYTES_MAX, VALUE_BYTES_MAX, Whence, WriteAt,
-    XattrMode, XattrNameBuf,
+    OpenHow, RenameMode, SetAttr, SetTime, SyncScope, TARGET_BYTES_MAX, VALUE_BYTES_MAX, Whence,
+    WriteAt, XattrMode, XattrNameBuf,
 };
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
@@ -473,7 +473,11 @@ fn decode_data(
                 len: args.size,
                 clear_setid: args.write_flags & wire::WRITE_KILL_SUIDGID != 0,
                 // No FSYNC follows: the kernel sends one only after a cached write.
-                sync: args.flags & open::DATA_SYNC != 0,
+                sync: match args.flags & (open::DATA_SYNC | open::METADATA_SYNC) {
+                    0 => None,
+                    open::DATA_SYNC => Some(SyncScope::Data),
+                    _ => Some(SyncScope::All),
+                },
             };
             return Ok(Message::Operation(
                 op,
@@ -704,7 +708,11 @@ mod tests {
 
     #[test]
     fn o_sync_and_o_dsync_make_writes_synchronous() {
-        for (flags, expected) in [(0o2001, false), (0o10001, true), (0o4_010_001, true)] {
+        for (flags, expected) in [
+            (0o2001, None),
+            (0o10001, Some(super::SyncScope::Data)),
+            (0o4_010_001, Some(super::SyncScope::All)),
+        ] {
             let body = words(&[7, 0, 9, 0, 100, 0, 0, 0, flags, 0], &[]);
             let Ok(Op::Write { sync, .. }) = operation(opcode::WRITE, &body, 100) else {
                 panic!("not a write");

@@ -238,6 +238,8 @@ pub(super) mod open {
     pub(crate) const DIRECT: u32 = rustix::fs::OFlags::DIRECT.bits();
     /// O_DSYNC, and a part of O_SYNC.
     pub(crate) const DATA_SYNC: u32 = 0o10000;
+    /// The other part of O_SYNC.
+    pub(crate) const METADATA_SYNC: u32 = 0o4_000_000;
     /// Kernel-internal: opened by execve(2).
     pub(crate) const EXECUTE: u32 = 0x20;
 }

@@ -364,7 +364,7 @@ impl<F: Executor> Walk<F> {
             Step::Write { at, len, .. } => {
                 refuse(!how.write, OpError::BadHandle)?;
                 let at = if how.append { WriteAt::End } else { WriteAt::Offset(at) };
-                Op::Write { ino, handle, at, len, clear_setid, sync: false }
+                Op::Write { ino, handle, at, len, clear_setid, sync: None }
             }
             Step::Ftruncate { size, .. } => {
                 refuse(!how.write, OpError::Invalid)?;

@@ -16,7 +16,7 @@ use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
-    Transfer, WriteAt,
+    SyncScope, Transfer, WriteAt,
 };
 use crate::format::extent::Extent;
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
@@ -271,11 +271,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         ino: Ino,
         handle: Handle,
-        sync: bool,
+        sync: Option<SyncScope>,
     ) -> Result<Reply, Stop> {
-        if sync && self.task.progress > 0 {
+        if let Some(scope) = sync
+            && self.task.progress > 0
+        {
             self.fs.release_locks(self.cx, self.task);
-            self.fsync(ino, handle, false)?;
+            self.fsync(ino, handle, scope == SyncScope::Data)?;
         }
         Ok(Reply::Count(self.task.progress))
     }

@@ -304,7 +304,7 @@ impl Task {
         if let Op::Write { sync, at, .. } = op
             && self.progress > 0
         {
-            return match *sync || matches!(at, WriteAt::Mapped(_)) {
+            return match sync.is_some() || matches!(at, WriteAt::Mapped(_)) {
                 true => stalled.then_some(Err(OpError::Io)),
                 false => Some(Ok(Reply::Count(self.progress))),
             };

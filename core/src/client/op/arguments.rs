@@ -238,3 +238,12 @@ impl XattrMode {
         }
     }
 }
+
+/// What a synchronous write makes durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SyncScope {
+    /// What fdatasync(2) does, for `O_DSYNC`.
+    Data,
+    /// What fsync(2) does, for `O_SYNC`.
+    All,
+}

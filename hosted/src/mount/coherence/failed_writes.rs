@@ -75,7 +75,7 @@ mod tests {
     fn rollback_is_detected_after_intervening_writes() {
         let (failed, ino, handle) = (FailedWrites::default(), Ino(2), Handle(3));
         let at = WriteAt::Offset(0);
-        let part = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: false };
+        let part = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: None };
         let set = SetAttr { size: Some(0), ..SetAttr::default() };
         let truncate = Op::Setattr { ino, handle: Some(handle), set };
         failed.add(handle, 0);

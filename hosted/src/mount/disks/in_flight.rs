@@ -242,7 +242,7 @@ impl InFlight {
             Command::Read(at) => Op::Read { ino, handle, at: at + done as u64, len },
             Command::Write(at) => {
                 let at = WriteAt::Disk(at + done as u64);
-                Op::Write { ino, handle, at, len, clear_setid: true, sync: false }
+                Op::Write { ino, handle, at, len, clear_setid: true, sync: None }
             }
             Command::Flush => Op::Fsync { ino, handle, data_only: true },
             // Zeroing would also allocate the holes.

@@ -110,7 +110,7 @@ impl Copying {
         let (to, len, clear_setid) = (self.range.to, data.len() as u32, self.clear_setid);
         let at = WriteAt::Offset(to.at + u64::from(self.done));
         self.step = Step::Write(len);
-        let op = Op::Write { ino: to.ino, handle: to.handle, at, len, clear_setid, sync: false };
+        let op = Op::Write { ino: to.ino, handle: to.handle, at, len, clear_setid, sync: None };
         Next::Step(op, Some(Buffer::copy(data)))
     }
 

@@ -559,7 +559,7 @@ impl Process {
                 at,
                 len: piece.len() as u32,
                 clear_setid: false,
-                sync: false,
+                sync: None,
             };
             let done = match self.request_with(op, piece.to_vec()).await {
                 Ok(done) => done,

@@ -138,7 +138,7 @@ impl Kernel {
                 let handle = newest.map_or(handle, |(_, handle)| handle);
                 let is_poisoned = data.starts_with(POISON);
                 let (at, len) = (WriteAt::Mapped(key.1), data.len() as u32);
-                let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+                let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
                 match self.request(pid, op, data).await {
                     Ok(_) => self.page_cache().has_written_poison |= is_poisoned,
                     Err(_) => self.page_cache().has_failed_write = true,

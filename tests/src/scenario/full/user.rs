@@ -163,7 +163,7 @@ impl User {
     }
 
     async fn append(&mut self, (ino, handle): (Ino, Handle), len: u32) -> Result<(), Halt> {
-        let op = Op::Write { ino, handle, at: WriteAt::End, len, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at: WriteAt::End, len, clear_setid: false, sync: None };
         if let Reply::Count(count) = self.call_with(op, vec![7; len as usize]).await? {
             self.written += u64::from(count);
         }

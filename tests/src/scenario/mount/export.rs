@@ -262,7 +262,7 @@ impl Program {
                     at: WriteAt::Disk(at),
                     len,
                     clear_setid: true,
-                    sync: false,
+                    sync: None,
                 },
                 began,
             ),

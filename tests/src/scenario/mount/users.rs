@@ -260,7 +260,7 @@ impl Users {
                 versions.begun = version;
                 let data = version.to_le_bytes().repeat(bytes_of(file) / WORD);
                 let (at, len) = (WriteAt::Offset(0), data.len() as u32);
-                return (Op::Write { ino, handle, at, len, clear_setid: false, sync: false }, data);
+                return (Op::Write { ino, handle, at, len, clear_setid: false, sync: None }, data);
             }
             Stage::Fsync { ino, handle, .. } => Op::Fsync { ino, handle, data_only: false },
             Stage::MakeScratch => Op::Mkdir { dir: own, name: name("scratch"), mode },

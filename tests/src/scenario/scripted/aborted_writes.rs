@@ -8,7 +8,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::op::{Op, WriteAt};
+use outrider_core::client::op::{Op, SyncScope, WriteAt};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::{BLOCK_BYTES, BlockNo};
 
@@ -84,7 +84,7 @@ fn platform(stage: &Cluster) -> &Platform {
 
 fn block_write(File { ino, handle, .. }: File, at: u64, sync: bool) -> Op {
     let (at, len) = (WriteAt::Offset(at), BLOCK as u32);
-    Op::Write { ino, handle, at, len, clear_setid: false, sync }
+    Op::Write { ino, handle, at, len, clear_setid: false, sync: sync.then_some(SyncScope::Data) }
 }
 
 /// Begins an overwrite that stays pending in write-behind until [`end_slowness`].

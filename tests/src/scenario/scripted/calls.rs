@@ -96,7 +96,7 @@ pub(super) fn change(world: &mut World, file: File, sec: i64) -> Result<(), Viol
 pub(super) fn write(world: &mut World, file: File, at: u64, data: &[u8]) -> Result<(), Violation> {
     let File { host, ino, handle } = file;
     let (at, len) = (WriteAt::Offset(at), data.len() as u32);
-    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
     let call = begin_with(world, host, op, data);
     end(world, host, call).map(drop)
 }

@@ -92,7 +92,7 @@ pub struct Cost {
 }
 
 pub(super) fn append(File { ino, handle, .. }: File, len: usize) -> Op {
-    Op::Write { ino, handle, at: WriteAt::End, len: len as u32, clear_setid: false, sync: false }
+    Op::Write { ino, handle, at: WriteAt::End, len: len as u32, clear_setid: false, sync: None }
 }
 
 impl Cluster {

@@ -195,7 +195,7 @@ fn room_needed() -> Result<(), Violation> {
     let data = vec![7; 1 << 17];
     loop {
         let (offset, len) = (WriteAt::Offset(at), data.len() as u32);
-        let op = Op::Write { ino, handle, at: offset, len, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at: offset, len, clear_setid: false, sync: None };
         let id = begin_with(&mut stage.world, OTHER, op, &data);
         if !matches!(outcome(&mut stage.world, OTHER, id, MINUTE)?, Some(Ok(_))) {
             break;

@@ -17,7 +17,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 pub const IN_FLIGHT: Script = Script { name: "a write to a disk stays in flight", run: in_flight };
 
 fn write(File { ino, handle, .. }: File, at: WriteAt, len: u32) -> Op {
-    Op::Write { ino, handle, at, len, clear_setid: false, sync: false }
+    Op::Write { ino, handle, at, len, clear_setid: false, sync: None }
 }
 
 fn resize(File { ino, handle, .. }: File, size: u64) -> Op {

@@ -67,7 +67,7 @@ fn thaw_without_token(stage: &mut Cluster, result: FreezeResult) -> Result<(), V
 
 fn begin_write(stage: &mut Cluster, file: File, at: WriteAt, data: &[u8]) -> u64 {
     let File { host, ino, handle } = file;
-    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: None };
     begin_with(&mut stage.world, host, op, data)
 }
 

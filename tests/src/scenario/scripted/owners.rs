@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::op::{Op, SetAttr, WriteAt};
+use outrider_core::client::op::{Op, SetAttr, SyncScope, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hosted::mount::disks::ownership::{Call, Claim, OpenImage, Ownership};
 
@@ -135,8 +135,11 @@ impl Site {
         *is_unsynced |= memory[offset] == 0;
         memory[offset..][..BLOCK_BYTES].fill(byte);
         // The simulated platform defers writes, so an overwrite needs a sync to be on the device.
-        let (at_disk, len, sync) =
-            (WriteAt::Disk(offset as u64), BLOCK_BYTES as u32, !*is_unsynced);
+        let (at_disk, len, sync) = (
+            WriteAt::Disk(offset as u64),
+            BLOCK_BYTES as u32,
+            (!*is_unsynced).then_some(SyncScope::All),
+        );
         let write = Op::Write { ino, handle, at: at_disk, len, clear_setid: false, sync };
         let id = begin_with(&mut self.stage.world, host, write, &[byte; BLOCK_BYTES]);
         let written = outcome(&mut self.stage.world, host, id, 5 * MINUTE)?;

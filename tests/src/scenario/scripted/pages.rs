@@ -186,7 +186,7 @@ fn read_pages(world: &mut World, File { host, ino, handle }: File, stores: bool)
 }
 
 fn write(world: &mut World, File { host, ino, handle }: File, at: WriteAt, data: &[u8]) -> u64 {
-    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: None };
     begin_with(world, host, op, data)
 }
 

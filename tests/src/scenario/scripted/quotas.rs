@@ -403,7 +403,7 @@ fn refused_with_locks() -> Result<(), Violation> {
     call(&mut cluster.world, WRITER, Op::Setattr { ino, handle: None, set })?;
     let write_back = |cluster: &mut Cluster, block: u64| {
         let at = WriteAt::Mapped(block * BLOCK_BYTES as u64);
-        let op = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at, len: 1, clear_setid: false, sync: None };
         begin_with(&mut cluster.world, mapped.host, op, b"x")
     };
     let ends = |cluster: &mut Cluster, what: &str, id, error: Option<OpError>| {

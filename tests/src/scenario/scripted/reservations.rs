@@ -73,7 +73,7 @@ fn has_no_quarantine(world: &World) -> bool {
 
 fn begin_overwrite(world: &mut World, File { host, ino, handle }: File) {
     let (at, len) = (WriteAt::Offset(0), 4096);
-    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
     begin_with(world, host, op, &[b'!'; 4096]);
 }
 

@@ -128,7 +128,7 @@ fn read_pages(File { ino, handle, .. }: File, stores: bool) -> Op {
 /// Begins to overwrite the file's first block.
 fn overwrite(stage: &mut Cluster, File { host, ino, handle }: File, data: &[u8]) -> u64 {
     let (at, len) = (WriteAt::Offset(0), data.len() as u32);
-    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
     begin_with(&mut stage.world, host, op, data)
 }
 

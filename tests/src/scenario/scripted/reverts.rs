@@ -17,7 +17,9 @@ use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::revert::{ClockAfter, Snapshot};
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{FallocateMode, Op, OpenAccess, OpenHow, Reply, WriteAt};
+use outrider_core::client::op::{
+    FallocateMode, Op, OpenAccess, OpenHow, Reply, SyncScope, WriteAt,
+};
 use outrider_core::format::features::INCOMPAT_JOURNALS;
 use outrider_core::format::journal::ENTRY_BLOCKS;
 use outrider_core::quorum::{Refusal, Role};
@@ -363,7 +365,7 @@ fn mount_releases() -> Result<(), Violation> {
 
 fn append(stage: &mut Cluster, File { host, ino, handle }: File, data: &[u8]) -> u64 {
     let (at, len) = (WriteAt::End, data.len() as u32);
-    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
     begin_with(&mut stage.world, host, op, data)
 }
 
@@ -386,7 +388,7 @@ fn revert_mount(stage: &mut Cluster, snapshot: Snapshot, file: File) -> Result<(
     stage.world.revert(snapshot, ClockAfter::Present);
     // The append would take blocks that the later files have.
     let (ino, handle, at, len) = (file.ino, file.handle, WriteAt::Offset(4), 1 << 15);
-    let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: true };
+    let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: Some(SyncScope::All) };
     begin_with(&mut stage.world, WRITER, write, &vec![7; len as usize]);
     begin(&mut stage.world, WRITER, fsync(file));
     watch(stage, WRITER, 20 * SECOND)?;

@@ -225,7 +225,7 @@ fn full() -> Result<(), Violation> {
     let mut is_full = false;
     while !is_full {
         let (at, len) = (WriteAt::Offset(end * BLOCK_BYTES as u64), data.len() as u32);
-        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
         let id = begin_with(&mut cluster.world, WRITER, op, &data);
         is_full = !matches!(outcome(&mut cluster.world, WRITER, id, MINUTE)?, Some(Ok(_)));
         end += 16;

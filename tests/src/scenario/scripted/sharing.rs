@@ -162,7 +162,7 @@ fn in_recovery() -> Result<(), Violation> {
     partition(&mut images.stage.world, third, SERVERS, 2 * TIMING.lease);
     images.replace_leader();
     images.sizes[1] += 1;
-    let op = Op::Write { ino, handle, at: WriteAt::End, len: 1, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at: WriteAt::End, len: 1, clear_setid: false, sync: None };
     let append = begin_with(&mut images.stage.world, OTHER, op, b"z");
     images.stage.until("the new leader is asked for the file's lock", |world| {
         let mut locks = mount(world, OTHER).locks();

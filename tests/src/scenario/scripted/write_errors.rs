@@ -126,7 +126,7 @@ fn flush_fails_in_allocation() -> Result<(), Violation> {
     change(&mut stage.world, other, 7)?;
     set_fault(&mut stage, Some(WriteFault::Unanswered));
     let (at, len) = (WriteAt::Offset(BLOCK_BYTES as u64), BLOCK_BYTES as u32);
-    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
     let written = begin_with(&mut stage.world, WRITER, op, &[2; BLOCK_BYTES]);
     stage.until("the transfer has begun", |world| !writer(world).is_quiet())?;
     fail_flush(&mut stage);

@@ -305,7 +305,7 @@ fn append_writes_at_the_current_end() {
         panic!("not open");
     };
     let at = outrider_core::client::op::WriteAt::End;
-    let write = Op::Write { ino: attr.ino, handle, at, len: 4, clear_setid: false, sync: false };
+    let write = Op::Write { ino: attr.ino, handle, at, len: 4, clear_setid: false, sync: None };
     rig.elsewhere(&write, b"else");
     one.write_all(b"5").unwrap();
     assert_eq!(fs::read(rig.path("log")).unwrap(), b"122333else5");

@@ -57,7 +57,7 @@ fn make(at: &mut MountHandle, name: &str) -> Seq {
 
 fn write(at: &mut MountHandle, ino: Ino, handle: Handle) {
     let (place, len) = (WriteAt::Offset(0), 4);
-    call(at, &Op::Write { ino, handle, at: place, len, clear_setid: false, sync: false }, b"data")
+    call(at, &Op::Write { ino, handle, at: place, len, clear_setid: false, sync: None }, b"data")
         .unwrap();
     call(at, &Op::Fsync { ino, handle, data_only: false }, &[]).unwrap();
 }

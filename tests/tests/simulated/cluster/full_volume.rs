@@ -63,7 +63,7 @@ fn create(mount: &mut MountHandle, number: u64) -> Result<(Ino, Handle), OpError
 fn make(mount: &mut MountHandle, number: u64, len: u64) -> Result<(), OpError> {
     let (ino, handle) = create(mount, number)?;
     let at = WriteAt::Offset(0);
-    let write = Op::Write { ino, handle, at, len: len as u32, clear_setid: false, sync: false };
+    let write = Op::Write { ino, handle, at, len: len as u32, clear_setid: false, sync: None };
     let written = mount.execute(&asked(&write)).map(drop);
     let flushed = mount.execute(&asked(&Op::Flush { ino, handle })).map(drop);
     mount.execute(&asked(&Op::Release { ino, handle })).unwrap();
@@ -183,7 +183,7 @@ fn truncate_fsync_and_unlink_work_on_full_volume() {
             let mount = &mut mounts[(number % 2) as usize];
             let (ino, handle) = create(mount, number).unwrap();
             let (at, len) = (WriteAt::Offset(0), LEN_MAX as u32);
-            let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+            let write = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
             mount.execute(&asked(&write)).unwrap();
             (number, ino, handle)
         })
@@ -298,7 +298,7 @@ fn close_returns_speculative_preallocation() {
             for piece in 0..PIECES {
                 let at = WriteAt::Offset(piece * u64::from(PIECE));
                 let write =
-                    Op::Write { ino, handle, at, len: PIECE, clear_setid: false, sync: false };
+                    Op::Write { ino, handle, at, len: PIECE, clear_setid: false, sync: None };
                 mount.execute(&asked(&write)).unwrap();
                 world.borrow_mut().run(pause).unwrap();
             }
@@ -337,7 +337,7 @@ fn blocks_of_idle_mounts_are_recalled_before_enospc() {
         let mut written = 0;
         loop {
             let at = WriteAt::Offset(written * 4096);
-            let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: false };
+            let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: None };
             match mounts[0].execute(&asked(&write)) {
                 Ok(_) => written += 1,
                 Err(OpError::NoSpace) => break,
@@ -446,7 +446,7 @@ fn preallocated_blocks_can_be_written_on_a_full_volume() {
     }
     for block in 0..1000 {
         let at = WriteAt::Offset(2 * block * 4096);
-        let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: false };
+        let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: None };
         assert_eq!(mount.execute(&asked(&write)).unwrap().reply, Reply::Count(4096));
     }
     mount.execute(&asked(&Op::Fsync { ino, handle, data_only: false })).unwrap();

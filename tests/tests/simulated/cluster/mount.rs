@@ -324,7 +324,7 @@ fn mount_with_file(seed: u64) -> (MountHandle, Ino, Handle) {
 fn request_blocked_on_server_is_killable() {
     let (mut mount, ino, handle) = mount_with_file(3);
     let at = WriteAt::Offset(0);
-    let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: false };
+    let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: None };
     let fsync = Op::Fsync { ino, handle, data_only: false };
     for op in [&write, &fsync, &write] {
         mount.execute(&asked(op)).unwrap();

@@ -7,8 +7,8 @@ use outrider_core::client::fs::{HOLDS_MAX, ROOT};
 use outrider_core::client::items::Key;
 use outrider_core::client::op::{
     Attr, Caller, EntryReader, FallocateMode, Handle, NameBuf, NewMode, NewNode, Op, OpError,
-    OpenAccess, OpenHow, RenameMode, Reply, SetAttr, SetTime, Whence, WriteAt, XattrMode,
-    XattrNameBuf,
+    OpenAccess, OpenHow, RenameMode, Reply, SetAttr, SetTime, SyncScope, Whence, WriteAt,
+    XattrMode, XattrNameBuf,
 };
 use outrider_core::format::item::{Dirent, FileKind, Inode, Time, VALUE_BYTES_MAX};
 use outrider_core::format::key::{self, name_hash};
@@ -343,6 +343,7 @@ impl<'m> Play<'m> {
                 };
                 let (clear_setid, sync) =
                     (self.rng.chance(Chance::EVEN), self.rng.chance(Chance(200_000)));
+                let sync = sync.then_some(SyncScope::All);
                 return Some((Op::Write { ino, handle, at, len, clear_setid, sync }, None, data));
             }
             7..=9 => Op::Read { ino, handle, at, len: len * 2 },
@@ -762,7 +763,7 @@ fn write_waiting_for_blocks_is_interruptible() {
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
     let at = WriteAt::Offset(0);
-    let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: false };
+    let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: None };
     let id = begin(&mut world, write, vec![7; 9000]);
     while world.counts.waits[6] == 0 {
         assert!(world.step().is_none());
@@ -778,7 +779,14 @@ fn sync_write_is_durable_when_it_returns() {
         let mut world = World::new(&mut memory, 1, seed, root_items());
         let (ino, handle) = create(&mut world);
         let at = WriteAt::Offset(0);
-        let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: true };
+        let write = Op::Write {
+            ino,
+            handle,
+            at,
+            len: 9000,
+            clear_setid: false,
+            sync: Some(SyncScope::All),
+        };
         let id = begin(&mut world, write, vec![7; 9000]);
         let ended = loop {
             if let Some((_, ended)) = world.step() {
@@ -850,7 +858,7 @@ fn readers_do_not_starve_writer() {
     let mut world = World::new(&mut memory, 1, 1, root_items());
     let (ino, handle) = create(&mut world);
     let at = WriteAt::Offset(0);
-    let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: false };
+    let write = Op::Write { ino, handle, at, len: 4096, clear_setid: false, sync: None };
     let read = Op::Read { ino, handle, at: 0, len: 4096 };
     end(&mut world, write.clone(), vec![7; 4096]);
     world.front_end = Some(VecDeque::new());

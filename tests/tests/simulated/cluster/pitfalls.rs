@@ -111,7 +111,7 @@ fn attributes(on: &MountHandle, ino: Ino) -> Attr {
 
 fn write(on: &MountHandle, (ino, handle): (Ino, Handle), data: &[u8]) {
     let at = WriteAt::Offset(0);
-    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false };
+    let op = Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: None };
     on.clone().execute(&asked(START, &op, data)).unwrap();
 }
 

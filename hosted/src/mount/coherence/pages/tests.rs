@@ -78,7 +78,7 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
     assert_eq!(open(pages, 3, OpenAccess::Read), Caching::Bypass, "beside a writer");
     read(pages, 1, 0);
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
-    let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: false };
+    let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: None };
     assert!(enqueue(pages, 2, write).is_empty() && read(pages, 3, 0).is_empty());
     assert!(matches!(read(pages, 4, 1)[..], [Action::Submit(RequestId(4), _)]), "other pages");
     let id = attempted(&complete(pages, 1));

@@ -85,7 +85,7 @@ fn write(span: (u64, u64), outcome: Outcome) -> Operation {
 
 fn write_at(at: WriteAt, data: &[u8], span: (u64, u64), outcome: Outcome) -> Operation {
     let len = data.len() as u32;
-    let op = Op::Write { ino: FILE, handle: Handle(5), at, len, clear_setid: false, sync: false };
+    let op = Op::Write { ino: FILE, handle: Handle(5), at, len, clear_setid: false, sync: None };
     Operation { data: data.to_vec(), ..operation(1, op, span, outcome) }
 }
 

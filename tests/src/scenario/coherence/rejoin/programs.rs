@@ -170,7 +170,7 @@ impl Program {
 
     async fn write_word(&self, file: Descriptor, at: usize, value: u32) -> Checked<bool> {
         let (Descriptor { ino, handle, .. }, at) = (file, WriteAt::Offset(at as u64));
-        let op = Op::Write { ino, handle, at, len: 4, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at, len: 4, clear_setid: false, sync: None };
         self.unless_lost(file, op, &value.to_le_bytes()).await
     }
 

@@ -184,7 +184,7 @@ impl Program {
                 let (at, len, writes) =
                     (WriteAt::Offset(at), len as u32, &mut self.model.borrow_mut().writes);
                 *writes += 1;
-                (Op::Write { ino, handle, at, len, clear_setid: false, sync: false }, *writes)
+                (Op::Write { ino, handle, at, len, clear_setid: false, sync: None }, *writes)
             }
         };
         for block in blocks.clone() {
@@ -287,7 +287,7 @@ impl Program {
         let (source, handle) = self.create(Op::Tmpfile { dir: ROOT, mode: MODE }).await?;
         let staged = async {
             let (at, len) = (WriteAt::Offset(0), data.len() as u32);
-            let write = Op::Write { ino: source, handle, at, len, clear_setid: false, sync: false };
+            let write = Op::Write { ino: source, handle, at, len, clear_setid: false, sync: None };
             if self.session.call(write, &data).await?.reply != Reply::Count(len) {
                 return Err(OpError::Io);
             }

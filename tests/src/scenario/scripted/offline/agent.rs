@@ -47,7 +47,7 @@ pub(in super::super) fn read_op(File { ino, handle, .. }: File, range: ByteRange
 }
 
 pub(in super::super) fn write_op(File { ino, handle, .. }: File, at: WriteAt, data: &[u8]) -> Op {
-    Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: false }
+    Op::Write { ino, handle, at, len: data.len() as u32, clear_setid: false, sync: None }
 }
 
 impl Cluster {

@@ -101,7 +101,7 @@ impl Cluster {
     ) -> u64 {
         let data = vec![7; blocks * BLOCK_BYTES];
         let (at, len) = (WriteAt::End, data.len() as u32);
-        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: false };
+        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
         begin_with(&mut self.world, host, op, &data)
     }
 
