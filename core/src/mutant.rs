@@ -413,8 +413,8 @@ mutants! {
     GraceEndsBeforeReplyApplied,
     /// A readahead block is used although its file's lock was released in the meantime.
     ReadaheadOutlivesLock,
-    /// A readahead block is used although the client has zeroed it in the meantime.
-    ReadaheadOutlivesZeroing,
+    /// A lock is released while the zeros of a failed request are still in write-behind.
+    ZeroingLeavesLockClean,
     /// A cached block is used although a failed flush may have lost its write.
     CacheOutlivesFailedFlush,
     /// Blocks are committed as written although the platform has lost their initializing write.

@@ -7,7 +7,7 @@
 //!              run                        Step::Done
 //!   Task ------------> [plan .. apply] ---------------> its locks are released
 //!          ^               |      |
-//!          |   Step::Wait  |      |  Step::Transfer, Step::Zero, Step::Ask
+//!          |   Step::Wait  |      |  Step::Transfer, Step::Ask
 //!          +---------------+      v
 //!          ^                   the driver acts
 //!          +-- transferred, Verdicts -----+
@@ -85,8 +85,7 @@ pub use task::Task;
 use super::acl::AclKind;
 use super::items::{self, ItemCache, Range};
 use super::op::{
-    Caller, Handle, IoRange, Op, OpBuffer, OpError, Question, Reply, Request, Statfs, Transfer,
-    WriteAt,
+    Caller, Handle, Op, OpBuffer, OpError, Question, Reply, Request, Statfs, Transfer, WriteAt,
 };
 use super::reader::Reader;
 use crate::arena::{Arena, ArenaFull};
@@ -219,8 +218,6 @@ pub enum Step {
     Wait(Wait),
     /// Transfer file data, call [`Task::transferred`], and run the task again.
     Transfer(Transfer),
-    /// Zero these bytes on the device, call [`Task::transferred`], and run the task again.
-    Zero(IoRange),
     /// [Record](super::op::Verdicts::record) the answer to this question, and run it again.
     Ask(Question),
 }
@@ -233,7 +230,6 @@ enum Stop {
     Ask(Question),
     /// The transfer is in [`Task::transfer`].
     Transfer,
-    Zero(IoRange),
 }
 
 impl From<OpError> for Stop {
@@ -317,6 +313,7 @@ impl<'m> Fs<'m> {
         request: &mut Request<&mut [u8]>,
     ) -> Step {
         self.table.note_write_errors(cx.write_errors);
+        Fs::end_zeroing(cx, task);
         let Request { caller, now, op, buffer } = request;
         let may_narrow = cx.has_inode_locks && task.purpose == Purpose::Request;
         task.narrows = locking::written_file(op).filter(|_| may_narrow);
@@ -345,10 +342,6 @@ impl<'m> Fs<'m> {
                 let transfer = task.transfer.take();
                 return Step::Transfer(transfer.expect("`Stop::Transfer` sets `task.transfer`"));
             }
-            Err(Stop::Zero(extent)) => {
-                task.wiped = true;
-                return Step::Zero(extent);
-            }
         };
         if task.purpose == Purpose::Request && caller.checked {
             for dir in op.changed_dirs().into_iter().flatten() {
@@ -371,8 +364,20 @@ impl<'m> Fs<'m> {
         self.release_locks(cx, task);
     }
 
+    /// Makes the lock of a file dirty whose zeroing has ended. The zeros may be in write-behind,
+    /// and the task may fail before it changes an item.
+    fn end_zeroing(cx: &mut Context<'_, 'm>, task: &mut Task) {
+        mutant!(ZeroingLeavesLockClean => return);
+        if let TransferState::Done(..) = task.transfer_state
+            && let Some(ino) = task.zeroing.take()
+        {
+            cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
+        }
+    }
+
     /// Releases the task's cluster locks and its inode claim.
     fn release_locks(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+        Fs::end_zeroing(cx, task);
         // A write that ends before it has recorded its transfer has dirtied no item, but the data
         // may be in write-behind. The commit that a dirty lock awaits also waits for that.
         let claim = task.claim;

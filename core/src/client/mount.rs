@@ -267,7 +267,6 @@ impl<'m> Mount<'m> {
             && !has_write_behind
             && self.engine.transactions.in_flight() == 0
             && self.engine.journal.in_flight() == 0
-            && self.engine.zeroing.in_flight() == 0
             && !self.is_discarding()
             && self.engine.compactor.is_idle()
     }

@@ -50,7 +50,7 @@ use internal::IS_STEP_OWED;
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{
-    Answer, Caller, Op, OpError, Request, RequestId, Resume, Transfer,
+    Answer, Caller, Direction, Op, OpError, Request, RequestId, Resume, Transfer,
 };
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
@@ -276,8 +276,10 @@ impl<H: ClientHandle> Dispatcher<H> {
                         freed = true;
                     }
                     Answer::Transfer(transfer) => match self.inbox_of(id) {
-                        Some(inbox) => inbox.post(id, Notice::Transfer(transfer)),
-                        None => answers.extend(self.begin_transfer(id, transfer)),
+                        Some(inbox) if transfer.direction != Direction::Zero => {
+                            inbox.post(id, Notice::Transfer(transfer));
+                        }
+                        Some(_) | None => answers.extend(self.begin_transfer(id, transfer)),
                     },
                     Answer::Ask(caller, question) => {
                         let resume = Resume::Verdict(question, verdict(&caller, question));

@@ -14,8 +14,8 @@ use outrider_core::client::fs::{
 };
 use outrider_core::client::items::{self, Generation, ItemCache, Key, Range};
 use outrider_core::client::op::{
-    Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, Request, Statfs,
-    Transfer, Verdict,
+    Caller, Direction, Op, OpBuffer, OpError, Place, Question, Reply, Request, Statfs, Transfer,
+    Verdict,
 };
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FileKind, Inode, Protection, Time};
@@ -69,8 +69,6 @@ pub struct Running {
 pub enum FrontEndWork {
     /// A data transfer.
     Transfer(Transfer),
-    /// Zeroing of a range on the device.
-    Zero(IoRange),
     /// A query about the caller's credentials.
     Ask(Caller, Question),
 }
@@ -385,7 +383,7 @@ impl<'m> World<'m> {
         Some(running)
     }
 
-    /// Reports that the front end has completed a transfer or zeroing.
+    /// Reports that the front end has completed a transfer.
     pub fn transferred(&mut self, mount: usize, id: u64, ok: bool) {
         if let Some(running) = self.unpark(mount, id) {
             running.task.transferred(ok);
@@ -611,10 +609,6 @@ impl<'m> World<'m> {
             Step::Transfer(transfer) if self.front_end.is_some() => {
                 self.park(at, &mut running, FrontEndWork::Transfer(transfer));
             }
-            Step::Zero(range) if self.front_end.is_some() => {
-                self.mounts[at].locks.invalidate_copies();
-                self.park(at, &mut running, FrontEndWork::Zero(range));
-            }
             Step::Ask(question) if self.front_end.is_some() => {
                 let ask = FrontEndWork::Ask(running.caller.clone(), question);
                 self.park(at, &mut running, ask);
@@ -623,14 +617,6 @@ impl<'m> World<'m> {
                 self.transfer(&transfer, &mut running);
                 running.task.transferred(true);
                 self.counts.transfers += 1;
-            }
-            Step::Zero(range) => {
-                let Place::Blocks(block) = range.place else { panic!("nothing to zero") };
-                let bytes = self.device.get_mut(&block.0).expect("the block was written");
-                let from = range.at as usize % BLOCK;
-                bytes[from..from + range.len as usize].fill(0);
-                running.task.transferred(true);
-                self.counts.zeroed += 1;
             }
             Step::Ask(question) => {
                 let member =
@@ -777,7 +763,12 @@ impl<'m> World<'m> {
                         bytes[from..from + len].copy_from_slice(data);
                         running.moved += len;
                     }
-                    (Direction::Write, None) => panic!("a write to a hole"),
+                    (Direction::Zero, Some(block)) => {
+                        let bytes = self.device.get_mut(&block).expect("the block was written");
+                        bytes[from..from + len].fill(0);
+                        self.counts.zeroed += 1;
+                    }
+                    (Direction::Write | Direction::Zero, None) => panic!("a write to a hole"),
                 }
                 at += len as u64;
             }

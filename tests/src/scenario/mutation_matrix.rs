@@ -29,6 +29,7 @@ pub fn detector(mutant: Mutant) -> Detector {
     use Mutant::*;
     match mutant {
         AbortedWriteLeavesLockClean => Script(aborted_writes::FAILED),
+        ZeroingLeavesLockClean => Script(aborted_writes::ZEROED),
         EmptyCommitPassesWrites => Script(aborted_writes::INTERRUPTED),
         StaleReportListed => Script(bad_blocks::FALSE_REPORTS),
         ReplayUnverified => Script(bad_blocks::JOURNAL_CORRUPT),
@@ -180,7 +181,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | DeletionsDroppedEarly
         | FreedWrittenAtOnce
         | EvictByOwnClock => Script(scripted::NO_FAULTS),
-        ReadaheadOutlivesLock | ReadaheadOutlivesZeroing => Script(scripted::READAHEAD_INVALIDATED),
+        ReadaheadOutlivesLock => Script(scripted::READAHEAD_INVALIDATED),
         ReplyOvertakesResize => Script(scripted::STAT_BESIDE_RESIZE),
         StoresUnderRead | PagesWaitInFile | NoSlotForPages => Script(scripted::STORED_AND_READ),
         GreetingWithoutNonce => Script(scripted::WELCOMES_LOST),

@@ -210,6 +210,7 @@ pub const ALL: &[Script] = &[
     busy_loops::LATE_ANSWER,
     aborted_writes::INTERRUPTED,
     aborted_writes::FAILED,
+    aborted_writes::ZEROED,
     disks::IN_FLIGHT,
     owners::ONE_OWNER,
     reverts::SERVER_TOLD,

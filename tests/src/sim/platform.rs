@@ -100,10 +100,23 @@ struct BlockIo {
     blkno: Option<BlockNo>,
     within: Range<usize>,
     fresh: bool,
-    /// See [`Transfer::extends`].
+    /// It zeroes, or [extends](Transfer::extends) the file.
     extends: bool,
     direction: Direction,
     epochs: Option<Epochs>,
+}
+
+impl BlockIo {
+    /// The bytes that it writes, for a call that has written `moved` bytes.
+    fn source<'c>(&self, call: &'c Call, moved: usize) -> &'c [u8] {
+        let is_zero = self.direction == Direction::Zero;
+        &(if is_zero { &[0; BLOCK_BYTES] } else { &call.data[moved..] })[..self.within.len()]
+    }
+
+    /// The number of those that come from the call.
+    fn bytes_used(&self) -> usize {
+        if self.direction == Direction::Write { self.within.len() } else { 0 }
+    }
 }
 
 /// A request in progress.
@@ -429,13 +442,14 @@ impl Platform {
                         None => id.is_multiple_of(2),
                         Some(fault) => fault != WriteFault::Unanswered,
                     };
-                    if let Op::Write { ino, .. } = running.call.op
+                    if let Op::Write { ino, .. }
+                    | Op::Setattr { ino, .. }
+                    | Op::Fallocate { ino, .. } = running.call.op
                         && is_deferred
                     {
                         for block_io in running.block_ios.drain(..) {
-                            let end = running.moved + block_io.within.len();
-                            let bytes = running.call.data[running.moved..end].to_vec();
-                            running.moved = end;
+                            let bytes = block_io.source(&running.call, running.moved).to_vec();
+                            running.moved += block_io.bytes_used();
                             self.write_behind.push(ino, block_io, bytes);
                         }
                         self.mount.set_write_behind(true);
@@ -491,7 +505,7 @@ impl Platform {
             }
             let Some(buffer) = self.buffers.pop() else { continue };
             let whole = block_io.fresh || block_io.within.len() == BLOCK_BYTES;
-            let op = if block_io.direction == Direction::Write && whole {
+            let op = if block_io.direction != Direction::Read && whole {
                 buffer.0.fill(0);
                 fill(running, buffer);
                 BlockOp::Write(blkno, buffer)
@@ -512,7 +526,7 @@ impl Platform {
         let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
             BlockOp::Read(blkno, buffer) => {
-                if block_io.direction == Direction::Write && done.result.is_ok() {
+                if block_io.direction != Direction::Read && done.result.is_ok() {
                     let change = |block: &mut Block| fill(running, block);
                     self.block_cache.modify(&block_io, buffer, self.loses_writes, change);
                     running.io_in_flight = true;
@@ -530,7 +544,7 @@ impl Platform {
                 if !self.loses_writes {
                     self.block_cache.on_written(&block_io, done.result.is_ok().then_some(buffer));
                 }
-                running.moved += block_io.within.len();
+                running.moved += block_io.bytes_used();
                 self.buffers.push(buffer);
             }
             BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
@@ -545,7 +559,7 @@ impl Platform {
 /// Puts the next bytes of a write into a block.
 fn fill(running: &Running, block: &mut Block) {
     let block_io = running.block_ios.front().expect("a block I/O is pending");
-    let bytes = &running.call.data[running.moved..][..block_io.within.len()];
+    let bytes = block_io.source(&running.call, running.moved);
     block.0[block_io.within.clone()].copy_from_slice(bytes);
 }
 
@@ -569,7 +583,7 @@ fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
                 blkno,
                 within: start..start + count,
                 fresh,
-                extends: transfer.extends,
+                extends: transfer.extends || direction == Direction::Zero,
                 direction,
                 epochs,
             });

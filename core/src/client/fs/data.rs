@@ -94,7 +94,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if from - at == u64::from(len) {
             self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, (at, len));
         }
-        Err(self.start_transfer(ino, Direction::Read, ranges, from - start, false))
+        Err(self.start_transfer((ino, inode.size), Direction::Read, ranges, from - start))
     }
 
     pub(super) fn read_pages(
@@ -128,7 +128,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
                 let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
-                Err(self.start_transfer(ino, Direction::Read, hole, 0, false))
+                Err(self.start_transfer((ino, at), Direction::Read, hole, 0))
             }
             reply => Ok(reply),
         }
@@ -152,16 +152,16 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn start_transfer(
         &mut self,
-        ino: Ino,
+        (ino, file_bytes): (Ino, u64),
         direction: Direction,
         ranges: IoRanges,
         bytes: u64,
-        extends: bool,
     ) -> Stop {
+        let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
-        self.task.transfer = Some(Transfer { direction, ranges, epochs, extends });
+        self.task.transfer = Some(Transfer { direction, ranges, epochs, extends, file_bytes });
         Stop::Transfer
     }
 
@@ -236,10 +236,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                         if is_disk && to == end {
                             self.share_claim(ino, inode.size, (at, len));
                         }
-                        let (bytes, extends) = (to - from, to > inode.size);
-                        let stop =
-                            self.start_transfer(ino, Direction::Write, ranges, bytes, extends);
-                        return Err(stop);
+                        let file = (ino, inode.size);
+                        return Err(self.start_transfer(file, Direction::Write, ranges, to - from));
                     }
                     Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),
@@ -622,8 +620,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         match place {
             Place::Blocks(_) => {
                 self.declare(ino)?;
-                self.task.transfer_state = TransferState::InFlight(0);
-                Err(Stop::Zero(IoRange { at, len: (end - at) as u32, place }))
+                let size = self.file(ino)?.size;
+                (self.task.wiped, self.task.zeroing) = (true, Some(ino));
+                let range = IoRanges::from_iter([IoRange { at, len: (end - at) as u32, place }]);
+                Err(self.start_transfer((ino, size), Direction::Zero, range, 0))
             }
             Place::Hole | Place::Unwritten(_) => {
                 self.task.zeroed = Some((stage, at));

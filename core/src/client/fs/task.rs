@@ -199,6 +199,8 @@ pub struct Task {
     pub(super) zeroed: Option<(ZeroStage, u64)>,
     /// Zeroing has changed bytes on the device.
     pub(super) wiped: bool,
+    /// The file of the zeroing in progress.
+    pub(super) zeroing: Option<Ino>,
     /// The start of its wait for blocks or an inode number.
     pub(super) needs_since: Since,
     pub(super) attempts: Attempts,
@@ -269,7 +271,7 @@ impl Task {
         }
     }
 
-    /// Records the end of the transfer or zeroing.
+    /// Records the end of the transfer.
     pub fn transferred(&mut self, ok: bool) {
         if let TransferState::InFlight(bytes) = self.transfer_state {
             self.transfer_state = TransferState::Done(bytes, ok);

@@ -38,7 +38,6 @@ impl Mount<'_> {
     pub(super) fn step_operations(&mut self, now: Instant) -> Next {
         self.fast_streak = 0;
         self.step_lock_waiters(now);
-        self.engine.zeroing.step(&mut self.engine.slots, &mut self.engine.locks);
         self.engine.slots.wake(|park| matches!(park, Park::Until(at) if *at <= now));
         let mut next = Next::Idle;
         for _ in 0..ATTEMPTS_PER_STEP {
@@ -125,10 +124,6 @@ impl Mount<'_> {
                 self.engine.slots.set_answer(at, PendingAnswer::Transfer(transfer));
             }
             Step::Ask(question) => self.engine.slots.set_answer(at, PendingAnswer::Ask(question)),
-            Step::Zero(extent) => {
-                self.engine.slots.body(at).zero = Some(extent);
-                self.engine.slots.set_stage(at, Stage::Parked(Park::Zeroing));
-            }
         }
     }
 

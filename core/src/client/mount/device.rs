@@ -26,8 +26,7 @@ const TAG_JOURNAL: u64 = TAG_TRANSACTION + Transactions::TAGS;
 const TAG_DISCARD: u64 = TAG_JOURNAL + Journal::TAGS;
 pub(super) const TAG_WATCHER: u64 = TAG_DISCARD + 1;
 pub(super) const TAG_DEVICE_CHECK: u64 = TAG_WATCHER + Watcher::TAGS;
-const TAG_ZEROING: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
-const TAG_COMPACT: u64 = TAG_ZEROING + (1 << 32);
+const TAG_COMPACT: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 
 /// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
 const FLUSHES_MAX: usize = 2 + AT_ONCE_MAX as usize;
@@ -64,11 +63,6 @@ impl<'m> Mount<'m> {
                 writes.then(|| self.engine.transactions.poll_request()).flatten()
             {
                 Action::Block(tagged(request, TAG_TRANSACTION))
-            } else if let Some(request) =
-                writes.then(|| self.engine.zeroing.poll_request()).flatten()
-            {
-                self.initializing.on_zeroing_submitted(&request.op);
-                Action::Block(tagged(request, TAG_ZEROING))
             } else if let Some(request) =
                 writes.then(|| self.engine.compactor.poll_request()).flatten()
             {
@@ -130,16 +124,12 @@ impl<'m> Mount<'m> {
             TAG_JOURNAL..TAG_DISCARD => self.on_journal(now, untagged(done, TAG_JOURNAL)),
             TAG_DISCARD => self.trimmer.on_discarded(now, &done, &mut self.engine.counters),
             TAG_WATCHER..TAG_DEVICE_CHECK => self.link.leader.watcher.handle_completion(now, done),
-            TAG_DEVICE_CHECK..TAG_ZEROING => {
+            TAG_DEVICE_CHECK..TAG_COMPACT => {
                 if let Err(refusal) =
                     self.link.on_device_check(now, done, self.conditions(), &mut self.engine)
                 {
                     self.refuse(now, refusal);
                 }
-            }
-            TAG_ZEROING..TAG_COMPACT => {
-                self.initializing.on_zeroing_completed(&done);
-                self.engine.zeroing.handle_completion(untagged(done, TAG_ZEROING));
             }
             TAG_COMPACT.. => self.engine.compactor.handle_completion(untagged(done, TAG_COMPACT)),
         }

@@ -6,7 +6,6 @@
 use super::config::{MountConfig, StartError};
 use super::counters::Counters;
 use super::limits::MountLimits;
-use super::ops::zeroing::Zeroing;
 use super::slots::Slots;
 use crate::arena::Arena;
 use crate::client::compact::Compactor;
@@ -70,7 +69,6 @@ pub(super) struct Engine<'m> {
     pub(super) reader: Reader<'m>,
     pub(super) transactions: Transactions<'m>,
     pub(super) journal: Journal<'m>,
-    pub(super) zeroing: Zeroing<'m>,
     pub(super) compactor: Compactor<'m>,
     /// The platform has write-behind data in flight.
     pub(super) has_write_behind: bool,
@@ -114,7 +112,6 @@ impl<'m> Engine<'m> {
             reader: Reader::carve(arena, &limits.reader, volume)?,
             transactions: Transactions::carve(arena, &limits.dirty(), volume)?,
             journal: Journal::carve(arena, volume, journal_blocks > 0)?,
-            zeroing: Zeroing::carve(arena, limits.zeroings)?,
             compactor: Compactor::carve(arena, &limits.compact(config.read_only), volume)?,
             has_write_behind: false,
             counters: Counters::default(),

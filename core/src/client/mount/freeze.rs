@@ -190,7 +190,7 @@ impl Freeze {
                 Stage::Answering => {
                     matches!(engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
                 }
-                Stage::Transferring | Stage::CheckingAccess | Stage::Parked(Park::Zeroing) => false,
+                Stage::Transferring | Stage::CheckingAccess => false,
                 Stage::Ready | Stage::Parked(_) => self.hold_back(now, at, engine),
             };
         }

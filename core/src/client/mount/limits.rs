@@ -28,8 +28,6 @@ pub struct MountLimits {
     pub deletions: u32,
     /// Directories that are loaded ahead of a tree walk at a time.
     pub prefetches: u32,
-    /// Concurrent partial-block zeroings.
-    pub zeroings: u32,
     /// The item cache.
     pub items: items::Limits,
     /// The lock client.
@@ -57,7 +55,7 @@ pub struct MountLimits {
 /// An invalid mount limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LimitsError {
-    /// There are too few slots for requests, deletions or zeroings.
+    /// There are too few slots for requests or deletions.
     Slots,
     /// The item cache's limits are invalid.
     Items(items::LimitsError),
@@ -187,7 +185,6 @@ impl MountLimits {
             active,
             deletions,
             prefetches,
-            zeroings: 4,
             items,
             locks,
             file_locks: file_locks::client::Limits::SMALL,
@@ -205,7 +202,7 @@ impl MountLimits {
 
     /// Checks that the limits guarantee progress.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        if self.requests < 2 || [self.active, self.deletions, self.zeroings].contains(&0) {
+        if self.requests < 2 || [self.active, self.deletions].contains(&0) {
             return Err(LimitsError::Slots);
         }
         self.items.validate().map_err(LimitsError::Items)?;

@@ -1,5 +1,4 @@
-//! What happens to operations between their attempts: aborts, zeroing, and prefetches.
+//! What happens to operations between their attempts: aborts and prefetches.
 
 pub(super) mod aborts;
 pub(super) mod prefetch;
-pub(super) mod zeroing;

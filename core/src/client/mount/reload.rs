@@ -155,7 +155,6 @@ impl Mount<'_> {
             root: _,
             space: _,
             reader: _,
-            zeroing: _,
             has_write_behind: _,
             tracer: _,
         } = engine;

@@ -29,9 +29,7 @@ use super::MountLimits;
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::fs::{Task, Wait};
 use crate::client::items::{Key, Range};
-use crate::client::op::{
-    self, Caller, IoRange, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, Transfer,
-};
+use crate::client::op::{self, Caller, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, Transfer};
 use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached};
 use crate::file_locks::client::CloseBarrier;
 use crate::format::Ino;
@@ -76,8 +74,6 @@ pub(super) enum Park {
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
     Space { blocks: u64, until: Instant },
-    /// The zeroing of part of a block.
-    Zeroing,
     /// The commit of `edits` edits that are only in the journal, before a feed walk.
     Committed { edits: u64 },
     /// The answer to this root request, and then the read of a feed page.
@@ -115,10 +111,7 @@ impl Park {
     /// Whether the wait ends without the help of other hosts, so that an operation stays active.
     fn is_local(&self) -> bool {
         mutant!(WaiterStaysActive => return true);
-        matches!(
-            self,
-            Park::Fill { .. } | Park::Batch | Park::Zeroing | Park::Reading | Park::Until(_)
-        )
+        matches!(self, Park::Fill { .. } | Park::Batch | Park::Reading | Park::Until(_))
     }
 }
 
@@ -321,8 +314,6 @@ pub(super) struct Body<'m> {
     pub(super) has_awaited_lock: bool,
     /// The inode, if this is a deletion.
     pub(super) deletes: Option<Ino>,
-    /// The range to be zeroed on the device.
-    pub(super) zero: Option<IoRange>,
     /// The platform is executing an initializing write for it.
     pub(super) is_initializing: bool,
     /// Number of read failures so far.
@@ -341,7 +332,6 @@ impl Body<'_> {
             ttl: ReplyTtl::default(),
             has_awaited_lock: false,
             deletes: None,
-            zero: None,
             is_initializing: false,
             failures: 0,
         }
@@ -722,8 +712,7 @@ impl<'m> Slots<'m> {
         let can_end = |slots: &Self, at: usize| {
             let body = &slots.bodies[at];
             let rests = match slots.state(at).stage {
-                Stage::Ready => true,
-                Stage::Parked(park) => park != Park::Zeroing,
+                Stage::Ready | Stage::Parked(_) => true,
                 Stage::Answering => !matches!(body.answer, Some(PendingAnswer::Done(_))),
                 Stage::Free | Stage::Transferring | Stage::CheckingAccess => false,
             };
@@ -747,11 +736,6 @@ impl<'m> Slots<'m> {
             Signal::Due(due) => Some(due),
             Signal::Expired => None,
         }
-    }
-
-    /// The oldest operation whose zeroing has not begun.
-    pub(super) fn next_to_zero(&self) -> Option<usize> {
-        self.mixed(|park| *park == Park::Zeroing).find(|at| self.bodies[*at].zero.is_some())
     }
 
     /// Wakes all operations whose wait matches `sort`.

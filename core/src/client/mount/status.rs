@@ -89,7 +89,6 @@ impl Mount<'_> {
     #[must_use]
     pub fn is_quiet(&self) -> bool {
         let transfers = self.engine.transactions.in_flight() + self.engine.journal.in_flight() > 0
-            || self.engine.zeroing.in_flight() > 0
             || self.is_discarding();
         !transfers
             && !self.engine.has_write_behind

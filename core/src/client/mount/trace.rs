@@ -226,7 +226,6 @@ fn park_name(park: &Park) -> &'static str {
         Park::Frozen => "thaw",
         Park::Account => "quota",
         Park::Waiters | Park::Watch { .. } => "waiter-query",
-        Park::Zeroing => "zeroing",
         Park::Until(_) => "retry-timer",
     }
 }

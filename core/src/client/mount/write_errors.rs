@@ -17,7 +17,6 @@
 //! * No read returns data after the loss of an initializing write was reported.
 
 use crate::mutant;
-use outrider_hal::{BlockOp, Completion};
 
 /// The initializing writes that no successful flush has covered.
 #[derive(Debug, Default)]
@@ -40,20 +39,6 @@ impl InitializingWrites {
     pub(super) fn on_completed(&mut self, is_ok: bool) {
         self.in_flight -= 1;
         self.has_unflushed |= is_ok;
-    }
-
-    /// A request that zeroes part of a block is submitted.
-    pub(super) fn on_zeroing_submitted(&mut self, op: &BlockOp<'_>) {
-        if matches!(op, BlockOp::Write(..)) {
-            self.on_issued();
-        }
-    }
-
-    pub(super) fn on_zeroing_completed(&mut self, done: &Completion<'_>) {
-        if matches!(done.op, BlockOp::Write(..)) {
-            mutant!(LostZeroingCommitted => return self.on_completed(false));
-            self.on_completed(done.result.is_ok());
-        }
     }
 
     pub(super) fn on_flush_submitted(&mut self) {

@@ -2,6 +2,7 @@
 
 use crate::format::{BLOCK_BYTES, BlockNo};
 use crate::lock::client::epochs::Epochs;
+use crate::mutant;
 use heapless::Vec;
 
 /// Maximum number of ranges in one [`Transfer`]. The rest goes into the next one.
@@ -10,7 +11,7 @@ pub const IO_RANGES_MAX: usize = 16;
 /// A read or write of file data for the platform to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
-    /// Read or write.
+    /// What it does.
     pub direction: Direction,
     /// Contiguous ranges, in file order.
     pub ranges: Vec<IoRange, IO_RANGES_MAX>,
@@ -18,15 +19,22 @@ pub struct Transfer {
     pub epochs: Option<Epochs>,
     /// It is a write that ends past the end of the file.
     pub extends: bool,
+    /// The size of the file before the transfer.
+    pub file_bytes: u64,
 }
 
 impl Transfer {
-    /// Whether it writes to [unwritten](Place::Unwritten) blocks or past the end of the file. What
-    /// the device held there before must never be read.
+    /// Whether it zeroes, or writes to [unwritten](Place::Unwritten) blocks or past the end of the
+    /// file. What the device held there before must never be read.
     #[must_use]
     pub fn is_initializing(&self) -> bool {
+        mutant!(LostZeroingCommitted if self.direction == Direction::Zero => return false);
         let is_unwritten = |range: &IoRange| matches!(range.place, Place::Unwritten(_));
-        self.direction == Direction::Write && (self.extends || self.ranges.iter().any(is_unwritten))
+        match self.direction {
+            Direction::Read => false,
+            Direction::Write => self.extends || self.ranges.iter().any(is_unwritten),
+            Direction::Zero => true,
+        }
     }
 }
 
@@ -37,6 +45,9 @@ pub enum Direction {
     Read,
     /// From the caller to the device.
     Write,
+    /// A write of zeros to one range within one written block. It uses no data of the request, and
+    /// any request that changes a file's size or blocks may need it.
+    Zero,
 }
 
 /// A byte range of a file with a single mapping.

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * A new epoch begins whenever read access is granted, when the core itself changes file data,
+//! * A new epoch begins whenever read access is granted, when blocks move between files,
 //!   and when a flush fails.
 //! * While a file's lock is held, no other client changes its data or its block map. So each of its
 //!   blocks is unchanged since the grant, except for this host's writes. A copy is therefore valid
@@ -88,7 +88,6 @@ impl LockClient<'_> {
 
     /// Invalidates all copies, because file data has changed without the platform's knowledge.
     pub fn invalidate_copies(&mut self) {
-        mutant!(ReadaheadOutlivesZeroing => return);
         self.refresh += 1;
         self.copies_since = Epoch(self.refresh);
     }

@@ -4,12 +4,12 @@
 use super::internal::is_internal;
 use super::pending::{RequestKind, Signal};
 use super::{Answers, Client, ClientHandle, Dispatcher, Starved};
-use crate::fuse::Replies;
+use crate::fuse::{Buffer, Replies};
 use crate::mount::buffers::PoolBuf;
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::{Data, Finished, Job};
 use crate::sync::locked;
-use outrider_core::client::op::{RequestId, Resume, Transfer};
+use outrider_core::client::op::{Direction, RequestId, Resume, Transfer};
 use outrider_hal::{BLOCK_BYTES, IoError};
 
 /// From this many requests in flight, a thread for each small read costs more than io_uring.
@@ -20,6 +20,9 @@ impl<H: ClientHandle> Dispatcher<H> {
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {
         transfer.epochs.take_if(|_| self.replies.get().is_some_and(|at| at.is_direct(id)));
+        if transfer.direction == Direction::Zero {
+            return self.begin_zeroing(id, transfer);
+        }
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
             self.coherence.begin_transfer(id, &pending.tracked);
             pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
@@ -48,6 +51,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                             Err(bytes) => Data::Write(bytes),
                         }
                     }
+                    data @ Data::Zeros(_) => data,
                     data @ Data::Read(_) => {
                         return self.begin_read(Job { id, transfer, base, data });
                     }
@@ -60,6 +64,18 @@ impl<H: ClientHandle> Dispatcher<H> {
                 self.call_client(|client, now| client.resume(now, id, resume)).1
             }
         }
+    }
+
+    /// Starts a write of zeros, which leaves the request's own buffer alone.
+    fn begin_zeroing(&self, id: RequestId, transfer: Transfer) -> Answers {
+        let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
+        let refused = match is_internal(id) {
+            true => Some(zeros),
+            false => self.workers.write_behind(&transfer, zeros, 0).err(),
+        };
+        let Some(zeros) = refused else { return self.resume_transfers([(id, Ok(()))]) };
+        self.workers.start(Job { id, transfer, base, data: Data::Zeros(zeros) });
+        Answers::new()
     }
 
     /// Starts the transfer of a read that has its buffer.
@@ -168,7 +184,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 None
             }
             (_, Some(Data::Read(pooled))) => Some(pooled),
-            (_, Some(Data::Write(_)) | None) => None,
+            (_, Some(Data::Write(_) | Data::Zeros(_)) | None) => None,
         };
         drop(all);
         left.into_iter().for_each(|pooled| self.release_buffer(pooled));

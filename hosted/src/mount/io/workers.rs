@@ -45,6 +45,8 @@ pub(in crate::mount) enum Data {
     Read(PoolBuf),
     /// The data of a write.
     Write(Buffer),
+    /// The data of a zeroing, which is not the request's.
+    Zeros(Buffer),
 }
 
 /// A transfer for a request.
@@ -514,7 +516,7 @@ impl IoPool {
                     }
                     Ok(())
                 }
-                Data::Write(_) => Ok(()),
+                Data::Write(_) | Data::Zeros(_) => Ok(()),
             };
             (id, data, result)
         };
@@ -554,7 +556,7 @@ impl IoPool {
                             Data::Read(buf) => {
                                 self.device.read(&transfer.ranges, transfer.epochs, base, buf)
                             }
-                            Data::Write(bytes) => self.device.write(
+                            Data::Write(bytes) | Data::Zeros(bytes) => self.device.write(
                                 &transfer.ranges,
                                 transfer.epochs,
                                 base,
@@ -656,7 +658,13 @@ mod tests {
             from = to;
         }
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        Transfer { direction, ranges: io_ranges.into_iter().collect(), epochs, extends: false }
+        Transfer {
+            direction,
+            ranges: io_ranges.into_iter().collect(),
+            epochs,
+            extends: false,
+            file_bytes: 0,
+        }
     }
 
     #[test]
@@ -668,8 +676,13 @@ mod tests {
         let pool = IoPool::new(device.with_write_behind(Arc::default()));
         let range = IoRange { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
         let ranges = [range].into_iter().collect();
-        let transfer =
-            Transfer { direction: Direction::Write, ranges, epochs: None, extends: false };
+        let transfer = Transfer {
+            direction: Direction::Write,
+            ranges,
+            epochs: None,
+            extends: false,
+            file_bytes: 0,
+        };
         assert!(pool.write_behind(&transfer, Buffer::new(4096), 0).is_err());
     }
 

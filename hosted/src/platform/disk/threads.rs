@@ -28,7 +28,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock};
 use std::thread::JoinHandle;
 
 /// Most concurrent transfers. One slow transfer does not block the others. It exceeds the number of
-/// a mount's flushes and zeroings, which can all wait for write-behind.
+/// a mount's flushes, which can all wait for write-behind.
 const THREADS: usize = 16;
 
 /// The hook that a thread calls after it has queued completions.

@@ -8,7 +8,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::op::{Op, SyncScope, WriteAt};
+use outrider_core::client::op::{FallocateMode, Op, SyncScope, WriteAt};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::{BLOCK_BYTES, BlockNo};
 
@@ -70,6 +70,30 @@ fn failed() -> Result<(), Violation> {
         end_slowness(&mut stage);
     }
     stage.require("a write has failed after its transfer", false)
+}
+
+/// A write past the end of a file zeroes the rest of its last block, and then finds no space.
+pub const ZEROED: Script = Script { name: "a write fails after it has zeroed", run: zeroed };
+
+fn zeroed() -> Result<(), Violation> {
+    let mut stage = Cluster::new(&[])?;
+    let other = create_named(&mut stage.world, OTHER, "file")?;
+    write(&mut stage.world, other, 0, b"short")?;
+    let file = open(&mut stage.world, WRITER, other)?;
+    let File { ino, handle, .. } = create_named(&mut stage.world, WRITER, "large")?;
+    let mut at = 0;
+    for len in [256 * BLOCK, 16 * BLOCK, BLOCK] {
+        loop {
+            let fill = Op::Fallocate { ino, handle, at, len, mode: FallocateMode::Allocate };
+            let fill = begin_with(&mut stage.world, WRITER, fill, &[]);
+            let Some(Ok(_)) = outcome(&mut stage.world, WRITER, fill, MINUTE)? else { break };
+            at += len;
+        }
+    }
+    let id = begin_slow_write(&mut stage, file, 9 * BLOCK);
+    let is_abandoned = is_abandoned(&mut stage, id)?;
+    stage.require("the write has failed after its zeroing", is_abandoned)?;
+    overwrite_and_audit(&mut stage, other, 0)
 }
 
 fn set_unreadable(stage: &mut Cluster, is_unreadable: bool) {

@@ -10,7 +10,7 @@ use crate::process::{Process, until};
 use crate::teardown;
 use outrider_core::client::mount::{Counters, MountState};
 use outrider_core::client::op::{
-    Answer, Caller, IoRange, Op, OpBuffer, Place, ReplyTtl, Request, RequestId, Resume,
+    Answer, Caller, Op, OpBuffer, ReplyTtl, Request, RequestId, Resume,
 };
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
@@ -18,13 +18,13 @@ use outrider_core::format::{CommitNo, Ino, Seq};
 use outrider_core::lock::client::View;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{LockName, Mode};
-use outrider_hal::{BLOCK_BYTES, Instant};
-use outrider_hosted::fuse::{Buffer, Mount, Options};
+use outrider_hal::Instant;
+use outrider_hosted::fuse::{Mount, Options};
 use outrider_hosted::mount::{
     COUNTERS_XATTR, Client, ClientHandle, DataDevice, Dispatcher, IoDeadline, LOCKS_XATTR,
     PID_XATTR, PoolBuf, STATFS_XATTR, VolumeStatus,
 };
-use outrider_hosted::platform::disk::{Access, open_file};
+use outrider_hosted::platform::disk::Access;
 use outrider_tests::model::host::Host;
 use outrider_tests::model::mount_ops::{Completed, FrontEndWork, World, memory, root_items};
 use outrider_tests::model::script::{Callers, Space};
@@ -57,7 +57,6 @@ struct Active {
 /// The clients of one simulated world, each acting as the core of a dispatcher.
 struct Cores {
     world: World<'static>,
-    device: fs::File,
     /// The index of the calling mount.
     at: usize,
     active: BTreeMap<(usize, u64), Active>,
@@ -107,11 +106,6 @@ impl Cores {
             {
                 let id = self.active.get(&(mount, task)).map(|active| active.id);
                 let answer = match (wants, id) {
-                    (FrontEndWork::Zero(range), _) => {
-                        zero(&self.device, &range);
-                        self.world.transferred(mount, task, true);
-                        continue;
-                    }
                     (_, None) => panic!("a deletion moves no data"),
                     (FrontEndWork::Transfer(transfer), Some(_)) => Answer::Transfer(transfer),
                     (FrontEndWork::Ask(caller, question), Some(_)) => Answer::Ask(caller, question),
@@ -128,16 +122,6 @@ impl Cores {
         let mut active = self.active.iter();
         active.find(|((mount, _), active)| *mount == self.at && active.id == id).map(|(at, _)| at.1)
     }
-}
-
-/// Zeroes a range as a mount does, by rewriting its block.
-fn zero(device: &fs::File, range: &IoRange) {
-    let Place::Blocks(block) = range.place else { panic!("nothing to zero") };
-    let (from, at) = (range.at as usize % BLOCK_BYTES, block.0 * BLOCK_BYTES as u64);
-    let mut bytes = Buffer::new(BLOCK_BYTES);
-    device.read_exact_at(&mut bytes, at).unwrap();
-    bytes[from..from + range.len as usize].fill(0);
-    device.write_all_at(&bytes, at).unwrap();
 }
 
 impl Client for Cores {
@@ -331,7 +315,6 @@ fn rig(mounts: usize, seed: u64) -> Option<Rig> {
     world.front_end = Some(VecDeque::new());
     let cores = Cores {
         world,
-        device: open_file(&volume, Access::ReadWrite).unwrap(),
         at: 0,
         active: BTreeMap::new(),
         answers: (0..mounts).map(|_| VecDeque::new()).collect(),

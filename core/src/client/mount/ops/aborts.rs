@@ -30,19 +30,12 @@ pub(crate) fn end_interrupted(now: Instant, mount: Conditions, engine: &mut Engi
     }
 }
 
-/// Fails all operations, except those with platform or device I/O in flight, which end on its
+/// Fails all operations, except those with platform I/O in flight, which end on its
 /// completion.
 pub(crate) fn fail_all(now: Instant, engine: &mut Engine<'_>) {
-    engine.zeroing.abandon();
-    engine.zeroing.wake_ended(&mut engine.slots, &mut engine.locks);
-    while let Some(at) = engine.slots.next_to_zero() {
-        engine.slots.body(at).zero = None;
-        engine.slots.set_stage(at, Stage::Ready);
-    }
     while let Some(at) = engine.slots.oldest(|stage| match stage {
         Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
-        Stage::Parked(park) => *park != Park::Zeroing,
-        Stage::Ready => true,
+        Stage::Ready | Stage::Parked(_) => true,
     }) {
         engine.end_task(now, at);
         match engine.slots.body(at).deletes {
@@ -56,8 +49,7 @@ pub(crate) fn fail_all(now: Instant, engine: &mut Engine<'_>) {
 /// changes is complete in itself, and a later scan finds what is left.
 pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &mut Engine<'_>) {
     let rests = |stage: Stage| match stage {
-        Stage::Ready => true,
-        Stage::Parked(park) => park != Park::Zeroing,
+        Stage::Ready | Stage::Parked(_) => true,
         Stage::Free | Stage::Answering | Stage::Transferring | Stage::CheckingAccess => false,
     };
     while let Some(at) = engine.slots.find_background(rests) {
