@@ -13,6 +13,7 @@
 compile_error!("Outrider's programs, tests and development tasks need Linux");
 
 mod cluster;
+pub mod fuse_disk;
 pub mod guest;
 pub mod host;
 pub mod image;
@@ -26,6 +27,7 @@ mod node;
 pub mod process;
 pub mod proxy;
 mod slot_lock;
+pub mod slow_disk;
 pub mod teardown;
 pub mod volume;
 pub mod wait;

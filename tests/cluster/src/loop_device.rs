@@ -21,7 +21,8 @@ impl LoopDevice {
         Need::LoopDevices.is_met().then(attach)
     }
 
-    pub(crate) fn attach(file: &Path, options: &[&str]) -> Result<LoopDevice, Failure> {
+    /// Like `with`, for a caller that cannot be skipped.
+    pub fn attach(file: &Path, options: &[&str]) -> Result<LoopDevice, Failure> {
         let mut losetup = Command::new("losetup");
         let name = output("losetup", losetup.args(["--find", "--show"]).args(options).arg(file))?;
         Ok(LoopDevice(name.trim().into()))
