@@ -7,6 +7,7 @@
 //!   is reported with its quartiles.
 //! * CPU time and context switches are the scheduler's counts for the workload threads and the
 //!   serving processes. Kernel threads, and the programs that a phase starts, are not included.
+//! * The workload runs as an ordinary user, who does not own the file system's root.
 //! * No rate is asserted. A stale read or a lost line fails the benchmark.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
@@ -19,29 +20,33 @@ mod phases;
 mod profile;
 mod results;
 mod systems;
+mod user;
 
 use crate::interrupt::Interrupt;
 use crate::tools::{self, Failure, Tools, build_program};
 use clap::Parser;
-use groups::{APPLICATIONS, GROUPS, Group, Placement};
+use groups::{GROUPS, Group, Placement, TREE};
 use operations::{Place, Worker};
 use outrider_cluster::machine::Scratch;
 use phases::Phase;
 use profile::Profile;
 use results::Results;
-use rustix::process::{Resource, getrlimit};
+use rustix::fs::Mode;
+use rustix::process::{Resource, getrlimit, umask};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
-use systems::System;
+use systems::{Speed, System};
+use user::User;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask bench mount", about = "Compare a mount with other file systems")]
 struct Options {
     /// Run only the groups of phases whose names contain one of these words: names, directories,
-    /// small, synced, fresh, mounts, one, sharing, applications, large, transfers.
+    /// small, synced, fresh, mounts, one, sharing, applications, large, transfers, stat, streams,
+    /// programs, writers, tree.
     phases: Vec<String>,
     /// Number of times that each phase is measured.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -61,6 +66,18 @@ struct Options {
     /// Skip ext4 and passthrough_hp.
     #[arg(long)]
     alone: bool,
+    /// Skip passthrough_hp.
+    #[arg(long)]
+    no_passthrough: bool,
+    /// The disks to measure on, one after the other.
+    #[arg(long, value_delimiter = ',', default_value = "fast,slow")]
+    disks: Vec<Speed>,
+    /// Run the workload as root, instead of as user 65534.
+    #[arg(long)]
+    root: bool,
+    /// Number of files in the tree, which is measured once, after the last round.
+    #[arg(long, value_name = "FILES", default_value_t = 200_000)]
+    tree_files: u64,
     /// Also print where the time of each phase goes: FUSE requests, and shares of the CPUs.
     #[arg(long)]
     profile: bool,
@@ -87,45 +104,78 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         .program
         .clone()
         .map_or_else(|| build_program(tools::Profile::Dist.unless_dev(options.dev)), Ok)?;
-    let passthrough = if options.alone { None } else { passthrough::build() };
+    let passthrough =
+        if options.alone || options.no_passthrough { None } else { passthrough::build() };
     let interrupt = Interrupt::catch()?;
-    let scratch = Scratch::new("bench-mount").map_err(Failure)?;
-    let sources = &scratch.0.join("sources.tar");
-    if groups.iter().any(|group| group.name == APPLICATIONS) {
-        applications::prepare(tools, sources)?;
+    // The user reads the inputs, and passes through the directories of the mount points.
+    umask(Mode::from_raw_mode(0o022));
+    let inputs = Scratch::new("bench-inputs").map_err(Failure)?;
+    groups.iter().try_for_each(|group| applications::prepare(tools, group.name, &inputs.0))?;
+    let time = Duration::from_millis(options.phase_ms);
+    for speed in &options.disks {
+        let disks = Scratch::new("bench-disks").map_err(Failure)?;
+        let systems = start(&options, &outrider, passthrough.as_deref(), *speed, &disks.0)?;
+        let results = measure(&options, &groups, systems, &inputs.0, &interrupt)?;
+        results.report(*speed, options.rounds, time).iter().for_each(|line| println!("{line}"));
+        if options.profile {
+            results.profiles().iter().for_each(|line| println!("{line}"));
+        }
     }
+    if options.disks.contains(&Speed::Fast)
+        && let Ok(took) = operations::bare_sync(&inputs.0.join("bare"), time)
+    {
+        println!("  the bare fast disk writes and flushes 4 KiB in {} us", took.as_micros());
+    }
+    Ok(())
+}
+
+/// Makes and mounts the file systems, each on its own disk.
+fn start(
+    options: &Options,
+    outrider: &Path,
+    passthrough: Option<&Path>,
+    speed: Speed,
+    dir: &Path,
+) -> Result<Vec<System>, Failure> {
     let mut systems =
-        vec![System::outrider("this mount", &outrider, "rw", &scratch.0.join("this"))?];
+        vec![System::outrider("this mount", outrider, "rw", speed, &dir.join("this"))?];
     for (number, other) in options.beside.iter().enumerate() {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
-        systems.push(System::outrider(
-            &name,
-            other,
-            "rw",
-            &scratch.0.join(format!("other{number}")),
-        )?);
+        let dir = dir.join(format!("other{number}"));
+        systems.push(System::outrider(&name, other, "rw", speed, &dir)?);
     }
     for (number, other) in options.beside_options.iter().enumerate() {
-        let dir = scratch.0.join(format!("options{number}"));
-        systems.push(System::outrider(other, &outrider, other, &dir)?);
+        let dir = dir.join(format!("options{number}"));
+        systems.push(System::outrider(other, outrider, other, speed, &dir)?);
     }
-    if let Some(program) = &passthrough {
-        let dir = scratch.0.join("passed");
-        systems.push(System::passthrough("passthrough_hp", program, &dir)?);
+    if let Some(program) = passthrough {
+        systems.push(System::passthrough("passthrough_hp", program, speed, &dir.join("passed"))?);
     }
     if !options.alone {
-        systems.push(System::ext4("ext4", &scratch.0.join("ext4"))?);
+        systems.push(System::ext4("ext4", speed, &dir.join("ext4"))?);
     }
+    Ok(systems)
+}
+
+/// Runs all rounds.
+fn measure(
+    options: &Options,
+    groups: &[&Group],
+    mut systems: Vec<System>,
+    inputs: &Path,
+    interrupt: &Interrupt,
+) -> Result<Results, Failure> {
     let mut results = Results::new(systems.iter().map(|system| system.name.clone()).collect());
-    let time = Duration::from_millis(options.phase_ms);
     for round in 0..options.rounds {
         eprintln!("xtask: round {} of {}", round + 1, options.rounds);
-        for group in &groups {
-            for threads in group.threads {
+        for group in groups.iter().filter(|it| it.name != TREE || round + 1 == options.rounds) {
+            for &threads in group.threads {
                 for turn in 0..systems.len() {
                     let index = (turn + round as usize) % systems.len();
-                    let (threads, interrupt) = (*threads, &interrupt);
-                    let mut run = Run { group, threads, time, sources, interrupt };
+                    // passthrough_hp admits only the user who has mounted it.
+                    let is_root = options.root || systems[index].below.is_some();
+                    let user = if is_root { User::ROOT } else { User::ORDINARY };
+                    let mut run = Run { group, threads, user, options, inputs, interrupt };
                     run.on(&mut systems[index], |phase, sample| {
                         results.add(group, phase, threads, index, sample);
                     })?;
@@ -133,15 +183,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
             }
         }
     }
-    drop(systems);
-    results.report(options.rounds, time).iter().for_each(|line| println!("{line}"));
-    if options.profile {
-        results.profiles().iter().for_each(|line| println!("{line}"));
-    }
-    if let Ok(took) = operations::bare_sync(&scratch.0.join("bare"), time) {
-        println!("  the bare disk writes and flushes 4 KiB in {} us", took.as_micros());
-    }
-    Ok(())
+    Ok(results)
 }
 
 /// The result of one phase.
@@ -153,6 +195,10 @@ struct Sample {
     cpu_time: f64,
     /// Context switches for each operation.
     switches: f64,
+    /// Device waits for each operation, on the slow disk.
+    waits: f64,
+    /// FUSE requests for each operation, on Outrider.
+    requests: f64,
     /// The number of operations, and the time of the slowest thread.
     count: u64,
     took: Duration,
@@ -164,8 +210,9 @@ struct Sample {
 struct Run<'a> {
     group: &'a Group,
     threads: usize,
-    time: Duration,
-    sources: &'a Path,
+    user: User,
+    options: &'a Options,
+    inputs: &'a Path,
     interrupt: &'a Interrupt,
 }
 
@@ -175,10 +222,15 @@ impl Run<'_> {
         system: &mut System,
         mut add: impl FnMut(&Phase, Sample),
     ) -> Result<(), Failure> {
+        let is_tree = self.group.name == TREE;
+        // passthrough_hp would need a descriptor for each file.
+        if is_tree && system.below.is_some() {
+            return Ok(());
+        }
         let top = Path::new(self.group.name);
         let top_dir = system.dirs[0].join(top);
         let fail = |error: std::io::Error| Failure(format!("{}: {error}", top_dir.display()));
-        fs::create_dir(&top_dir).map_err(fail)?;
+        self.user.make_dir(&top_dir).map_err(fail)?;
         let mut made = vec![0; self.threads];
         let mut last_host = 0;
         for phase in self.group.phases {
@@ -187,6 +239,9 @@ impl Run<'_> {
             }
             if phase.fresh || (phase.host > last_host && system.dirs.len() == 1) {
                 system.remount()?;
+            }
+            if system.is_outrider() {
+                thread::sleep(phase.pause);
             }
             last_host = last_host.max(phase.host);
             match self.phase(phase, system, top, &mut made) {
@@ -201,7 +256,9 @@ impl Run<'_> {
                 }
             }
         }
-        fs::remove_dir_all(&top_dir).map_err(fail)?;
+        if !is_tree {
+            fs::remove_dir_all(&top_dir).map_err(fail)?;
+        }
         // Pending write-back must not disturb the next run.
         system.sync().map_err(fail)
     }
@@ -224,26 +281,35 @@ impl Run<'_> {
             let below = system.below.as_ref().map(|below| below.join(&dir));
             let on =
                 |mount: usize| system.dirs[(phase.host + mount) % system.dirs.len()].join(&dir);
-            let sources = self.sources.to_path_buf();
-            let place = Place { dir: on(mount), remote: on(mount + 1), below, sources };
+            let (inputs, tree_files) = (self.inputs.to_path_buf(), self.options.tree_files);
+            let place = Place { dir: on(mount), remote: on(mount + 1), below, inputs, tree_files };
+            self.user.make_dir(&place.dir)?;
             workers.push(Worker::new(place, thread)?);
         }
         // passthrough_hp keeps a descriptor for each file.
         let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;
         let most = files / self.threads as u64;
         let (profile, before) = (system.profile()?, system.cpu()?);
+        let time = Duration::from_millis(self.options.phase_ms);
+        system.take_waits();
         let done = thread::scope(|scope| {
             let threads: Vec<_> = workers
                 .iter_mut()
                 .zip(made)
-                .map(|(worker, made)| scope.spawn(|| phase.run(worker, made, most, self.time)))
+                .map(|(worker, made)| {
+                    scope.spawn(|| {
+                        self.user.enter()?;
+                        phase.run(worker, made, most, time)
+                    })
+                })
                 .collect();
             threads
                 .into_iter()
                 .map(|thread| thread.join().expect("it does not panic"))
                 .collect::<std::io::Result<Vec<_>>>()
         })?;
-        let served = system.cpu()?.since(&before);
+        let waits = system.take_waits();
+        let (served, after) = (system.cpu()?.since(&before), system.profile()?);
         let count: u64 = done.iter().map(|done| done.count).sum();
         let each = 1.0 / count.max(1) as f64;
         let asked = done.iter().fold(served, |sum, done| sum.plus(&done.cpu));
@@ -251,9 +317,11 @@ impl Run<'_> {
             rate: done.iter().map(|done| done.count as f64 / done.took.as_secs_f64()).sum(),
             cpu_time: asked.cpu_time.as_secs_f64() * 1e6 * each,
             switches: asked.switches as f64 * each,
+            waits: waits as f64 * each,
+            requests: after.requests_since(&profile) as f64 * each,
             count,
             took: done.iter().map(|done| done.took).max().unwrap_or_default(),
-            profile: [profile, system.profile()?],
+            profile: [profile, after],
         })
     }
 }

@@ -1,16 +1,29 @@
 //! The benchmark's phases, in groups that run in sequence on the same files.
 
-use super::applications::{COMMIT, COPY, FIND, GREP, REMOVE, RSYNC, STATUS, UNPACK, sh};
+use super::applications::{
+    COMMIT, COPY, FIND, GREP, LINK, REMOVE, RSYNC, STATUS, UNPACK, find_in_tree, sh, sqlite,
+    writers,
+};
 use super::operations::{
-    append_line, chmod, count_lines, create, getxattr, list, list_and_stat, mkdir, open,
+    append_line, chmod, count_lines, create, getxattr, list, list_and_stat, make_tree, mkdir, open,
     overwrite_durable, read_direct, read_kept, read_large, read_small, rename, rmdir, setxattr,
-    stat, stat_missing, unlink, use_image_apart, use_image_together, write_direct, write_durable,
-    write_images, write_large, write_new_blocks, write_small, write_then_read,
+    stat, stat_by_path, stat_missing, stream, unlink, use_image_apart, use_image_together,
+    write_direct, write_durable, write_images, write_large, write_new_blocks, write_small,
+    write_then_read,
 };
 use super::phases::{Pattern, Phase, phase};
 
 /// The name of the group that runs whole programs.
 pub(super) const APPLICATIONS: &str = "applications";
+/// The group that runs SQLite and the linker.
+pub(super) const PROGRAMS: &str = "programs";
+/// The group that runs `writers.c`.
+pub(super) const WRITERS: &str = "four writers of a file";
+/// The last group. It runs only in the last round, and its files are not removed.
+pub(super) const TREE: &str = "tree";
+
+/// Sizes as a program gets them from a socket: some TCP segments, or the rest of a TLS record.
+const DOWNLOAD: &[usize] = &[1448, 16_375, 2896, 9, 7240, 16_384, 4344, 13_032];
 
 /// A sequence of phases on the same files.
 #[derive(Debug)]
@@ -179,6 +192,56 @@ pub(super) const GROUPS: &[Group] = &[
             phase("4 KiB read, O_DIRECT", Pattern::Repeats, read_direct),
             phase("4 KiB written, O_DIRECT", Pattern::Repeats, write_direct),
             phase("4 KiB to new blocks", Pattern::Repeats, write_new_blocks),
+        ],
+    },
+    Group {
+        name: "stat",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Grows, create),
+            phase("the first", Pattern::Once, stat),
+            phase("repeated", Pattern::Repeats, stat),
+            phase("repeated, by full path", Pattern::Repeats, stat_by_path),
+            phase("after a pause", Pattern::Once, stat).after_pause(),
+        ],
+    },
+    Group {
+        name: "streams",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("MiB in pieces of 5,000", Pattern::Repeats, |it, _| stream(it, &[5000])),
+            phase("MiB in pieces of 100,000", Pattern::Repeats, |it, _| stream(it, &[100_000])),
+            phase("MiB downloaded, odd pieces", Pattern::Repeats, |it, _| stream(it, DOWNLOAD)),
+        ],
+    },
+    Group {
+        name: PROGRAMS,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("SQLite insert, rollback", Pattern::Repeats, |it, _| sqlite(it, "delete")),
+            phase("SQLite insert, WAL", Pattern::Repeats, |it, _| sqlite(it, "wal")),
+            phase("link a static program", Pattern::Repeats, |it, _| sh(it, LINK)),
+        ],
+    },
+    Group {
+        name: WRITERS,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("processes append 20 bytes", Pattern::Repeats, |it, _| writers(it, "append")),
+            phase("threads, mmap and pwrite", Pattern::Repeats, |it, _| writers(it, "mixed")),
+        ],
+    },
+    Group {
+        name: TREE,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("files made", Pattern::Prepares, make_tree),
+            phase("files found, cold", Pattern::Prepares, find_in_tree).after_remount(),
         ],
     },
 ];

@@ -21,6 +21,10 @@ const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
 /// Size of a disk image, in MiB.
 const IMAGE_MIB: u64 = 16;
+/// Size of a stream, in MiB.
+const STREAM_MIB: usize = 2;
+/// Files in each directory of the tree.
+const TREE_WIDTH: u64 = 1000;
 /// Length of a line of the shared log.
 const LINE: usize = 100;
 
@@ -31,8 +35,10 @@ pub(super) struct Place {
     pub(super) remote: PathBuf,
     /// For a passthrough file system, the same directory in the underlying one.
     pub(super) below: Option<PathBuf>,
-    /// The tar file of a source tree, outside the file system.
-    pub(super) sources: PathBuf,
+    /// The directory of the applications' inputs, outside the file system.
+    pub(super) inputs: PathBuf,
+    /// Number of files in the tree.
+    pub(super) tree_files: u64,
 }
 
 /// The directory and buffers of one workload thread.
@@ -49,13 +55,9 @@ pub(super) struct Worker {
 }
 
 impl Worker {
-    /// A worker whose directory is created if necessary.
+    /// A worker in an existing directory.
     pub(super) fn new(place: Place, thread: usize) -> io::Result<Worker> {
         let dir = &place.dir;
-        match fs::mkdirat(CWD, dir, Mode::from_raw_mode(0o755)) {
-            Ok(()) | Err(Errno::EXIST) => {}
-            Err(error) => return Err(error.into()),
-        }
         let dir = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let memory = vec![b'x'; MIB + PAGE];
         Ok(Worker { place, thread, dir, kept: None, remote: None, memory, random: thread as u64 })
@@ -98,6 +100,10 @@ pub(super) fn create(worker: &mut Worker, number: u64) -> Result<u64> {
 
 pub(super) fn stat(worker: &mut Worker, number: u64) -> Result<u64> {
     statat(&worker.dir, worker.name(number), AtFlags::SYMLINK_NOFOLLOW).map(|_| 1)
+}
+
+pub(super) fn stat_by_path(worker: &mut Worker, number: u64) -> Result<u64> {
+    fs::lstat(worker.place.dir.join(worker.name(number))).map(|_| 1)
 }
 
 pub(super) fn stat_missing(worker: &mut Worker, number: u64) -> Result<u64> {
@@ -333,4 +339,27 @@ fn use_image(worker: &mut Worker, name: fn(usize) -> String) -> Result<u64> {
     let block = &mut aligned(&mut worker.memory)[..PAGE];
     pwrite(file, block, to)?;
     pread(file, block, from).map(|_| 1)
+}
+
+/// Writes a file in pieces of these sizes, in turn, and syncs it. Counts MiB.
+pub(super) fn stream(worker: &Worker, pieces: &[usize]) -> Result<u64> {
+    let file = worker.open("stream", OFlags::CREATE | OFlags::TRUNC | OFlags::WRONLY)?;
+    let (mut left, mut pieces) = (STREAM_MIB * MIB, pieces.iter().cycle());
+    while let Some(piece) = pieces.next().filter(|_| left > 0) {
+        left -= write(&file, &worker.memory[..left.min(*piece)])?;
+    }
+    fsync(file).map(|()| STREAM_MIB as u64)
+}
+
+/// Creates the tree's empty files, and syncs them.
+pub(super) fn make_tree(worker: &mut Worker, _: u64) -> Result<u64> {
+    for number in 0..worker.place.tree_files {
+        let dir = number / TREE_WIDTH;
+        if number % TREE_WIDTH == 0 {
+            fs::mkdirat(&worker.dir, dir.to_string(), Mode::from_raw_mode(0o755))?;
+        }
+        let (name, mode) = (format!("{dir}/file-{number}"), Mode::from_raw_mode(0o644));
+        fs::mknodat(&worker.dir, name, fs::FileType::RegularFile, mode, 0)?;
+    }
+    fsync(&worker.dir).map(|()| worker.place.tree_files)
 }

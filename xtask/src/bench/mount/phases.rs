@@ -15,6 +15,8 @@ pub(super) struct Phase {
     /// The mount of the first thread. A file system with one mount is remounted instead, when a
     /// group first names another.
     pub(super) host: usize,
+    /// The idle time before this phase, on Outrider. The others' caches do not expire in it.
+    pub(super) pause: Duration,
     pattern: Pattern,
     act: fn(&mut Worker, u64) -> Result<u64>,
 }
@@ -44,7 +46,7 @@ pub(super) const fn phase(
     pattern: Pattern,
     act: fn(&mut Worker, u64) -> Result<u64>,
 ) -> Phase {
-    Phase { name, fresh: false, host: 0, pattern, act }
+    Phase { name, fresh: false, host: 0, pause: Duration::ZERO, pattern, act }
 }
 
 /// The work of one thread in one phase.
@@ -59,6 +61,11 @@ impl Phase {
     /// The same phase after a remount.
     pub(super) const fn after_remount(self) -> Phase {
         Phase { fresh: true, ..self }
+    }
+
+    /// The same phase after the kernel's cached names and attributes have expired.
+    pub(super) const fn after_pause(self) -> Phase {
+        Phase { pause: Duration::from_millis(4500), ..self }
     }
 
     /// The same phase on another mount.

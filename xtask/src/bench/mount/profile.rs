@@ -36,9 +36,14 @@ impl Profile {
         Ok(Profile { requests, ticks: [callers, mount_user, mount_system, server, idle, all] })
     }
 
+    /// The FUSE requests since an earlier reading.
+    pub(super) fn requests_since(&self, before: &Profile) -> u64 {
+        self.requests.saturating_sub(before.requests)
+    }
+
     /// Adds what happened between two readings.
     pub(super) fn add(&mut self, before: &Profile, after: &Profile) {
-        self.requests += after.requests.saturating_sub(before.requests);
+        self.requests += after.requests_since(before);
         for (index, ticks) in self.ticks.iter_mut().enumerate() {
             *ticks += after.ticks[index].saturating_sub(before.ticks[index]);
         }

@@ -4,6 +4,7 @@ use super::Sample;
 use super::groups::{APPLICATIONS, Group};
 use super::phases::Phase;
 use super::profile::Profile;
+use super::systems::Speed;
 use std::time::Duration;
 
 /// The samples of each phase, by file system and round.
@@ -45,15 +46,19 @@ impl Results {
     }
 
     /// The lines of the table.
-    pub(super) fn report(&self, rounds: u32, time: Duration) -> Vec<String> {
+    pub(super) fn report(&self, speed: Speed, rounds: u32, time: Duration) -> Vec<String> {
+        let (disk, costs) = match speed {
+            Speed::Fast => ("fast", "CPU us; context switches"),
+            Speed::Slow => ("slow", "CPU us; context switches; device waits; FUSE requests"),
+        };
         let mut lines = vec![format!(
-            "mount: {rounds} rounds of {} ms a phase; medians, and quartiles of ratios",
+            "mount, {disk} disk: {rounds} rounds of {} ms a phase; medians, and quartiles of ratios",
             time.as_millis()
         )];
         let others = || self.systems.iter().skip(1);
         let mut head = format!("  {:<28}{:>8}{:>10}", "phase", "threads", "a second");
         others().for_each(|name| head.push_str(&format!("  {:>20}", format!("/ {name}"))));
-        head.push_str("   CPU us; context switches");
+        head.push_str(&format!("   {costs}"));
         lines.push(head);
         let mut group = "";
         for row in &self.rows {
@@ -61,11 +66,11 @@ impl Results {
                 group = row.group;
                 lines.push(format!("  {group}"));
             }
-            lines.push(row.line());
+            lines.push(row.line(speed));
         }
         lines.extend(self.mean_of_applications());
         lines.push(format!(
-            "  CPU and context switches are listed for: {}",
+            "  the costs of an operation are listed for: {}",
             self.systems.join(", ")
         ));
         lines
@@ -115,7 +120,7 @@ impl Row {
         format!("    {:<26}{:>8}{line}", self.phase, self.threads)
     }
 
-    fn line(&self) -> String {
+    fn line(&self, speed: Speed) -> String {
         let column = |index: usize, of: fn(&Sample) -> f64| -> Vec<f64> {
             self.samples[index].iter().map(of).collect()
         };
@@ -129,16 +134,20 @@ impl Row {
             };
             line.push_str(&format!("  {cell:>20}"));
         }
-        let costs = |of: fn(&Sample) -> f64| {
+        let costs = |digits: usize, of: fn(&Sample) -> f64| {
             let cost = |index| match column(index, of) {
                 none if none.is_empty() => "-".to_owned(),
-                costs => format!("{:.1}", quartiles(costs)[1]),
+                costs => format!("{:.digits$}", quartiles(costs)[1]),
             };
             (0..self.samples.len()).map(cost).collect::<Vec<_>>().join(" ")
         };
         let (cpu_time, switches) =
-            (costs(|sample| sample.cpu_time), costs(|sample| sample.switches));
+            (costs(1, |sample| sample.cpu_time), costs(1, |sample| sample.switches));
         line.push_str(&format!("   {cpu_time}; {switches}"));
+        if speed == Speed::Slow {
+            let (waits, requests) = (costs(3, |it| it.waits), costs(2, |it| it.requests));
+            line.push_str(&format!("; {waits}; {requests}"));
+        }
         line
     }
 }

@@ -6,10 +6,13 @@
 use super::cpu::CpuUsage;
 use super::profile::Profile;
 use crate::interrupt::Interrupt;
-use crate::tools::{Failure, mounted_below, output, succeed};
+use crate::tools::{Failure, mounted_below, succeed};
 use crate::wait::until;
+use clap::ValueEnum;
+use outrider_cluster::loop_device::LoopDevice;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
+use outrider_cluster::slow_disk::{HEARTBEAT_BLOCKS, SlowDisk};
 use outrider_cluster::volume::Volume;
 use outrider_cluster::{Cluster, Node};
 use rustix::fs::syncfs;
@@ -26,6 +29,27 @@ const MOUNTS: u16 = 4;
 /// Timeout for a file system to be mounted or unmounted.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
+/// The kind of disk below the file systems.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(super) enum Speed {
+    /// A file in the temporary directory.
+    Fast,
+    /// A device in memory that takes 1 ms for each transfer.
+    Slow,
+}
+
+impl Speed {
+    /// Creates `dir` and a disk. Returns its path, and the device if it is slow.
+    fn make(self, dir: &Path, ignored_blocks: u64) -> Result<(PathBuf, Option<SlowDisk>), Failure> {
+        if self == Speed::Fast {
+            return Ok((fill(dir)?, None));
+        }
+        fs::create_dir(dir).map_err(|error| fail(dir, &error))?;
+        let slow = SlowDisk::new(DISK_MIB as u64, ignored_blocks)?;
+        Ok((slow.path().to_owned(), Some(slow)))
+    }
+}
+
 /// A mounted file system.
 pub(super) struct System {
     pub(super) name: String,
@@ -34,6 +58,8 @@ pub(super) struct System {
     /// For a passthrough file system, the underlying directory.
     pub(super) below: Option<PathBuf>,
     kind: Kind,
+    /// Dropped after `kind`, which uses it.
+    slow: Option<SlowDisk>,
 }
 
 enum Kind {
@@ -49,10 +75,12 @@ impl System {
         name: &str,
         program: &Path,
         options: &str,
+        speed: Speed,
         dir: &Path,
     ) -> Result<System, Failure> {
-        let volume = Volume::new(program, Scratch::new("bench").map_err(Failure)?).on(&fill(dir)?);
-        volume.format(1, &["-s", &format!("{DISK_MIB}M")])?;
+        let (path, slow) = speed.make(dir, HEARTBEAT_BLOCKS)?;
+        let volume = Volume::new(program, Scratch::new("bench").map_err(Failure)?).on(&path);
+        volume.format(1, &[])?;
         let mut cluster = Cluster::new(volume, 1, MOUNTS, Interrupt::default());
         for mount in &mut cluster.mounts {
             mount.name = name.to_owned();
@@ -60,24 +88,32 @@ impl System {
         }
         cluster.start()?;
         let dirs = cluster.mounts.iter().map(|mount| mount.at.clone()).collect();
-        Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Outrider(cluster) })
+        Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Outrider(cluster), slow })
     }
 
-    /// ext4 with default options.
-    pub(super) fn ext4(name: &str, dir: &Path) -> Result<System, Failure> {
-        let disk = Disk::new(dir)?;
+    /// ext4 with default mount options.
+    pub(super) fn ext4(name: &str, speed: Speed, dir: &Path) -> Result<System, Failure> {
+        let (path, slow) = speed.make(dir, 0)?;
+        let disk = Disk::new(&path, dir)?;
         let dirs = vec![disk.dir.clone()];
-        Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Ext4 { disk } })
+        Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Ext4 { disk }, slow })
     }
 
     /// A FUSE process that passes requests through to ext4.
-    pub(super) fn passthrough(name: &str, program: &Path, dir: &Path) -> Result<System, Failure> {
-        let disk = Disk::new(dir)?;
+    pub(super) fn passthrough(
+        name: &str,
+        program: &Path,
+        speed: Speed,
+        dir: &Path,
+    ) -> Result<System, Failure> {
+        let (path, slow) = speed.make(dir, 0)?;
+        let disk = Disk::new(&path, dir)?;
         let mut system = System {
             name: name.to_owned(),
             dirs: vec![dir.join("passed")],
             below: Some(disk.dir.clone()),
             kind: Kind::Passthrough { program: program.to_path_buf(), process: None, disk },
+            slow,
         };
         fs::create_dir(&system.dirs[0]).map_err(|error| fail(&system.dirs[0], &error))?;
         system.mount()?;
@@ -140,6 +176,15 @@ impl System {
         Profile::read(&running.collect::<Vec<_>>(), servers[0].pid())
     }
 
+    pub(super) fn is_outrider(&self) -> bool {
+        matches!(self.kind, Kind::Outrider(_))
+    }
+
+    /// The device waits since the last call. Only the slow disk counts them.
+    pub(super) fn take_waits(&self) -> u64 {
+        self.slow.as_ref().map_or(0, |slow| slow.take_counts().waits)
+    }
+
     /// Writes back all dirty data.
     pub(super) fn sync(&self) -> io::Result<()> {
         let Some(below) = &self.below else {
@@ -169,19 +214,22 @@ fn end(process: &mut Option<Process>) {
 
 /// An ext4 file system on a loop device.
 struct Disk {
-    device: String,
+    device: PathBuf,
+    /// The device, if it is over a backing file.
+    _attached: Option<LoopDevice>,
     dir: PathBuf,
     mounted: bool,
 }
 
 impl Disk {
-    fn new(dir: &Path) -> Result<Disk, Failure> {
-        let file = fill(dir)?;
-        succeed("mkfs.ext4", Command::new("mkfs.ext4").arg("-q").arg(&file))?;
-        let mut attach = Command::new("losetup");
-        attach.args(["--find", "--show", "--direct-io=on"]).arg(&file);
-        let device = output("losetup", &mut attach)?.trim().to_owned();
-        let mut disk = Disk { device, dir: dir.join("mnt"), mounted: false };
+    fn new(path: &Path, dir: &Path) -> Result<Disk, Failure> {
+        // Enough inodes for the tree, which are not initialized during the measurements.
+        let options = ["-q", "-N", "400000", "-E", "nodiscard,lazy_itable_init=0"];
+        succeed("mkfs.ext4", Command::new("mkfs.ext4").args(options).arg(path))?;
+        let attach = || LoopDevice::attach(path, &["--direct-io=on"]);
+        let attached = path.is_file().then(attach).transpose()?;
+        let device = attached.as_ref().map_or(path, |it| &it.0).to_owned();
+        let mut disk = Disk { device, _attached: attached, dir: dir.join("mnt"), mounted: false };
         fs::create_dir(&disk.dir).map_err(|error| fail(&disk.dir, &error))?;
         disk.mount()?;
         Ok(disk)
@@ -204,11 +252,8 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let unmounted = self.unmount();
-        let detached =
-            succeed("losetup --detach", Command::new("losetup").arg("--detach").arg(&self.device));
-        if let Err(Failure(what)) = unmounted.and(detached) {
-            eprintln!("xtask: cannot release {}: {what}", self.device);
+        if let Err(Failure(what)) = self.unmount() {
+            eprintln!("xtask: cannot release {}: {what}", self.device.display());
         }
     }
 }
