@@ -23,6 +23,8 @@
 //! * No query scans the operations that wait for a lock, an inode or a commit: each [`Park`]
 //!   without parameters has its own queue.
 //! * A query about empty queues searches nothing. Each step makes dozens of them.
+//! * An operation that joins a queue in the order of arrival, and is not parked, goes into a plain
+//!   list. Only the others are sorted by an index. A queue is the union of both.
 //! * One user cannot take all slots: see [`FairShare`].
 
 use super::MountLimits;
@@ -35,6 +37,7 @@ use crate::file_locks::client::CloseBarrier;
 use crate::format::Ino;
 use crate::format::item::Time;
 use crate::indexed::{Indexed, Record};
+use crate::list::{Link, List};
 use crate::mutant;
 use core::ops::RangeInclusive;
 use outrider_hal::Instant;
@@ -155,6 +158,8 @@ struct State {
     /// The id and the user of a request; `None` for a deletion.
     request: Option<(op::RequestId, u32)>,
     is_active: bool,
+    /// It is in its queue's list, and not in the index of queues.
+    is_listed: bool,
     signal: Option<Signal>,
     changes_names: bool,
     /// The inode that it last waited for in [`Park::Busy`].
@@ -178,6 +183,8 @@ enum Queue {
     Mixed,
 }
 
+/// The number of queues whose operations are not parked. They come first, and have lists.
+const LISTED: usize = 4;
 /// The number of queues other than [`Queue::Parked`].
 const FIXED_QUEUES: usize = 5;
 const _: () = assert!(FIXED_QUEUES + QUEUED.len() <= u32::BITS as usize);
@@ -256,6 +263,7 @@ impl Record for State {
 
     fn key(&self, index: usize) -> Option<Lookup> {
         match index {
+            0 if self.is_listed => None,
             0 => {
                 let queue = self.queue();
                 let group = match queue {
@@ -342,6 +350,9 @@ impl Body<'_> {
 pub(super) struct Slots<'m> {
     states: Indexed<'m, State, 4>,
     bodies: LazyVec<'m, Body<'m>>,
+    /// Each is sorted by age, except that of [`Queue::Away`].
+    lists: [List; LISTED],
+    links: LazyVec<'m, Link>,
     requests_max: u32,
     deletions_max: u32,
     active_max: u32,
@@ -363,6 +374,8 @@ impl<'m> Slots<'m> {
         Ok(Slots {
             states: Indexed::carve(arena, count)?,
             bodies: arena.lazy(count)?,
+            lists: [List::EMPTY; LISTED],
+            links: arena.lazy(count)?,
             requests_max: limits.requests,
             deletions_max: limits.deletions,
             active_max: limits.active,
@@ -484,13 +497,15 @@ impl<'m> Slots<'m> {
             age: self.ages,
             request,
             is_active: false,
+            is_listed: true,
             signal: None,
             changes_names,
             awaited: Ino(0),
             has_baton: false,
         };
-        self.lengths.add(state.queue());
         let at = self.states.insert(state).expect("the limits were checked") as usize;
+        self.links.grow_to(at + 1, || Link::FREE);
+        self.join(at, &state);
         match self.bodies.get_mut(at) {
             Some(body) => *body = Body::idle(),
             None => self.bodies.grow_to(at + 1, Body::idle),
@@ -504,7 +519,7 @@ impl<'m> Slots<'m> {
         self.deletions -= u32::from(state.request.is_none());
         self.prefetches -= u32::from(self.bodies[at].task.is_prefetch());
         self.active -= u32::from(state.is_active);
-        self.lengths.remove(state.queue());
+        self.leave(at, &state);
         self.bodies[at].request.buffer.take()
     }
 
@@ -537,13 +552,40 @@ impl<'m> Slots<'m> {
     }
 
     fn update(&mut self, at: usize, change: impl FnOnce(&mut State)) {
-        let counts = |state: &State| (state.is_active, state.queue());
-        let before = counts(self.state(at));
-        self.states.update(at as u32, change);
-        let after = counts(self.state(at));
-        self.active = self.active + u32::from(after.0) - u32::from(before.0);
-        self.lengths.remove(before.1);
-        self.lengths.add(after.1);
+        let old = *self.state(at);
+        let mut new = old;
+        change(&mut new);
+        self.active = self.active + u32::from(new.is_active) - u32::from(old.is_active);
+        let queue = new.queue();
+        if queue != old.queue() {
+            self.leave(at, &old);
+            let follows = |last: u32| queue == Queue::Away || self.states[last].age < new.age;
+            new.is_listed = self.list(queue).is_some_and(|list| list.back().is_none_or(follows));
+            self.join(at, &new);
+        }
+        self.states.update(at as u32, |state| *state = new);
+    }
+
+    fn list(&self, queue: Queue) -> Option<&List> {
+        self.lists.get(queue.number())
+    }
+
+    /// Adds an operation to the queue of this state.
+    fn join(&mut self, at: usize, state: &State) {
+        let queue = state.queue();
+        self.lengths.add(queue);
+        if state.is_listed {
+            self.lists[queue.number()].push_back(&mut self.links, at as u32);
+        }
+    }
+
+    /// Removes it from that queue.
+    fn leave(&mut self, at: usize, state: &State) {
+        let queue = state.queue();
+        self.lengths.remove(queue);
+        if state.is_listed {
+            self.lists[queue.number()].remove(&mut self.links, at as u32);
+        }
     }
 
     /// Moves an operation to a stage other than [`Stage::Free`].
@@ -639,8 +681,21 @@ impl<'m> Slots<'m> {
         self.states.range(keys).map(|slot| slot as usize)
     }
 
+    fn listed(&self, queue: Queue) -> impl Iterator<Item = usize> {
+        self.list(queue).unwrap_or(&List::EMPTY).iter(&self.links).map(|slot| slot as usize)
+    }
+
     fn first(&self, queue: Queue) -> Option<usize> {
-        if self.lengths.of(queue) == 0 { None } else { self.slots(all_of(queue)).next() }
+        self.first_that(queue, |_| true)
+    }
+
+    /// The first operation that matches, in a queue other than [`Queue::Away`].
+    fn first_that(&self, queue: Queue, matches: impl Fn(&usize) -> bool) -> Option<usize> {
+        let listed = self.listed(queue).find(&matches);
+        if self.lengths.of(queue) == self.list(queue).map_or(0, List::len) {
+            return listed;
+        }
+        self.oldest_of(self.slots(all_of(queue)).find(matches).into_iter().chain(listed))
     }
 
     fn oldest_of(&self, slots: impl Iterator<Item = usize>) -> Option<usize> {
@@ -663,7 +718,7 @@ impl<'m> Slots<'m> {
     pub(super) fn oldest(&self, sort: impl Fn(&Stage) -> bool) -> Option<usize> {
         let heads =
             [Queue::Running, Queue::Backlog, Queue::Answering].map(|queue| self.first(queue));
-        let others = heads.into_iter().flatten().chain(self.slots(all_of(Queue::Away)));
+        let others = heads.into_iter().flatten().chain(self.listed(Queue::Away));
         let parked = self.oldest_parked(|park| sort(&Stage::Parked(*park)));
         self.oldest_of(others.filter(|at| sort(&self.state(*at).stage)).chain(parked))
     }
@@ -698,7 +753,7 @@ impl<'m> Slots<'m> {
 
     /// The oldest operation with a pending answer that needs no lease.
     pub(super) fn oldest_unleased(&self) -> Option<usize> {
-        self.slots(all_of(Queue::Answering)).find(|at| self.bodies[*at].unleased)
+        self.first_that(Queue::Answering, |at| self.bodies[*at].unleased)
     }
 
     /// An interrupted request whose delay has expired and that can end, because it has no platform
@@ -775,3 +830,6 @@ impl<'m> Slots<'m> {
         self.mixed(|_| true).filter_map(|at| time(self.stage(at))).min()
     }
 }
+
+#[cfg(test)]
+mod tests;
