@@ -6,6 +6,7 @@ mod join;
 mod limits_file;
 pub(super) mod names;
 mod nesting;
+mod pacing;
 mod report;
 mod request;
 mod transaction;

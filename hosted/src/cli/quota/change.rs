@@ -5,6 +5,7 @@ use super::join::Join;
 use super::limits_file::{self, Line, Subject};
 use super::names::{Selection, check_limitable, parse_blocks, parse_inodes};
 use super::nesting::Projects;
+use super::pacing::Pacing;
 use super::report::Figures;
 use super::request::{self, Done, Request, Rules, Target};
 use super::transaction;
@@ -336,7 +337,9 @@ pub(super) fn scan(options: &ScanOptions) -> Result<(), Failure> {
     let quotas = Quotas::of(&options.path)?;
     let (mut progress, mut counted) = (Progress::new(), 0);
     let mut is_complete = quotas.is_complete()?;
+    let mut pacing = Pacing::new(&quotas.at);
     while !is_complete {
+        pacing.wait(counted);
         let step = quotas.count()?;
         let (next, end) = (step.next.get(), step.end.get());
         (counted, is_complete) = (counted + step.changed.get(), next >= end);
