@@ -47,7 +47,7 @@ use crate::format::wire::message::{
 use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
-use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, Progress};
+use crate::lsm::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_SMALL, Progress};
 use crate::lsm::picker::{LOWERS_MAX, Pick, UPPERS_DOWN_MAX, UPPERS_MAX};
 use crate::node::More;
 use core::fmt;
@@ -59,13 +59,13 @@ use zerocopy::FromZeros;
 pub const ITEMS_PER_STEP: u32 = 256;
 /// Maximum block requests in flight, across all compactions. The platform merges them into a few
 /// transfers.
-pub const IN_FLIGHT_MAX: u32 = 64;
+pub const IN_FLIGHT_MAX: u32 = 128;
 /// Items that one job merges before the next gets its turn.
 const ITEMS_PER_RUN: u32 = 64;
 /// Tags per compaction: one for each write, then one for the flush.
 const TAGS_PER_JOB: u64 = POOL_MAX as u64 + 1;
 
-const _: () = assert!(POOL_MAX < u32::BITS as usize);
+const _: () = assert!(POOL_MAX < u128::BITS as usize);
 // Every choice of the picker fits a request.
 const _: () = assert!(COMPACT_UPPERS_MAX == UPPERS_MAX && COMPACT_LOWERS_MAX == LOWERS_MAX);
 const _: () = assert!(COMPACT_INPUTS_MAX >= UPPERS_MAX && COMPACT_CHANGE_MAX == CHANGE_MAX);
@@ -105,6 +105,11 @@ impl CompactLimits {
             return Err(CompactLimitsError::AtOnce);
         }
         self.cache().validate().map_err(|_| CompactLimitsError::Frames)
+    }
+
+    /// The output buffers of each compaction, which grow with the cache.
+    fn buffers(&self) -> usize {
+        (self.frames as usize / 8).clamp(POOL_SMALL, POOL_MAX)
     }
 
     /// Limits of the read-only block cache.
@@ -174,7 +179,7 @@ struct Job<'m> {
     /// All of `writes` are to be submitted.
     is_write_due: bool,
     /// Bitmap of the tags of in-flight writes.
-    tags: u32,
+    tags: u128,
     /// The job has issued a write.
     written: bool,
     /// A failed flush may have lost some of its writes.
@@ -228,14 +233,14 @@ impl<'m> Compactor<'m> {
             let carved = (Pins::carve(arena, &cache)?, BuildSpace::carve(arena)?);
             parts.push(carved).map_err(drop).expect("at most AT_ONCE_MAX jobs");
         }
-        let blocks = arena.slice(at_once * POOL_MAX as u32, |_| Block::ZERO)?;
+        let blocks = arena.slice(at_once * limits.buffers() as u32, |_| Block::ZERO)?;
         let mut blocks = blocks.iter_mut();
         let (of, key) = (volume.volume(), volume.fields().name_key);
         let jobs = arena.slice(at_once, |index| {
             let (pins, space) = parts.pop().expect("one part per job");
             let mut merge = Merge::new(space, &of, &key);
             merge.set_readahead((limits.frames - PINS_PER_MERGE) / at_once);
-            blocks.by_ref().take(POOL_MAX).for_each(|block| merge.give_block(block));
+            blocks.by_ref().take(limits.buffers()).for_each(|block| merge.give_block(block));
             Job {
                 request: RequestId { index, generation: 0 },
                 pins,

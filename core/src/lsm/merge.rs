@@ -44,13 +44,17 @@ use heapless::Vec;
 
 /// Maximum number of blocks that one merge step pins.
 pub const PINS_PER_MERGE: u32 = UPPERS_MAX as u32 + 1;
-/// Maximum number of buffers that a merge can hold: a run's filter, an item block, and spares so
-/// that blocks can be written while others are filled.
-pub const POOL_MAX: usize = FILTER_BLOCKS_MAX + 6;
+/// Maximum number of buffers that a merge can hold.
+pub const POOL_MAX: usize = 127;
+/// The buffers of a merge where memory is scarce: a run's filter, an item block, and spares so that
+/// blocks can be written while others are filled.
+pub const POOL_SMALL: usize = FILTER_BLOCKS_MAX + 6;
 /// Minimum number of buffers; with fewer, a merge stalls.
 pub const POOL_MIN: usize = FILTER_BLOCKS_MAX + 2;
 /// Maximum number of a source's blocks that are read together.
-pub const READAHEAD_MAX: u32 = 16;
+pub const READAHEAD_MAX: u32 = 64;
+/// Minimum number of blocks in a read that begins before its first block is needed.
+const EARLY_READ_MIN: u16 = 16;
 const INPUTS_MAX: usize = UPPERS_MAX + LOWERS_MAX;
 
 /// The next action that a merge needs from its caller.
@@ -351,16 +355,19 @@ impl<'m> Merge<'m> {
         Ok(Progress::Step)
     }
 
-    /// Drops the block that each source has used up, and reads ahead of those that lack their next.
+    /// Drops the block that each source has used up, and reads ahead of those that have used half
+    /// of their readahead, or all of a short one.
     fn read_ahead(&self, cache: &mut Cache<'_>) {
         let share = self.readahead_frames / self.sources.len() as u32;
         let depth = share.clamp(1, READAHEAD_MAX) as u16;
+        let lead = (depth / 2).min(depth.saturating_sub(EARLY_READ_MIN));
         for source in self.sources.iter().filter(|it| it.input < it.end && it.item == 0) {
             let run = self.inputs[source.input].place();
             if source.block > 0 {
                 cache.forget_run(&run.items(source.block - 1));
             }
-            if cache.has_run(&run.items(source.block)) {
+            let ahead = (source.block + lead).min(run.item_blocks() - 1);
+            if cache.has_run(&run.items(source.block)) && cache.has_run(&run.items(ahead)) {
                 continue;
             }
             for at in (source.block..run.item_blocks()).take(depth.into()).map(|it| run.items(it)) {

@@ -11,7 +11,7 @@ mod idle_compaction;
 use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run, pins_per_change};
-use super::merge::{Merge, PINS_PER_MERGE, POOL_MAX, POOL_MIN, Progress};
+use super::merge::{Merge, PINS_PER_MERGE, POOL_MIN, POOL_SMALL, Progress};
 use super::picker::{PINS_PER_PICK, Pick, PickProgress, Picker, PickerInput, Policy, move_down};
 use super::read::{Fill, PINS_PER_FILL, Reach, is_stale};
 use super::window::{ITEM_BYTES_MAX, WindowLimits};
@@ -217,7 +217,7 @@ enum Stage {
 /// A request that picks a compaction and either completes it or abandons it midway.
 pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
     let mut merge = carve(|arena| Merge::carve(arena, &VOLUME, &FILTER_KEY));
-    for _ in 0..POOL_MIN as u64 + rng.below((POOL_MAX - POOL_MIN + 1) as u64) {
+    for _ in 0..POOL_MIN as u64 + rng.below((POOL_SMALL - POOL_MIN + 1) as u64) {
         merge.give_block(fresh());
     }
     let steps_max = if rng.one_in(3) { 1 + rng.below(40) } else { u64::MAX };

@@ -195,7 +195,7 @@ impl MountLimits {
             ino_groups: 16,
             ino_spare: 2,
             // A larger cache also gives compactions frames for readahead and batched writes.
-            compaction: CompactLimits { at_once: 2, frames: 56 + reader.frames / 32 },
+            compaction: CompactLimits { at_once: 2, frames: 32 + reader.frames / 8 },
             session: ClientSessionLimits { session, buffers },
         }
     }

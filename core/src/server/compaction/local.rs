@@ -39,7 +39,7 @@ use crate::format::super_block::Super;
 use crate::format::{Block, RunId};
 use crate::lsm::build::{BuildSpace, Sealed};
 use crate::lsm::manifest::{Change, Run};
-use crate::lsm::merge::{Merge, POOL_MAX, Progress as Merged};
+use crate::lsm::merge::{Merge, POOL_SMALL, Progress as Merged};
 use crate::lsm::picker::Pick;
 use crate::mutant;
 use crate::server::limits::ServerLimits;
@@ -52,7 +52,7 @@ const ITEMS_PER_RUN: u32 = 128;
 /// Attempts of the request in one step of the server.
 const RUNS_PER_STEP: u32 = 16;
 
-const _: () = assert!(POOL_MAX <= u32::BITS as usize);
+const _: () = assert!(POOL_SMALL <= u32::BITS as usize);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
@@ -101,7 +101,7 @@ pub(in crate::server) struct LocalCompaction<'m> {
     /// Its quarantined output space.
     taken: OutputSpace,
     /// Blocks to be written.
-    writes: Deque<Sealed<'m>, POOL_MAX>,
+    writes: Deque<Sealed<'m>, POOL_SMALL>,
     /// Bit mask of the tags in flight.
     tags: u32,
     /// The error of a failed write.
@@ -113,7 +113,7 @@ pub(in crate::server) struct LocalCompaction<'m> {
 
 impl<'m> LocalCompaction<'m> {
     /// The number of I/O tags that it uses, above a base that the server assigns.
-    pub(in crate::server) const TAGS: u64 = POOL_MAX as u64;
+    pub(in crate::server) const TAGS: u64 = POOL_SMALL as u64;
 
     pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
@@ -126,7 +126,7 @@ impl<'m> LocalCompaction<'m> {
         let mut merge = made.first_mut();
         // The share of the cache that item blocks keep while nodes need the rest.
         merge.iter_mut().for_each(|merge| merge.set_readahead(limits.cache.frames / 16));
-        for block in arena.slice(POOL_MAX as u32, |_| Block::ZERO)? {
+        for block in arena.slice(POOL_SMALL as u32, |_| Block::ZERO)? {
             merge.as_deref_mut().expect("not measuring").give_block(block);
         }
         Ok(LocalCompaction {

@@ -14,7 +14,7 @@ use crate::format::run::{self, SEGMENT_BLOCKS, Value};
 use crate::format::wire::message::{Compact, CompactRunRecord, CompactSpaceRecord};
 use crate::format::{Block, BlockNo, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Run};
-use crate::lsm::merge::{Merge, POOL_MAX, Progress};
+use crate::lsm::merge::{Merge, POOL_SMALL, Progress};
 use crate::lsm::picker::Pick;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 use std::collections::BTreeMap;
@@ -109,7 +109,7 @@ fn compact_locally(rig: &Rig, pick: &Pick, case: &Case) -> (Vec<Run>, BTreeMap<u
     let mut cache = carve(|arena| Cache::carve(arena, &limits, of));
     let mut pins = carve(|arena| Pins::carve(arena, &limits));
     let mut merge = carve(|arena| Merge::carve(arena, &of, &filter_key));
-    (0..POOL_MAX).for_each(|_| merge.give_block(fresh()));
+    (0..POOL_SMALL).for_each(|_| merge.give_block(fresh()));
     merge.begin(pick);
     for (run, extent) in case.message().spaces() {
         merge.give_space(run, extent).unwrap();

@@ -3,6 +3,7 @@
 use super::{CompactLimits, Items, Rig, SPACE, Vec, key, std, volume};
 use crate::btree::rig::carve;
 use crate::client::compact::Compactor;
+use crate::client::mount::MountLimits;
 use crate::node::More;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 
@@ -23,9 +24,9 @@ impl Count {
 
 /// Merges a run whose keys are spread thinly with three that follow each other. Returns the number
 /// of input blocks, and the reads and writes.
-fn merge_slow_source_with_fast_ones() -> (u64, [Count; 2]) {
+fn merge_slow_source_with_fast_ones(frames: u32) -> (u64, [Count; 2]) {
     let mut rig = Rig::new(1);
-    let limits = CompactLimits { at_once: 1, frames: 90 };
+    let limits = CompactLimits { at_once: 1, frames };
     rig.compactor = carve(|arena| Compactor::carve(arena, &limits, &volume()));
     rig.compactor.handle_ready_sent();
     let runs = [(0..5400).step_by(12), (0..1800).step_by(2), (1800..3600).step_by(2)];
@@ -65,8 +66,17 @@ fn complete_all(rig: &mut Rig, [reads, writes]: &mut [Count; 2]) {
 
 #[test]
 fn compaction_reads_each_block_once_and_transfers_many_at_a_time() {
-    let (inputs, [reads, writes]) = merge_slow_source_with_fast_ones();
+    let (inputs, [reads, writes]) = merge_slow_source_with_fast_ones(90);
     assert_eq!(reads.blocks, inputs);
     assert!(reads.transfers * 10 <= reads.blocks, "{reads:?}");
     assert!(writes.transfers * 10 <= writes.blocks, "{writes:?}");
+}
+
+#[test]
+fn compaction_of_a_hosted_mount_has_large_transfers() {
+    let frames = MountLimits::DEFAULT.compaction.frames;
+    let (inputs, [reads, writes]) = merge_slow_source_with_fast_ones(frames);
+    assert_eq!(reads.blocks, inputs);
+    assert!(reads.transfers * 32 <= reads.blocks, "{reads:?}");
+    assert!(writes.transfers * 50 <= writes.blocks, "{writes:?}");
 }
