@@ -207,10 +207,18 @@ impl Coherence {
     pub fn begin(&self, id: RequestId, request: &Request<Buffer>, is_ioctl: bool) -> Tracked {
         let (op, thread) = (&request.op, request.caller.pid);
         let mut subject = match *op {
-            Op::Release { ino, handle } => match locked(&self.pages).close(ino, handle) {
-                Some(access) if access.writes() => Subject::WriterClosed(ino),
-                Some(_) | None => Subject::None,
-            },
+            Op::Release { ino, handle } => {
+                let mut pages = locked(&self.pages);
+                let is_written = pages.is_written(ino);
+                match pages.close(ino, handle) {
+                    Some(access) if access.writes() => Subject::WriterClosed { ino, is_written },
+                    Some(_) | None => Subject::None,
+                }
+            }
+            Op::Write { ino, .. } | Op::Fallocate { ino, .. } => {
+                locked(&self.pages).note_write(ino);
+                Subject::None
+            }
             _ if is_ioctl => Subject::None,
             _ => Subject::of(op),
         };
@@ -372,7 +380,7 @@ impl Coherence {
         if policy.most == Caching::ReadThrough {
             caching = caching.or(self.record_listing(kernel, tracked, outcome, &mut actions));
         }
-        if let Subject::WriterClosed(ino) = tracked.subject {
+        if let Subject::WriterClosed { ino, .. } = tracked.subject {
             actions.extend(locked(&self.pages).drop_unwritten(ino));
         }
         if let Some(crash_state) = self.crash_state.get().filter(|_| outcome.result.is_ok()) {

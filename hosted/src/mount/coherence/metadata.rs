@@ -57,8 +57,11 @@ pub(super) enum Subject {
     Listing(Ino),
     /// Source and target; an exchange moves both.
     Rename([EntryKey; 2]),
-    /// A file that was open for writing. Closing it frees its preallocated blocks.
-    WriterClosed(Ino),
+    /// A file that was open for writing. Closing it frees the blocks that writes have preallocated.
+    WriterClosed {
+        ino: Ino,
+        is_written: bool,
+    },
     /// Nothing, but the thread may have sent it while it applied this reply.
     Nested(Awaited),
 }
@@ -190,9 +193,9 @@ impl Metadata {
                 let (now, mut state) = (kernel.now(), locked(&self.0));
                 places.iter().for_each(|place| state.records.end_rename(now, place));
             }
-            Subject::WriterClosed(ino) => {
+            Subject::WriterClosed { ino, is_written } => {
                 write(&no_ttl);
-                if locked(&self.0).records.has_attributes(*ino) {
+                if *is_written && locked(&self.0).records.has_attributes(*ino) {
                     // An error means that the connection has ended.
                     let _ = kernel.invalidate_attributes(*ino);
                 }

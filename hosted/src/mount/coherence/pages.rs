@@ -129,6 +129,8 @@ struct File {
     /// How many handles write, and how many of those also read.
     writing: usize,
     storing: usize,
+    /// It has been written or allocated while open, so a close may free preallocated blocks.
+    is_written: bool,
     /// The range in which cached pages may have zeros past EOF: anywhere, if they were read before
     /// the file was opened.
     padding: Option<Range<u64>>,
@@ -192,6 +194,16 @@ impl Pages {
         Some(access)
     }
 
+    /// Records a request that may preallocate blocks for an open file.
+    pub(super) fn note_write(&mut self, ino: Ino) {
+        self.files.entry(ino).and_modify(|file| file.is_written = true);
+    }
+
+    /// Whether such a request was made since the file was last not open.
+    pub(super) fn is_written(&self, ino: Ino) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.is_written)
+    }
+
     pub(super) fn set_crash_state(&mut self, crash_state: CrashState) {
         self.cached.crash_state = crash_state;
     }
@@ -224,6 +236,7 @@ impl Pages {
             }
             Record::PageUser { ino, handle, access } => {
                 self.open((ino, handle), access, Caching::Bypass);
+                self.note_write(ino);
             }
             _ => {}
         }
