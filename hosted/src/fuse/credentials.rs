@@ -12,6 +12,7 @@ use crate::sys::procfs::{Process, Status};
 use outrider_core::client::op::{Caller, Capability, Question, Verdict};
 use std::fs;
 use std::io::ErrorKind;
+use std::sync::OnceLock;
 
 /// Answers a question about the caller of a request that has not been replied to.
 #[must_use]
@@ -51,8 +52,10 @@ fn has(status: &Status, capability: Capability) -> bool {
 }
 
 fn shares_user_namespace(thread: &Process) -> Option<bool> {
-    match Process::current().namespace("user") {
-        Ok(own) => Some(own == thread.namespace("user").ok()?),
+    // A process with several threads cannot change its user namespace.
+    static OWN: OnceLock<u64> = OnceLock::new();
+    match OWN.get().copied().map_or_else(|| Process::current().namespace("user"), Ok) {
+        Ok(own) => Some(*OWN.get_or_init(|| own) == thread.namespace("user").ok()?),
         // A kernel without user namespaces has no such link.
         Err(error) => (error.kind() == ErrorKind::NotFound).then_some(true),
     }

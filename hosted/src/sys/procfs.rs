@@ -10,7 +10,7 @@
 //! * A process chooses its own name, which may hold any bytes. No parser here depends on it.
 
 use std::fs;
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,9 @@ use std::sync::OnceLock;
 /// Inode numbers that the kernel reserves for the initial namespaces.
 const INITIAL_PID_NAMESPACE: u64 = 0xefff_fffc;
 const INITIAL_USER_NAMESPACE: u64 = 0xefff_fffd;
+
+/// The size of the first read of a file. A `status` file fits.
+const READ_BYTES: usize = 4096;
 
 /// Descriptors searched for a memfd. A daemon has a few dozen; other programs have millions.
 pub(super) const DESCRIPTORS_MAX: usize = 1024;
@@ -149,7 +152,10 @@ impl Process {
     ///
     /// If the process has exited or is hidden from this user.
     pub fn read(&self, file: &str) -> io::Result<String> {
-        Ok(String::from_utf8_lossy(&fs::read(self.0.join(file))?).into_owned())
+        // These files report size 0, so `fs::read` would begin with tiny reads.
+        let mut bytes = Vec::with_capacity(READ_BYTES);
+        fs::File::open(self.0.join(file))?.take(u64::MAX).read_to_end(&mut bytes)?;
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Its credentials and signal masks.

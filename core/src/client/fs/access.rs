@@ -137,6 +137,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Clears set-user-ID, and set-group-ID if the file is group-executable or the caller may not
     /// keep it.
     pub(super) fn clear_setid(&self, inode: &mut Inode) -> Result<(), Stop> {
+        if inode.permissions & (SET_UID | SET_GID) == 0
+            || self.caller.may_keep_setid && self.is_capable(Capability::Fsetid)?
+        {
+            return Ok(());
+        }
         inode.permissions &= !SET_UID;
         let bits = inode.permissions;
         if bits & SET_GID != 0

@@ -25,6 +25,9 @@ pub struct Caller {
     /// An agent has named the inode by its number. The call also reaches an unlinked inode that
     /// this mount does not use, as long as that exists. It must not begin a use of it.
     pub by_number: bool,
+    /// The kernel has not said whether the caller may keep set-ID bits. If the file has any, the
+    /// core asks for [`Capability::Fsetid`] before it clears them.
+    pub may_keep_setid: bool,
 }
 
 impl Caller {
@@ -39,6 +42,7 @@ impl Caller {
             checked: false,
             mapped: false,
             by_number: false,
+            may_keep_setid: false,
         }
     }
 
@@ -53,6 +57,7 @@ impl Caller {
             checked: true,
             mapped: false,
             by_number: false,
+            may_keep_setid: false,
         }
     }
 

@@ -3,11 +3,9 @@
 use super::copying::{Copying, Next};
 use super::pending::{RequestKind, Signal};
 use super::{ClientHandle, Dispatcher};
-use crate::fuse::{CopyRange, Filesystem, verdict, wall_clock};
+use crate::fuse::{CopyRange, Filesystem, wall_clock};
 use crate::mount::io::transfer::block_start;
-use outrider_core::client::op::{
-    Caller, Capability, OpBuffer, OpError, Question, Reply, Request, RequestId, Verdict,
-};
+use outrider_core::client::op::{Caller, OpBuffer, OpError, Reply, Request, RequestId};
 use std::sync::atomic::Ordering::SeqCst;
 
 /// The first read and write of a copy, up to this size, are followed up on the thread that ends
@@ -18,12 +16,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a copy.
     pub(super) fn begin_copy(&self, id: RequestId, caller: Caller, range: CopyRange) {
         // Only writes tell the mount whether their caller may keep the set-ID bits.
-        let clear_setid = match verdict(&caller, Question::Capable(Capability::Fsetid)) {
-            Verdict::Yes => false,
-            Verdict::Unknown => caller.uid != 0,
-            Verdict::No => true,
-        };
-        let mut copying = Box::new(Copying::new(caller, range, clear_setid));
+        let caller = Caller { may_keep_setid: true, ..caller };
+        let mut copying = Box::new(Copying::new(caller, range));
         let next = copying.proceed();
         self.continue_copy(id, copying, next);
     }

@@ -40,7 +40,6 @@ enum Step {
 pub(super) struct Copying {
     pub(super) caller: Caller,
     pub(super) range: CopyRange,
-    clear_setid: bool,
     step: Step,
     /// Bytes to copy; lowered at the end of the source, and by a signal.
     len: u32,
@@ -61,11 +60,10 @@ pub(super) enum Next {
 }
 
 impl Copying {
-    pub(super) fn new(caller: Caller, range: CopyRange, clear_setid: bool) -> Copying {
+    pub(super) fn new(caller: Caller, range: CopyRange) -> Copying {
         Copying {
             caller,
             range,
-            clear_setid,
             step: Step::Read(0),
             len: range.len.min(COPY_BYTES_MAX.into()) as u32,
             done: 0,
@@ -107,7 +105,7 @@ impl Copying {
     }
 
     fn write(&mut self, data: &[u8]) -> Next {
-        let (to, len, clear_setid) = (self.range.to, data.len() as u32, self.clear_setid);
+        let (to, len, clear_setid) = (self.range.to, data.len() as u32, true);
         let at = WriteAt::Offset(to.at + u64::from(self.done));
         self.step = Step::Write(len);
         let op = Op::Write { ino: to.ino, handle: to.handle, at, len, clear_setid, sync: None };

@@ -7,10 +7,10 @@ use crate::needs::Need;
 use crate::process::{Process, until};
 use crate::volume::Volume;
 use nix::libc::SYS_copy_file_range;
-use rustix::fs::{OFlags, copy_file_range};
+use rustix::fs::{OFlags, copy_file_range, inotify};
 use rustix::io::Errno;
 use rustix::process::Signal;
-use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+use rustix::thread::{CapabilitySet, capabilities, gettid, set_capabilities};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::Path;
@@ -82,6 +82,25 @@ fn copies_keep_data_and_holes_and_change_attributes_as_writes_do() {
             after_copy()
         };
         assert_eq!(std::thread::scope(|it| it.spawn(unprivileged).join().unwrap()), (0o755, true));
+    });
+}
+
+#[test]
+fn copy_reads_its_callers_credentials_only_for_a_set_id_file() {
+    Volume::on_two_hosts(|here, _| {
+        let (source, target) = (create(&here.join("source")), create(&here.join("target")));
+        source.write_all_at(b"x", 0).unwrap();
+        let status = format!("/proc/{}/status", gettid().as_raw_pid());
+        let opens_status = |mode| {
+            target.set_permissions(Permissions::from_mode(mode)).unwrap();
+            let flags = inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC;
+            // The open file keeps the watched inode in use.
+            let (events, _open) = (inotify::init(flags).unwrap(), File::open(&status).unwrap());
+            inotify::add_watch(&events, &status, inotify::WatchFlags::OPEN).unwrap();
+            assert_eq!(copy((&source, 0), (&target, 0), 1), Ok(1));
+            rustix::io::ioctl_fionread(&events).unwrap() > 0
+        };
+        assert_eq!([0o755, 0o4755].map(opens_status), [false, true]);
     });
 }
 
