@@ -49,7 +49,7 @@
 //! | HANDLE_KILLPRIV_V2 | the kernel flags requests that must clear set-user-ID, instead of clearing it based on stale attributes |
 //! | PARALLEL_DIROPS | lookups in one directory run concurrently |
 //! | MAX_PAGES, BIG_WRITES | requests of 1 MiB |
-//! | DO_READDIRPLUS, AUTO | listings carry attributes when the kernel expects to need them |
+//! | DO_READDIRPLUS, not AUTO | the mount decides which entries of a listing carry attributes |
 //! | CACHE_SYMLINKS | a symlink is read once: its target never changes, and inode numbers are never reused |
 //! | EXPORT_SUPPORT | NFS file handles are valid on every host, and after mounting again |
 //! | HAS_EXPIRE_ONLY | an entry can be expired without unmounting what is mounted on it |
@@ -84,7 +84,6 @@ use outrider_core::format::wire::message::TrimRequest;
 
 mod abandoned;
 mod atime;
-mod buffer;
 mod caller;
 mod calls;
 mod chattr;
@@ -102,6 +101,7 @@ mod spinning;
 mod trim;
 mod wire;
 
+use crate::platform::buffer;
 pub use abandoned::{Connection, SpareConnection};
 pub use buffer::Buffer;
 pub use caller::{has_fatal_signal, is_dying, is_truncating};

@@ -303,7 +303,7 @@ impl Model {
                 self.reap(*ino);
                 Ok(Reply::Empty.into())
             }
-            Op::Readdir { ino, handle, from, plus, rewound } => {
+            Op::Readdir { ino, handle, from, plus, rewound, omit: _ } => {
                 self.handle(*ino, *handle)?;
                 if *from == 0 || *rewound {
                     let end = self.directory(*ino)?.next_pos;

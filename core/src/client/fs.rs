@@ -574,8 +574,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.fs.table.close(*handle);
                 Ok(Reply::Empty)
             }
-            Op::Readdir { ino, handle, from, plus, rewound } => {
-                self.readdir(*ino, *handle, *from, *plus, *rewound)
+            Op::Readdir { ino, handle, from, plus, omit, rewound } => {
+                self.readdir(*ino, *handle, *from, plus.then_some(*omit), *rewound)
             }
             Op::Read { ino, handle, at, len } => self.read(*ino, *handle, *at, *len),
             Op::ReadPages { ino, handle, at, len, stores } => {

@@ -89,7 +89,7 @@ pub use arguments::{
     Whence, WriteAt, XattrMode,
 };
 pub use caller::{Caller, Capability, QUESTIONS_MAX, Question, Verdict, Verdicts};
-pub use entry::{EntryReader, EntryWriter, ListEntry, entry_bytes};
+pub use entry::{EntryReader, EntryWriter, ListEntry, Omit, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
 pub use reply_ttl::{FileState, ReplyTtl};
@@ -376,8 +376,10 @@ pub enum Op {
         handle: Handle,
         /// Position to start at: 0, or [`ListEntry::next`].
         from: u64,
-        /// Include attributes. Each entry but "." and ".." then counts as a lookup.
+        /// Include attributes. Each entry that has them, but "." and "..", counts as a lookup.
         plus: bool,
+        /// The attributes to leave out nevertheless. They still take up room in the reply.
+        omit: Omit,
         /// The listing may have begun again in a cache, so it counts as beginning now.
         rewound: bool,
     },

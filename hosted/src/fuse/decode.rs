@@ -13,7 +13,7 @@ use super::wire::{self, InHeader, fattr, opcode, open};
 use crate::sys::fitrim::FstrimRange;
 use outrider_api::xattr::UNCHECKED_XATTR_PREFIX;
 use outrider_core::client::op::{
-    FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess,
+    FallocateMode, Handle, IO_BYTES_MAX, NameBuf, NewMode, NewNode, Omit, Op, OpError, OpenAccess,
     OpenHow, RenameMode, SetAttr, SetTime, SyncScope, TARGET_BYTES_MAX, VALUE_BYTES_MAX, Whence,
     WriteAt, XattrMode, XattrNameBuf,
 };
@@ -73,7 +73,10 @@ pub(super) enum ReplyFormat {
     /// A read or write with O_DIRECT, which bypasses the mount's cache.
     Direct,
     /// A directory listing.
-    Entries,
+    Entries {
+        /// Each entry has room for attributes.
+        plus: bool,
+    },
     /// The end of a listing, which must not complete the kernel's cache of it.
     UncachedEnd,
     /// An open directory.
@@ -115,7 +118,7 @@ impl ReplyFormat {
             }
             ReplyFormat::Plain
             | ReplyFormat::Direct
-            | ReplyFormat::Entries
+            | ReplyFormat::Entries { .. }
             | ReplyFormat::UncachedEnd
             | ReplyFormat::Dir(_)
             | ReplyFormat::Statx
@@ -393,10 +396,11 @@ fn decode_open(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, Errn
                 handle: Handle(args.fh),
                 from: args.offset,
                 plus,
+                omit: Omit::Nothing,
                 rewound: false,
             };
             let output = BufferSpec::Output(args.size.min(IO_BYTES_MAX) as usize);
-            return Ok(Message::Operation(op, output, ReplyFormat::Entries));
+            return Ok(Message::Operation(op, output, ReplyFormat::Entries { plus }));
         }
     };
     Ok(Message::Operation(op, BufferSpec::None, format))

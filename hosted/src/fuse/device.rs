@@ -200,7 +200,7 @@ impl Replies {
     pub fn set_open_caching(&self, id: RequestId, with: Caching) {
         match self.0.in_flight().get_mut(&id.0) {
             Some(ReplyFormat::File { caching, .. } | ReplyFormat::Dir(caching)) => *caching = with,
-            Some(format @ ReplyFormat::Entries) if with == Caching::Bypass => {
+            Some(format @ ReplyFormat::Entries { .. }) if with == Caching::Bypass => {
                 *format = ReplyFormat::UncachedEnd;
             }
             Some(_) | None => {}

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Every TTL in a message comes from its [`ReplyTtl`].
+//! * Every TTL in a message comes from its [`ReplyTtl`], or is zero.
 
 use super::calls;
 use super::chattr;
@@ -17,6 +17,7 @@ use outrider_core::client::op::{
 use outrider_core::file_locks::{FileLock, Kind};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::item::{FileKind, NAME_BYTES_MAX, Time};
+use std::time::Duration;
 use zerocopy::IntoBytes;
 
 /// `st_blksize` of regular files, which many programs use as their I/O size. Each transfer goes to
@@ -54,9 +55,7 @@ pub(super) fn encode(
             body.extend(opened(*handle, format).as_bytes());
         }
         Reply::Bytes => match format {
-            ReplyFormat::Entries => {
-                EntryReader::new(op_buffer).for_each(|entry| put_entry(&entry, ttl, body));
-            }
+            ReplyFormat::Entries { plus } => put_entries(op_buffer, plus, ttl, body),
             // The kernel ignores a partial entry. Only an empty reply completes its cache.
             ReplyFormat::UncachedEnd => body.extend([0; 8]),
             ReplyFormat::Plain
@@ -186,7 +185,7 @@ fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
         },
         ReplyFormat::Plain
         | ReplyFormat::Direct
-        | ReplyFormat::Entries
+        | ReplyFormat::Entries { .. }
         | ReplyFormat::UncachedEnd
         | ReplyFormat::Statx
         | ReplyFormat::Trim(_)
@@ -227,10 +226,24 @@ fn statfs(numbers: &Statfs) -> wire::StatfsOut {
     }
 }
 
-fn put_entry(list_entry: &ListEntry<'_>, ttl: &ReplyTtl, body: &mut Vec<u8>) {
+/// In a full reply, one name gets no TTL. Its LOOKUP tells the mount that the program uses
+/// attributes, which the mount could not see otherwise.
+fn put_entries(list: &[u8], plus: bool, ttl: &ReplyTtl, body: &mut Vec<u8>) {
+    // Every walk looks up directories, and many programs skip hidden files.
+    let rank = |it: &ListEntry<'_>| (it.kind != FileKind::Directory, !it.name.starts_with(b"."));
+    let probe = ttl.is_listing_full.then(|| EntryReader::new(list).max_by_key(rank)).flatten();
+    for entry in EntryReader::new(list) {
+        let is_probe = probe.is_some_and(|probe| probe.next == entry.next);
+        let names = if is_probe { Duration::ZERO } else { ttl.names };
+        put_entry(&entry, plus, &ReplyTtl { names, ..*ttl }, body);
+    }
+}
+
+fn put_entry(list_entry: &ListEntry<'_>, plus: bool, ttl: &ReplyTtl, body: &mut Vec<u8>) {
     let start = body.len();
-    if let Some(attr) = &list_entry.attr {
-        body.extend(entry(attr, ttl).as_bytes());
+    if plus {
+        // Node 0 means that the entry has no attributes.
+        body.extend(list_entry.attr.map(|attr| entry(&attr, ttl)).unwrap_or_default().as_bytes());
     }
     let head = DirentOut {
         ino: list_entry.ino.0,
@@ -240,5 +253,5 @@ fn put_entry(list_entry: &ListEntry<'_>, ttl: &ReplyTtl, body: &mut Vec<u8>) {
     };
     body.extend(head.as_bytes());
     body.extend(list_entry.name);
-    body.resize(start + entry_bytes(list_entry.name.len(), list_entry.attr.is_some()), 0);
+    body.resize(start + entry_bytes(list_entry.name.len(), plus), 0);
 }

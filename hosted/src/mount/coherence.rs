@@ -24,6 +24,7 @@ use crate::fuse::{Buffer, Caching, Notified};
 use crate::mount::continuity::{CrashState, Record};
 use crate::sync::locked;
 use late_drops::LateDrops;
+use listers::Listers;
 use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
@@ -43,6 +44,7 @@ mod barrier;
 pub(super) mod failed_writes;
 mod late_drops;
 mod linux;
+mod listers;
 mod listings;
 mod metadata;
 mod pages;
@@ -197,6 +199,7 @@ pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
     listings: Mutex<Listings>,
+    listers: Mutex<Listers>,
     late_drops: Mutex<LateDrops>,
     crash_state: OnceLock<CrashState>,
 }
@@ -256,8 +259,9 @@ impl Coherence {
         id: RequestId,
         mut request: Request<Buffer>,
     ) -> Vec<Action> {
-        if let Op::Readdir { ino, handle, rewound, .. } = &mut request.op {
+        if let Op::Readdir { ino, handle, from, omit, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
+            *omit = locked(&self.listers).begin(kernel.now(), request.caller.pid, *ino, *from);
         }
         if let Op::Opendir { ino } = request.op
             && locked(&self.listings).begin_drop(kernel.now(), ino, id)
@@ -396,7 +400,10 @@ impl Coherence {
             }
         }
         let Tracked { thread, subject, .. } = tracked;
-        self.metadata.reply(kernel, *thread, subject, outcome, |ttl| write(ttl, caching));
+        self.metadata.reply(kernel, *thread, subject, outcome, |ttl| {
+            self.note_attribute_use(kernel, tracked, Outcome { ttl: *ttl, ..outcome });
+            write(ttl, caching);
+        });
         tracked.resize.into_iter().for_each(|step| self.metadata.end_step(kernel.now(), step));
         if let (Some(crash_state), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
             (self.crash_state.get(), outcome.result)
@@ -404,6 +411,19 @@ impl Coherence {
             crash_state.end_open(*handle);
         }
         actions
+    }
+
+    /// Records what a reply shows about the use of attributes in listings.
+    fn note_attribute_use(&self, kernel: &impl Kernel, tracked: &Tracked, outcome: Outcome<'_>) {
+        match (&tracked.subject, outcome.result) {
+            (Subject::Listing(_), Ok(_)) => {
+                locked(&self.listers).list(tracked.thread, outcome.listing, outcome.ttl.names);
+            }
+            (Subject::Lookup((dir, _)), Ok(Reply::Entry(attr))) => {
+                locked(&self.listers).look_up(kernel.now(), tracked.thread, *dir, attr.kind);
+            }
+            _ => {}
+        }
     }
 
     /// Records a reply's effect on cached listings. Returns its use of the page cache.
@@ -485,8 +505,9 @@ impl Coherence {
 
     /// Saves the records. No request or task is in progress, and `now` is the kernel's time.
     pub fn save(&self, now: Instant, records: &mut Vec<Record>) {
-        // A late drop has a task.
-        let Coherence { metadata, pages, listings, late_drops: _, crash_state: _ } = self;
+        // A late drop has a task, and the listers only save requests.
+        let Coherence { metadata, pages, listings, listers: _, late_drops: _, crash_state: _ } =
+            self;
         metadata.save(now, records);
         locked(pages).save(records);
         locked(listings).save(records);

@@ -19,7 +19,7 @@ use crate::sim::world::World;
 use outrider_core::client::mount::{MountState, MountTiming};
 use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::client::op::{
-    EntryReader, Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,
+    EntryReader, Handle, Omit, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,
 };
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::format::quorum::BootId;
@@ -354,8 +354,11 @@ fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(String, Ino)>, OpErr
     let handle = opened(fs, &Op::Opendir { ino })?;
     let (mut all, mut from) = (Vec::new(), 2);
     loop {
-        let part =
-            execute(fs, &Op::Readdir { ino, handle, from, plus: false, rewound: false })?.data;
+        let part = execute(
+            fs,
+            &Op::Readdir { ino, handle, from, plus: false, omit: Omit::Nothing, rewound: false },
+        )?
+        .data;
         let before = all.len();
         for entry in EntryReader::new(&part) {
             from = entry.next;

@@ -10,8 +10,8 @@ use super::script::{
 };
 use super::{Model, ModelRequest, OpOutput, ROOT, Result, User};
 use outrider_core::client::op::{
-    Attr, EntryReader, Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply,
-    SetAttr, SetTime, WriteAt, XattrNameBuf,
+    Attr, EntryReader, Handle, NameBuf, NewMode, NewNode, Omit, Op, OpError, OpenAccess, OpenHow,
+    Reply, SetAttr, SetTime, WriteAt, XattrNameBuf,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
@@ -288,7 +288,11 @@ impl<F: Executor> Walk<F> {
         let mut all = Vec::new();
         loop {
             let part = self
-                .execute(user, &Op::Readdir { ino, handle, from, plus, rewound: false }, &[])?
+                .execute(
+                    user,
+                    &Op::Readdir { ino, handle, from, plus, omit: Omit::Nothing, rewound: false },
+                    &[],
+                )?
                 .data;
             let Some(last) = EntryReader::new(&part).last() else { return Ok(all) };
             from = last.next;

@@ -15,7 +15,7 @@ use super::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::op::archive::AGENT_FILE_MODE;
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
-    Attr, Capability, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, OpError,
+    Attr, Capability, EntryWriter, FileState, Handle, ListEntry, NewMode, NewNode, Omit, OpError,
     OpenAccess, OpenHow, Reply, SetAttr, TARGET_BYTES_MAX,
 };
 use crate::format::Ino;
@@ -576,7 +576,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         dir: Ino,
         handle: Handle,
         from: u64,
-        plus: bool,
+        plus: Option<Omit>,
         rewound: bool,
     ) -> Result<Reply, Stop> {
         self.check_handle(dir, handle)?;
@@ -602,8 +602,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         let len = writer.len();
         let entries = &buffer.buf[..len];
+        let has_attrs = plus.is_some_and(|omit| self.lists_attrs(omit));
         if let Some(stop) = stop
-            && (len == 0 || plus && self.restarts_listing(&stop, pos, entries))
+            && (len == 0 || has_attrs && self.restarts_listing(&stop, pos, entries))
         {
             return Err(stop);
         }
@@ -618,34 +619,62 @@ impl OpAttempt<'_, '_, '_, '_> {
         dir: Ino,
         handle: Handle,
         pos: u64,
-        plus: bool,
+        plus: Option<Omit>,
         writer: &mut EntryWriter<'_>,
     ) -> Result<Option<u64>, Stop> {
-        if pos < FIRST_POS {
-            let named = if pos == 0 { dir } else { self.parent(dir)?.unwrap_or(ROOT) };
-            let attr = if plus { Some(self.list_attr(dir, named)?) } else { None };
-            let name = &b".."[..if pos == 0 { 1 } else { 2 }];
-            let (kind, next) = (FileKind::Directory, pos + 1);
-            let entry = ListEntry { ino: named, kind, next, name, attr };
-            return Ok(writer.push(&entry).then_some(next));
-        }
         let (end, mut room) = (self.fs.table.list_end(handle), value_buf());
-        let Some(item) = self.entry_at(dir, pos, end, &mut room)? else { return Ok(None) };
-        let entry = Dirent::parse(item.value)?;
-        if !entry.agrees(&item.key) {
-            return Err(OpError::Io.into());
-        }
-        let attr = if plus { Some(self.list_attr(dir, entry.ino)?) } else { None };
-        let (ino, kind, next, name) = (entry.ino, entry.kind, entry.pos + 1, entry.name.bytes());
-        if !writer.fits(name.len(), plus) {
+        let (ino, kind, next, name) = match pos {
+            0 => (dir, FileKind::Directory, 1, &b"."[..]),
+            1..FIRST_POS => {
+                (self.parent(dir)?.unwrap_or(ROOT), FileKind::Directory, pos + 1, &b".."[..])
+            }
+            FIRST_POS.. => {
+                let Some(item) = self.entry_at(dir, pos, end, &mut room)? else { return Ok(None) };
+                let entry = Dirent::parse(item.value)?;
+                if !entry.agrees(&item.key) {
+                    return Err(OpError::Io.into());
+                }
+                (entry.ino, entry.kind, entry.pos + 1, entry.name.bytes())
+            }
+        };
+        if !writer.fits(name.len(), plus.is_some()) {
             return Ok(None);
         }
-        if plus {
+        let attr = self.attr_unless_omitted(dir, ino, plus.unwrap_or(Omit::All))?;
+        if attr.is_some() && pos >= FIRST_POS {
             self.fs.table.look_up(ino)?;
         }
         let pushed = writer.push(&ListEntry { ino, kind, next, name, attr });
         debug_assert!(pushed, "`fits` was checked");
+        if plus.is_some() && attr.is_none() {
+            writer.skip_attributes();
+        }
         Ok(Some(next))
+    }
+
+    /// Whether a listing includes any attributes.
+    fn lists_attrs(&self, omit: Omit) -> bool {
+        match omit {
+            Omit::Nothing | Omit::Unreadable => true,
+            Omit::UnlessWalking => self.fs.is_descending(),
+            Omit::All => false,
+        }
+    }
+
+    fn attr_unless_omitted(
+        &mut self,
+        dir: Ino,
+        ino: Ino,
+        omit: Omit,
+    ) -> Result<Option<Attr>, Stop> {
+        let is_locked = || self.cx.locks.is_settled(&self.cx.locks.lock_of(ino));
+        if !self.lists_attrs(omit) || omit == Omit::UnlessWalking && !is_locked() {
+            return Ok(None);
+        }
+        match self.list_attr(dir, ino) {
+            Err(Stop::Fail(OpError::Io)) if omit != Omit::Nothing => Ok(None),
+            attr => attr.map(Some),
+        }
     }
 
     fn list_attr(&mut self, dir: Ino, ino: Ino) -> Result<Attr, Stop> {

@@ -161,8 +161,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Called when a listing with attributes has to `stop` at `pos`, after these entries. Returns
-    /// whether it must start again, after loading the inodes that follow. A short reply would make
-    /// the kernel list the rest without attributes, and look up each name.
+    /// whether it must start again, after loading the inodes that follow. After a short reply the
+    /// rest could be listed without attributes, and the kernel would look up each name.
     pub(super) fn restarts_listing(&mut self, stop: &Stop, pos: u64, entries: &[u8]) -> bool {
         if !matches!(stop, Stop::Wait(Wait::Fill { .. }))
             || *self.task.loading() != Loading::NotBegun
@@ -171,7 +171,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let mut left = ENTRIES_MAX;
         for entry in EntryReader::new(entries).filter(|entry| entry.next > FIRST_POS) {
-            self.fs.table.forget(entry.ino, 1);
+            self.fs.table.forget(entry.ino, entry.attr.is_some().into());
             left = left.saturating_sub(1);
         }
         *self.task.loading() = Loading::At(pos.max(FIRST_POS), left);

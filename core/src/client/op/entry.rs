@@ -25,6 +25,19 @@ pub const fn entry_bytes(name_len: usize, plus: bool) -> usize {
     (head + name_len).next_multiple_of(ALIGN)
 }
 
+/// The attributes that a listing with attributes leaves out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Omit {
+    /// None. The listing fails at an inode that cannot be read.
+    Nothing,
+    /// Those of inodes that cannot be read.
+    Unreadable,
+    /// All, except those that a tree walk can read under locks that are already held.
+    UnlessWalking,
+    /// All.
+    All,
+}
+
 /// A directory entry in a list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ListEntry<'a> {
@@ -36,7 +49,7 @@ pub struct ListEntry<'a> {
     pub next: u64,
     /// The name, which may be "." or "..".
     pub name: &'a [u8],
-    /// The inode's attributes. Either all entries of a listing have them, or none.
+    /// The inode's attributes, if they were requested and not [omitted](Omit).
     pub attr: Option<Attr>,
 }
 
@@ -166,6 +179,12 @@ impl<'b> EntryWriter<'b> {
         self.len += entry_bytes(entry.name.len(), plus);
         self.buf[at..self.len].fill(0);
         true
+    }
+
+    /// Gives up the room that the last entry's omitted attributes take in a READDIRPLUS reply.
+    pub fn skip_attributes(&mut self) {
+        let end = self.buf.len().saturating_sub(PLUS_BYTES - PLAIN_BYTES).max(self.len);
+        self.buf = &mut core::mem::take(&mut self.buf)[..end];
     }
 
     /// The number of bytes written.

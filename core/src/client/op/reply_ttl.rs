@@ -29,6 +29,8 @@ pub struct ReplyTtl {
     pub file_state: Option<FileState>,
     /// The inodes that a rename has moved or replaced.
     pub renamed: [Option<Ino>; 2],
+    /// A listing with attributes has filled its buffer, so more entries are likely to follow.
+    pub is_listing_full: bool,
 }
 
 /// The state of a file at the time of a reply that carries no attributes.

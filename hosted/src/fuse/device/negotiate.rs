@@ -37,7 +37,6 @@ pub(super) const WANTED: u64 = NEEDED
     | init::ASYNC_DIO
     | init::EXPORT_SUPPORT
     | init::DO_READDIRPLUS
-    | init::READDIRPLUS_AUTO
     | init::CACHE_SYMLINKS
     | init::ABORT_ERROR
     | init::INIT_EXT

@@ -451,7 +451,8 @@ impl State {
                 self.same(attr, wanted) && self.handles.insert((mount, *handle), opened).is_none()
             }
             (Reply::Bytes, Reply::Bytes) => match operation.op {
-                Op::Readdir { .. } => self.same_list(&done.data, &expected.data),
+                Op::Readdir { from: 0, .. } => self.same_list(&done.data, &expected.data, false),
+                Op::Readdir { .. } => self.same_list(&done.data, &expected.data, true),
                 Op::Listxattr { .. } => is_same_set(&done.data, &expected.data),
                 _ => done.data == expected.data,
             },
@@ -491,7 +492,7 @@ impl State {
     }
 
     /// Whether a listing is a prefix of the expected one. It may be empty only if that is.
-    fn same_list(&mut self, list: &[u8], expected: &[u8]) -> bool {
+    fn same_list(&mut self, list: &[u8], expected: &[u8], may_omit: bool) -> bool {
         let wanted: Vec<_> = EntryReader::new(expected).collect();
         let listed: Vec<_> = EntryReader::new(list).collect();
         if listed.is_empty() != wanted.is_empty() || listed.len() > wanted.len() {
@@ -506,7 +507,8 @@ impl State {
                 _ if dots => true,
                 (Some(attr), Some(wanted)) => self.same(attr, wanted),
                 (None, None) => self.same_ino(entry.ino, wanted.ino),
-                (_, _) => false,
+                (None, Some(_)) => may_omit && self.same_ino(entry.ino, wanted.ino),
+                (Some(_), None) => false,
             };
             alike && same
         })

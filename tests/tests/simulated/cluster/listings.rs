@@ -3,7 +3,7 @@
 
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
-use outrider_core::client::op::{EntryReader, NameBuf, NewMode, NewNode, Op, Reply};
+use outrider_core::client::op::{EntryReader, NameBuf, NewMode, NewNode, Omit, Op, Reply};
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::lock::{LockName, Mode};
@@ -55,7 +55,9 @@ fn make(on: &MountHandle, dir: Ino, number: usize, kind: FileKind) -> Ino {
 /// The number of entries in the first reply to a listing. Background tasks then run to their end.
 fn list(on: &MountHandle, ino: Ino, plus: bool) -> usize {
     let Reply::Opened(handle) = call(on, &Op::Opendir { ino }).reply else { panic!("no handle") };
-    let data = call(on, &Op::Readdir { ino, handle, from: 0, plus, rewound: false }).data;
+    let data =
+        call(on, &Op::Readdir { ino, handle, from: 0, plus, omit: Omit::Nothing, rewound: false })
+            .data;
     call(on, &Op::Releasedir { ino, handle });
     on.world.borrow_mut().run(Duration::from_millis(200)).unwrap();
     EntryReader::new(&data).count() - 2

@@ -6,7 +6,7 @@ use audit::audit;
 use outrider_core::client::fs::{HOLDS_MAX, ROOT};
 use outrider_core::client::items::Key;
 use outrider_core::client::op::{
-    Attr, Caller, EntryReader, FallocateMode, Handle, NameBuf, NewMode, NewNode, Op, OpError,
+    Attr, Caller, EntryReader, FallocateMode, Handle, NameBuf, NewMode, NewNode, Omit, Op, OpError,
     OpenAccess, OpenHow, RenameMode, Reply, SetAttr, SetTime, SyncScope, Whence, WriteAt,
     XattrMode, XattrNameBuf,
 };
@@ -259,8 +259,14 @@ impl<'m> Play<'m> {
                     return (Op::Statfs { ino: ROOT }, None);
                 };
                 let (from, plus) = (self.rng.below(8), self.rng.chance(Chance::EVEN));
-                let op =
-                    Op::Readdir { ino: open.ino, handle: open.handle, from, plus, rewound: false };
+                let op = Op::Readdir {
+                    ino: open.ino,
+                    handle: open.handle,
+                    from,
+                    plus,
+                    omit: Omit::Nothing,
+                    rewound: false,
+                };
                 let room = *self.rng.pick(&[10, 300, 1000, 9000]).unwrap();
                 return (op, Some((vec![0; room], 0)));
             }
@@ -887,7 +893,8 @@ fn list(
     let (mut names, mut from) = (Vec::new(), 0);
     loop {
         let root = (Caller::new(0, 0, 0), Vec::new());
-        let op = Op::Readdir { ino, handle, from, plus: false, rewound: false };
+        let op =
+            Op::Readdir { ino, handle, from, plus: false, omit: Omit::Nothing, rewound: false };
         world.begin(0, root, Time::default(), op, Some((vec![0; 60], 0)), vec![]).unwrap();
         let ended = loop {
             if let Some((_, ended)) = world.step() {
@@ -976,7 +983,7 @@ fn readdirplus_terminates_without_cached_locks() {
     };
     for (from, text) in [(0, "."), (1, ".."), (2, "first")] {
         let root = (Caller::new(0, 0, 0), Vec::new());
-        let op = Op::Readdir { ino, handle, from, plus: true, rewound: false };
+        let op = Op::Readdir { ino, handle, from, plus: true, omit: Omit::Nothing, rewound: false };
         world.begin(0, root, Time::default(), op, Some((vec![0; 200], 0)), vec![]).unwrap();
         let ended = (0..10_000).find_map(|_| world.step());
         let (_, ended) = ended.expect("it ends");

@@ -14,8 +14,9 @@
 
 use crate::client::acl::AclKind;
 use crate::client::mount::engine::Engine;
-use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, WriteAt};
+use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, WriteAt, entry_bytes};
 use crate::format::Ino;
+use crate::format::item::NAME_BYTES_MAX;
 use crate::lock::client::kernel_cache::BRIEF;
 use crate::mutant;
 use core::time::Duration;
@@ -58,6 +59,7 @@ pub(crate) fn reply_ttl(
         last = Some((name, ttl));
         ttl
     };
+    let mut is_listing_full = false;
     let (names, attributes) = match (&body.request.op, result) {
         (
             Op::Lookup { dir, .. }
@@ -79,8 +81,10 @@ pub(crate) fn reply_ttl(
         (Op::Readdir { ino, plus: true, .. }, Ok(Reply::Bytes)) => {
             let op_buffer = body.request.buffer.as_ref();
             let list = op_buffer.map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
-            let names = may(*ino);
-            (names, EntryReader::new(list).fold(names, |all, entry| all.min(may(entry.ino))))
+            let longest = entry_bytes(NAME_BYTES_MAX, true);
+            is_listing_full = op_buffer.is_some_and(|it| it.buf.len() < it.len + longest);
+            let (names, attrs) = (may(*ino), EntryReader::new(list).filter_map(|it| it.attr));
+            (names, attrs.fold(names, |all, attr| all.min(may(attr.ino))))
         }
         (_, _) => (Duration::ZERO, Duration::ZERO),
     };
@@ -115,5 +119,6 @@ pub(crate) fn reply_ttl(
         is_prompt,
         file_state: body.task.file_state(),
         renamed: body.task.renamed(),
+        is_listing_full,
     }
 }

@@ -6,7 +6,7 @@ use crate::model::kernel::Pin;
 use crate::model::kernel::listing::{Entry, Listing};
 use crate::model::kernel::sema::RwMode;
 use crate::sim::rng::Chance;
-use outrider_core::client::op::{EntryReader, Handle, NameBuf, Op, OpError, Reply};
+use outrider_core::client::op::{EntryReader, Handle, NameBuf, Omit, Op, OpError, Reply};
 use outrider_core::format::item::FileKind;
 use outrider_hosted::fuse::Caching;
 use std::cell::RefMut;
@@ -103,8 +103,10 @@ impl Process {
     async fn readdir(&self, dir: &OpenDir, count: usize) -> Result<Vec<Entry>> {
         let (ino, handle, from) = (dir.pin.ino, dir.handle, dir.pos);
         let plus = from == 0 || self.kernel.0.borrow_mut().rng.chance(Chance::EVEN);
-        let list =
-            self.request(Op::Readdir { ino, handle, from, plus, rewound: false }).await?.data;
+        let list = self
+            .request(Op::Readdir { ino, handle, from, plus, omit: Omit::Nothing, rewound: false })
+            .await?
+            .data;
         let reply = self.last_reply();
         let copy = EntryReader::new(&list).map(|it| Entry { name: it.name.into(), next: it.next });
         let entries: Vec<_> = copy.take(count).collect();

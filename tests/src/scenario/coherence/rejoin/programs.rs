@@ -15,7 +15,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
-    Handle, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
+    Handle, Omit, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
@@ -210,6 +210,7 @@ impl Program {
                         handle,
                         from: 0,
                         plus: false,
+                        omit: Omit::Nothing,
                         rewound: false,
                     })
                     .await?;

@@ -1,7 +1,7 @@
 //! All that a user can see of a file system, by inode number.
 
 use outrider_core::client::op::{
-    Attr, EntryReader, Op, OpError, OpenAccess, OpenHow, Reply, XattrNameBuf,
+    Attr, EntryReader, Omit, Op, OpError, OpenAccess, OpenHow, Reply, XattrNameBuf,
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
@@ -67,8 +67,11 @@ fn entries(fs: &mut impl Executor, ino: Ino) -> Result<Vec<(Vec<u8>, Ino)>, OpEr
     };
     let (mut all, mut from) = (Vec::new(), 2);
     loop {
-        let part =
-            execute(fs, &Op::Readdir { ino, handle, from, plus: false, rewound: false })?.data;
+        let part = execute(
+            fs,
+            &Op::Readdir { ino, handle, from, plus: false, omit: Omit::Nothing, rewound: false },
+        )?
+        .data;
         let Some(last) = EntryReader::new(&part).last() else { break };
         from = last.next;
         all.extend(EntryReader::new(&part).map(|entry| (entry.name.to_vec(), entry.ino)));

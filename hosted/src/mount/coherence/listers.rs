@@ -1,0 +1,93 @@
+//! The threads that list directories, and whether they use the attributes of the entries.
+//!
+//! The first reply of a listing has attributes. Later ones have them while the thread has *credit*,
+//! which lookups earn. A full reply leaves one name uncached, so a program that examines every
+//! entry keeps earning. `find` examines none before it has listed all, so a tree walk also gets a
+//! *trial*.
+//!
+//! # Invariants
+//!
+//! * These rules only save requests. Attributes are recorded and invalidated like any others.
+//! * Beyond first replies and its trial, a thread gets attributes in proportion to the lookups.
+
+use outrider_core::client::op::{EntryReader, Omit};
+use outrider_core::format::Ino;
+use outrider_core::format::item::FileKind;
+use outrider_hal::Instant;
+use std::time::Duration;
+
+/// Threads that are remembered.
+const THREADS_MAX: usize = 32;
+/// A thread is forgotten after this time without a listing or a lookup.
+const IDLE: Duration = Duration::from_secs(3);
+/// Entries that get attributes in a walk before any is known to be used.
+const TRIAL_ENTRIES: usize = 2048;
+/// Entries that one lookup earns: more than the largest reply has.
+const ENTRIES_PER_LOOKUP: usize = 512;
+/// The most credit. The attributes of more entries would expire before they are used.
+const CREDIT_ENTRIES_MAX: usize = 32_768;
+
+#[derive(Debug)]
+struct Lister {
+    thread: u32,
+    seen_at: Instant,
+    /// The directory of its last request, and what the reply leaves out.
+    dir: Ino,
+    omit: Omit,
+    credit: usize,
+    trial: usize,
+}
+
+/// The threads that have listed recently, the latest last.
+#[derive(Debug, Default)]
+pub(super) struct Listers(Vec<Lister>);
+
+impl Listers {
+    /// Records a request for the entries from this position on. Returns what to leave out.
+    pub(super) fn begin(&mut self, now: Instant, thread: u32, dir: Ino, from: u64) -> Omit {
+        self.forget_idle(now);
+        let known = self.0.extract_if(.., |it| it.thread == thread).next();
+        let (credit, trial) = known.map_or((0, TRIAL_ENTRIES), |it| (it.credit, it.trial));
+        let omit = match (from, credit, trial) {
+            (0, _, _) => Omit::Nothing,
+            (_, 1.., _) => Omit::Unreadable,
+            (_, 0, 1..) => Omit::UnlessWalking,
+            (_, 0, 0) => Omit::All,
+        };
+        if self.0.len() == THREADS_MAX {
+            self.0.remove(0);
+        }
+        self.0.push(Lister { thread, seen_at: now, dir, omit, credit, trial });
+        omit
+    }
+
+    /// Records the entries of a reply, whose names the kernel may cache for `ttl`.
+    pub(super) fn list(&mut self, thread: u32, entries: &[u8], ttl: Duration) {
+        let Some(lister) = self.0.iter_mut().rfind(|it| it.thread == thread) else { return };
+        let left = match lister.omit {
+            Omit::Unreadable => &mut lister.credit,
+            Omit::UnlessWalking => &mut lister.trial,
+            Omit::Nothing | Omit::All => return,
+        };
+        let given = EntryReader::new(entries).filter(|it| it.attr.is_some()).count();
+        // Without a TTL they save nothing: the lock is contended, or the records are full.
+        *left = if given > 0 && ttl.is_zero() { 0 } else { left.saturating_sub(given) };
+    }
+
+    /// Records that a thread has found a name. It may work for the thread that lists.
+    pub(super) fn look_up(&mut self, now: Instant, thread: u32, dir: Ino, kind: FileKind) {
+        self.forget_idle(now);
+        for lister in &mut self.0 {
+            // A walk that needs only names still looks up directories.
+            let is_own_file = lister.thread == thread && kind != FileKind::Directory;
+            if is_own_file || lister.dir == dir {
+                lister.credit = CREDIT_ENTRIES_MAX.min(lister.credit + ENTRIES_PER_LOOKUP);
+                lister.seen_at = now;
+            }
+        }
+    }
+
+    fn forget_idle(&mut self, now: Instant) {
+        self.0.retain(|it| now < it.seen_at.plus(IDLE));
+    }
+}
