@@ -24,6 +24,8 @@
 //!   stop. Only [`plan`](ItemCache::plan), [`reserve`](ItemCache::reserve) and fills evict.
 //! * Evicting clean items can always make room for a fill and, within the dirty budget, for a
 //!   change: see [`Limits::validate`].
+//! * Memory is first written when it is needed: each free list ends at the length of its table,
+//!   which grows from there.
 //!
 //! # Item states
 //!
@@ -64,7 +66,7 @@ pub use ranges::Range;
 pub use unlogged::UNLOGGED_MAX;
 pub use values::{CHUNK_BYTES, VALUE_BYTES_MAX, Value};
 
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::block::Chaos;
 use crate::format::CommitNo;
 use crate::list::{Link, List};
@@ -195,8 +197,8 @@ pub struct Usage {
 pub struct ItemCache<'m> {
     limits: Limits,
     index: Index<'m>,
-    slots: &'m mut [Slot],
-    links: &'m mut [Link],
+    slots: LazyVec<'m, Slot>,
+    links: LazyVec<'m, Link>,
     free: u32,
     free_count: u32,
     values: Values<'m>,
@@ -231,13 +233,8 @@ impl<'m> ItemCache<'m> {
         Ok(ItemCache {
             limits: *limits,
             index: Index::carve(arena, limits.items)?,
-            slots: arena.slice(limits.items, |index| Slot {
-                key: FIRST,
-                flags: 0,
-                len: 0,
-                head: index + 1,
-            })?,
-            links: arena.slice(limits.items, |_| Link::FREE)?,
+            slots: arena.lazy(limits.items)?,
+            links: arena.lazy(limits.items)?,
             free: 0,
             free_count: limits.items,
             values: Values::carve(arena, limits.chunks)?,
@@ -432,6 +429,8 @@ impl<'m> ItemCache<'m> {
     /// Allocates and indexes a slot for a new item, which is on no LRU list yet.
     fn new_slot(&mut self, key: &Key, flags: u8, value: &[u8]) -> u32 {
         let id = self.free;
+        self.slots.grow_to(id as usize + 1, || Slot { key: FIRST, flags: 0, len: 0, head: id + 1 });
+        self.links.grow_to(id as usize + 1, || Link::FREE);
         let head = self.values.store(value);
         let slot = &mut self.slots[id as usize];
         self.free = slot.head;

@@ -236,7 +236,7 @@ impl ItemCache<'_> {
             self.free_slot(&entry.key, entry.id);
         } else {
             self.index.mark(&entry.key, left);
-            self.probation.push_back(self.links, entry.id);
+            self.probation.push_back(&mut self.links, entry.id);
         }
     }
 

@@ -55,19 +55,19 @@ impl ItemCache<'_> {
             return;
         }
         if slot.flags & PROTECTED != 0 {
-            self.protected.move_to_back(self.links, id);
+            self.protected.move_to_back(&mut self.links, id);
             return;
         }
         slot.flags |= PROTECTED;
-        self.probation.remove(self.links, id);
-        self.protected.push_back(self.links, id);
+        self.probation.remove(&mut self.links, id);
+        self.protected.push_back(&mut self.links, id);
         self.protected_chunks += self.chunks(id);
         while self.protected.len() > self.limits.clean_items() / 4 * 3
             || self.protected_chunks > self.protected_chunks_max
         {
             let oldest = self.protected.front().expect("it is not empty");
             self.unlist(oldest);
-            self.probation.push_back(self.links, oldest);
+            self.probation.push_back(&mut self.links, oldest);
         }
     }
 
@@ -75,10 +75,10 @@ impl ItemCache<'_> {
     pub(super) fn unlist(&mut self, id: u32) {
         let slot = &mut self.slots[id as usize];
         if slot.flags & PROTECTED == 0 {
-            return self.probation.remove(self.links, id);
+            return self.probation.remove(&mut self.links, id);
         }
         slot.flags &= !PROTECTED;
-        self.protected.remove(self.links, id);
+        self.protected.remove(&mut self.links, id);
         self.protected_chunks -= self.chunks(id);
     }
 

@@ -17,7 +17,7 @@
 use super::key::{FIRST, LAST};
 use super::ranges::Ranges;
 use super::{Key, Range};
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::format::key::{FsKind, Zone};
 use crate::mutant;
 
@@ -41,7 +41,8 @@ struct Line([u64; 8]);
 /// The filter and the key ranges that it tracks.
 pub(super) struct EvictedNameFilter<'m> {
     tracked: Ranges<'m>,
-    lines: &'m mut [Line],
+    /// Empty until a directory is tracked.
+    lines: LazyVec<'m, Line>,
     names: u32,
     names_max: u32,
 }
@@ -56,7 +57,7 @@ impl<'m> EvictedNameFilter<'m> {
         let lines = names.div_ceil(NAMES_PER_LINE).max(1);
         Ok(EvictedNameFilter {
             tracked: Ranges::carve(arena, ranges.max(1))?,
-            lines: arena.slice(lines, |_| Line([0; 8]))?,
+            lines: arena.vec(lines)?,
             names: 0,
             names_max: names,
         })
@@ -80,6 +81,7 @@ impl<'m> EvictedNameFilter<'m> {
         if !is_entry(&hole.first) || hole.last > last || !has_all || self.names_max == 0 {
             return None;
         }
+        self.lines.grow_to(self.lines.capacity(), || Line([0; 8]));
         self.tracked.add(Range { first, last });
         Some(Range { first, last })
     }
@@ -110,7 +112,7 @@ impl<'m> EvictedNameFilter<'m> {
     pub(super) fn clear_if_full(&mut self) {
         if self.names > 0 && self.names >= self.names_max {
             self.tracked.clear();
-            self.lines.iter_mut().for_each(|line| line.0 = [0; 8]);
+            self.lines.clear();
             self.names = 0;
         }
     }

@@ -193,7 +193,7 @@ impl ItemCache<'_> {
         self.make_room(1, chunks_of(value.len()));
         if self.index.find(key).is_none() && self.ranges.find(key).is_none() {
             let slot = self.new_slot(key, PERSISTENT, value);
-            self.probation.push_back(self.links, slot);
+            self.probation.push_back(&mut self.links, slot);
             self.counters.items_filled += 1;
         } else {
             self.counters.items_refused += 1;

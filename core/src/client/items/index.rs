@@ -22,7 +22,7 @@
 
 use super::Key;
 use super::key::FIRST;
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use heapless::Vec;
 
 /// Maximum entries per node.
@@ -54,6 +54,11 @@ struct Node {
 }
 
 impl Node {
+    /// An empty leaf that links to this free node.
+    fn free(next: u32) -> Node {
+        Node { len: 0, is_leaf: true, entries: [Entry { id: next, ..NO_ENTRY }; FANOUT] }
+    }
+
     fn used(&self) -> &[Entry] {
         &self.entries[..self.len as usize]
     }
@@ -157,7 +162,7 @@ pub(super) fn nodes_max(entries: u32) -> u32 {
 
 /// The index.
 pub(super) struct Index<'m> {
-    nodes: &'m mut [Node],
+    nodes: LazyVec<'m, Node>,
     root: u32,
     /// Inner levels above the leaves.
     height: usize,
@@ -170,11 +175,9 @@ pub(super) struct Index<'m> {
 impl<'m> Index<'m> {
     /// Allocates an index for up to `entries` entries.
     pub(super) fn carve(arena: &mut Arena<'m>, entries: u32) -> Result<Index<'m>, ArenaFull> {
-        let nodes = arena.slice(nodes_max(entries), |index| Node {
-            len: 0,
-            is_leaf: true,
-            entries: [Entry { id: index + 1, ..NO_ENTRY }; FANOUT],
-        })?;
+        let mut nodes = arena.lazy(nodes_max(entries))?;
+        // A measuring arena has no room for the root.
+        nodes.grow_to(nodes.capacity().min(1), || Node::free(1));
         Ok(Index { nodes, root: 0, height: 0, free: 1, recent: 0 })
     }
 
@@ -475,6 +478,7 @@ impl<'m> Index<'m> {
 
     fn alloc_node(&mut self, is_leaf: bool) -> u32 {
         let id = self.free;
+        self.nodes.grow_to(id as usize + 1, || Node::free(id + 1));
         let node = &mut self.nodes[id as usize];
         self.free = node.entries[0].id;
         (node.len, node.is_leaf) = (0, is_leaf);

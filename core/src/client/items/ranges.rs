@@ -7,8 +7,8 @@
 
 use super::index::Index;
 use super::key::{FIRST, Key, LAST, predecessor, successor};
-use crate::arena::{Arena, ArenaFull};
-use crate::list::{Link, List, NONE};
+use crate::arena::{Arena, ArenaFull, LazyVec};
+use crate::list::{Link, List};
 
 /// The single mark of all index entries.
 const ANY: u8 = 1;
@@ -39,12 +39,12 @@ impl Range {
 /// The set.
 pub(super) struct Ranges<'m> {
     index: Index<'m>,
-    slots: &'m mut [Range],
-    links: &'m mut [Link],
+    slots: LazyVec<'m, Range>,
+    links: LazyVec<'m, Link>,
     used: List,
     /// The first free slot; `next_free` links the rest.
     free: u32,
-    next_free: &'m mut [u32],
+    next_free: LazyVec<'m, u32>,
     evicted: u64,
 }
 
@@ -53,9 +53,9 @@ impl<'m> Ranges<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Ranges<'m>, ArenaFull> {
         Ok(Ranges {
             index: Index::carve(arena, count)?,
-            slots: arena.slice(count, |_| Range { first: FIRST, last: FIRST })?,
-            links: arena.slice(count, |_| Link::FREE)?,
-            next_free: arena.slice(count, |id| if id + 1 < count { id + 1 } else { NONE })?,
+            slots: arena.lazy(count)?,
+            links: arena.lazy(count)?,
+            next_free: arena.lazy(count)?,
             used: List::EMPTY,
             free: 0,
             evicted: 0,
@@ -85,7 +85,7 @@ impl<'m> Ranges<'m> {
     /// The range that contains the key, which is marked as recently used.
     pub(super) fn touch(&mut self, key: &Key) -> Option<Range> {
         let id = self.find_id(key)?;
-        self.used.move_to_back(self.links, id);
+        self.used.move_to_back(&mut self.links, id);
         Some(self.slots[id as usize])
     }
 
@@ -110,13 +110,13 @@ impl<'m> Ranges<'m> {
                 break;
             }
             if old.first <= first && old.last >= last {
-                self.used.move_to_back(self.links, entry.id);
+                self.used.move_to_back(&mut self.links, entry.id);
                 return;
             }
             if old.first <= first {
                 // The common case, a fill in progress: the range grows in place.
                 self.slots[entry.id as usize].last = last;
-                self.used.move_to_back(self.links, entry.id);
+                self.used.move_to_back(&mut self.links, entry.id);
                 return;
             }
             last = last.max(old.last);
@@ -155,17 +155,20 @@ impl<'m> Ranges<'m> {
     /// Inserts a range that adjoins no other, evicting the least recently used one if no slot is
     /// free.
     fn insert(&mut self, range: Range) {
-        if self.free == NONE
+        if self.free as usize == self.slots.capacity()
             && let Some(oldest) = self.used.front()
         {
             self.release(oldest);
             self.evicted += 1;
         }
         let id = self.free;
+        self.slots.grow_to(id as usize + 1, || range);
+        self.links.grow_to(id as usize + 1, || Link::FREE);
+        self.next_free.grow_to(id as usize + 1, || id + 1);
         self.free = self.next_free[id as usize];
         self.slots[id as usize] = range;
         self.index.insert(&range.first, ANY, id);
-        self.used.push_back(self.links, id);
+        self.used.push_back(&mut self.links, id);
     }
 
     /// Removes all ranges.
@@ -177,7 +180,7 @@ impl<'m> Ranges<'m> {
 
     fn release(&mut self, id: u32) {
         self.index.remove(&self.slots[id as usize].first).expect("each range is in the index");
-        self.used.remove(self.links, id);
+        self.used.remove(&mut self.links, id);
         self.next_free[id as usize] = self.free;
         self.free = id;
     }

@@ -80,7 +80,7 @@ fn audit(cache: &mut ItemCache<'_>) {
     assert!(dirty_chunks <= cache.limits.dirty_chunks);
     for (list, expected) in [&cache.probation, &cache.protected].into_iter().zip(&listed) {
         let mut found = BTreeSet::new();
-        list.iter(cache.links).for_each(|id| assert!(found.insert(id)));
+        list.iter(&cache.links).for_each(|id| assert!(found.insert(id)));
         assert_eq!(&found, expected);
         assert_eq!(list.len() as usize, found.len());
     }

@@ -5,7 +5,7 @@
 //! (Size classes would give contiguous slices, but could exhaust one class while others are
 //! unused.) Readers copy a value out or iterate over its chunks.
 
-use crate::arena::{Arena, ArenaFull};
+use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::list::NONE;
 
 /// Bytes of a chunk.
@@ -21,9 +21,9 @@ pub(super) fn chunks_of(value_bytes: usize) -> u32 {
 
 /// The chunks.
 pub(super) struct Values<'m> {
-    chunks: &'m mut [[u8; CHUNK_BYTES]],
+    chunks: LazyVec<'m, [u8; CHUNK_BYTES]>,
     /// The next chunk of each chunk, in its value or in the free list.
-    links: &'m mut [u32],
+    links: LazyVec<'m, u32>,
     free: u32,
     free_count: u32,
 }
@@ -31,8 +31,7 @@ pub(super) struct Values<'m> {
 impl<'m> Values<'m> {
     /// Allocates `count` chunks.
     pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Values<'m>, ArenaFull> {
-        let chunks = arena.slice(count, |_| [0; CHUNK_BYTES])?;
-        let links = arena.slice(count, |index| index + 1)?;
+        let (chunks, links) = (arena.lazy(count)?, arena.lazy(count)?);
         Ok(Values { chunks, links, free: 0, free_count: count })
     }
 
@@ -47,6 +46,8 @@ impl<'m> Values<'m> {
         // Back to front, so that each chunk can link to its successor.
         for piece in value.chunks(CHUNK_BYTES).rev() {
             let id = self.free;
+            self.chunks.grow_to(id as usize + 1, || [0; CHUNK_BYTES]);
+            self.links.grow_to(id as usize + 1, || id + 1);
             self.free = self.links[id as usize];
             self.free_count -= 1;
             self.chunks[id as usize][..piece.len()].copy_from_slice(piece);
@@ -71,7 +72,7 @@ impl<'m> Values<'m> {
     /// The chunks of a value.
     #[cfg(test)]
     pub(super) fn chunks(&self, head: u32, count: u32) -> impl Iterator<Item = u32> {
-        let after = |id: &u32| Some(self.links[*id as usize]);
+        let after = |id: &u32| self.links.get(*id as usize).copied().or(id.checked_add(1));
         core::iter::successors(Some(head), after).take(count as usize)
     }
 
@@ -83,7 +84,7 @@ impl<'m> Values<'m> {
 
     /// A stored value.
     pub(super) fn value(&self, head: u32, len: u16) -> Value<'_> {
-        Value { chunks: self.chunks, links: self.links, head, left: len }
+        Value { chunks: &self.chunks, links: &self.links, head, left: len }
     }
 }
 

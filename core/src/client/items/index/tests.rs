@@ -45,7 +45,7 @@ fn audit(index: &Index<'_>, id: u32, level: usize, bounds: (&Key, &Key)) -> (u32
 }
 
 fn free_nodes(index: &Index<'_>) -> u32 {
-    let mut count = 0;
+    let mut count = (index.nodes.capacity() - index.nodes.len()) as u32;
     let mut id = index.free;
     while let Some(node) = index.nodes.get(id as usize) {
         count += 1;
