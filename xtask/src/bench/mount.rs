@@ -7,7 +7,7 @@
 //!   is reported with its quartiles.
 //! * CPU time and context switches are the scheduler's counts for the workload threads and the
 //!   serving processes. Kernel threads, and the programs that a phase starts, are not included.
-//! * The workload runs as an ordinary user, who does not own the file system's root.
+//! * The workload runs as an ordinary user that does not own the file system's root.
 //! * No rate is asserted. A stale read or a lost line fails the benchmark.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
 
@@ -172,7 +172,7 @@ fn measure(
             for &threads in group.threads {
                 for turn in 0..systems.len() {
                     let index = (turn + round as usize) % systems.len();
-                    // passthrough_hp admits only the user who has mounted it.
+                    // passthrough_hp admits only the user that has mounted it.
                     let is_root = options.root || systems[index].below.is_some();
                     let user = if is_root { User::ROOT } else { User::ORDINARY };
                     let mut run = Run { group, threads, user, options, inputs, interrupt };

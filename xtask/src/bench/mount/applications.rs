@@ -1,11 +1,17 @@
 //! Whole programs. Their source tree is that of this workspace.
 
-use super::groups::{APPLICATIONS, PROGRAMS, WRITERS};
 use super::operations::{Result, Worker};
 use crate::tools::{Failure, Tool, Tools, root, succeed};
 use rustix::io::Errno;
 use std::path::Path;
 use std::process::{Command, Stdio};
+
+/// The name of the group that runs whole programs.
+pub(super) const APPLICATIONS: &str = "applications";
+/// The group that runs SQLite and the linker.
+pub(super) const PROGRAMS: &str = "programs";
+/// The group that runs `writers.c`.
+pub(super) const WRITERS: &str = "four writers of a file";
 
 pub(super) const UNPACK: &str = "mkdir tree; tar -x -C tree -f \"$INPUTS/sources.tar\"";
 pub(super) const FIND: &str = "find tree -ls";

@@ -1,8 +1,8 @@
 //! The benchmark's phases, in groups that run in sequence on the same files.
 
 use super::applications::{
-    COMMIT, COPY, FIND, GREP, LINK, REMOVE, RSYNC, STATUS, UNPACK, find_in_tree, sh, sqlite,
-    writers,
+    APPLICATIONS, COMMIT, COPY, FIND, GREP, LINK, PROGRAMS, REMOVE, RSYNC, STATUS, UNPACK, WRITERS,
+    find_in_tree, sh, sqlite, writers,
 };
 use super::operations::{
     append_line, chmod, count_lines, create, getxattr, list, list_and_stat, make_tree, mkdir, open,
@@ -13,12 +13,6 @@ use super::operations::{
 };
 use super::phases::{Pattern, Phase, phase};
 
-/// The name of the group that runs whole programs.
-pub(super) const APPLICATIONS: &str = "applications";
-/// The group that runs SQLite and the linker.
-pub(super) const PROGRAMS: &str = "programs";
-/// The group that runs `writers.c`.
-pub(super) const WRITERS: &str = "four writers of a file";
 /// The last group. It runs only in the last round, and its files are not removed.
 pub(super) const TREE: &str = "tree";
 

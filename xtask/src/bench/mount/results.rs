@@ -1,7 +1,8 @@
 //! The table of results over all rounds.
 
 use super::Sample;
-use super::groups::{APPLICATIONS, Group};
+use super::applications::APPLICATIONS;
+use super::groups::Group;
 use super::phases::Phase;
 use super::profile::Profile;
 use super::systems::Speed;
@@ -52,7 +53,8 @@ impl Results {
             Speed::Slow => ("slow", "CPU us; context switches; device waits; FUSE requests"),
         };
         let mut lines = vec![format!(
-            "mount, {disk} disk: {rounds} rounds of {} ms a phase; medians, and quartiles of ratios",
+            "mount, {disk} disk: {rounds} rounds of {} ms a phase; medians, and quartiles of \
+             ratios",
             time.as_millis()
         )];
         let others = || self.systems.iter().skip(1);

@@ -1,4 +1,4 @@
-//! The user who runs the workload.
+//! The user that runs the workload.
 
 use rustix::thread::{Gid, Uid, set_thread_groups, set_thread_res_gid, set_thread_res_uid};
 use std::fs;
