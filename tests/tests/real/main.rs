@@ -10,6 +10,7 @@ mod cli;
 mod cluster;
 mod coherence;
 mod compat;
+mod device_costs;
 mod exports;
 mod failure;
 mod fuse;
