@@ -415,6 +415,16 @@ mutants! {
     ReadaheadOutlivesLock,
     /// A lock is released while the zeros of a failed request are still in write-behind.
     ZeroingLeavesLockClean,
+    /// A write to part of a pending block discards the bytes that are pending.
+    PatchForgetsPendingBytes,
+    /// A flush does not wait for a pending write that a later one has patched.
+    MergedWriteIsNewest,
+    /// The loss of an initializing write counts as that of the overwrite that has patched it.
+    MergedWriteIsOverwrite,
+    /// A block is written while an older write of it is in flight.
+    TwoWritesOfBlockInFlight,
+    /// A write to a block that is in flight ends with that transfer.
+    PatchInFlightDropped,
     /// A cached block is used although a failed flush may have lost its write.
     CacheOutlivesFailedFlush,
     /// Blocks are committed as written although the platform has lost their initializing write.

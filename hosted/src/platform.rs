@@ -1,6 +1,7 @@
 //! The traits of `outrider-hal` on Linux, and the loop that drives a node.
 
 pub mod async_writes;
+pub mod buffer;
 pub mod clock;
 pub mod disk;
 pub mod generation;

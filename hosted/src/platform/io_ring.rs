@@ -28,6 +28,11 @@ pub(crate) trait RingTransfer: Send + 'static {
 
     /// The buffers, in order.
     fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>>;
+
+    /// Further buffers of a write, which other threads may read meanwhile.
+    fn shared_buffers(&self) -> impl Iterator<Item = &[u8]> {
+        std::iter::empty()
+    }
 }
 
 /// A ring for the transfers of one device.
@@ -132,7 +137,13 @@ impl<R: RingTransfer> IoRing<R> {
             iov_base: at.ptr_guard_mut().as_ptr().cast(),
             iov_len: at.len(),
         };
-        slot.parts.extend(slot.transfer.insert(transfer).buffers().map(part));
+        let transfer = slot.transfer.insert(transfer);
+        slot.parts.extend(transfer.buffers().map(part));
+        if writer.is_some() {
+            let shared =
+                |at: &[u8]| iovec { iov_base: at.as_ptr().cast_mut().cast(), iov_len: at.len() };
+            slot.parts.extend(transfer.shared_buffers().map(shared));
+        }
         slot.writer = writer;
         let (parts, count) = (slot.parts.as_ptr(), slot.parts.len() as u32);
         let entry = match slot.writer {
@@ -141,7 +152,7 @@ impl<R: RingTransfer> IoRing<R> {
         };
         let entry = entry.user_data(index as u64);
         // SAFETY: the iovecs and the buffers stay in place until the completion, and this process
-        // holds no reference to their bytes: see the invariants.
+        // holds no reference to bytes that the kernel changes: see the invariants.
         let pushed = unsafe { self.ring.submission().push(&entry) };
         pushed.expect("the submission queue has an entry for each slot");
     }

@@ -5,29 +5,34 @@
 //!
 //! # Invariants
 //!
-//! * A transfer is ordered after every pending write to its blocks that was accepted earlier.
-//!   `is_before` tests for one, and `wait_for_block` waits for it.
+//! * A read of a pending block uses its [`image`]. Any other transfer of it waits.
 //! * A flush starts when every write accepted before it has finished.
 //! * A failed write stays pending and is retried, until [`RETRY_LIMIT`] has passed since its first
 //!   failure or another pending write is lost. It is then retried `LAST_RETRIES` more times, since
 //!   it may have spent that time waiting. It finishes only after the client has learnt of its loss.
-//! * At most `WRITES_MAX` writes and `BYTES_MAX` bytes are pending. After `BUSY_MAX` without a gap,
-//!   no write is accepted until all have finished, because some operations wait until none is
-//!   pending.
+//! * No write is accepted while `EXTENTS_MAX` extents or `BYTES_MAX` bytes are pending. After
+//!   `BUSY_MAX` without a gap, none is until all have finished, because some operations wait until
+//!   none is pending.
 
+use crate::platform::buffer::Buffer;
 use crate::sync::{locked, unpoisoned};
 use crate::sys::log;
-use outrider_core::client::op::{IoRange, Place};
-use outrider_core::format::extent::Extent;
+use blocks::{Batch, Caching, PendingBlocks, WriteSeq};
+use image::{Image, Memory, WriteData};
+use outrider_core::client::op::Transfer;
 use outrider_hal::{BlockNo, IoError};
 use std::fmt;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::ops::Range;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant};
 
-/// Most pending writes.
-const WRITES_MAX: usize = 256;
-/// Most pending bytes.
+pub mod blocks;
+pub mod image;
+
+/// Most separate extents that are pending, which bounds the time of a flush on a disk that seeks.
+const EXTENTS_MAX: usize = 256;
+/// Most memory of pending blocks.
 const BYTES_MAX: usize = 16 << 20;
 /// How long new writes are accepted while the pending set is never empty.
 const BUSY_MAX: Duration = Duration::from_millis(500);
@@ -38,31 +43,9 @@ const LAST_RETRIES: u8 = 2;
 /// The pause before a failed write is retried.
 pub const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A write's position in the order of acceptance.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct WriteSeq(u64);
-
-impl WriteSeq {
-    /// The position that no write precedes.
-    pub(crate) const FIRST: WriteSeq = WriteSeq(0);
-}
-
-#[derive(Debug)]
-struct Write {
-    seq: WriteSeq,
-    extents: Vec<Extent>,
-    bytes: usize,
-    /// The time of its first failure.
-    failing_since: Option<Instant>,
-    /// Its failures since the limit has passed.
-    late_failures: u8,
-}
-
 #[derive(Debug, Default)]
 struct Writes {
-    seqs: u64,
-    pending: Vec<Write>,
-    bytes: usize,
+    pending: PendingBlocks,
     /// The time at which `pending` was last empty.
     busy_since: Option<Instant>,
     /// A write has failed since then.
@@ -80,7 +63,8 @@ struct Writes {
 pub struct WriteBehind {
     writes: Mutex<Writes>,
     ended: Condvar,
-    count: AtomicUsize,
+    has_pending: AtomicBool,
+    memory: Memory,
     wait_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
@@ -88,23 +72,6 @@ impl fmt::Debug for WriteBehind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.writes.fmt(f)
     }
-}
-
-/// The extents of these ranges, without holes and without extents whose end overflows.
-pub(crate) fn extents(ranges: &[IoRange]) -> Vec<Extent> {
-    let extent = |range: &IoRange| match range.place {
-        Place::Hole => None,
-        Place::Blocks(first) | Place::Unwritten(first) => Some(Extent::new(first, range.blocks())),
-    };
-    let extents = ranges.iter().filter_map(extent);
-    extents.filter(|extent| extent.checked_end().is_some()).collect()
-}
-
-/// Whether the two lists have a block in common.
-pub(crate) fn overlap(some: &[Extent], others: &[Extent]) -> bool {
-    let overlaps =
-        |one: &Extent, other: &Extent| one.contains(other.start()) || other.contains(one.start());
-    some.iter().any(|one| others.iter().any(|other| overlaps(one, other)))
 }
 
 impl WriteBehind {
@@ -120,39 +87,73 @@ impl WriteBehind {
 
     /// Whether any write is pending.
     pub fn has_pending(&self) -> bool {
-        self.count.load(Ordering::SeqCst) > 0
+        self.has_pending.load(Ordering::SeqCst)
     }
 
-    /// Accepts a write, which the caller must execute and then [`end`](Self::end). `None` if a
-    /// limit is reached.
-    pub(crate) fn begin(&self, extents: &[Extent], bytes: usize) -> Option<WriteSeq> {
-        let mut writes = self.writes();
-        let fits = writes.pending.len() < WRITES_MAX && writes.bytes + bytes <= BYTES_MAX;
-        let busy_since = *writes.busy_since.get_or_insert_with(Instant::now);
-        if !fits || busy_since.elapsed() > BUSY_MAX {
-            return None;
+    /// Accepts a write whose `data` starts at file offset `base`.
+    ///
+    /// Returns the buffer in `Err` if a limit is reached or a range is invalid, and in `Ok` if the
+    /// bytes were copied.
+    pub(crate) fn accept(
+        &self,
+        transfer: &Transfer,
+        (base, data): (u64, Buffer),
+        caching: Caching,
+    ) -> Result<Option<Buffer>, Buffer> {
+        if !self.has_room() {
+            return Err(data);
         }
-        let seq = WriteSeq(writes.seqs);
-        writes.seqs += 1;
-        writes.bytes += bytes;
-        let extents = extents.to_vec();
-        writes.pending.push(Write { seq, extents, bytes, failing_since: None, late_failures: 0 });
-        self.count.store(writes.pending.len(), Ordering::SeqCst);
-        Some(seq)
+        let data = WriteData::give(data, base, &transfer.ranges, &self.memory);
+        let changes = transfer.ranges.iter().map(|range| data.changes(range, &self.memory));
+        let Ok(changes) = changes.collect::<Result<Vec<_>, _>>() else {
+            return Err(data.into_buffer().expect("no image was kept"));
+        };
+        let mut writes = self.writes();
+        writes.busy_since.get_or_insert_with(Instant::now);
+        for range in changes {
+            writes.pending.write(range, transfer.is_initializing(), caching, &self.memory);
+        }
+        self.has_pending.store(!writes.pending.is_empty(), Ordering::SeqCst);
+        // Under the lock, so that no later write can patch the buffer before it is returned.
+        Ok(data.into_buffer())
     }
 
-    /// Records that a pending write has failed, and logs the first failure and the first loss.
-    /// Returns whether to retry it.
-    pub(crate) fn note_failure(&self, seq: WriteSeq, now: Instant) -> bool {
+    fn has_room(&self) -> bool {
+        let writes = self.writes();
+        writes.pending.extents() < EXTENTS_MAX
+            && self.memory.bytes() < BYTES_MAX
+            && writes.busy_since.is_none_or(|since| since.elapsed() <= BUSY_MAX)
+    }
+
+    /// The number of blocks that can be taken, and that of all pending extents.
+    pub(crate) fn backlog(&self) -> (usize, usize) {
+        let writes = self.writes();
+        (writes.pending.ready(), writes.pending.extents())
+    }
+
+    /// The next blocks to write. The caller must [`end`](Self::end) or
+    /// [`requeue`](Self::requeue) them.
+    pub(crate) fn take(&self) -> Option<Batch> {
+        self.writes().pending.take()
+    }
+
+    /// Has a failed batch written again.
+    pub(crate) fn requeue(&self, batch: &Batch) {
+        self.writes().pending.requeue(batch);
+    }
+
+    /// Records that a batch has failed, and logs the first failure and the first loss. Returns
+    /// whether to retry it.
+    pub(crate) fn note_failure(&self, batch: &mut Batch, now: Instant) -> bool {
         let mut writes = self.writes();
         let is_first = !std::mem::replace(&mut writes.has_failed, true);
-        let (has_lost, is_abandoned) = (writes.has_lost, writes.is_abandoned);
-        let write = writes.pending.iter_mut().find(|write| write.seq == seq);
-        let retries = write.is_some_and(|write| {
-            let since = *write.failing_since.get_or_insert(now);
-            write.late_failures += u8::from(has_lost || now - since >= RETRY_LIMIT);
-            write.late_failures <= LAST_RETRIES && !is_abandoned
-        });
+        let mut retries = false;
+        for write in &mut batch.writes {
+            let is_late =
+                writes.has_lost || now - *write.failing_since.get_or_insert(now) >= RETRY_LIMIT;
+            write.late_failures = write.late_failures.saturating_add(is_late.into());
+            retries |= write.late_failures <= LAST_RETRIES && !writes.is_abandoned;
+        }
         let is_first_loss = !retries && !std::mem::replace(&mut writes.has_lost, true);
         drop(writes);
         if is_first {
@@ -165,17 +166,15 @@ impl WriteBehind {
         retries
     }
 
-    /// Records that a write has finished. Returns whether it was the last pending one.
-    pub(crate) fn end(&self, seq: WriteSeq) -> bool {
+    /// Records that a batch has finished. Returns whether no block is pending now.
+    pub(crate) fn end(&self, batch: &Batch) -> bool {
         let mut writes = self.writes();
-        if let Some(at) = writes.pending.iter().position(|write| write.seq == seq) {
-            writes.bytes -= writes.pending.swap_remove(at).bytes;
-        }
+        writes.pending.end(batch);
         let is_last = writes.pending.is_empty();
         if is_last {
             (writes.busy_since, writes.has_failed, writes.has_lost) = (None, false, false);
         }
-        self.count.store(writes.pending.len(), Ordering::SeqCst);
+        self.has_pending.store(!is_last, Ordering::SeqCst);
         let is_awaited = writes.waiters > 0;
         drop(writes);
         if is_awaited {
@@ -184,37 +183,35 @@ impl WriteBehind {
         is_last
     }
 
-    /// The position of a synchronous transfer that is issued now.
-    pub(crate) fn next_seq(&self) -> WriteSeq {
-        if self.has_pending() { WriteSeq(self.writes().seqs) } else { WriteSeq::FIRST }
+    /// The current images of those of these blocks that are pending.
+    pub(crate) fn images(&self, blocks: Range<u64>) -> Vec<(u64, Image)> {
+        if !self.has_pending() {
+            return Vec::new();
+        }
+        self.writes().pending.images(blocks).map(|(at, image)| (at, image.clone())).collect()
     }
 
-    /// Whether a write accepted before `seq` is pending on one of these blocks.
-    pub(crate) fn has_earlier_write(&self, seq: WriteSeq, extents: &[Extent]) -> bool {
-        let is_before = |write: &Write| write.seq < seq && overlap(&write.extents, extents);
-        self.has_pending() && self.writes().pending.iter().any(is_before)
+    /// Whether any of these blocks is pending.
+    pub(crate) fn overlaps(&self, blocks: Range<u64>) -> bool {
+        self.has_pending() && self.writes().pending.images(blocks).next().is_some()
     }
 
-    fn wait(&self, is_waited_for: impl Fn(&Write) -> bool) -> MutexGuard<'_, Writes> {
+    fn wait(&self, must_wait: impl Fn(&PendingBlocks) -> bool) -> MutexGuard<'_, Writes> {
         self.wait_hook.get().into_iter().for_each(|wait_hook| wait_hook());
         let mut writes = self.writes();
         writes.waiters += 1;
-        while !writes.is_abandoned && writes.pending.iter().any(&is_waited_for) {
+        while !writes.is_abandoned && must_wait(&writes.pending) {
             writes = unpoisoned(self.ended.wait(writes));
         }
         writes.waiters -= 1;
         writes
     }
 
-    /// Whether a write to this block is pending.
-    pub(crate) fn has_block(&self, blkno: BlockNo) -> bool {
-        self.has_earlier_write(self.next_seq(), &[Extent::new(blkno, 1)])
-    }
-
     /// Waits until no write to this block is pending.
     pub(crate) fn wait_for_block(&self, blkno: BlockNo) {
-        if self.has_block(blkno) {
-            drop(self.wait(|write| overlap(&write.extents, &[Extent::new(blkno, 1)])));
+        let block = blkno.0..blkno.0.saturating_add(1);
+        if self.overlaps(block.clone()) {
+            drop(self.wait(|pending| pending.images(block.clone()).next().is_some()));
         }
     }
 
@@ -224,11 +221,12 @@ impl WriteBehind {
     ///
     /// If the mount has shut down.
     pub(crate) fn drain(&self) -> Result<(), IoError> {
-        self.drain_before(self.next_seq())
+        let seq = self.writes().pending.next_seq();
+        self.drain_before(seq)
     }
 
     fn drain_before(&self, seq: WriteSeq) -> Result<(), IoError> {
-        match self.wait(|write| write.seq < seq).is_abandoned {
+        match self.wait(|pending| pending.has_write_before(seq)).is_abandoned {
             true => Err(IoError::Device),
             false => Ok(()),
         }
@@ -243,8 +241,11 @@ impl WriteBehind {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUSY_MAX, BYTES_MAX, LAST_RETRIES, RETRY_LIMIT, WRITES_MAX, WriteBehind};
-    use outrider_core::format::extent::Extent;
+    use super::{
+        BUSY_MAX, BYTES_MAX, Batch, Buffer, Caching, EXTENTS_MAX, LAST_RETRIES, RETRY_LIMIT,
+        WriteBehind,
+    };
+    use outrider_core::client::op::{Direction, IoRange, Place, Transfer};
     use outrider_hal::BlockNo;
     use std::sync::Arc;
     use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -266,86 +267,88 @@ mod tests {
         receiver.recv_timeout(LATE).unwrap();
     }
 
-    fn extent(start: u64, blocks: u64) -> Extent {
-        Extent::new(BlockNo(start), blocks)
+    /// Accepts a write, and takes its first batch.
+    fn begin(write_behind: &WriteBehind, first: u64, bytes: usize) -> Option<Batch> {
+        let range = IoRange { at: 0, len: bytes as u32, place: Place::Blocks(BlockNo(first)) };
+        let (direction, ranges) = (Direction::Write, [range].into_iter().collect());
+        let transfer = Transfer { direction, ranges, epochs: None, extends: false, file_bytes: 0 };
+        write_behind.accept(&transfer, (0, Buffer::new(bytes)), Caching::default()).ok()?;
+        Some(write_behind.take().unwrap())
     }
 
     #[test]
     fn flush_waits_only_for_earlier_writes() {
         let write_behind = Arc::new(WriteBehind::default());
-        let first = write_behind.begin(&[extent(4, 2)], 1).unwrap();
-        let (flushes, seq) = (Arc::clone(&write_behind), write_behind.next_seq());
-        let later = write_behind.begin(&[extent(8, 1)], 1).unwrap();
+        let first = begin(&write_behind, 4, 5000).unwrap();
+        let (flushes, seq) = (Arc::clone(&write_behind), write_behind.writes().pending.next_seq());
+        let later = begin(&write_behind, 8, 1).unwrap();
         assert_blocks(
             move || assert_eq!(flushes.drain_before(seq), Ok(())),
-            || assert!(!write_behind.end(first)),
+            || assert!(!write_behind.end(&first)),
         );
         assert!(write_behind.has_pending());
-        assert!(write_behind.end(later));
+        assert!(write_behind.end(&later));
     }
 
     #[test]
     fn transfer_waits_for_pending_write_to_its_block() {
         let write_behind = Arc::new(WriteBehind::default());
-        let seq = write_behind.begin(&[extent(4, 2), extent(9, 1)], 1).unwrap();
-        for (extent, overlaps) in [
-            (extent(3, 1), false),
-            (extent(5, 2), true),
-            (extent(6, 3), false),
-            (extent(0, 99), true),
-        ] {
-            assert_eq!(
-                write_behind.has_earlier_write(write_behind.next_seq(), &[extent]),
-                overlaps,
-                "{extent:?}"
-            );
-            assert!(
-                !write_behind.has_earlier_write(seq, &[extent]),
-                "a write does not wait for itself"
-            );
-        }
+        let batch = begin(&write_behind, 4, 5000).unwrap();
+        let overlaps = [3..4, 5..7, 6..9, 0..99].map(|blocks| write_behind.overlaps(blocks));
+        assert_eq!(overlaps, [false, true, false, true]);
         write_behind.wait_for_block(BlockNo(6));
         let reads = Arc::clone(&write_behind);
-        assert_blocks(move || reads.wait_for_block(BlockNo(9)), || assert!(write_behind.end(seq)));
+        assert_blocks(
+            move || reads.wait_for_block(BlockNo(5)),
+            || assert!(write_behind.end(&batch)),
+        );
     }
 
     #[test]
     fn pending_writes_are_bounded_in_count_bytes_and_time() {
         let write_behind = WriteBehind::default();
-        let first = write_behind.begin(&[], BYTES_MAX).unwrap();
-        assert_eq!(write_behind.begin(&[], 1), None);
-        write_behind.end(first);
-        let seqs: Vec<_> = (0..WRITES_MAX).map(|_| write_behind.begin(&[], 1).unwrap()).collect();
-        assert_eq!(write_behind.begin(&[], 1), None);
-        seqs[1..].iter().for_each(|seq| assert!(!write_behind.end(*seq)));
+        assert!(
+            begin(&write_behind, 9, BYTES_MAX).is_some() && begin(&write_behind, 0, 1).is_none()
+        );
+        let write_behind = WriteBehind::default();
+        let batches: Vec<_> = (1..).map_while(|at| begin(&write_behind, 2 * at, 1)).collect();
+        assert_eq!(batches.len(), EXTENTS_MAX);
+        batches[1..].iter().for_each(|batch| assert!(!write_behind.end(batch)));
         thread::sleep(BUSY_MAX + SOON);
-        assert_eq!(write_behind.begin(&[], 1), None);
-        assert!(write_behind.end(seqs[0]));
-        assert!(write_behind.begin(&[], 1).is_some());
+        assert!(begin(&write_behind, 0, 1).is_none());
+        assert!(write_behind.end(&batches[0]));
+        assert!(begin(&write_behind, 0, 1).is_some());
+    }
+
+    #[test]
+    fn impossible_blocks_are_refused() {
+        assert!(begin(&WriteBehind::default(), u64::MAX, 4096).is_none());
     }
 
     #[test]
     fn each_write_is_retried_however_late_it_fails() {
         let write_behind = WriteBehind::default();
-        let [first, second, third] = [(); 3].map(|()| write_behind.begin(&[], 1).unwrap());
-        let retries =
-            |seq, now| (0..99).take_while(|_| write_behind.note_failure(seq, now)).count();
+        let [mut first, mut second, mut third] =
+            [1, 2, 3].map(|at| begin(&write_behind, at, 1).unwrap());
+        let retries = |batch: &mut Batch, now| {
+            (0..99).take_while(|_| write_behind.note_failure(batch, now)).count()
+        };
         let start = Instant::now();
-        assert_eq!(retries(first, start), 99);
-        write_behind.end(first);
+        assert_eq!(retries(&mut first, start), 99);
+        write_behind.end(&first);
         // The second has hung meanwhile, and has its own limit.
-        assert_eq!(retries(second, start + RETRY_LIMIT * 2), 99);
+        assert_eq!(retries(&mut second, start + RETRY_LIMIT * 2), 99);
         // Its next attempt has waited for the lease.
-        assert_eq!(retries(second, start + RETRY_LIMIT * 4), usize::from(LAST_RETRIES));
-        write_behind.end(second);
+        assert_eq!(retries(&mut second, start + RETRY_LIMIT * 4), usize::from(LAST_RETRIES));
+        write_behind.end(&second);
         // A device that has lost one write does not hold up a flush for the limit of each other.
-        assert_eq!(retries(third, start + RETRY_LIMIT * 4), usize::from(LAST_RETRIES));
+        assert_eq!(retries(&mut third, start + RETRY_LIMIT * 4), usize::from(LAST_RETRIES));
     }
 
     #[test]
     fn shutdown_fails_a_waiting_flush() {
         let write_behind = Arc::new(WriteBehind::default());
-        let _turn = write_behind.begin(&[extent(4, 2)], 1).unwrap();
+        let _batch = begin(&write_behind, 4, 1).unwrap();
         let flushes = Arc::clone(&write_behind);
         assert_blocks(move || assert!(flushes.drain().is_err()), || write_behind.abandon());
     }

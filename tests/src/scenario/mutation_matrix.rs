@@ -327,6 +327,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         EntryBeforeFlush | LoggedBeforeFlush | EntryInPlace | SnapshotWithoutJournals => {
             Test("journal_entry_mutants_are_caught")
         }
+        PatchForgetsPendingBytes
+        | MergedWriteIsNewest
+        | MergedWriteIsOverwrite
+        | TwoWritesOfBlockInFlight
+        | PatchInFlightDropped => Test("write_behind_mutants_are_caught"),
         LateListingDropIgnored => Test("late_listing_drop_mutant_caught"),
         TransactionBeforeFlush => Test("missing_flush_mutants_are_caught"),
         ReparentLeftToKernel

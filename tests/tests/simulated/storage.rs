@@ -7,3 +7,4 @@ pub(crate) mod inconsistent_items;
 pub(crate) mod power_cuts;
 pub(crate) mod repair;
 pub(crate) mod second_reader;
+pub(crate) mod write_behind;

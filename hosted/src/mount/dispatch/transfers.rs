@@ -42,15 +42,12 @@ impl<H: ClientHandle> Dispatcher<H> {
                 let data = match data {
                     // If an acknowledged write failed, the whole mount would have to withdraw.
                     data @ Data::Write(_) if is_internal(id) => data,
-                    Data::Write(bytes) => {
-                        let from = transfer.ranges[0].at.saturating_sub(base) as usize;
-                        match self.workers.write_behind(&transfer, bytes, from) {
-                            Ok(left) => {
-                                return self.end_transfer(id, left.map(Data::Write), Ok(()));
-                            }
-                            Err(bytes) => Data::Write(bytes),
+                    Data::Write(bytes) => match self.workers.write_behind(&transfer, bytes, base) {
+                        Ok(left) => {
+                            return self.end_transfer(id, left.map(Data::Write), Ok(()));
                         }
-                    }
+                        Err(bytes) => Data::Write(bytes),
+                    },
                     data @ Data::Zeros(_) => data,
                     data @ Data::Read(_) => {
                         return self.begin_read(Job { id, transfer, base, data });
@@ -71,7 +68,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
         let refused = match is_internal(id) {
             true => Some(zeros),
-            false => self.workers.write_behind(&transfer, zeros, 0).err(),
+            false => self.workers.write_behind(&transfer, zeros, base).err(),
         };
         let Some(zeros) = refused else { return self.resume_transfers([(id, Ok(()))]) };
         self.workers.start(Job { id, transfer, base, data: Data::Zeros(zeros) });

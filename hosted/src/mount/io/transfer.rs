@@ -2,8 +2,10 @@
 //!
 //! # Invariants
 //!
-//! * Only whole blocks are transferred, using memory that is aligned for direct I/O. Unaligned data
-//!   and partial blocks go through the worker's bounce buffer.
+//! * Only whole blocks are transferred, using memory that is aligned for direct I/O. Every write
+//!   goes to the device as [images](crate::platform::write_behind::image).
+//! * A read takes the images of its pending blocks first. A block that has none then is current in
+//!   the cache and on the device, since a write updates those before it ends.
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 //! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
 
@@ -13,12 +15,14 @@ use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
+use crate::platform::write_behind::blocks::Caching;
+use crate::platform::write_behind::image::{Image, Memory, WriteData, slices};
 use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use outrider_repair::SharedOverlay;
-use rustix::io::{preadv, pwritev};
+use rustix::io::{preadv, pwritev, retry_on_intr};
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -31,8 +35,6 @@ const BLOCK: usize = BLOCK_BYTES;
 /// Beyond this offset of a file, only small transfers are cached.
 const CACHED_FILE_BYTES: u64 = 4 << 20;
 const SMALL_BYTES: u32 = 64 << 10;
-/// Size of a bounce buffer. Unaligned data is written in pieces of this size.
-const BOUNCE_BYTES: usize = 256 << 10;
 
 /// The device, opened for file data.
 #[derive(Debug)]
@@ -42,21 +44,15 @@ pub struct DataDevice {
     blocks: AtomicU64,
     pub(in crate::mount) cache: DataCache,
     /// Writes that were acknowledged but have not reached the device.
-    pub(in crate::mount) write_behind: Option<Arc<WriteBehind>>,
+    pub(in crate::mount) write_behind: Arc<WriteBehind>,
+    /// Whether any are accepted.
+    pub(in crate::mount) has_write_behind: bool,
+    /// For the images that exist only during a write to the device.
+    memory: Memory,
     overlay: Option<Arc<SharedOverlay>>,
     barrier: Arc<WriteBarrier>,
     /// Set once writes may go through io_uring.
     pub(in crate::mount) async_writer: OnceLock<Arc<AsyncWriter>>,
-}
-
-/// One thread's aligned buffer, for data that cannot be transferred in place.
-#[derive(Debug)]
-pub(in crate::mount) struct Bounce(Buffer);
-
-impl Bounce {
-    pub(in crate::mount) fn new() -> Bounce {
-        Bounce(Buffer::new(BOUNCE_BYTES))
-    }
 }
 
 /// Rounds a file offset down to a block boundary. A read buffer starts with the whole block that
@@ -75,6 +71,20 @@ fn is_kept(range: &IoRange) -> bool {
     area(range) == Area::Main || range.len <= SMALL_BYTES
 }
 
+/// How the cache treats the blocks of a write.
+pub(in crate::mount) fn caching(transfer: &Transfer) -> Caching {
+    Caching { epochs: transfer.epochs, is_kept: transfer.ranges.iter().all(is_kept) }
+}
+
+/// The extents of these ranges, without holes and without extents whose end overflows.
+pub(in crate::mount) fn extents(ranges: &[IoRange]) -> impl Iterator<Item = Extent> {
+    let extent = |range: &IoRange| match range.place {
+        Place::Hole => None,
+        Place::Blocks(first) | Place::Unwritten(first) => Some(Extent::new(first, range.blocks())),
+    };
+    ranges.iter().filter_map(extent).filter(|extent| extent.checked_end().is_some())
+}
+
 impl DataDevice {
     /// Opens the device, in the same mode as its other users on this host. It caches up to
     /// `cache_bytes` of file data, besides its readahead.
@@ -86,7 +96,9 @@ impl DataDevice {
             file,
             blocks,
             cache,
-            write_behind: None,
+            write_behind: Arc::default(),
+            has_write_behind: false,
+            memory: Memory::default(),
             overlay: None,
             barrier: Arc::default(),
             async_writer: OnceLock::new(),
@@ -119,7 +131,7 @@ impl DataDevice {
     /// Enables write-behind. All of the mount's handles on the device must share this state.
     #[must_use]
     pub fn with_write_behind(self, write_behind: Arc<WriteBehind>) -> DataDevice {
-        DataDevice { write_behind: Some(write_behind), ..self }
+        DataDevice { write_behind, has_write_behind: true, ..self }
     }
 
     /// The size in blocks, as last measured.
@@ -153,28 +165,9 @@ impl DataDevice {
         read.map_err(|error| transfer_error(&error))
     }
 
-    /// Writes whole blocks from several buffers. Returns `false` if the write failed or was short.
-    pub(in crate::mount) fn write_parts(&self, block: BlockNo, parts: &[IoSlice<'_>]) -> bool {
-        let bytes = parts.iter().map(|part| part.len()).sum();
-        let Ok(at) = self.offset(block, bytes) else { return false };
-        let written = self.barrier.pass(|| Ok(pwritev(&self.file, parts, at)?));
-        self.cache.invalidate(block, bytes);
-        written.is_ok_and(|written| written == bytes)
-    }
-
-    /// Writes whole blocks from aligned memory.
-    fn write_blocks(
-        &self,
-        block: BlockNo,
-        bytes: &[u8],
-        epochs: Option<Epochs>,
-    ) -> Result<(), IoError> {
-        let at = self.offset(block, bytes.len())?;
-        let written = self.barrier.pass(|| self.file.write_all_at(bytes, at));
-        self.cache.invalidate(block, bytes.len());
-        written.map_err(|error| transfer_error(&error))?;
-        self.keep(block, bytes, epochs);
-        Ok(())
+    /// Whether a write to any block of the transfer is pending.
+    pub(in crate::mount) fn has_pending(&self, transfer: &Transfer) -> bool {
+        extents(&transfer.ranges).any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
     }
 
     /// Caches whole blocks that a transfer has just read or written.
@@ -223,11 +216,11 @@ impl DataDevice {
         base: u64,
         buf: &mut [u8],
     ) -> Result<(), IoError> {
-        self.fill(ranges, base, buf, |range, block, bytes| {
+        self.fill(ranges, base, buf, |range, block, bytes, is_current| {
             let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
             let (block, rest) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
             self.read_blocks(block, rest)?;
-            self.keep(block, rest, epochs.filter(|_| is_kept(range)));
+            self.keep(block, rest, epochs.filter(|_| is_current && is_kept(range)));
             Ok(())
         })
     }
@@ -239,127 +232,152 @@ impl DataDevice {
         base: u64,
         buf: &mut [u8],
     ) -> bool {
-        let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes| {
+        let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes, _| {
             let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
         copied.is_ok()
     }
 
+    /// Fills a read buffer from pending images, and by `read`. Its last argument is false if what
+    /// it reads is outdated in part.
     fn fill(
         &self,
         ranges: &[IoRange],
         base: u64,
         buf: &mut [u8],
-        read: impl Fn(&IoRange, BlockNo, &mut [u8]) -> Result<(), IoError>,
+        read: impl Fn(&IoRange, BlockNo, &mut [u8], bool) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
         for range in ranges {
             let from = block_start(range.at).checked_sub(block_start(base));
             let from = from.ok_or(IoError::OutOfRange)? as usize;
             let to = from + range.blocks() as usize * BLOCK;
             let bytes = buf.get_mut(from..to).ok_or(IoError::OutOfRange)?;
-            match range.place {
-                Place::Blocks(block) => {
-                    self.offset(block, to - from).and_then(|_| read(range, block, bytes))?;
-                }
-                Place::Hole | Place::Unwritten(_) => bytes.fill(0),
+            let Place::Blocks(first) = range.place else {
+                bytes.fill(0);
+                continue;
+            };
+            self.offset(first, to - from)?;
+            let mut needed = first.0..first.0 + range.blocks();
+            let images = self.write_behind.images(needed.clone());
+            let whole = images.iter().filter(|(_, image)| image.is_whole()).map(|(at, _)| *at);
+            whole.clone().for_each(|at| needed.start += u64::from(at == needed.start));
+            whole.rev().for_each(|at| needed.end -= u64::from(at + 1 == needed.end));
+            let offset = |at: u64| (at - first.0) as usize * BLOCK;
+            if !needed.is_empty() {
+                let is_current = !images.iter().any(|(at, _)| needed.contains(at));
+                let part = &mut bytes[offset(needed.start)..offset(needed.end)];
+                read(range, BlockNo(needed.start), part, is_current)?;
             }
+            images.iter().for_each(|(at, image)| image.apply(&mut bytes[offset(*at)..][..BLOCK]));
         }
         Ok(())
     }
 
-    /// Writes `data`, which starts at file offset `base`, to these ranges.
+    /// Writes `data`, which starts at file offset `base`, to ranges that have no pending block.
+    /// Returns it with the result.
     pub(in crate::mount) fn write(
         &self,
         ranges: &[IoRange],
-        epochs: Option<Epochs>,
+        caching: Caching,
         base: u64,
-        data: &[u8],
-        bounce: &mut Bounce,
+        data: Buffer,
+    ) -> (Buffer, Result<(), IoError>) {
+        let data = WriteData::lend(data, base, &self.memory);
+        let result = ranges.iter().try_for_each(|range| {
+            let (first, changes) = data.changes(range, &self.memory)?;
+            let images = changes.into_iter().map(|change| change.into_image(&self.memory));
+            self.write_images(BlockNo(first), &mut images.collect::<Vec<_>>(), |_| caching)
+        });
+        (data.into_buffer().expect("the images were dropped"), result)
+    }
+
+    /// Writes consecutive blocks in one transfer. The gaps of their images are read first.
+    pub(in crate::mount) fn write_images(
+        &self,
+        first: BlockNo,
+        images: &mut [Image],
+        caching: impl Fn(usize) -> Caching,
     ) -> Result<(), IoError> {
-        for range in ranges {
-            let from = range.at.checked_sub(base).ok_or(IoError::OutOfRange)? as usize;
-            let to = from + range.len as usize;
-            let data = data.get(from..to).ok_or(IoError::OutOfRange)?;
-            self.write_range(range, epochs.filter(|_| is_kept(range)), data, bounce)?;
+        let at = self.offset(first, images.len() * BLOCK)?;
+        self.complete(first, images, &caching)?;
+        let written = self.barrier.pass(|| write_all(&self.file, images, at));
+        self.end_write(first, images, written.is_ok().then_some(caching));
+        written.map_err(|error| transfer_error(&error))
+    }
+
+    /// Makes images whole, from the cache and otherwise with one read.
+    fn complete(
+        &self,
+        first: BlockNo,
+        images: &mut [Image],
+        caching: impl Fn(usize) -> Caching,
+    ) -> Result<(), IoError> {
+        for (nth, image) in images.iter_mut().enumerate().filter(|(_, it)| !it.is_whole()) {
+            let (at, mut block) = (first.plus(nth as u64), Buffer::new(BLOCK));
+            if caching(nth)
+                .epochs
+                .is_some_and(|it| self.cache.copy(at, &mut block, it.since, false) > 0)
+            {
+                image.complete(block, &self.memory);
+            }
+        }
+        let partial: Vec<usize> =
+            (0..images.len()).filter(|nth| !images[*nth].is_whole()).collect();
+        let (Some(from), Some(last)) = (partial.first(), partial.last()) else { return Ok(()) };
+        let mut old = Buffer::new((last + 1 - from) * BLOCK);
+        let is_read = from != last && self.read_blocks(first.plus(*from as u64), &mut old).is_ok();
+        for nth in &partial {
+            let mut block = Buffer::copy(&old[(nth - from) * BLOCK..][..BLOCK]);
+            // An unreadable block between them must not fail the write that replaces it.
+            if !is_read {
+                self.read_blocks(first.plus(*nth as u64), &mut block)?;
+            }
+            images[*nth].complete(block, &self.memory);
         }
         Ok(())
     }
 
-    fn write_range(
+    /// Updates the cache after a write of whole images. `caching` is `None` if it has failed.
+    pub(in crate::mount) fn end_write(
         &self,
-        range: &IoRange,
-        epochs: Option<Epochs>,
-        mut data: &[u8],
-        bounce: &mut Bounce,
-    ) -> Result<(), IoError> {
-        let (mut block, fresh) = match range.place {
-            Place::Blocks(block) => (block, false),
-            Place::Unwritten(block) => (block, true),
-            Place::Hole => return Err(IoError::OutOfRange),
-        };
-        let start = (range.at % BLOCK as u64) as usize;
-        if start > 0 || data.len() < BLOCK {
-            let (head, rest) = data.split_at(data.len().min(BLOCK - start));
-            self.write_part((block, fresh), epochs, start, head, bounce)?;
-            (data, block) = (rest, block.plus(1));
+        first: BlockNo,
+        images: &[Image],
+        caching: Option<impl Fn(usize) -> Caching>,
+    ) {
+        self.cache.invalidate(first, images.len() * BLOCK);
+        let Some(caching) = caching else { return };
+        let mut nth = 0;
+        for slice in slices(images) {
+            for block in slice.chunks(BLOCK) {
+                // A block with its own buffer was written in part, and the next append needs it.
+                let Caching { epochs, is_kept } = caching(nth);
+                let epochs = epochs.filter(|_| is_kept || slice.len() == BLOCK);
+                self.keep(first.plus(nth as u64), block, epochs);
+                nth += 1;
+            }
         }
-        let (whole, tail) = data.split_at(data.len() - data.len() % BLOCK);
-        self.write_whole(block, epochs, whole, bounce)?;
-        if tail.is_empty() {
-            return Ok(());
-        }
-        let block = block.plus((whole.len() / BLOCK) as u64);
-        self.write_part((block, fresh), epochs, 0, tail, bounce)
     }
+}
 
-    /// Writes part of a block. The rest is zeroed if the block is `fresh`, and otherwise preserved.
-    fn write_part(
-        &self,
-        (block, fresh): (BlockNo, bool),
-        epochs: Option<Epochs>,
-        start: usize,
-        part: &[u8],
-        bounce: &mut Bounce,
-    ) -> Result<(), IoError> {
-        self.offset(block, BLOCK)?;
-        let whole = &mut bounce.0[..BLOCK];
-        if fresh {
-            whole.fill(0);
-        } else if epochs.is_none_or(|at| self.cache.copy(block, whole, at.since, false) == 0) {
-            self.read_blocks(block, whole)?;
+/// Writes whole images at a byte offset, and continues after a short write.
+fn write_all(file: &File, images: &[Image], mut at: u64) -> io::Result<()> {
+    let mut all: Vec<_> = slices(images).map(IoSlice::new).collect();
+    let mut left = &mut all[..];
+    while !left.is_empty() {
+        let written = retry_on_intr(|| pwritev(file, left, at))?;
+        if written == 0 {
+            return Err(io::ErrorKind::WriteZero.into());
         }
-        whole[start..start + part.len()].copy_from_slice(part);
-        self.write_blocks(block, whole, epochs)
+        IoSlice::advance_slices(&mut left, written);
+        at += written as u64;
     }
-
-    /// Writes whole blocks.
-    fn write_whole(
-        &self,
-        block: BlockNo,
-        epochs: Option<Epochs>,
-        data: &[u8],
-        bounce: &mut Bounce,
-    ) -> Result<(), IoError> {
-        if data.is_empty() {
-            return Ok(());
-        }
-        if data.as_ptr().addr().is_multiple_of(BLOCK) {
-            return self.write_blocks(block, data, epochs);
-        }
-        self.offset(block, data.len())?;
-        for (skip, piece) in (0..).step_by(BOUNCE_BYTES / BLOCK).zip(data.chunks(BOUNCE_BYTES)) {
-            let aligned = &mut bounce.0[..piece.len()];
-            aligned.copy_from_slice(piece);
-            self.write_blocks(block.plus(skip), aligned, epochs)?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{BLOCK, Bounce, DataDevice, block_start};
+    use super::{BLOCK, Caching, DataDevice, block_start};
     use crate::fuse::Buffer;
     use crate::platform::disk::Access;
     use outrider_core::client::op::{IoRange, Place};
@@ -406,13 +424,13 @@ mod tests {
     }
 
     #[test]
-    fn unaligned_write_larger_than_the_bounce_buffer_is_whole() {
+    fn large_unaligned_write_is_whole() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), vec![0; 200 * BLOCK]).unwrap();
         let device = DataDevice::open(file.path(), Access::ReadWrite, 0).unwrap();
         let bytes: Vec<u8> = (0..150 * BLOCK).map(|at| (at % 251) as u8 + 1).collect();
         let range = IoRange { at: 100, len: bytes.len() as u32, place: Place::Blocks(BlockNo(3)) };
-        device.write(&[range], None, 100, &Buffer::copy(&bytes), &mut Bounce::new()).unwrap();
+        device.write(&[range], Caching::default(), 100, Buffer::copy(&bytes)).1.unwrap();
         let mut wanted = vec![0; 200 * BLOCK];
         wanted[3 * BLOCK + 100..][..bytes.len()].copy_from_slice(&bytes);
         assert!(std::fs::read(file.path()).unwrap() == wanted);
@@ -427,7 +445,6 @@ mod tests {
             reads in prop::collection::vec((0..12 * BLOCK as u64, 1..4 * BLOCK as u64), 3),
         ) {
             let (device, _dir) = device();
-            let mut bounce = Bounce::new();
             let mut file: Vec<u8> =
                 (0..16 * BLOCK).map(|at| if kinds[at / BLOCK] == 1 { 0 } else { 0xee }).collect();
             for (round, (at, len)) in writes.into_iter().enumerate() {
@@ -436,7 +453,7 @@ mod tests {
                 let mut data = Buffer::new(len as usize);
                 data.copy_from_slice(&bytes);
                 let ranges = io_ranges(&kinds, at, len);
-                device.write(&ranges, None, at, &data, &mut bounce).unwrap();
+                device.write(&ranges, Caching::default(), at, data).1.unwrap();
                 file[at as usize..(at + len) as usize].copy_from_slice(&bytes);
                 let (first, last) = (at as usize / BLOCK, (at + len - 1) as usize / BLOCK);
                 kinds[first..=last].fill(2);
@@ -461,7 +478,7 @@ mod tests {
         let at = 7;
         let data = Buffer::copy(&vec![b'x'; 10 * BLOCK]);
         let range = IoRange { at, len: data.len() as u32, place: Place::Unwritten(BlockNo(20)) };
-        device.write(&[range], None, at, &data, &mut Bounce::new()).unwrap();
+        device.write(&[range], Caching::default(), at, data).1.unwrap();
         let mut buf = Buffer::new(13 * BLOCK);
         let range = IoRange { place: Place::Blocks(BlockNo(20)), ..range };
         let hole = IoRange { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
@@ -481,17 +498,18 @@ mod tests {
         for block in far {
             let range = range(BLOCK + 1, Place::Blocks(block));
             assert_eq!(device.read(&[range], None, 0, &mut buf), Err(IoError::OutOfRange));
-            let written = device.write(&[range], None, 0, &buf, &mut Bounce::new());
+            let written = device.write(&[range], Caching::default(), 0, Buffer::copy(&buf)).1;
             assert_eq!(written, Err(IoError::OutOfRange));
         }
         let part = range(1, Place::Blocks(BlockNo(u64::MAX)));
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        let written = device.write(&[part], epochs, 0, &buf, &mut Bounce::new());
+        let written =
+            device.write(&[part], Caching { epochs, is_kept: true }, 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Hole);
         assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));
-        let written = device.write(&[large], None, 0, &buf, &mut Bounce::new());
+        let written = device.write(&[large], Caching::default(), 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));
         assert_eq!(device.file.metadata().unwrap().len(), BLOCKS * BLOCK as u64);
     }

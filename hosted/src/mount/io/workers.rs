@@ -4,11 +4,10 @@
 //! # Invariants
 //!
 //! * Every accepted job finishes and returns its buffer with its result, even during shutdown.
-//! * A [write-behind](crate::platform::write_behind) write counts as complete once it is accepted,
-//!   and every later job on its blocks is ordered after it. Queued writes to adjacent blocks are
-//!   merged. Small ones are [delayed briefly](coalescing) for that, unless a thread waits for them.
-//!   One that fails returns to the queue.
-//! * While several are runnable, those of whole blocks go to [io_uring](ring), but only once.
+//! * The workers also write the blocks of [write-behind](crate::platform::write_behind). In a burst
+//!   those are [delayed briefly](coalescing), unless a thread waits for them.
+//! * A write job starts only when none of its blocks is pending. A read never waits for that.
+//! * While more blocks are ready, small batches go to [io_uring](ring), but only once.
 //! * While a job is runnable, some worker is about to check the queue. A worker that leaves jobs in
 //!   the queue wakes the next.
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
@@ -16,21 +15,21 @@
 
 use super::cache::Area;
 use super::streams::Streams;
-use super::transfer::{Bounce, DataDevice, area};
+use super::transfer::{DataDevice, area, caching, extents};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
-use crate::platform::write_behind::{RETRY_DELAY, WriteBehind, WriteSeq, extents, overlap};
+use crate::platform::write_behind::RETRY_DELAY;
+use crate::platform::write_behind::blocks::Batch;
+use crate::platform::write_behind::image::Image;
 use crate::sync::locked;
-use coalescing::{CoalesceTimer, SmallWrite};
-use outrider_core::client::op::{IO_BYTES_MAX, IoRange, Place, RequestId, Transfer};
-use outrider_core::format::extent::Extent;
+use coalescing::CoalesceTimer;
+use outrider_core::client::op::{IoRange, Place, RequestId, Transfer};
 use outrider_core::lock::client::epochs::Epochs;
-use outrider_hal::{BLOCK_BYTES, Clock, Instant, IoError};
+use outrider_hal::{BLOCK_BYTES, BlockNo, Clock, Instant, IoError};
 use ring::{Entry, Ring};
 use sleepers::Sleepers;
 use std::collections::VecDeque;
-use std::io::IoSlice;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -65,57 +64,26 @@ pub(in crate::mount) struct Job {
 /// A finished job: its request, its buffer and its result.
 pub(in crate::mount) type Finished = (RequestId, Data, Result<(), IoError>);
 
-/// An entry in the job queue.
 #[derive(Debug)]
-struct Queued {
-    work: Work,
-    /// It is ordered after write-behind writes with a lower sequence number.
-    seq: WriteSeq,
-    extents: Vec<Extent>,
-}
-
-#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "a job would need an allocation")]
 enum Work {
     /// A job whose request waits for the result.
     Sync(Job),
-    /// A write-behind write. The buffer holds exactly the bytes of its ranges.
-    WriteBehind(Transfer, Buffer),
-    /// A write-behind write of a few blocks in one extent, which can be coalesced.
-    Small(SmallWrite),
+    /// Blocks of write-behind. They are never in the queue.
+    Blocks(Batch),
     /// Chunks to read ahead.
     Readahead(Range<u64>, (Epochs, Area)),
 }
 
-impl Work {
-    /// Whether it is a write-behind write to unwritten blocks, or past the end of a file.
-    fn is_initializing(&self) -> bool {
-        match self {
-            Work::WriteBehind(transfer, _) => transfer.is_initializing(),
-            Work::Small(patch) => patch.is_initializing,
-            Work::Sync(_) | Work::Readahead(..) => false,
-        }
-    }
-}
-
-impl Queued {
-    /// The blocks to write, if the write can be merged with adjacent ones.
-    fn whole(&self) -> Option<&[u8]> {
-        match &self.work {
-            Work::Small(patch) => patch.whole(),
-            Work::Sync(_) | Work::WriteBehind(..) | Work::Readahead(..) => None,
-        }
-    }
-}
-
 /// Number of I/O workers, and so the queue depth of blocking writes on the device.
 pub(in crate::mount) const WORKERS: usize = 32;
-/// Writes up to this size are copied, which frees their buffer for the next request. Larger ones
-/// keep it.
-const COPIED_BYTES_MAX: usize = 64 << 10;
+/// A transfer up to this size is not worth a thread: it uses io_uring, or is copied at once.
+const SMALL_BYTES_MAX: usize = 64 << 10;
 /// How far into the queue a worker searches for a runnable job.
 const SCAN_MAX: usize = 64;
-/// Most writes in one merged transfer.
-const MERGED_MAX: usize = 64;
+/// This many ready blocks, or pending extents, end the delay of writes.
+const DELAYED_BLOCKS_MAX: usize = 256;
+const DELAYED_EXTENTS_MAX: usize = 64;
 /// Most chunks in one readahead transfer.
 const READAHEAD_CHUNKS_MAX: u64 = 16;
 
@@ -137,57 +105,37 @@ impl IoDeadline {
 
 #[derive(Debug)]
 struct Jobs {
-    waiting: VecDeque<Queued>,
+    waiting: VecDeque<Work>,
     /// A worker is about to check the queue.
     is_notified: bool,
     coalescer: CoalesceTimer,
+    /// The number of workers that sleep until the end of its delay.
+    timers: usize,
+    /// The last work was a job, so pending blocks come next.
+    prefers_blocks: bool,
     streams: Streams,
     deadline: IoDeadline,
     closing: bool,
 }
 
 impl Jobs {
-    /// Removes the next runnable job, with any writes to the following blocks. The flag is false if
-    /// they must fail. `None` if no job is runnable, or the lease may still be renewed.
-    fn next(&mut self, write_behind: Option<&WriteBehind>) -> Option<(Vec<Queued>, bool)> {
-        let is_allowed = self.deadline.allows_io();
-        if !is_allowed && !self.closing && self.deadline != IoDeadline::Ended {
-            return None;
-        }
-        let mut taken = vec![self.take(write_behind, |_| true)?];
-        while let Some(last) = taken.last().filter(|last| last.whole().is_some())
-            && taken.len() < MERGED_MAX
-            && let end = last.extents[0].end()
-            && let Some(next) = self.take(write_behind, |waiting| {
-                waiting.whole().is_some() && waiting.extents[0].start() == end
-            })
-        {
-            taken.push(next);
-        }
-        Some((taken, is_allowed))
-    }
-
-    /// Merges a write into the last queued job on its blocks, if possible. Returns whether it did.
-    fn absorb(&mut self, later: &SmallWrite, extents: &[Extent]) -> bool {
-        let last = self.waiting.iter_mut().rfind(|waiting| overlap(&waiting.extents, extents));
-        let Some(Queued { work: Work::Small(patch), .. }) = last else { return false };
-        patch.absorb(later)
-    }
-
-    /// Removes the first runnable job that `is_wanted` accepts.
-    fn take(
-        &mut self,
-        write_behind: Option<&WriteBehind>,
-        is_wanted: impl Fn(&Queued) -> bool,
-    ) -> Option<Queued> {
-        let can_begin = |waiting: &Queued| {
-            write_behind.is_none_or(|write_behind| {
-                !write_behind.has_earlier_write(waiting.seq, &waiting.extents)
-            })
+    /// Removes the next runnable work. Jobs and pending blocks take turns.
+    fn next(&mut self, device: &DataDevice, is_delayed: bool) -> Option<Work> {
+        let blocks =
+            || if is_delayed { None } else { device.write_behind.take().map(Work::Blocks) };
+        let can_begin = |work: &Work| match work {
+            Work::Sync(job) => {
+                matches!(job.data, Data::Read(_)) || !device.has_pending(&job.transfer)
+            }
+            Work::Blocks(_) | Work::Readahead(..) => true,
         };
-        let mut first = self.waiting.iter().take(SCAN_MAX);
-        let at = first.position(|waiting| is_wanted(waiting) && can_begin(waiting))?;
-        self.waiting.remove(at)
+        let mut job = || {
+            let at = self.waiting.iter().take(SCAN_MAX).position(can_begin)?;
+            self.waiting.remove(at)
+        };
+        let next = if self.prefers_blocks { blocks().or_else(job) } else { job().or_else(blocks) }?;
+        self.prefers_blocks = !matches!(next, Work::Blocks(_));
+        Some(next)
     }
 }
 
@@ -205,14 +153,20 @@ impl IoPool {
         // Without a lease there is no deadline.
         let deadline = IoDeadline::Until(Instant(u64::MAX));
         let (waiting, coalescer, streams, sleepers, ring) = Default::default();
-        let jobs =
-            Jobs { waiting, is_notified: false, coalescer, streams, deadline, closing: false };
+        let jobs = Jobs {
+            waiting,
+            is_notified: false,
+            coalescer,
+            timers: 0,
+            prefers_blocks: false,
+            streams,
+            deadline,
+            closing: false,
+        };
         let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), sleepers, ring });
-        if let Some(write_behind) = &pool.device.write_behind {
-            let pool = Arc::downgrade(&pool);
-            write_behind
-                .set_wait_hook(move || pool.upgrade().iter().for_each(|pool| pool.expedite()));
-        }
+        let weak = Arc::downgrade(&pool);
+        let expedite = move || weak.upgrade().iter().for_each(|pool| pool.expedite());
+        pool.device.write_behind.set_wait_hook(expedite);
         pool
     }
 
@@ -222,21 +176,18 @@ impl IoPool {
 
     /// Queues a job.
     pub(in crate::mount) fn start(&self, job: Job) {
-        let seq = self
-            .device
-            .write_behind
-            .as_ref()
-            .map_or(WriteSeq::FIRST, |write_behind| write_behind.next_seq());
-        let extents = extents(&job.transfer.ranges);
-        self.enqueue(Queued { work: Work::Sync(job), seq, extents });
+        if !matches!(job.data, Data::Read(_)) {
+            self.jobs().coalescer.reset();
+        }
+        self.enqueue(Work::Sync(job));
     }
 
     /// Removes a request's job, if it has not started.
     pub(in crate::mount) fn withdraw(&self, id: RequestId) -> Option<Job> {
         let mut jobs = self.jobs();
-        let matches = |waiting: &Queued| matches!(&waiting.work, Work::Sync(job) if job.id == id);
+        let matches = |work: &Work| matches!(work, Work::Sync(job) if job.id == id);
         let at = jobs.waiting.iter().position(matches)?;
-        let Work::Sync(job) = jobs.waiting.remove(at)?.work else { return None };
+        let Work::Sync(job) = jobs.waiting.remove(at)? else { return None };
         Some(job)
     }
 
@@ -244,7 +195,7 @@ impl IoPool {
     fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
         let Some(into) = transfer.ranges.first().map(|first| (epochs, area(first))) else { return };
-        for extent in extents(&transfer.ranges).into_iter().filter(|at| self.device.contains(at)) {
+        for extent in extents(&transfer.ranges).filter(|at| self.device.contains(at)) {
             let bytes = extent.len() as usize * BLOCK_BYTES;
             if self.device.cache.has_used(extent.start(), bytes, epochs.since) {
                 continue;
@@ -258,7 +209,7 @@ impl IoPool {
             for first in chunks.clone().step_by(READAHEAD_CHUNKS_MAX as usize) {
                 let work =
                     Work::Readahead(first..chunks.end.min(first + READAHEAD_CHUNKS_MAX), into);
-                self.enqueue(Queued { work, seq: WriteSeq::FIRST, extents: Vec::new() });
+                self.enqueue(work);
             }
         }
     }
@@ -274,16 +225,18 @@ impl IoPool {
     ) -> Option<(Data, Result<(), IoError>)> {
         self.read_ahead(&job.transfer);
         if let Job { transfer, base, data: Data::Read(buf), .. } = &mut job
-            && self.can_begin(transfer)
+            && self.deadline().allows_io()
         {
             // A large copy takes as long as a read, and would delay other requests.
-            let is_small = buf.len() <= COPIED_BYTES_MAX;
+            let is_small = buf.len() <= SMALL_BYTES_MAX;
             if is_small && self.device.read_cached(transfer, *base, buf) {
                 return Some((job.data, Ok(())));
             }
             let is_first = transfer.ranges[0].at == *base;
-            let place =
-                self.device.contiguous_range(transfer).filter(|_| is_busy && is_small && is_first);
+            let place = self
+                .device
+                .contiguous_range(transfer)
+                .filter(|_| is_busy && is_small && is_first && !self.device.has_pending(transfer));
             if let Some((at, len)) = place {
                 match self.ring.offer(Entry::Read(job, len), at)? {
                     Entry::Read(refused, _) => job = refused,
@@ -300,17 +253,11 @@ impl IoPool {
 
     /// Whether a transfer can start now: the lease is valid, and no write to its blocks is pending.
     pub(in crate::mount) fn can_begin(&self, transfer: &Transfer) -> bool {
-        let is_after = |write_behind: &Arc<WriteBehind>| {
-            write_behind.has_pending()
-                && write_behind
-                    .has_earlier_write(write_behind.next_seq(), &extents(&transfer.ranges))
-        };
-        let is_allowed = self.jobs().deadline.allows_io();
-        is_allowed && !self.device.write_behind.as_ref().is_some_and(is_after)
+        self.deadline().allows_io() && !self.device.has_pending(transfer)
     }
 
-    /// Accepts a write for write-behind, after which it counts as complete. Its bytes start at
-    /// `data[from]`.
+    /// Accepts a write for write-behind, after which it counts as complete. `data` starts at file
+    /// offset `base`.
     ///
     /// Returns the buffer in `Err` if the write is not accepted, and in `Ok` if the bytes were
     /// copied.
@@ -318,75 +265,36 @@ impl IoPool {
         &self,
         transfer: &Transfer,
         data: Buffer,
-        from: usize,
+        base: u64,
     ) -> Result<Option<Buffer>, Buffer> {
-        let io_ranges = &transfer.ranges;
-        let len = io_ranges.iter().map(|range| range.len as usize).sum();
-        let is_all = from == 0 && len == data.len();
-        let Some(write_behind) =
-            self.device.write_behind.as_ref().filter(|_| is_all || len <= COPIED_BYTES_MAX)
-        else {
-            return Err(data);
-        };
-        let Some(bytes) = data.get(from..from + len) else { return Err(data) };
-        let extents = extents(io_ranges);
-        // A corrupt item can name impossible blocks. The synchronous path reports that error.
-        if extents.len() < io_ranges.len() {
+        if !self.device.has_write_behind {
             return Err(data);
         }
-        let small = match &io_ranges[..] {
-            [range] if len <= COPIED_BYTES_MAX => Some(range),
-            _ => None,
-        };
-        // Whole blocks in a buffer of their own size, as from O_DIRECT, need no copy.
-        if let Some(range) = small.filter(|_| is_all && !data.is_pooled())
-            && range.blocks() as usize * BLOCK_BYTES == len
-        {
-            let patch = SmallWrite::of_blocks(extents[0].start(), transfer, data);
-            if self.jobs().absorb(&patch, &extents) {
-                return Ok(Some(patch.into_blocks()));
-            }
-            let Some(seq) = write_behind.begin(&extents, len) else {
-                return Err(patch.into_blocks());
-            };
-            self.enqueue(Queued { work: Work::Small(patch), seq, extents });
-            return Ok(None);
+        let (ready_before, _) = self.device.write_behind.backlog();
+        let left = self.device.write_behind.accept(transfer, (base, data), caching(transfer))?;
+        let (ready, extents) = self.device.write_behind.backlog();
+        let mut jobs = self.jobs();
+        jobs.coalescer.note_write(ready_before == 0);
+        if ready >= DELAYED_BLOCKS_MAX || extents >= DELAYED_EXTENTS_MAX {
+            jobs.coalescer.end_delay();
         }
-        let patch = small.and_then(|range| SmallWrite::new(range, transfer, bytes));
-        if patch.as_ref().is_some_and(|patch| self.jobs().absorb(patch, &extents)) {
-            return Ok(Some(data));
-        }
-        let kept = if len > COPIED_BYTES_MAX { IO_BYTES_MAX as usize } else { len };
-        let Some(seq) = write_behind.begin(&extents, kept) else { return Err(data) };
-        let (work, left) = match patch {
-            Some(patch) => (Work::Small(patch), Some(data)),
-            None if len > COPIED_BYTES_MAX => (Work::WriteBehind(transfer.clone(), data), None),
-            None => (Work::WriteBehind(transfer.clone(), Buffer::copy(bytes)), Some(data)),
-        };
-        self.enqueue(Queued { work, seq, extents });
+        self.notify(jobs);
         Ok(left)
     }
 
     /// Whether any write-behind write is pending.
     pub(in crate::mount) fn has_pending_writes(&self) -> bool {
-        self.device.write_behind.as_ref().is_some_and(|write_behind| write_behind.has_pending())
+        self.device.write_behind.has_pending()
     }
 
-    fn enqueue(&self, waiting: Queued) {
+    fn has_ready_blocks(&self) -> bool {
+        self.has_pending_writes() && self.device.write_behind.backlog().0 > 0
+    }
+
+    fn enqueue(&self, work: Work) {
         let mut jobs = self.jobs();
-        let before = jobs.waiting.len();
-        match waiting.work {
-            Work::Small(_) if before < MERGED_MAX => jobs.coalescer.note_write(before == 0),
-            Work::Small(_) | Work::WriteBehind(..) | Work::Readahead(..) => {
-                jobs.coalescer.end_delay();
-            }
-            Work::Sync(_) => jobs.coalescer.reset(),
-        }
-        jobs.waiting.push_back(waiting);
-        // The worker that was woken for the first entry runs the coalescing timer.
-        if before == 0 || jobs.coalescer.remaining().is_none() {
-            self.notify(jobs);
-        }
+        jobs.waiting.push_back(work);
+        self.notify(jobs);
     }
 
     /// Ends the coalescing delay, because a thread waits for a pending write.
@@ -397,7 +305,9 @@ impl IoPool {
     }
 
     fn notify(&self, mut jobs: MutexGuard<'_, Jobs>) {
-        if !jobs.waiting.is_empty() && !std::mem::replace(&mut jobs.is_notified, true) {
+        let is_timed = jobs.timers > 0 && jobs.coalescer.remaining().is_some();
+        let has_work = !jobs.waiting.is_empty() || !is_timed && self.has_ready_blocks();
+        if has_work && !std::mem::replace(&mut jobs.is_notified, true) {
             drop(jobs);
             self.sleepers.wake_one();
         }
@@ -407,7 +317,7 @@ impl IoPool {
     pub(in crate::mount) fn set_deadline(&self, deadline: IoDeadline) -> bool {
         let mut jobs = self.jobs();
         let is_new = std::mem::replace(&mut jobs.deadline, deadline) != deadline;
-        if is_new && !jobs.waiting.is_empty() {
+        if is_new && (!jobs.waiting.is_empty() || self.has_pending_writes()) {
             self.sleepers.wake_all();
         }
         is_new
@@ -425,71 +335,70 @@ impl IoPool {
         self.sleepers.wake_all();
     }
 
-    fn next(&self) -> Option<(Vec<Queued>, bool)> {
+    /// Waits for work. The flag is false if it must fail. `None` when the thread is to exit.
+    fn next(&self) -> Option<(Work, bool)> {
+        let mut is_timer = false;
         loop {
             let mut jobs = self.jobs();
             jobs.is_notified = false;
-            if let Some(left) = jobs.coalescer.remaining() {
-                self.sleepers.sleep(jobs, Some(left));
-                continue;
-            }
-            if let Some(mut next) = jobs.next(self.device.write_behind.as_deref()) {
-                // This thread has nothing else to do after the last job.
-                if next.1 && !jobs.waiting.is_empty() {
-                    let Some(refused) = self.offer_to_ring(next.0) else { continue };
-                    next.0 = refused;
-                }
-                if jobs.closing {
-                    // The other workers may now be able to exit.
-                    self.sleepers.wake_all();
-                }
+            jobs.timers -= usize::from(std::mem::take(&mut is_timer));
+            let is_allowed = jobs.deadline.allows_io();
+            let delay = jobs.coalescer.remaining().filter(|_| !jobs.closing);
+            // Otherwise the lease may still be renewed.
+            if (is_allowed || jobs.closing || jobs.deadline == IoDeadline::Ended)
+                && let Some(work) = jobs.next(&self.device, delay.is_some())
+            {
+                let work = match work {
+                    // This thread has nothing else to do after the last batch.
+                    Work::Blocks(batch) if is_allowed && self.has_ready_blocks() => {
+                        let Some(refused) = self.offer_to_ring(batch) else { continue };
+                        Work::Blocks(refused)
+                    }
+                    work => work,
+                };
                 self.notify(jobs);
-                return Some(next);
+                return Some((work, is_allowed));
             }
-            if jobs.closing && jobs.waiting.is_empty() {
+            if jobs.closing && jobs.waiting.is_empty() && !self.has_pending_writes() {
+                // The other workers can exit too.
+                self.sleepers.wake_all();
                 return None;
             }
-            self.sleepers.sleep(jobs, None);
+            is_timer = delay.is_some() && jobs.timers == 0;
+            jobs.timers += usize::from(is_timer);
+            self.sleepers.sleep(jobs, delay.filter(|_| is_timer));
         }
     }
 
-    /// Passes merged writes to the ring. Returns the jobs if a worker must execute them.
-    fn offer_to_ring(&self, mut taken: Vec<Queued>) -> Option<Vec<Queued>> {
-        let mut is_new = self.device.async_writer.get().is_some();
-        for queued in &mut taken {
-            if let Work::Small(patch) = &mut queued.work {
-                is_new &= !std::mem::replace(&mut patch.was_offered, true);
-            }
-        }
-        let bytes: Option<usize> = taken.iter().map(|it| it.whole().map(<[u8]>::len)).sum();
-        let place = |bytes| self.device.ring_offset(taken[0].extents[0].start(), bytes);
-        let Some(at) = bytes.filter(|_| is_new).and_then(place) else { return Some(taken) };
-        match self.ring.offer(Entry::Write(taken), at)? {
+    /// Passes a batch to the ring. Returns it if a worker must write it.
+    fn offer_to_ring(&self, batch: Batch) -> Option<Batch> {
+        let bytes = batch.images.len() * BLOCK_BYTES;
+        let suits = bytes <= SMALL_BYTES_MAX
+            && self.device.async_writer.get().is_some()
+            && batch.images.iter().all(Image::is_whole)
+            && batch.writes.iter().all(|write| !write.is_repeated);
+        let at = self.device.ring_offset(BlockNo(batch.first), bytes);
+        let Some(at) = at.filter(|_| suits) else { return Some(batch) };
+        match self.ring.offer(Entry::Write(batch), at)? {
             Entry::Write(refused) => Some(refused),
             Entry::Read(..) => unreachable!("the same entry is returned"),
         }
     }
 
-    /// Ends writes of the ring, or returns them to the queue. Returns whether none is pending now.
-    fn end_ring_writes(&self, writes: Vec<Queued>, is_complete: bool) -> bool {
-        let mut is_drained = false;
-        for Queued { work, extents, seq } in &writes {
-            let Work::Small(patch) = work else { continue };
-            self.device.cache.invalidate(extents[0].start(), patch.written().1.len());
-            if is_complete {
-                self.device.keep(extents[0].start(), patch.written().1, patch.epochs);
-                is_drained |= self.device.write_behind.as_ref().is_some_and(|it| it.end(*seq));
-            }
-        }
-        let mut jobs = self.jobs();
+    /// Ends a batch of the ring, or leaves it to the workers. Returns whether none is pending now.
+    fn end_ring_write(&self, batch: &Batch, is_complete: bool) -> bool {
+        let caching = is_complete.then_some(|nth: usize| batch.writes[nth].caching);
+        self.device.end_write(BlockNo(batch.first), &batch.images, caching);
         if !is_complete {
-            writes.into_iter().rev().for_each(|queued| jobs.waiting.push_front(queued));
-            jobs.coalescer.end_delay();
+            self.device.write_behind.requeue(batch);
         }
-        // A job may have waited for them. During a delay, a worker runs the timer.
-        if jobs.coalescer.remaining().is_none() {
-            self.notify(jobs);
+        let is_drained = is_complete && self.device.write_behind.end(batch);
+        let jobs = self.jobs();
+        if jobs.closing {
+            self.sleepers.wake_all();
         }
+        // A job, or a later write of these blocks, may have waited for it.
+        self.notify(jobs);
         is_drained
     }
 
@@ -526,7 +435,7 @@ impl IoPool {
             for (entry, is_complete) in entries {
                 match entry {
                     Entry::Read(job, _) => reads.push(finish((job, is_complete))),
-                    Entry::Write(writes) => is_drained |= self.end_ring_writes(writes, is_complete),
+                    Entry::Write(batch) => is_drained |= self.end_ring_write(&batch, is_complete),
                 }
             }
             if is_drained || !reads.is_empty() {
@@ -544,85 +453,71 @@ impl IoPool {
         on_lost: impl Fn(bool),
         on_drained: impl Fn(),
     ) {
-        let mut bounce = Bounce::new();
-        while let Some((taken, is_allowed)) = self.next() {
-            let is_merged = is_allowed && taken.len() > 1 && self.write_merged(&taken);
-            let mut failed = Vec::new();
-            for queued in taken {
-                let result = match queued.work {
-                    Work::Sync(Job { id, transfer, base, mut data }) => {
-                        let result = match &mut data {
-                            _ if !is_allowed => Err(IoError::Device),
-                            Data::Read(buf) => {
-                                self.device.read(&transfer.ranges, transfer.epochs, base, buf)
-                            }
-                            Data::Write(bytes) | Data::Zeros(bytes) => self.device.write(
-                                &transfer.ranges,
-                                transfer.epochs,
-                                base,
-                                bytes,
-                                &mut bounce,
-                            ),
-                        };
-                        on_done(id, data, result);
-                        continue;
-                    }
-                    Work::Readahead(chunks, into) => {
-                        if is_allowed {
-                            self.device.read_ahead(chunks, into);
-                        }
-                        continue;
-                    }
-                    _ if is_merged => Ok(()),
-                    _ if !is_allowed => Err(IoError::Device),
-                    Work::WriteBehind(Transfer { ref ranges, epochs, .. }, ref bytes) => {
-                        self.device.write(ranges, epochs, ranges[0].at, bytes, &mut bounce)
-                    }
-                    Work::Small(ref patch) => {
-                        let (range, bytes) = patch.written();
-                        self.device.write(&[range], patch.epochs, range.at, bytes, &mut bounce)
-                    }
-                };
-                let Some(write_behind) = &self.device.write_behind else { continue };
-                if result.is_err() {
-                    if is_allowed
-                        && write_behind.note_failure(queued.seq, std::time::Instant::now())
-                    {
-                        failed.push(queued);
-                        continue;
-                    }
-                    on_lost(queued.work.is_initializing());
+        // After a write, this thread finds whatever has waited for it.
+        while let Some((work, is_allowed)) = self.next() {
+            match work {
+                Work::Sync(job) if is_allowed => {
+                    let (id, data, result) = self.execute(job);
+                    on_done(id, data, result);
                 }
-                // This thread next finds any job that was waiting for the write.
-                if write_behind.end(queued.seq) {
-                    on_drained();
+                Work::Sync(job) => on_done(job.id, job.data, Err(IoError::Device)),
+                Work::Readahead(chunks, into) if is_allowed => self.device.read_ahead(chunks, into),
+                Work::Readahead(..) => {}
+                Work::Blocks(batch) => {
+                    if self.write_batch(batch, is_allowed, &on_lost) {
+                        on_drained();
+                    }
                 }
             }
-            self.retry(failed);
         }
     }
 
-    /// Returns failed writes to the queue after a pause, ahead of the jobs that wait for them.
-    fn retry(&self, failed: Vec<Queued>) {
+    fn execute(&self, Job { id, transfer, base, data }: Job) -> Finished {
+        let write = |bytes, kind: fn(Buffer) -> Data| {
+            let (bytes, result) =
+                self.device.write(&transfer.ranges, caching(&transfer), base, bytes);
+            (id, kind(bytes), result)
+        };
+        match data {
+            Data::Read(buf) => {
+                let result = self.device.read(&transfer.ranges, transfer.epochs, base, buf);
+                (id, Data::Read(buf), result)
+            }
+            Data::Write(bytes) => write(bytes, Data::Write),
+            Data::Zeros(bytes) => write(bytes, Data::Zeros),
+        }
+    }
+
+    /// Writes pending blocks. Those that fail are ready again after a pause, or are lost. Returns
+    /// whether it has ended the last pending ones.
+    fn write_batch(&self, mut batch: Batch, is_allowed: bool, on_lost: impl Fn(bool)) -> bool {
+        let write_behind = &self.device.write_behind;
+        let write = |Batch { first, images, writes }: &mut Batch| {
+            self.device.write_images(BlockNo(*first), images, |nth| writes[nth].caching).is_ok()
+        };
+        if is_allowed && write(&mut batch) {
+            return write_behind.end(&batch);
+        }
+        let (parts, mut failed, mut is_drained) = (batch.split(), Vec::new(), false);
+        let was_merged = is_allowed && parts.len() > 1;
+        for mut part in parts {
+            if was_merged && !self.deadline().allows_io() {
+                failed.push(part);
+            } else if was_merged && write(&mut part) {
+                is_drained |= write_behind.end(&part);
+            } else if is_allowed && write_behind.note_failure(&mut part, std::time::Instant::now())
+            {
+                failed.push(part);
+            } else {
+                on_lost(part.writes.iter().any(|write| write.is_initializing));
+                is_drained |= write_behind.end(&part);
+            }
+        }
         if !failed.is_empty() {
             std::thread::sleep(RETRY_DELAY);
-            let mut jobs = self.jobs();
-            failed.into_iter().rev().for_each(|queued| jobs.waiting.push_front(queued));
+            failed.iter().rev().for_each(|part| write_behind.requeue(part));
         }
-    }
-
-    /// Writes consecutive whole blocks in one call. Returns `false` if it failed or was short.
-    fn write_merged(&self, taken: &[Queued]) -> bool {
-        let parts = taken.iter().filter_map(Queued::whole).map(IoSlice::new);
-        if !self.device.write_parts(taken[0].extents[0].start(), &parts.collect::<Vec<_>>()) {
-            return false;
-        }
-        for Queued { work, extents, .. } in taken {
-            if let Work::Small(patch) = work {
-                self.device.keep(extents[0].start(), patch.written().1, patch.epochs);
-            }
-        }
-        true
+        is_drained
     }
 }
 
@@ -667,31 +562,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn write_behind_rejects_impossible_blocks() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("volume");
-        std::fs::write(&path, vec![0; BLOCKS * BLOCK_BYTES]).unwrap();
-        let device = DataDevice::open(&path, Access::ReadWrite, 1 << 20).unwrap();
-        let pool = IoPool::new(device.with_write_behind(Arc::default()));
-        let range = IoRange { at: 0, len: 4096, place: Place::Blocks(BlockNo(u64::MAX)) };
-        let ranges = [range].into_iter().collect();
-        let transfer = Transfer {
-            direction: Direction::Write,
-            ranges,
-            epochs: None,
-            extends: false,
-            file_bytes: 0,
-        };
-        assert!(pool.write_behind(&transfer, Buffer::new(4096), 0).is_err());
-    }
-
     proptest! {
         #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
         #[test]
         fn reads_see_acknowledged_writes(
             steps in prop::collection::vec(
-                (weighted(0.95), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, weighted(0.3)),
+                (weighted(0.8), 0..(BLOCKS - 3) * BLOCK_BYTES, 1..3 * BLOCK_BYTES, weighted(0.3)),
                 1..100,
             ),
         ) {
@@ -731,7 +607,7 @@ mod tests {
                         let data = Buffer::copy(&bytes);
                         let data = match number.is_multiple_of(23) {
                             true => Err(data),
-                            false => pool.write_behind(&transfer, data, 0),
+                            false => pool.write_behind(&transfer, data, at as u64),
                         };
                         if let Err(data) = data {
                             let data = Data::Write(data);

@@ -6,11 +6,13 @@
 //! * Every accepted entry completes, even after the ring is closed.
 //! * No write is submitted after the end of the lease. It completes as failed instead.
 
-use super::{Data, Job, Queued, Work};
+use super::{Data, Job};
 use crate::mount::io::transfer::DataDevice;
 use crate::platform::clock::BootClock;
 use crate::platform::io_ring::{IoRing, RingTransfer};
 use crate::platform::wait::{Waker, wait};
+use crate::platform::write_behind::blocks::Batch;
+use crate::platform::write_behind::image::slices;
 use crate::sync::locked;
 use outrider_hal::Clock;
 use std::os::fd::AsFd;
@@ -29,8 +31,8 @@ const RETRY: Duration = Duration::from_millis(1);
 pub(super) enum Entry {
     /// A read of this many bytes into the start of the job's buffer.
     Read(Job, usize),
-    /// Write-behind writes of consecutive whole blocks.
-    Write(Vec<Queued>),
+    /// Pending blocks with whole images.
+    Write(Batch),
 }
 
 /// An entry with its device offset.
@@ -43,16 +45,19 @@ impl RingTransfer for Placed {
     }
 
     fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
-        let (read, writes) = match &mut self.0 {
-            Entry::Read(Job { data: Data::Read(buf), .. }, len) => (Some(&mut buf[..*len]), None),
+        let read = match &mut self.0 {
+            Entry::Read(Job { data: Data::Read(buf), .. }, len) => Some(&mut buf[..*len]),
             Entry::Read(..) => unreachable!("the job is a read"),
-            Entry::Write(writes) => (None, Some(writes)),
+            Entry::Write(_) => None,
         };
-        let written = writes.into_iter().flatten().map(|queued| match &mut queued.work {
-            Work::Small(patch) => patch.blocks_mut(),
-            _ => unreachable!("the writes are small"),
-        });
-        read.into_iter().chain(written).map(VolatileSlice::from)
+        read.into_iter().map(VolatileSlice::from)
+    }
+
+    fn shared_buffers(&self) -> impl Iterator<Item = &[u8]> {
+        slices(match &self.0 {
+            Entry::Write(batch) => &batch.images,
+            Entry::Read(..) => &[],
+        })
     }
 }
 

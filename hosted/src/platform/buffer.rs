@@ -1,4 +1,4 @@
-//! Request buffers, aligned for direct I/O, and a pool that reuses the large ones.
+//! Buffers that are aligned for direct I/O, and a pool that reuses the large ones.
 //!
 //! # Invariants
 //!
@@ -12,7 +12,7 @@ use std::ops::{Deref, DerefMut};
 use std::sync::{Arc, Mutex};
 
 /// Size of a pooled buffer: the largest write.
-pub(super) const BUFFER_BYTES: usize = outrider_core::client::op::IO_BYTES_MAX as usize;
+pub(crate) const BUFFER_BYTES: usize = outrider_core::client::op::IO_BYTES_MAX as usize;
 
 /// Most free buffers in a pool.
 const POOLED_MAX: usize = 18;
@@ -28,8 +28,8 @@ pub struct Buffer {
 }
 
 /// Free list of buffers of [`BUFFER_BYTES`]. They return to it when dropped.
-#[derive(Default)]
-pub(super) struct Pool(Mutex<Vec<Vec<u8>>>);
+#[derive(Debug, Default)]
+pub(crate) struct Pool(Mutex<Vec<Vec<u8>>>);
 
 impl Buffer {
     /// A zeroed buffer of `len` bytes.
@@ -68,7 +68,7 @@ impl Buffer {
 
 impl Pool {
     /// A buffer of [`BUFFER_BYTES`]. A reused one is not cleared.
-    pub(super) fn take(self: &Arc<Pool>) -> Buffer {
+    pub(crate) fn take(self: &Arc<Pool>) -> Buffer {
         let free = locked(&self.0).pop();
         let bytes = free.unwrap_or_else(|| vec![0; BUFFER_BYTES + ALIGN]);
         Buffer::align(bytes, BUFFER_BYTES, Some(Arc::clone(self)))

@@ -1,0 +1,234 @@
+//! Block images: the contents that writes have given to blocks, in memory that suits direct I/O.
+//!
+//! # Invariants
+//!
+//! * A clone of an image never changes. An image that has one is copied before it is patched.
+//! * A buffer is charged to its [`Memory`] for as long as any image uses a part of it.
+
+use crate::platform::buffer::{BUFFER_BYTES, Buffer, Pool};
+use outrider_core::client::op::{IoRange, Place};
+use outrider_core::mutant;
+use outrider_hal::{BLOCK_BYTES, IoError};
+use std::ops::Range;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// A pooled buffer with at most this many bytes is copied, which frees it for the next request.
+const COPIED_BYTES_MAX: usize = 64 << 10;
+
+/// The account and the allocator of the buffers of images.
+#[derive(Debug, Default, Clone)]
+pub struct Memory {
+    bytes: Arc<AtomicUsize>,
+    pool: Arc<Pool>,
+}
+
+impl Memory {
+    /// The bytes in use.
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    fn charge(&self, buffer: Buffer) -> Arc<Source> {
+        let bytes = if buffer.is_pooled() { BUFFER_BYTES } else { buffer.len() };
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        Arc::new(Source { buffer, _charge: Charge(Arc::clone(&self.bytes), bytes) })
+    }
+
+    fn copy(&self, bytes: &[u8]) -> Arc<Source> {
+        if !(BUFFER_BYTES / 2..=BUFFER_BYTES).contains(&bytes.len()) {
+            return self.charge(Buffer::copy(bytes));
+        }
+        let mut buffer = self.pool.take().truncate(bytes.len());
+        buffer.copy_from_slice(bytes);
+        self.charge(buffer)
+    }
+}
+
+#[derive(Debug)]
+struct Charge(Arc<AtomicUsize>, usize);
+
+impl Drop for Charge {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
+    }
+}
+
+#[derive(Debug)]
+struct Source {
+    buffer: Buffer,
+    _charge: Charge,
+}
+
+/// The new contents of one block.
+#[derive(Debug, Clone)]
+pub struct Image {
+    source: Arc<Source>,
+    /// The offset of the block in `source`.
+    at: usize,
+    /// The bytes that keep what the device has. Empty for a *whole* image.
+    gaps: Vec<Range<usize>>,
+}
+
+impl Image {
+    /// Whether it needs nothing from the device.
+    #[must_use]
+    pub fn is_whole(&self) -> bool {
+        self.gaps.is_empty()
+    }
+
+    fn bytes(&self) -> &[u8] {
+        &self.source.buffer[self.at..][..BLOCK_BYTES]
+    }
+
+    /// Puts the written bytes over older contents of the block.
+    pub fn apply(&self, block: &mut [u8]) {
+        let mut from = 0;
+        for gap in self.gaps.iter().chain([&(BLOCK_BYTES..BLOCK_BYTES)]) {
+            block[from..gap.start].copy_from_slice(&self.bytes()[from..gap.start]);
+            from = gap.end;
+        }
+    }
+
+    /// Makes it whole, with the block as the device has it.
+    pub fn complete(&mut self, mut block: Buffer, memory: &Memory) {
+        self.apply(&mut block);
+        *self = Image { source: memory.charge(block), at: 0, gaps: Vec::new() };
+    }
+
+    /// Adds a later write.
+    fn patch(&mut self, start: usize, bytes: &[u8], memory: &Memory) {
+        if Arc::get_mut(&mut self.source).is_none() {
+            (self.source, self.at) = (memory.copy(self.bytes()), 0);
+        }
+        let source = Arc::get_mut(&mut self.source).expect("a shared buffer was copied");
+        source.buffer[self.at + start..][..bytes.len()].copy_from_slice(bytes);
+        let end = start + bytes.len();
+        let around =
+            |gap: &Range<usize>| [gap.start..gap.end.min(start), gap.start.max(end)..gap.end];
+        self.gaps = self.gaps.iter().flat_map(around).filter(|gap| !gap.is_empty()).collect();
+    }
+}
+
+/// The bytes of consecutive whole images, in as few slices as possible.
+pub fn slices(images: &[Image]) -> impl Iterator<Item = &[u8]> {
+    let follows = |one: &Image, next: &Image| {
+        Arc::ptr_eq(&one.source, &next.source) && one.at + BLOCK_BYTES == next.at
+    };
+    images
+        .chunk_by(follows)
+        .map(|run| &run[0].source.buffer[run[0].at..][..run.len() * BLOCK_BYTES])
+}
+
+/// What a write does to one block.
+#[derive(Debug)]
+pub enum Change<'d> {
+    /// It replaces the block.
+    Whole(Image),
+    /// It writes these bytes at this offset, and keeps the others.
+    Part(usize, &'d [u8]),
+}
+
+impl Change<'_> {
+    /// Applies it to the block's image.
+    pub(super) fn apply(self, image: &mut Image, memory: &Memory) {
+        mutant!(PatchForgetsPendingBytes => return *image = self.into_image(memory));
+        match self {
+            Change::Whole(whole) => *image = whole,
+            Change::Part(start, bytes) => image.patch(start, bytes, memory),
+        }
+    }
+
+    /// The image of a block that had none.
+    #[must_use]
+    pub fn into_image(self, memory: &Memory) -> Image {
+        match self {
+            Change::Whole(whole) => whole,
+            Change::Part(start, bytes) => {
+                let source = memory.charge(Buffer::new(BLOCK_BYTES));
+                let gaps = std::iter::once(0..BLOCK_BYTES).collect();
+                let mut image = Image { source, at: 0, gaps };
+                image.patch(start, bytes, memory);
+                image
+            }
+        }
+    }
+}
+
+/// The data of a write request, which images may share.
+#[derive(Debug)]
+pub struct WriteData {
+    source: Arc<Source>,
+    /// The file offset of its first byte.
+    base: u64,
+    /// Aligned blocks are not copied.
+    is_shared: bool,
+}
+
+impl WriteData {
+    /// For images that are dropped before the request continues.
+    #[must_use]
+    pub fn lend(buffer: Buffer, base: u64, memory: &Memory) -> WriteData {
+        WriteData { source: memory.charge(buffer), base, is_shared: true }
+    }
+
+    /// For lasting images of these ranges. They keep the buffer if they use all of it, unless it is
+    /// mostly empty.
+    #[must_use]
+    pub fn give(buffer: Buffer, base: u64, ranges: &[IoRange], memory: &Memory) -> WriteData {
+        let is_all = ranges.iter().map(|range| range.len as usize).sum::<usize>() == buffer.len();
+        let is_shared = is_all && (!buffer.is_pooled() || buffer.len() > COPIED_BYTES_MAX);
+        WriteData { source: memory.charge(buffer), base, is_shared }
+    }
+
+    /// The buffer, unless an image keeps it.
+    #[must_use]
+    pub fn into_buffer(self) -> Option<Buffer> {
+        Arc::into_inner(self.source).map(|source| source.buffer)
+    }
+
+    /// The first block of a range, and the change of each of its blocks.
+    ///
+    /// # Errors
+    ///
+    /// If the range is a hole, is outside the data, or has impossible blocks.
+    pub fn changes(
+        &self,
+        range: &IoRange,
+        memory: &Memory,
+    ) -> Result<(u64, Vec<Change<'_>>), IoError> {
+        let (Place::Blocks(first) | Place::Unwritten(first)) = range.place else {
+            return Err(IoError::OutOfRange);
+        };
+        first.0.checked_add(range.blocks() + 1).ok_or(IoError::OutOfRange)?;
+        let from = range.at.checked_sub(self.base).ok_or(IoError::OutOfRange)? as usize;
+        let data = self.source.buffer.get(from..from + range.len as usize);
+        let data = data.ok_or(IoError::OutOfRange)?;
+        let start = (range.at % BLOCK_BYTES as u64) as usize;
+        let (head, rest) = data.split_at(data.len().min((BLOCK_BYTES - start) % BLOCK_BYTES));
+        let (whole, tail) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
+        let part = |start, bytes| match (Change::Part(start, bytes), range.place) {
+            // The rest of an unwritten block becomes zeros.
+            (part, Place::Unwritten(_)) => {
+                Change::Whole(Image { gaps: Vec::new(), ..part.into_image(memory) })
+            }
+            (part, Place::Blocks(_) | Place::Hole) => part,
+        };
+        let mut changes = Vec::with_capacity(range.blocks() as usize);
+        changes.extend((!head.is_empty()).then(|| part(start, head)));
+        if !whole.is_empty() {
+            let (source, at) = match from + head.len() {
+                at if self.is_shared && at.is_multiple_of(BLOCK_BYTES) => {
+                    (Arc::clone(&self.source), at)
+                }
+                _ => (memory.copy(whole), 0),
+            };
+            let image = |at| Image { source: Arc::clone(&source), at, gaps: Vec::new() };
+            changes
+                .extend((at..at + whole.len()).step_by(BLOCK_BYTES).map(image).map(Change::Whole));
+        }
+        changes.extend((!tail.is_empty()).then(|| part(0, tail)));
+        Ok((first.0, changes))
+    }
+}
