@@ -34,7 +34,7 @@ const CLASSES: [(usize, usize); 4] = [
 ];
 
 /// Allocates buffers that are never freed, because the client needs `'static` buffers.
-pub(super) fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<PoolBuf>> {
+fn alloc_static(bytes: usize, count: usize) -> io::Result<Vec<PoolBuf>> {
     Ok(zeroed(bytes * count)?.chunks_mut(bytes).rev().collect())
 }
 

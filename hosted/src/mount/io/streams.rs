@@ -1,7 +1,8 @@
 //! Detection of sequential reads, and sizing of the readahead window.
 //!
 //! Streams are detected by device address. Small files that were written in sequence are adjacent
-//! on the device, so reading them forms one stream.
+//! on the device, so reading them forms one stream. In any other order, the second miss in a chunk
+//! reads that chunk.
 //!
 //! # Invariants
 //!
@@ -24,6 +25,8 @@ const GAP: u64 = 8;
 const SEQUENTIAL_MIN: u64 = 3;
 /// A stream is idle after this many reads by others.
 const IDLE_AFTER: u64 = 4 * STREAMS as u64;
+/// Misses of small files that are remembered.
+const MISSES: usize = 256;
 
 #[derive(Debug)]
 struct Stream {
@@ -42,9 +45,32 @@ struct Stream {
 pub(in crate::mount) struct Streams {
     all: VecDeque<Stream>,
     reads: u64,
+    /// The first block and the epoch of recent misses of small files, oldest first.
+    misses: VecDeque<(u64, Epoch)>,
 }
 
 impl Streams {
+    /// Records that this part of a small file was not cached. Returns the chunks to read ahead.
+    pub(in crate::mount) fn on_small_file_miss(
+        &mut self,
+        extent: Extent,
+        epochs: Epochs,
+    ) -> Range<u64> {
+        let (start, chunk) = (extent.start().0, extent.start().0 / CHUNK_BLOCKS);
+        let earlier = self.misses.iter().position(|(block, _)| block / CHUNK_BLOCKS == chunk);
+        if let Some((block, epoch)) = earlier.and_then(|at| self.misses.remove(at))
+            && block != start
+            && epoch >= epochs.since
+        {
+            return chunk..chunk + 1;
+        }
+        if self.misses.len() == MISSES {
+            self.misses.pop_front();
+        }
+        self.misses.push_back((start, epochs.now));
+        0..0
+    }
+
     /// Records a read of `extent`. Returns the chunks to read ahead.
     pub(in crate::mount) fn on_read(&mut self, extent: Extent, epochs: Epochs) -> Range<u64> {
         let (start, end) = (extent.start().0, extent.end().0);

@@ -32,7 +32,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 const BLOCK: usize = BLOCK_BYTES;
-/// Beyond this offset of a file, only small transfers are cached.
+/// Beyond this offset of a file, only small transfers are cached, and reads of a file that the
+/// cache [admits](DataCache::admits).
 const CACHED_FILE_BYTES: u64 = 4 << 20;
 const SMALL_BYTES: u32 = 64 << 10;
 
@@ -61,14 +62,9 @@ pub(in crate::mount) const fn block_start(at: u64) -> u64 {
     at - at % BLOCK as u64
 }
 
-/// The area of the cache for what is read ahead of this range.
-pub(in crate::mount) fn area(range: &IoRange) -> Area {
-    if range.at < CACHED_FILE_BYTES { Area::Main } else { Area::Streaming }
-}
-
-/// Whether the blocks of this range are worth caching.
+/// Whether the blocks of this range are worth caching, however large their file is.
 fn is_kept(range: &IoRange) -> bool {
-    area(range) == Area::Main || range.len <= SMALL_BYTES
+    range.at < CACHED_FILE_BYTES || range.len <= SMALL_BYTES
 }
 
 /// How the cache treats the blocks of a write.
@@ -195,6 +191,16 @@ impl DataDevice {
         (!self.is_overlaid(first.0..first.0 + (bytes / BLOCK) as u64)).then_some(at)
     }
 
+    /// The area of the cache for what is read ahead of this read.
+    pub(in crate::mount) fn area(&self, transfer: &Transfer) -> Area {
+        let is_early = transfer.ranges.first().is_some_and(|it| it.at < CACHED_FILE_BYTES);
+        if is_early || self.cache.admits(transfer.file_bytes) {
+            Area::Main
+        } else {
+            Area::Streaming
+        }
+    }
+
     /// Loads chunks into the cache.
     pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, into: (Epochs, Area)) {
         let chunks = chunks.start..chunks.end.min(self.blocks() / CHUNK_BLOCKS);
@@ -207,20 +213,24 @@ impl DataDevice {
         });
     }
 
-    /// Reads the blocks of these ranges, from the cache where `epochs` allows it. `buf`
+    /// Reads the blocks of a transfer, from the cache where its epochs allow it. `buf`
     /// starts at [`block_start`] of `base`, a file offset at or before the first range.
     pub(in crate::mount) fn read(
         &self,
-        ranges: &[IoRange],
-        epochs: Option<Epochs>,
+        transfer: &Transfer,
         base: u64,
         buf: &mut [u8],
     ) -> Result<(), IoError> {
-        self.fill(ranges, base, buf, |range, block, bytes, is_current| {
+        let (epochs, is_admitted) = (transfer.epochs, self.cache.admits(transfer.file_bytes));
+        self.fill(&transfer.ranges, base, buf, |range, block, bytes, is_current| {
             let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
             let (block, rest) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
             self.read_blocks(block, rest)?;
-            self.keep(block, rest, epochs.filter(|_| is_current && is_kept(range)));
+            self.keep(
+                block,
+                rest,
+                epochs.filter(|_| is_current && (is_admitted || is_kept(range))),
+            );
             Ok(())
         })
     }
@@ -380,7 +390,7 @@ mod tests {
     use super::{BLOCK, Caching, DataDevice, block_start};
     use crate::fuse::Buffer;
     use crate::platform::disk::Access;
-    use outrider_core::client::op::{IoRange, Place};
+    use outrider_core::client::op::{Direction, IoRange, Place, Transfer};
     use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BlockNo, IoError};
     use proptest::prelude::*;
@@ -416,9 +426,14 @@ mod tests {
         ranges
     }
 
+    fn uncached(ranges: &[IoRange]) -> Transfer {
+        let (direction, ranges) = (Direction::Read, ranges.iter().copied().collect());
+        Transfer { direction, ranges, epochs: None, extends: false, file_bytes: 0 }
+    }
+
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
         let mut buf = Buffer::new(20 * BLOCK);
-        device.read(&io_ranges(kinds, at, len), None, at, &mut buf).unwrap();
+        device.read(&uncached(&io_ranges(kinds, at, len)), at, &mut buf).unwrap();
         let from = (at - block_start(at)) as usize;
         buf[from..from + len as usize].to_vec()
     }
@@ -482,7 +497,7 @@ mod tests {
         let mut buf = Buffer::new(13 * BLOCK);
         let range = IoRange { place: Place::Blocks(BlockNo(20)), ..range };
         let hole = IoRange { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
-        device.read(&[range, hole], None, at, &mut buf).unwrap();
+        device.read(&uncached(&[range, hole]), at, &mut buf).unwrap();
         let (zeros, rest) = buf.split_at(7);
         assert!(zeros.iter().all(|byte| *byte == 0));
         assert!(rest[..10 * BLOCK].iter().all(|byte| *byte == b'x'));
@@ -497,7 +512,7 @@ mod tests {
         let far = [BlockNo(BLOCKS), BlockNo(BLOCKS - 1), BlockNo(u64::MAX)];
         for block in far {
             let range = range(BLOCK + 1, Place::Blocks(block));
-            assert_eq!(device.read(&[range], None, 0, &mut buf), Err(IoError::OutOfRange));
+            assert_eq!(device.read(&uncached(&[range]), 0, &mut buf), Err(IoError::OutOfRange));
             let written = device.write(&[range], Caching::default(), 0, Buffer::copy(&buf)).1;
             assert_eq!(written, Err(IoError::OutOfRange));
         }
@@ -507,7 +522,7 @@ mod tests {
             device.write(&[part], Caching { epochs, is_kept: true }, 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Hole);
-        assert_eq!(device.read(&[large], None, 0, &mut buf), Err(IoError::OutOfRange));
+        assert_eq!(device.read(&uncached(&[large]), 0, &mut buf), Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));
         let written = device.write(&[large], Caching::default(), 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));

@@ -13,9 +13,9 @@
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
 //!   the lease is renewed, and fail if it is lost permanently. Until then they can be withdrawn.
 
-use super::cache::Area;
+use super::cache::{Area, Presence};
 use super::streams::Streams;
-use super::transfer::{DataDevice, area, caching, extents};
+use super::transfer::{DataDevice, caching, extents};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::platform::clock::BootClock;
@@ -194,17 +194,22 @@ impl IoPool {
     /// Queues readahead for this read, unless the queue is already long.
     fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
-        let Some(into) = transfer.ranges.first().map(|first| (epochs, area(first))) else { return };
+        let into = (epochs, self.device.area(transfer));
+        let is_small_file = transfer.file_bytes <= SMALL_BYTES_MAX as u64;
         for extent in extents(&transfer.ranges).filter(|at| self.device.contains(at)) {
             let bytes = extent.len() as usize * BLOCK_BYTES;
-            if self.device.cache.has_used(extent.start(), bytes, epochs.since) {
+            let presence = self.device.cache.presence(extent.start(), bytes, epochs.since);
+            if presence == Presence::Used || self.device.has_pending(transfer) {
                 continue;
             }
             let mut jobs = self.jobs();
             if jobs.waiting.len() >= SCAN_MAX {
                 return;
             }
-            let chunks = jobs.streams.on_read(extent, epochs);
+            let mut chunks = jobs.streams.on_read(extent, epochs);
+            if chunks.is_empty() && is_small_file && presence == Presence::Missing {
+                chunks = jobs.streams.on_small_file_miss(extent, epochs);
+            }
             drop(jobs);
             for first in chunks.clone().step_by(READAHEAD_CHUNKS_MAX as usize) {
                 let work =
@@ -243,7 +248,7 @@ impl IoPool {
                     Entry::Write(_) => unreachable!("the same entry is returned"),
                 }
             } else if may_wait() {
-                let result = self.device.read(&transfer.ranges, transfer.epochs, *base, buf);
+                let result = self.device.read(transfer, *base, buf);
                 return Some((job.data, result));
             }
         }
@@ -414,7 +419,7 @@ impl IoPool {
             let result = match &mut data {
                 // A blocking read completes a short read, or reports the error.
                 Data::Read(buf) if !is_complete => {
-                    self.device.read(&transfer.ranges, None, base, buf)
+                    self.device.read(&Transfer { epochs: None, ..transfer }, base, buf)
                 }
                 Data::Read(buf) => {
                     if let [range @ IoRange { place: Place::Blocks(first), .. }] =
@@ -480,7 +485,7 @@ impl IoPool {
         };
         match data {
             Data::Read(buf) => {
-                let result = self.device.read(&transfer.ranges, transfer.epochs, base, buf);
+                let result = self.device.read(&transfer, base, buf);
                 (id, Data::Read(buf), result)
             }
             Data::Write(bytes) => write(bytes, Data::Write),
