@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// These seeds reach all the counts required below.
-const SEEDS: Range<u64> = 4..10;
+const SEEDS: Range<u64> = 4..12;
 
 #[test]
 fn late_writes_of_deposed_leaders_are_harmless() {
