@@ -3,30 +3,16 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use super::requests::count;
 use crate::failure::restart::crash;
 use crate::process::{program, until};
 use crate::volume::Volume;
-use outrider_hosted::mount::COUNTERS_XATTR;
-use rustix::fs::{Dir, getxattr};
+use rustix::fs::Dir;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-
-/// The number of these FUSE requests that `work` causes.
-fn count(mount: &Path, request: &str, work: impl FnOnce()) -> u64 {
-    let read = || {
-        let mut text = vec![0; 1 << 16];
-        let len = getxattr(mount, COUNTERS_XATTR, &mut text[..]).unwrap();
-        let prefix = format!("fuse.{request} ");
-        let mut lines = str::from_utf8(&text[..len]).unwrap().lines();
-        lines.find_map(|line| line.strip_prefix(&prefix)?.parse().ok()).unwrap_or(0)
-    };
-    let before: u64 = read();
-    work();
-    read() - before
-}
 
 fn open(dir: &Path) -> Dir {
     Dir::new(File::open(dir).unwrap()).unwrap()
