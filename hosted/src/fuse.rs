@@ -102,7 +102,6 @@ mod trim;
 mod wire;
 
 use crate::platform::buffer;
-use crate::platform::buffer;
 pub use abandoned::{Connection, SpareConnection};
 pub use buffer::Buffer;
 pub use caller::{has_fatal_signal, is_dying, is_truncating};
