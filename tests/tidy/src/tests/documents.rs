@@ -15,7 +15,6 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/proofs/locks.md",
     "docs/internals/proofs/sessions.md",
     "docs/internals/proofs/space.md",
-    "docs/internals/testing/evidence.md",
 ];
 
 /// The file that lists all mutants.
