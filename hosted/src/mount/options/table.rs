@@ -226,7 +226,8 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         forms: &["encrypt", "noencrypt"],
         default: "encrypt",
         help: "Whether to encrypt the connection to the leader, if that supports it. With the \
-               volume feature wire-encryption, noencrypt has no effect. Neither has a remount.",
+               volume feature wire-encryption, noencrypt has no effect. A remount cannot change \
+               this option.",
         effect: Effect::Flag(|it, name| it.encrypt = name == "encrypt"),
     },
     MountOption {
@@ -303,7 +304,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         forms: &["watchdog", "nowatchdog", "witness", "nowitness"],
         default: "watchdog",
         help: "Whether to run a watchdog. Without one, a mount that was paused may return stale \
-               data. The last two are the names in version 0.1.",
+               data. The last two are aliases.",
         effect: Effect::Flag(|it, name| it.watchdog = !name.starts_with("no")),
     },
     MountOption {
