@@ -66,7 +66,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a write of zeros, which leaves the request's own buffer alone.
     fn begin_zeroing(&self, id: RequestId, transfer: Transfer) -> Answers {
         let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
-        let refused = match is_internal(id) {
+        // An unreadable block must fail this request. Lost zeros would withdraw the whole mount.
+        let refused = match is_internal(id) || !self.workers.device().has_old_contents(&transfer) {
             true => Some(zeros),
             false => self.workers.write_behind(&transfer, zeros, base).err(),
         };

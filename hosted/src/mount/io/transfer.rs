@@ -9,7 +9,7 @@
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 //! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
 
-use super::cache::{Area, CHUNK_BLOCKS, DataCache};
+use super::cache::{Area, CHUNK_BLOCKS, DataCache, Presence};
 use crate::fuse::Buffer;
 use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
@@ -164,6 +164,17 @@ impl DataDevice {
     /// Whether a write to any block of the transfer is pending.
     pub(in crate::mount) fn has_pending(&self, transfer: &Transfer) -> bool {
         extents(&transfer.ranges).any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
+    }
+
+    /// Whether a write to part of one block can do without reading the device.
+    pub(in crate::mount) fn has_old_contents(&self, transfer: &Transfer) -> bool {
+        extents(&transfer.ranges).all(|at| {
+            let images = self.write_behind.images(at.start().0..at.end().0);
+            let is_cached =
+                |it: Epochs| self.cache.presence(at.start(), BLOCK, it.since) > Presence::Missing;
+            images.iter().any(|(_, image)| image.is_whole())
+                || transfer.epochs.is_some_and(is_cached)
+        })
     }
 
     /// Caches whole blocks that a transfer has just read or written.

@@ -29,6 +29,8 @@ use std::time::Instant;
 
 /// Most blocks in one transfer: 1 MiB.
 const BATCH_BLOCKS_MAX: usize = 256;
+/// Most requests in one transfer. If it fails, one thread repeats them in turn.
+const BATCH_REQUESTS_MAX: usize = 64;
 
 /// A write's position in the order of acceptance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
@@ -206,8 +208,11 @@ impl PendingBlocks {
             };
         };
         let mut batch = Batch { first, images: Vec::new(), writes: Vec::new() };
+        let mut requests = 0;
         for (at, block) in self.blocks.range_mut(first..).take(BATCH_BLOCKS_MAX) {
-            if *at != batch.blocks().end || !block.is_ready() {
+            requests +=
+                usize::from(batch.writes.last().map(|it| it.seq) != block.queued.map(|it| it.seq));
+            if *at != batch.blocks().end || !block.is_ready() || requests > BATCH_REQUESTS_MAX {
                 break;
             }
             let write = block.queued.take().expect("a ready block has a write");

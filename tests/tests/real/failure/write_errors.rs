@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::restart::crash;
+use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::{is_alone, program};
 use crate::volume::{Mount, Volume};
 use outrider_api::ByteRange;
@@ -95,6 +96,25 @@ fn lost_append_within_a_block_shows_no_truncated_data() {
         assert!(is_eio(file.sync_all()));
     };
     on_failing_mount(work, |data| assert_eq!(data, b"kept"));
+}
+
+#[test]
+fn zeroing_in_an_unreadable_block_fails_only_that_call() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let image = volume.device();
+    let device = FaultyDevice::over(&image, &Fault::None);
+    let volume = volume.on(&device.path());
+    let mut server = volume.serve();
+    let (mount, _) = volume.mount_with("m", "datacache=0");
+    let file = synced_file(&mount, "file", b"the last block");
+    let is_last = |block: &[u8]| block.starts_with(b"the last block");
+    let blkno = fs::read(image).unwrap().chunks(4096).position(is_last).unwrap();
+    device.set_fault(Fault::Unreadable(vec![blkno as u64]));
+    assert!(is_eio(file.set_len(100)));
+    file.sync_all().unwrap();
+    drop(file);
+    mount.stop();
+    server.stop();
 }
 
 #[test]
