@@ -417,10 +417,13 @@ impl Coherence {
     fn note_attribute_use(&self, kernel: &impl Kernel, tracked: &Tracked, outcome: Outcome<'_>) {
         match (&tracked.subject, outcome.result) {
             (Subject::Listing(_), Ok(_)) => {
-                locked(&self.listers).list(tracked.thread, outcome.listing, outcome.ttl.names);
+                locked(&self.listers).list(tracked.thread, outcome.listing, &outcome.ttl);
             }
             (Subject::Lookup((dir, _)), Ok(Reply::Entry(attr))) => {
-                locked(&self.listers).look_up(kernel.now(), tracked.thread, *dir, attr.kind);
+                locked(&self.listers).look_up(kernel.now(), tracked.thread, Some(*dir), attr.kind);
+            }
+            (Subject::Getattr(_), Ok(Reply::Attr(attr))) => {
+                locked(&self.listers).look_up(kernel.now(), tracked.thread, None, attr.kind);
             }
             _ => {}
         }

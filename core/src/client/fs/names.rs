@@ -640,9 +640,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         if !writer.fits(name.len(), plus.is_some()) {
             return Ok(None);
         }
-        let attr = self.attr_unless_omitted(dir, ino, plus.unwrap_or(Omit::All))?;
-        if attr.is_some() && pos >= FIRST_POS {
-            self.fs.table.look_up(ino)?;
+        let mut attr = self.attr_unless_omitted(dir, ino, plus.unwrap_or(Omit::All))?;
+        if attr.is_some()
+            && pos >= FIRST_POS
+            && let Err(error) = self.fs.table.look_up(ino)
+        {
+            if plus == Some(Omit::Nothing) {
+                return Err(error.into());
+            }
+            attr = None;
         }
         let pushed = writer.push(&ListEntry { ino, kind, next, name, attr });
         debug_assert!(pushed, "`fits` was checked");

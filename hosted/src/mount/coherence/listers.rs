@@ -10,7 +10,7 @@
 //! * These rules only save requests. Attributes are recorded and invalidated like any others.
 //! * Beyond first replies and its trial, a thread gets attributes in proportion to the lookups.
 
-use outrider_core::client::op::{EntryReader, Omit};
+use outrider_core::client::op::{EntryReader, Omit, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
 use outrider_hal::Instant;
@@ -24,6 +24,8 @@ const IDLE: Duration = Duration::from_secs(3);
 const TRIAL_ENTRIES: usize = 2048;
 /// Entries that one lookup earns: more than the largest reply has.
 const ENTRIES_PER_LOOKUP: usize = 512;
+/// The cost of a reply that has waited for a lock, which may have made another host commit.
+const ENTRIES_PER_WAIT: usize = 1024;
 /// The most credit. The attributes of more entries would expire before they are used.
 const CREDIT_ENTRIES_MAX: usize = 32_768;
 
@@ -61,8 +63,8 @@ impl Listers {
         omit
     }
 
-    /// Records the entries of a reply, whose names the kernel may cache for `ttl`.
-    pub(super) fn list(&mut self, thread: u32, entries: &[u8], ttl: Duration) {
+    /// Records the entries of a reply.
+    pub(super) fn list(&mut self, thread: u32, entries: &[u8], ttl: &ReplyTtl) {
         let Some(lister) = self.0.iter_mut().rfind(|it| it.thread == thread) else { return };
         let left = match lister.omit {
             Omit::Unreadable => &mut lister.credit,
@@ -71,16 +73,22 @@ impl Listers {
         };
         let given = EntryReader::new(entries).filter(|it| it.attr.is_some()).count();
         // Without a TTL they save nothing: the lock is contended, or the records are full.
-        *left = if given > 0 && ttl.is_zero() { 0 } else { left.saturating_sub(given) };
+        let cost = match given {
+            1.. if ttl.names.is_zero() => usize::MAX,
+            1.. if ttl.attributes.is_zero() => ENTRIES_PER_WAIT,
+            _ => given,
+        };
+        *left = left.saturating_sub(cost);
     }
 
-    /// Records that a thread has found a name. It may work for the thread that lists.
-    pub(super) fn look_up(&mut self, now: Instant, thread: u32, dir: Ino, kind: FileKind) {
+    /// Records that a thread has got attributes: by a LOOKUP in `dir`, or else by a GETATTR. It may
+    /// work for the thread that lists.
+    pub(super) fn look_up(&mut self, now: Instant, thread: u32, dir: Option<Ino>, kind: FileKind) {
         self.forget_idle(now);
         for lister in &mut self.0 {
             // A walk that needs only names still looks up directories.
             let is_own_file = lister.thread == thread && kind != FileKind::Directory;
-            if is_own_file || lister.dir == dir {
+            if is_own_file || Some(lister.dir) == dir {
                 lister.credit = CREDIT_ENTRIES_MAX.min(lister.credit + ENTRIES_PER_LOOKUP);
                 lister.seen_at = now;
             }

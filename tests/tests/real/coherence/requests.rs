@@ -9,7 +9,7 @@
 use crate::process::until;
 use crate::volume::Volume;
 use outrider_hosted::mount::COUNTERS_XATTR;
-use rustix::fs::{CWD, FileType, Mode, XattrFlags, getxattr, mknodat, setxattr};
+use rustix::fs::{AtFlags, CWD, Dir, FileType, Mode, XattrFlags, getxattr, mknodat, setxattr};
 use rustix::thread::{Gid, Uid, set_thread_gid, set_thread_groups, set_thread_uid};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::PermissionsExt;
@@ -87,6 +87,31 @@ fn walk_gets_attributes_only_while_it_uses_them() {
 }
 
 #[test]
+fn listing_renews_the_attributes_of_cached_names_for_a_program_that_uses_them() {
+    Volume::on_two_hosts(|here, _| {
+        let dir = here.join("dir");
+        populate(&dir);
+        until("most entries take no request", || {
+            // This caches the name, and makes the kernel forget the attributes.
+            for path in (0..1000).map(|number| dir.join(format!("file-{number:04}"))) {
+                setxattr(path, "user.a", b"1", XattrFlags::empty()).unwrap();
+            }
+            let list = |has_stat: bool| {
+                let dir = File::open(&dir).unwrap();
+                for entry in Dir::read_from(&dir).unwrap().filter(|_| has_stat) {
+                    rustix::fs::statat(&dir, entry.unwrap().file_name(), AtFlags::empty()).unwrap();
+                }
+            };
+            // A new thread has no credit.
+            let run =
+                |has_stat: bool| thread::scope(|it| it.spawn(|| list(has_stat)).join().unwrap());
+            (0..3).for_each(|_| run(false));
+            (count(here, METADATA, || run(true)) <= 300).then_some(())
+        });
+    });
+}
+
+#[test]
 fn close_without_a_write_keeps_cached_attributes() {
     Volume::on_two_hosts(|here, _| {
         let mut paths = (0..).map(|number| here.join(number.to_string()));
@@ -114,7 +139,7 @@ fn warm_stat_by_a_user_takes_no_request_in_a_subdir_mount_or_below_a_root_of_mod
             set_thread_gid(Gid::from_raw(1000)).unwrap();
             set_thread_uid(Uid::from_raw(1000)).unwrap();
             for _ in 0..500 {
-                rustix::fs::statat(&top, "dir", rustix::fs::AtFlags::empty()).unwrap();
+                rustix::fs::statat(&top, "dir", AtFlags::empty()).unwrap();
             }
         };
         until("a stat takes no request", || {
