@@ -5,6 +5,7 @@ mod changes;
 mod check;
 mod counters;
 mod df;
+mod doctor;
 mod each_volume;
 mod enable;
 mod export;
@@ -110,6 +111,7 @@ pub(crate) enum Command {
     Freeze(freeze::FreezeOptions),
     Thaw(freeze::ThawOptions),
     Status(status::Options),
+    Doctor(doctor::Options),
     Df(df::Options),
     Stat(stat::StatOptions),
     Statfs(stat::StatfsOptions),
@@ -146,7 +148,9 @@ impl Command {
     fn needs_served_mount(&mut self) -> bool {
         match self {
             Command::Df(_) => true,
-            Command::Umount(_) | Command::Reload(_) | Command::Watchdog(_) => false,
+            Command::Doctor(_) | Command::Umount(_) | Command::Reload(_) | Command::Watchdog(_) => {
+                false
+            }
             other => other.device().is_none(),
         }
     }
@@ -172,6 +176,7 @@ impl Command {
             Command::Freeze(options) => Some(&mut options.path),
             Command::Thaw(options) => Some(&mut options.path),
             Command::Status(options) => options.path.as_mut(),
+            Command::Doctor(options) => options.path.as_mut(),
             Command::Df(options) => options.path.as_mut(),
             Command::LogLevel(options) => Some(&mut options.path),
             Command::Metrics(options) => Some(&mut options.path),
@@ -266,6 +271,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),
         Command::Reserve(options) => reserve::run(&options),
         Command::Status(options) => status::run(&options),
+        Command::Doctor(options) => doctor::run(&options),
         Command::Df(options) => df::run(&options),
         Command::Stat(options) => stat::stat(&options).map(|()| 0),
         Command::Statfs(options) => stat::statfs(&options).map(|()| 0),

@@ -29,22 +29,24 @@ pub(super) const GROUPS: &[Group] = &[
     Group {
         purpose: "Set up a volume",
         shown: Shown::Described,
-        commands: &["mkfs", "server", "mount", "status"],
+        commands: &["mkfs", "server", "mount", "status", "doctor"],
     },
     Group {
         purpose: "Operate it",
         shown: Shown::Described,
-        commands: &["umount", "df", "quota", "export", "archive", "freeze", "thaw", "reload"],
-    },
-    Group {
-        purpose: "Change it",
-        shown: Shown::Described,
-        commands: &["resize", "servers", "enable", "trim", "tune"],
+        commands: &[
+            "umount", "df", "quota", "export", "archive", "freeze", "thaw", "reload",
+        ],
     },
     Group {
         purpose: "Deal with failures",
         shown: Shown::Described,
         commands: &["check", "scrub", "repair", "salvage", "fenced", "reserve"],
+    },
+    Group {
+        purpose: "Change a volume",
+        shown: Shown::Named,
+        commands: &["resize", "servers", "enable", "trim", "tune"],
     },
     Group {
         purpose: "Monitor and debug",
@@ -141,7 +143,7 @@ pub(super) fn mount_options() -> String {
 }
 
 /// Appends a paragraph as indented lines.
-fn wrap(text: &mut String, paragraph: &str, indent: usize) {
+pub(super) fn wrap(text: &mut String, paragraph: &str, indent: usize) {
     let mut words = paragraph.split(' ').peekable();
     while let Some(first) = words.next() {
         let mut line = format!("{:indent$}{first}", "");

@@ -2,7 +2,7 @@
 //! them current. `OUTRIDER_BLESS=1 cargo test --bin outrider reference` writes them.
 
 use super::Program;
-use super::help::{GROUPS, OTHER_MOUNT_OPTIONS, Shown};
+use super::help::{GROUPS, Group, OTHER_MOUNT_OPTIONS, Shown};
 use clap::{Arg, Command, CommandFactory};
 use outrider_core::metrics::definitions::METRICS;
 use outrider_hosted::mount::MOUNT_OPTIONS;
@@ -14,6 +14,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../start.md", &["mkfs", "server", "mount"]),
     ("mount-options.md", &["mount"]),
     ("../operating.md", &["status", "umount", "tune", "scrub", "probe"]),
+    ("../doctor.md", &["doctor"]),
     ("../quotas.md", &["quota"]),
     ("../virtual-machines.md", &["export"]),
     ("archive.md", &["archive"]),
@@ -25,10 +26,10 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../fencing.md", &["fenced", "reserve"]),
     ("metrics.md", &["metrics"]),
     ("../debugging.md", &["log-level", "locks"]),
-    ("../offline.md", &["seal", "release", "stage", "data-waiting"]),
-    ("../offline.md", &["data-wait-err", "setattr", "punch-offline", "move-blocks"]),
-    ("../offline.md", &["list-hidden-xattrs", "search-xattrs"]),
-    ("../offline.md", &["read-xattr-index", "read-xattr-totals"]),
+    ("offline.md", &["seal", "release", "stage", "data-waiting"]),
+    ("offline.md", &["data-wait-err", "setattr", "punch-offline", "move-blocks"]),
+    ("offline.md", &["list-hidden-xattrs", "search-xattrs"]),
+    ("offline.md", &["read-xattr-index", "read-xattr-totals"]),
 ];
 
 fn title(title: &str, source: &str) -> String {
@@ -88,13 +89,15 @@ fn section(command: &Command, name: &str, level: usize) -> String {
     text
 }
 
-/// The page of the commands that the help shows, or of the low-level ones.
+/// The page of the commands for operators, or of the low-level ones.
 fn commands(is_low_level: bool) -> String {
     let mut program = Program::command();
     program.build();
     let heading = if is_low_level { "Low-level commands" } else { "Commands" };
     let mut text = title(heading, "the definitions in hosted/src/cli");
-    let groups = || GROUPS.iter().filter(|it| (it.shown == Shown::Omitted) == is_low_level);
+    let is_for_programs =
+        |it: &Group| it.shown == Shown::Omitted || it.commands.contains(&"changes");
+    let groups = || GROUPS.iter().filter(|it| is_for_programs(it) == is_low_level);
     text += "| purpose | commands |\n|---|---|\n";
     for group in groups() {
         let links = group.commands.iter().map(|name| format!("[{name}](#{name})"));
@@ -102,8 +105,9 @@ fn commands(is_low_level: bool) -> String {
     }
     text.push('\n');
     if !is_low_level {
-        text += "The [low-level commands](low-level-commands.md) for archivers have their own \
-                 page. [JSON](json.md) describes the output of `--json`.\n\n## All commands\n\n";
+        text += "The [low-level commands](low-level-commands.md) for tracking changes and for \
+                 archivers have their own page. [JSON](json.md) describes the output of \
+                 `--json`.\n\n## All commands\n\n";
         text += description(&program).split_once("\n\n").expect("the summary comes first").1;
     }
     for name in groups().flat_map(|group| group.commands) {

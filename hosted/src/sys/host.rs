@@ -37,7 +37,7 @@ pub use mount_lock::MountLock;
 pub use slot_lock::{SlotLock, slots_held};
 
 /// The locations of the machine id: 32 hexadecimal digits, see machine-id(5).
-const MACHINE_ID: [&str; 2] = ["/etc/machine-id", "/var/lib/dbus/machine-id"];
+const MACHINE_ID: [&str; 2] = ["etc/machine-id", "var/lib/dbus/machine-id"];
 /// The id of the physical or virtual hardware. Only root can read it.
 const HARDWARE_ID: &str = "/sys/class/dmi/id/product_uuid";
 
@@ -109,7 +109,13 @@ pub fn legacy_host_id(volume: &Super) -> Option<HostId> {
 }
 
 fn machine_id() -> Option<[u8; 16]> {
-    MACHINE_ID.iter().find_map(|path| parse_id(&fs::read_to_string(path).ok()?))
+    machine_id_in(Path::new("/"))
+}
+
+/// The machine id of the system with this root directory.
+#[must_use]
+pub fn machine_id_in(root: &Path) -> Option<[u8; 16]> {
+    MACHINE_ID.iter().find_map(|path| parse_id(&fs::read_to_string(root.join(path)).ok()?))
 }
 
 fn name(volume: &Super, machine: [u8; 16], hardware: Option<[u8; 16]>) -> HostId {

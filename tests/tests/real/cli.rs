@@ -8,6 +8,7 @@ pub(crate) mod bad_blocks;
 pub(crate) mod check_live;
 pub(crate) mod closed;
 pub(crate) mod debug_log;
+mod doctor;
 mod encryption;
 pub(crate) mod errors;
 pub(crate) mod freeze;

@@ -56,8 +56,17 @@ impl Existing {
 }
 
 fn options_of(mount: &MountEntry) -> Option<MountOptions> {
+    MountOptions::parse(&option_list(mount)?, true).ok()
+}
+
+/// The options on the command line of a mount's process.
+pub(crate) fn option_list(mount: &MountEntry) -> Option<String> {
     let pid = FoundMarker::find(mount)?.pid.as_raw_pid().cast_unsigned();
     let arguments = Process::listed(pid).arguments();
-    let lists = arguments.windows(2).filter(|pair| pair[0] == "-o").map(|pair| pair[1].as_str());
-    MountOptions::parse(&lists.collect::<Vec<_>>().join(","), true).ok()
+    let lists = arguments.windows(2).filter_map(|pair| match pair[0].as_str() {
+        "-o" => Some(pair[1].as_str()),
+        _ => pair[1].strip_prefix("-o").filter(|list| !list.is_empty()),
+    });
+    let implied = arguments.get(1).filter(|command| *command == "salvage").map(|_| "ro,snapshot");
+    Some(lists.chain(implied).collect::<Vec<_>>().join(","))
 }

@@ -60,6 +60,12 @@ pub(crate) fn paused_mounts(path: &Path) -> Vec<u32> {
     users.filter(|id| system.command(*id) == mount && system.is_stopped(*id)).collect()
 }
 
+/// The server processes that use `path`.
+pub(crate) fn servers_of(path: &Path) -> Vec<Process> {
+    let users = System::default().users(path).into_iter().map(Process::listed);
+    users.filter(|user| user.arguments().get(1).is_some_and(|it| it == "server")).collect()
+}
+
 /// The names of the files that this host's servers have open, which include their devices.
 pub(super) fn files_of_servers() -> BTreeSet<PathBuf> {
     let all = Process::all(&System::default().proc).map(|(_, process)| process).collect::<Vec<_>>();

@@ -1,0 +1,158 @@
+//! What this host can find out about a volume and its mounts.
+
+use super::queries::{self, Answer, LOCAL_TIMEOUT, Query, VOLUME_TIMEOUT};
+use crate::daemon::fence::is_program;
+use crate::daemon::mount::existing::option_list;
+use crate::volume::exclusive::holders::{device_number, servers_of};
+use outrider_hosted::mount::MountOptions;
+use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
+use outrider_hosted::sys::mountinfo::MountEntry;
+use outrider_hosted::sys::procfs::Process;
+use outrider_hosted::sys::timed_call::with_timeout;
+use rustix::fs::{Access, access};
+use rustix::io::Errno;
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+/// The fencing program of a server on this host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum FencingProgram {
+    None,
+    Executable,
+    /// This path is no longer an executable file.
+    Missing(String),
+}
+
+impl FencingProgram {
+    fn of(server: &Process) -> FencingProgram {
+        let arguments = server.arguments();
+        let next = arguments.iter().skip_while(|it| *it != "--fence").nth(1).map(String::as_str);
+        let Some(name) =
+            next.or_else(|| arguments.iter().find_map(|it| it.strip_prefix("--fence=")))
+        else {
+            return FencingProgram::None;
+        };
+        // The server may be in a container.
+        let base = server.path(if name.starts_with('/') { "root" } else { "cwd" });
+        match is_program(&base.join(name.trim_start_matches('/'))) {
+            true => FencingProgram::Executable,
+            false => FencingProgram::Missing(name.to_owned()),
+        }
+    }
+}
+
+/// A mount on this host. Its bind mounts are not listed.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Mount {
+    pub(super) path: String,
+    /// Its type in the mount table.
+    pub(super) kind: String,
+    /// Its options, if its process can be examined.
+    pub(super) option_list: Option<String>,
+    /// Its counters and locks, for a report's file.
+    pub(super) details: Value,
+}
+
+impl Mount {
+    pub(super) fn options(&self) -> Option<MountOptions> {
+        MountOptions::parse(self.option_list.as_ref()?, true).ok()
+    }
+}
+
+/// The facts about one volume.
+#[derive(Debug)]
+pub(super) struct Facts {
+    pub(super) device: String,
+    /// This user may not read the device.
+    pub(super) is_denied: bool,
+    /// The last three fields are unknown.
+    pub(super) is_partial: bool,
+    /// The reports of `status`, `print super` and `reserve status`.
+    pub(super) status: Answer,
+    pub(super) super_block: Answer,
+    pub(super) reservations: Answer,
+    /// `None` if the volume is not on a block device.
+    pub(super) write_delay: Option<WriteDelay>,
+    /// One for each server on this host that can be examined.
+    pub(super) fencing_programs: Vec<FencingProgram>,
+    pub(super) mounts: Vec<Mount>,
+}
+
+impl Facts {
+    /// Runs all queries at once.
+    pub(super) fn gather(device: PathBuf, table: &[MountEntry], is_detailed: bool) -> Facts {
+        let start =
+            |command: &[&str], more: &[&str]| Query::start(command, &device, more, VOLUME_TIMEOUT);
+        let queries = [
+            start(&["status"], &[]),
+            start(&["print"], &["super"]),
+            start(&["reserve", "status"], &[]),
+        ];
+        let (name, table) = (device.display().to_string(), table.to_vec());
+        let local = with_timeout(LOCAL_TIMEOUT, move || {
+            let programs = servers_of(&device).iter().map(FencingProgram::of).collect();
+            let delay = device_number(&device).map(|it| max_write_delay(Path::new("/sys"), it));
+            (
+                access(&device, Access::READ_OK) == Err(Errno::ACCESS),
+                programs,
+                delay,
+                mounts_of(&device, table),
+            )
+        });
+        let is_partial = local.is_err();
+        let (is_denied, fencing_programs, write_delay, mut mounts) = local.unwrap_or_default();
+        let ask = |it: &Mount| {
+            ["counters", "locks"]
+                .map(|name| Query::start(&[name], it.path.as_ref(), &[], LOCAL_TIMEOUT))
+        };
+        let asked: Vec<_> = mounts.iter().filter(|_| is_detailed).map(ask).collect();
+        for (mount, asked) in mounts.iter_mut().zip(asked) {
+            let [counters, locks] = asked.map(|query| queries::value(&query.answer()));
+            mount.details = json!({ "counters": counters, "locks": locks });
+        }
+        let [status, super_block, mut reservations] = queries.map(Query::answer);
+        if let Ok(Value::Object(fields)) = &mut reservations {
+            fields.retain(|name, _| name != "key" && name != "hosts");
+        }
+        Facts {
+            device: name,
+            is_denied,
+            is_partial,
+            status,
+            super_block,
+            reservations,
+            write_delay,
+            fencing_programs,
+            mounts,
+        }
+    }
+
+    /// The facts as they appear in a report's file.
+    pub(super) fn value(&self) -> Value {
+        let mount = |mount: &Mount| {
+            let Mount { path, kind, option_list, details } = mount;
+            json!({ "path": path, "type": kind, "options": option_list, "state": details })
+        };
+        json!({
+            "device": self.device,
+            "status": queries::value(&self.status),
+            "print": queries::value(&self.super_block),
+            "reservations": queries::value(&self.reservations),
+            "mounts": self.mounts.iter().map(mount).collect::<Value>(),
+        })
+    }
+}
+
+fn mounts_of(device: &Path, mut table: Vec<MountEntry>) -> Vec<Mount> {
+    let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());
+    table.retain(|entry| entry.is_outrider() && Path::new(&entry.source) == device);
+    table.sort_by(|one, other| one.device.cmp(&other.device));
+    table.dedup_by(|one, other| one.device == other.device);
+    let mount = |entry: MountEntry| Mount {
+        path: entry.path.display().to_string(),
+        option_list: option_list(&entry),
+        kind: entry.kind,
+        details: Value::Null,
+    };
+    table.into_iter().map(mount).collect()
+}

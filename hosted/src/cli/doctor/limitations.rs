@@ -1,0 +1,72 @@
+//! The limitations that follow from a mount's options and type.
+
+use super::facts::Mount;
+use super::host::{Kernel, Version};
+use super::remark::{Level, Remark};
+use outrider_hosted::mount::rejoin::RejoinPolicy;
+
+/// From this version on, sync(2) is known to reach a `fuseblk` mount.
+const FORWARDS_SYNC: Version = (6, 18);
+
+/// The remarks on one mount.
+pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
+    let Some(options) = mount.options() else {
+        let remedy = "Run this command as root, in the pid namespace of the mount.";
+        return vec![Level::Unknown.remark("options", "Its process cannot be examined.", remedy)];
+    };
+    let (is_live, writes) = (!options.snapshot, !options.read_only);
+    let misses_sync = mount.kind != "fuseblk.outrider" || kernel.is_before(FORWARDS_SYNC);
+    let all = [
+        (
+            is_live && !options.watchdog,
+            Level::Warning,
+            "With nowatchdog, a mount that was paused may return stale data, and one \
+             that has crashed is not restarted.",
+            "Mount without nowatchdog.",
+        ),
+        (
+            is_live && !options.cluster_locks,
+            Level::Warning,
+            "flock and fcntl locks apply only on this host, so they do not exclude \
+             programs on others.",
+            "Mount with the default options for locks.",
+        ),
+        (
+            writes && options.rejoin == RejoinPolicy::Always,
+            Level::Note,
+            "With rejoin=always, a program can change files after an eviction has cost \
+             it its locks.",
+            "Mount with rejoin=auto or rejoin=strict.",
+        ),
+        (
+            is_live && options.page_cache == Some(true),
+            Level::Note,
+            "With pagecache, a read can end early or return zeros while the file's size \
+             changes.",
+            "Use pagecache only for files that do not change while they are read.",
+        ),
+        (
+            is_live && !options.encrypt,
+            Level::Note,
+            "With noencrypt, metadata crosses the network in the clear, unless the \
+             volume has the feature wire-encryption.",
+            "Mount without noencrypt.",
+        ),
+        (
+            writes && misses_sync,
+            Level::Note,
+            "sync and syncfs do not wait for this mount, so a crash right after them can \
+             lose a second of changes.",
+            "Use fsync or `sync PATH`. Otherwise mount as root with fuseblk, on Linux \
+             6.18 or later.",
+        ),
+    ];
+    let applying = all.into_iter().filter(|(applies, ..)| *applies);
+    let remarks: Vec<_> = applying
+        .map(|(_, level, finding, remedy)| level.remark("options", finding, remedy))
+        .collect();
+    match remarks.is_empty() {
+        true => vec![Remark::ok("options", "Its options and type add no limitation.")],
+        false => remarks,
+    }
+}

@@ -1,0 +1,115 @@
+//! The checks, with hosts and devices that a test cannot set up.
+
+use super::facts::{Facts, FencingProgram, Mount};
+use super::host::{self, Kernel};
+use super::remark::Remark;
+use super::{limitations, volume};
+use outrider_hosted::platform::io_timeout::WriteDelay;
+use serde_json::json;
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::time::Duration;
+
+/// The levels of the remarks of one check.
+fn levels(remarks: &[Remark], check: &str) -> String {
+    let values = remarks.iter().map(|it| it.value("")).filter(|it| it["check"] == check);
+    values.map(|it| it["level"].as_str().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
+}
+
+fn facts() -> Facts {
+    Facts {
+        device: "/dev/sdb".to_owned(),
+        status: Ok(json!({ "io_lifetime_ms": 180_000, "slots_running": [0, 1] })),
+        super_block: Ok(json!({ "super": { "limits": { "io_lifetime_ms": 60_000 } } })),
+        reservations: Ok(json!({ "setting": "off" })),
+        is_denied: false,
+        is_partial: false,
+        write_delay: None,
+        fencing_programs: Vec::new(),
+        mounts: Vec::new(),
+    }
+}
+
+#[test]
+fn each_missing_part_of_a_host_is_named() {
+    let (root, kernel) = (tempfile::tempdir().unwrap(), Kernel("6.18.2".to_owned()));
+    let check = || {
+        ["fuse", "helpers", "udev", "machine-id"]
+            .map(|it| levels(&host::check(root.path(), &kernel), it))
+    };
+    let at = |path: &str| root.path().join(path);
+    for dir in ["dev", "bin", "sbin", "etc/udev/rules.d", "run/udev"] {
+        fs::create_dir_all(at(dir)).unwrap();
+    }
+    fs::write(at("etc/machine-id"), "uninitialized\n").unwrap();
+    assert_eq!(check(), ["error", "warning", "warning", "warning"]);
+    symlink("/dev/null", at("dev/fuse")).unwrap();
+    symlink("/bin/sh", at("bin/fusermount3")).unwrap();
+    for name in ["mount", "mount.fuse", "mount.fuseblk", "umount", "umount.fuse", "umount.fuseblk"]
+    {
+        symlink("/bin/sh", at(&format!("sbin/{name}.outrider"))).unwrap();
+    }
+    fs::write(at("etc/udev/rules.d/61-outrider.rules"), "").unwrap();
+    fs::write(at("etc/machine-id"), "1".repeat(32)).unwrap();
+    assert_eq!(check(), ["ok"; 4]);
+}
+
+#[test]
+fn limitations_follow_the_kernel() {
+    let (kind, option_list) = ("fuseblk.outrider".to_owned(), Some("rw".to_owned()));
+    let mount = Mount { kind, option_list, ..Mount::default() };
+    for (release, of_kernel, of_mount) in [
+        ("5.10.0-28-amd64", "error", "note"),
+        ("6.1.0", "ok note note note", "note"),
+        ("6.12+deb13", "ok note", "note"),
+        ("7.0-rc1", "ok", "ok"),
+    ] {
+        let kernel = Kernel(release.to_owned());
+        assert_eq!(levels(&host::check("/".as_ref(), &kernel), "kernel"), of_kernel);
+        assert_eq!(levels(&limitations::of_mount(&mount, &kernel), "options"), of_mount);
+    }
+}
+
+#[test]
+fn fencing_is_sound_only_if_it_was_seen() {
+    let level = |facts| levels(&volume::check(&facts), "fencing");
+    assert_eq!(level(facts()), "unknown");
+    let fencing_programs = vec![FencingProgram::Executable];
+    assert_eq!(level(Facts { fencing_programs, ..facts() }), "note");
+    for (problem, registered, expected) in
+        [(None, true, "ok"), (None, false, "warning"), (Some("the paths disagree"), true, "error")]
+    {
+        let reservations =
+            Ok(json!({ "setting": "on", "problem": problem, "registered": registered }));
+        assert_eq!(level(Facts { reservations, ..facts() }), expected);
+    }
+}
+
+#[test]
+fn device_without_a_timeout_is_a_warning_without_fencing() {
+    for (seconds, is_bounded, program, expected) in [
+        (Some(180), true, FencingProgram::None, "ok"),
+        (Some(180), false, FencingProgram::None, "warning"),
+        (None, false, FencingProgram::None, "warning"),
+        (None, false, FencingProgram::Executable, "note"),
+    ] {
+        let write_delay =
+            Some(WriteDelay { timeouts: seconds.map(Duration::from_secs), is_bounded });
+        let facts = Facts { write_delay, fencing_programs: vec![program], ..facts() };
+        assert_eq!(levels(&volume::check(&facts), "io-timeout"), expected);
+    }
+}
+
+#[test]
+fn old_leader_and_cloned_hosts_are_found() {
+    let mounts = ["1", "2"].map(|boot| json!({ "connected": true, "host": "a", "boot": boot }));
+    let status = Ok(json!({ "leader": { "answers": true, "version": "0.2.0", "mounts": mounts } }));
+    let remarks = volume::check(&Facts { status, ..facts() });
+    assert_eq!(["versions", "machine-id"].map(|it| levels(&remarks, it)), ["warning", "error"]);
+}
+
+#[test]
+fn log_lines_lose_their_reservation_keys() {
+    let line = super::queries::without_keys("its key 0x00ff12ab00ff12ab is not registered");
+    assert_eq!(line, "its key ... is not registered");
+}

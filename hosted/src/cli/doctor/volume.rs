@@ -1,0 +1,246 @@
+//! The checks of a volume.
+
+use super::facts::{Facts, FencingProgram};
+use super::remark::{Level, Remark};
+use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
+use outrider_hosted::platform::io_timeout::WriteDelay;
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+fn list(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
+}
+
+fn text(value: &Value) -> &str {
+    value.as_str().unwrap_or("unknown")
+}
+
+/// The remarks on one volume.
+pub(super) fn check(facts: &Facts) -> Vec<Remark> {
+    let mut options = facts.mounts.iter().map(|mount| mount.options());
+    if !facts.mounts.is_empty() && options.all(|it| it.is_some_and(|it| it.snapshot)) {
+        return vec![Remark::ok("state", "It is mounted as a snapshot, which needs no server.")];
+    }
+    let status = match &facts.status {
+        Ok(status) => status,
+        Err(why) => {
+            let finding = format!("The volume cannot be examined: {why}.");
+            let remedy =
+                "Run this command as root. Check the device, its paths and the kernel's log.";
+            let level = if facts.is_denied { Level::Unknown } else { Level::Error };
+            return vec![level.remark("state", &finding, remedy)];
+        }
+    };
+    if facts.is_partial {
+        let finding = "The device and the processes of this host could not be examined in time.";
+        let unknown = Level::Unknown.remark("state", finding, "Repeat the command.");
+        return vec![state(facts, status), unknown];
+    }
+    let fencing = fencing(facts, status);
+    let io_timeout = io_timeout(facts, status, fencing.level());
+    let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
+    remarks.extend([redundancy(facts, status), versions(status)]);
+    remarks.extend(duplicate_machine_id(status));
+    remarks
+}
+
+fn state(facts: &Facts, status: &Value) -> Remark {
+    let reasons: Vec<&str> = list(&status["reasons"]).iter().map(text).collect();
+    let finding = format!("It is {}: {}.", text(&status["state"]), reasons.join("; "));
+    let remedy = format!("`outrider status {}` has the details.", facts.device);
+    match text(&status["state"]) {
+        "healthy" => Remark::ok("state", &finding),
+        "degraded" => Level::Warning.remark("state", &finding, &remedy),
+        _ => Level::Error.remark("state", &finding, &remedy),
+    }
+}
+
+fn fencing(facts: &Facts, status: &Value) -> Remark {
+    let (device, programs) = (&facts.device, &facts.fencing_programs);
+    let details = format!("`outrider reserve status {device}` has the details.");
+    let reservations = match &facts.reservations {
+        Ok(reservations) => reservations,
+        Err(why) => {
+            let finding = format!("The reservations cannot be read: {why}.");
+            return Level::Unknown.remark("fencing", &finding, &details);
+        }
+    };
+    if let Some(problem) = reservations["problem"].as_str() {
+        let finding =
+            format!("Reservations are {}, but {problem}.", text(&reservations["setting"]));
+        return Level::Error.remark("fencing", &finding, &details);
+    }
+    for program in programs {
+        if let FencingProgram::Missing(path) = program {
+            let finding = format!("The fencing program {path} is not an executable file.");
+            return Level::Error.remark("fencing", &finding, "Install it again.");
+        }
+    }
+    let elsewhere = "Run this command as root on each host with a server. The server image has \
+             no fencing program, and needs reservations.";
+    if reservations["setting"] == "on" {
+        reservations_on(device, reservations)
+    } else if programs.contains(&FencingProgram::None) {
+        let finding = "Reservations are off, and a server on this host has no fencing program. A \
+             late write of an evicted host can overwrite newer data.";
+        let remedy = match reservations["supported"] == true {
+            true => format!("Run `outrider reserve on {device}`."),
+            false => "Start each server with `--fence PROGRAM`, since this device has no \
+             reservations. A volume that only one host uses needs neither."
+                .to_owned(),
+        };
+        Level::Warning.remark("fencing", finding, &remedy)
+    } else if programs.is_empty() {
+        let finding = "Reservations are off, and no server was found on this host. Unless each \
+             server has a fencing program, an evicted host is not fenced.";
+        Level::Unknown.remark("fencing", finding, elsewhere)
+    } else if programs.len() < list(&status["slots_running"]).len() {
+        let finding = "This host has a fencing program. The other servers need one too.";
+        Level::Note.remark("fencing", finding, elsewhere)
+    } else {
+        Remark::ok("fencing", "Each running server has a fencing program.")
+    }
+}
+
+fn reservations_on(device: &str, reservations: &Value) -> Remark {
+    if reservations["registered"] != true {
+        let finding = "Reservations are on, but this host is not registered, so it can neither \
+             write nor preempt.";
+        let remedy = format!("Mount the volume as root, and run `outrider reserve test {device}`.");
+        Level::Warning.remark("fencing", finding, &remedy)
+    } else if reservations["persists"] == false {
+        let finding = "Reservations are on, but the device forgets them when it loses power. A \
+             preempted host can then write for 10 s.";
+        Level::Note.remark("fencing", finding, "Enable persistence (APTPL) on the storage.")
+    } else {
+        Remark::ok("fencing", "Persistent reservations are on.")
+    }
+}
+
+fn has_feature(status: &Value, name: &str) -> bool {
+    list(&status["features"]).iter().any(|feature| feature == name)
+}
+
+fn io_timeout(facts: &Facts, status: &Value, fencing: Level) -> Remark {
+    let lifetime = status["io_lifetime_ms"].as_u64().unwrap_or(u64::MAX);
+    let (is_finite, seconds) = (lifetime < u32::MAX.into(), lifetime / 1000);
+    let setting = facts.super_block.as_ref().map(|it| &it["super"]["limits"]["io_lifetime_ms"]);
+    let is_set = setting.is_ok_and(|it| *it != ClusterLimits::standard().io_lifetime_ms.get());
+    let finding = match facts.write_delay {
+        None => return Remark::ok("io-timeout", "The volume is a file, which has no I/O timeout."),
+        Some(WriteDelay { is_bounded: true, .. }) if is_finite => {
+            let finding = format!(
+                "The device fails a write within {seconds} s. A server image, or multipath \
+             that queues without a path, needs that time set by --io-lifetime-ms."
+            );
+            return Remark::ok("io-timeout", &finding);
+        }
+        Some(WriteDelay { timeouts: Some(_), .. })
+            if !is_set && has_feature(status, "declarations") || !is_finite =>
+        {
+            "The device can hold a write for ever, so the files of a dead host wait \
+             until it is fenced."
+                .to_owned()
+        }
+        Some(_) => format!(
+            "The device reports no limit for a write. A write is only assumed to land \
+             within {seconds} s."
+        ),
+    };
+    let remedy = "Use fencing. If the storage has a limit, stop all mounts and servers, and \
+             run `outrider tune --io-lifetime-ms MS DEVICE`.";
+    let is_exposed = matches!(fencing, Level::Warning | Level::Error) && !(is_set && is_finite);
+    let level = if is_exposed { Level::Warning } else { Level::Note };
+    level.remark("io-timeout", &finding, remedy)
+}
+
+fn standby(facts: &Facts, status: &Value) -> Remark {
+    let (device, running) = (&facts.device, list(&status["slots_running"]));
+    let servers = list(&status["voters"]).iter().filter(|it| running.contains(&it["slot"]));
+    let hosts: BTreeSet<&str> = servers.map(|it| text(&it["host"])).collect();
+    let remedy = format!(
+        "On another host, run `outrider server --slot NR --address ADDR:PORT \
+             {device}`. If the slot is new, then run `outrider servers add NR {device}`."
+    );
+    match (running.len(), hosts.len()) {
+        (0 | 1, _) => {
+            let finding = "No standby is running, so all mounts wait when the leader fails.";
+            Level::Warning.remark("standby", finding, &remedy)
+        }
+        _ if !list(&status["slots_unreachable"]).is_empty() => {
+            let finding = "This host cannot reach a standby, and would wait if that one took over.";
+            Level::Warning.remark("standby", finding, "Open its port in the firewalls.")
+        }
+        (count, 1) => {
+            let finding = format!("All {count} servers run on one host, and fail with it.");
+            Level::Note.remark("standby", &finding, &remedy)
+        }
+        (count, hosts) => Remark::ok("standby", &format!("{count} servers run on {hosts} hosts.")),
+    }
+}
+
+fn redundancy(facts: &Facts, status: &Value) -> Remark {
+    if has_feature(status, "redundancy") {
+        let finding = "One bad metadata block loses nothing. File data has no checksums.";
+        return Remark::ok("redundancy", finding);
+    }
+    let finding = "The volume lacks the feature redundancy, so one bad metadata block loses \
+             files.";
+    let remedy = format!(
+        "Stop all mounts and servers, and run `outrider tune -O redundancy {}`.",
+        facts.device
+    );
+    Level::Warning.remark("redundancy", finding, &remedy)
+}
+
+fn connected_mounts(status: &Value) -> impl Iterator<Item = &Value> {
+    list(&status["leader"]["mounts"]).iter().filter(|mount| mount["connected"] == true)
+}
+
+fn versions(status: &Value) -> Remark {
+    let leader = &status["leader"];
+    if leader["answers"] != true {
+        let finding = "Only a leader knows the versions of the nodes.";
+        return Level::Unknown.remark("versions", finding, "Start a server.");
+    }
+    // Two builds with one number can differ in their features.
+    let build = |version: &str, features| format!("{version} ({features} volume features)");
+    let of = |node: &Value| build(text(&node["version"]), list(&node["features"]).len());
+    let own = env!("CARGO_PKG_VERSION").split('-').next().unwrap_or_default();
+    let own = build(own, INCOMPAT_KNOWN.count_ones() as usize);
+    let mounts = connected_mounts(status).filter(|mount| !mount["version"].is_null());
+    let mounts = mounts.map(|it| (of(it), format!("a mount on {}", text(&it["host_name"]))));
+    let others = [(of(leader), "the leader".to_owned()), (own.clone(), "this command".to_owned())];
+    let mut nodes = BTreeMap::<String, BTreeSet<String>>::new();
+    for (build, node) in mounts.chain(others) {
+        nodes.entry(build).or_default().insert(node);
+    }
+    if nodes.len() == 1 {
+        return Remark::ok("versions", &format!("The leader and the mounts run {own}."));
+    }
+    let show = |(build, nodes)| format!("{build}: {}", Vec::<String>::from_iter(nodes).join(", "));
+    let finding = format!(
+        "The versions differ. {}.",
+        nodes.into_iter().map(show).collect::<Vec<_>>().join(". ")
+    );
+    let remedy = "Install one version everywhere, restart each server, and reload each mount. \
+             A mount with an embedded server must be unmounted instead; see upgrade.md.";
+    Level::Warning.remark("versions", &finding, remedy)
+}
+
+/// One host cannot run two boots at once.
+fn duplicate_machine_id(status: &Value) -> Option<Remark> {
+    let mut hosts = BTreeMap::new();
+    let (one, other) = connected_mounts(status).find_map(|mount| {
+        let other = hosts.insert(text(&mount["host"]), mount)?;
+        (other["boot"] != mount["boot"])
+            .then(|| (text(&other["host_name"]), text(&mount["host_name"])))
+    })?;
+    let finding = format!(
+        "The hosts {one} and {other} have the same machine id, so each can be \
+             mistaken for a reboot of the other."
+    );
+    let remedy = "On one of them, stop the mounts and servers, remove /etc/machine-id and \
+             /var/lib/dbus/machine-id, and run `systemd-machine-id-setup`.";
+    Some(Level::Error.remark("machine-id", &finding, remedy))
+}
