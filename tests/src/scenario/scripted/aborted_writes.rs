@@ -90,10 +90,16 @@ fn zeroed() -> Result<(), Violation> {
             at += len;
         }
     }
-    let id = begin_slow_write(&mut stage, file, 9 * BLOCK);
-    let is_abandoned = is_abandoned(&mut stage, id)?;
-    stage.require("the write has failed after its zeroing", is_abandoned)?;
-    overwrite_and_audit(&mut stage, other, 0)
+    // Each write that still finds a block leaves a new partial one at the end.
+    for last in (0..1000).map(|nth| nth * 2 * BLOCK) {
+        run(&mut stage.world, SECOND * 2)?;
+        let id = begin_slow(&mut stage, file, last + 2 * BLOCK, b"short");
+        if is_abandoned(&mut stage, id)? {
+            return overwrite_and_audit(&mut stage, other, last);
+        }
+        end_slowness(&mut stage);
+    }
+    stage.require("a write has failed after its zeroing", false)
 }
 
 fn set_unreadable(stage: &mut Cluster, is_unreadable: bool) {
@@ -106,17 +112,23 @@ fn platform(stage: &Cluster) -> &Platform {
     stage.world.guest(WRITER).expect("it runs")
 }
 
-fn block_write(File { ino, handle, .. }: File, at: u64, sync: bool) -> Op {
+fn synced_write(File { ino, handle, .. }: File, at: u64) -> Op {
     let (at, len) = (WriteAt::Offset(at), BLOCK as u32);
-    Op::Write { ino, handle, at, len, clear_setid: false, sync: sync.then_some(SyncScope::Data) }
+    Op::Write { ino, handle, at, len, clear_setid: false, sync: Some(SyncScope::Data) }
 }
 
 /// Begins an overwrite that stays pending in write-behind until [`end_slowness`].
 fn begin_slow_write(stage: &mut Cluster, file: File, at: u64) -> u64 {
+    begin_slow(stage, file, at, &LATE)
+}
+
+fn begin_slow(stage: &mut Cluster, File { ino, handle, .. }: File, at: u64, data: &[u8]) -> u64 {
     stage.world.with(WRITER, |at: &mut Platform, _| {
         (at.write_fault, at.retry_limit) = (Some(WriteFault::Fails), MINUTE * 10);
     });
-    begin_with(&mut stage.world, WRITER, block_write(file, at, false), &LATE)
+    let (at, len) = (WriteAt::Offset(at), data.len() as u32);
+    let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
+    begin_with(&mut stage.world, WRITER, op, data)
 }
 
 fn end_slowness(stage: &mut Cluster) {
@@ -132,7 +144,7 @@ fn is_abandoned(stage: &mut Cluster, id: u64) -> Result<bool, Violation> {
 
 /// The other mount overwrites the block, and syncs. The writer's device recovers meanwhile.
 fn overwrite_and_audit(stage: &mut Cluster, other: File, at: u64) -> Result<(), Violation> {
-    let id = begin_with(&mut stage.world, OTHER, block_write(other, at, true), &NEW);
+    let id = begin_with(&mut stage.world, OTHER, synced_write(other, at), &NEW);
     run(&mut stage.world, SECOND * 6)?;
     end_slowness(stage);
     let result = outcome(&mut stage.world, OTHER, id, MINUTE)?;

@@ -327,7 +327,9 @@ fn mount_releases() -> Result<(), Violation> {
             stage.wait(30 * SECOND)?;
             // A read is in progress at the snapshot.
             let read = begin(&mut stage.world, WRITER, Op::Read { ino, handle, at: 0, len: 100 });
-            stage.wait(MICRO).map(|()| (WRITER, (file, read)))
+            let runs = writer(&stage.world).counters().runs;
+            stage.until("it has its lock", |world| writer(world).counters().runs > runs)?;
+            Ok((WRITER, (file, read)))
         };
         let plan = || pair(90).each_mount(|it| it.timing.empty_commit = 1000 * SECOND);
         let (mut stage, snapshot, _, (file, read)) = snapshot_at(plan, reach)?;

@@ -106,7 +106,8 @@ fn listing_renews_the_attributes_of_cached_names_for_a_program_that_uses_them() 
             let run =
                 |has_stat: bool| thread::scope(|it| it.spawn(|| list(has_stat)).join().unwrap());
             (0..3).for_each(|_| run(false));
-            (count(here, METADATA, || run(true)) <= 300).then_some(())
+            let is_cached = count(here, "readdir", || run(false)) == 0;
+            (is_cached && count(here, METADATA, || run(true)) <= 300).then_some(())
         });
     });
 }
