@@ -110,6 +110,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Freezing", "wire/message/freeze.rs"),
     ("Status", "wire/message/status.rs"),
     ("Health", "wire/message/health.rs"),
+    ("Activity", "wire/message/activity.rs"),
     ("Client information", "wire/message/client_info.rs"),
 ];
 

@@ -1,5 +1,6 @@
 //! Clients of a running leader and of a running mount, for the admin commands.
 
+pub(crate) mod activity;
 pub(crate) mod bad_blocks;
 pub(crate) mod check;
 pub(crate) mod connection;

@@ -40,6 +40,7 @@ mod servers;
 mod stat;
 mod status;
 mod tags;
+mod top;
 mod trim;
 mod tune;
 mod umount;
@@ -111,6 +112,7 @@ pub(crate) enum Command {
     Freeze(freeze::FreezeOptions),
     Thaw(freeze::ThawOptions),
     Status(status::Options),
+    Top(top::Options),
     Doctor(doctor::Options),
     Df(df::Options),
     Stat(stat::StatOptions),
@@ -176,6 +178,7 @@ impl Command {
             Command::Freeze(options) => Some(&mut options.path),
             Command::Thaw(options) => Some(&mut options.path),
             Command::Status(options) => options.path.as_mut(),
+            Command::Top(options) => options.path.as_mut(),
             Command::Doctor(options) => options.path.as_mut(),
             Command::Df(options) => options.path.as_mut(),
             Command::LogLevel(options) => Some(&mut options.path),
@@ -271,6 +274,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Thaw(options) => freeze::thaw(&options).map(|()| 0),
         Command::Reserve(options) => reserve::run(&options),
         Command::Status(options) => status::run(&options),
+        Command::Top(options) => top::run(&options).map(|()| 0),
         Command::Doctor(options) => doctor::run(&options),
         Command::Df(options) => df::run(&options),
         Command::Stat(options) => stat::stat(&options).map(|()| 0),

@@ -12,6 +12,7 @@ mod given_up;
 pub(crate) mod journals;
 pub(crate) mod mkfs;
 pub(crate) mod page_cache;
+pub(crate) mod paths;
 pub(crate) mod random;
 pub(crate) mod reader;
 pub(crate) mod repair;

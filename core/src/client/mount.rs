@@ -63,6 +63,7 @@
 use crate::arena::Arena;
 use crate::mutant;
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
+use activity::Profile;
 use bad_blocks::BadBlocks;
 use commit::Commit;
 use commit::syncs::Syncs;
@@ -92,6 +93,7 @@ use trimmer::Trimmer;
 use waiters::Waiters;
 use write_errors::InitializingWrites;
 
+mod activity;
 mod attempts;
 mod bad_blocks;
 mod commit;
@@ -164,6 +166,7 @@ pub struct Mount<'m> {
     orphans: Orphans,
     trimmer: Trimmer,
     waiters: Waiters<'m>,
+    profile: Profile,
     /// The substitute for a server, in a snapshot mount.
     snapshot: Option<LocalServer>,
 
@@ -216,6 +219,7 @@ impl<'m> Mount<'m> {
             orphans: Orphans::new(&config.timing),
             trimmer: Trimmer::new(config),
             waiters: Waiters::carve(arena, limits.requests)?,
+            profile: Profile::default(),
             snapshot: None,
             actions: ActionQueue::default(),
             flushes: Flushes::default(),
@@ -389,6 +393,7 @@ impl<'m> Mount<'m> {
 
 impl<'m> Node<'m> for Mount<'m> {
     fn handle(&mut self, now: Instant, event: Event<'m>) {
+        self.profile.sample(now, &self.engine, &self.link);
         self.trace_input(now, &event);
         match event {
             Event::Completed(done) => self.on_completed(now, done),
@@ -403,6 +408,7 @@ impl<'m> Node<'m> for Mount<'m> {
     }
 
     fn step(&mut self, now: Instant) -> More {
+        self.profile.sample(now, &self.engine, &self.link);
         self.trace_changes(now);
         let mut next = self.step_messages(now);
         next |= self.step_lease(now);

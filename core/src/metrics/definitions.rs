@@ -104,6 +104,8 @@ metrics! {
         "Requests that wait for offline data on this mount";
     MOUNT_LOST_FILES_OPEN: Gauge "outrider_mount_lost_files_open"
         "Open files that fail with EIO since an eviction";
+    MOUNT_IO_BYTES_TOTAL: Counter "outrider_mount_io_bytes_total"
+        "File data read and written for programs, by direction; without page cache hits or exports";
     MOUNT_EXPORTS: Gauge "outrider_mount_exports"
         "Files that are exported as virtual disks, by state";
     MOUNT_EXPORT_IO_TOTAL: Counter "outrider_mount_export_io_total"

@@ -102,10 +102,10 @@ impl<'m> ResendQueue<'m> {
         self.len = len;
     }
 
-    /// Renumbers all entries, starting at 1.
-    pub(super) fn renumber(&mut self) {
-        self.last = 0;
-        for entry in &mut self.entries[..self.len] {
+    /// Renumbers the entries above `seq`, without gaps.
+    pub(super) fn renumber_after(&mut self, seq: u64) {
+        self.last = seq;
+        for entry in self.entries[..self.len].iter_mut().filter(|entry| entry.seq > seq) {
             self.last += 1;
             entry.seq = self.last;
         }

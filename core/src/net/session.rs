@@ -200,7 +200,7 @@ impl<'m, S: Side> Session<'m, S> {
     /// did not send their requests.
     pub(super) fn renew(&mut self) {
         self.queue.retain(|kept| kept.part == Part::Request && !kept.kind.is_term_scoped());
-        self.queue.renumber();
+        self.queue.renumber_after(0);
         self.taken_len = 0;
         self.epoch += 1;
         self.acked = 0;
@@ -241,6 +241,19 @@ impl<'m, S: Side> Session<'m, S> {
         }
         self.sent = taken;
         Ok(())
+    }
+
+    /// After [`resume`](Self::resume), drops the requests that the peer has not taken and, with
+    /// these features, does not know. A mount may have been reloaded into an older program, which
+    /// would end every connection at such a request.
+    pub(super) fn withdraw_unknown(&mut self, features: u64) {
+        self.queue.retain(|kept| {
+            kept.seq <= self.sent
+                || kept.part != Part::Request
+                || kept.kind.feature() & !features == 0
+        });
+        self.queue.renumber_after(self.sent);
+        self.sent_max = self.sent_max.min(self.queue.last());
     }
 
     pub(super) fn limits(&self) -> SessionLimits {

@@ -9,4 +9,5 @@ mod hostile;
 mod interleavings;
 mod raw;
 mod reach_probes;
+mod rollback;
 mod world;

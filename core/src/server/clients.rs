@@ -1,5 +1,6 @@
 //! The leader's clients: membership, eviction, fencing, and replay of their journals.
 
+pub(super) mod activity;
 pub(super) mod client_info;
 pub(super) mod courtesy;
 mod duplicate_machine_id;

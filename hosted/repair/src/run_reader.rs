@@ -13,7 +13,8 @@ use outrider_core::format::block::Volume;
 use outrider_core::format::key::KeyBytes;
 use outrider_core::format::parity::{self, Stripe};
 use outrider_core::format::records::ManifestEntry;
-use outrider_core::format::run::{Items, RunBlock};
+use outrider_core::format::run::{Index, Items, RunBlock};
+use outrider_core::format::run_faults::nth_block;
 use outrider_core::format::{Block, BlockNo};
 
 /// Reads a block of the device.
@@ -53,6 +54,22 @@ impl RunReader {
     #[must_use]
     pub fn new(volume: Volume, entry: &ManifestEntry) -> RunReader {
         RunReader { volume, entry: *entry, stripe: entry.stripe(), next: 0, last: None }
+    }
+
+    /// Skips the blocks before `key`, as far as the run's index is intact. Call it first.
+    pub fn seek<E>(&mut self, key: &KeyBytes, read: &Read<'_, E>) {
+        let (items, mut begun) = (self.entry.item_blocks.get(), 0);
+        let index = (0..self.entry.index_blocks.get()).map(|nth| u64::from(items) + u64::from(nth));
+        for (at, _) in index.filter_map(|nth| nth_block(&self.entry, nth)) {
+            let Ok(block) = read(at.blkno) else { break };
+            let Ok(index) = Index::open(&block, &self.volume, &at) else { break };
+            let count = index.keys().partition_point(|first| first <= key);
+            begun += count;
+            if count < index.keys().len() {
+                break;
+            }
+        }
+        self.next = begun.min(items.into()).saturating_sub(1) as u16;
     }
 
     /// The next item block, and its position.

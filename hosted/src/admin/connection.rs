@@ -426,6 +426,7 @@ impl<'m> AdminConnection<'m> {
         let carve = |arena: &mut Arena<'m>| ClientSession::carve(arena, &limits, config);
         let mut session = memory.carve(carve).expect("the memory was sized by measuring");
         socket.set_read_timeout(Some(Duration::from_millis(20))).map_err(failed)?;
+        socket.set_nodelay(true).map_err(failed)?;
         socket.set_write_timeout(Some(LEADER_TIMEOUT)).map_err(failed)?;
         session.set_server_incarnation(cluster.server);
         session.connect(BootClock.now(), STREAM, random);

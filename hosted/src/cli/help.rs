@@ -35,7 +35,7 @@ pub(super) const GROUPS: &[Group] = &[
         purpose: "Operate it",
         shown: Shown::Described,
         commands: &[
-            "umount", "df", "quota", "export", "archive", "freeze", "thaw", "reload",
+            "umount", "df", "top", "quota", "export", "archive", "freeze", "thaw", "reload",
         ],
     },
     Group {

@@ -13,6 +13,9 @@ use serde_json::Value;
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
 
+/// Clears the terminal.
+pub(crate) const CLEAR: &str = "\x1b[H\x1b[2J";
+
 /// Writes lines to standard output.
 pub(crate) fn put(lines: &[u8]) -> Result<(), Failure> {
     put_verbatim(plain_lines(&String::from_utf8_lossy(lines)).as_bytes())

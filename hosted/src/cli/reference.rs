@@ -14,6 +14,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../start.md", &["mkfs", "server", "mount"]),
     ("mount-options.md", &["mount"]),
     ("../operating.md", &["status", "umount", "tune", "scrub", "probe"]),
+    ("../performance.md", &["top"]),
     ("../doctor.md", &["doctor"]),
     ("../quotas.md", &["quota"]),
     ("../virtual-machines.md", &["export"]),

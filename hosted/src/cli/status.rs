@@ -13,9 +13,10 @@ mod show;
 mod silence;
 mod verdict;
 mod version;
+mod wait_paths;
 
 use super::each_volume::{self, Report};
-use super::output;
+use super::output::{self, CLEAR};
 use super::print::journal;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
@@ -40,13 +41,12 @@ use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use verdict::{Observations, evaluate, why_no_leader};
+use wait_paths::WaitPaths;
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
 /// Refresh interval of `--watch`.
 const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
-/// Clears the terminal.
-const CLEAR: &str = "\x1b[H\x1b[2J";
 
 /// Show the health of a volume, its servers and its clients.
 ///
@@ -115,9 +115,18 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let reader = DeviceReader::open(&target.device)?;
     let super_block = reader.volume()?;
     let leader = connection::leader(&reader, &super_block)?;
+    let mut wait_paths = WaitPaths::default();
     let answer = match &leader {
-        Some(leader) => connection::verify_leader(&reader, &super_block, leader)
-            .and_then(|leader| LeaderStatus::query(&super_block, &leader)),
+        Some(leader) => {
+            connection::verify_leader(&reader, &super_block, leader).and_then(|leader| {
+                let status = LeaderStatus::query(&super_block, &leader)?;
+                if !options.brief {
+                    wait_paths =
+                        WaitPaths::query(&target.device, &super_block, &leader, &status.waits);
+                }
+                Ok(status)
+            })
+        }
         None => Err("no server is running".to_owned()),
     };
     let leads = leader.as_ref().filter(|_| answer.is_ok()).and_then(|at| Slot::new(at.term.slot()));
@@ -163,6 +172,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
+            wait_paths,
         },
         clock_ms: host::clock_ms(),
     };
@@ -267,7 +277,7 @@ fn show_client(answer: &LeaderStatus, record: &ClientStatusRecord, names: &Names
 }
 
 /// A waiting lock request as JSON.
-fn show_wait(record: &LockWaitRecord) -> Value {
+fn show_wait(record: &LockWaitRecord, names: &Names) -> Value {
     let mode = |mode| match mode {
         1 => "read",
         2 => "write",
@@ -279,6 +289,7 @@ fn show_wait(record: &LockWaitRecord) -> Value {
         "client": record.waiter.get(),
         "wants": mode(record.wanted),
         "lock": Key::from(record.name).to_string(),
+        "path": names.wait_paths.path(record),
         "waits_ms": record.waits_ms.get(),
         "holder": holder,
         "holds": holder.map(|_| mode(record.held)),
@@ -316,7 +327,7 @@ fn show_leader(leader: &Leader, answer: Option<&LeaderStatus>, names: &Names) ->
             "blocks": space.blocks,
             "blocks_free": space.blocks_free,
             "mounts": mounts.collect::<Vec<_>>(),
-            "waits": waits.iter().map(show_wait).collect::<Vec<_>>(),
+            "waits": waits.iter().map(|wait| show_wait(wait, names)).collect::<Vec<_>>(),
             "health": health.as_ref().map(silence::value),
             "bad_blocks": list.as_ref().map(bad_blocks::value),
         });

@@ -43,10 +43,12 @@ use crate::sys::log;
 use crate::sys::procfs::Process;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
+use outrider_core::format::wire::message::{ExportRecord, TrafficRecord};
 use ownership::Refusal;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 pub use settings::{Discard, NoSpace, SERIAL_BYTES_MAX, Settings};
+use std::collections::BTreeMap;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -54,6 +56,7 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use store::Store;
+use zerocopy::FromZeros;
 
 /// Most exports of one mount.
 pub const EXPORTS_MAX: usize = 128;
@@ -366,6 +369,19 @@ impl DiskExports {
             }
         }
         all
+    }
+
+    /// The completed requests on each exported file, by inode number.
+    pub(in crate::mount) fn traffic(&self) -> Vec<ExportRecord> {
+        let mut files = BTreeMap::new();
+        for export in &locked(&self.0).all {
+            let traffic = files.entry(export.spec.ino.0).or_insert_with(TrafficRecord::new_zeroed);
+            let count = |event: Event| export.counts[event as usize].load(Ordering::Relaxed);
+            traffic.bytes_read += count(Event::BytesRead);
+            traffic.bytes_written += count(Event::BytesWritten);
+            export.latencies.iter().for_each(|latency| latency.add_to(traffic));
+        }
+        files.into_iter().map(|(ino, traffic)| ExportRecord { ino: ino.into(), traffic }).collect()
     }
 
     /// Lines for the mount's counters: the exports in each state, and the events of all.

@@ -66,6 +66,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::thread::JoinHandle;
 
 mod accounts;
+mod activity;
 mod admission;
 mod calls;
 mod cancel;

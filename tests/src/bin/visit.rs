@@ -254,6 +254,7 @@ impl Visitor {
                     ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
                     ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),
+                    ServerRequest::ReportActivity(_) => return Err("unexpected query".into()),
                     ServerRequest::Preempt(_) => return Err("unexpected preempt request".into()),
                 });
             }

@@ -35,6 +35,7 @@ pub(crate) mod snapshots;
 pub(crate) mod spare_search;
 pub(crate) mod subdir;
 pub(crate) mod tags;
+pub(crate) mod top;
 pub(crate) mod trim;
 pub(crate) mod tune;
 pub(crate) mod unused;

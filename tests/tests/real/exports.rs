@@ -170,6 +170,35 @@ fn guest_matches_a_model_through_reloads_and_migrations() {
 }
 
 #[test]
+fn top_shows_the_exports_of_all_hosts_with_the_busiest_first() {
+    let Some(site) = Site::new() else { return };
+    // More than one report holds.
+    for nth in 0..9 {
+        let (image, socket) = (format!("one/idle{nth}"), format!("{nth}.sock"));
+        site.sh(&format!("truncate -s 1M {image}"));
+        site.volume.succeeds(&["export", "add", &image, &socket]);
+    }
+    let (mut guest, device) = (Guest::on(&site.export("one", &[])), site.volume.device());
+    let report = until("the guest's writes are shown", || {
+        let device = device.clone();
+        let top = std::thread::spawn(move || compare(&["top", "--interval=1"], &device, &[]));
+        while !top.is_finished() {
+            guest.run(WRITE, 0, &[1; 4096]).unwrap();
+        }
+        Some(top.join().unwrap()).filter(|it| {
+            it["exports"][0]["path"] == "/image"
+                && it["exports"][0]["traffic"]["bytes_written"] != 0
+        })
+    });
+    assert_eq!(report["exports"].as_array().unwrap().len(), 10);
+    let written = |list: &str| &report[list][0]["traffic"]["bytes_written"];
+    assert_eq!(written("mounts"), written("exports"));
+    drop(guest);
+    (0..9).for_each(|nth| site.volume.succeeds(&["export", "remove", &format!("{nth}.sock")]));
+    site.finish();
+}
+
+#[test]
 fn whole_blocks_are_not_copied_and_local_readers_see_them() {
     if !Need::Python.is_met() {
         return;

@@ -49,7 +49,15 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Locks these inodes, each in the given mode. The locks need not cover any other inode.
     pub(super) fn lock_inodes(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
         let wanted = self.locks_for(inodes);
-        self.lock(wanted)
+        self.lock(wanted).inspect_err(|_| self.note_awaited(inodes))
+    }
+
+    /// Records for which of these inodes the task waits.
+    fn note_awaited(&mut self, inodes: &[(Ino, Mode)]) {
+        let waits = self.task.waits;
+        let is_awaited =
+            |ino: &Ino| [LockName::inode(*ino), LockName::single(*ino)].map(Some).contains(&waits);
+        self.task.awaited_ino = inodes.iter().map(|(ino, _)| *ino).find(is_awaited);
     }
 
     /// The locks to acquire for these inodes.
@@ -83,7 +91,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         while let Some(spare) = self.task.held.iter().copied().find(is_spare) {
             self.release(&spare);
         }
-        self.lock(wanted)
+        self.lock(wanted).inspect_err(|_| self.note_awaited(inodes))
     }
 
     /// Locks the old and new index regions of these inodes. `None` is a new inode; `true` means
@@ -159,7 +167,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     match acquired {
                         Acquired::Held { refresh: _ } => self.task.waits.take_if(|at| at == name),
                         Acquired::Waiting => {
-                            self.task.waits = Some(*name);
+                            (self.task.waits, self.task.awaited_ino) = (Some(*name), None);
                             return Err(Wait::Lock(*name).into());
                         }
                     };

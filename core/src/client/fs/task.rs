@@ -170,6 +170,8 @@ pub struct Task {
     pub(super) held: Vec<LockName, HOLDS_MAX>,
     /// The lock in `held` that it last waited for.
     pub(super) waits: Option<LockName>,
+    /// The inode for which it needs that lock, for reports.
+    pub(super) awaited_ino: Option<Ino>,
     /// The file whose data it changes, if that may get a lock of its own.
     pub(super) narrows: Option<Ino>,
     /// It has waited for the lock of that file's group.
@@ -328,6 +330,12 @@ impl Task {
             OpState::Rename(RenameTask { pair: Some(pair), .. }) => [Some(pair.ino), pair.other],
             _ => [None; 2],
         }
+    }
+
+    /// The lock that the task waits for, and the inode for which it needs it, or 0.
+    #[must_use]
+    pub fn awaited_lock(&self) -> Option<(LockName, Ino)> {
+        self.waits.map(|name| (name, self.awaited_ino.unwrap_or(Ino(0))))
     }
 
     /// Whether the task has made all its changes, and only waits for their sync.

@@ -119,6 +119,10 @@ impl Mount<'_> {
             Step::Wait(Wait::Space(blocks)) => {
                 self.with_space(|space, cx| space.begin_check(now, at, blocks, cx));
             }
+            Step::Wait(wait @ Wait::Lock(_)) => {
+                self.profile.on_lock_wait(&self.engine.slots.body(at).task);
+                self.engine.slots.park(at, wait);
+            }
             Step::Wait(wait) => self.engine.slots.park(at, wait),
             Step::Transfer(transfer) => {
                 self.engine.slots.set_answer(at, PendingAnswer::Transfer(transfer));

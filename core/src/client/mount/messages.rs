@@ -21,9 +21,9 @@ use crate::client::transaction::Durable;
 use crate::format::file_set::FileSet;
 use crate::format::key::Key;
 use crate::format::wire::message::{
-    ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord, LockNotify,
-    ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest, SettingsNotice,
-    ShardGrant,
+    ActivityQuery, ClientAnswer, ClientRequest, Exclusions, HELD_LOCKS_MAX, HeldLocks, HeldRecord,
+    LockNotify, ManifestRoot, Outcome, Preempt, RootNow, ServerAnswer, ServerRequest,
+    SettingsNotice, ShardGrant,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{Seq, Term};
@@ -64,6 +64,7 @@ enum Received {
     Unfreeze,
     Settings(SettingsNotice),
     Preempt(Preempt),
+    Activity(ActivityQuery),
 }
 
 impl<'m> Mount<'m> {
@@ -277,6 +278,11 @@ impl<'m> Mount<'m> {
             Received::Quiesce(ms) => self.freeze.on_quiesce(now, ticket, *ms, mount, engine, link),
             Received::Unfreeze => self.freeze.on_unfreeze(ticket, engine, link),
             Received::Preempt(it) => self.reservation.on_preempt_request(ticket, *it, link),
+            Received::Activity(query) => {
+                self.profile.on_query(now, ticket, query);
+                // Only its answer acknowledges it, so a reload waits for that.
+                return Ok(());
+            }
             Received::Settings(notice) => {
                 if let Err(refusal) =
                     self.notices.on_notice(ticket, notice, &mut self.statfs, engine)
@@ -467,6 +473,7 @@ fn read_request(
         ServerRequest::Unfreeze => Received::Unfreeze,
         ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
         ServerRequest::Preempt(preempt) => Received::Preempt(preempt),
+        ServerRequest::ReportActivity(query) => Received::Activity(query),
         ServerRequest::FileLockNotify(list) => {
             file_locks::on_messages(&list, engine)?;
             Received::Executed(Ok(ClientAnswer::FileLockNotify))

@@ -11,7 +11,7 @@ use crate::fair_share::LimitReached;
 use crate::file_locks::FileLock;
 use crate::file_locks::client::{CallId, LockCommand, RequestsFull};
 use crate::format::bad_block::BadBlock;
-use crate::format::wire::message::{ClientInfo, Preempt, TrimRequest};
+use crate::format::wire::message::{ClientInfo, ExportRecord, Preempt, TrafficRecord, TrimRequest};
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::kernel_cache::Invalidation;
 use crate::mutant;
@@ -35,6 +35,7 @@ impl<'m> Mount<'m> {
         id: RequestId,
         mut request: Request<&'m mut [u8]>,
     ) -> Result<(), Request<&'m mut [u8]>> {
+        self.profile.sample(now, &self.engine, &self.link);
         if matches!(request.op, Op::Forget { .. }) {
             self.engine.forget(now, &mut request);
             return Ok(());
@@ -117,6 +118,7 @@ impl<'m> Mount<'m> {
     /// Resumes a request after the platform has done what an answer asked for, or interrupts it.
     /// Has no effect on a request that has ended.
     pub fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
+        self.profile.sample(now, &self.engine, &self.link);
         let Some(at) = self.engine.slots.find(id) else {
             if resume == Resume::Interrupted {
                 self.engine.file_locks.cancel(CallId(id.0), self.link.reaches_leader());
@@ -278,6 +280,24 @@ impl<'m> Mount<'m> {
     pub fn set_client_info(&mut self, now: Instant, client_info: &ClientInfo) {
         self.next = Next::Again;
         self.link.set_client_info(now, client_info);
+    }
+
+    /// Whether the leader waits for [`report_activity`](Self::report_activity).
+    #[must_use]
+    pub fn wants_activity(&self) -> bool {
+        self.profile.is_asked()
+    }
+
+    /// Answers the leader with the platform's completed requests: those of programs, and those of
+    /// all exported files, by inode number.
+    pub fn report_activity(
+        &mut self,
+        now: Instant,
+        traffic: TrafficRecord,
+        exports: &[ExportRecord],
+    ) {
+        self.next = Next::Again;
+        self.profile.answer(now, (traffic, exports), &self.engine, &mut self.link);
     }
 
     /// A bad block for the log. Each is returned once.

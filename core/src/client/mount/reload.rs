@@ -128,6 +128,7 @@ impl Mount<'_> {
             reservation: _,
             bad_blocks: _,
             orphans: _,
+            profile: _,
             trimmer: _,
             waiters: _,
             snapshot: _,

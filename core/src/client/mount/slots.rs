@@ -533,6 +533,16 @@ impl<'m> Slots<'m> {
         self.slots(group_of(LOCK, 1, 0)).find(|at| matches(&self.bodies[*at]))
     }
 
+    /// The tasks that wait for locks.
+    pub(super) fn lock_waiters(&self) -> impl Iterator<Item = &Task> {
+        self.slots(all_of(LOCK)).map(|at| &self.bodies[at].task)
+    }
+
+    /// Whether the platform is transferring data for any operation.
+    pub(super) fn has_transfer(&self) -> bool {
+        self.listed(Queue::Away).any(|at| self.stage(at) == Stage::Transferring)
+    }
+
     /// An operation that waits for quotas and matches the predicate.
     pub(super) fn waits_for_account(&self, matches: impl Fn(&Body<'m>) -> bool) -> Option<usize> {
         let waits = |at: &usize| matches!(self.stage(*at), Stage::Parked(Park::Account));

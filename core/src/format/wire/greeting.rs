@@ -165,6 +165,8 @@ pub const FEATURE_BLOCKS: u64 = 1 << 16;
 pub const FEATURE_WATCH: u64 = 1 << 17;
 /// In [`Hello::features`]: all records after the greeting are encrypted and authenticated.
 pub const FEATURE_ENCRYPTION: u64 = 1 << 18;
+/// In [`Hello::features`]: mounts report their activity, and the leader passes that on.
+pub const FEATURE_ACTIVITY: u64 = 1 << 19;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

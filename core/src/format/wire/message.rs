@@ -19,6 +19,7 @@
 //! abandons the previous server's compactions, and sends [`Kind::CompactReady`] once none of their
 //! writes is in flight. All other requests are idempotent.
 
+mod activity;
 mod bad_block;
 mod client_info;
 mod compact;
@@ -41,6 +42,10 @@ mod status;
 mod trim;
 mod waiter;
 
+pub use activity::{
+    AWAITED_LOCKS_MAX, Activity, ActivityQuery, ActivityRecord, AwaitedLockRecord,
+    EXPORT_RECORDS_MAX, ExportRecord, TrafficRecord,
+};
 pub use bad_block::{BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict};
 pub use client_info::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, Program};
 pub use compact::{
@@ -85,8 +90,8 @@ pub use waiter::{
 };
 
 use super::greeting::{
-    FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH,
-    FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
+    FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
+    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -316,6 +321,15 @@ messages! {
         /// * Reply: up to 64 `WaiterRecord`s of the client, for files that were staged.
         WatchWaiters = 43, ONE.term_scoped().mounted().requires(FEATURE_WATCH),
             () -> (staged: WaiterList<'p>);
+        /// Fetches a mount's activity.
+        ///
+        /// * Request: an `ActivityQuery`.
+        /// * Reply: the mount's reply to [`Kind::ReportActivity`], if and when it comes: an
+        ///   `ActivityRecord` with its `TrafficRecord`, `AwaitedLockRecord`s and `ExportRecord`s.
+        /// * Errors: `NotFound` unless the client is mounted and connected; `BadFeature` if it is
+        ///   too old; `Busy` if it has yet to answer another query.
+        GetActivity = 44, ONE.term_scoped().for_admin().requires(FEATURE_ACTIVITY),
+            (query: ActivityQuery) -> (activity: Activity<'p>);
     }
 
     /// A request from the server.
@@ -385,6 +399,13 @@ messages! {
         /// * Request: a `RootRecord`.
         /// * Reply: nothing, once the client's counters are committed, or after 2 s.
         LimitsChanged = 140, ONE.term_scoped(), (root: ManifestRoot) -> ();
+        /// Asks for the client's activity.
+        ///
+        /// * Request: an `ActivityQuery`.
+        /// * Reply: an `ActivityRecord` with its `TrafficRecord`, up to 16 `AwaitedLockRecord`s,
+        ///   then up to 8 `ExportRecord`s, by inode. A list of exports that is not full is the end.
+        ReportActivity = 141, ONE.term_scoped().requires(FEATURE_ACTIVITY),
+            (query: ActivityQuery) -> (activity: Activity<'p>);
         /// Requests a compaction. [`Kind::Compacted`] reports the result.
         ///
         /// * Request: a `CompactRecord`, the `CompactRunRecord`s of the upper runs and of the lower

@@ -197,6 +197,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("request trim", payload(&ClientRequest::Trim(TrimRequest::SAMPLE)));
     vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
     vectors.extend(quota_messages());
+    vectors.extend(activity_messages());
     vectors.extend(waiter_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
@@ -336,6 +337,42 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
         ("answer refusewaiters", payload(&ServerAnswer::RefuseWaiters(2))),
         ("request watchwaiters", payload(&ClientRequest::WatchWaiters)),
         ("answer watchwaiters", payload(&ServerAnswer::WatchWaiters(LIST))),
+    ]
+}
+
+fn activity_messages() -> [(&'static str, Vec<u8>); 4] {
+    use super::message::{
+        Activity, ActivityQuery, ActivityRecord, AwaitedLockRecord, ExportRecord, TrafficRecord,
+    };
+    let query = ActivityQuery { client: 1.into(), watch_ms: 2.into(), skip: 3.into() };
+    let [operations, latency_ns, bytes_read, bytes_written] = [6, 7, 8, 9].map(U64::new);
+    let traffic = TrafficRecord { operations, latency_ns, bytes_read, bytes_written };
+    let [period, elapsed_us, device_us, locks_us, leader_us] = [1, 2, 3, 4, 5].map(U64::new);
+    let [locks, serial, ino, waits, waited_us] = [1, 10, 11, 12, 13].map(U64::new);
+    let activity = Activity {
+        totals: &ActivityRecord {
+            period,
+            elapsed_us,
+            device_us,
+            locks_us,
+            leader_us,
+            traffic,
+            locks,
+        },
+        locks: &[AwaitedLockRecord {
+            serial,
+            ino,
+            waits,
+            waited_us,
+            name: Key { zone: 3, ..Key::MIN }.into(),
+        }],
+        exports: &[ExportRecord { ino, traffic }],
+    };
+    [
+        ("request getactivity", payload(&ClientRequest::GetActivity(query))),
+        ("answer getactivity", payload(&ServerAnswer::GetActivity(activity))),
+        ("request reportactivity", payload(&ServerRequest::ReportActivity(query))),
+        ("answer reportactivity", payload(&ClientAnswer::ReportActivity(activity))),
     ]
 }
 

@@ -147,6 +147,7 @@ impl ServerSessions<'_> {
             self.end(old.into(), End::Replaced);
         }
         let member = &mut self.members[index];
+        member.session.withdraw_unknown(responder.features());
         let admission = Admission {
             client: match member.occupant {
                 Occupant::Client(client) => client,

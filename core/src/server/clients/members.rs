@@ -105,6 +105,10 @@ pub(in crate::server) struct Member {
     pub(in crate::server) fence_waiter: Option<Asked>,
     /// Its version takes part in a freeze.
     pub(in crate::server) can_freeze: bool,
+    /// Its version reports its activity.
+    pub(in crate::server) reports_activity: bool,
+    /// The query that gets its next such report.
+    pub(in crate::server) activity_waiter: Option<Asked>,
     /// The blocks that it was sent with its grants.
     pub(in crate::server) forwarded: Forwarded,
     /// Its part in a freeze.
@@ -287,6 +291,8 @@ impl Member {
             is_preemptible: false,
             fence_waiter: None,
             can_freeze: false,
+            reports_activity: false,
+            activity_waiter: None,
             forwarded: Forwarded::default(),
             quiescence: Quiescence::Running,
             compactions: RemoteCompactions::default(),

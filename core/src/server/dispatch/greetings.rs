@@ -5,6 +5,7 @@ use crate::format::wire::greeting::{Greeting, Role};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::server::Server;
+use crate::server::clients::activity::reports_activity;
 use crate::server::clients::members::{Member, MemberState};
 use crate::server::freeze::can_freeze;
 use crate::server::request::table::{Stage, Work};
@@ -128,6 +129,7 @@ impl Server<'_> {
             member.owes_file_locks &=
                 self.clients.sessions.knows(stream, Kind::FileLocks) == Some(true);
             member.can_freeze = can_freeze(stream, &self.clients.sessions);
+            member.reports_activity = reports_activity(stream, &self.clients.sessions);
         }
         match self.locks.on_greeting(client) {
             Ok(()) => {

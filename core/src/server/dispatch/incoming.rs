@@ -160,6 +160,7 @@ impl Server<'_> {
                 self.client_info.insert(now, client, &info, &clients.members);
                 clients.answer(asked, Ok(ServerAnswer::SetClientInfo));
             }
+            ClientRequest::GetActivity(query) => clients.on_activity_query(asked, query),
             ClientRequest::WatchWaiters => self.waiters.on_watch(asked, client, clients),
             ClientRequest::ReportWaiters(report) => {
                 self.waiters.on_report(now, asked, client, &report, clients);
@@ -238,6 +239,8 @@ impl Server<'_> {
             (Kind::Compact, _) => self.compactions.on_answer(now, client, name, error, members),
             (Kind::Quiesce, _) => self.freeze.on_quiesced(client, error, clients, log),
             (Kind::Unfreeze, _) => self.freeze.on_unfrozen(client, error, clients, log),
+            (_, Some(ClientAnswer::ReportActivity(it))) => clients.on_activity(client, Some(it)),
+            (Kind::ReportActivity, _) => clients.on_activity(client, None),
             (Kind::LimitsChanged, _) | (_, Some(_)) => {}
             // A client may refuse no other request.
             (_, None) => return Err(ProtocolViolation),

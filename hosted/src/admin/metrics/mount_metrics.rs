@@ -82,6 +82,7 @@ impl MountMetrics {
             &[(&[("state", state)], f64::from(u8::from(state == "mounted")))],
         );
         for (group, family, label) in [
+            ("io_bytes", &m::MOUNT_IO_BYTES_TOTAL, "direction"),
             ("sent", &m::MOUNT_REQUESTS_SENT_TOTAL, "kind"),
             ("mount", &m::MOUNT_EVENTS_TOTAL, "event"),
             ("compaction", &m::MOUNT_COMPACTIONS_TOTAL, "event"),

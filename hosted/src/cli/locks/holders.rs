@@ -1,5 +1,6 @@
 //! `outrider locks --holders`: the processes on all hosts that hold or wait for locks on a file.
 
+use super::cell;
 use crate::admin::connection::{self, Target};
 use crate::admin::lock_holders::{Holder, query};
 use crate::cli::output;
@@ -69,11 +70,6 @@ fn show(holder: &Holder, client_infos: &[ClientInfo]) -> Value {
 
 /// Formats the values from [`show`] as a table; empty if there are none.
 fn page(holders: &[Value]) -> String {
-    let cell = |value: &Value| match value {
-        Value::Null => "-".to_owned(),
-        Value::String(text) => text.clone(),
-        number => number.to_string(),
-    };
     let mut rows = vec![heading([
         "STATE",
         "HOST",

@@ -1,6 +1,7 @@
 //! Display names of hosts, clients, versions and durations.
 
 use super::version::Version;
+use super::wait_paths::WaitPaths;
 use crate::admin::leader_status::LeaderStatus;
 use outrider_core::format::ClientId;
 use outrider_core::format::quorum::HostId;
@@ -8,13 +9,14 @@ use outrider_core::format::wire::message::{ClientInfo, ClientStatusRecord};
 use outrider_hosted::sys::host::show_id;
 use std::time::Duration;
 
-/// The data from which hosts and clients are named.
+/// The data from which hosts, clients and locks are named.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Names {
     /// Every ID by which the volume may know this host.
     pub(super) here: Vec<HostId>,
     /// The information that the leader and its clients report about themselves.
     pub(super) client_infos: Vec<ClientInfo>,
+    pub(super) wait_paths: WaitPaths,
 }
 
 impl Names {
@@ -56,7 +58,7 @@ impl Names {
 pub(in crate::cli) fn client_by_id(status: Option<&LeaderStatus>, id: ClientId) -> String {
     let named = status.and_then(|status| {
         let client = status.clients.iter().find(|client| client.client.get() == id.0)?;
-        Some(Names { here: Vec::new(), client_infos: status.client_infos.clone() }.client(client))
+        Some(Names { client_infos: status.client_infos.clone(), ..Names::default() }.client(client))
     });
     named.unwrap_or_else(|| format!("client {id}"))
 }

@@ -14,7 +14,6 @@ use crate::volume::features;
 use crate::volume::journals::Journal;
 use crate::volume::servers::SlotState;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::key::Key;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, LockWaitRecord};
 use outrider_core::quorum::Leader;
@@ -89,7 +88,7 @@ pub(super) fn page(
     table(&mut text, &rows);
     if let Some(answer) = answer {
         mounts(&mut text, answer, &observations.names);
-        waits(&mut text, answer);
+        waits(&mut text, answer, &observations.names);
     }
     retained::show(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
@@ -191,7 +190,7 @@ fn file_locks(text: &mut String, mounts: &[LocalMount]) {
     }
 }
 
-fn waits(text: &mut String, answer: &LeaderStatus) {
+fn waits(text: &mut String, answer: &LeaderStatus, names: &Names) {
     let mut waits: Vec<&LockWaitRecord> = answer.waits.iter().collect();
     waits.sort_by_key(|wait| std::cmp::Reverse(wait.waits_ms.get()));
     if waits.is_empty() {
@@ -205,7 +204,7 @@ fn waits(text: &mut String, answer: &LeaderStatus) {
         };
         let since = duration(Duration::from_millis(wait.waits_ms.get().into()));
         let what = if wait.wanted == 1 { "read" } else { "write" };
-        let lock = Key::from(wait.name);
+        let lock = names.wait_paths.text(wait);
         rows.push(vec![format!("client {}", wait.waiter), holder, since, format!("{what} {lock}")]);
     }
     text.push('\n');

@@ -64,7 +64,7 @@ mod tests {
         let client = |id: u64| ClientStatusRecord { client: id.into(), ..FromZeros::new_zeroed() };
         let new = ClientInfo { client: 1.into(), ..ClientInfo::new(b"web1", b"/data", 1) };
         let old = ClientInfo { client: 2.into(), ..ClientInfo::new_zeroed() };
-        let mut names = Names { here: Vec::new(), client_infos: vec![new, old] };
+        let mut names = Names { client_infos: vec![new, old], ..Names::default() };
         assert_eq!(names.client_version(&client(1)).cells(), current);
         assert_eq!(names.client_version(&client(2)).cells(), ["0.1", "unknown"]);
         assert_eq!(names.client_version(&client(3)).cells(), ["unknown", "unknown"]);

@@ -40,6 +40,8 @@ pub(super) struct MountDriver {
     tasks: Vec<Task>,
     /// The kernel's clean pages must be dropped.
     has_stale_pages: bool,
+    /// The leader waits for an activity report.
+    wants_activity: bool,
     watchdog: WatchdogFeed,
     /// Until when file data I/O may be issued.
     io_deadline: IoDeadline,
@@ -70,6 +72,7 @@ impl MountDriver {
             invalidations: Vec::new(),
             tasks: Vec::new(),
             has_stale_pages: false,
+            wants_activity: false,
             watchdog,
             io_deadline: IoDeadline::Until(Instant(0)),
             no_server_timeout,
@@ -97,6 +100,7 @@ impl Owner<MountNode> for MountDriver {
         self.invalidations.extend(std::iter::from_fn(|| node.poll_invalidation()));
         self.tasks.extend(std::iter::from_fn(|| node.poll_task()));
         self.has_stale_pages |= node.poll_stale_pages();
+        self.wants_activity = node.wants_activity();
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
@@ -138,6 +142,9 @@ impl Owner<MountNode> for MountDriver {
             requests.drop_clean_pages();
         }
         requests.handle_answers(&mut self.answers);
+        if std::mem::take(&mut self.wants_activity) {
+            requests.report_activity();
+        }
         let now = BootClock.now();
         let outage = self.no_server_since.map(|since| now.since(since));
         let is_failing =

@@ -4,6 +4,7 @@
 //!
 //! * Each completed request is counted in exactly one bucket.
 
+use outrider_core::format::wire::message::TrafficRecord;
 use std::array;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,6 +33,13 @@ impl Latency {
         self.counts[bucket].fetch_add(1, Ordering::Relaxed);
         let elapsed = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         self.sum_ns.fetch_add(elapsed, Ordering::Relaxed);
+    }
+
+    /// Adds the requests and their latencies to a record.
+    pub(in crate::mount) fn add_to(&self, traffic: &mut TrafficRecord) {
+        let (sum_ns, counts) = self.read();
+        traffic.operations += counts.iter().sum::<u64>();
+        traffic.latency_ns = traffic.latency_ns.get().wrapping_add(sum_ns).into();
     }
 
     /// The sum in nanoseconds, and the count of each bucket.

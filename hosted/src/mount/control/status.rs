@@ -4,9 +4,10 @@ use super::latency::Latency;
 use crate::mount::rejoin::RejoinCounters;
 use outrider_core::client::fs::SyncPolicy;
 use outrider_core::client::mount::{Counters, MountState};
-use outrider_core::client::op::Op;
+use outrider_core::client::op::{Op, OpError, Reply};
 use outrider_core::file_locks::{Family, FileLock, Kind};
 use outrider_core::format::key::IndexKind;
+use outrider_core::format::wire::message::TrafficRecord;
 use outrider_core::format::{ClientId, CommitNo, Seq};
 use outrider_core::lock::client::View;
 use outrider_core::lock::{Mode, Scope};
@@ -174,6 +175,8 @@ const NAMES: [&str; 34] = [
     "tmpfile",
     "lock",
 ];
+const READ: usize = 19;
+const WRITE: usize = 20;
 
 const fn index(op: &Op) -> usize {
     match op {
@@ -196,8 +199,8 @@ const fn index(op: &Op) -> usize {
         Op::Opendir { .. } => 16,
         Op::Readdir { .. } => 17,
         Op::Releasedir { .. } => 18,
-        Op::Read { .. } | Op::ReadPages { .. } => 19,
-        Op::Write { .. } => 20,
+        Op::Read { .. } | Op::ReadPages { .. } => READ,
+        Op::Write { .. } => WRITE,
         Op::Flush { .. } => 21,
         Op::Fsync { .. } => 22,
         Op::Fallocate { .. } => 23,
@@ -234,6 +237,8 @@ pub(in crate::mount) struct RequestStats {
     latencies: [Latency; NAMES.len()],
     transfers: AtomicU64,
     queued: AtomicU64,
+    bytes_read: AtomicU64,
+    bytes_written: AtomicU64,
 }
 
 impl Default for RequestStats {
@@ -243,6 +248,8 @@ impl Default for RequestStats {
             latencies: std::array::from_fn(|_| Latency::default()),
             transfers: AtomicU64::default(),
             queued: AtomicU64::default(),
+            bytes_read: AtomicU64::default(),
+            bytes_written: AtomicU64::default(),
         }
     }
 }
@@ -263,9 +270,31 @@ impl RequestStats {
         RequestTimer { index, arrived: Instant::now() }
     }
 
-    /// Records a request's latency.
-    pub(in crate::mount) fn note_reply(&self, counted: &RequestTimer) {
+    /// Records a request's latency, and the bytes that it has read or written.
+    pub(in crate::mount) fn note_reply(
+        &self,
+        counted: &RequestTimer,
+        result: &Result<Reply, OpError>,
+    ) {
         self.latencies[counted.index].record(counted.arrived.elapsed());
+        let (total, bytes) = match (counted.index, result) {
+            (READ, Ok(Reply::Count(bytes))) => (&self.bytes_read, *bytes),
+            (WRITE, Ok(Reply::Count(bytes))) => (&self.bytes_written, *bytes),
+            _ => return,
+        };
+        total.fetch_add(bytes.into(), Ordering::Relaxed);
+    }
+
+    /// The completed requests, except those for file locks, which wait for other programs.
+    pub(in crate::mount) fn traffic(&self) -> TrafficRecord {
+        let mut traffic = TrafficRecord {
+            operations: 0.into(),
+            latency_ns: 0.into(),
+            bytes_read: self.bytes_read.load(Ordering::Relaxed).into(),
+            bytes_written: self.bytes_written.load(Ordering::Relaxed).into(),
+        };
+        self.latencies[..NAMES.len() - 1].iter().for_each(|it| it.add_to(&mut traffic));
+        traffic
     }
 
     pub(in crate::mount) fn note_transfer(&self) {
@@ -306,6 +335,8 @@ impl RequestStats {
         for (name, count) in NAMES.iter().zip(&self.counts) {
             line("fuse", name, count.load(Ordering::Relaxed));
         }
+        line("io_bytes", "read", self.bytes_read.load(Ordering::Relaxed));
+        line("io_bytes", "write", self.bytes_written.load(Ordering::Relaxed));
         line("file_locks", "held", locks.held as u64);
         line("file_locks", "awaited", locks.awaited as u64);
         line("lost_files", "open", rejoin.lost_files_open);

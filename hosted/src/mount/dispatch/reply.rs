@@ -75,7 +75,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         ttl: ReplyTtl,
     ) {
         if let Some(timer) = &pending.timer {
-            self.stats.note_reply(timer);
+            self.stats.note_reply(timer, &result);
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let result = result.map_err(|error| self.kernel_error(error, &pending));

@@ -81,7 +81,7 @@ fn verdict(
     slowest_read: Duration,
 ) -> (State, String) {
     let client_infos = leader.map_or(Vec::new(), |answer| answer.client_infos.clone());
-    let names = Names { here: vec![HostId(HERE)], client_infos };
+    let names = Names { here: vec![HostId(HERE)], client_infos, ..Names::default() };
     let (device, clock_ms) = ("/dev/sdb", NOON);
     let mounts_here = &[];
     let observations = Observations {
@@ -173,7 +173,7 @@ fn broken_local_mounts_are_reported() {
     let (answer, voters) = (answer(), [voter(0, SlotState::Running)]);
     let check = |health, words: &[&str]| {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
-        let names = Names { here: vec![HostId(HERE)], client_infos: Vec::new() };
+        let names = Names { here: vec![HostId(HERE)], ..Names::default() };
         let verdict = evaluate(&Observations {
             retained: &[],
             unreachable: &[],

@@ -1,0 +1,182 @@
+//! The paths of inodes for reports, read from the device of a volume that may be in use.
+//!
+//! A mount would need the cluster lock of the very file that hosts are waiting for. It would add to
+//! the contention, block behind a hung holder, and make the leader evict a courtesy client.
+//!
+//! # Invariants
+//!
+//! * A caller gets names only with `CAP_DAC_READ_SEARCH`, with which it can list every directory.
+//! * The lookups end after [`BUDGET`], even if the device hangs. A name that is uncommitted,
+//!   unreadable or late is unknown.
+
+use super::device::DeviceReader;
+use super::reader::{Run, Volume};
+use outrider_core::client::fs::ROOT;
+use outrider_core::format::item::Dirent;
+use outrider_core::format::key::{ItemKey, Key, KeyBytes};
+use outrider_core::format::run::Value;
+use outrider_core::format::{Block, BlockNo, Ino};
+use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
+use outrider_hosted::sys::timed_call::RepeatedCall;
+use outrider_repair::merge::{Chains, Merge};
+use outrider_repair::run_reader::{ItemBlock, RunReader};
+use rustix::thread::{CapabilitySet, capabilities};
+use std::cell::RefCell;
+use std::cmp::Reverse;
+use std::collections::HashMap;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::{Duration, Instant};
+
+/// The time for all lookups of one report.
+const BUDGET: Duration = Duration::from_secs(2);
+/// The most components of a path, which ends a cycle in corrupt metadata.
+const DEPTH_MAX: usize = 2048;
+/// The most blocks in the cache.
+const CACHED_MAX: usize = 4096;
+
+/// The names of one report. Paths begin with `/`, which is the volume's root.
+pub(crate) struct Paths<'d> {
+    device: &'d Path,
+    /// Set at the first lookup.
+    until: Option<Instant>,
+    commit: Option<Commit>,
+}
+
+impl<'d> Paths<'d> {
+    /// Reads nothing yet.
+    pub(crate) fn new(device: &'d Path) -> Paths<'d> {
+        Paths { device, until: None, commit: None }
+    }
+
+    /// The first path of an inode.
+    pub(crate) fn of(&mut self, ino: Ino) -> Option<String> {
+        self.first_of(ino, ino)
+    }
+
+    /// The path of the first inode under a lock.
+    pub(crate) fn under(&mut self, lock: LockName) -> Option<String> {
+        match lock.scope() {
+            Scope::Inode(ino) => self.of(ino),
+            Scope::Group(ino) => self.first_of(ino, Ino(ino.0 + (GROUP_KEYS - 1))),
+            Scope::Index(..) | Scope::Tags | Scope::Private(_) | Scope::Rename => None,
+        }
+    }
+
+    fn first_of(&mut self, first: Ino, last: Ino) -> Option<String> {
+        static LOOKUP: RepeatedCall = RepeatedCall::new();
+        capabilities(None)
+            .ok()
+            .filter(|it| it.effective.contains(CapabilitySet::DAC_READ_SEARCH))?;
+        let until = *self.until.get_or_insert_with(|| Instant::now() + BUDGET);
+        // A busy leader may reuse the blocks being read; a retry uses a newer root.
+        (0..3).take_while(|_| Instant::now() < until).find_map(|_| {
+            let (commit, device) = (self.commit.take(), self.device.to_owned());
+            let look_up = move || {
+                let commit = commit.or_else(|| Commit::newest(&device, until))?;
+                Some((commit.path(first, last).ok()?, commit))
+            };
+            let left = until.saturating_duration_since(Instant::now());
+            let (path, commit) = LOOKUP.with_timeout(left, look_up).ok()??;
+            self.commit = Some(commit);
+            Some(path)
+        })?
+    }
+}
+
+/// What a lock covers, in words.
+pub(crate) fn describe(lock: LockName) -> String {
+    match lock.scope() {
+        Scope::Inode(ino) => format!("inode {}", ino.0),
+        Scope::Group(ino) => format!("inodes {}-{}", ino.0, ino.0 + (GROUP_KEYS - 1)),
+        Scope::Index(..) if lock == LockName::LIMITS => "quota limits".to_owned(),
+        Scope::Index(..) => "an index of inodes".to_owned(),
+        Scope::Tags => "tagged attributes".to_owned(),
+        Scope::Private(client) => format!("items of client {client}"),
+        Scope::Rename => "renames between directories".to_owned(),
+    }
+}
+
+/// A block is bad or reused, or the time is over.
+struct Unavailable;
+
+/// The items of one commit.
+struct Commit {
+    volume: Volume,
+    /// The newest first.
+    runs: Vec<Run>,
+    cache: RefCell<HashMap<u64, Box<Block>>>,
+    until: Instant,
+}
+
+impl Commit {
+    fn newest(device: &Path, until: Instant) -> Option<Commit> {
+        let device = DeviceReader::open(device).ok()?;
+        let volume = Volume { super_block: device.volume().ok()?, device };
+        let mut runs = volume.runs().ok()?;
+        runs.sort_by_key(|run| (run.key.level, Reverse(run.key.order.get())));
+        Some(Commit { volume, runs, cache: RefCell::default(), until })
+    }
+
+    fn path(&self, mut first: Ino, mut last: Ino) -> Result<Option<String>, Unavailable> {
+        let mut names = Vec::new();
+        while !(first..=last).contains(&ROOT) {
+            let link = self.link(first, last)?.filter(|_| names.len() < DEPTH_MAX);
+            let Some((dir, name)) = link else { return Ok(None) };
+            names.push(name);
+            (first, last) = (dir, dir);
+        }
+        names.reverse();
+        Ok(Some(format!("/{}", names.join("/"))))
+    }
+
+    /// The directory and the name of the first link to one of these inodes.
+    fn link(&self, first: Ino, last: Ino) -> Result<Option<(Ino, String)>, Unavailable> {
+        let keys = Key::backref(first, Ino(0), 0)..=Key::backref(last, Ino(u64::MAX), u64::MAX);
+        let (from, to) = (KeyBytes::from(*keys.start()), KeyBytes::from(*keys.end()));
+        let (mut merge, mut blocks) = (Merge::new(keys), self);
+        for Run { entry, .. } in &self.runs {
+            if entry.zones.iter().any(|zone| zone.first <= to && from <= zone.last) {
+                let mut reader = RunReader::new(self.volume.super_block.volume(), entry);
+                reader.seek(&from, &|blkno| self.read(blkno));
+                merge.add(reader, &mut blocks)?;
+            }
+        }
+        while let Some((key, item)) = merge.pop(&mut blocks)? {
+            if let (Ok(ItemKey::Backref { dir, .. }), Value::Bytes(value)) =
+                (ItemKey::parse(&key), item.value())
+            {
+                let name = Dirent::parse(value).map_err(|_| Unavailable)?.name;
+                return Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())));
+            }
+        }
+        Ok(None)
+    }
+
+    fn read(&self, blkno: BlockNo) -> Result<Box<Block>, Unavailable> {
+        let mut cache = self.cache.borrow_mut();
+        if let Some(block) = cache.get(&blkno.0) {
+            return Ok(block.clone());
+        }
+        if Instant::now() >= self.until {
+            return Err(Unavailable);
+        }
+        let block = self.volume.device.read(blkno).map_err(|_| Unavailable)?;
+        if cache.len() < CACHED_MAX {
+            cache.insert(blkno.0, block.clone());
+        }
+        Ok(block)
+    }
+}
+
+impl Chains<RunReader> for &Commit {
+    type Error = Unavailable;
+
+    fn next_block(&mut self, run: &mut RunReader) -> Result<Option<Rc<Block>>, Unavailable> {
+        match run.next_block(&|blkno| self.read(blkno)) {
+            None => Ok(None),
+            Some((_, ItemBlock::Intact(it) | ItemBlock::Rebuilt(it, _))) => Ok(Some(it.into())),
+            Some((_, ItemBlock::Lost(_))) => Err(Unavailable),
+        }
+    }
+}
