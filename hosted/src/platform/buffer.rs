@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * Allocation never blocks. A reader that waited for a buffer could be waiting for a write that
-//!   completes only after another request has been read. The pool keeps up to [`POOLED_MAX`] large
+//!   completes only after another request has been read. The pool keeps up to `POOLED_MAX` large
 //!   buffers. All others come from the heap, bounded by the number of concurrent write(2) calls.
 
 use crate::sync::locked;
