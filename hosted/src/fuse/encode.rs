@@ -231,11 +231,11 @@ fn statfs(numbers: &Statfs) -> wire::StatfsOut {
 fn put_entries(list: &[u8], plus: bool, ttl: &ReplyTtl, body: &mut Vec<u8>) {
     // Every walk looks up directories, and many programs skip hidden files.
     let rank = |it: &ListEntry<'_>| (it.kind != FileKind::Directory, !it.name.starts_with(b"."));
-    let probe = ttl.is_listing_full.then(|| EntryReader::new(list).max_by_key(rank)).flatten();
+    let candidates = EntryReader::new(list).with_attrs();
+    let probe = ttl.is_listing_full.then(|| candidates.max_by_key(rank)).flatten();
+    let (probe, probe_ttl) = (probe.map(|it| it.next), ReplyTtl { names: Duration::ZERO, ..*ttl });
     for entry in EntryReader::new(list) {
-        let is_probe = probe.is_some_and(|probe| probe.next == entry.next);
-        let names = if is_probe { Duration::ZERO } else { ttl.names };
-        put_entry(&entry, plus, &ReplyTtl { names, ..*ttl }, body);
+        put_entry(&entry, plus, if probe == Some(entry.next) { &probe_ttl } else { ttl }, body);
     }
 }
 

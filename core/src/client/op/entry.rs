@@ -210,6 +210,18 @@ impl<'b> EntryReader<'b> {
     pub fn new(bytes: &'b [u8]) -> EntryReader<'b> {
         EntryReader(bytes)
     }
+
+    /// The entries that have attributes. The others are skipped without being parsed.
+    pub fn with_attrs(mut self) -> impl Iterator<Item = ListEntry<'b>> {
+        core::iter::from_fn(move || self.next_with_attr())
+    }
+
+    fn next_with_attr(&mut self) -> Option<ListEntry<'b>> {
+        while let Ok((head @ Head { plus: 0, .. }, _)) = Head::ref_from_prefix(self.0) {
+            self.0 = self.0.get(entry_bytes(head.name_len.into(), false)..)?;
+        }
+        self.next()
+    }
 }
 
 impl<'b> Iterator for EntryReader<'b> {

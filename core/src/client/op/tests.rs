@@ -68,6 +68,8 @@ proptest! {
             prop_assert!(len + entry_bytes(next.name.len(), plus) > bytes);
         }
         let read: StdVec<ListEntry<'_>> = EntryReader::new(&buf[..len]).collect();
+        let with_attrs = read.iter().copied().filter(|entry| entry.attr.is_some());
+        prop_assert!(EntryReader::new(&buf[..len]).with_attrs().eq(with_attrs));
         prop_assert_eq!(&read, &entries[..written]);
     }
 

@@ -71,7 +71,7 @@ impl Listers {
             Omit::UnlessWalking => &mut lister.trial,
             Omit::Nothing | Omit::All => return,
         };
-        let given = EntryReader::new(entries).filter(|it| it.attr.is_some()).count();
+        let given = EntryReader::new(entries).with_attrs().count();
         // Without a TTL they save nothing: the lock is contended, or the records are full.
         let cost = match given {
             1.. if ttl.names.is_zero() => usize::MAX,

@@ -381,7 +381,7 @@ impl State {
         let mut sent = Sent::default();
         let attr = match (subject, to.result) {
             (Subject::Listing(dir), Ok(Reply::Bytes)) => {
-                let entries = || EntryReader::new(to.listing).filter(|it| it.attr.is_some());
+                let entries = || EntryReader::new(to.listing).with_attrs();
                 self.limit_ttls(&mut ttl, *dir, None, entries().count());
                 for entry in entries() {
                     self.records.add_entry(now, *dir, entry.name, ttl.names);

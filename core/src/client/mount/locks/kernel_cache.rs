@@ -83,8 +83,8 @@ pub(crate) fn reply_ttl(
             let list = op_buffer.map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let longest = entry_bytes(NAME_BYTES_MAX, true);
             is_listing_full = op_buffer.is_some_and(|it| it.buf.len() < it.len + longest);
-            let (names, attrs) = (may(*ino), EntryReader::new(list).filter_map(|it| it.attr));
-            (names, attrs.fold(names, |all, attr| all.min(may(attr.ino))))
+            let (names, entries) = (may(*ino), EntryReader::new(list).with_attrs());
+            (names, entries.fold(names, |all, entry| all.min(may(entry.ino))))
         }
         (_, _) => (Duration::ZERO, Duration::ZERO),
     };
