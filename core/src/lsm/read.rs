@@ -52,6 +52,8 @@
 //!   its end.
 //! * Level 0 may have any number of runs. They are collected into `batch`, [`WIDTH`] at a time and
 //!   newest first.
+//! * `parsed` is a prefix of the manifest's runs. Each scan of level 0 begins with it, and
+//!   continues in the tree.
 //! * A fill reads one root. If blocks of that root's runs have been reused, their headers fail
 //!   verification and the fill returns an error that [`is_stale`] recognizes. The caller then
 //!   retries with a newer root. A reused filter or index block is skipped like a bad one: the
@@ -79,6 +81,8 @@ use zerocopy::IntoBytes;
 
 /// Number of level-0 runs collected per batch.
 pub const WIDTH: usize = 8;
+/// Runs that stay parsed between fills: twice the number at which level 0 is compacted.
+const PARSED_MAX: usize = 16;
 /// Maximum number of blocks that a step keeps pinned while it waits: two manifest lookups. Probing
 /// a run needs fewer (a filter block, two index blocks and an item block).
 pub const PINS_PER_FILL: u32 = 2 * PINS_PER_READ;
@@ -146,8 +150,10 @@ pub struct Fill<'m> {
     hash: u64,
     reach: Reach,
     phase: Phase,
-    /// The manifest key at which the scan of level 0 resumes.
-    cursor: ManifestKey,
+    /// The manifest's first runs, as far as fills have scanned them, each with its smallest key.
+    parsed: Vec<(KeyBytes, Run), PARSED_MAX>,
+    /// The manifest key at which the scan of level 0 resumes, once it is past `parsed`.
+    cursor: Option<ManifestKey>,
     /// Level-0 runs of this rank or higher have already been probed.
     below: Option<Rank>,
     /// The manifest's deepest non-empty level, looked up on first use.
@@ -198,7 +204,8 @@ impl<'m> Fill<'m> {
             hash: 0,
             reach: Reach::Point,
             phase: Phase::Done,
-            cursor: start_of_level_0(),
+            parsed: Vec::new(),
+            cursor: None,
             below: None,
             deepest: None,
             batch: Vec::new(),
@@ -241,6 +248,7 @@ impl<'m> Fill<'m> {
     fn set_manifest(&mut self, manifest: &Manifest) {
         if self.manifest != *manifest {
             (self.manifest, self.deepest) = (*manifest, None);
+            self.parsed.clear();
         }
         self.reads = 0;
     }
@@ -249,7 +257,7 @@ impl<'m> Fill<'m> {
         self.window.begin(key, range);
         self.hash = filter_hash(&self.filter_key, key);
         (self.reach, self.phase) = (reach, Phase::Collect);
-        (self.cursor, self.below) = (start_of_level_0(), None);
+        (self.cursor, self.below) = (None, None);
         (self.overflowed, self.extras, self.stage) = (false, 0, Stage::Filter);
         self.batch.clear();
     }
@@ -325,27 +333,59 @@ impl<'m> Fill<'m> {
 
     /// Scans the next level-0 entries, up to the end of one manifest leaf.
     fn collect(&mut self, cache: &mut Cache<'_>, pins: &mut Pins<'_>) -> Result<(), Stop> {
-        let manifest = self.manifest;
-        let mut next = None;
-        for run in manifest.leaf_from(&self.cursor, cache, pins)? {
-            let run = run?;
-            next = manifest::key_after(&run.key());
-            if run.level > 0 || run.range().first > self.window.range().last {
-                next = None;
-                break;
+        if self.cursor.is_none() {
+            self.cursor = self.scan_parsed();
+        }
+        if let Some(from) = self.cursor {
+            self.cursor = self.scan_leaf(&from, cache, pins)?;
+        }
+        if self.cursor.is_none() {
+            for (age, entry) in self.overlay.iter().rev().enumerate() {
+                self.consider(&Run::new(0, u64::MAX - age as u64, *entry));
+            }
+            (self.phase, self.hinted) = (Phase::Probe(0), false);
+        }
+        Ok(())
+    }
+
+    /// Considers the runs of `parsed`. Returns the key at which the scan continues, if it does.
+    fn scan_parsed(&mut self) -> Option<ManifestKey> {
+        for at in 0..self.parsed.len() {
+            let (first, run) = self.parsed[at];
+            if self.ends_scan(run.level, &first) {
+                return None;
             }
             self.consider(&run);
         }
-        match next {
-            Some(next) => self.cursor = next,
-            None => {
-                for (age, entry) in self.overlay.iter().rev().enumerate() {
-                    self.consider(&Run::new(0, u64::MAX - age as u64, *entry));
-                }
-                (self.phase, self.hinted) = (Phase::Probe(0), false);
-            }
+        match self.parsed.last() {
+            Some((_, last)) => manifest::key_after(&last.key()),
+            None => Some(start_of_level_0()),
         }
-        Ok(())
+    }
+
+    /// The same for the runs of one leaf, which extend `parsed` until it is full.
+    fn scan_leaf(
+        &mut self,
+        from: &ManifestKey,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<Option<ManifestKey>, Stop> {
+        let mut last = None;
+        for run in self.manifest.leaf_from(from, cache, pins)? {
+            let run = last.insert(run?);
+            let first = run.range().first;
+            let _ = self.parsed.push((first, *run));
+            if self.ends_scan(run.level, &first) {
+                return Ok(None);
+            }
+            self.consider(run);
+        }
+        Ok(last.and_then(|run| manifest::key_after(&run.key())))
+    }
+
+    /// Whether a run, and so every later one, is below level 0 or begins after the window.
+    fn ends_scan(&self, level: u8, first: &KeyBytes) -> bool {
+        level > 0 || *first > self.window.range().last
     }
 
     /// Adds a level-0 run to the batch if it must be probed, and otherwise narrows the window to
@@ -410,7 +450,7 @@ impl<'m> Fill<'m> {
             return Ok(());
         }
         if self.overflowed {
-            (self.overflowed, self.cursor) = (false, start_of_level_0());
+            (self.overflowed, self.cursor) = (false, None);
             self.phase = Phase::Collect;
         } else {
             self.descend(level + 1);

@@ -523,7 +523,7 @@ fn run_seed(seed: u64, totals: &mut Totals) {
 #[test]
 fn every_lookup_matches_the_newest_root() {
     let mut totals = Totals::default();
-    for seed in 0..60 {
+    for seed in 0..66 {
         run_seed(seed, &mut totals);
     }
     std::println!("{totals:?}");
