@@ -48,6 +48,38 @@ pub fn update(crc: u32, bytes: &[u8]) -> u32 {
     update_table(crc, bytes)
 }
 
+/// A table that advances a raw state over a fixed number of zero bytes. It has the contribution of
+/// each byte of the state.
+pub(crate) struct ZeroRun([[u32; 256]; 4]);
+
+impl ZeroRun {
+    pub(crate) const fn of(bytes: usize) -> ZeroRun {
+        let (mut table, mut bit) = ([[0u32; 256]; 4], 0);
+        while bit < 32 {
+            let (mut crc, mut step) = (1u32 << bit, 0);
+            while step < bytes {
+                crc = TABLE[(crc & 0xff) as usize] ^ (crc >> 8);
+                step += 1;
+            }
+            let mut value = 0;
+            while value < 256 {
+                if value & (1 << (bit % 8)) != 0 {
+                    table[bit / 8][value] ^= crc;
+                }
+                value += 1;
+            }
+            bit += 1;
+        }
+        ZeroRun(table)
+    }
+
+    #[inline]
+    pub(crate) fn advance(&self, crc: u32) -> u32 {
+        let [a, b, c, d] = crc.to_le_bytes().map(usize::from);
+        self.0[0][a] ^ self.0[1][b] ^ self.0[2][c] ^ self.0[3][d]
+    }
+}
+
 fn update_table(mut crc: u32, bytes: &[u8]) -> u32 {
     for &byte in bytes {
         crc = TABLE[((crc ^ u32::from(byte)) & 0xff) as usize] ^ (crc >> 8);

@@ -18,6 +18,7 @@ pub mod address;
 pub mod bad_block;
 pub mod block;
 pub mod btree;
+pub mod checksums;
 pub mod counter;
 pub mod extent;
 pub mod extents;

@@ -778,6 +778,42 @@ mutants! {
     SearchWithoutLock,
     /// The quota scan ends at the inode number of a shard that was assigned before the feature.
     ScanEndsEarly,
+    /// An append commits its new size without the checksum for it.
+    AppendKeepsChecksum,
+    /// An append removes the checksum of the bytes before it, which hides their corruption.
+    AppendRemovesChecksum,
+    /// A read sums the bytes past the end of the file.
+    TailBytesSummed,
+    /// A read sums what the device has in unwritten blocks.
+    UnwrittenBlockSummed,
+    /// An overwrite does not wait until the removal of its checksum is durable.
+    OverwriteBeforeRemoval,
+    /// Only the task that removes a checksum waits for that.
+    RemovalAwaitedOnce,
+    /// Writes do not wait for the removal of a checksum by a truncation.
+    TruncationNotPending,
+    /// Writes do not wait for the removal of a checksum by a zeroing.
+    UnwriteNotPending,
+    /// Writes do not wait until a file's checksums are durably off.
+    OffNotPending,
+    /// A dirty checksum item counts as never stored, although a journal entry has it.
+    LoggedItemTakenForNew,
+    /// One of the changes of a punch or a release ends within a unit.
+    PatchDividesUnit,
+    /// A unit keeps its checksum when blocks without one are moved into it.
+    OldChecksumRevived,
+    /// A staged unit gets the checksum of a source that continues past the target's end.
+    StagedTailSummed,
+    /// A write may change the margin of a verified read.
+    ReadListedNarrow,
+    /// A checksum is computed from data that is not synced.
+    AddedBeforeSync,
+    /// A checksum is computed while an evicted client may still write the file.
+    RetainedFileSummed,
+    /// A read is not compared with its checksums.
+    ReadUnverified,
+    /// The second read after a mismatch is not compared with its checksums.
+    RereadUnverified,
 }
 
 #[cfg(any(test, outrider_mutants))]

@@ -128,7 +128,7 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
         # Bit 7: quotas.
-        demand(incompat & ~0x22bf1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0x32bf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -447,6 +447,7 @@ KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o1200
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
 OFFLINE, UNWRITTEN = 1, 2
 SEALED, COUNTED = 16, 32
+CHECKSUMS, ALL_ONES = 64, 0xFFFFFFFF
 USER, GROUP, PROJECT = 1, 2, 3
 TAGS = (b"hide", b"srch", b"indx", b"totl")
 
@@ -457,15 +458,16 @@ class Inode:
         self.project = int.from_bytes(value[144:148], "little")
         self.sectors = int.from_bytes(value[148:], "little")
         demand(len(value) == 144 or any(value[-4:]), f"inode {ino}: the last field")
-        (version, zero, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
+        (version, _, self.flags, self.size, self.meta_seq, self.data_seq, _, self.online,
          self.offline, self.next_pos, self.next_xattr, self.nlink, self.uid, self.gid, self.mode,
          self.rdev, self.unwritten) = struct.unpack_from("<HHI8QIIIIII", value)
         times = [struct.unpack_from("<qI", value, at) for at in (96, 108, 120, 132)]
         self.atime, self.ctime, self.mtime, self.crtime = times
         demand(version == 1 + (len(value) - 144) // 4, f"inode {ino}: version")
-        demand(zero == 0, f"inode {ino}: reserved bytes")
+        self.unit_shift, self.checksums = value[3], {}
+        demand(value[2] <= 8 and self.unit_shift in (0, 12, 16), f"inode {ino}: checksum fields")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags & ~(15 | SEALED | COUNTED) == 0, f"inode {ino}: flags")
+        demand(self.flags < 256, f"inode {ino}: flags")
         demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
         demand(self.kind == REGULAR or not self.flags & SEALED, f"inode {ino}: sealed")
@@ -605,6 +607,12 @@ class Files:
             demand(second == len(inode.target) and third == 0, f"inode {ino}: the target's parts")
             demand(second == 0 or len(inode.target[-1]) == 512, f"inode {ino}: a short part")
             inode.target.append(value)
+        elif kind == 8:
+            demand(inode.kind == REGULAR and inode.unit_shift, f"inode {ino}: stray checksums")
+            demand(third == 0 and len(value) in range(4, 513, 4), f"inode {ino}: {key}")
+            sums = struct.unpack(f"<{len(value) // 4}I", value)
+            demand(sums[-1] != ALL_ONES, f"inode {ino}: the end of {key}")
+            inode.checksums.update(it for it in enumerate(sums, second * 128) if it[1] != ALL_ONES)
         else:
             demand(kind == 7 and third == 0 and len(value) == 17, f"inode {ino}: {key}")
             demand(inode.kind == REGULAR, f"inode {ino}: an extent of no file")
@@ -699,14 +707,19 @@ class Files:
             demand(names == 0, f"directory {inode.ino}: a name")
 
     def content(self, inode):
-        """A file's contents. Holes read as zeros."""
-        data = bytearray(-(-inode.size // BLOCK) * BLOCK)
+        """A file's contents. Holes read as zeros. The checksums in force must match."""
+        data, units = bytearray(-(-inode.size // BLOCK) * BLOCK), set()
         for last, start, count, flags in inode.extents:
             for number in range(count if start and not flags else 0):
                 at = (last + 1 - count + number) * BLOCK
                 if at < len(data):
                     data[at:at + BLOCK] = self.volume.read(start + number)
-        return bytes(data[:inode.size])
+                    units.add(at >> inode.unit_shift)
+        data, size = bytes(data[:inode.size]), 1 << inode.unit_shift
+        for unit in units & inode.checksums.keys() if inode.flags & CHECKSUMS else ():
+            found = crc32c(data[unit * size:(unit + 1) * size].ljust(size, b"\0"), ALL_ONES)
+            demand(found ^ ALL_ONES == inode.checksums[unit], f"inode {inode.ino}: unit {unit}")
+        return data
 
     def walk(self):
         """Every path, in order, with its contents."""

@@ -323,7 +323,9 @@ impl Model {
             | Op::Setxattr { .. }
             | Op::Listxattr { .. }
             | Op::Removexattr { .. } => self.xattr(asked),
-            Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) => Err(OpError::NotSupported),
+            Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Checksums(_) => {
+                Err(OpError::NotSupported)
+            }
             Op::Statfs { .. } => Ok(Reply::Statfs(self.statfs()).into()),
             Op::Query(_) => Err(OpError::NotSupported),
         }

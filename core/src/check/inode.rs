@@ -151,6 +151,11 @@ impl InodeCheck {
                 self.bad_target = self.bad_target.or(parse_symlink_part(value, *part, size).err());
                 self.target += value.len() as u64;
             }
+            ItemKey::Checksums { .. } => {
+                let has_unit =
+                    |it: &Inode| it.kind == FileKind::Regular && it.checksums.unit.is_some();
+                self.require(has_unit, place, log);
+            }
             ItemKey::Extent { last, .. } => {
                 self.require_kind(FileKind::Regular, place, log);
                 return self.take_extent(&FileExtent::parse(*last, value).ok()?, place, log);
@@ -191,7 +196,11 @@ impl InodeCheck {
 
     /// Reports, once per inode, if the inode is not of the type `kind` that an item requires.
     fn require_kind(&mut self, kind: FileKind, place: Place, log: &mut FindingQueue) {
-        let is_match = self.inode().is_none_or(|inode| inode.kind == kind);
+        self.require(|inode| inode.kind == kind, place, log);
+    }
+
+    fn require(&mut self, suits: impl Fn(&Inode) -> bool, place: Place, log: &mut FindingQueue) {
+        let is_match = self.inode().is_none_or(suits);
         if !is_match && !core::mem::replace(&mut self.is_kind_reported, true) {
             log.put_item(Id::InodeKind, place, Problem::MISMATCH);
         }
@@ -241,6 +250,7 @@ impl InodeCheck {
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }
+            | ItemKey::Checksums { .. }
             | ItemKey::Extent { .. } => {}
         }
     }

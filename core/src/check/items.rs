@@ -149,6 +149,7 @@ impl<'m> Items<'m> {
             | ItemKey::Readdir { .. }
             | ItemKey::Backref { .. }
             | ItemKey::Symlink { .. }
+            | ItemKey::Checksums { .. }
             | ItemKey::Extent { .. } => None,
         };
         if let Some((pair, at)) = index {

@@ -47,6 +47,7 @@ mod acls;
 mod atime;
 mod attrs;
 mod changes;
+mod checksums;
 mod data;
 mod declared;
 mod delete;
@@ -77,6 +78,7 @@ mod task;
 mod xattrs;
 
 pub use changes::change_needs;
+pub use checksums::ChecksumPolicy;
 pub use pools::{BlockPool, InoPool, TxnExtents};
 pub use sync::Synced;
 pub use sync_policy::SyncPolicy;
@@ -97,6 +99,7 @@ use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant;
 use changes::Changes;
+use checksums::Checksums;
 use declared::Declared;
 use last_transfers::LastTransfers;
 use outrider_hal::Instant;
@@ -162,6 +165,10 @@ pub struct Context<'a, 'm> {
     pub has_archive: bool,
     /// Likewise for the feature `metadata-quotas`.
     pub has_metadata_quotas: bool,
+    /// Likewise for `checksums`. A file's own state applies even before that.
+    pub has_checksums: bool,
+    /// How checksums are treated.
+    pub checksum_policy: ChecksumPolicy,
     /// Contended files get locks of their own.
     pub has_inode_locks: bool,
     /// The changes that are durable before their reply.
@@ -273,6 +280,7 @@ pub struct Fs<'m> {
     pub(super) retained: Retained<'m>,
     /// The files that must not be written before a sync.
     pending: Pending,
+    checksums: Checksums<'m>,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
 }
@@ -301,6 +309,7 @@ impl<'m> Fs<'m> {
             declared: Declared::NEW,
             retained: Retained::carve(arena, locks)?,
             pending: Pending::default(),
+            checksums: Checksums::carve(arena, limits.handles)?,
             needed_for_data: 0,
         })
     }
@@ -356,7 +365,7 @@ impl<'m> Fs<'m> {
     pub fn end_task(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         self.drop_held_reply(task);
         if let Some(handle) = task.opened.take() {
-            self.table.close(handle);
+            self.close_file(handle, cx.now);
         }
         if matches!(task.purpose, Purpose::Release(_) | Purpose::Scan(_)) {
             self.prealloc.on_ended();
@@ -460,9 +469,10 @@ impl<'m> Fs<'m> {
         self.table.dismiss_write_error();
     }
 
-    /// Takes over which write errors of an earlier mount have been reported.
+    /// Takes over which write errors of an earlier mount have been reported, and its mismatches.
     pub fn inherit(&mut self, earlier: &Fs<'_>) {
         self.table.inherit(&earlier.table);
+        self.checksums.inherit(&earlier.checksums);
     }
 
     /// A limit that was reached since the last call.
@@ -609,6 +619,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Quota(op) => self.quota(op),
             Op::Tags { query, from } => self.query_tags(query, *from),
             Op::Archive(op) => self.archive(op),
+            Op::Checksums(op) => self.checksum_op(op),
         }
     }
 

@@ -70,6 +70,7 @@ use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::block::Chaos;
 use crate::format::CommitNo;
 use crate::list::{Link, List};
+use crate::mutant;
 use crate::node::More;
 use batch::Phase;
 use evicted_names::EvictedNameFilter;
@@ -322,6 +323,13 @@ impl<'m> ItemCache<'m> {
         }
         let found = found.map(|entry| (entry.key, entry.id));
         Ok(self.record_lookup(found))
+    }
+
+    /// Whether a crash could leave some version of an item that was just looked up.
+    pub fn is_persistent(&mut self, key: &Key) -> bool {
+        let flags = self.find(key).map_or(PERSISTENT, |id| self.slots[id as usize].flags);
+        mutant!(LoggedItemTakenForNew => return flags & DIRTY == 0);
+        flags & PERSISTENT != 0
     }
 
     /// The first key at or after `key` whose item is dirty.

@@ -75,6 +75,7 @@ use outrider_hal::IoError;
 pub mod archive;
 mod arguments;
 mod caller;
+pub mod checksums;
 mod entry;
 mod name;
 pub mod query;
@@ -93,7 +94,9 @@ pub use entry::{EntryReader, EntryWriter, ListEntry, Omit, entry_bytes};
 pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
 pub use reply_ttl::{FileState, ReplyTtl};
-pub use transfer::{Direction, IO_RANGES_MAX, IoRange, Place, Transfer};
+pub use transfer::{
+    BlockSums, Direction, IO_RANGES_MAX, IoRange, Place, SUMMED_BYTES_MAX, Transfer,
+};
 
 /// Buffer size that suffices for any [`Op::Readlink`] and [`Op::Symlink`].
 pub const TARGET_BYTES_MAX: usize = SYMLINK_BYTES_MAX as usize;
@@ -154,11 +157,14 @@ pub enum Answer<B> {
 }
 
 /// A message from the platform about a request in flight.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "there is no heap")]
 pub enum Resume {
     /// The transfer has ended. A write is not durable until [`Op::Fsync`], and its data may still
     /// be in [write-behind](super::mount::Mount::set_write_behind).
     Transferred(Result<(), IoError>),
+    /// Likewise for a transfer that has succeeded, and has [asked for sums](Transfer::sums).
+    Summed(BlockSums),
     /// The answer to [`Answer::Ask`].
     Verdict(Question, Verdict),
     /// The caller has received a signal. A request that does not finish soon afterwards fails with
@@ -390,7 +396,8 @@ pub enum Op {
         /// The handle.
         handle: Handle,
     },
-    /// Reads through [`Answer::Transfer`], up to the end of the file. [`Reply::Count`].
+    /// Reads through [`Answer::Transfer`], up to the end of the file. [`Reply::Count`]. The whole
+    /// read fails with [`Io`](OpError::Io) if a unit does not match its checksum.
     Read {
         /// The file.
         ino: Ino,
@@ -539,6 +546,8 @@ pub enum Op {
     },
     /// An operation of an archive agent.
     Archive(archive::ArchiveOp),
+    /// An operation on a file's checksums.
+    Checksums(checksums::ChecksumOp),
     /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
     /// [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
     Query(query::Query),
@@ -569,6 +578,7 @@ impl Op {
             Op::Open { how, .. } => how.access.writes() || how.truncate,
             Op::Quota(op) => op.writes(),
             Op::Archive(op) => op.writes(),
+            Op::Checksums(op) => op.writes(),
             Op::Setattr { .. }
             | Op::UpdateAtime { .. }
             | Op::Symlink { .. }

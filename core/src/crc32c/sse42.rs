@@ -5,38 +5,14 @@
 //! advanced over as many zero bytes as follow it, with one table lookup per state byte, and the
 //! results are XORed.
 
+use super::ZeroRun;
 use core::arch::x86_64::{__cpuid, _mm_crc32_u8, _mm_crc32_u64};
 use core::sync::atomic::{AtomicU8, Ordering};
 
 /// Length of each of the three streams in bytes: a third of a block's payload, in whole words.
 const STREAM: usize = 1360;
 
-/// The contribution of each state byte to the state after [`STREAM`] zero bytes.
-const ADVANCE: [[u32; 256]; 4] = {
-    let mut advance = [[0u32; 256]; 4];
-    let mut byte = 0;
-    while byte < 4 {
-        let mut bit = 0;
-        while bit < 8 {
-            let mut crc = 1u32 << (byte * 8 + bit);
-            let mut step = 0;
-            while step < STREAM {
-                crc = super::TABLE[(crc & 0xff) as usize] ^ (crc >> 8);
-                step += 1;
-            }
-            let mut value = 0;
-            while value < 256 {
-                if value & (1 << bit) != 0 {
-                    advance[byte][value] ^= crc;
-                }
-                value += 1;
-            }
-            bit += 1;
-        }
-        byte += 1;
-    }
-    advance
-};
+static SKIP: ZeroRun = ZeroRun::of(STREAM);
 
 /// Returns true if the processor has SSE4.2. The result is cached because `cpuid` is slow and traps
 /// in a virtual machine.
@@ -75,7 +51,7 @@ fn update_streams(mut crc: u32, mut bytes: &[u8]) -> u32 {
             crc_b = _mm_crc32_u64(crc_b, u64::from_le_bytes(*b));
             crc_c = _mm_crc32_u64(crc_c, u64::from_le_bytes(*c));
         }
-        crc = advance(advance(crc_a as u32) ^ crc_b as u32) ^ crc_c as u32;
+        crc = SKIP.advance(SKIP.advance(crc_a as u32) ^ crc_b as u32) ^ crc_c as u32;
         bytes = rest;
     }
     let (words, tail) = bytes.as_chunks::<8>();
@@ -86,12 +62,4 @@ fn update_streams(mut crc: u32, mut bytes: &[u8]) -> u32 {
         crc = _mm_crc32_u8(crc, *byte);
     }
     crc
-}
-
-fn advance(crc: u32) -> u32 {
-    let bytes = crc.to_le_bytes();
-    ADVANCE[0][bytes[0] as usize]
-        ^ ADVANCE[1][bytes[1] as usize]
-        ^ ADVANCE[2][bytes[2] as usize]
-        ^ ADVANCE[3][bytes[3] as usize]
 }

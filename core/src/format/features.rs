@@ -31,6 +31,8 @@ pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 /// Incompatible feature: the leader serves only encrypted connections. It changes nothing on the
 /// device.
 pub const INCOMPAT_WIRE_ENCRYPTION: u64 = 1 << 13;
+/// Incompatible feature: [checksums of file data](super::checksums).
+pub const INCOMPAT_CHECKSUMS: u64 = 1 << 16;
 /// Incompatible feature: extended attributes and hard links are charged as space. It takes effect
 /// only with [`INCOMPAT_QUOTAS`].
 pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
@@ -72,6 +74,7 @@ pub const FEATURES: &[Feature] = &[
         is_online: true,
         is_default: false,
     },
+    Feature { bit: INCOMPAT_CHECKSUMS, name: "checksums", is_online: true, is_default: false },
     Feature {
         bit: INCOMPAT_METADATA_QUOTAS,
         name: "metadata-quotas",

@@ -8,6 +8,7 @@
 //! | xattr part 1.. | the rest of the value |
 //! | symlink part | the target's bytes, without a terminating NUL |
 //! | file extent | [`ExtentRecord`] |
+//! | checksums | see [`checksums`](super::checksums) |
 //! | index entries, orphan | nothing |
 //! | quota items | see [`quota`](super::quota) |
 //!
@@ -21,6 +22,7 @@
 //! Consistency between items (totals, counts, the three copies of a directory entry) is checked by
 //! the code that reads several of them.
 
+use super::checksums::{ChecksumState, REMOVALS_MAX, Unit};
 use super::key::{FIRST_POS, FileBlock, ItemKey, LAST_POS, SYMLINK_PARTS_MAX};
 use super::{BlockNo, Ino, Seq};
 use crate::error::Corruption;
@@ -79,13 +81,18 @@ record! {
         /// has 4 bytes and is not 0. 3, with bit 17: a project or 0 follows, and then the charged
         /// sectors of metadata, which have 4 bytes and are not 0.
         version: U16,
-        /// Zero.
-        reserved: [u8; 2],
+        /// On volumes with bit 16 of `incompat`: the syncs that removals of the file's checksums
+        /// have needed, at most 8. Otherwise 0.
+        checksum_removals: u8,
+        /// On such volumes, 12 or 16 if a checksum of the file covers 4 or 64 KiB. A directory
+        /// passes it on. Otherwise 0.
+        checksum_unit: u8,
         /// Bit 0: a truncation to `size` is in progress, and extents past it remain to be removed.
         /// Bit 1: the space reserved past EOF was explicitly preallocated. On volumes with bit 0 of
         /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 9, bit 4: the
         /// file is sealed. On volumes with bit 7, bit 5: the inode is counted in the usage of its
-        /// accounts.
+        /// accounts. On volumes with bit 16, bit 6: the file's checksums are on; bit 7: the file or
+        /// directory is excluded from checksums.
         flags: U32,
         /// Size of a file or symlink target in bytes. For a directory, the total length of its
         /// entries' names.
@@ -171,12 +178,16 @@ const INODE_IMMUTABLE: u32 = 4;
 const INODE_APPEND_ONLY: u32 = 8;
 const INODE_SEALED: u32 = 16;
 const INODE_COUNTED: u32 = 32;
+const INODE_CHECKSUMS: u32 = 64;
+const INODE_NO_CHECKSUMS: u32 = 128;
 const INODE_FLAGS: u32 = INODE_TRUNCATING
     | INODE_PREALLOCATED
     | INODE_IMMUTABLE
     | INODE_APPEND_ONLY
     | INODE_SEALED
-    | INODE_COUNTED;
+    | INODE_COUNTED
+    | INODE_CHECKSUMS
+    | INODE_NO_CHECKSUMS;
 
 const EXTENT_OFFLINE: u8 = 1;
 const EXTENT_UNWRITTEN: u8 = 2;
@@ -305,6 +316,8 @@ pub struct Inode {
     pub sealed: bool,
     /// It is counted in the usage of its accounts.
     pub counted: bool,
+    /// Whether and how its data has checksums.
+    pub checksums: ChecksumState,
     /// Project; 0 for none.
     pub project: u32,
     /// The charge for its extended attributes and further links, in units of 512 bytes.
@@ -357,6 +370,7 @@ impl Inode {
             protection: Protection::NONE,
             sealed: false,
             counted: false,
+            checksums: ChecksumState::default(),
             project: 0,
             metadata_sectors: 0,
             size: 0,
@@ -392,9 +406,6 @@ impl Inode {
         if record.flags.get() & !INODE_FLAGS != 0 {
             return Err(Corruption::Value);
         }
-        if record.reserved != [0; 2] {
-            return Err(Corruption::Reserved);
-        }
         let mode = record.mode.get();
         let kind = FileKind::of_mode(mode).ok_or(Corruption::Value)?;
         let inode = Inode {
@@ -409,6 +420,12 @@ impl Inode {
             },
             sealed: record.flags.get() & INODE_SEALED != 0,
             counted: record.flags.get() & INODE_COUNTED != 0,
+            checksums: ChecksumState {
+                is_on: record.flags.get() & INODE_CHECKSUMS != 0,
+                is_excluded: record.flags.get() & INODE_NO_CHECKSUMS != 0,
+                removals: record.checksum_removals,
+                unit: Unit::parse(record.checksum_unit)?,
+            },
             project,
             metadata_sectors,
             size: record.size.get(),
@@ -471,8 +488,26 @@ impl Inode {
             && self.offline_blocks <= blocks_max
             && u64::from(self.unwritten_blocks) <= blocks_max
             && self.nlink <= LINKS_MAX
+            && self.has_sane_checksums()
             && (!self.sealed || self.kind == FileKind::Regular)
             && (self.rdev == 0 || self.kind.is_device())
+    }
+
+    /// Whether the fields for checksums fit each other and the file type.
+    fn has_sane_checksums(&self) -> bool {
+        let state = self.checksums;
+        match self.kind {
+            FileKind::Regular if state.is_on => {
+                state.unit.is_some() && !state.is_excluded && state.removals < REMOVALS_MAX
+            }
+            FileKind::Regular => state.removals <= REMOVALS_MAX,
+            FileKind::Directory => !state.is_on && state.removals == 0,
+            FileKind::Fifo
+            | FileKind::CharDevice
+            | FileKind::BlockDevice
+            | FileKind::Symlink
+            | FileKind::Socket => state == ChecksumState::default(),
+        }
     }
 
     /// Encodes the inode as an item value.
@@ -505,10 +540,13 @@ impl Inode {
             | flag(self.protection.immutable, INODE_IMMUTABLE)
             | flag(self.protection.append_only, INODE_APPEND_ONLY)
             | flag(self.sealed, INODE_SEALED)
-            | flag(self.counted, INODE_COUNTED);
+            | flag(self.counted, INODE_COUNTED)
+            | flag(self.checksums.is_on, INODE_CHECKSUMS)
+            | flag(self.checksums.is_excluded, INODE_NO_CHECKSUMS);
         InodeRecord {
             version: self.version().into(),
-            reserved: [0; 2],
+            checksum_removals: self.checksums.removals,
+            checksum_unit: self.checksums.unit.map_or(0, |unit| unit as u8),
             flags: flags.into(),
             size: self.size.into(),
             meta_seq: self.meta_seq.into(),
@@ -681,6 +719,7 @@ impl<'a> Dirent<'a> {
             | ItemKey::Inode(_)
             | ItemKey::Xattr { .. }
             | ItemKey::Symlink { .. }
+            | ItemKey::Checksums { .. }
             | ItemKey::Extent { .. } => false,
         }
     }

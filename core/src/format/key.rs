@@ -14,6 +14,7 @@
 //! | back reference to a directory entry | 3 | ino | 5 | directory | position | 0 |
 //! | symlink part | 3 | ino | 6 | part | 0 | 0 |
 //! | file extent | 3 | ino | 7 | *last* block | 0 | 0 |
+//! | [checksums](super::checksums) | 3 | ino | 8 | first unit / 128 | 0 | 0 |
 //!
 //! Zone 2 (`first` is a client ID) and zone 4 (kind 1: rename) hold no items. Their keys are used
 //! only as lock names.
@@ -168,6 +169,8 @@ pub enum FsKind {
     Symlink = 6,
     /// A file extent.
     Extent = 7,
+    /// Checksums of file data.
+    Checksums = 8,
 }
 
 /// The one kind in [`Zone::Lock`]: the lock that orders renames between directories.
@@ -195,6 +198,9 @@ pub const XATTR_PARTS_MAX: u8 = 129;
 
 /// Maximum number of parts of a symlink target (4095 bytes).
 pub const SYMLINK_PARTS_MAX: u8 = 8;
+
+/// The number of checksums that fill the value of an item.
+pub(super) const CHECKSUM_ITEM_UNITS: u64 = 128;
 
 impl Key {
     /// The smallest key.
@@ -312,6 +318,12 @@ impl Key {
     #[must_use]
     pub const fn extent(ino: Ino, last: FileBlock) -> Key {
         Key::fs(ino, FsKind::Extent, last.0, 0, 0)
+    }
+
+    /// The file's checksum item with this index.
+    #[must_use]
+    pub const fn checksums(ino: Ino, index: u64) -> Key {
+        Key::fs(ino, FsKind::Checksums, index, 0, 0)
     }
 
     /// The first key of a client's range in the private zone.
@@ -548,6 +560,13 @@ pub enum ItemKey {
         /// The last file block of the extent.
         last: FileBlock,
     },
+    /// Checksums of file data.
+    Checksums {
+        /// The file.
+        ino: Ino,
+        /// The number of its first unit, divided by [`ITEM_UNITS`](super::checksums::ITEM_UNITS).
+        index: u64,
+    },
 }
 
 impl ItemKey {
@@ -581,6 +600,9 @@ impl ItemKey {
                 7 if second <= FileBlock::MAX.0 => {
                     ItemKey::Extent { ino: ino_first, last: FileBlock(second) }
                 }
+                8 if second <= FileBlock::MAX.0 / CHECKSUM_ITEM_UNITS => {
+                    ItemKey::Checksums { ino: ino_first, index: second }
+                }
                 _ => return Err(Corruption::Value),
             }
         } else {
@@ -605,6 +627,7 @@ impl ItemKey {
             ItemKey::Backref { ino, dir, pos } => Key::backref(ino, dir, pos),
             ItemKey::Symlink { ino, part } => Key::symlink(ino, part),
             ItemKey::Extent { ino, last } => Key::extent(ino, last),
+            ItemKey::Checksums { ino, index } => Key::checksums(ino, index),
         }
     }
 }

@@ -538,6 +538,7 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
                 return Err(Corruption::Mismatch);
             }
         }
+        ItemKey::Checksums { .. } => _ = super::checksums::ChecksumItem::parse(bytes)?,
         ItemKey::Extent { last, .. } => {
             let file = FileExtent::parse(last, bytes)?;
             return Ok(device_extent(&file));

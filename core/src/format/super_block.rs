@@ -637,6 +637,12 @@ impl Super {
         self.has_quotas() && self.has_feature(INCOMPAT_METADATA_QUOTAS)
     }
 
+    /// Whether new files get checksums.
+    #[must_use]
+    pub fn has_checksums(&self) -> bool {
+        self.has_feature(super::features::INCOMPAT_CHECKSUMS)
+    }
+
     /// Whether mounts have journals.
     #[must_use]
     pub fn has_journals(&self) -> bool {

@@ -10,6 +10,7 @@
 //! | [`entries`] | each directory entry has three equal items, or none |
 //! | [`inodes`] | each inode is kept, rebuilt or removed, and has only items that fit its type |
 //! | [`extents`] | no block has two owners |
+//! | [`checksums`] | no checksum in force is outdated |
 //! | [`xattrs`] | attributes are complete, and no permission outlives a lost ACL |
 //! | [`tree`] | names are unique, and each linked inode is reachable from the root |
 //! | [`totals`] | inodes agree with their items, and the indices with the inodes |
@@ -27,6 +28,7 @@
 //! * Memory is a few bits per block, 17 bytes per directory, and tables that grow only with the
 //!   corruption, each up to [`LIMIT`](input::LIMIT) entries.
 
+mod checksums;
 mod differences;
 mod entries;
 mod extents;
@@ -67,6 +69,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     inodes::decide(&mut work)?;
     let space = extents::decide(&mut work, survey.data, survey.shared.as_ref())?;
     inodes::remove_without_data(&mut work)?;
+    checksums::decide(&mut work)?;
     xattrs::decide(&mut work)?;
 
     let highest = work.inos().into_iter().rfind(|ino| input::is_usable(ino.0));

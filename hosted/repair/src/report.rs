@@ -214,6 +214,7 @@ changes! {
     AccessRestricted "access_restricted" "its owner or permissions were restricted",
     Closed "closed" "only root can enter it, because files may show the data of other files",
     ItemsRemoved "items_removed" "items that did not belong to it were removed",
+    ChecksumsRemoved "checksums_removed" "checksums that may be outdated were removed",
     EntryRebuilt "entry_rebuilt" "a directory entry was rebuilt from its other copies",
     EntriesChanged "entries_changed" "repair added, removed or changed entries of the directory",
     CountsCorrected "counts_corrected" "its link count, size or counters were corrected",
@@ -223,7 +224,13 @@ impl Change {
     /// Whether the change only restores what other items imply.
     #[must_use]
     pub fn is_lossless(self) -> bool {
-        matches!(self, Change::EntryRebuilt | Change::EntriesChanged | Change::CountsCorrected)
+        matches!(
+            self,
+            Change::ChecksumsRemoved
+                | Change::EntryRebuilt
+                | Change::EntriesChanged
+                | Change::CountsCorrected
+        )
     }
 }
 

@@ -120,6 +120,7 @@ fn item(key: &Key) -> String {
             | ItemKey::DataSeq { ino, .. }
             | ItemKey::Xattr { ino, .. }
             | ItemKey::Symlink { ino, .. }
+            | ItemKey::Checksums { ino, .. }
             | ItemKey::Extent { ino, .. },
         ) => format!("inode {ino}"),
         Ok(ItemKey::Dirent { dir, pos, .. } | ItemKey::Readdir { dir, pos }) => {

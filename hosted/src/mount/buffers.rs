@@ -11,15 +11,12 @@
 
 use crate::platform::memory::{HeapBuffers, zeroed};
 use crate::sync::locked;
-use outrider_core::client::op::IO_BYTES_MAX;
+use outrider_core::client::op::SUMMED_BYTES_MAX;
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 
 /// A buffer. Those of the pool start at a page boundary.
 pub type PoolBuf = &'static mut [u8];
-
-/// Alignment for direct I/O.
-const ALIGN: usize = 4096;
 
 /// Buffer size and count of each size class.
 const CLASSES: [(usize, usize); 4] = [
@@ -29,8 +26,8 @@ const CLASSES: [(usize, usize); 4] = [
     (32 << 10, 32),
     // The longest extended attribute, and the longest list of their names.
     (64 << 10, 32),
-    // The largest read, starting in the middle of a block.
-    (IO_BYTES_MAX as usize + ALIGN, 16),
+    // The largest read, widened to whole units of checksums.
+    (SUMMED_BYTES_MAX, 16),
 ];
 
 /// Allocates buffers that are never freed, because the client needs `'static` buffers.
@@ -105,14 +102,14 @@ const BUFFER_BYTES_MAX: usize = CLASSES[CLASSES.len() - 1].0;
 
 #[cfg(test)]
 mod tests {
-    use super::{ALIGN, BUFFER_BYTES_MAX, BufferPool, CLASSES};
+    use super::{BUFFER_BYTES_MAX, BufferPool, CLASSES};
 
     #[test]
     fn buffers_are_aligned_and_sized_by_class() {
         let pool = BufferPool::new().unwrap();
         for (requested, given) in [(0, 4096), (1, 4096), (4097, 32768), (65536, 65536)] {
             let buf = pool.take(requested).unwrap();
-            assert_eq!((buf.len(), buf.as_ptr().addr() % ALIGN), (given, 0));
+            assert_eq!((buf.len(), buf.as_ptr().addr() % 4096), (given, 0));
             pool.release(buf);
         }
         assert!(pool.take(BUFFER_BYTES_MAX + 1).is_none());

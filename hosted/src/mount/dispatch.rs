@@ -80,6 +80,7 @@ mod pending;
 mod release;
 mod reload;
 mod reply;
+mod sums;
 mod transfers;
 mod trim;
 mod virtual_xattrs;

@@ -14,6 +14,7 @@
 
 use super::Recording;
 use super::volume::{MountedImage, Tree, read_tree, tails_are_zero};
+use crate::check::checksums::scrub;
 use crate::check::image::check;
 use crate::sim::disk_image::{DiskImage, Reads};
 use outrider_core::check::Finding;
@@ -73,6 +74,7 @@ pub fn snapshot_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
 #[must_use]
 pub fn recover(image: &DiskImage, volume: &Super, power: u8) -> Recovered {
     let tree = tree(image.clone(), volume, power).and_then(|served| {
+        scrub(image, volume)?;
         let snapshot = snapshot_tree(image.clone(), volume);
         match snapshot.as_ref() == Ok(&served) {
             true => Ok(served),

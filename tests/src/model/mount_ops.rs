@@ -270,8 +270,10 @@ impl<'m> Mount<'m> {
             write_errors: 0,
             has_inode_locks: false,
             sync_policy: Default::default(),
+            checksum_policy: Default::default(),
             has_archive: true,
             has_metadata_quotas: false,
+            has_checksums: false,
             volume,
         };
         (&mut self.fs, cx)
@@ -812,6 +814,7 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         protection: Protection::NONE,
         sealed: false,
         counted: false,
+        checksums: Default::default(),
         metadata_sectors: 0,
         project: 0,
         unwritten_blocks: 0,

@@ -12,6 +12,7 @@
 use super::mount::reloads::{self, Reloads};
 use super::{Scenario, features};
 use crate::check::Violation;
+use crate::check::checksums::ChecksumChecker;
 use crate::check::volume::VolumeChecker;
 use crate::model::kernel::host::{CACHE_HITS, INVALIDATIONS, STALLS};
 use crate::sim::faults::FaultSet;
@@ -89,6 +90,7 @@ fn world_with_faults(seed: u64) -> World {
         cluster.world.add_workload(Reloads::new(&cluster.mounts, limits, rng, count));
     }
     cluster.world.add_checker(VolumeChecker::new(cluster.volume));
+    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
     let (calls, listings) = (plan.programs(files.clone()), listings::programs(seed, &files));
     let mut hosts = Hosts::new(seed, 2 * SECOND, move |boot| {
         calls(boot);

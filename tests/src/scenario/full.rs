@@ -19,6 +19,7 @@ pub use user::Filler;
 
 use super::Scenario;
 use crate::check::Checker;
+use crate::check::checksums::ChecksumChecker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::Builder;
 use crate::cluster::volume::formatted_as;
@@ -156,6 +157,7 @@ pub fn world(seed: u64, plan: Plan) -> World {
     world.add_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
     world.add_checker(VolumeChecker::new(volume));
+    world.add_checker(ChecksumChecker::new(volume));
     world
 }
 

@@ -4,6 +4,7 @@
 //! Late writes of a crashed voter are bounded as in the `server` scenario, and those of a crashed
 //! mount by the servers' I/O lifetime.
 
+use crate::check::checksums::ChecksumChecker;
 use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, EVICTED, LOST};
 use crate::check::feed::{self, FeedChecker};
 use crate::check::late_writes::LateWriteChecker;
@@ -34,6 +35,7 @@ use vanishing::CompactionCrashes;
 
 pub mod applications;
 pub mod archive;
+mod checksums;
 pub mod export;
 pub mod freezes;
 pub mod growth;
@@ -139,6 +141,7 @@ fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
     world.add_checker(FeedChecker::new(feed_log));
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
+    world.add_checker(ChecksumChecker::new(volume));
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
     let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
@@ -165,6 +168,7 @@ fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
         world.add_workload(keepers);
     }
     if !strict {
+        checksums::ChecksumCalls::add_to(world, volume, &cluster.mounts, seed);
         world.add_workload(CompactionCrashes::new(Rng::new(seed).fork("vanishing")));
     }
     cluster

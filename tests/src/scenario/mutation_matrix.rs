@@ -2,9 +2,9 @@
 
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
-    self, aborted_writes, bad_blocks, busy_loops, courtesy, freezes, handovers, journals, offline,
-    orphans, quotas, reloads, reservations, retained, settings, sharing, tags, trims, waiters,
-    write_errors,
+    self, aborted_writes, bad_blocks, busy_loops, checksums, courtesy, freezes, handovers,
+    journals, offline, orphans, quotas, reloads, reservations, retained, settings, sharing, tags,
+    trims, waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -102,6 +102,21 @@ pub fn detector(mutant: Mutant) -> Detector {
         TruncatedBeforeUnseal => Script(offline::crashes::TRUNCATED),
         RetainedFileSealed => Script(offline::crashes::WRITER_DIES),
         AheadOutlivesMove | MovedTailShown => Script(offline::moves::APPENDED),
+        AppendKeepsChecksum
+        | TailBytesSummed
+        | UnwrittenBlockSummed
+        | OverwriteBeforeRemoval
+        | TruncationNotPending
+        | UnwriteNotPending
+        | OffNotPending
+        | LoggedItemTakenForNew
+        | OldChecksumRevived => Script(checksums::POWER_CUTS),
+        PatchDividesUnit => Script(checksums::FRAGMENTED),
+        AppendRemovesChecksum | ReadUnverified | RereadUnverified => Script(checksums::ROT),
+        RemovalAwaitedOnce => Script(checksums::NO_SYNC),
+        ReadListedNarrow => Script(checksums::MARGIN),
+        AddedBeforeSync | RetainedFileSummed => Script(checksums::ADDED),
+        StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),
         ProjectMovesIntoLimit => Script(quotas::BORDERS),

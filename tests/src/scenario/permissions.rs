@@ -9,6 +9,7 @@
 //!
 //! Only signals disturb the calls. The scenario `mount` has the faults.
 
+use crate::check::checksums::ChecksumChecker;
 use crate::cluster::programs::MountProgram;
 use crate::cluster::{Builder, Cluster};
 use crate::scenario::mount::applications::{
@@ -57,6 +58,7 @@ fn world(seed: u64) -> World {
         seen.clone(),
     );
     world.add_workload(applications.with_users(&visibilities));
+    world.add_checker(ChecksumChecker::new(volume));
     world.add_checker(Linearizable::new(seen, true));
     world
 }

@@ -15,6 +15,7 @@
 //! kills such a mount, but is not simulated, so clocks do not freeze here.
 
 use crate::check::Checker;
+use crate::check::checksums::ChecksumChecker;
 use crate::check::leaders::LeaderChecker;
 use crate::cluster::{Builder, Cluster};
 use crate::model::{OpOutput, User as Name};
@@ -89,6 +90,7 @@ fn populate(cluster: Builder<'_>, seed: u64) -> World {
         evictions: BTreeMap::new(),
         reads_when_faults_stopped: RefCell::new(None),
     });
+    world.add_checker(ChecksumChecker::new(volume));
     world.add_checker(LeaderChecker::new(volume));
     world
 }

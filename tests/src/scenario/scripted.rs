@@ -12,6 +12,7 @@ pub mod aborted_writes;
 pub mod bad_blocks;
 pub mod busy_loops;
 mod calls;
+pub mod checksums;
 mod copies;
 pub mod costs;
 pub mod courtesy;
@@ -153,6 +154,16 @@ pub const ALL: &[Script] = &[
     offline::crashes::WRITER_DIES,
     offline::moves::APPENDED,
     offline::moves::CROSSED,
+    checksums::POWER_CUTS,
+    checksums::RANDOM,
+    checksums::FRAGMENTED,
+    checksums::ROT,
+    checksums::NO_SYNC,
+    checksums::MARGIN,
+    checksums::ADDED,
+    checksums::STAGED,
+    checksums::DATABASE,
+    checksums::FULL,
     quotas::offline::NO_ROOM,
     quotas::metadata::LIMITED,
     reloads::KEEPS_CHANGES,

@@ -14,6 +14,7 @@ use crate::model::{OpOutput, User};
 use crate::sim::rng::Rng;
 use block_cache::BlockCache;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::client::fs::ChecksumPolicy;
 use outrider_core::client::mount::{
     DiscardUnit, Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
 };
@@ -22,6 +23,7 @@ use outrider_core::client::op::{
     Answer, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, ReplyTtl,
     Request, RequestId, Resume, Transfer, Verdict,
 };
+use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::{ClientInfo, TrimRequest};
 use outrider_core::lock::client::epochs::Epochs;
@@ -124,13 +126,51 @@ struct Running {
     call: Call,
     /// Bytes written so far.
     moved: usize,
-    /// Bytes read so far.
+    /// Bytes read so far, from this offset on.
     read: Vec<u8>,
+    read_from: u64,
+    /// The transfer in progress if it has asked for sums, and the bytes written before it.
+    summed: Option<(Transfer, usize)>,
     block_ios: VecDeque<BlockIo>,
     /// The result so far of the transfer in progress, if any.
     transfer_result: Option<Result<(), IoError>>,
     /// The request has block I/O in flight.
     io_in_flight: bool,
+}
+
+impl Running {
+    fn begin_transfer(&mut self, transfer: &Transfer) {
+        let first = transfer.ranges[0].at;
+        if !matches!(self.call.op, Op::Read { at, .. } | Op::ReadPages { at, .. } if at < first) {
+            self.read_from = first;
+        }
+        // The core may repeat a part of the read.
+        self.read.truncate((first - self.read_from) as usize);
+        self.summed = transfer.sums.map(|_| (transfer.clone(), self.moved));
+        (self.block_ios, self.transfer_result) = (pieces(transfer), Some(Ok(())));
+    }
+
+    fn end_transfer(&mut self, result: Result<(), IoError>) -> Resume {
+        let Some((transfer, moved)) = self.summed.take().filter(|_| result.is_ok()) else {
+            return Resume::Transferred(result);
+        };
+        let data = if transfer.direction == Direction::Read {
+            &self.read
+        } else {
+            &self.call.data[moved..]
+        };
+        Resume::Summed(transfer.sum(self.read_from, data).expect("all data was transferred"))
+    }
+
+    /// The bytes that a read returns, without the margins of its units.
+    fn data_read(&self, result: &Result<Reply, OpError>) -> Vec<u8> {
+        match (&self.call.op, result) {
+            (Op::Read { at, .. } | Op::ReadPages { at, .. }, Ok(Reply::Count(count @ 1..))) => {
+                self.read[(at - self.read_from) as usize..][..*count as usize].to_vec()
+            }
+            _ => Vec::new(),
+        }
+    }
 }
 
 /// The machine's node.
@@ -159,6 +199,8 @@ pub struct Platform {
     pub retry_limit: Duration,
     /// An acknowledged overwrite was lost. The workload resets this.
     pub has_lost_overwrite: bool,
+    /// The number of checksum mismatches that its mounts have logged.
+    pub mismatches: u32,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
     block_cache: BlockCache,
@@ -218,6 +260,7 @@ impl Platform {
             write_fault: None,
             retry_limit: RETRY_LIMIT,
             has_lost_overwrite: false,
+            mismatches: 0,
             blocked: VecDeque::new(),
             block_cache: BlockCache::default(),
             loses_writes: false,
@@ -254,6 +297,10 @@ impl Platform {
             read_only: false,
             encrypts: true,
             sync_policy: Default::default(),
+            checksum_policy: ChecksumPolicy {
+                skips_verification: false,
+                unit: (nonce[0] % 2 == 1).then_some(Unit::Large),
+            },
             discard_unit: DiscardUnit::BLOCK,
         }
     }
@@ -363,6 +410,7 @@ impl Platform {
                     | Op::Quota(_)
                     | Op::Tags { .. }
                     | Op::Archive(_)
+                    | Op::Checksums(_)
                     | Op::Getxattr { .. }
                     | Op::Listxattr { .. }
                     | Op::Query(_)
@@ -398,6 +446,8 @@ impl Platform {
                 call,
                 moved: 0,
                 read: Vec::new(),
+                read_from: 0,
+                summed: None,
                 block_ios: VecDeque::new(),
                 transfer_result: None,
                 io_in_flight: false,
@@ -418,10 +468,7 @@ impl Platform {
             match answer {
                 Answer::Done { result, buffer, ttl } => {
                     self.reply_ttl.insert(id, ttl);
-                    let mut data = std::mem::take(&mut running.read);
-                    if let (Op::Read { .. }, Ok(Reply::Count(0))) = (&running.call.op, &result) {
-                        data.clear();
-                    }
+                    let mut data = running.data_read(&result);
                     if let Some(op_buffer) = buffer {
                         if matches!(result, Ok(Reply::Bytes)) {
                             data = op_buffer.buf[..op_buffer.len].to_vec();
@@ -432,12 +479,7 @@ impl Platform {
                     self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
                 }
                 Answer::Transfer(transfer) => {
-                    if let Op::Read { at, .. } = running.call.op {
-                        // The core may repeat a part of the read.
-                        running.read.truncate((transfer.ranges[0].at - at) as usize);
-                    }
-                    running.block_ios = pieces(&transfer);
-                    running.transfer_result = Some(Ok(()));
+                    running.begin_transfer(&transfer);
                     let is_deferred = match self.write_fault {
                         None => id.is_multiple_of(2),
                         Some(fault) => fault != WriteFault::Unanswered,
@@ -470,6 +512,7 @@ impl Platform {
             }
         }
         self.take_invalidations();
+        self.mismatches += u32::from(self.mount.poll_mismatch().is_some());
         self.has_stale_pages |= self.mount.poll_stale_pages();
         any
     }
@@ -495,7 +538,7 @@ impl Platform {
                 }
                 running.block_ios.clear();
                 running.transfer_result = None;
-                self.mount.resume(now, RequestId(*id), Resume::Transferred(result));
+                self.mount.resume(now, RequestId(*id), running.end_transfer(result));
                 ended = true;
                 continue;
             };

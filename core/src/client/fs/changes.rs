@@ -63,18 +63,38 @@ pub(super) struct Changes<'m> {
     len: usize,
     /// The changes of usage that the edits of inodes imply.
     pub(super) charges: Charges,
+    /// The files that the change makes [pending](super::seals).
+    pending: Vec<Ino, 2>,
 }
 
 impl<'m> Changes<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Changes<'m>, ArenaFull> {
         let bytes = arena.slice(BYTES_MAX as u32, |_| 0)?;
-        Ok(Changes { entries: Vec::new(), bytes, len: 0, charges: Charges::default() })
+        Ok(Changes {
+            entries: Vec::new(),
+            bytes,
+            len: 0,
+            charges: Charges::default(),
+            pending: Vec::new(),
+        })
     }
 
     pub(super) fn clear(&mut self) {
         self.entries.clear();
         self.charges.clear();
+        self.pending.clear();
         self.len = 0;
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// Has writes to this file wait until the change is durable.
+    pub(super) fn make_pending(&mut self, ino: Ino) {
+        if !self.pending.contains(&ino) {
+            self.pending.push(ino).expect("a change concerns the data of at most two files");
+        }
     }
 
     fn add(&mut self, kind: Kind, key: Key, value: &[u8]) {
@@ -252,6 +272,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn apply_admitted(&mut self) -> Result<(), Stop> {
+        self.reserve_pending(self.fs.changes.pending.len())?;
         self.put_counters()?;
         // Built in place: moving the vector would copy its full capacity.
         let mut edits = Vec::<_, EDITS_MAX>::new();
@@ -274,6 +295,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.cx.items.apply(plan, &edits);
         drop(edits);
         self.record_charges();
+        while let Some(ino) = self.fs.changes.pending.pop() {
+            self.note_pending(ino);
+        }
         for entry in self.fs.changes.entries.iter().filter(|entry| !entry.key.is_quota()) {
             let name = LockName::covering(&entry.key).expect("other items are under a lock");
             let is_inode = matches!(name.scope(), Scope::Group(_));

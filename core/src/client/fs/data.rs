@@ -18,6 +18,7 @@ use crate::client::op::{
     Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, SetAttr,
     SyncScope, Transfer, WriteAt,
 };
+use crate::format::checksums::Unit;
 use crate::format::extent::Extent;
 use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
@@ -25,6 +26,7 @@ use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::Mode;
 use crate::lock::client::Class;
 use crate::mutant;
+use core::ops::Range;
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
@@ -33,7 +35,7 @@ pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Maximum blocks per allocation, including speculative preallocation: 8 MiB.
 const ALLOCATE_MAX: u64 = 2048;
 
-type IoRanges = Vec<IoRange, IO_RANGES_MAX>;
+pub(super) type IoRanges = Vec<IoRange, IO_RANGES_MAX>;
 
 /// The device block of file block `block`, in an extent that starts at device block `at`.
 fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
@@ -71,30 +73,66 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.task.transfer_state {
             TransferState::Idle => {}
             TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
-            TransferState::Done(bytes, true) => self.task.progress += bytes,
+            TransferState::Done(bytes, true) => {
+                if self.verify_read(ino, &inode)? {
+                    self.task.progress += bytes;
+                }
+            }
             TransferState::Done(_, false) => return Err(OpError::Io.into()),
         }
         self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
-        let mut from = at.saturating_add(self.task.progress.into());
+        let from = at.saturating_add(self.task.progress.into());
         mutant!(OfflineReadShort if from > at && inode.is_offline() => let end = from);
         if from >= end {
             return Ok(Reply::Count(self.task.progress));
         }
         let end = if inode.is_offline() { self.readable_end(ino, from..end)? } else { end };
-        let start = from;
-        let mut ranges = IoRanges::new();
-        while from < end {
-            let (place, to) = self.map_range(ino, from, end)?;
+        let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
+        let widen =
+            |bytes: Range<u64>| unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)));
+        let (whole, size) = (widen(at..end), inode.size);
+        mutant!(TailBytesSummed => let size = size.next_multiple_of(BLOCK));
+        let bytes = widen(from..end).start..whole.end.min(size);
+        let (ranges, to) = self.map_read((ino, &inode), &bytes, unit)?;
+        // A write past the end of the file zeroes the tail of its last block.
+        if to.min(end) - at == u64::from(len)
+            && whole.end.next_multiple_of(BLOCK) <= inode.size
+            && !self.fs.last_transfers.contains(self.cx.op)
+        {
+            mutant!(ReadListedNarrow => let whole = at..end);
+            let listed = (whole.start, (whole.end - whole.start) as u32);
+            self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, listed);
+        }
+        let stop =
+            self.start_transfer((ino, inode.size), Direction::Read, ranges, to.min(end) - from);
+        if let Some(unit) = unit {
+            self.request_sums(unit, bytes.start..to);
+        }
+        Err(stop)
+    }
+
+    /// Maps as many of these bytes as fit in one transfer, and returns their end too. With a unit,
+    /// the bytes begin at its boundary, and the transfer divides none.
+    pub(super) fn map_read(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+        unit: Option<Unit>,
+    ) -> Result<(IoRanges, u64), Stop> {
+        const { assert!(Unit::Large.blocks() <= IO_RANGES_MAX as u64) };
+        let (mut ranges, mut from) = (IoRanges::new(), bytes.start);
+        while from < bytes.end {
+            let (place, to) = self.map_range(ino, from, bytes.end, inode.is_offline())?;
             if !add(&mut ranges, from, to, place) {
+                from -= from % unit.map_or(BLOCK, Unit::bytes);
+                ranges.retain(|range| range.at < from);
+                ranges.iter_mut().for_each(|it| it.len = it.len.min((from - it.at) as u32));
                 break;
             }
             from = to;
         }
-        if from - at == u64::from(len) {
-            self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, (at, len));
-        }
-        Err(self.start_transfer((ino, inode.size), Direction::Read, ranges, from - start))
+        Ok((ranges, from))
     }
 
     pub(super) fn read_pages(
@@ -134,8 +172,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// The mapping of the byte at `from`, and the offset at which that mapping ends.
-    fn map_range(&mut self, ino: Ino, from: u64, end: u64) -> Result<(Place, u64), Stop> {
+    /// The mapping of the byte at `from`, and the offset at which that mapping ends. Offline
+    /// blocks count as a hole if they are expected.
+    fn map_range(
+        &mut self,
+        ino: Ino,
+        from: u64,
+        end: u64,
+        expects_offline: bool,
+    ) -> Result<(Place, u64), Stop> {
         let block = FileBlock(from / BLOCK);
         let Some(extent) = self.extent(ino, block)? else { return Ok((Place::Hole, end)) };
         if extent.first() > block {
@@ -144,13 +189,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         let to = end.min((extent.last.0 + 1) * BLOCK);
         match extent.mapping {
             Mapping::Data(at) => Ok((Place::Blocks(block_at(&extent, at, block)), to)),
-            Mapping::Reserved(_) => Ok((Place::Hole, to)),
+            Mapping::Reserved(at) => {
+                mutant!(UnwrittenBlockSummed => {
+                    return Ok((Place::Blocks(block_at(&extent, at, block)), to));
+                });
+                Ok((Place::Hole, to))
+            }
+            Mapping::Offline | Mapping::OfflineReserved(_) if expects_offline => {
+                Ok((Place::Hole, to))
+            }
             // The inode counts no offline blocks.
             Mapping::Offline | Mapping::OfflineReserved(_) => Err(OpError::Io.into()),
         }
     }
 
-    fn start_transfer(
+    pub(super) fn start_transfer(
         &mut self,
         (ino, file_bytes): (Ino, u64),
         direction: Direction,
@@ -161,7 +214,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
-        self.task.transfer = Some(Transfer { direction, ranges, epochs, extends, file_bytes });
+        self.task.transfer =
+            Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None });
         Stop::Transfer
     }
 
@@ -193,7 +247,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.await_fence(ino)?;
         }
         self.finish_truncation(ino)?;
-        let inode = self.file(ino)?;
+        let mut inode = self.file(ino)?;
         if at == WriteAt::End {
             may_add(&inode)?;
         } else {
@@ -220,7 +274,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.recheck_write((ino, &inode), at, end)?;
         if len > 0 {
             self.declare(ino)?;
-            self.drop_capabilities(ino)?;
+            if inode.next_xattr_id > 0 {
+                self.drop_capabilities(ino)?;
+                inode = self.file(ino)?;
+            }
+            // The bytes that it has already written keep their checksums.
+            let rest = at + u64::from(self.task.progress)..end;
+            self.prepare_checksums(ino, &mut inode, rest, is_disk)?;
             self.unseal(ino, &inode)?;
             self.free_skipped(ino, inode.size, at)?;
         }
@@ -237,7 +297,13 @@ impl OpAttempt<'_, '_, '_, '_> {
                             self.share_claim(ino, inode.size, (at, len));
                         }
                         let file = (ino, inode.size);
-                        return Err(self.start_transfer(file, Direction::Write, ranges, to - from));
+                        let stop = self.start_transfer(file, Direction::Write, ranges, to - from);
+                        if let Some(unit) = inode.checksums.active_unit()
+                            && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
+                        {
+                            self.request_sums(unit, from..to);
+                        }
+                        return Err(stop);
                     }
                     Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
                     Err(stop) => return Err(stop),
@@ -427,7 +493,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         new.size = new.size.max(to);
         new.data_version += 1;
         self.touch(&mut new);
-        self.apply_write(ino, &inode, new, &patch)
+        self.apply_write(ino, &inode, new, (&(from..to), &patch))
     }
 
     /// The extents that overlap or adjoin these blocks, and the last block up to which the list is
@@ -455,6 +521,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             from = FileBlock(extent.last.0 + 1);
         }
         Ok((extents, last))
+    }
+
+    /// As [`extents_near`](Self::extents_near). A list that ends early divides no unit, so that a
+    /// checksum in force never loses only some of its blocks.
+    pub(super) fn extents_by_unit(
+        &mut self,
+        ino: Ino,
+        first: FileBlock,
+        last: FileBlock,
+    ) -> Result<(Vec<FileExtent, PATCH_MAX>, FileBlock), Stop> {
+        const { assert!(Unit::Large.blocks() < PATCH_MAX as u64) };
+        let (extents, reached) = self.extents_near(ino, first, last)?;
+        let excess = if reached < last { (reached.0 + 1) % Unit::Large.blocks() } else { 0 };
+        mutant!(PatchDividesUnit => let excess = 0);
+        Ok((extents, FileBlock(reached.0 - excess)))
     }
 
     pub(super) fn put_patch(&mut self, ino: Ino, patch: &Patch) {
@@ -523,6 +604,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         patch: &Patch,
         data: bool,
     ) -> Result<(), Stop> {
+        self.plan_patch(ino, old, new, patch, data)?;
+        self.apply_planned(patch)
+    }
+
+    /// Begins a change with the edits of a patch.
+    pub(super) fn plan_patch(
+        &mut self,
+        ino: Ino,
+        old: &Inode,
+        new: Inode,
+        patch: &Patch,
+        data: bool,
+    ) -> Result<(), Stop> {
         let new = self.patched(old, new, patch)?;
         if !self.cx.blocks.has_room(patch.freed.len()) {
             return Err(Wait::Durable.into());
@@ -531,6 +625,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.changes.clear();
         self.put_patch(ino, patch);
         self.rewrite_inode(ino, old, new, data);
+        Ok(())
+    }
+
+    /// Applies that change, and frees the blocks of its patch.
+    pub(super) fn apply_planned(&mut self, patch: &Patch) -> Result<(), Stop> {
         // A hole that splits an extent frees more than its item takes.
         let splits = patch.new.len() > patch.old.len() && patch.freed.is_empty();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
@@ -553,19 +652,24 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let is_resized = size != inode.size;
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
-        if is_resized {
-            // Offline blocks need the seal until the size is 0.
-            if inode.is_offline() { self.reserve_pending() } else { self.unseal(ino, &inode) }?;
+        // Offline blocks need the seal until the size is 0.
+        if is_resized && !inode.is_offline() {
+            self.unseal(ino, &inode)?;
         }
         self.free_skipped(ino, inode.size, size.next_multiple_of(BLOCK))?;
         self.drop_capabilities(ino)?;
-        let inode = self.file(ino)?;
+        let mut inode = self.file(ino)?;
+        self.remove_edge_checksums(ino, &mut inode, &(size..u64::MAX))?;
+        mutant!(TruncationNotPending => self.fs.pending.forget(ino));
         let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
         self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
         if size <= inode.size {
             let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
-            new.truncating = past_end.is_some();
+            new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
+            if !new.truncating {
+                new.checksums = self.checksums_after_truncation(ino, &new);
+            }
             new.preallocated = false;
         }
         self.lock_indices(&[(Some(&inode), true)])?;
@@ -574,13 +678,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.chmod_acl(ino, &mut new)?;
         }
         self.rewrite_inode(ino, &inode, new, true);
-        self.apply()?;
-        self.task.resized = true;
         let is_unsealed = inode.sealed && !new.sealed;
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_unsealed = false);
         if is_unsealed {
-            self.note_pending(ino);
+            self.fs.changes.make_pending(ino);
         }
+        self.apply()?;
+        self.task.resized = true;
         self.finish_truncation(ino)
     }
 
@@ -616,7 +720,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return if ok { Ok(()) } else { Err(OpError::Io.into()) };
             }
         }
-        let (place, _) = self.map_range(ino, at, end)?;
+        let (place, _) = self.map_range(ino, at, end, false)?;
         match place {
             Place::Blocks(_) => {
                 self.declare(ino)?;
@@ -632,7 +736,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Frees the extents past EOF of a file that is being truncated, one patch at a time.
+    /// Frees the extents and checksums past EOF of a file that is being truncated, in steps.
     pub(super) fn finish_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
         loop {
             let Some(inode) = self.find_inode(ino)?.filter(|inode| inode.truncating) else {
@@ -641,7 +745,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             let (first, last) = (FileBlock(inode.size.div_ceil(BLOCK)), FileBlock::MAX);
             let (old, reached) = self.extents_near(ino, first, last)?;
             let patch = Patch::plan(&old, first, reached, Change::Free);
-            let new = Inode { truncating: reached < last, ..inode };
+            let mut new = Inode { truncating: reached < last, ..inode };
+            if !new.truncating {
+                self.discard_checksums(ino, &inode, &(inode.size..u64::MAX))?;
+                new.checksums = self.checksums_after_truncation(ino, &inode);
+            }
             self.apply_patch(ino, &inode, new, &patch)?;
         }
     }

@@ -1,7 +1,8 @@
 //! Deletion of an unlinked inode.
 //!
 //! ```text
-//!   extents --> extended attributes --> the inode, its symlink parts, index and orphan entries
+//!   extents --> checksums --> extended attributes --> the inode, with its symlink parts,
+//!                                                     index entries and orphan entry
 //! ```
 //!
 //! Each stage is a series of bounded changes, and the last change removes the orphan entry. Any
@@ -52,6 +53,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Ok(false);
             }
             self.delete_data(ino, &inode)?;
+            self.delete_checksums(ino, &inode)?;
         }
         while self.delete_xattrs(ino)? {}
         self.delete_inode(ino).map(|()| true)

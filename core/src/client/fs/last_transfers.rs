@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! * A listed task has a shared claim, has mapped all its blocks, and does not extend past EOF.
+//! * A listed task has a shared claim, has mapped all its blocks, and none of them extends past
+//!   EOF. A verified read is listed with its whole units.
 //! * No other task transfers the blocks of a listed write, or writes those of a listed read.
 //! * A task that does not fit in the list keeps its claim as it is, and delays others as usual.
 
@@ -48,6 +49,10 @@ impl LastTransfers {
         if let Some(at) = self.0.iter().position(|listed| listed.op == op) {
             self.0.swap_remove(at);
         }
+    }
+
+    pub(super) fn contains(&self, op: OpId) -> bool {
+        self.0.iter().any(|listed| listed.op == op)
     }
 
     /// Whether a task is a listed write.

@@ -208,8 +208,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn follow_route(&mut self, route: &Route) -> Result<(), Stop> {
         while self.task.archive().done < route.blocks {
             let skip = self.task.archive().done;
-            let (at, len) = self.piece(route, skip)?;
+            let (at, mut len) = self.piece(route, skip)?;
             if let Some(at) = at {
+                let (source, target) =
+                    ((route.source, route.from + skip), (route.target, route.to + skip));
+                len = self.prepare_moved_checksums(source, target, len)?;
                 self.move_piece(route, skip, at, len)?;
                 self.task.archive().answer += len;
             }
@@ -237,7 +240,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
         let mut new_into = self.patched(&into, into, &given)?;
         if let Some(end) = route.end {
-            self.reserve_pending()?;
             new_into = self.with_new_data(new_into);
             new_into.size = into.size.max(end.min((route.to + skip + len) * BLOCK));
         }
@@ -250,14 +252,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.put_patch(target, &given);
         self.rewrite_inode(source, &out, new_out, true);
         self.rewrite_inode(target, &into, new_into, route.end.is_some());
-        let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
-        self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
-        given.freed.iter().for_each(|run| self.cx.blocks.free(*run));
         let is_move = route.end.is_some();
         mutant!(MovedBlockWrittenEarly => let is_move = false);
         if is_move {
-            self.note_pending(target);
+            self.fs.changes.make_pending(target);
         }
+        let (from, to) = (route.from + skip, route.to + skip);
+        self.put_moved_checksums((source, &out, from), (target, &new_into, to), len)?;
+        let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
+        self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
+        given.freed.iter().for_each(|run| self.cx.blocks.free(*run));
         mutant!(AheadOutlivesMove => return Ok(()));
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
         self.cx.locks.invalidate_copies();

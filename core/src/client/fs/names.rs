@@ -279,6 +279,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             permissions,
             gid,
             project: parent.project,
+            checksums: self.inherit_checksums((dir, &parent), name, kind),
             rdev: spec.rdev,
             size: spec.target.len() as u64,
             nlink: match name {

@@ -174,7 +174,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn release_data(&mut self, ino: Ino, range: ByteRange, version: u64) -> Result<Reply, Stop> {
-        let inode = self.lock_archived(ino)?;
+        let mut inode = self.lock_archived(ino)?;
         mutant!(ReleaseIgnoresVersion => let version = inode.data_version);
         check_version(&inode, version)?;
         let bytes = bytes_of(range, inode.size)?;
@@ -184,7 +184,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         if is_open {
             return Err(OpError::Busy.into());
         }
-        self.remap(ino, bytes, Change::Release)
+        self.remove_edge_checksums(ino, &mut inode, &bytes)?;
+        let reply = self.remap(ino, bytes.clone(), Change::Release)?;
+        self.discard_checksums(ino, &inode, &bytes)?;
+        Ok(reply)
     }
 
     /// Releases or punches the blocks of these bytes, one patch at a time.
@@ -192,7 +195,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (first, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
         while first + self.task.archive().done < end {
             let from = FileBlock(first + self.task.archive().done);
-            let (old, reached) = self.extents_near(ino, from, FileBlock(end - 1))?;
+            let (old, reached) = self.extents_by_unit(ino, from, FileBlock(end - 1))?;
             let patch = Patch::plan(&old, from, reached, change);
             if patch.offline != 0 {
                 let inode = self.archived_file(ino)?;

@@ -209,6 +209,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             | ItemKey::Dirent { .. }
             | ItemKey::Readdir { .. }
             | ItemKey::Symlink { .. }
+            | ItemKey::Checksums { .. }
             | ItemKey::Extent { .. } => Err(OpError::Io.into()),
         }
     }
@@ -231,6 +232,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             | ItemKey::Dirent { .. }
             | ItemKey::Readdir { .. }
             | ItemKey::Backref { .. }
+            | ItemKey::Checksums { .. }
             | ItemKey::Symlink { .. } => Err(OpError::Io.into()),
         }
     }

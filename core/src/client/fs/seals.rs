@@ -20,8 +20,8 @@
 //!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
 //! * Each change that clears a seal raises the version.
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
-//!   file that has got another's blocks. No task writes to a pending file. Other clients and a
-//!   reloaded mount need no list: they begin after a commit.
+//!   file that has got another's blocks, or has lost a [checksum](super::checksums). No task writes
+//!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained). So no evicted client can
 //!   write to a sealed file.
@@ -39,6 +39,12 @@ const PENDING_MAX: usize = 32;
 /// The pending files, each with the edit count that must become durable.
 #[derive(Debug, Default)]
 pub(super) struct Pending(Vec<(Ino, u64), PENDING_MAX>);
+
+impl Pending {
+    pub(super) fn forget(&mut self, ino: Ino) {
+        self.0.retain(|(file, _)| *file != ino);
+    }
+}
 
 const SYNC: Wait = Wait::Synced { data_only: false };
 
@@ -69,20 +75,17 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// and has no offline data.
     pub(super) fn unseal(&mut self, ino: Ino, seen: &Inode) -> Result<(), Stop> {
         if seen.sealed {
-            self.reserve_pending()?;
             let inode = self.archived_file(ino)?;
             let mut new = Inode { sealed: false, data_version: inode.data_version + 1, ..inode };
             // Programs that compare times must notice the change after a crash too.
             self.touch(&mut new);
             self.put_seal(ino, &inode, new, true)?;
-            self.note_pending(ino);
             mutant!(UnsealAwaitedOnce => {
                 self.fs.pending.0.clear();
                 return Err(SYNC.into());
             });
         }
-        self.forget_synced();
-        let is_pending = self.fs.pending.0.iter().any(|(file, _)| *file == ino);
+        let is_pending = self.is_pending(ino);
         mutant!(WriteBeforeUnseal => let is_pending = false);
         if is_pending { Err(SYNC.into()) } else { Ok(()) }
     }
@@ -93,21 +96,29 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.lock_indices(&[(Some(old), data)])?;
         self.fs.changes.clear();
         self.rewrite_inode(ino, old, new, data);
+        if !new.sealed {
+            self.fs.changes.make_pending(ino);
+        }
         self.apply()?;
         self.task.changed = changed;
         Ok(())
     }
 
-    /// Waits until one more file can be pending.
-    pub(super) fn reserve_pending(&mut self) -> Result<(), Stop> {
+    pub(super) fn is_pending(&mut self, ino: Ino) -> bool {
         self.forget_synced();
-        if self.fs.pending.0.is_full() { Err(SYNC.into()) } else { Ok(()) }
+        self.fs.pending.0.iter().any(|(file, _)| *file == ino)
+    }
+
+    /// Waits until this many more files can be pending.
+    pub(super) fn reserve_pending(&mut self, files: usize) -> Result<(), Stop> {
+        self.forget_synced();
+        if self.fs.pending.0.len() + files > PENDING_MAX { Err(SYNC.into()) } else { Ok(()) }
     }
 
     /// Makes a file pending until all changes so far are durable.
     pub(super) fn note_pending(&mut self, ino: Ino) {
+        self.fs.pending.forget(ino);
         let pending = &mut self.fs.pending.0;
-        pending.retain(|(file, _)| *file != ino);
         pending.push((ino, self.cx.items.edits())).expect("room was reserved in this attempt");
     }
 

@@ -10,6 +10,7 @@ use crate::format::Ino;
 use crate::format::item::{FILE_BYTES_MAX, Mapping};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
+use crate::mutant;
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn fallocate(
@@ -48,6 +49,15 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
+        let mut inode = self.file(ino)?;
+        match mode {
+            FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
+            FallocateMode::PunchHole => self.remove_edge_checksums(ino, &mut inode, &(at..end))?,
+            FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
+                self.remove_checksums(ino, &mut inode, at..end)?;
+                mutant!(UnwriteNotPending => self.fs.pending.forget(ino));
+            }
+        }
         self.unseal(ino, &inode)?;
         let is_filling = self.task.fallocate().filled > 0;
         if !is_filling && self.counts_unwritten(&inode) && inode.unwritten_blocks == 0 {
@@ -64,7 +74,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
-            FallocateMode::PunchHole => self.zero_range(ino, (at, upto), inner, Change::Free)?,
+            FallocateMode::PunchHole => {
+                self.zero_range(ino, (at, upto), inner, Change::Free)?;
+                self.discard_checksums(ino, &inode, &(at..end))?;
+            }
             FallocateMode::Zero | FallocateMode::ZeroKeepSize => {
                 self.zero_range(ino, (at, upto), inner, Change::Unwrite)?;
             }
@@ -141,7 +154,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if from > last {
                 return Ok(());
             }
-            let (old, reached) = self.extents_near(ino, from, last)?;
+            let (old, reached) = self.extents_by_unit(ino, from, last)?;
             let patch = Patch::plan(&old, from, reached, change);
             if patch.old != patch.new {
                 let inode = self.file(ino)?;

@@ -14,6 +14,7 @@ use crate::client::op::{Handle, OpError, Reply};
 use crate::format::Ino;
 use crate::format::item::Inode;
 use crate::mutant;
+use core::ops::Range;
 
 /// The number of [edits](crate::client::items::ItemCache::edits) that are durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -70,14 +71,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         ino: Ino,
         old: &Inode,
         new: Inode,
-        patch: &Patch,
+        (bytes, patch): (&Range<u64>, &Patch),
     ) -> Result<(), Stop> {
         let Inode { mtime, ctime, data_version, .. } = new;
         let is_in_place =
             patch.old == patch.new && new == Inode { mtime, ctime, data_version, ..*old };
         let is_in_feeds = [old.meta_seq, old.data_seq] == [self.cx.feed_seq; 2];
         let needed = self.fs.needed_for_data;
-        self.apply_patch(ino, old, new, patch)?;
+        self.plan_patch(ino, old, new, patch, true)?;
+        self.put_written_checksums((ino, old), bytes, patch)?;
+        self.apply_planned(patch)?;
         mutant!(DataSyncedWithoutSize => self.fs.needed_for_data = needed);
         if is_in_place && is_in_feeds {
             self.fs.needed_for_data = needed;

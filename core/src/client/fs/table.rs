@@ -29,6 +29,7 @@
 
 use super::Limits;
 use super::Orphan;
+use super::checksums::GapState;
 use crate::arena::{Arena, ArenaFull, LazyVec};
 use crate::client::op::{Handle, OpError};
 use crate::fair_share::{FairShare, Limit, LimitLog, LimitReached, Usage};
@@ -64,6 +65,7 @@ struct Slot {
     /// If the file has been written: the write error count up to which errors predate that, or were
     /// reported through one of its handles.
     errors_seen: Option<u64>,
+    gaps: GapState,
     /// The next slot in the hash chain or the free list.
     next: u32,
 }
@@ -81,6 +83,7 @@ impl Slot {
         scanned: false,
         due_at_close: false,
         errors_seen: None,
+        gaps: GapState::Ignored,
         next: NONE,
     };
 
@@ -561,6 +564,21 @@ impl<'m> Table<'m> {
         if let Some(id) = self.find(ino) {
             self.slots[id as usize].errors_seen.get_or_insert(self.errors);
         }
+    }
+
+    /// Changes what is known about the gaps in a file's checksums.
+    pub(super) fn update_gaps(&mut self, ino: Ino, update: impl FnOnce(GapState) -> GapState) {
+        if let Some(id) = self.find(ino) {
+            self.slots[id as usize].gaps = update(self.slots[id as usize].gaps);
+        }
+    }
+
+    /// The file of a handle, if it has no other and gaps were found in it. They are reported once.
+    pub(super) fn take_gaps(&mut self, handle: Handle) -> Option<Ino> {
+        let ino = self.handles[self.opened(handle)?].ino;
+        self.get(ino).filter(|slot| slot.opens == 1 && slot.gaps == GapState::Found)?;
+        self.update_gaps(ino, |_| GapState::Ignored);
+        Some(ino)
     }
 
     /// Records a move of blocks: the target has the write errors that the source has not reported.

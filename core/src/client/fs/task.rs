@@ -4,11 +4,12 @@
 //! only one kind of operation needs is a variant of `OpState`.
 
 use super::HOLDS_MAX;
+use super::checksums::ChecksumTask;
 use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
 use super::sync_policy::HeldReply;
-use crate::client::op::{FileState, Handle, Op, OpError, Reply, Transfer, WriteAt};
+use crate::client::op::{BlockSums, FileState, Handle, Op, OpError, Reply, Transfer, WriteAt};
 use crate::format::Ino;
 use crate::format::key::Key;
 use crate::lock::LockName;
@@ -130,6 +131,7 @@ macro_rules! op_states {
     ($( $(#[$doc:meta])* $getter:ident => $variant:ident($state:ty), )*) => {
         /// The state of one kind of operation. It begins with its default, at its first use.
         #[derive(Debug, Default)]
+        #[expect(clippy::large_enum_variant, reason = "there is no heap")]
         enum OpState {
             #[default]
             None,
@@ -155,6 +157,7 @@ op_states! {
     rename => Rename(RenameTask),
     fallocate => Fallocate(FallocateTask),
     archive => Archive(ArchiveTask),
+    checksums => Checksums(ChecksumTask),
     loading => Listing(Loading),
     /// The access time was found due for an update, under the shared lock.
     atime_due => Atime(bool),
@@ -280,6 +283,12 @@ impl Task {
         }
     }
 
+    /// Records the success of a transfer that has asked for sums.
+    pub fn summed(&mut self, sums: BlockSums) {
+        self.checksums().sums = sums;
+        self.transferred(true);
+    }
+
     /// Records whether the blocks of `Wait::Space` are free. Others may still take them first.
     pub fn set_has_space(&mut self, is_free: bool) {
         self.fallocate().has_space = Some(is_free);
@@ -300,7 +309,7 @@ impl Task {
         if self.has_held_reply() {
             return stalled.then_some(Err(OpError::Io));
         }
-        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
+        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. } | Op::Checksums(_));
         let moved = matches!(self.transfer_state, TransferState::Done(_, _)) || self.wiped;
         if moved && !reads && !stalled {
             return None;

@@ -3,7 +3,7 @@
 use super::DiscardUnit;
 use super::limits::LimitsError;
 use crate::arena::ArenaFull;
-use crate::client::fs::SyncPolicy;
+use crate::client::fs::{ChecksumPolicy, SyncPolicy};
 use crate::format::super_block::Super;
 use crate::format::wire::greeting::Machine;
 use crate::{net, quorum};
@@ -98,6 +98,8 @@ pub struct MountConfig {
     pub read_only: bool,
     /// The changes that are durable before their reply.
     pub sync_policy: SyncPolicy,
+    /// How it treats checksums.
+    pub checksum_policy: ChecksumPolicy,
     /// The unit in which the device frees space.
     pub discard_unit: DiscardUnit,
 }

@@ -45,6 +45,8 @@ pub struct Counters {
     pub blocks_read: u64,
     /// Bad blocks met.
     pub bad_blocks: u64,
+    /// Reads and verifications of file data that have met a checksum mismatch.
+    pub checksum_errors: u64,
     /// Failed flushes and lost write-behind writes. Each may have lost data of any file.
     pub flushes_failed: u64,
     /// Items that were dirty, and not all synced, when the mount was evicted or refused.

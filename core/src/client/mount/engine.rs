@@ -45,6 +45,8 @@ macro_rules! context {
             volume: $engine.space,
             has_inode_locks: $engine.config.volume.has_inode_locks(),
             sync_policy: $engine.config.sync_policy,
+            has_checksums: $engine.config.volume.has_checksums(),
+            checksum_policy: $engine.config.checksum_policy,
             has_archive: $engine.config.volume.has_archive(),
             has_metadata_quotas: $engine.config.volume.has_metadata_quotas(),
         }

@@ -6,6 +6,7 @@ use super::conditions::Lifecycle;
 use super::locks::{file_locks, kernel_cache};
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::archive::Awaited;
+use crate::client::op::checksums::Mismatch;
 use crate::client::op::{self, Answer, Handle, Op, OpError, Request, RequestId, Resume};
 use crate::fair_share::LimitReached;
 use crate::file_locks::FileLock;
@@ -128,11 +129,11 @@ impl<'m> Mount<'m> {
         };
         match (self.engine.slots.stage(at), resume) {
             (Stage::Transferring, Resume::Transferred(result)) => {
-                if core::mem::take(&mut self.engine.slots.body(at).is_initializing) {
-                    self.initializing.on_completed(result.is_ok());
-                }
-                self.engine.slots.body(at).task.transferred(result.is_ok());
-                self.engine.slots.set_stage(at, Stage::Ready);
+                self.on_transferred(at, result.is_ok());
+            }
+            (Stage::Transferring, Resume::Summed(sums)) => {
+                self.engine.slots.body(at).task.summed(sums);
+                self.on_transferred(at, true);
             }
             (Stage::CheckingAccess, Resume::Verdict(question, verdict)) => {
                 self.engine.slots.body(at).request.caller.verdicts.record(question, verdict);
@@ -149,9 +150,17 @@ impl<'m> Mount<'m> {
                 | Stage::Answering
                 | Stage::Transferring
                 | Stage::CheckingAccess,
-                Resume::Transferred(_) | Resume::Verdict(..),
+                Resume::Transferred(_) | Resume::Summed(_) | Resume::Verdict(..),
             ) => {}
         }
+    }
+
+    fn on_transferred(&mut self, at: usize, is_ok: bool) {
+        if core::mem::take(&mut self.engine.slots.body(at).is_initializing) {
+            self.initializing.on_completed(is_ok);
+        }
+        self.engine.slots.body(at).task.transferred(is_ok);
+        self.engine.slots.set_stage(at, Stage::Ready);
     }
 
     /// Locks, tests or unlocks a file for a program. The answer comes like a request's, with no
@@ -303,6 +312,17 @@ impl<'m> Mount<'m> {
     /// A bad block for the log. Each is returned once.
     pub fn poll_bad_block(&mut self) -> Option<BadBlock> {
         self.bad_blocks.poll_log()
+    }
+
+    /// Corrupt file data for the log.
+    pub fn poll_mismatch(&mut self) -> Option<Mismatch> {
+        self.engine.fs.poll_mismatch()
+    }
+
+    /// A file that this mount has left without some checksums, and that has been closed for a
+    /// while. The platform should [add](op::checksums::ChecksumAction::Add) them.
+    pub fn poll_unprotected(&mut self, now: Instant) -> Option<Ino> {
+        self.engine.fs.poll_unprotected(now)
     }
 
     /// How the volume uses reservations.

@@ -99,6 +99,7 @@ impl Mount<'_> {
     #[must_use]
     pub fn counters(&self) -> Counters {
         Counters {
+            checksum_errors: self.engine.fs.checksum_errors(),
             blocks_read: self.engine.reader.counters().reads,
             compaction: self.engine.compactor.counters(),
             journal: self.engine.journal.counters(),

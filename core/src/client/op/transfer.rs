@@ -1,5 +1,6 @@
 //! Data transfers: byte ranges of a file, mapped to device blocks.
 
+use crate::format::checksums::{Unit, block_sum};
 use crate::format::{BLOCK_BYTES, BlockNo};
 use crate::lock::client::epochs::Epochs;
 use crate::mutant;
@@ -7,6 +8,12 @@ use heapless::Vec;
 
 /// Maximum number of ranges in one [`Transfer`]. The rest goes into the next one.
 pub const IO_RANGES_MAX: usize = 16;
+
+/// The most bytes that the transfers of one request span: the longest read, in whole units.
+pub const SUMMED_BYTES_MAX: usize = super::IO_BYTES_MAX as usize + Unit::Large.bytes() as usize;
+
+/// One [sum](block_sum) for each block of a transfer, of the bytes that it has transferred there.
+pub type BlockSums = Vec<u32, { SUMMED_BYTES_MAX / BLOCK_BYTES }>;
 
 /// A read or write of file data for the platform to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -21,9 +28,30 @@ pub struct Transfer {
     pub extends: bool,
     /// The size of the file before the transfer.
     pub file_bytes: u64,
+    /// The file's unit, if the transfer must end with [`Summed`](super::Resume::Summed). Such a
+    /// read covers whole units, so it can begin before its request and end after it.
+    pub sums: Option<Unit>,
 }
 
 impl Transfer {
+    /// The sums of its data, which begins at file offset `base`. Nothing but the mount may be able
+    /// to change that memory. `None` if the data is too short.
+    #[must_use]
+    pub fn sum(&self, base: u64, data: &[u8]) -> Option<BlockSums> {
+        let mut sums = BlockSums::new();
+        for range in &self.ranges {
+            let bytes =
+                data.get(range.at.checked_sub(base)? as usize..)?.get(..range.len as usize)?;
+            let at = (range.at % BLOCK_BYTES as u64) as usize;
+            let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - at));
+            sums.push(block_sum(at, head)).ok()?;
+            for block in rest.chunks(BLOCK_BYTES) {
+                sums.push(block_sum(0, block)).ok()?;
+            }
+        }
+        Some(sums)
+    }
+
     /// Whether it zeroes, or writes to [unwritten](Place::Unwritten) blocks or past the end of the
     /// file. What the device held there before must never be read.
     #[must_use]

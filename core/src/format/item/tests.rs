@@ -28,6 +28,7 @@ fn inodes() -> impl Strategy<Value = Inode> {
             protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
             sealed: kind == FileKind::Regular && ids.2 % 3 == 1,
             counted: ids.2 % 2 == 1,
+            checksums: Default::default(),
             metadata_sectors: if ids.2 % 5 == 0 { ids.2 } else { 0 },
             project: if ids.0 % 2 == 1 { ids.3 } else { 0 },
             unwritten_blocks: blocks as u32,
@@ -189,6 +190,7 @@ fn sample() -> Inode {
         protection: Protection::NONE,
         sealed: false,
         counted: false,
+        checksums: Default::default(),
         metadata_sectors: 0,
         project: 0,
         unwritten_blocks: 0,
@@ -220,7 +222,9 @@ fn each_invalid_value_has_its_error() {
     };
     assert_eq!(inode(|record| record.version = 2.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.flags = 64.into()), Err(Corruption::Value));
-    assert_eq!(inode(|record| record.reserved[1] = 1), Err(Corruption::Reserved));
+    assert_eq!(inode(|record| record.flags = 256.into()), Err(Corruption::Value));
+    assert_eq!(inode(|record| record.checksum_unit = 13), Err(Corruption::Value));
+    assert_eq!(inode(|record| record.checksum_removals = 9), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mode = 0o644.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mode = (1 << 16 | 0o100_644).into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.size = (1 << 63).into()), Err(Corruption::Value));

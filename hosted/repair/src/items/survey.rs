@@ -10,6 +10,7 @@
 //! * An entry that is not in `positions` has three equal items, and one of them is certain.
 //! * An uncertain item that a certain counterpart confirms takes no memory.
 
+use super::checksums;
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks, has_foreign_data};
 use super::input::{CAPACITIES, Input, LIMIT, ROOT, check_limit, is_usable};
@@ -224,6 +225,7 @@ impl<'a> Pass<'a> {
             | ItemKey::Readdir { dir: ino, .. }
             | ItemKey::Backref { ino, .. }
             | ItemKey::Symlink { ino, .. }
+            | ItemKey::Checksums { ino, .. }
             | ItemKey::Extent { ino, .. } => {
                 if ino != self.current.ino {
                     self.end_inode(view)?;
@@ -277,6 +279,10 @@ impl<'a> Pass<'a> {
                 let size = current.inode.map_or(0, |inode| inode.size);
                 current.is_suspect |= parse_symlink_part(value, part, size).is_err();
                 current.target_bytes += value.len() as u64;
+            }
+            ItemKey::Checksums { .. } => {
+                let stays = |inode| checksums::may_stay(&inode, value, item.version.is_certain);
+                self.current.is_suspect |= !self.current.inode.is_some_and(stays);
             }
             ItemKey::Extent { last, .. } => match FileExtent::parse(last, value) {
                 Ok(extent) if item.version.is_certain => self.take_extent(&extent),

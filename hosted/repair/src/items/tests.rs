@@ -1,5 +1,6 @@
 //! One test for each decision. Every repair here is followed by a second, which must find nothing.
 
+mod checksums;
 mod holes;
 mod inconsistent;
 mod offline;

@@ -60,6 +60,7 @@ pub(super) fn position(key: &ItemKey) -> Option<(Ino, u64)> {
         | ItemKey::Inode(_)
         | ItemKey::Xattr { .. }
         | ItemKey::Symlink { .. }
+        | ItemKey::Checksums { .. }
         | ItemKey::Extent { .. } => None,
     }
 }

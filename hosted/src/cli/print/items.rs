@@ -13,6 +13,7 @@ use crate::volume::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::account::QuotaKey;
+use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit};
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
 use outrider_core::format::quota::{Limits, Usage};
@@ -165,6 +166,7 @@ pub(in crate::cli) const fn name(item: &ItemKey) -> &'static str {
         ItemKey::Backref { .. } => "backref",
         ItemKey::Symlink { .. } => "symlink",
         ItemKey::Extent { .. } => "extent",
+        ItemKey::Checksums { .. } => "checksums",
     }
 }
 
@@ -219,6 +221,10 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "counted": inode.counted,
                 "metadata_sectors": inode.metadata_sectors,
                 "sealed": inode.sealed,
+                "checksums": inode.checksums.is_on,
+                "checksums_excluded": inode.checksums.is_excluded,
+                "checksum_removals": inode.checksums.removals,
+                "checksum_unit": inode.checksums.unit.map_or(0, Unit::bytes),
                 "size": inode.size,
                 "rdev": inode.rdev,
                 "meta_seq": inode.meta_seq.0,
@@ -256,6 +262,11 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
         }
         ItemKey::Symlink { ino, part } => {
             json!({ "ino": ino.0, "part": part, "target": String::from_utf8_lossy(bytes) })
+        }
+        ItemKey::Checksums { ino, index } => {
+            let item = ChecksumItem::parse(bytes)?;
+            let count = (0..ITEM_UNITS).filter_map(|number| item.get(number)).count();
+            json!({ "ino": ino.0, "first_unit": index * ITEM_UNITS, "checksums": count })
         }
         ItemKey::Extent { ino, last } => {
             let file = FileExtent::parse(*last, bytes)?;

@@ -111,6 +111,7 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
         secret,
         read_only: config.options.read_only,
         sync_policy: config.options.sync_policy,
+        checksum_policy: Default::default(),
         encrypts: config.options.encrypt,
         discard_unit: discard_unit(config.device),
     })

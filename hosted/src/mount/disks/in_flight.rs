@@ -3,7 +3,8 @@
 //! A transfer of whole blocks, or of whole sectors of written blocks, goes through io_uring,
 //! between guest memory and the device. Any other is passed to the I/O workers with a copy. So is
 //! one that must wait for the lease, the write barrier or an earlier write, and one that has
-//! failed: a guest may change a buffer in flight, which a device with digests refuses.
+//! failed: a guest may change a buffer in flight, which a device with digests refuses. For the
+//! same reason, a read that has checksums is verified in a copy.
 //!
 //! # Invariants
 //!
@@ -101,7 +102,7 @@ impl Running {
     /// The position in the request's data of this offset in the file.
     fn position(&self, at: u64) -> usize {
         match self.taken.request.command {
-            Command::Read(start) | Command::Write(start) => (at - start) as usize,
+            Command::Read(start) | Command::Write(start) => at.saturating_sub(start) as usize,
             _ => unreachable!("only reads and writes have transfers"),
         }
     }
@@ -337,8 +338,10 @@ impl InFlight {
         running.changes_map |= transfer.is_initializing();
         let (workers, memory) = (image.requests.workers(), Arc::clone(&running.taken.memory));
         let device = workers.device();
-        let may_begin =
-            running.copied_from.is_none() && !has_faulted() && workers.can_begin(&transfer);
+        let may_begin = running.copied_from.is_none()
+            && transfer.sums.is_none()
+            && !has_faulted()
+            && workers.can_begin(&transfer);
         let queue = |&IoRange { at, len, place }: &IoRange| {
             let buffers = running.buffers(at, len as usize);
             let ((Place::Blocks(first), _) | (Place::Unwritten(first), Direction::Write)) =
@@ -452,7 +455,9 @@ fn end_transfer(image: &Image, id: RequestId, running: &mut Running) {
     }
     image.export.count(Event::Copy, 1);
     let (at, len) = (transfer.ranges[0].at, transfer.ranges.iter().map(|it| it.len as usize).sum());
-    running.copied_from = Some(running.position(at).min(running.copied_from.unwrap_or(usize::MAX)));
+    // A verified read can begin before its request.
+    let from = running.position(at).max(running.taken.done);
+    running.copied_from = Some(from.min(running.copied_from.unwrap_or(usize::MAX)));
     let copy = (transfer.direction == Direction::Write).then(|| {
         let mut copy = Buffer::new(len);
         running.buffers(at, len).read(&running.taken.memory, &mut copy);

@@ -36,11 +36,10 @@ impl<H: ClientHandle> Dispatcher<H> {
             copying.is_at_start() && count <= INLINE_BYTES_MAX && !self.has_queued.load(SeqCst);
         let advance = move |this: &Self| {
             copying.has_signal |= signal != Signal::None;
-            let (at, buf) = match kind {
-                RequestKind::Read { at, buf, .. } => (at, buf),
+            let (skip, buf) = match kind {
+                RequestKind::Read { at, base, buf, .. } => ((at - block_start(base)) as usize, buf),
                 _ => (0, None),
             };
-            let skip = (at - block_start(at)) as usize;
             let data = buf.as_deref().and_then(|buf| buf.get(skip..skip + count));
             // A punch drops no pages, and the kernel drops only those that the reply counts.
             let may_punch = !this.coherence.has_pages(copying.range.to.ino);

@@ -12,7 +12,7 @@ use crate::mount::inbox::{Inbox, Notice};
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::IoPool;
 use crate::sync::locked;
-use outrider_core::client::op::{OpError, Reply, Request, RequestId, Transfer};
+use outrider_core::client::op::{OpError, Reply, Request, RequestId, Resume, Transfer};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
@@ -93,7 +93,7 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Reports that the thread has done a transfer.
     pub(in crate::mount) fn end_own_transfer(&self, id: RequestId) {
-        self.handle_answers(&mut self.resume_transfers([(id, Ok(()))]));
+        self.handle_answers(&mut self.resume_transfers([(id, Resume::Transferred(Ok(())))]));
     }
 
     /// Leaves a transfer to the I/O workers. A write comes with the bytes of the transfer.
@@ -121,8 +121,8 @@ impl<H: ClientHandle> Dispatcher<H> {
         bytes: &[u8],
     ) {
         let mut data = bytes.to_vec();
-        if let RequestKind::Read { at, len, buf: Some(buf) } = kind {
-            let bytes = &buf[(at - block_start(at)) as usize..];
+        if let RequestKind::Read { at, len, base, buf: Some(buf) } = kind {
+            let bytes = &buf[(at - block_start(base)) as usize..];
             data.extend_from_slice(&bytes[..bytes.len().min(len as usize)]);
             self.release_buffer(buf);
         }

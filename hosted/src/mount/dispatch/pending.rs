@@ -1,6 +1,7 @@
 //! The state that is kept for a request from its arrival until its reply.
 
 use super::copying::Copying;
+use super::sums::Sums;
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::mount::coherence::Tracked;
@@ -30,6 +31,8 @@ pub(super) struct Pending {
     pub(super) repeat: Option<Box<Repeat>>,
     /// The copy of which it is a step.
     pub(super) copying: Option<Box<Copying>>,
+    /// The sums of its transfer in progress, if that has asked for them.
+    pub(super) sums: Option<Box<Sums>>,
     /// Where its answers go, if it is internal.
     pub(super) inbox: Option<Arc<Inbox>>,
     /// Its latency timer. `None` for an access time update, and for a wait for waiters.
@@ -47,6 +50,7 @@ impl Pending {
             changed,
             repeat: None,
             copying: None,
+            sums: None,
             inbox: None,
             is_direct_read: false,
             signal: Signal::None,
@@ -138,8 +142,8 @@ pub(super) enum RequestKind {
     RemovesName,
     /// The kernel accepts a reply of at most this many bytes.
     Sized(usize),
-    /// A read. It gets `buf` at its first transfer.
-    Read { at: u64, len: u32, buf: Option<PoolBuf> },
+    /// A read. It gets `buf` at its first transfer. That starts with the block of offset `base`.
+    Read { at: u64, len: u32, base: u64, buf: Option<PoolBuf> },
     /// A write. `base` is its file offset, once known. `data` is absent while an I/O worker has it.
     /// `through` is its handle, unless it writes back a mapping.
     Write { base: Option<u64>, data: Option<Buffer>, through: Option<OpenFile> },
@@ -159,7 +163,7 @@ impl RequestKind {
                 RequestKind::Sized(buffer.as_ref().map_or(0, |op_buffer| op_buffer.buf.len()))
             }
             Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
-                RequestKind::Read { at: *at, len: *len, buf: None }
+                RequestKind::Read { at: *at, len: *len, base: *at, buf: None }
             }
             Op::Write { .. } => {
                 let data = buffer.take().map(|op_buffer| op_buffer.buf.truncate(op_buffer.len));

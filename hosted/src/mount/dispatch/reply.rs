@@ -120,8 +120,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     ) {
         // A reply fails only after the connection has ended, when the kernel has dropped its state.
         let _ = match (kind, result) {
-            (RequestKind::Read { at, buf, .. }, Ok(Reply::Count(count))) => {
-                let skip = (at - block_start(at)) as usize;
+            (RequestKind::Read { at, base, buf, .. }, Ok(Reply::Count(count))) => {
+                let skip = (at - block_start(base)) as usize;
                 let data = buf.as_deref().and_then(|buf| buf.get(skip..skip + count as usize));
                 let delivery = replies.reply_data(id, &[IoSlice::new(data.unwrap_or_default())]);
                 buf.into_iter().for_each(|buf| self.release_buffer(buf));

@@ -39,6 +39,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         match data {
             Ok((base, data)) => {
                 self.stats.note_transfer();
+                self.begin_sums(id, &transfer, base, &data);
                 let data = match data {
                     // If an acknowledged write failed, the whole mount would have to withdraw.
                     data @ Data::Write(_) if is_internal(id) => data,
@@ -71,7 +72,9 @@ impl<H: ClientHandle> Dispatcher<H> {
             true => Some(zeros),
             false => self.workers.write_behind(&transfer, zeros, base).err(),
         };
-        let Some(zeros) = refused else { return self.resume_transfers([(id, Ok(()))]) };
+        let Some(zeros) = refused else {
+            return self.resume_transfers([(id, Resume::Transferred(Ok(())))]);
+        };
         self.workers.start(Job { id, transfer, base, data: Data::Zeros(zeros) });
         Answers::new()
     }
@@ -124,14 +127,23 @@ impl<H: ClientHandle> Dispatcher<H> {
         let first = transfer.ranges.first().ok_or(Missing::Data)?.at;
         let mut all = locked(&self.pending);
         match all.get_mut(&id).map(|pending| &mut pending.kind) {
-            Some(RequestKind::Read { at, len, buf }) => {
-                let bytes = read_buffer_bytes(*at, *len, transfer);
+            Some(RequestKind::Read { at, len, base, buf }) => {
+                if first <= *at {
+                    *base = first;
+                }
+                let end = at.saturating_add((*len).into()).min(transfer.file_bytes);
+                let bytes = read_buffer_bytes(*base, end, transfer);
                 // The file may have grown before a new client repeats the read.
                 if let Some(short) = buf.take_if(|buf| buf.len() < bytes) {
                     self.buffers.release(short);
                 }
                 let pooled = buf.take().or_else(|| self.buffers.take(bytes));
-                Ok((*at, Data::Read(pooled.ok_or(Missing::Memory)?)))
+                Ok((*base, Data::Read(pooled.ok_or(Missing::Memory)?)))
+            }
+            // Only the sums are wanted.
+            Some(RequestKind::Plain) if transfer.direction == Direction::Read => {
+                let pooled = self.buffers.take(read_buffer_bytes(first, first, transfer));
+                Ok((first, Data::Read(pooled.ok_or(Missing::Memory)?)))
             }
             Some(RequestKind::Write { base, data, .. }) => {
                 let data = data.take().ok_or(Missing::Data)?;
@@ -158,8 +170,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         returned: Option<Data>,
         result: Result<(), IoError>,
     ) -> Answers {
+        let resume = self.end_sums(id, returned.as_ref(), result);
         self.return_buffer(id, returned);
-        self.resume_transfers([(id, result)])
+        self.resume_transfers([(id, resume)])
     }
 
     /// Like [`end_transfer`](Self::end_transfer) for several reads, with one call into the client.
@@ -167,8 +180,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     pub(super) fn end_reads(&self, reads: Vec<Finished>) -> Answers {
         let mut results = Vec::with_capacity(reads.len());
         for (id, data, result) in reads {
+            results.push((id, self.end_sums(id, Some(&data), result)));
             self.return_buffer(id, Some(data));
-            results.push((id, result));
         }
         self.resume_transfers(results)
     }
@@ -190,12 +203,12 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     pub(super) fn resume_transfers(
         &self,
-        results: impl IntoIterator<Item = (RequestId, Result<(), IoError>)>,
+        results: impl IntoIterator<Item = (RequestId, Resume)>,
     ) -> Answers {
         let resumed = self.run_request(|client, now| {
             client.note_write_behind(self.workers.has_pending_writes());
-            for (id, result) in results {
-                client.resume(now, id, Resume::Transferred(result));
+            for (id, resume) in results {
+                client.resume(now, id, resume);
             }
         });
         resumed.1
@@ -210,11 +223,12 @@ enum Missing {
     Data,
 }
 
-/// The buffer size for a whole read, given its first transfer. A transfer that ends early ends at
-/// EOF, unless its list of ranges is full.
-fn read_buffer_bytes(base: u64, len: u32, transfer: &Transfer) -> usize {
-    let last = transfer.ranges.last().filter(|_| !transfer.ranges.is_full());
-    let end = base + u64::from(len);
-    let end = last.map_or(end, |last| end.min(last.at + u64::from(last.len)));
+/// The buffer size for a whole read from `base` to `end`, of which this is one transfer.
+fn read_buffer_bytes(base: u64, end: u64, transfer: &Transfer) -> usize {
+    let whole = transfer
+        .sums
+        .map_or(end, |unit| end.next_multiple_of(unit.bytes()).min(transfer.file_bytes));
+    let end =
+        transfer.ranges.iter().map(|range| range.at + u64::from(range.len)).fold(whole, u64::max);
     (end - block_start(base)).next_multiple_of(BLOCK_BYTES as u64) as usize
 }

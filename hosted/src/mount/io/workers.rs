@@ -564,6 +564,7 @@ mod tests {
             epochs,
             extends: false,
             file_bytes: 0,
+            sums: None,
         }
     }
 

@@ -151,6 +151,7 @@ impl Cluster {
             read_only: false,
             encrypts: true,
             sync_policy: Default::default(),
+            checksum_policy: Default::default(),
             discard_unit: DiscardUnit::BLOCK,
         };
         // No journal: the benchmark measures the commit path to the server's trees.

@@ -24,6 +24,7 @@ mod options;
 
 use clap::Parser;
 use options::Options;
+use outrider_core::format::features::FEATURES;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
@@ -94,6 +95,13 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     name_seeds_of_panics();
+    if let Some(name) = &options.with {
+        let Some(feature) = FEATURES.iter().find(|feature| feature.name == name) else {
+            eprintln!("there is no feature {name:?}");
+            return ExitCode::FAILURE;
+        };
+        outrider_tests::scenario::features::add_to_all(feature.bit);
+    }
     outrider_api::panics::abort_on_panic();
     if let Some(name) = &options.script {
         return run_script(name);
@@ -249,8 +257,9 @@ fn run_seed(
     options: &Options,
 ) -> Result<(Report, Agreed), String> {
     let replay = format!(
-        "replay: cargo run --bin sim -- --scenario {} --seed {seed} --trace",
-        scenario.name
+        "replay: cargo run --bin sim -- --scenario {} --seed {seed}{} --trace",
+        scenario.name,
+        options.with.as_ref().map_or(String::new(), |name| format!(" --with {name}"))
     );
     REPLAY.set(Some(replay.clone()));
     let mut agreed = Agreed::default();

@@ -17,6 +17,9 @@ pub(crate) struct Options {
     /// How many seeds to run at a time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) jobs: u16,
+    /// Give every seed's volume this feature.
+    #[arg(long, value_name = "FEATURE")]
+    pub(crate) with: Option<String>,
     /// Print the scenario's target counts for a long run.
     #[arg(long, requires = "scenario")]
     pub(crate) goals: bool,

@@ -219,6 +219,7 @@ fn is_read_only(op: &Op) -> bool {
         | Op::Statfs { .. } => true,
         Op::Quota(op) => !op.writes(),
         Op::Archive(op) => !op.writes(),
+        Op::Checksums(op) => !op.writes(),
         Op::UpdateAtime { .. }
         | Op::Setattr { .. }
         | Op::Symlink { .. }
@@ -565,9 +566,12 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Query(_) | Op::Tags { .. } | Op::Quota(_) | Op::Archive(_) | Op::Statfs { .. } => {
-            Vec::new()
-        }
+        Op::Query(_)
+        | Op::Tags { .. }
+        | Op::Quota(_)
+        | Op::Archive(_)
+        | Op::Checksums(_)
+        | Op::Statfs { .. } => Vec::new(),
     }
 }
 
@@ -610,6 +614,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Query(_)
         | Op::Quota(_)
         | Op::Archive(_)
+        | Op::Checksums(_)
         | Op::Statfs { .. } => None,
     }
 }

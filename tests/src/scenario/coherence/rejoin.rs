@@ -15,6 +15,7 @@
 use super::files::Files;
 use super::hosts::Hosts;
 use crate::check::Checker;
+use crate::check::checksums::ChecksumChecker;
 use crate::check::volume::VolumeChecker;
 use crate::model::kernel::threads::until;
 use crate::scenario::{Scenario, features};
@@ -73,6 +74,7 @@ fn world(seed: u64) -> World {
         (true, TICK, seed.is_multiple_of(2));
     cluster.world.add_checker(Losses { machines: machines.clone() });
     cluster.world.add_checker(VolumeChecker::new(cluster.volume));
+    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
     let mut rng = Rng::new(seed).fork("rejoin");
     let next_outage = Time(0).plus(rng.span(3 * SECOND, 4 * SECOND));
     cluster.world.add_workload(Outages { machines, rng, outages: 0, next_outage });

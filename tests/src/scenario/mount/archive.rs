@@ -20,6 +20,7 @@ use super::reloads::{self, Reloads};
 use super::session::{Process, Session};
 use super::{MOUNTS, SERVERS};
 use crate::check::Checker;
+use crate::check::checksums::ChecksumChecker;
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::{Builder, Cluster};
@@ -89,9 +90,11 @@ pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
     if rng.fork("freezes").below(3) == 0 {
         world.add_workload(Freezes::new(volume, rng.fork("freeze times")));
     }
+    super::checksums::ChecksumCalls::add_to(&mut world, volume, &hosts, seed);
     world.add_checker(reloaded);
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
+    world.add_checker(ChecksumChecker::new(volume));
     (world, hosts)
 }
 

@@ -35,7 +35,7 @@ fn offline(ino: Ino, block: u64, kind: WaitKind) -> Result<Reply, OpError> {
     Err(OpError::Offline(Awaited { ino, block: FileBlock(block), kind }))
 }
 
-fn resize(ino: Ino, size: u64) -> Op {
+pub(super) fn resize(ino: Ino, size: u64) -> Op {
     Op::Setattr { ino, handle: None, set: SetAttr { size: Some(size), ..SetAttr::default() } }
 }
 

@@ -55,6 +55,8 @@ impl Platform {
             call: Call { user: User::ROOT, now: Time::default(), op, data: Vec::new() },
             moved: 0,
             read: Vec::new(),
+            read_from: 0,
+            summed: None,
             block_ios: VecDeque::new(),
             transfer_result: None,
             io_in_flight: false,

@@ -175,6 +175,7 @@ impl Client for Cores {
             Resume::Transferred(result) => {
                 self.world.transferred(self.at, task, result.is_ok());
             }
+            Resume::Summed(_) => unreachable!("the volume has no checksums"),
             Resume::Verdict(question, verdict) => {
                 self.world.answer_question(self.at, task, question, verdict);
             }

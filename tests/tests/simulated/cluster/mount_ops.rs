@@ -107,7 +107,12 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Setxattr { ino, .. }
         | Op::Listxattr { ino }
         | Op::Removexattr { ino, .. } => vec![ino],
-        Op::Statfs { .. } | Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Query(_) => {
+        Op::Statfs { .. }
+        | Op::Quota(_)
+        | Op::Tags { .. }
+        | Op::Archive(_)
+        | Op::Checksums(_)
+        | Op::Query(_) => {
             vec![]
         }
     }

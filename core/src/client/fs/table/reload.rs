@@ -29,6 +29,7 @@ impl Fs<'_> {
             changes: _,
             accounts: _,
             pending: _,
+            checksums: _,
             needed_for_data: _,
         } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });

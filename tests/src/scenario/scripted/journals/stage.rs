@@ -9,6 +9,7 @@
 use super::super::calls::{File, begin, call, create_named, fsync, outcome, write};
 use super::super::partition;
 use crate::check::Violation;
+use crate::check::checksums::scrub;
 use crate::check::image::first_corruption;
 use crate::cluster::volume::{formatted, formatted_without_redundancy};
 use crate::cluster::{Builder, Cluster};
@@ -180,7 +181,9 @@ impl Cluster {
 
     pub(in crate::scenario::scripted) fn audit_volume(&self) -> Result<(), Violation> {
         let wrong = first_corruption(&self.world.disk().image(), &self.volume);
-        self.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())
+        self.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())?;
+        let scrubbed = scrub(&self.world.disk().image(), &self.volume);
+        self.require(&format!("the checksums match: {scrubbed:?}"), scrubbed.is_ok())
     }
 
     /// Crashes the writer, and checks that nothing is lost.

@@ -125,7 +125,7 @@ fn power_cuts() -> Result<(), Violation> {
 }
 
 /// Requires that a call waits, and then ends it with a signal.
-fn waits(stage: &mut Cluster, host: HostId, op: &Op) -> Result<(), Violation> {
+pub(in super::super) fn waits(stage: &mut Cluster, host: HostId, op: &Op) -> Result<(), Violation> {
     let id = begin_with(&mut stage.world, host, op.clone(), b"x");
     run(&mut stage.world, MILLI * 50)?;
     stage.world.with(host, |at: &mut Platform, now| at.interrupt(now, id));

@@ -45,7 +45,7 @@ pub(super) fn audit(world: &World<'_>, logs: &[Ino]) -> usize {
             ItemKey::Extent { ino, last } => {
                 extents.entry(ino).or_default().push(FileExtent::parse(last, value).unwrap());
             }
-            ItemKey::Readdir { .. } | ItemKey::Backref { .. } => {}
+            ItemKey::Readdir { .. } | ItemKey::Backref { .. } | ItemKey::Checksums { .. } => {}
         }
     }
     for (key, value) in &world.disk {

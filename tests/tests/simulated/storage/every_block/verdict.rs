@@ -43,6 +43,7 @@ fn described(items: &[(ItemKey, Value<'_>)]) -> BTreeSet<Ino> {
                 ItemKey::Inode(ino)
                 | ItemKey::Xattr { ino, .. }
                 | ItemKey::Symlink { ino, .. }
+                | ItemKey::Checksums { ino, .. }
                 | ItemKey::Extent { ino, .. },
                 _,
             )

@@ -1,0 +1,270 @@
+//! The [operations on checksums](crate::client::op::checksums), which walk a file piece by piece.
+//!
+//! # Invariants
+//!
+//! * Their transfers bypass the data cache.
+//! * A checksum is computed from the device only under the file's exclusive claim and its write
+//!   lock, while no evicted client can write it, and after this mount's writes are synced.
+
+use super::items::{Loaded, overlap};
+use super::reads::Comparison;
+use crate::client::fs::data::{BLOCK, IoRanges};
+use crate::client::fs::offline::named;
+use crate::client::fs::pools::admission::Effect;
+use crate::client::fs::{OpAttempt, Stop, TransferState, Wait};
+use crate::client::op::checksums::{
+    CHECKSUMS_DIRECTORY, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction, ChecksumOp,
+    ChecksumRecord, PIECE_BYTES,
+};
+use crate::client::op::{Direction, OpError, Place, Reply};
+use crate::format::Ino;
+use crate::format::checksums::{ChecksumState, Unit};
+use crate::format::item::{FileKind, Inode, Mapping};
+use crate::format::key::FileBlock;
+use crate::lock::Mode;
+use crate::mutant;
+use core::ops::Range;
+use zerocopy::{FromZeros, IntoBytes};
+
+/// The pieces that one operation passes without reading them.
+const PIECES_MAX: u32 = 256;
+/// A piece that gets checksums counts as this many. Eight such pieces share one sync.
+const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
+
+/// Whole units of a file that fit in one transfer.
+struct Piece {
+    unit: Unit,
+    bytes: Range<u64>,
+    ranges: IoRanges,
+    protected: u64,
+    unprotected: u64,
+}
+
+impl Piece {
+    /// The bytes of data in one of its units.
+    fn data_bytes(&self, number: u64) -> u64 {
+        let span = self.unit.span(number..number + 1);
+        let written = self.ranges.iter().filter(|range| range.place != Place::Hole);
+        let parts = written.map(|range| overlap(&span, range.at..range.at + u64::from(range.len)));
+        parts.map(|part| part.end.saturating_sub(part.start)).sum()
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    pub(in crate::client::fs) fn checksum_op(&mut self, op: &ChecksumOp) -> Result<Reply, Stop> {
+        let ino = named(op.ino)?;
+        if op.action != ChecksumAction::Show && !self.is_root() {
+            return Err(OpError::NotPermitted.into());
+        }
+        if op.writes() && !self.cx.has_checksums {
+            return Err(OpError::NotSupported.into());
+        }
+        if self.buffer.as_ref().is_none_or(|it| it.buf.len() < size_of::<ChecksumRecord>()) {
+            return Err(OpError::Range.into());
+        }
+        self.claim(ino, op.writes())?;
+        self.lock_inodes(&[(ino, if op.writes() { Mode::Write } else { Mode::Read })])?;
+        let mut inode = self.find_inode(ino)?.ok_or(OpError::Stale)?;
+        if !matches!(inode.kind, FileKind::Regular | FileKind::Directory) {
+            return Err(OpError::Invalid.into());
+        }
+        let walks = match op.action {
+            ChecksumAction::Show | ChecksumAction::Verify => true,
+            ChecksumAction::Add { includes: false, .. } if inode.checksums.is_excluded => false,
+            ChecksumAction::Add { unit, .. } => {
+                self.turn_on(op, &mut inode, unit).map(|()| true)?
+            }
+            ChecksumAction::Off => self.turn_off(ino, &mut inode).map(|()| false)?,
+        };
+        let is_file = inode.kind == FileKind::Regular;
+        let next = if walks && is_file { self.walk_pieces(op, &mut inode)? } else { None };
+        let flag = |is_set: bool, flag: u32| if is_set { flag } else { 0 };
+        let flags = flag(inode.checksums.is_on, CHECKSUMS_ON)
+            | flag(inode.checksums.is_excluded, CHECKSUMS_EXCLUDED)
+            | flag(!is_file, CHECKSUMS_DIRECTORY);
+        let record = ChecksumRecord {
+            next: next.unwrap_or(u64::MAX).into(),
+            size: inode.size.into(),
+            unit_bytes: inode.checksums.unit.map_or(0, |unit| unit.bytes() as u32).into(),
+            flags: flags.into(),
+            ..*self.checksum_record()
+        };
+        let buffer = self.buffer.as_mut().ok_or(OpError::Range)?;
+        record.write_to_prefix(buffer.buf).map_err(|_| OpError::Range)?;
+        buffer.len = size_of::<ChecksumRecord>();
+        Ok(Reply::Bytes)
+    }
+
+    fn checksum_record(&mut self) -> &mut ChecksumRecord {
+        self.task.checksums().record.get_or_insert_with(ChecksumRecord::new_zeroed)
+    }
+
+    fn turn_on(
+        &mut self,
+        op: &ChecksumOp,
+        inode: &mut Inode,
+        unit: Option<Unit>,
+    ) -> Result<(), Stop> {
+        let (ino, old) = (op.ino, inode.checksums);
+        let new = if inode.kind == FileKind::Directory {
+            ChecksumState { unit: unit.or(old.unit), ..ChecksumState::default() }
+        } else {
+            let is_retained = self.is_retained(ino)?;
+            mutant!(RetainedFileSummed => let is_retained = false);
+            if is_retained {
+                return Err(OpError::Busy.into());
+            }
+            ChecksumState::on(unit.or(self.unit_for(old)).ok_or(OpError::NotSupported)?)
+        };
+        match (op.from, old.active_unit() == new.active_unit()) {
+            (0, false) => self.reset_checksums(ino, inode, new),
+            (0, true) if old != new => self.change_checksum_state(ino, inode, new),
+            (_, true) => Ok(()),
+            (_, false) => Err(OpError::Busy.into()),
+        }
+    }
+
+    fn turn_off(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
+        let new = ChecksumState { is_on: false, is_excluded: true, ..inode.checksums };
+        if new != inode.checksums {
+            self.change_checksum_state(ino, inode, new)?;
+        }
+        mutant!(OffNotPending => self.fs.pending.forget(ino));
+        self.discard_checksums(ino, inode, &(0..u64::MAX))
+    }
+
+    /// Returns the offset at which the next operation goes on, unless the range is finished.
+    fn walk_pieces(&mut self, op: &ChecksumOp, inode: &mut Inode) -> Result<Option<u64>, Stop> {
+        let unit = inode.checksums.active_unit().unwrap_or(Unit::Small);
+        let end = op.end.min(inode.size).next_multiple_of(unit.bytes()).min(inode.size);
+        loop {
+            let at = *self.task.at.get_or_insert(op.from);
+            if at >= end {
+                return Ok(None);
+            }
+            let Some(extent) = self.extent(op.ino, FileBlock(at / BLOCK))? else { return Ok(None) };
+            if self.task.checksums().pieces >= PIECES_MAX {
+                return Ok(Some(at));
+            }
+            let (next, weight) = match extent.mapping {
+                Mapping::Data(_) if extent.first().0 * BLOCK > at => (extent.first().0 * BLOCK, 0),
+                Mapping::Data(_) => {
+                    let bytes =
+                        at - at % unit.bytes()..end.min((at + 1).next_multiple_of(PIECE_BYTES));
+                    let piece = self.map_piece((op.ino, inode), unit, bytes)?;
+                    (piece.bytes.end, self.pass_piece(op, inode, &piece)?)
+                }
+                Mapping::Reserved(_) | Mapping::Offline | Mapping::OfflineReserved(_) => {
+                    ((extent.last.0 + 1) * BLOCK, 1)
+                }
+            };
+            (self.task.at, self.task.transfer_state) = (Some(next), TransferState::Idle);
+            self.task.checksums().pieces += weight;
+        }
+    }
+
+    fn map_piece(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        unit: Unit,
+        bytes: Range<u64>,
+    ) -> Result<Piece, Stop> {
+        let (ranges, end) = self.map_read((ino, inode), &bytes, Some(unit))?;
+        let mut piece =
+            Piece { unit, bytes: bytes.start..end, ranges, protected: 0, unprotected: 0 };
+        let units = unit.touched(&piece.bytes);
+        let loaded = if inode.checksums.is_on {
+            self.load_checksums(ino, &units)?
+        } else {
+            Loaded::default()
+        };
+        for number in units {
+            match loaded.get(number) {
+                Some(_) => piece.protected += piece.data_bytes(number),
+                None => piece.unprotected += piece.data_bytes(number),
+            }
+        }
+        Ok(piece)
+    }
+
+    /// Does the operation's work on a piece, and counts it. Returns its weight.
+    fn pass_piece(
+        &mut self,
+        op: &ChecksumOp,
+        inode: &mut Inode,
+        piece: &Piece,
+    ) -> Result<u32, Stop> {
+        let (added, weight) = if op.action == ChecksumAction::Verify && piece.protected > 0 {
+            self.verify_piece((op.ino, inode), piece)?;
+            (0, PIECES_MAX)
+        } else if op.writes() && piece.unprotected > 0 {
+            self.fill_piece(op.ino, inode, piece)?;
+            (piece.unprotected, ADDED_WEIGHT)
+        } else {
+            (0, 1)
+        };
+        let record = self.checksum_record();
+        record.protected += piece.protected + added;
+        record.unprotected += piece.unprotected - added;
+        record.added += added;
+        Ok(weight)
+    }
+
+    /// Reads a piece from the device, unless the task has its sums.
+    fn read_piece(&mut self, (ino, inode): (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
+        let state = self.task.transfer_state;
+        match state {
+            TransferState::InFlight(_) => Err(Wait::Busy(ino).into()),
+            TransferState::Done(_, false) => Err(OpError::Io.into()),
+            TransferState::Done(_, true) if self.summed_bytes()?.as_ref() == Some(&piece.bytes) => {
+                Ok(())
+            }
+            TransferState::Idle | TransferState::Done(_, true) => {
+                let stop = self.start_transfer(
+                    (ino, inode.size),
+                    Direction::Read,
+                    piece.ranges.clone(),
+                    0,
+                );
+                self.request_sums(piece.unit, piece.bytes.clone());
+                self.task.transfer.iter_mut().for_each(|transfer| transfer.epochs = None);
+                Err(stop)
+            }
+        }
+    }
+
+    fn verify_piece(&mut self, file: (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
+        loop {
+            self.read_piece(file, piece)?;
+            let mut corrupt = [0; _];
+            let comparison = self.compare_sums(file, |number| {
+                let bit = (number - piece.bytes.start / piece.unit.bytes()) as usize;
+                corrupt[bit / 8] |= 1 << (bit % 8);
+            })?;
+            if comparison != Comparison::ReadAgain {
+                let record = self.checksum_record();
+                (record.corrupt_from, record.corrupt) = (piece.bytes.start.into(), corrupt);
+                return Ok(());
+            }
+        }
+    }
+
+    fn fill_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
+        mutant!(AddedBeforeSync => self.task.sync = Some(0));
+        if self.task.sync.is_none() {
+            // An aborted write can be in write-behind although no item is dirty.
+            self.change_checksum_state(ino, inode, inode.checksums)?;
+        }
+        self.await_sync()?;
+        self.read_piece((ino, inode), piece)?;
+        let (first, sums) =
+            (FileBlock(piece.bytes.start / BLOCK), self.task.checksums().sums.clone());
+        self.fs.changes.clear();
+        self.put_checksums(ino, &piece.unit.touched(&piece.bytes), true, |number, stored| {
+            stored.or_else(|| {
+                (piece.data_bytes(number) > 0).then(|| piece.unit.combine(number, first, &sums))
+            })
+        })?;
+        self.apply_checksums(Effect::Grows)
+    }
+}

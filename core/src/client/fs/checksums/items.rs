@@ -1,0 +1,210 @@
+//! Reads and edits of checksum items, by the numbers of their units.
+
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::pools::admission::Effect;
+use crate::client::fs::read::value_buf;
+use crate::client::fs::{OpAttempt, Stop};
+use crate::client::items::key::key_bytes;
+use crate::client::op::SUMMED_BYTES_MAX;
+use crate::format::checksums::{ChecksumItem, ChecksumState, ITEM_UNITS};
+use crate::format::item::{Inode, Mapping};
+use crate::format::key::{FileBlock, Key};
+use crate::format::{BLOCK_BYTES, BlockNo, Ino};
+use core::ops::Range;
+use heapless::Vec;
+use zerocopy::IntoBytes;
+
+/// Every unit that a file can have.
+pub(super) const ALL_UNITS: Range<u64> = 0..FileBlock::MAX.0 + 1;
+/// The items that one change removes.
+const BATCH: usize = 32;
+/// The items that one transfer can touch.
+const LOADED_MAX: usize = (SUMMED_BYTES_MAX / BLOCK_BYTES).div_ceil(ITEM_UNITS as usize) + 1;
+
+/// A copy of consecutive items.
+#[derive(Default)]
+pub(super) struct Loaded {
+    first_index: u64,
+    items: Vec<ChecksumItem, LOADED_MAX>,
+}
+
+impl Loaded {
+    pub(super) fn get(&self, number: u64) -> Option<u32> {
+        self.items.get((number / ITEM_UNITS - self.first_index) as usize)?.get(number)
+    }
+}
+
+fn indices(units: &Range<u64>) -> Range<u64> {
+    units.start / ITEM_UNITS..units.end.div_ceil(ITEM_UNITS)
+}
+
+/// The part that two ranges have in common.
+pub(super) fn overlap(one: &Range<u64>, other: Range<u64>) -> Range<u64> {
+    one.start.max(other.start)..one.end.min(other.end)
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    fn checksum_item(&mut self, ino: Ino, index: u64) -> Result<ChecksumItem, Stop> {
+        let mut room = value_buf();
+        let value = self.get(Key::checksums(ino, index), &mut room)?;
+        Ok(value.map_or(Ok(ChecksumItem::EMPTY), ChecksumItem::parse)?)
+    }
+
+    /// The checksums of at most as many units as a transfer has.
+    pub(super) fn load_checksums(&mut self, ino: Ino, units: &Range<u64>) -> Result<Loaded, Stop> {
+        let mut items = Vec::new();
+        for index in indices(units) {
+            items.push(self.checksum_item(ino, index)?).expect("a transfer has few units");
+        }
+        Ok(Loaded { first_index: units.start / ITEM_UNITS, items })
+    }
+
+    /// Those of the units that lie in the first item that exists for any of them.
+    pub(super) fn next_checksums(
+        &mut self,
+        ino: Ino,
+        units: &Range<u64>,
+    ) -> Result<Option<Range<u64>>, Stop> {
+        if units.is_empty() {
+            return Ok(None);
+        }
+        let [first, last] =
+            [units.start, units.end - 1].map(|number| Key::checksums(ino, number / ITEM_UNITS));
+        let index = self.next(first, last, &mut value_buf())?.map(|item| item.key.key().second);
+        Ok(index.map(|index| overlap(units, index * ITEM_UNITS..(index + 1) * ITEM_UNITS)))
+    }
+
+    /// The device block of the first data block among these bytes, which lie in one unit.
+    pub(super) fn first_data(
+        &mut self,
+        ino: Ino,
+        bytes: Range<u64>,
+    ) -> Result<Option<BlockNo>, Stop> {
+        let mut at = bytes.start;
+        while at < bytes.end
+            && let Some(extent) = self.extent(ino, FileBlock(at / BLOCK))?
+        {
+            let first = extent.first().0;
+            if let Mapping::Data(blkno) = extent.mapping
+                && first * BLOCK < bytes.end
+            {
+                return Ok(Some(blkno.plus((at / BLOCK).saturating_sub(first))));
+            }
+            at = (extent.last.0 + 1) * BLOCK;
+        }
+        Ok(None)
+    }
+
+    /// Whether checksums may take more space. Writes to preallocated blocks must succeed on a full
+    /// volume, so they leave gaps there.
+    pub(super) fn has_room_for_checksums(&self) -> bool {
+        self.cx.blocks.runs.admits(Effect::Grows)
+    }
+
+    /// Adds the edits that give each unit the result of `update` for its number and its checksum.
+    /// Unless the items `may_grow`, only checksums that they have room for are stored. Returns
+    /// whether a checksum is removed that a crash could bring back.
+    pub(super) fn put_checksums(
+        &mut self,
+        ino: Ino,
+        units: &Range<u64>,
+        may_grow: bool,
+        mut update: impl FnMut(u64, Option<u32>) -> Option<u32>,
+    ) -> Result<bool, Stop> {
+        let mut needs_sync = false;
+        for index in indices(units) {
+            let (key, mut item) = (Key::checksums(ino, index), self.checksum_item(ino, index)?);
+            let stored = (item.emit().len() / size_of::<u32>()) as u64;
+            let (first, room) = (index * ITEM_UNITS, if may_grow { ITEM_UNITS } else { stored });
+            let (mut is_changed, mut has_removed) = (false, false);
+            for number in overlap(units, first..first + room) {
+                let old = item.get(number);
+                item.put(number, update(number, old));
+                is_changed |= item.get(number) != old;
+                has_removed |= old.is_some() && item.get(number).is_none();
+            }
+            needs_sync |= has_removed && self.cx.items.is_persistent(&key_bytes(&key));
+            match item.emit() {
+                _ if !is_changed => {}
+                [] => self.fs.changes.delete(key),
+                value if stored == 0 => self.fs.changes.create(key, value),
+                value => self.fs.changes.replace(key, value),
+            }
+        }
+        Ok(needs_sync)
+    }
+
+    /// Begins a change that removes the checksums of the first of these units, and advances the
+    /// range. The result is that of [`put_checksums`](Self::put_checksums).
+    pub(super) fn plan_removal(&mut self, ino: Ino, units: &mut Range<u64>) -> Result<bool, Stop> {
+        self.fs.changes.clear();
+        let mut needs_sync = false;
+        for _ in 0..BATCH {
+            let Some(part) = self.next_checksums(ino, units)? else {
+                units.start = units.end;
+                break;
+            };
+            needs_sync |= self.put_checksums(ino, &part, false, |_, _| None)?;
+            units.start = part.end;
+        }
+        Ok(needs_sync)
+    }
+
+    /// Removes checksums that are not in force.
+    pub(super) fn discard_units(&mut self, ino: Ino, mut units: Range<u64>) -> Result<(), Stop> {
+        while !units.is_empty() {
+            self.plan_removal(ino, &mut units)?;
+            self.apply_checksums(Effect::Frees)?;
+        }
+        Ok(())
+    }
+
+    /// Adds an edit that changes only this part of an inode, which keeps its place in the feeds.
+    pub(super) fn put_checksum_state(&mut self, ino: Ino, inode: &mut Inode, new: ChecksumState) {
+        if inode.checksums.is_on && !new.is_on && inode.online_blocks > 0 {
+            self.fs.changes.make_pending(ino);
+        }
+        inode.checksums = new;
+        self.fs.changes.replace(Key::inode(ino), inode.emit().as_bytes());
+    }
+
+    /// Makes that edit a change of its own.
+    pub(super) fn change_checksum_state(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        new: ChecksumState,
+    ) -> Result<(), Stop> {
+        self.fs.changes.clear();
+        self.put_checksum_state(ino, inode, new);
+        self.apply_checksums(Effect::Frees)
+    }
+
+    /// Drops all of a file's checksums, and then gives it this state.
+    pub(super) fn reset_checksums(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        new: ChecksumState,
+    ) -> Result<(), Stop> {
+        if inode.checksums.is_on {
+            self.change_checksum_state(
+                ino,
+                inode,
+                ChecksumState { is_on: false, ..inode.checksums },
+            )?;
+        }
+        self.discard_units(ino, ALL_UNITS)?;
+        self.change_checksum_state(ino, inode, new)
+    }
+
+    /// Applies edits that leave the file's content, so that the task can still be aborted.
+    pub(super) fn apply_checksums(&mut self, effect: Effect) -> Result<(), Stop> {
+        if !self.fs.changes.is_empty() {
+            let changed = self.task.changed;
+            self.apply_as(Some(effect))?;
+            self.task.changed = changed;
+        }
+        Ok(())
+    }
+}

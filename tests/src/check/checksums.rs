@@ -1,0 +1,101 @@
+//! The checker for false alarms of data checksums. It shares no code with a mount's verification.
+//!
+//! # Invariants
+//!
+//! * Every checksum in force matches the disk, in every state that a crash can leave.
+//! * No mount reports a mismatch.
+
+use super::Checker;
+use crate::check::image::amended;
+use crate::fixtures::journals::recovered_items;
+use crate::sim::disk_image::DiskImage;
+use crate::sim::platform::Platform;
+use crate::sim::time::{SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::item::{FileExtent, Inode, Mapping};
+use outrider_core::format::key::{FileBlock, ItemKey, Key};
+use outrider_core::format::super_block::Super;
+
+const BLOCK: u64 = BLOCK_BYTES as u64;
+
+/// Verifies all checksums that are in force after a recovery of the image. Returns their number.
+pub fn scrub(image: &DiskImage, volume: &Super) -> Result<u64, String> {
+    let volume = amended(image, volume);
+    if !volume.has_checksums() {
+        return Ok(0);
+    }
+    let (items, mut verified) = (recovered_items(image, &volume)?, 0);
+    for (key, sums) in &items {
+        let Ok(ItemKey::Checksums { ino, index }) = ItemKey::parse(key) else { continue };
+        let inode = items.get(&Key::inode(ino)).and_then(|value| Inode::parse(value).ok());
+        let inode = inode.ok_or_else(|| format!("{key} has no inode"))?;
+        let Some(unit) = inode.checksums.active_unit() else { continue };
+        let data_of = |block: u64| {
+            let bytes = inode.size.checked_sub(block * BLOCK).filter(|bytes| *bytes > 0)?;
+            let keys = Key::extent(ino, FileBlock(block))..=Key::extent(ino, FileBlock::MAX);
+            let (key, value) = items.range(keys).next()?;
+            let extent = FileExtent::parse(FileBlock(key.second), value).ok()?;
+            let Mapping::Data(at) = extent.mapping else { return None };
+            let data = image.block(at.0 + block.checked_sub(extent.first().0)?);
+            Some(&data.0[..bytes.min(BLOCK) as usize])
+        };
+        for (number, sum) in (index * 128..).zip(sums.chunks(4)).filter(|(_, it)| *it != [255; 4]) {
+            let (mut bytes, mut has_data) = (vec![0; unit.bytes() as usize], false);
+            for (block, room) in (number * unit.blocks()..).zip(bytes.chunks_mut(BLOCK_BYTES)) {
+                let data = data_of(block).unwrap_or_default();
+                room[..data.len()].copy_from_slice(data);
+                has_data |= !data.is_empty();
+            }
+            if has_data && (!crc32c::crc32c_append(!0, &bytes)).to_le_bytes() != sum {
+                return Err(format!(
+                    "unit {number} of inode {ino} has a wrong checksum: {inode:?}"
+                ));
+            }
+            verified += u64::from(has_data);
+        }
+    }
+    Ok(verified)
+}
+
+/// Scrubs the disk every few seconds, and at the end.
+#[derive(Debug)]
+pub struct ChecksumChecker {
+    volume: Super,
+    due: Time,
+    verified: u64,
+}
+
+impl ChecksumChecker {
+    /// Checks this volume.
+    #[must_use]
+    pub fn new(volume: Super) -> ChecksumChecker {
+        ChecksumChecker { volume, due: Time(0), verified: 0 }
+    }
+}
+
+impl Checker for ChecksumChecker {
+    fn name(&self) -> &'static str {
+        "checksums"
+    }
+
+    fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
+        if world.guest(host).is_some_and(|at: &Platform| at.mismatches > 0) {
+            return Err(format!("{host} reports a mismatch"));
+        }
+        if world.now() >= self.due {
+            self.due = world.now().plus(SECOND * 4);
+            self.at_rest(world)?;
+        }
+        Ok(())
+    }
+
+    fn at_rest(&mut self, world: &World) -> Result<(), String> {
+        scrub(&world.disk().image(), &self.volume).map(|units| self.verified += units)
+    }
+
+    fn stats(&self) -> Vec<(&'static str, u64)> {
+        vec![("checksums verified", self.verified)]
+    }
+}

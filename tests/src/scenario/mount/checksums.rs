@@ -1,0 +1,67 @@
+//! A workload that adds, verifies and turns off the checksums of random files in use.
+
+use crate::check::image::amended;
+use crate::fixtures::journals::recovered_items;
+use crate::model::User;
+use crate::sim::platform::{Call, Platform};
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
+use outrider_core::client::op::Op;
+use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
+use outrider_core::format::checksums::Unit;
+use outrider_core::format::key::ItemKey;
+use outrider_core::format::super_block::Super;
+use std::time::Duration;
+
+/// The workload. It has at most one call in progress on each host.
+pub(super) struct ChecksumCalls {
+    volume: Super,
+    calls: Vec<(HostId, Option<(u32, u64)>)>,
+    rng: Rng,
+}
+
+impl ChecksumCalls {
+    pub(super) fn add_to(world: &mut World, volume: Super, hosts: &[HostId], seed: u64) {
+        if volume.has_checksums() {
+            let calls = hosts.iter().map(|host| (*host, None)).collect();
+            world.add_workload(ChecksumCalls {
+                volume,
+                calls,
+                rng: Rng::new(seed).fork("checksums"),
+            });
+        }
+    }
+}
+
+impl Workload for ChecksumCalls {
+    fn tick(&mut self, world: &mut World) -> Option<Duration> {
+        let (image, rng) = (world.disk().image(), &mut self.rng);
+        let items = recovered_items(&image, &amended(&image, &self.volume)).unwrap_or_default();
+        let file_of = |key| match ItemKey::parse(key) {
+            Ok(ItemKey::Extent { ino, .. }) => Some(ino),
+            _ => None,
+        };
+        let files: Vec<_> = items.keys().filter_map(file_of).collect();
+        for (host, last) in &mut self.calls {
+            let Some(&ino) = rng.pick(&files) else { break };
+            let unit = rng.one_of(&[None, None, Some(Unit::Small), Some(Unit::Large)]);
+            let action = match rng.below(8) {
+                0 => ChecksumAction::Off,
+                1 | 2 => ChecksumAction::Verify,
+                _ => ChecksumAction::Add { unit, includes: true },
+            };
+            let op = Op::Checksums(ChecksumOp { ino, from: 0, end: u64::MAX, action });
+            let call = Call { user: User::ROOT, now: Default::default(), op, data: Vec::new() };
+            let boots = world.boots(*host);
+            world.with(*host, |at: &mut Platform, _| {
+                if last.is_none_or(|(then, id)| then != boots || at.has_ended(id)) {
+                    *last = Some((boots, at.call(call)));
+                }
+            });
+        }
+        (world.now() < Time(0).plus(super::SCENARIO.faulty))
+            .then(|| rng.span(MILLI * 10, SECOND * 3))
+    }
+}
