@@ -3,6 +3,7 @@
 pub(crate) mod activity;
 pub(crate) mod bad_blocks;
 pub(crate) mod check;
+pub(crate) mod checksums;
 pub(crate) mod connection;
 pub(crate) mod leader_status;
 pub(crate) mod local_mounts;

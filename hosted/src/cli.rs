@@ -3,6 +3,7 @@
 mod archive;
 mod changes;
 mod check;
+mod checksums;
 mod counters;
 mod df;
 mod doctor;
@@ -94,6 +95,7 @@ pub(crate) enum Command {
     Probe(probe::Options),
     Check(check::Options),
     Scrub(scrub::Options),
+    Checksums(checksums::Options),
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
@@ -186,6 +188,7 @@ impl Command {
             Command::Umount(_)
             | Command::Reload(_)
             | Command::Trim(_)
+            | Command::Checksums(_)
             | Command::Quota(_)
             | Command::Export(_)
             | Command::Stat(_)
@@ -249,6 +252,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
         Command::Scrub(options) => scrub::run(&options),
+        Command::Checksums(options) => checksums::run(&options),
         Command::Repair(options) => match options.dry_run {
             true => repair::run(&options),
             false => while_registered(&options.device, check::OPERATIONAL_ERROR, || {

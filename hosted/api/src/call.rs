@@ -11,12 +11,14 @@
 //! * Each call has one encoding. No input causes a panic.
 //! * Every call needs `CAP_SYS_ADMIN` in the mount's user namespace. A caller whose capabilities
 //!   the mount cannot see presents the *token*: a secret of the mount's process, which Linux gives
-//!   only to callers with that capability.
+//!   only to callers with that capability. Any caller may show its own descriptor's checksums.
 
 use outrider_core::client::op::archive::{ByteRange, Restored};
+use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
 use outrider_core::client::op::query::Link;
 use outrider_core::client::op::tags::{Cursor, TagQuery};
 use outrider_core::client::op::{XattrMode, XattrNameBuf};
+use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
 use outrider_core::format::tag_key::{IndexEntry, TotalName};
 use outrider_core::format::wire::message::{Refusal, WaitKind, WaiterKey};
@@ -24,7 +26,7 @@ use outrider_core::format::{ClientId, Ino};
 use rustix::io::Errno;
 use rustix::ioctl::{Opcode, opcode};
 use zerocopy::little_endian::{U16, U32, U64};
-use zerocopy::{FromBytes, IntoBytes};
+use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 /// The most bytes of a result in one reply, and of a value in a call.
 pub const PAGE_BYTES: usize = 4096;
@@ -241,6 +243,45 @@ impl<'a> Call<'a> {
         let is_canonical = call.record(record.skip.get(), record.token) == record;
         is_canonical.then_some((call, record)).ok_or(Errno::INVAL)
     }
+}
+
+/// The code of a call on checksums. That is no variant of [`Call`], which programs match in full.
+const CHECKSUMS: u32 = 48;
+
+fn checksums_record(op: &ChecksumOp, token: Token) -> CallRecord {
+    let [action, unit, includes] = match op.action {
+        ChecksumAction::Show => [0, 0, 0],
+        ChecksumAction::Verify => [1, 0, 0],
+        ChecksumAction::Add { unit, includes } => [2, unit.map_or(0, Unit::bytes), includes.into()],
+        ChecksumAction::Off => [3, 0, 0],
+    };
+    let numbers =
+        [op.ino.0, op.from, op.end, action, unit, includes, 0, 0, 0, 0, 0, 0].map(U64::new);
+    CallRecord { code: CHECKSUMS.into(), token, numbers, ..CallRecord::new_zeroed() }
+}
+
+/// The ioctl's argument for a call on checksums.
+#[must_use]
+pub fn emit_checksums(op: &ChecksumOp, token: Token) -> [u8; IOCTL_BYTES] {
+    let mut bytes = [0; IOCTL_BYTES];
+    bytes[..size_of::<CallRecord>()].copy_from_slice(checksums_record(op, token).as_bytes());
+    bytes
+}
+
+/// Parses the ioctl's argument, if it is a call on checksums. EINVAL for a malformed one.
+pub fn parse_checksums(bytes: &[u8]) -> Result<Option<(ChecksumOp, Token)>, Errno> {
+    let (record, _) = CallRecord::read_from_prefix(bytes).map_err(|_| Errno::INVAL)?;
+    let [ino, from, end, action, unit, includes, ..] = record.numbers.map(U64::get);
+    let action = match action {
+        _ if record.code != CHECKSUMS => return Ok(None),
+        0 => ChecksumAction::Show,
+        1 => ChecksumAction::Verify,
+        2 => ChecksumAction::Add { unit: Unit::of_bytes(unit), includes: includes != 0 },
+        _ => ChecksumAction::Off,
+    };
+    let op = ChecksumOp { ino: Ino(ino), from, end, action };
+    let is_canonical = checksums_record(&op, record.token) == record;
+    is_canonical.then_some(Some((op, record.token))).ok_or(Errno::INVAL)
 }
 
 /// The code of a query about tags, and its numbers: whether it has a cursor, that, and its bounds.

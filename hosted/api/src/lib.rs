@@ -12,6 +12,8 @@
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
+//! | show a file's checksums | [`Volume::checksums_of`] | to open it |
+//! | verify, add or turn off checksums | [`Volume::checksums`] | `CAP_SYS_ADMIN` |
 //! | pin a file, or ask for its release | [`owner`] | to own it |
 //! | back up and restore quotas | [`Volume::limits`], [`Volume::set_limits`], [`Volume::set_project`] | `CAP_SYS_ADMIN` |
 //!
@@ -25,6 +27,7 @@
 //! * No reply of a mount causes a panic.
 
 pub mod call;
+pub mod checksums;
 mod error;
 pub mod escape;
 mod feed;

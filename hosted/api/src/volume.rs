@@ -1,6 +1,6 @@
 //! A mounted volume, and the transport of calls to its mount.
 
-use crate::call::{Call, PAGE_BYTES, ReplyRecord, Token};
+use crate::call::{Call, IOCTL_BYTES, PAGE_BYTES, ReplyRecord, Token};
 use crate::error::{Error, Result};
 use crate::sys;
 use crate::xattr::{
@@ -9,7 +9,8 @@ use crate::xattr::{
 };
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::features::{
-    INCOMPAT_ARCHIVE, INCOMPAT_CLOSED, INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
+    INCOMPAT_ARCHIVE, INCOMPAT_CHECKSUMS, INCOMPAT_CLOSED, INCOMPAT_METADATA_QUOTAS,
+    INCOMPAT_QUOTAS,
 };
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxAttributes, StatxFlags, statx};
@@ -51,6 +52,8 @@ pub struct Identity {
     pub has_quotas: bool,
     /// The volume has the feature `metadata-quotas`.
     pub has_metadata_quotas: bool,
+    /// The volume has the feature `checksums`.
+    pub has_checksums: bool,
     /// The volume is closed: any file may show the data of another, and must not replace a copy.
     pub is_closed: bool,
 }
@@ -116,6 +119,7 @@ impl Volume {
             has_archive,
             has_quotas,
             has_metadata_quotas,
+            has_checksums: features.get() & INCOMPAT_CHECKSUMS != 0,
             is_closed,
         })
     }
@@ -179,10 +183,11 @@ impl Volume {
 
     /// Makes a call once for each part of its result.
     fn exchange(&self, fd: BorrowedFd<'_>, call: &Call<'_>) -> Result<Vec<u8>> {
+        let part = |skip| self.part(fd, skip, |token| call.emit(skip, token));
         for _ in 0..TRIES {
-            let (whole, mut bytes) = self.part(fd, call, 0)?;
+            let (whole, mut bytes) = part(0)?;
             while bytes.len() < whole.len.get() as usize {
-                match self.part(fd, call, bytes.len() as u32)? {
+                match part(bytes.len() as u32)? {
                     (again, part) if again == whole => bytes.extend(part),
                     _ => break,
                 }
@@ -194,14 +199,15 @@ impl Volume {
         Err(Error::Again)
     }
 
-    fn part(
+    /// Makes the call that `emit` encodes, and returns its result after `skip` bytes.
+    pub(crate) fn part(
         &self,
         fd: BorrowedFd<'_>,
-        call: &Call<'_>,
         skip: u32,
+        emit: impl Fn(Token) -> rustix::io::Result<[u8; IOCTL_BYTES]>,
     ) -> Result<(ReplyRecord, Vec<u8>)> {
         let attempt = |token| {
-            let mut argument = call.emit(skip, token)?;
+            let mut argument = emit(token)?;
             sys::call(fd, &mut argument).map(|()| argument)
         };
         let argument = match attempt(Token::default()) {

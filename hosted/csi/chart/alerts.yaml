@@ -26,6 +26,8 @@ groups:
         for: 15m
       - alert: OutriderDeviceCorruptsBlocks
         expr: increase(outrider_bad_blocks_found_total[1d]) > 0
+      - alert: OutriderFileDataCorrupt
+        expr: increase(outrider_mount_events_total{event="checksum_errors"}[1d]) > 0
       - alert: OutriderExportStalled
         expr: outrider_mount_exports{state=~"lost|blocked|no_space"} > 0
         for: 1m

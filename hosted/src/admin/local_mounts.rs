@@ -26,8 +26,16 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountHealth {
     /// It responds, or this user may not query it. The fields count its held and awaited file
-    /// locks, its open files that were lost in an eviction, its exports, and those that fail.
-    Responsive { held: u64, awaited: u64, lost: u64, exports: u64, failed_exports: u64 },
+    /// locks, its open files that were lost in an eviction, its exports, those that fail, and its
+    /// checksum errors.
+    Responsive {
+        held: u64,
+        awaited: u64,
+        lost: u64,
+        exports: u64,
+        failed_exports: u64,
+        corrupt: u64,
+    },
     /// The client was evicted or refused, and fails every request.
     Evicted,
     /// Its process has exited.
@@ -92,9 +100,13 @@ fn health(at: &Path) -> MountHealth {
             let counters = String::from_utf8(counters.unwrap_or_default()).unwrap_or_default();
             let count =
                 |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-            let [held, awaited, lost] =
-                ["file_locks.held ", "file_locks.awaited ", "lost_files.open "]
-                    .map(|name| count(name).unwrap_or(0));
+            let [held, awaited, lost, corrupt] = [
+                "file_locks.held ",
+                "file_locks.awaited ",
+                "lost_files.open ",
+                "mount.checksum_errors ",
+            ]
+            .map(|name| count(name).unwrap_or(0));
             let sum = |prefix| {
                 let lines = counters.lines().filter(|line| line.starts_with(prefix));
                 lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
@@ -103,7 +115,7 @@ fn health(at: &Path) -> MountHealth {
                 sum("exports."),
                 sum("exports.lost") + sum("exports.blocked") + sum("exports.no_space"),
             );
-            MountHealth::Responsive { held, awaited, lost, exports, failed_exports }
+            MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt }
         }
     }
 }

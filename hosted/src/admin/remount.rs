@@ -9,7 +9,7 @@ use super::unmount::exports_at;
 use crate::failure::Failure;
 use crate::volume::device::mount_error;
 use outrider_core::client::fs::SyncPolicy;
-use outrider_hosted::mount::{MountOptions, READ_ONLY_XATTR, SYNC_POLICY_XATTR};
+use outrider_hosted::mount::{MountOptions, OptionError, READ_ONLY_XATTR, SYNC_POLICY_XATTR};
 use outrider_hosted::sys::mountinfo::{mounts, status_xattr_name};
 use rustix::fs::getxattr;
 use rustix::mount::{MountFlags, mount_remount};
@@ -53,6 +53,9 @@ pub(crate) fn remount(at: &Path, list: &str) -> Result<(), Failure> {
             "{} was mounted with ro and cannot become writable; unmount it and mount it with rw",
             at.display()
         )));
+    }
+    if !options.verify && accepts_writes(&path) {
+        return Err(Failure::new(OptionError::WritableUnverified.to_string()));
     }
     if !syncs(&path, options.sync_policy) {
         return Err(Failure::new(format!(

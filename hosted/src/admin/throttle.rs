@@ -16,15 +16,15 @@ const BURST: Duration = Duration::from_millis(20);
 
 /// The schedule of the requests.
 #[derive(Debug)]
-struct Pace {
+pub(super) struct Pace {
     /// The time at which the requests so far are paid for.
-    paid_at: Instant,
+    pub(super) paid_at: Instant,
 }
 
 impl Pace {
-    /// Accounts for one block at `rate` bytes per second, and returns the time to sleep.
-    fn take(&mut self, now: Instant, rate: NonZeroU64) -> Duration {
-        let cost = Duration::from_nanos(BLOCK_BYTES as u64 * 1_000_000_000 / rate);
+    /// Accounts for `bytes` at `rate` bytes per second, and returns the time to sleep.
+    pub(super) fn take(&mut self, now: Instant, bytes: u64, rate: NonZeroU64) -> Duration {
+        let cost = Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         self.paid_at = self.paid_at.max(now.checked_sub(BURST).unwrap_or(now)) + cost;
         Some(self.paid_at.saturating_duration_since(now))
             .filter(|ahead| *ahead > BURST)
@@ -54,7 +54,7 @@ impl<'m, N: OnDevice<'m>> OnDevice<'m> for Throttled<N> {
     fn poll_request(&mut self) -> Option<BlockRequest<'m>> {
         let request = self.node.poll_request()?;
         if let Some(rate) = self.rate {
-            std::thread::sleep(self.pace.take(Instant::now(), rate));
+            std::thread::sleep(self.pace.take(Instant::now(), BLOCK_BYTES as u64, rate));
         }
         Some(request)
     }
@@ -77,7 +77,7 @@ mod tests {
             let began = now;
             // 8 MiB.
             for _ in 0..2048 {
-                now += pace.take(now, rate);
+                now += pace.take(now, 4096, rate);
             }
             assert!((now - began).abs_diff(Duration::from_secs(2)) <= 2 * BURST, "{idle:?}");
         }

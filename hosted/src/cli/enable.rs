@@ -8,7 +8,8 @@ use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;
 use outrider_core::format::features::{
-    Feature, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+    Feature, INCOMPAT_CHECKSUMS, INCOMPAT_JOURNALS, INCOMPAT_ONLINE, INCOMPAT_QUOTAS,
+    INCOMPAT_SETTINGS,
 };
 use outrider_core::format::settings::Settings;
 use serde_json::json;
@@ -68,6 +69,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let note = match new {
         _ if new & INCOMPAT_JOURNALS != 0 => "; later mounts use the journals",
         INCOMPAT_QUOTAS => "; outrider quota scan counts the existing files",
+        INCOMPAT_CHECKSUMS => "; outrider checksums add -r protects the existing files",
         _ => "",
     };
     let text = match (missing, new) {

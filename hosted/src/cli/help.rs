@@ -46,7 +46,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group {
         purpose: "Change a volume",
         shown: Shown::Named,
-        commands: &["resize", "servers", "enable", "trim", "tune"],
+        commands: &["resize", "servers", "enable", "trim", "tune", "checksums"],
     },
     Group {
         purpose: "Monitor and debug",

@@ -3,7 +3,7 @@
 use crate::failure::{Failure, USAGE};
 use crate::size::{self, NewSize};
 use crate::volume::address::GivenAddress;
-use crate::volume::features::Choice;
+use crate::volume::features::{Choice, SET_0_2};
 use crate::volume::mkfs::{Config, create};
 use crate::volume::slot_writer::record_names;
 use clap::{ArgAction, Args};
@@ -53,7 +53,7 @@ pub(crate) struct Options {
     size: Option<NewSize>,
     /// Maximum number of clients: 1 to 4096. Default: 64.
     ///
-    /// Each costs every server about 0.22 MiB of memory, whether or not it is mounted. outrider
+    /// Each costs every server about 0.2 MiB of memory, whether or not it is mounted. outrider
     /// tune raises the limit, but only while the volume is not in use.
     #[arg(long, value_name = "NR", value_parser = parse_clients)]
     clients: Option<u32>,
@@ -80,9 +80,9 @@ pub(crate) struct Options {
     #[arg(short = 'O', value_name = "FEATURES", value_delimiter = ',')]
     #[arg(value_parser = Choice::parse)]
     features: Vec<Choice>,
-    /// Start from the features that every build of this version supports, instead of the default
-    /// ones. outrider enable and outrider tune add the others later.
-    #[arg(long, value_name = "VERSION", value_parser = ["0.1"])]
+    /// Start from the default features that every build of this version supports.
+    /// outrider enable and outrider tune add the others later.
+    #[arg(long, value_name = "VERSION", value_parser = ["0.1", "0.2", "0.3"])]
     compat: Option<String>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
@@ -137,8 +137,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (label, force) = (options.label.map_or([0; 64], |label| label.0), options.force);
     // A file that cannot be examined is new, or fails when it is opened.
     let size = options.size.map(|size| size.applied_to(path.metadata().map_or(0, |it| it.len())));
-    // The first builds of version 0.1 support no feature.
-    let features = if options.compat.is_some() { 0 } else { INCOMPAT_DEFAULT };
+    let features = match options.compat.as_deref() {
+        None => INCOMPAT_DEFAULT,
+        // The first builds of version 0.1 support no feature.
+        Some("0.1") => 0,
+        Some(_) => SET_0_2.bit | INCOMPAT_REDUNDANCY,
+    };
     let omitted = options.no_redundancy.then_some(Choice::Without(INCOMPAT_REDUNDANCY));
     let choices = options.features.iter().copied().chain(omitted);
     let features = choices.fold(features, |features, choice| choice.apply(features));

@@ -22,6 +22,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),
     ("../online.md", &["resize", "servers", "enable", "trim"]),
+    ("../checksums.md", &["checksums", "scrub"]),
     ("check.md", &["check"]),
     ("../recovery.md", &["repair", "salvage"]),
     ("../fencing.md", &["fenced", "reserve"]),

@@ -42,7 +42,7 @@ const ERRORS_LEFT: u8 = 4;
 /// Unmount all clients and shut down all servers first. Whatever can be derived is rebuilt. Files
 /// that lost their name or part of their metadata are moved to lost+found. The report names each
 /// affected path, and is printed before anything is written. The command may be interrupted at any
-/// time, and run again. File data has no checksums, and is neither checked nor repaired.
+/// time, and run again. File data is neither checked nor repaired; see outrider scrub --data.
 ///
 /// New metadata is first built in a temporary file in TMPDIR, by default /var/tmp. If anything is
 /// lost, that file is kept as an undo file.

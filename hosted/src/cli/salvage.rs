@@ -34,7 +34,8 @@ use std::sync::Arc;
 /// Plans a repair in a temporary file in TMPDIR, by default /var/tmp, prints its report, and mounts
 /// the result as -o snapshot would. No server may be running, and the device may be read-only.
 /// Owners and permissions apply as on any mount. Reading file data that the device cannot read
-/// fails with EIO. Unmount with outrider umount or umount(8).
+/// fails with EIO. So does data that does not match its checksum, except with -o noverify.
+/// Unmount with outrider umount or umount(8).
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Mount options, as for outrider mount. snapshot is implied.

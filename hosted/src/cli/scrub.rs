@@ -2,9 +2,11 @@
 //!
 //! # Invariants
 //!
-//! * The command writes nothing. The leader rewrites the recoverable blocks.
+//! * The command does not write to the device. The leader rewrites the recoverable blocks.
 //! * Only a complete check is recorded as a scrub. Bad blocks are reported in any case.
 //! * With `--all`, a failure on one volume does not keep the others from being scrubbed.
+
+mod data;
 
 use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
 use super::status::names::duration;
@@ -19,6 +21,7 @@ use outrider_core::format::wire::message::ScrubRecord;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
+use serde_json::Value;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -30,8 +33,10 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// Check a volume in use, and have the leader heal bad blocks.
 ///
 /// Runs the checks of `outrider check` at a limited rate. The leader rewrites each bad block whose
-/// contents are available from other blocks, and `outrider status` shows the rest. File data has no
-/// checksums and is not read.
+/// contents are available from other blocks, and `outrider status` shows the rest.
+///
+/// With --data, it then verifies the file data that has checksums, through a mount on this host. It
+/// lists the paths and the bad ranges of each corrupt file.
 ///
 /// Exit codes follow fsck(8): 0 clean, 1 nothing is lost and no repair is needed, 4 errors left, 8
 /// the scrub failed or is incomplete.
@@ -45,10 +50,21 @@ pub(crate) struct Options {
     /// Read at most SIZE bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "32M", value_parser = parse_rate)]
     rate: NonZeroU64,
+    /// Also verify file data. With --all, only on the volumes that have checksums.
+    #[arg(long)]
+    data: bool,
+    /// Verify only the files from this inode number on.
+    #[arg(long, value_name = "INO", requires = "data", conflicts_with_all = ["all", "min_age"])]
+    from: Option<u64>,
+    /// Also do what outrider checksums add --idle does, if the mount is writable and has space.
+    #[arg(long, value_name = "SECONDS", requires = "data")]
+    #[arg(value_parser = outrider_hosted::duration::seconds)]
+    add_idle: Option<u32>,
     /// Scrub every volume that is mounted on this host.
     #[arg(long, conflicts_with = "path")]
     all: bool,
-    /// Skip a volume that any host has scrubbed in the last DAYS days.
+    /// Skip a volume that any host has scrubbed in the last DAYS days. Its data is skipped only
+    /// if a scrub with --data and this option has begun in that time.
     #[arg(long, value_name = "DAYS", value_parser = outrider_hosted::duration::days)]
     min_age: Option<u32>,
     /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
@@ -56,33 +72,62 @@ pub(crate) struct Options {
     pub(super) path: Option<PathBuf>,
 }
 
+impl Options {
+    /// Whether `--min-age` skips what was last scrubbed at this time. If so, prints that.
+    fn skips(&self, name: &str, last_ms: impl FnOnce() -> Option<u64>) -> Result<bool, Failure> {
+        if let Some(days) = self.min_age
+        && let Some(last_ms) = last_ms()
+        // A time far in the future, from a wrong clock, must not suppress scrubs.
+        && let age = Duration::from_millis(clock_ms().abs_diff(last_ms))
+        && age < DAY * days
+        {
+            let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
+            return output::put(line.as_bytes()).map(|()| true);
+        }
+        Ok(false)
+    }
+}
+
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let failed = |failure| Failure { status: OPERATIONAL_ERROR, ..failure };
     if let Some(path) = &options.path {
         let target = Target::find(path).map_err(failed)?;
-        return target.check_served().and_then(|()| scrub(options, &target.device)).map_err(failed);
+        return target.check_served().and_then(|()| scrub(options, &target)).map_err(failed);
     }
     let mut status = CLEAN;
-    for Target { device, .. } in Target::all_mounted().map_err(failed)? {
-        status |= scrub(options, &device).unwrap_or_else(|failure| {
-            log::error(&failure.what);
-            OPERATIONAL_ERROR
-        });
+    for target in Target::all_mounted().map_err(failed)? {
+        status |= scrub(options, &target).unwrap_or_else(|failure| log_failure(&failure));
     }
     Ok(status)
 }
 
-fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
+fn log_failure(failure: &Failure) -> u8 {
+    log::error(&failure.what);
+    OPERATIONAL_ERROR
+}
+
+fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
+    let open = || if options.data { data::open(options, target) } else { Ok(None) };
+    if !options.all {
+        // A refusal must not come after hours.
+        open()?;
+    }
+    let mut value = Value::Null;
+    let mut status = scrub_metadata(options, &target.device, &mut value)?;
+    match open().and_then(|files| files.map(|files| data::scrub(options, &files)).transpose()) {
+        Ok(Some((code, data))) => (status, value["data"]) = (status | code, data),
+        Ok(None) => {}
+        Err(failure) => status |= log_failure(&failure),
+    }
+    if options.json { output::show(&value, true).map(|()| status) } else { Ok(status) }
+}
+
+/// Returns the exit code, and prints the report or leaves its JSON in `value`.
+fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result<u8, Failure> {
     let reader = DeviceReader::open_with_retries(device)?;
     let (volume, name) = (reader.volume()?, reader.name());
-    if let Some(days) = options.min_age
-        && let Some(last_ms) = bad_blocks::last_scrub_ms(&reader, &volume)
-        // A time far in the future, from a wrong clock, must not suppress scrubs.
-        && let age = Duration::from_millis(clock_ms().abs_diff(last_ms))
-        && age < DAY * days
-    {
-        let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
-        return output::put(line.as_bytes()).map(|()| CLEAN);
+    if options.skips(name, || bad_blocks::last_scrub_ms(&reader, &volume))? {
+        return Ok(CLEAN);
     }
     reader.check_up()?;
     let began = Instant::now();
@@ -106,11 +151,10 @@ fn scrub(options: &Options, device: &Path) -> Result<u8, Failure> {
         Err(why) => Err(why),
     };
     if options.json {
-        let mut value = check::value(device, &checked);
+        *value = check::value(device, &checked);
         value["duration_ms"] = took_ms.into();
         value["reported"] = reported.is_ok().into();
         value["blocks_unlisted"] = (*reported.as_ref().unwrap_or(&blocks.len())).into();
-        output::show(&value, true)?;
     } else {
         let text = check::text(device, &checked) + &outcome(device, &checked, &reported);
         output::put(text.as_bytes())?;

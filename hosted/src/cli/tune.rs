@@ -169,7 +169,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let name = plain(name);
     let mut text = format!("{name}: configuration {generation}\n");
     if options.clients > Some(super_block.fields().limits.clients.get()) {
-        text += "each further client costs every server about 0.22 MiB; give a server image that \
+        text += "each further client costs every server about 0.2 MiB; give a server image that \
                  memory before you start it\n";
     }
     if closes {

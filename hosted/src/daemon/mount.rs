@@ -30,6 +30,7 @@ pub(crate) mod existing;
 pub(crate) mod follow;
 pub(crate) mod inheritance;
 mod messages;
+mod mismatch_log;
 mod phases;
 mod predecessors;
 mod program;
@@ -256,6 +257,7 @@ pub(crate) fn run_checked(
         phases::serve(&parts, mount, &at, &shared, &mut signals, &mut exit_report).map_err(failed)
     };
     let served = serve();
+    requests.pause_filler(true);
     requests.disks().close();
 
     shared.begin_stop();

@@ -4,9 +4,9 @@
 //! # Invariants
 //!
 //! * The kernel forwards an ioctl without checking the caller. Each needs `CAP_SYS_ADMIN` in the
-//!   mount's user namespace, and then runs as root's; user ID 0 alone is not enough. The exception
-//!   is `STAT_MORE`, which shows no more of its descriptor's file than `outrider stat` does.
-//! * A mount with `-o subdir` serves only ScoutFS's two, which name files by descriptors.
+//!   mount's user namespace, and then runs as root's; user ID 0 alone is not enough. The exceptions
+//!   only describe their descriptor's file: `STAT_MORE`, and the call that shows its checksums.
+//! * A mount with `-o subdir` serves only those and `MOVE_BLOCKS`, which name files by descriptors.
 //! * No input causes a panic.
 
 use super::buffer::Buffer;
@@ -15,8 +15,9 @@ use super::wire::{IoctlIn, IoctlOut};
 use crate::mount::continuity::Usage;
 use crate::sys::mountinfo::mounts_of;
 use crate::sys::procfs::Process;
-use outrider_api::call::{Call, IOCTL, PAGE_BYTES, ReplyRecord, Token};
+use outrider_api::call::{Call, IOCTL, PAGE_BYTES, ReplyRecord, Token, parse_checksums};
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange, InodeStatRecord};
+use outrider_core::client::op::checksums::ChecksumAction;
 use outrider_core::client::op::query::{QUERY_BYTES_MAX, Query};
 use outrider_core::client::op::{
     Caller, Capability, Handle, Op, OpBuffer, Question, Reply, Verdict,
@@ -71,6 +72,7 @@ pub(super) enum CallFormat {
 #[derive(Debug)]
 pub(super) enum Unchecked {
     Call(Box<Checked>, Token),
+    Unprivileged(Box<Checked>),
     StatMore(Ino),
     MoveBlocks { fd: u64, range: ByteRange, target: Ino, to: u64 },
 }
@@ -106,6 +108,14 @@ pub(super) fn decode(ino: Ino, args: &IoctlIn, passed: &[u8]) -> Option<Result<U
 }
 
 fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked, Errno> {
+    if let Some((op, token)) = parse_checksums(passed)? {
+        let (buffer, format) = (output(PAGE_BYTES), CallFormat::Part(0));
+        let checked = Box::new(Checked { op: Op::Checksums(op), buffer, format });
+        return Ok(match (op.action, op.ino == own) {
+            (ChecksumAction::Show, true) => Unchecked::Unprivileged(checked),
+            _ => Unchecked::Call(checked, token),
+        });
+    }
     let (call, record) = Call::parse(passed)?;
     let change = |op| (Op::Archive(op), None);
     let (op, buffer) = match call {
@@ -170,6 +180,7 @@ impl Unchecked {
                 Verdict::Yes | Verdict::Unknown if scope.is_subdir => Err(Errno::REMOTE),
                 Verdict::Yes | Verdict::Unknown => Ok(*checked),
             },
+            Unchecked::Unprivileged(checked) => Ok(*checked),
             Unchecked::StatMore(ino) => {
                 let op = Op::Archive(ArchiveOp::Stat { ino });
                 Ok(Checked { op, buffer: output(PAGE_BYTES), format: CallFormat::StatMore })
@@ -243,6 +254,8 @@ pub(super) fn encode(reply: &Reply, format: CallFormat, bytes: &[u8], body: &mut
 #[cfg(test)]
 mod tests {
     use super::*;
+    use outrider_api::call::emit_checksums;
+    use outrider_core::client::op::checksums::ChecksumOp;
     use proptest::prelude::*;
 
     fn ioctl(cmd: u32, passed: &[u8]) -> Option<Result<Unchecked, Errno>> {
@@ -266,6 +279,19 @@ mod tests {
         assert_eq!(checked(own, false), Ok(Op::Archive(ArchiveOp::Seal { ino: Ino(5) })));
         assert_eq!(checked(own, true), Err(Errno::REMOTE));
         assert_eq!(checked([0; 16], false), Err(Errno::NOKEY));
+    }
+
+    #[test]
+    fn only_showing_the_own_checksums_needs_no_privilege() {
+        use ChecksumAction::{Off, Show, Verify};
+        let is_allowed = |(ino, action)| {
+            let op = ChecksumOp { ino: Ino(ino), from: 0, end: 1, action };
+            let call = ioctl(NUMBERS[0], &emit_checksums(&op, [0; 16])).unwrap().unwrap();
+            let scope = Scope { device: String::new(), is_subdir: false };
+            call.check(&Caller::checked(0, 0, 0), &scope).is_ok()
+        };
+        let calls = [(9, Show), (5, Show), (9, Verify), (9, Off)];
+        assert_eq!(calls.map(is_allowed), [true, false, false, false]);
     }
 
     proptest! {

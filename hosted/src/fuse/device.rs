@@ -136,6 +136,12 @@ impl Device {
 pub struct Replies(pub(super) Arc<Device>);
 
 impl Replies {
+    /// Whether the file system is writable, which a remount changes.
+    #[must_use]
+    pub fn is_writable(&self) -> bool {
+        self.0.is_writable.is_set(&self.0.scope.device)
+    }
+
     /// Replies with an operation's result and the contents of its buffer. Attributes get the
     /// [shortest TTL](BRIEF).
     pub fn reply(

@@ -68,6 +68,11 @@ pub trait Client {
     /// Records that it no longer waits.
     fn end_waiter(&mut self, _: Instant, _: RequestId) {}
 
+    /// A file whose missing checksums are due to be filled in.
+    fn poll_unprotected(&mut self, _: Instant) -> Option<Ino> {
+        None
+    }
+
     /// The volume's super block, if the client has one.
     fn volume(&self) -> Option<&Super> {
         None
@@ -202,6 +207,10 @@ impl Client for MountNode {
 
     fn end_waiter(&mut self, now: Instant, id: RequestId) {
         Mount::end_waiter(self, now, id);
+    }
+
+    fn poll_unprotected(&mut self, now: Instant) -> Option<Ino> {
+        Mount::poll_unprotected(self, now)
     }
 
     fn volume(&self) -> Option<&Super> {

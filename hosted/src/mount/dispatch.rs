@@ -20,7 +20,7 @@
 //! [`cancel`] ends requests early, and [`invalidation`] serves the client's lock revokes.
 //! [`offline`] keeps a request that meets offline data at stage 5, and repeats it from stage 3.
 //! [`copy`] takes a request through stages 2 to 9 once for each of its reads and writes.
-//! [`release`] tests the locks of a file before its data is released.
+//! [`release`] tests the locks of a file before its data is released, or gets checksums.
 //! [`internal`] requests begin at stage 2, and their thread does stages 6 and 10.
 //!
 //! The [parent module](super) has the invariants and the lock order.
@@ -46,8 +46,10 @@ use crate::sync::locked;
 use accounts::OwnListing;
 use admission::Queue;
 use copying::Copying;
+use filler::Filler;
 use internal::IS_STEP_OWED;
 use outrider_core::client::op::archive::ArchiveOp;
+use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{
     Answer, Caller, Direction, Op, OpError, Request, RequestId, Resume, Transfer,
@@ -73,6 +75,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
+mod filler;
 pub(super) mod internal;
 mod invalidation;
 mod offline;
@@ -113,6 +116,7 @@ pub struct Dispatcher<H: ClientHandle> {
     /// Requests that meet offline data fail instead of waiting.
     fails_offline: AtomicBool,
     atimes: AtimeQueue,
+    filler: Filler,
     own_listing: OwnListing,
     failed_writes: FailedWrites,
     lock_holders: LockHolders,
@@ -140,6 +144,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// If its threads or buffers cannot be created.
     pub fn new(client: H, device: DataDevice) -> io::Result<Arc<Dispatcher<H>>> {
         let (pool, buffers) = (Arc::new(BlockingPool::new("inval")?), BufferPool::new()?);
+        let filler = Filler::new()?;
         let dispatcher = Arc::new_cyclic(|this| Dispatcher {
             this: Weak::clone(this),
             client,
@@ -154,6 +159,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             waiters: Waiters::new(),
             fails_offline: AtomicBool::new(false),
             atimes: AtimeQueue::default(),
+            filler,
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
             lock_holders: LockHolders::default(),
@@ -194,6 +200,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 this.register(id, update, None);
             }
         })?;
+        dispatcher.spawn("checksums".to_owned(), |this| this.filler.run(this))?;
         dispatcher.spawn("offline".to_owned(), |this| {
             while let Some(id) = this.waiters.next() {
                 this.repeat(id);
@@ -240,6 +247,7 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Stops the threads. Call it after the kernel has ended the connection.
     pub fn close(&self) {
+        self.filler.close();
         self.workers.close();
         self.interrupts.close();
         self.waiters.close();
@@ -248,6 +256,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             // The panic hook has already reported a thread's panic.
             let _ = thread.join();
         }
+    }
+
+    /// Interrupts the filling in of checksums, or lets it go on.
+    pub fn pause_filler(&self, is_paused: bool) {
+        self.filler.pause(is_paused);
     }
 
     /// The files that are served as virtual disks.
@@ -372,8 +385,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         };
         locked(&self.pending)
             .insert(id, Pending { tracked, is_direct_read, changed, copying, inbox, ..pending });
-        if let Op::Archive(ArchiveOp::Release { ino, .. }) = request.op {
-            return self.release_unless_locked(id, ino, request);
+        if let Op::Archive(ArchiveOp::Release { ino, .. })
+        | Op::Checksums(ChecksumOp { ino, action: ChecksumAction::Add { .. }, .. }) = request.op
+        {
+            return self.submit_unless_locked(id, ino, request);
         }
         match self.kernel.get() {
             _ if !changed.is_empty() => {

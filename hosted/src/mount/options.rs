@@ -49,6 +49,8 @@ fields! {
     read_only: bool = false,
     /// The volume is an unused copy, and is read without a server.
     snapshot: bool = false,
+    /// Reads verify the checksums of file data.
+    verify: bool = true,
     /// The directory of the volume to mount, instead of its root.
     subdir: Option<PathBuf> = None,
     /// Users other than the mounting user have access.
@@ -128,6 +130,8 @@ pub enum OptionError {
     ReadOnlyServer,
     /// `snapshot` conflicts with `rw`.
     WritableSnapshot,
+    /// `noverify` requires `ro`.
+    WritableUnverified,
     /// The option is known but not supported.
     Unsupported(String),
 }
@@ -158,6 +162,10 @@ impl std::fmt::Display for OptionError {
             OptionError::WritableSnapshot => f.write_str(
                 "snapshot conflicts with rw; to write to a copy, give it its own servers with \
                  outrider tune -Q",
+            ),
+            OptionError::WritableUnverified => f.write_str(
+                "noverify needs a mount that starts with ro; to read one corrupt file on a \
+                 writable mount, use outrider checksums off",
             ),
             OptionError::Unsupported(option) => {
                 write!(f, "mount option {option} is not supported yet; mount without it")
@@ -226,6 +234,9 @@ impl MountOptions {
             return Err(OptionError::WritableSnapshot);
         }
         options.read_only |= options.snapshot;
+        if !options.verify && !options.read_only {
+            return Err(OptionError::WritableUnverified);
+        }
         if options.fence.is_some() && options.quorum_slot.is_none() {
             return Err(OptionError::Requires("fence", "quorum_slot_nr"));
         }

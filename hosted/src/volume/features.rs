@@ -7,7 +7,7 @@ use outrider_core::format::features::{
 
 /// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
 /// is, and its `bit` has all of its members.
-const SET_0_2: Feature = Feature {
+pub(crate) const SET_0_2: Feature = Feature {
     bit: INCOMPAT_ACLS
         | INCOMPAT_JOURNALS
         | INCOMPAT_SETTINGS
@@ -90,7 +90,7 @@ mod tests {
     fn whole_set_is_shown_by_its_name() {
         assert_eq!(
             summary(INCOMPAT_KNOWN),
-            "0.2,redundancy,quotas,wire-encryption,metadata-quotas"
+            "0.2,redundancy,quotas,wire-encryption,checksums,metadata-quotas"
         );
         assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
         assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);

@@ -109,6 +109,12 @@ impl Site {
     }
 }
 
+/// What a guest gets for reads of these offsets and lengths.
+pub(crate) fn read_disk(socket: &std::path::Path, reads: &[(u64, usize)]) -> Vec<Option<Vec<u8>>> {
+    let mut guest = Guest::on(socket);
+    reads.iter().map(|(at, len)| guest.run(READ, *at, &vec![0; *len]).ok()).collect()
+}
+
 fn range(kind: u64, at: u64, len: u64, flags: u64) -> Request {
     (kind, 0, [at / 512, (len / 512) | flags << 32].as_bytes().to_vec())
 }

@@ -18,6 +18,12 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
     let misses_sync = mount.kind != "fuseblk.outrider" || kernel.is_before(FORWARDS_SYNC);
     let all = [
         (
+            !options.verify,
+            Level::Warning,
+            "With noverify, programs read corrupt data without an error.",
+            "Use noverify only to rescue what is left of corrupt files.",
+        ),
+        (
             is_live && !options.watchdog,
             Level::Warning,
             "With nowatchdog, a mount that was paused may return stale data, and one \

@@ -39,7 +39,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let fencing = fencing(facts, status);
     let io_timeout = io_timeout(facts, status, fencing.level());
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
-    remarks.extend([redundancy(facts, status), versions(status)]);
+    remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
     remarks.extend(duplicate_machine_id(status));
     remarks
 }
@@ -181,8 +181,7 @@ fn standby(facts: &Facts, status: &Value) -> Remark {
 
 fn redundancy(facts: &Facts, status: &Value) -> Remark {
     if has_feature(status, "redundancy") {
-        let finding = "One bad metadata block loses nothing. File data has no checksums.";
-        return Remark::ok("redundancy", finding);
+        return Remark::ok("redundancy", "One bad metadata block loses nothing.");
     }
     let finding = "The volume lacks the feature redundancy, so one bad metadata block loses \
              files.";
@@ -191,6 +190,19 @@ fn redundancy(facts: &Facts, status: &Value) -> Remark {
         facts.device
     );
     Level::Warning.remark("redundancy", finding, &remedy)
+}
+
+fn checksums(status: &Value) -> Remark {
+    if has_feature(status, "checksums") {
+        return Remark::ok(
+            "checksums",
+            "File data gets checksums, unless it keeps being overwritten.",
+        );
+    }
+    let finding = "The volume lacks the feature checksums, so corrupt file data goes unnoticed.";
+    let remedy = "Once no host needs version 0.3, run `outrider enable checksums MOUNT` and \
+             `outrider checksums add -r MOUNT`.";
+    Level::Note.remark("checksums", finding, remedy)
 }
 
 fn connected_mounts(status: &Value) -> impl Iterator<Item = &Value> {

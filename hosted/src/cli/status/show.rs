@@ -93,6 +93,7 @@ pub(super) fn page(
     retained::show(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
     file_locks(&mut text, observations.mounts_here);
+    checksum_errors(&mut text, observations.mounts_here);
     if let Some(answer) = answer {
         text += &bad_blocks::text(answer.bad_blocks.as_ref(), observations.clock_ms);
     }
@@ -171,6 +172,21 @@ fn journals(text: &mut String, journals: &[Journal], observations: &Observations
     }
     text.push('\n');
     table(text, &rows);
+}
+
+/// Appends a line for each local mount that has met corrupt data. That is no reason in the verdict,
+/// because the count stays when the files are replaced.
+fn checksum_errors(text: &mut String, mounts: &[LocalMount]) {
+    for LocalMount { at, health } in mounts {
+        if let MountHealth::Responsive { corrupt: count @ 1.., .. } = health {
+            let at = plain(at.as_os_str().as_encoded_bytes());
+            let _ = writeln!(
+                text,
+                "\nchecksum errors at {at}: {count}; `outrider scrub --data {at}` lists the files \
+                 that are still corrupt"
+            );
+        }
+    }
 }
 
 /// Appends the counts of flock and fcntl locks for each local mount that has any.

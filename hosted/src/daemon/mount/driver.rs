@@ -10,6 +10,7 @@
 //!   `io_deadline` under that lease.
 
 use super::Requests;
+use super::mismatch_log::MismatchLog;
 use super::status::{Shared, Status};
 use super::watchdog_feed::WatchdogFeed;
 use crate::daemon::syncfs::SyncQueue;
@@ -51,6 +52,7 @@ pub(super) struct MountDriver {
     /// That timeout has expired.
     is_failing: bool,
     limits: LimitLog,
+    mismatches: MismatchLog,
     /// Lines about limits, to be logged outside the node's lock.
     warnings: Vec<String>,
     syncs: SyncQueue,
@@ -79,6 +81,7 @@ impl MountDriver {
             no_server_since: None,
             is_failing: false,
             limits: LimitLog::default(),
+            mismatches: MismatchLog::default(),
             warnings: Vec::new(),
             keeper: None,
             syncs,
@@ -104,6 +107,8 @@ impl Owner<MountNode> for MountDriver {
         let reached = std::iter::from_fn(|| node.poll_limit());
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
+        let corrupt = std::iter::from_fn(|| node.poll_mismatch());
+        self.warnings.extend(corrupt.filter_map(|mismatch| self.mismatches.line(now, mismatch)));
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),

@@ -106,8 +106,10 @@ impl Reloader<'_> {
         let request = self.listener.poll()?;
         let mut attempt =
             Attempt { parts: self, mount, exit_report, signals, request, shutdown: None };
+        self.requests.pause_filler(true);
         let (Ok(why) | Err(why)) = attempt.run();
         attempt.resume();
+        self.requests.pause_filler(false);
         self.answer(request, Err(&why));
         // The attempt may have taken a wake-up that was meant for the caller.
         self.shared.main_waker.wake();

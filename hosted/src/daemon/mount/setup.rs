@@ -8,6 +8,7 @@ use crate::volume::closed;
 use crate::volume::device::{DeviceReader, mount_error, system_error};
 use crate::volume::random::random;
 use outrider_core::arena::{Arena, ArenaFull};
+use outrider_core::client::fs::ChecksumPolicy;
 use outrider_core::client::fs::SyncPolicy;
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartError};
 use outrider_core::pump::PumpLimits;
@@ -111,7 +112,7 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
         secret,
         read_only: config.options.read_only,
         sync_policy: config.options.sync_policy,
-        checksum_policy: Default::default(),
+        checksum_policy: ChecksumPolicy { skips_verification: !config.options.verify, unit: None },
         encrypts: config.options.encrypt,
         discard_unit: discard_unit(config.device),
     })

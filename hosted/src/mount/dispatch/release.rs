@@ -1,11 +1,11 @@
-//! The test that precedes the release of a file's data.
+//! The test that precedes the release of a file's data, and the adding of checksums.
 //!
 //! The client knows only the open files of its own mount. File locks show users on other hosts too,
 //! and every export holds one.
 //!
 //! # Invariants
 //!
-//! * A release fails if any host holds a flock or fcntl lock on the file throughout the call.
+//! * Either fails if any host holds a flock or fcntl lock on the file throughout the call.
 //! * The test takes no lock, so it makes no program's lock fail.
 //! * It runs in `Dispatcher::pool`, so a reload waits for it.
 
@@ -29,8 +29,8 @@ use std::time::Duration;
 const SIGNAL_CHECK: Duration = Duration::from_millis(100);
 
 impl<H: ClientHandle> Dispatcher<H> {
-    /// Submits the release of a file's data, or fails it if the file is locked. Does not block.
-    pub(super) fn release_unless_locked(&self, id: RequestId, ino: Ino, request: Request<Buffer>) {
+    /// Submits such a request, or fails it if the file is locked. Does not block.
+    pub(super) fn submit_unless_locked(&self, id: RequestId, ino: Ino, request: Request<Buffer>) {
         let Some(this) = self.this.upgrade() else { return self.fail(id, OpError::Io, None) };
         self.pool.run(move || match this.require_unlocked(id, ino) {
             Ok(()) => this.perform(Action::Submit(id, request)),
@@ -38,8 +38,8 @@ impl<H: ClientHandle> Dispatcher<H> {
         });
     }
 
-    fn require_unlocked(&self, release: RequestId, ino: Ino) -> Result<(), OpError> {
-        // The client refuses the release then, and a snapshot mount has no leader to ask.
+    fn require_unlocked(&self, id: RequestId, ino: Ino) -> Result<(), OpError> {
+        // The client refuses the request then, and a snapshot mount has no leader to ask.
         if self.client.with(|client, _| client.volume_status().read_only) {
             return Ok(());
         }
@@ -52,7 +52,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         });
         let mut answers = inbox.take();
         while answers.len() < tests.len() {
-            if locked(&self.pending).get(&release).is_none_or(|it| it.signal == Signal::Fatal) {
+            if locked(&self.pending).get(&id).is_none_or(|it| it.signal == Signal::Fatal) {
                 tests.into_iter().for_each(|test| self.cancel(test));
             }
             if inbox.may_sleep() {

@@ -80,6 +80,7 @@ impl Dispatcher<Handle<MountNode>> {
             this: _,
             fails_offline: _,
             atimes: _,
+            filler: _,
             lock_holders: _,
             threads: _,
             failing: _,

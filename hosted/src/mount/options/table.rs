@@ -66,6 +66,13 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         effect: Effect::Flag(|it, _| it.snapshot = true),
     },
     MountOption {
+        forms: &["verify", "noverify"],
+        default: "verify",
+        help: "Whether reads verify the checksums of file data. noverify returns corrupt data \
+               without an error, and needs ro or snapshot. A remount does not change this.",
+        effect: Effect::Flag(|it, name| it.verify = name == "verify"),
+    },
+    MountOption {
         forms: &["subdir=PATH"],
         default: "the volume's root",
         help: "Mount this directory of the volume. Needs root. Put a path with commas in double \

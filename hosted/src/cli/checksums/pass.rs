@@ -1,0 +1,190 @@
+//! A pass over many files, with its progress line and its report.
+//!
+//! # Invariants
+//!
+//! * A file's error ends the pass only if it applies to the whole mount.
+//! * As text, a problem is printed when it is found, so an interrupted pass loses none.
+
+use crate::admin::checksums::{Files, Found};
+use crate::cli::check::ERRORS;
+use crate::cli::ino_path::with_paths;
+use crate::cli::output;
+use crate::cli::progress::Progress;
+use crate::failure::Failure;
+use crate::size;
+use outrider_api::plural::plural;
+use outrider_api::{Error, Ino, ROOT};
+use outrider_hosted::sync::locked;
+use outrider_hosted::sys::escape::plain;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::path::Path;
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::time::Duration;
+
+/// The files that are handled at a time.
+const THREADS: usize = 4;
+
+/// A set of inodes, as a sparse bitmap.
+#[derive(Default)]
+pub(in crate::cli) struct Inodes(BTreeMap<u64, u64>);
+
+impl Inodes {
+    pub(in crate::cli) fn insert(&mut self, ino: Ino) {
+        *self.0.entry(ino.0 / 64).or_default() |= 1 << (ino.0 % 64);
+    }
+
+    fn iter(&self) -> impl Iterator<Item = Ino> {
+        self.0.iter().flat_map(|(index, word)| {
+            (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| Ino(index * 64 + bit))
+        })
+    }
+}
+
+/// The text of an error of a call on checksums.
+fn explain(error: Error) -> String {
+    match error {
+        Error::NotSupported => "the volume lacks the feature; run outrider enable checksums".into(),
+        Error::Busy => "it is locked, exported or being written; try again when it is idle".into(),
+        Error::Invalid => "only regular files and directories have checksums".into(),
+        error => error.to_string(),
+    }
+}
+
+/// Turns such an error into the command's.
+pub(in crate::cli) fn failure(path: &Path) -> impl Fn(Error) -> Failure {
+    move |error| Failure::new(format!("{}: {}", path.display(), explain(error)))
+}
+
+/// The results so far.
+pub(in crate::cli) struct Pass {
+    is_json: bool,
+    progress: Progress,
+    files: u64,
+    totals: Found,
+    /// The files with corrupt or unreadable data, and those with an error.
+    bad: u64,
+    failed: u64,
+    problems: Vec<Value>,
+}
+
+impl Pass {
+    pub(in crate::cli) fn new(is_json: bool) -> Pass {
+        let (files, totals, bad, failed, problems) = Default::default();
+        Pass { is_json, progress: Progress::new(), files, totals, bad, failed, problems }
+    }
+
+    /// Does `work` on each file, in the order of their numbers.
+    pub(in crate::cli) fn run(
+        &mut self,
+        files: &Files,
+        inodes: &Inodes,
+        work: impl Fn(Ino, &mut Found) -> Result<(), Error> + Sync,
+    ) -> Result<(), Failure> {
+        let total = self.files + inodes.iter().count() as u64;
+        let (rest, begun) = (Mutex::new(inodes.iter()), Mutex::new(BTreeSet::new()));
+        let take = || locked(&rest).next().inspect(|ino| _ = locked(&begun).insert(ino.0));
+        let next = || {
+            let (ino, mut found) = (take()?, Found::default());
+            Some((ino, work(ino, &mut found), found))
+        };
+        std::thread::scope(|scope| {
+            let (sender, results) = sync_channel(THREADS);
+            for sender in vec![sender; THREADS] {
+                scope.spawn(move || std::iter::from_fn(next).all(|it| sender.send(it).is_ok()));
+            }
+            loop {
+                let received = results.recv_timeout(Duration::from_secs(1));
+                let at = locked(&begun).first().copied().unwrap_or(0);
+                match received {
+                    Ok((ino, result, found)) => {
+                        let stopped = |it: Failure| format!("{} (stopped at inode {at})", it.what);
+                        self.note(files, ino, result, &found)
+                            .map_err(stopped)
+                            .map_err(Failure::new)?;
+                        locked(&begun).remove(&ino.0);
+                        self.files += 1;
+                    }
+                    Err(RecvTimeoutError::Timeout) => {}
+                    Err(RecvTimeoutError::Disconnected) => return Ok(()),
+                }
+                self.progress.show(|| {
+                    let read = size::show(files.bytes_read.load(Ordering::Relaxed));
+                    format!("{} of {total} files, {read} read, at inode {at}", self.files)
+                });
+            }
+        })
+    }
+
+    /// Records the result for one inode.
+    pub(super) fn note(
+        &mut self,
+        files: &Files,
+        ino: Ino,
+        result: Result<(), Error>,
+        found: &Found,
+    ) -> Result<(), Failure> {
+        let (volume, failure) = (&files.volume, failure(files.volume.path()));
+        let error = match result {
+            Ok(()) => None,
+            // It was deleted meanwhile.
+            Err(Error::Stale) => return Ok(()),
+            Err(error @ (Error::ReadOnly | Error::NotSupported)) => return Err(failure(error)),
+            Err(error) => Some(volume.stat(ROOT).map(|_| explain(error)).map_err(failure)?),
+        };
+        self.totals.add_counts(found);
+        self.bad += u64::from(!found.is_sound());
+        self.failed += u64::from(error.is_some());
+        if found.is_sound() && error.is_none() {
+            return Ok(());
+        }
+        // If its paths cannot be read, its number still names it.
+        let paths = volume.paths(ino).unwrap_or_default();
+        let mut value = with_paths(json!({ "ino": ino.0, "error": error }), &paths);
+        let mut text = format!("inode {}\n", ino.0);
+        text.extend(paths.iter().map(|path| format!("  path: {}\n", plain(path.display()))));
+        for (kind, ranges) in [("corrupt", &found.corrupt), ("unreadable", &found.unreadable)] {
+            let ranges = ranges.iter().map(|Range { start, end }| (start, end - start));
+            value[kind] =
+                ranges.clone().map(|(at, len)| json!({ "offset": at, "bytes": len })).collect();
+            text.extend(ranges.map(|(at, len)| format!("  {kind}: {len} bytes at offset {at}\n")));
+        }
+        text.extend(error.map(|error| format!("  failed: {error}\n")));
+        if self.is_json {
+            self.problems.push(value);
+            return Ok(());
+        }
+        self.progress.erase();
+        output::put(text.as_bytes())
+    }
+
+    /// Returns the exit code, in which `failed` stands for errors, and the JSON. Without that, it
+    /// prints the totals.
+    pub(in crate::cli) fn finish(mut self, failed: u8) -> Result<(u8, Value), Failure> {
+        self.progress.erase();
+        let Found { protected, unprotected, added, .. } = self.totals;
+        let value = json!({
+            "files": self.files,
+            "protected_bytes": protected,
+            "unprotected_bytes": unprotected,
+            "added_bytes": added,
+            "problems": self.problems,
+        });
+        let [protected, unprotected, added] = [protected, unprotected, added].map(size::show);
+        let files = plural(self.files, "file");
+        let mut text =
+            format!("{files}: {protected} protected ({added} added), {unprotected} unprotected\n");
+        let remedy = "with bad data; replace it, or read what is left with mount -o ro,noverify";
+        let mut status = 0;
+        for (count, code, what) in [(self.bad, ERRORS, remedy), (self.failed, failed, "failed")] {
+            if count > 0 {
+                text.extend([&plural(count, "file"), " ", what, "\n"]);
+                status |= code;
+            }
+        }
+        output::put(if self.is_json { &[] } else { text.as_bytes() }).map(|()| (status, value))
+    }
+}

@@ -1,0 +1,100 @@
+//! The part of a scrub that verifies file data, through a mount.
+//!
+//! # Invariants
+//!
+//! * Files are found in the data feed, so no rename hides one, and they need no name.
+//! * `--min-age` has a time of its own here, so a scrub of the metadata alone suppresses nothing.
+//!   It is recorded at the start, because other hosts' timers fire during a scrub of several days.
+
+use super::Options;
+use crate::admin::checksums::Files;
+use crate::admin::connection::Target;
+use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
+use crate::cli::checksums::pass::{Inodes, Pass, failure};
+use crate::cli::{checksums, output};
+use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
+use outrider_api::{Error, Feed, Position, ROOT, XattrMode};
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::host::clock_ms;
+use outrider_hosted::sys::log;
+use outrider_hosted::sys::mountinfo::mounts;
+use serde_json::Value;
+use std::path::Path;
+
+/// The root's attribute with the start of the last scrub with `--min-age`, in ms since 1970.
+const BEGAN_XATTR: &str = "scoutfs.hide.outrider.data_scrub";
+
+/// The mount to read through. `None` for a volume whose data `--all` leaves out.
+pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, Failure> {
+    let Target { device, mounted } = target;
+    let open = |at: &Path| checksums::open(at, Some(options.rate)).map(Some);
+    if let Some(at) = mounted.as_deref().filter(|_| !options.all) {
+        return open(at);
+    }
+    let source = device.canonicalize().unwrap_or_else(|_| device.clone());
+    let mut table = mounts().map_err(|error| system_error(device, "find the mount of", &error))?;
+    table.retain(|it| it.is_outrider() && it.source == source && it.root == Path::new("/"));
+    let why = match table.iter().max_by_key(|mount| mount.is_writable) {
+        _ if !DeviceReader::open_with_retries(device)?.volume()?.has_checksums() => {
+            "outrider enable checksums"
+        }
+        Some(mount) => return open(&mount.path),
+        None => "a mount of the whole volume on this host",
+    };
+    let line = format!("the data of {} is not verified; that needs {why}", plain(device.display()));
+    match options.all {
+        true => output::put(format!("{line}\n").as_bytes()).map(|()| None),
+        false => Err(Failure::new(line)),
+    }
+}
+
+/// Returns the exit code and the JSON.
+pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Failure> {
+    let (volume, failure) = (&files.volume, failure(files.volume.path()));
+    let name = format!("the data of {}", plain(volume.path().display()));
+    let began = || String::from_utf8(volume.getxattr(ROOT, BEGAN_XATTR).ok()??).ok()?.parse().ok();
+    if options.skips(&name, began)? {
+        return Ok((CLEAN, Value::Null));
+    }
+    let now = clock_ms().to_string();
+    if options.min_age.is_some()
+        && let Err(error) = volume.setxattr(ROOT, BEGAN_XATTR, now.as_bytes(), XattrMode::Any)
+    {
+        log::warn(&format!("other hosts will scrub {name} too: {error}"));
+    }
+    let inodes = list(files, options.from.unwrap_or(0)).map_err(&failure)?;
+    let mut pass = Pass::new(options.json);
+    pass.run(files, &inodes, |ino, found| {
+        files.verify(ino, found)?;
+        let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && found.is_sound());
+        match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
+            None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
+            Some(result) => result,
+        }
+    })?;
+    files.sync().map_err(failure)?;
+    pass.finish(OPERATIONAL_ERROR)
+}
+
+/// The regular files from this inode on, except those that another host has yet to commit.
+fn list(files: &Files, from: u64) -> Result<Inodes, Error> {
+    files.sync()?;
+    let (mut inodes, mut first) = (Inodes::default(), Position::FIRST);
+    let mut insert = |entries: &[Position]| {
+        entries.iter().filter(|it| it.ino.0 >= from).for_each(|it| inodes.insert(it.ino));
+    };
+    loop {
+        let page = files.volume.changes(Feed::Data, first, Position::LAST)?;
+        first = page.resume_after().next().ok_or(Error::Malformed)?;
+        insert(&page.entries);
+        if page.end {
+            break;
+        }
+    }
+    // A file that hosts write in turn can move back to an unstable page that was already read.
+    for _ in 0..3 {
+        insert(&files.volume.unstable_changes(Feed::Data, first)?);
+    }
+    Ok(inodes)
+}
