@@ -79,7 +79,10 @@ def main() -> None:
     """Prints the median rates, and the median ratios to the daemon."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rounds", type=int, default=5, help="of each row (5)")
-    rounds = parser.parse_args().rounds
+    parser.add_argument("--beside-without", metavar="FEATURE",
+                        help="compare with an export on a volume without it, not with the daemon")
+    options = parser.parse_args()
+    rounds, feature = options.rounds, options.beside_without
     if rounds < 1:
         parser.error("it needs at least one round")
     tools = ["qemu-img", "qemu-storage-daemon"]
@@ -93,9 +96,13 @@ def main() -> None:
         cluster.callback(run, "umount", ext4)
         systems = [(ext4, functools.partial(storage_daemon, socket)),
                    (mount, functools.partial(export, socket)), (mount, plain_file)]
+        if feature:
+            other = Cluster(1, 1, 3 * IMAGE_MIB, mkfs=(OUTRIDER, "-O", f"^{feature}"))
+            systems[0] = (cluster.enter_context(other).mounts[0].at, systems[1][1])
         results = [[measure(*system) for system in systems] for _ in range(rounds)]
         cluster.check()
-    print(f"{'requests a second':34}{'the daemon':>16}{'an export':>16}{'a mounted file':>16}")
+    first = f"^{feature}" if feature else "the daemon"
+    print(f"{'requests a second':34}{first:>16}{'an export':>16}{'a mounted file':>16}")
     for row, name in enumerate(ROWS):
         print(f"{name:34}", end="")
         for system in range(len(systems)):

@@ -60,6 +60,9 @@ struct Options {
     /// Also measure the same program with these mount options; may be repeated.
     #[arg(long, value_name = "OPTIONS")]
     beside_options: Vec<String>,
+    /// Also measure the same program on a volume without this feature; may be repeated.
+    #[arg(long, value_name = "FEATURE")]
+    beside_without: Vec<String>,
     /// Measure this `outrider` program, instead of building one.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "dev")]
     program: Option<PathBuf>,
@@ -138,15 +141,19 @@ fn start(
     dir: &Path,
 ) -> Result<Vec<System>, Failure> {
     let mut systems =
-        vec![System::outrider("this mount", outrider, "rw", speed, &dir.join("this"))?];
+        vec![System::outrider("this mount", outrider, &[], "rw", speed, &dir.join("this"))?];
     for (number, other) in options.beside.iter().enumerate() {
         let name = other.file_name().unwrap_or_default().to_string_lossy();
         let dir = dir.join(format!("other{number}"));
-        systems.push(System::outrider(&name, other, "rw", speed, &dir)?);
+        systems.push(System::outrider(&name, other, &[], "rw", speed, &dir)?);
     }
     for (number, other) in options.beside_options.iter().enumerate() {
         let dir = dir.join(format!("options{number}"));
-        systems.push(System::outrider(other, outrider, other, speed, &dir)?);
+        systems.push(System::outrider(other, outrider, &[], other, speed, &dir)?);
+    }
+    for (number, feature) in options.beside_without.iter().enumerate() {
+        let (name, dir) = (format!("^{feature}"), dir.join(format!("without{number}")));
+        systems.push(System::outrider(&name, outrider, &["-O", &name], "rw", speed, &dir)?);
     }
     if let Some(program) = passthrough {
         systems.push(System::passthrough("passthrough_hp", program, speed, &dir.join("passed"))?);

@@ -11,6 +11,9 @@ use std::path::PathBuf;
 use std::process::Command;
 
 const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
+const CURL: Tool = Tool { program: "curl", package: "curl" };
+const QEMU_IMG: Tool = Tool { program: "qemu-img", package: "qemu-utils" };
+const ZIP: Tool = Tool { program: "zip", package: "zip" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 
 #[derive(Debug, clap::Args)]
@@ -48,6 +51,8 @@ enum Script {
     Sizing,
     /// Run a guest on an exported disk through a reload, a failover and live migrations.
     VirtualMachine,
+    /// Show which writers' data gets checksums, and measure a scrub and databases.
+    Checksums,
 }
 
 impl Script {
@@ -62,6 +67,7 @@ impl Script {
             Script::Offline => "offline.py",
             Script::Sizing => "sizing.sh",
             Script::VirtualMachine => "virtual_machine.py",
+            Script::Checksums => "checksums.py",
         })
     }
 
@@ -76,6 +82,7 @@ impl Script {
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
             Script::VirtualMachine => &guests::TOOLS,
+            Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }
 }
@@ -129,6 +136,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         Script::Databases | Script::Syncs | Script::Online | Script::VirtualMachine => {
             standalone(&[])
         }
+        Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Offline => {

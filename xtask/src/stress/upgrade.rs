@@ -278,9 +278,11 @@ impl Upgrade<'_> {
                 mount.wait_mounted()
             }
             Part::Reload(host) => reload(&mut self.cluster.mounts[host], program),
-            Part::Encryption => ["settings", ENCRYPTION].into_iter().try_for_each(|feature| {
-                succeed("outrider enable", &mut self.enable(program, feature))
-            }),
+            Part::Encryption => {
+                ["settings", ENCRYPTION, "checksums"].into_iter().try_for_each(|feature| {
+                    succeed("outrider enable", &mut self.enable(program, feature))
+                })
+            }
         }
     }
 

@@ -159,8 +159,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         for (message, counted) in LOGGED {
             *counts.entry(counted.into()).or_default() += log.matches(message).count() as u64;
         }
-        let panic = log.lines().find(|line| line.contains("panicked"));
-        outcome = outcome.and(panic.map_or(Ok(()), |it| Err(Failure(format!("{name}: {it}")))));
+        let fatal =
+            log.lines().find(|it| it.contains("panicked") || it.contains("checksum mismatch"));
+        outcome = outcome.and(fatal.map_or(Ok(()), |it| Err(Failure(format!("{name}: {it}")))));
         let saved = fs::create_dir_all(&options.logs).and(fs::write(options.logs.join(name), log));
         outcome = outcome.and(saved.map_err(|error| Failure::at(&options.logs, error)));
     }
@@ -225,6 +226,9 @@ impl<'a> Soak<'a> {
         for Step { event, meanwhile, mut rng } in steps.filter(|it| options.allows(it.event)) {
             self.sleep(rng.span(every / 2, every * 3 / 2))?;
             self.happen(event, meanwhile, &mut rng)?;
+            // The workers overwrite their files, which would otherwise stay without checksums.
+            let host = rng.below(self.clients.len() as u64) as usize;
+            self.run(host, "outrider checksums add -r --idle 0 $MOUNT/load")?;
             if self.begun.elapsed().as_secs_f64() >= options.minutes * 60.0 {
                 break;
             }

@@ -74,13 +74,14 @@ impl System {
     pub(super) fn outrider(
         name: &str,
         program: &Path,
+        mkfs_options: &[&str],
         options: &str,
         speed: Speed,
         dir: &Path,
     ) -> Result<System, Failure> {
         let (path, slow) = speed.make(dir, HEARTBEAT_BLOCKS)?;
         let volume = Volume::new(program, Scratch::new("bench").map_err(Failure)?).on(&path);
-        volume.format(1, &[])?;
+        volume.format(1, mkfs_options)?;
         let mut cluster = Cluster::new(volume, 1, MOUNTS, Interrupt::default());
         for mount in &mut cluster.mounts {
             mount.name = name.to_owned();

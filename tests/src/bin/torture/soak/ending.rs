@@ -10,10 +10,11 @@ use std::collections::BTreeMap;
 const INODES: &str = "find $MOUNT -printf '%i %U %y %b\\n' | sort -u";
 const UNMOUNT_AFTER_LOSS: &str = "said=$(outrider umount $MOUNT 2>&1) ||
     [[ $said == *'unmounted, but'*'may have lost'* ]] || { echo $said >&2; false; }";
+const NO_CHECKSUM_ERRORS: &str = "outrider counters $MOUNT | grep 'checksum_errors.* 0$'";
 /// The runs and tree nodes of an empty volume, at most.
 const EMPTY_BLOCKS: u64 = 32;
 
-/// A change of the disk that the product cannot notice.
+/// A change of overwritten data, which has no checksum.
 #[derive(Debug, Clone, Copy, clap::ValueEnum)]
 pub(super) enum Corruption {
     /// One bit of a file's data changes.
@@ -41,6 +42,8 @@ impl Soak<'_> {
     pub(super) fn finish(&mut self) -> Result<(), Failure> {
         let hosts = 0..self.clients.len();
         hosts.clone().try_for_each(|host| self.run(host, REMOVE_EXPORTS))?;
+        self.say(self.hosts.sh(0, "outrider scrub --data --rate 1G $MOUNT")?.trim());
+        hosts.clone().try_for_each(|host| self.run(host, NO_CHECKSUM_ERRORS))?;
         self.recount()?;
         self.run(0, "outrider check $DEVICE; rm -r $MOUNT/load")?;
         self.recount()?;
