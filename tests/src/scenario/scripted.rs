@@ -247,6 +247,7 @@ pub const ALL: &[Script] = &[
     courtesy::LINK_DOWN,
     courtesy::SWITCH_FAILS,
     freezes::HOLDS,
+    freezes::LONG_DELETION,
     freezes::DIRTY_PAGES,
     freezes::BROKEN,
     bad_blocks::RUNS_HEALED,

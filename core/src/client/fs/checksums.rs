@@ -32,11 +32,14 @@ use crate::format::checksums::{ChecksumState, Unit};
 use crate::format::item::{FileKind, Inode, Name};
 use crate::format::key::name_hash;
 use core::ops::Range;
+use core::time::Duration;
 use gaps::GapList;
 use heapless::{Deque, HistoryBuf};
+use outrider_hal::Instant;
 
-/// The overwritten files that a mount remembers.
+/// The overwritten files that a mount remembers, and for how long.
 const OVERWRITTEN_MAX: usize = 64;
+const OVERWRITTEN_FOR: Duration = Duration::from_secs(60);
 /// The mismatches that wait for the log, and those that are not logged again.
 const MISMATCHES_MAX: usize = 16;
 
@@ -61,7 +64,7 @@ struct Overwritten {
 pub(super) struct Checksums<'m> {
     /// A database's journal is created, synced and overwritten in each transaction. So these files
     /// get no checksums when they are emptied or created again.
-    overwritten: HistoryBuf<Overwritten, OVERWRITTEN_MAX>,
+    overwritten: HistoryBuf<(Overwritten, Instant), OVERWRITTEN_MAX>,
     gaps: GapList<'m>,
     errors: u64,
     recent: HistoryBuf<Mismatch, MISMATCHES_MAX>,
@@ -83,6 +86,11 @@ impl<'m> Checksums<'m> {
     /// Continues the count of an earlier mount.
     pub(super) fn inherit(&mut self, earlier: &Checksums<'_>) {
         self.errors = earlier.errors;
+    }
+
+    fn overwritten(&self, now: Instant) -> impl Iterator<Item = &Overwritten> {
+        let recent = self.overwritten.iter().filter(move |(_, at)| now < at.plus(OVERWRITTEN_FOR));
+        recent.map(|(file, _)| file)
     }
 
     fn note_mismatch(&mut self, mismatch: Mismatch) {
@@ -165,7 +173,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> ChecksumState {
         let Some(unit) = self.unit_for(old).filter(|_| !old.is_excluded) else { return old };
         ChecksumState {
-            is_on: !self.fs.checksums.overwritten.iter().any(is_same),
+            is_on: !self.fs.checksums.overwritten(self.cx.now).any(is_same),
             ..ChecksumState::on(unit)
         }
     }

@@ -745,8 +745,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             let (first, last) = (FileBlock(inode.size.div_ceil(BLOCK)), FileBlock::MAX);
             let (old, reached) = self.extents_near(ino, first, last)?;
             let patch = Patch::plan(&old, first, reached, Change::Free);
-            let mut new = Inode { truncating: reached < last, ..inode };
-            if !new.truncating {
+            // The blocks come first, since a full volume needs them to delete many checksums.
+            let truncating = reached < last
+                || patch.old != patch.new && self.has_checksums_past(ino, &inode, inode.size)?;
+            let mut new = Inode { truncating, ..inode };
+            if !truncating {
                 self.discard_checksums(ino, &inode, &(inode.size..u64::MAX))?;
                 new.checksums = self.checksums_after_truncation(ino, &inode);
             }

@@ -196,7 +196,7 @@ pub struct Task {
     pub(super) transfer_state: TransferState,
     /// The transfer to request.
     pub(super) transfer: Option<Transfer>,
-    /// Bytes read, written or listed so far.
+    /// Bytes read, written or listed so far. For a deletion, 1 if it has proved to be long.
     pub(super) progress: u32,
     /// The offset of an append, or the position of a search.
     pub(super) at: Option<u64>,
@@ -251,6 +251,12 @@ impl Task {
     #[must_use]
     pub fn confirms_orphan(&self) -> bool {
         matches!(self.purpose, Purpose::Confirm(_))
+    }
+
+    /// Whether it deletes a file with many checksums. It can release everything, and go on later.
+    #[must_use]
+    pub fn is_long_deletion(&self) -> bool {
+        matches!(self.purpose, Purpose::Delete(_)) && self.progress > 0
     }
 
     pub(super) fn new(purpose: Purpose) -> Task {

@@ -220,6 +220,12 @@ impl Freeze {
             return false;
         }
         let body = engine.slots.body(at);
+        if body.task.is_long_deletion() {
+            engine.end_task(now, at);
+            engine.slots.wake_busy(at, None);
+            engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
+            return true;
+        }
         if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
             return false;
         }

@@ -254,6 +254,12 @@ fn database() -> Result<(), Violation> {
     pair.files[0] = create_named(&mut pair.stage.world, WRITER, "two")?;
     pair.run(&[Write(0, 9)])?;
     pair.lacks(9, &[])?;
+    pair.run(&[Swap, Resize(0), Write(0, 9)])?;
+    pair.lacks(9, &[])?;
+    pair.stage.wait(SECOND * 70)?;
+    pair.run(&[Resize(0), Write(0, 9)])?;
+    pair.lacks(0, &[])?;
+    pair.run(&[Write(0, 1)])?;
     let (Pair { mut stage, files, .. }, mut due) = (pair, Vec::new());
     files.into_iter().try_for_each(|file| stage.close_file(file))?;
     for pause in [SECOND * 28, SECOND * 4, MILLI, MILLI] {
@@ -292,6 +298,9 @@ fn full() -> Result<(), Violation> {
     pair.stage.audit_volume()?;
     let left = pair.report(Show)?.unprotected;
     pair.stage.require("first writes have left gaps", left > LARGE)?;
+    let change = checksum_op(pair.files[0].ino, Add { unit: Some(Unit::Large), includes: true });
+    pair.stage.answers(WRITER, &change, Err(OpError::NoSpace))?;
+    pair.lacks(left.get(), &[])?;
     pair.run(&[Swap, Resize(0), Commit, Swap, Checksums(ADD)])?;
     pair.lacks(0, &[])
 }

@@ -1,12 +1,13 @@
 //! Scripts that freeze the volume: it stays unchanged, or the thaw says that it may not have.
 
-use super::calls::{File, begin, begin_with, call, outcome};
+use super::calls::{File, begin, begin_with, call, outcome, write};
 use super::courtesy::{ends, evictions, start_for};
-use super::journals::stage::{OTHER, WRITER, writer};
+use super::journals::stage::{OTHER, WRITER, pair, writer};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::cluster::volume::snapshot_volume;
 use crate::cluster::{Builder, Cluster};
+use crate::fixtures::journals::recovered_items;
 use crate::model::name;
 use crate::scenario::operator::{AdminRequest, Operator};
 use crate::sim::platform::Platform;
@@ -17,6 +18,7 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::ClientId;
+use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::layout::ROOT_BLKNO;
 use outrider_core::format::wire::message::{
     ClientRequest, FreezeReport, FreezeRequest, FreezeResult,
@@ -209,4 +211,36 @@ fn broken() -> Result<(), Violation> {
     thaw(&mut stage, FreezeResult::Done, &[])?;
     thaw_without_token(&mut stage, FreezeResult::Interrupted)?;
     thaw(&mut stage, FreezeResult::Done, &[])
+}
+
+/// The deletion of thousands of checksum items lets another mount have the lock, and then waits for
+/// a thaw.
+pub const LONG_DELETION: Script =
+    Script { name: "a freeze meets a long deletion", run: long_deletion };
+
+fn long_deletion() -> Result<(), Violation> {
+    // The simulated deletion is shorter than the usual grace period.
+    let mut stage =
+        pair(15).clients_max(8).each_mount(|it| it.limits.locks.grace = MILLI).start()?;
+    let (file, neighbour) = (stage.put("large")?, stage.put("neighbour")?);
+    (1..8000).try_for_each(|number| write(&mut stage.world, file, number << 20, b"x"))?;
+    stage.close_file(file)?;
+    call(&mut stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("large") })?;
+    call(&mut stage.world, WRITER, Op::Forget { ino: file.ino, lookups: 1 })?;
+    let extents = Key::extent(file.ino, FileBlock(0))..Key::checksums(file.ino, 0);
+    while recovered_items(&stage.world.disk().image(), &stage.volume)
+        .is_ok_and(|items| items.range(extents.clone()).next().is_some())
+    {
+        stage.await_transaction()?;
+    }
+    let is_deleted = |world: &World| writer(world).counters().deleted > 0;
+    stage.stat(OTHER, neighbour.ino)?;
+    stage.require("the lock is handed over first", !is_deleted(&stage.world))?;
+    // The operator needs a second to start.
+    stage.world.pause(WRITER, MILLI * 1500);
+    freeze(&mut stage, MINUTE)?;
+    stage.require("the freeze is reached first", !is_deleted(&stage.world))?;
+    thaw(&mut stage, FreezeResult::Done, &[])?;
+    stage.until("the file is deleted", is_deleted)?;
+    stage.audit_volume()
 }

@@ -430,7 +430,8 @@ fn power_lost() -> Result<(), Violation> {
     let mut stage = Cluster::new(&[Fault::DiskLost])?;
     let file @ File { ino, handle, .. } = stage.sync("log")?;
     let mut flushes = 0;
-    for (at, data) in [(3, &b" grows"[..]), (0, b"LOG")] {
+    // The first overwrite also removes the checksum.
+    for (at, data) in [(0, &b"log"[..]), (3, b" grows"), (0, b"LOG")] {
         flushes = writer(&stage.world).counters().journal.flushes;
         write(&mut stage.world, file, at, data)?;
         call(&mut stage.world, WRITER, Op::Fsync { ino, handle, data_only: true })?;

@@ -3,7 +3,9 @@
 
 pub mod random;
 
-use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
+use super::calls::{
+    File, begin, begin_with, call, change, create_named, fsync, outcome, write, write_twice,
+};
 use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
@@ -104,7 +106,7 @@ fn mount(world: &World, host: HostId) -> &Mount<'static> {
 /// Creates a file of one block, and leaves it open.
 fn put(stage: &mut Cluster, host: HostId, name: &str) -> Result<File, Violation> {
     let file = create_named(&mut stage.world, host, name)?;
-    write(&mut stage.world, file, 0, &OLD)?;
+    write_twice(&mut stage.world, file, &OLD)?;
     Ok(file)
 }
 

@@ -1,7 +1,9 @@
 //! Scripts in which the device fails or loses writes of file data. No file may then show blocks
 //! that were never written for it, or bytes that were truncated.
 
-use super::calls::{File, begin, begin_with, call, change, create_named, fsync, outcome, write};
+use super::calls::{
+    File, begin, begin_with, call, change, create_named, fsync, outcome, write, write_twice,
+};
 use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
@@ -16,7 +18,7 @@ use outrider_core::format::BLOCK_BYTES;
 fn start() -> Result<(Cluster, File), Violation> {
     let mut stage = Cluster::new(&[])?;
     let file = create_named(&mut stage.world, WRITER, "file")?;
-    write(&mut stage.world, file, 0, &[1; BLOCK_BYTES])?;
+    write_twice(&mut stage.world, file, &[1; BLOCK_BYTES])?;
     call(&mut stage.world, WRITER, fsync(file))?;
     stage.expect_file("file", &[1; BLOCK_BYTES]);
     Ok((stage, file))

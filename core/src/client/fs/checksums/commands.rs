@@ -117,7 +117,15 @@ impl OpAttempt<'_, '_, '_, '_> {
             ChecksumState::on(unit.or(self.unit_for(old)).ok_or(OpError::NotSupported)?)
         };
         match (op.from, old.active_unit() == new.active_unit()) {
-            (0, false) => self.reset_checksums(ino, inode, new),
+            (0, false) => {
+                if old.is_on {
+                    // A full volume must refuse the new unit before the old checksums are gone.
+                    self.fs.changes.clear();
+                    self.put_checksum_state(ino, inode, old);
+                    self.apply_checksums(Effect::Grows)?;
+                }
+                self.reset_checksums(ino, inode, new)
+            }
             (0, true) if old != new => self.change_checksum_state(ino, inode, new),
             (_, true) => Ok(()),
             (_, false) => Err(OpError::Busy.into()),

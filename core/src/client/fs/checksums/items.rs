@@ -3,13 +3,14 @@
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
-use crate::client::fs::{OpAttempt, Stop};
+use crate::client::fs::{OpAttempt, Purpose, Stop};
 use crate::client::items::key::key_bytes;
 use crate::client::op::SUMMED_BYTES_MAX;
 use crate::format::checksums::{ChecksumItem, ChecksumState, ITEM_UNITS};
 use crate::format::item::{Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
+use crate::lock::Mode;
 use core::ops::Range;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -155,6 +156,20 @@ impl OpAttempt<'_, '_, '_, '_> {
         while !units.is_empty() {
             self.plan_removal(ino, &mut units)?;
             self.apply_checksums(Effect::Frees)?;
+            if self.task.purpose == Purpose::Delete(ino) && !units.is_empty() {
+                self.yield_deletion(ino)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// A large file has millions of items, so its deletion gives way to a freeze and to a revoke.
+    fn yield_deletion(&mut self, ino: Ino) -> Result<(), Stop> {
+        self.task.progress = 1;
+        if !self.cx.locks.is_settled(&self.cx.locks.lock_of(ino)) {
+            self.fs.release_locks(self.cx, self.task);
+            self.claim(ino, true)?;
+            self.lock_inodes(&[(ino, Mode::Write)])?;
         }
         Ok(())
     }

@@ -79,7 +79,8 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Has the current change make the file pending, and counts the sync that this costs.
     fn count_removal(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
         self.fs.changes.make_pending(ino);
-        if self.is_pending(ino) {
+        // A write to such a file waits for a sync anyway.
+        if inode.sealed || self.is_pending(ino) {
             return Ok(());
         }
         let removals = inode.checksums.removals + 1;
@@ -90,9 +91,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             Some(item) => Some((Ino(item.key.key().second), Dirent::parse(item.value)?.hash)),
             None => None,
         };
-        let (list, file) = (&mut self.fs.checksums.overwritten, Overwritten { ino, name });
-        if !list.contains(&file) {
-            list.write(file);
+        let (file, now) = (Overwritten { ino, name }, self.cx.now);
+        if self.fs.checksums.overwritten(now).all(|known| *known != file) {
+            self.fs.checksums.overwritten.write((file, now));
         }
         Ok(())
     }

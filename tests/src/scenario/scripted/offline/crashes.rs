@@ -144,6 +144,10 @@ fn no_sync() -> Result<(), Violation> {
         let mut stage = Cluster::with_limits(&[], limits)?;
         let other = stage.file_with(WRITER, "other", &content(10))?;
         let file = stage.file_with(WRITER, "file", &content(20))?;
+        // No checksum is left, whose removal would wait too.
+        [other, file]
+            .into_iter()
+            .try_for_each(|it| write(&mut stage.world, it, 0, &content(30)))?;
         stage.seal(WRITER, file.ino)?;
         if is_moved {
             write(&mut stage.world, file, 0, b"x")?;
