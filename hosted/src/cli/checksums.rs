@@ -167,7 +167,7 @@ fn change(
             pass.note(&files, ino, changed.and(listed).map(drop), &Found::default())?;
         }
     }
-    let done = pass.run(&files, &inodes, |ino, found| work(&files, ino, found));
+    let done = pass.run(&files, &inodes, |ino, found| work(&files, ino, found), drop);
     done.and(files.sync().map_err(failure(volume.path())))?;
     let (status, value) = pass.finish(1)?;
     if *json { output::show(&value, true).map(|()| status) } else { Ok(status) }

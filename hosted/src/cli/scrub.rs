@@ -94,11 +94,15 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         let target = Target::find(path).map_err(failed)?;
         return target.check_served().and_then(|()| scrub(options, &target)).map_err(failed);
     }
-    let mut status = CLEAN;
-    for target in Target::all_mounted().map_err(failed)? {
-        status |= scrub(options, &target).unwrap_or_else(|failure| log_failure(&failure));
+    let (targets, mut status) = (Target::all_mounted().map_err(failed)?, CLEAN);
+    // The data of one volume can take weeks, so all metadata comes first.
+    for Target { device, .. } in &targets {
+        status |= scrub_metadata(options, device, &mut Value::Null)
+            .unwrap_or_else(|failure| log_failure(&failure));
     }
-    Ok(status)
+    Ok(targets
+        .iter()
+        .fold(status, |status, target| status | scrub_data(options, target, &mut Value::Null)))
 }
 
 fn log_failure(failure: &Failure) -> u8 {
@@ -107,19 +111,27 @@ fn log_failure(failure: &Failure) -> u8 {
 }
 
 fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
-    let open = || if options.data { data::open(options, target) } else { Ok(None) };
-    if !options.all {
+    if options.data {
         // A refusal must not come after hours.
-        open()?;
+        data::open(options, target)?;
     }
     let mut value = Value::Null;
-    let mut status = scrub_metadata(options, &target.device, &mut value)?;
-    match open().and_then(|files| files.map(|files| data::scrub(options, &files)).transpose()) {
-        Ok(Some((code, data))) => (status, value["data"]) = (status | code, data),
-        Ok(None) => {}
-        Err(failure) => status |= log_failure(&failure),
-    }
+    let status = scrub_metadata(options, &target.device, &mut value)?
+        | scrub_data(options, target, &mut value);
     if options.json { output::show(&value, true).map(|()| status) } else { Ok(status) }
+}
+
+/// Does what `--data` asks for, like [`scrub_metadata`].
+fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
+    let files = if options.data { data::open(options, target) } else { Ok(None) };
+    match files.and_then(|files| files.map(|files| data::scrub(options, &files)).transpose()) {
+        Ok(Some((code, data))) => {
+            value["data"] = data;
+            code
+        }
+        Ok(None) => CLEAN,
+        Err(failure) => log_failure(&failure),
+    }
 }
 
 /// Returns the exit code, and prints the report or leaves its JSON in `value`.

@@ -221,6 +221,16 @@ fn existing_volume_gets_checksums_in_use() {
     let timer = |at| site.sh(&format!("$O scrub --min-age 20 --data --add-idle 0 {at}"));
     assert!(timer("one").contains("3 files"));
     assert_eq!(timer("two").matches("skipped").count(), 2);
+    // An interrupted one is continued.
+    let inos =
+        ["one/dir/old", "one/locked", "one/new"].map(|it| site.path(it).metadata().unwrap().ino());
+    let record = format!("1 {}", inos.iter().max().unwrap());
+    let name = "scoutfs.hide.outrider.data_scrub";
+    api::Volume::open(site.path("one"))
+        .unwrap()
+        .setxattr(api::ROOT, name, record.as_bytes(), api::XattrMode::Any)
+        .unwrap();
+    assert!(timer("two").contains("\n1 file:"));
     assert_eq!(site.scrub("two", &[])["protected_bytes"], 6 * MIB);
 
     let (sub, _) = site.volume.mount_with("sub", "subdir=dir");

@@ -77,12 +77,14 @@ impl Pass {
         Pass { is_json, progress: Progress::new(), files, totals, bad, failed, problems }
     }
 
-    /// Does `work` on each file, in the order of their numbers.
+    /// Does `work` on each file, in the order of their numbers. `on_progress` gets the lowest
+    /// unfinished inode, at least once a second.
     pub(in crate::cli) fn run(
         &mut self,
         files: &Files,
         inodes: &Inodes,
         work: impl Fn(Ino, &mut Found) -> Result<(), Error> + Sync,
+        mut on_progress: impl FnMut(u64),
     ) -> Result<(), Failure> {
         let total = self.files + inodes.iter().count() as u64;
         let (rest, begun) = (Mutex::new(inodes.iter()), Mutex::new(BTreeSet::new()));
@@ -98,7 +100,8 @@ impl Pass {
             }
             loop {
                 let received = results.recv_timeout(Duration::from_secs(1));
-                let at = locked(&begun).first().copied().unwrap_or(0);
+                let at =
+                    locked(&begun).first().copied().inspect(|at| on_progress(*at)).unwrap_or(0);
                 match received {
                     Ok((ino, result, found)) => {
                         let stopped = |it: Failure| format!("{} (stopped at inode {at})", it.what);
@@ -132,7 +135,9 @@ impl Pass {
             Ok(()) => None,
             // It was deleted meanwhile.
             Err(Error::Stale) => return Ok(()),
-            Err(error @ (Error::ReadOnly | Error::NotSupported)) => return Err(failure(error)),
+            Err(error @ (Error::ReadOnly | Error::NotSupported | Error::NoSpace)) => {
+                return Err(failure(error));
+            }
             Err(error) => Some(volume.stat(ROOT).map(|_| explain(error)).map_err(failure)?),
         };
         self.totals.add_counts(found);

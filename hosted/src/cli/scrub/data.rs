@@ -4,10 +4,11 @@
 //!
 //! * Files are found in the data feed, so no rename hides one, and they need no name.
 //! * `--min-age` has a time of its own here, so a scrub of the metadata alone suppresses nothing.
-//!   It is recorded at the start, because other hosts' timers fire during a scrub of several days.
+//! * Such a scrub can take weeks, so it records its position. Other hosts leave the data to it
+//!   meanwhile, and the next one continues there after an interruption.
 
 use super::Options;
-use crate::admin::checksums::Files;
+use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
 use crate::cli::checksums::pass::{Inodes, Pass, failure};
@@ -21,9 +22,14 @@ use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::mounts;
 use serde_json::Value;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-/// The root's attribute with the start of the last scrub with `--min-age`, in ms since 1970.
-const BEGAN_XATTR: &str = "scoutfs.hide.outrider.data_scrub";
+/// The root's attribute for scrubs with `--min-age`: a time in ms since 1970, followed by an inode
+/// number if the last one has not finished.
+const RECORD_XATTR: &str = "scoutfs.hide.outrider.data_scrub";
+/// A scrub renews that record this often. It counts as interrupted after `RUNNING_MS`.
+const RECORD_INTERVAL: Duration = Duration::from_secs(600);
+const RUNNING_MS: u64 = 3_600_000;
 
 /// The mount to read through. `None` for a volume whose data `--all` leaves out.
 pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, Failure> {
@@ -53,26 +59,42 @@ pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, 
 pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Failure> {
     let (volume, failure) = (&files.volume, failure(files.volume.path()));
     let name = format!("the data of {}", plain(volume.path().display()));
-    let began = || String::from_utf8(volume.getxattr(ROOT, BEGAN_XATTR).ok()??).ok()?.parse().ok();
-    if options.skips(&name, began)? {
+    let stored = options.min_age.and_then(|_| volume.getxattr(ROOT, RECORD_XATTR).ok()?);
+    let stored = String::from_utf8(stored.unwrap_or_default()).unwrap_or_default();
+    let mut numbers = stored.split(' ').map_while(|word| word.parse::<u64>().ok());
+    let (last_ms, position, began_ms) = (numbers.next(), numbers.next(), clock_ms());
+    let last_ms = last_ms.filter(|ms| position.is_none() || began_ms.abs_diff(*ms) < RUNNING_MS);
+    if options.skips(&name, || last_ms)? {
         return Ok((CLEAN, Value::Null));
     }
-    let now = clock_ms().to_string();
-    if options.min_age.is_some()
-        && let Err(error) = volume.setxattr(ROOT, BEGAN_XATTR, now.as_bytes(), XattrMode::Any)
-    {
-        log::warn(&format!("other hosts will scrub {name} too: {error}"));
-    }
-    let inodes = list(files, options.from.unwrap_or(0)).map_err(&failure)?;
+    let mut records = options.min_age.is_some();
+    let mut record = |text: String| {
+        if records
+            && let Err(error) = volume.setxattr(ROOT, RECORD_XATTR, text.as_bytes(), XattrMode::Any)
+        {
+            log::warn(&format!("other hosts will scrub {name} too: {error}"));
+            records = false;
+        }
+    };
+    let (from, mut recorded_at) = (options.from.or(position).unwrap_or(0), Instant::now());
+    record(format!("{began_ms} {from}"));
+    let inodes = list(files, from).map_err(&failure)?;
     let mut pass = Pass::new(options.json);
-    pass.run(files, &inodes, |ino, found| {
+    let work = |ino, found: &mut Found| {
         files.verify(ino, found)?;
         let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && found.is_sound());
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
             None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
             Some(result) => result,
         }
+    };
+    pass.run(files, &inodes, work, |at| {
+        if recorded_at.elapsed() >= RECORD_INTERVAL {
+            record(format!("{} {at}", clock_ms()));
+            recorded_at = Instant::now();
+        }
     })?;
+    record(began_ms.to_string());
     files.sync().map_err(failure)?;
     pass.finish(OPERATIONAL_ERROR)
 }
