@@ -74,7 +74,7 @@ pub const FEATURES: &[Feature] = &[
         is_online: true,
         is_default: false,
     },
-    Feature { bit: INCOMPAT_CHECKSUMS, name: "checksums", is_online: true, is_default: false },
+    Feature { bit: INCOMPAT_CHECKSUMS, name: "checksums", is_online: true, is_default: true },
     Feature {
         bit: INCOMPAT_METADATA_QUOTAS,
         name: "metadata-quotas",
