@@ -16,7 +16,7 @@ from typing import Callable
 
 from hosts import OUTRIDER, Cluster, run
 
-ROUNDS, SECONDS, SCRUB_MIB, FSX_OPERATIONS = 5, 10, 2048, 10_000
+ROUNDS, SECONDS, SCRUB_MIB, FSX_OPERATIONS = 7, 4, 2048, 10_000
 PIECES = """python3 -c 'import os, random
 data, out = open("../in", "rb").read(), os.open("out", os.O_WRONLY)
 starts = range(0, len(data), {0})
@@ -111,9 +111,21 @@ def sqlite(cluster: Cluster, mode: str) -> Callable[[], float]:
 
     def measure() -> float:
         began = time.monotonic()
-        for number in range(2000):
+        for number in range(300):
             base.execute("insert into t values (?)", [number])
-        return 2000 / (time.monotonic() - began)
+        return 300 / (time.monotonic() - began)
+    return measure
+
+
+def appends(cluster: Cluster) -> Callable[[], float]:
+    log = cluster.enter_context(open(cluster.mounts[0].at / "log", "ab", buffering=0))
+
+    def measure() -> float:
+        began = time.monotonic()
+        for _ in range(500):
+            log.write(bytes(1000))
+            os.fdatasync(log.fileno())
+        return 500 / (time.monotonic() - began)
     return measure
 
 
@@ -127,6 +139,9 @@ def rates() -> None:
                 lambda: read_rate(*plain))
         finish(cluster)
     with Cluster(1, 1, 2048) as on, Cluster(1, 1, 2048, (OUTRIDER, "-O", "^checksums")) as off:
+        compare("synced appends, with and without:", appends(on), appends(off))
+        counters = (run(OUTRIDER, "counters", each.mounts[0].at) for each in (on, off))
+        print("their flushes:", *(re.findall(r"journal.flushes\W+(\d+)", it)[0] for it in counters))
         for mode in "delete", "wal":
             compare(f"SQLite ({mode}), with and without:", sqlite(on, mode), sqlite(off, mode))
         compare("pgbench, with and without:", pgbench(on), pgbench(off))

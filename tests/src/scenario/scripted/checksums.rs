@@ -113,7 +113,7 @@ fn fragmented() -> Result<(), Violation> {
     pair.compare()?;
     pair.lacks(0, &[])?;
     pair.run(&[Swap, Checksums(Off), Swap])?;
-    pair.run_with_cuts(&[Punch(0, 1200 * BLOCK)])
+    pair.run_with_cuts(&[Punch(LARGE, 1200 * BLOCK)])
 }
 
 /// A bit flips. No read returns it, even from the cache or after an append.
