@@ -356,6 +356,7 @@ mod tests {
             ("SECONDS", "5"),
             ("ADDRESS:PORT", "9477"),
             ("FILTER", "debug"),
+            ("noverify", "noverify,ro"),
             ("=MIB", "=8"),
             ("=MS", "=0,quorum_slot_nr=1"),
             ("=PROGRAM", "=/bin/true,quorum_slot_nr=1"),
