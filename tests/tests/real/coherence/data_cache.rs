@@ -38,6 +38,8 @@ fn reads_and_writes_are_cached_until_another_mount_writes() {
         (volume.mount("one"), volume.mount_with("two", "datacache=0"));
     let (here, there, plain) = (here.join("file"), there.join("file"), OFlags::empty());
     File::create(&here).unwrap();
+    // With checksums, each change of the device would give EIO.
+    assert!(volume.outrider(&["checksums", "off", "one/file"]).status.success());
     write(&here, plain, &[b'a'; BLOCK]);
     let device = fs::read(volume.device()).unwrap();
     let at = device.chunks(BLOCK).position(|block| block == [b'a'; BLOCK]).unwrap() * BLOCK;

@@ -37,6 +37,16 @@ fn synced_file(mount: &Mount, name: &str, data: &[u8]) -> File {
     file
 }
 
+/// A file whose overwrites do not wait for the device, because they remove no checksums.
+fn unprotected_file(mount: &Mount) -> File {
+    let file = synced_file(mount, "file", &[1; BYTES]);
+    let mut off = Command::new(program());
+    off.args(["checksums", "off"]).arg(mount.at.join("file"));
+    assert!(off.output().unwrap().status.success());
+    file.sync_all().unwrap();
+    file
+}
+
 fn is_eio(result: io::Result<()>) -> bool {
     result.is_err_and(|error| Errno::from_io_error(&error) == Some(Errno::IO))
 }
@@ -120,7 +130,7 @@ fn zeroing_in_an_unreadable_block_fails_only_that_call() {
 #[test]
 fn lost_overwrite_fails_one_fsync() {
     let work = |mount: &mut Mount| {
-        let file = synced_file(mount, "file", &[1; BYTES]);
+        let file = unprotected_file(mount);
         fail_writes(mount, true);
         file.write_all_at(&[2; 4096], 0).unwrap();
         mount.process.expect_line("file data was lost");
@@ -141,7 +151,7 @@ fn lose_overwrite_and_close(mount: &mut Mount, file: File) {
 
 /// Loses an overwrite of `file`, which is then closed. Only another file's fsync reports that.
 fn lose_overwrite(mount: &mut Mount) {
-    let (file, other) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "other", &[]));
+    let (file, other) = (unprotected_file(mount), synced_file(mount, "other", &[]));
     lose_overwrite_and_close(mount, file);
     assert!(is_eio(other.sync_all()));
     other.sync_all().unwrap();
@@ -236,7 +246,7 @@ fn umount_reports_a_lost_overwrite_that_only_another_file_has_reported() {
 #[test]
 fn umount_reports_a_lost_overwrite_that_no_fsync_has_reported() {
     assert_umount_reports_loss(|mount| {
-        let file = synced_file(mount, "file", &[1; BYTES]);
+        let file = unprotected_file(mount);
         lose_overwrite_and_close(mount, file);
     });
 }
@@ -284,7 +294,7 @@ fn umount_reports_a_lost_overwrite_of_an_uncached_file_after_a_reload_and_a_cras
 #[test]
 fn umount_succeeds_once_each_loss_is_reported_after_a_rejoin() {
     let work = |mount: &mut Mount| {
-        let (file, log) = (synced_file(mount, "file", &[1; BYTES]), synced_file(mount, "log", &[]));
+        let (file, log) = (unprotected_file(mount), synced_file(mount, "log", &[]));
         lose_overwrite_and_close(mount, file);
         lose_append(mount, &log);
         assert!(is_eio(File::open(mount.at.join("file")).unwrap().sync_all()));
