@@ -4,7 +4,7 @@ use super::sample;
 use super::volume::Volume;
 use crate::items::holes::of_kind;
 use crate::report::Change::ChecksumsRemoved;
-use crate::report::Outcome::Corrected;
+use crate::report::Outcome::{Corrected, Moved};
 use outrider_core::format::Ino;
 use outrider_core::format::checksums::{ChecksumState, Unit};
 use outrider_core::format::key::{FsKind, Key};
@@ -38,7 +38,9 @@ fn lost_inode_or_extent_turns_checksums_off() {
         volume.commit();
         runs.for_each(|run| volume.lose(run, of_kind(file, kind)));
         let repaired = volume.repair();
-        assert!(repaired.file(file).changes.contains(&ChecksumsRemoved));
+        // The report of a moved file lists only what it has lost.
+        let report = repaired.file(file);
+        assert_eq!(report.changes.contains(&ChecksumsRemoved), report.outcome != Moved, "{kind:?}");
         assert!(!repaired.volume.inode(file).unwrap().checksums.is_on);
     }
 }
