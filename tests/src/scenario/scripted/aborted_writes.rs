@@ -22,11 +22,16 @@ pub const INTERRUPTED: Script =
     Script { name: "a write is interrupted at each step", run: interrupted };
 
 fn interrupted() -> Result<(), Violation> {
+    // A block that was written twice has no checksum, so its overwrite first changes no item.
+    [2, 1].into_iter().try_for_each(interrupted_after)
+}
+
+fn interrupted_after(writes: u32) -> Result<(), Violation> {
     let (mut attempts, mut has_abandoned) = (0, false);
     loop {
         let mut stage = Cluster::new(&[])?;
         let other = create_named(&mut stage.world, OTHER, "file")?;
-        write(&mut stage.world, other, 0, &OLD)?;
+        (0..writes).try_for_each(|_| write(&mut stage.world, other, 0, &OLD))?;
         let file = open(&mut stage.world, WRITER, other)?;
         let runs = writer(&stage.world).counters().runs + attempts;
         let id = begin_slow_write(&mut stage, file, 0);
