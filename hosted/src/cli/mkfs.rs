@@ -28,7 +28,7 @@ use uuid::Uuid;
 /// device with unreadable blocks does not count as empty, and needs -f twice unless its volume is
 /// found.
 ///
-/// A new volume has the features 0.2 and redundancy. Add -O quotas for quotas, and
+/// A new volume has the features 0.2,redundancy,checksums. Add -O quotas for quotas, and
 /// -O wire-encryption to refuse unencrypted connections.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
