@@ -7,4 +7,5 @@ pub(crate) mod inconsistent_items;
 pub(crate) mod power_cuts;
 pub(crate) mod repair;
 pub(crate) mod second_reader;
+pub(crate) mod sharing_model;
 pub(crate) mod write_behind;
