@@ -36,6 +36,7 @@ pub mod parity;
 pub mod quorum;
 pub mod quota;
 pub mod records;
+pub mod references;
 pub mod reload;
 pub mod root;
 pub mod run;

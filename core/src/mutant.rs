@@ -814,6 +814,46 @@ mutants! {
     ReadUnverified,
     /// The second read after a mismatch is not compared with its checksums.
     RereadUnverified,
+    /// Shared blocks are freed like others.
+    SharedBlocksFreed,
+    /// A zeroed range keeps its shared blocks, as unwritten ones.
+    UnwriteKeepsShared,
+    /// A shared block is overwritten.
+    SharedOverwritten,
+    /// Part of a shared block is zeroed in place.
+    TailZeroedInPlace,
+    /// A redirect whose transfer has failed maps its new blocks.
+    SwapBeforeData,
+    /// Other requests may use the blocks that a redirect copies.
+    RedirectClaimsNarrow,
+    /// A redirect drops blocks that are being read.
+    RedirectWidensOverRead,
+    /// The loss of a redirected write counts as that of an overwrite.
+    RedirectNotInitializing,
+    /// A redirect of part of a block copies nothing.
+    CopiedBytesZeroed,
+    /// Splits of shared extents use the reserve for deletes.
+    RedirectUsesReserve,
+    /// A transaction's drops are queued before its additions.
+    AddPostponed,
+    /// Two drops of the same blocks count as one.
+    DropsMerged,
+    /// The additions and drops of a failed transaction are lost.
+    ReferencesNotRestored,
+    /// The source of a clone is not marked as cloned.
+    SourceNotFlagged,
+    /// The source's lock is released before the addition is committed.
+    SourceLockClean,
+    /// A partial block is cloned into the middle of a file.
+    ClonedTailShown,
+    /// A file is cloned while an evicted client may write it.
+    RetainedFileCloned,
+    /// A clone leaves the checksums of the data that it replaces.
+    CloneKeepsChecksum,
+    /// A clone changes a file through a descriptor that was lost in an eviction.
+    CloneThroughLostHandle,
+    /// Queued references reserve no space for their records.
+    FloorNotRaised,
 }
 
 #[cfg(any(test, outrider_mutants))]

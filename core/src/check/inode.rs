@@ -16,7 +16,9 @@ use super::names::NameCheck;
 use super::xattr::XattrCheck;
 use crate::error::Corruption;
 use crate::format::extent::Extent;
-use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping, parse_symlink_part};
+use crate::format::item::{
+    Dirent, FileExtent, FileKind, Inode, Mapping, Written, parse_symlink_part,
+};
 use crate::format::key::{ItemKey, Key, NameSecret};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 
@@ -267,7 +269,7 @@ impl InodeCheck {
         }
         self.extent_end = end;
         match file.mapping {
-            Mapping::Data(at) => {
+            Mapping::Data(Written { at, .. }) => {
                 self.online = self.online.saturating_add(file.len);
                 self.data_end = end;
                 Some(Extent::new(at, file.len))

@@ -759,7 +759,7 @@ impl<'m> Loans<'m> {
                 Pool::RunIds if start == 0 => Err(NotChanged::Overlaps),
                 Pool::RunIds => self.ids.add(extent),
                 Pool::Journal => self.accept_journal(extent, lent.next()),
-                Pool::Compaction | Pool::Trim => Err(NotChanged::Overlaps),
+                Pool::Compaction | Pool::Trim | Pool::Add | Pool::Drop => Err(NotChanged::Overlaps),
             };
             match added {
                 Ok(()) if matches!(pool, Pool::Data | Pool::Runs) => {

@@ -92,7 +92,8 @@ record! {
         /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 9, bit 4: the
         /// file is sealed. On volumes with bit 7, bit 5: the inode is counted in the usage of its
         /// accounts. On volumes with bit 16, bit 6: the file's checksums are on; bit 7: the file or
-        /// directory is excluded from checksums.
+        /// directory is excluded from checksums. On volumes with bit 14, bit 8: fallocate(2) has
+        /// reserved space for the file since it was last truncated to size 0.
         flags: U32,
         /// Size of a file or symlink target in bytes. For a directory, the total length of its
         /// entries' names.
@@ -167,6 +168,8 @@ record! {
         /// Bit 0, OFFLINE: the data is only in an archive. Bit 1, UNWRITTEN: the device blocks are
         /// reserved and read as zeros. An extent has device blocks, is OFFLINE, or both. With both
         /// it is also UNWRITTEN: the blocks are reserved for restoring the data from the archive.
+        /// On volumes with bit 14 of `incompat`, bit 2, CLONED, excludes both: other extents may
+        /// map the same blocks.
         flags: u8,
     }
 }
@@ -180,6 +183,7 @@ const INODE_SEALED: u32 = 16;
 const INODE_COUNTED: u32 = 32;
 const INODE_CHECKSUMS: u32 = 64;
 const INODE_NO_CHECKSUMS: u32 = 128;
+const INODE_ALLOCATED: u32 = 256;
 const INODE_FLAGS: u32 = INODE_TRUNCATING
     | INODE_PREALLOCATED
     | INODE_IMMUTABLE
@@ -187,10 +191,12 @@ const INODE_FLAGS: u32 = INODE_TRUNCATING
     | INODE_SEALED
     | INODE_COUNTED
     | INODE_CHECKSUMS
-    | INODE_NO_CHECKSUMS;
+    | INODE_NO_CHECKSUMS
+    | INODE_ALLOCATED;
 
 const EXTENT_OFFLINE: u8 = 1;
 const EXTENT_UNWRITTEN: u8 = 2;
+const EXTENT_CLONED: u8 = 4;
 
 /// Type of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -310,6 +316,8 @@ pub struct Inode {
     pub truncating: bool,
     /// The space reserved past EOF was explicitly preallocated.
     pub preallocated: bool,
+    /// fallocate(2) has reserved space for it, so a copy does not share its blocks.
+    pub allocated: bool,
     /// The immutable and append-only flags.
     pub protection: Protection,
     /// The file's data does not change on the device while this is durably set.
@@ -367,6 +375,7 @@ impl Inode {
             permissions: 0o700,
             truncating: false,
             preallocated: false,
+            allocated: false,
             protection: Protection::NONE,
             sealed: false,
             counted: false,
@@ -414,6 +423,7 @@ impl Inode {
                 .map_err(|_| Corruption::Value)?,
             truncating: record.flags.get() & INODE_TRUNCATING != 0,
             preallocated: record.flags.get() & INODE_PREALLOCATED != 0,
+            allocated: record.flags.get() & INODE_ALLOCATED != 0,
             protection: Protection {
                 immutable: record.flags.get() & INODE_IMMUTABLE != 0,
                 append_only: record.flags.get() & INODE_APPEND_ONLY != 0,
@@ -489,7 +499,7 @@ impl Inode {
             && u64::from(self.unwritten_blocks) <= blocks_max
             && self.nlink <= LINKS_MAX
             && self.has_sane_checksums()
-            && (!self.sealed || self.kind == FileKind::Regular)
+            && (!(self.sealed || self.allocated) || self.kind == FileKind::Regular)
             && (self.rdev == 0 || self.kind.is_device())
     }
 
@@ -539,6 +549,7 @@ impl Inode {
             | flag(self.preallocated, INODE_PREALLOCATED)
             | flag(self.protection.immutable, INODE_IMMUTABLE)
             | flag(self.protection.append_only, INODE_APPEND_ONLY)
+            | flag(self.allocated, INODE_ALLOCATED)
             | flag(self.sealed, INODE_SEALED)
             | flag(self.counted, INODE_COUNTED)
             | flag(self.checksums.is_on, INODE_CHECKSUMS)
@@ -834,11 +845,41 @@ pub fn parse_symlink_part(value: &[u8], part: u8, target_len: u64) -> Result<&[u
     if value.contains(&0) { Err(Corruption::Value) } else { Ok(value) }
 }
 
+/// The device blocks of an extent that has data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Written {
+    /// The first block.
+    pub at: BlockNo,
+    /// Other extents may map them too. They are never written, and have
+    /// [reference counts](super::references).
+    pub is_cloned: bool,
+}
+
+impl Written {
+    /// Blocks that no other extent maps.
+    #[must_use]
+    pub const fn exclusive(at: BlockNo) -> Written {
+        Written { at, is_cloned: false }
+    }
+
+    /// Blocks that other extents may map.
+    #[must_use]
+    pub const fn cloned(at: BlockNo) -> Written {
+        Written { at, is_cloned: true }
+    }
+
+    /// The same, from a later block on.
+    #[must_use]
+    pub fn plus(self, blocks: u64) -> Written {
+        Written { at: self.at.plus(blocks), ..self }
+    }
+}
+
 /// The location of a file extent's data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mapping {
     /// The device blocks starting here hold the data.
-    Data(BlockNo),
+    Data(Written),
     /// The device blocks starting here are reserved and read as zeros.
     Reserved(BlockNo),
     /// The data is only in an archive.
@@ -848,6 +889,23 @@ pub enum Mapping {
 }
 
 impl Mapping {
+    /// The first device block, if there are any.
+    #[must_use]
+    pub const fn blkno(self) -> Option<BlockNo> {
+        match self {
+            Mapping::Data(Written { at, .. })
+            | Mapping::Reserved(at)
+            | Mapping::OfflineReserved(at) => Some(at),
+            Mapping::Offline => None,
+        }
+    }
+
+    /// Whether other extents may map its blocks.
+    #[must_use]
+    pub const fn is_shared(self) -> bool {
+        matches!(self, Mapping::Data(Written { is_cloned: true, .. }))
+    }
+
     /// Whether the data is only in an archive.
     #[must_use]
     pub const fn is_offline(self) -> bool {
@@ -877,7 +935,8 @@ impl FileExtent {
         }
         let at = BlockNo(map);
         let mapping = match (map != 0, record.flags) {
-            (true, 0) => Mapping::Data(at),
+            (true, 0) => Mapping::Data(Written::exclusive(at)),
+            (true, EXTENT_CLONED) => Mapping::Data(Written::cloned(at)),
             (true, EXTENT_UNWRITTEN) => Mapping::Reserved(at),
             (false, EXTENT_OFFLINE) => Mapping::Offline,
             (true, flags) if flags == EXTENT_OFFLINE | EXTENT_UNWRITTEN => {
@@ -892,7 +951,9 @@ impl FileExtent {
     #[must_use]
     pub fn emit(&self) -> ExtentRecord {
         let (map, flags) = match self.mapping {
-            Mapping::Data(at) => (at, 0),
+            Mapping::Data(Written { at, is_cloned }) => {
+                (at, if is_cloned { EXTENT_CLONED } else { 0 })
+            }
             Mapping::Reserved(at) => (at, EXTENT_UNWRITTEN),
             Mapping::Offline => (BlockNo(0), EXTENT_OFFLINE),
             Mapping::OfflineReserved(at) => (at, EXTENT_OFFLINE | EXTENT_UNWRITTEN),

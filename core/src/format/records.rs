@@ -21,7 +21,8 @@
 //!   Related extents share an item however scattered they are, so the cost of recording them
 //!   depends on their number and not on their addresses.
 //! * Every block from block 256 on belongs to exactly one of: a free extent, a freed extent, a
-//!   loan, a quarantined extent, a reserve of the root, a btree node, a run, or a file extent.
+//!   loan, a quarantined extent, a reserve of the root, a btree node, a run, a file extent, or the
+//!   [shared blocks](super::references).
 
 use super::btree::VALUE_BYTES_MAX;
 use super::extent::Extent;
@@ -228,6 +229,18 @@ pub enum Pool {
     Journal = 6,
     /// Free blocks that the client discards.
     Trim = 7,
+    /// Never lent: blocks that gain a [reference](super::references).
+    Add = 8,
+    /// Never lent: blocks that lose one.
+    Drop = 9,
+}
+
+impl Pool {
+    /// Whether it stands for a change of reference counts.
+    #[must_use]
+    pub fn is_reference(self) -> bool {
+        matches!(self, Pool::Add | Pool::Drop)
+    }
 }
 
 /// The kind of node that must be fenced before quarantined space can be reused.
@@ -257,7 +270,7 @@ macro_rules! parse_number {
 parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
-    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim }
+    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim, Add, Drop }
     OwnerKind { Round, Client, Spare }
 }
 

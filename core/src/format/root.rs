@@ -91,8 +91,16 @@ record! {
         reserve: [Extent; RESERVE_EXTENTS],
         /// The settings; zero until they are first changed.
         settings: SettingsRecord,
+        /// With the feature `clones`: the queue of changes to reference counts.
+        references: TreeRoot,
+        /// With that feature: the reference counts of shared blocks.
+        shared: TreeRoot,
+        /// Number of additions and drops in `references`.
+        queued_references: U64,
+        /// The blocks of all records in `shared`, each times its count minus 1.
+        saved_blocks: U64,
         /// Zero.
-        reserved_end: [u8; 2416],
+        reserved_end: [u8; 2352],
     }
 }
 
@@ -284,6 +292,8 @@ impl RootBlock {
             &self.open_seqs,
             &self.freed,
             &self.quarantine,
+            &self.references,
+            &self.shared,
         ];
         trees.iter().try_for_each(|tree| check_tree(tree, volume, blocks))?;
         let used = self.reserve.iter().take_while(|extent| !extent.is_empty()).count();

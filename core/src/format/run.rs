@@ -21,7 +21,7 @@
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
-use super::item::{Dirent, FileExtent, Inode, Mapping, XattrHead, parse_empty};
+use super::item::{Dirent, FileExtent, Inode, XattrHead, parse_empty};
 use super::key::{ItemKey, Key, KeyBytes, Zone};
 use super::quota::QuotaValue;
 use super::{BLOCK_BYTES, Block, BlockNo, RunId};
@@ -548,11 +548,7 @@ pub fn parse_item(key: &KeyBytes, value: &Value<'_>) -> Result<Option<Extent>, C
 }
 
 fn device_extent(file: &FileExtent) -> Option<Extent> {
-    let at: BlockNo = match file.mapping {
-        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => at,
-        Mapping::Offline => return None,
-    };
-    Some(Extent::new(at, file.len))
+    Some(Extent::new(file.mapping.blkno()?, file.len))
 }
 
 #[cfg(test)]

@@ -637,6 +637,12 @@ impl Super {
         self.has_quotas() && self.has_feature(INCOMPAT_METADATA_QUOTAS)
     }
 
+    /// Whether files can share blocks.
+    #[must_use]
+    pub fn has_clones(&self) -> bool {
+        self.has_feature(super::features::INCOMPAT_CLONES)
+    }
+
     /// Whether new files get checksums.
     #[must_use]
     pub fn has_checksums(&self) -> bool {

@@ -98,8 +98,22 @@ impl Store<'_> {
 }
 
 /// All trees, those that are usually small first.
-fn all(trees: &mut Trees) -> [&mut Tree; 8] {
-    let Trees { free, manifest, clients, loans, open_seqs, freed, quarantine, .. } = trees;
+fn all(trees: &mut Trees) -> [&mut Tree; 10] {
+    let Trees {
+        free,
+        manifest,
+        clients,
+        loans,
+        open_seqs,
+        freed,
+        quarantine,
+        references,
+        shared,
+        ..
+    } = trees;
     let [by_block, by_length] = free.trees_mut();
-    [open_seqs, clients, loans, quarantine, freed, by_block, by_length, manifest]
+    [
+        open_seqs, clients, loans, quarantine, freed, by_block, by_length, manifest, references,
+        shared,
+    ]
 }

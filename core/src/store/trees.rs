@@ -24,6 +24,10 @@ pub const OPEN_SEQS: TreeKind = TreeKind(6);
 pub const FREED: TreeKind = TreeKind(7);
 /// Node kind of the quarantine tree.
 pub const QUARANTINE: TreeKind = TreeKind(8);
+/// Node kind of the queue of additions and drops.
+pub const REFERENCES: TreeKind = TreeKind(9);
+/// Node kind of the table of shared blocks.
+pub const SHARED: TreeKind = TreeKind(10);
 
 /// The trees and the monotonic counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +46,14 @@ pub struct Trees {
     pub freed: Tree,
     /// Extents that an unfenced client or leader may still write.
     pub quarantine: Tree,
+    /// The queue of changes to reference counts.
+    pub references: Tree,
+    /// The reference counts.
+    pub shared: Tree,
+    /// The number of additions and drops in `references`.
+    pub queued_references: u64,
+    /// The blocks that sharing saves, according to `shared`.
+    pub saved_blocks: u64,
     /// The next new client's number.
     pub next_client: ClientId,
     /// The lowest inode number that was never lent.
@@ -72,6 +84,10 @@ impl Trees {
             open_seqs: Tree::empty(OPEN_SEQS),
             freed: Tree::empty(FREED),
             quarantine: Tree::empty(QUARANTINE),
+            references: Tree::empty(REFERENCES),
+            shared: Tree::empty(SHARED),
+            queued_references: 0,
+            saved_blocks: 0,
             next_client: ClientId(1),
             next_ino: Ino(2),
             next_seq: Seq(1),
@@ -96,6 +112,10 @@ impl Trees {
             open_seqs: Tree::open(OPEN_SEQS, &root.open_seqs)?,
             freed: Tree::open(FREED, &root.freed)?,
             quarantine: Tree::open(QUARANTINE, &root.quarantine)?,
+            references: Tree::open(REFERENCES, &root.references)?,
+            shared: Tree::open(SHARED, &root.shared)?,
+            queued_references: root.queued_references.get(),
+            saved_blocks: root.saved_blocks.get(),
             next_client: root.next_client.into(),
             next_ino: root.next_ino.into(),
             next_seq: root.next_seq.into(),
@@ -116,6 +136,10 @@ impl Trees {
         root.open_seqs = self.open_seqs.root();
         root.freed = self.freed.root();
         root.quarantine = self.quarantine.root();
+        root.references = self.references.root();
+        root.shared = self.shared.root();
+        root.queued_references = self.queued_references.into();
+        root.saved_blocks = self.saved_blocks.into();
         root.next_client = self.next_client.into();
         root.next_ino = self.next_ino.into();
         root.next_seq = self.next_seq.into();

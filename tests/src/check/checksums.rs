@@ -14,7 +14,7 @@ use crate::sim::time::{SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::item::{FileExtent, Inode, Mapping};
+use outrider_core::format::item::{FileExtent, Inode, Mapping, Written};
 use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::format::super_block::Super;
 
@@ -37,7 +37,7 @@ pub fn scrub(image: &DiskImage, volume: &Super) -> Result<u64, String> {
             let keys = Key::extent(ino, FileBlock(block))..=Key::extent(ino, FileBlock::MAX);
             let (key, value) = items.range(keys).next()?;
             let extent = FileExtent::parse(FileBlock(key.second), value).ok()?;
-            let Mapping::Data(at) = extent.mapping else { return None };
+            let Mapping::Data(Written { at, .. }) = extent.mapping else { return None };
             let data = image.block(at.0 + block.checked_sub(extent.first().0)?);
             Some(&data.0[..bytes.min(BLOCK) as usize])
         };

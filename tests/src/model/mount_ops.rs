@@ -811,6 +811,7 @@ pub fn root_items() -> BTreeMap<Key, Vec<u8>> {
         permissions: 0o777,
         truncating: false,
         preallocated: false,
+        allocated: false,
         protection: Protection::NONE,
         sealed: false,
         counted: false,

@@ -116,6 +116,26 @@ pub fn detector(mutant: Mutant) -> Detector {
         RemovalAwaitedOnce => Script(checksums::NO_SYNC),
         ReadListedNarrow => Script(checksums::MARGIN),
         AddedBeforeSync | RetainedFileSummed => Script(checksums::ADDED),
+        SharedBlocksFreed
+        | UnwriteKeepsShared
+        | SharedOverwritten
+        | TailZeroedInPlace
+        | SwapBeforeData
+        | RedirectClaimsNarrow
+        | RedirectWidensOverRead
+        | RedirectNotInitializing
+        | CopiedBytesZeroed
+        | RedirectUsesReserve
+        | AddPostponed
+        | DropsMerged
+        | ReferencesNotRestored
+        | SourceNotFlagged
+        | SourceLockClean
+        | ClonedTailShown
+        | RetainedFileCloned
+        | CloneKeepsChecksum
+        | CloneThroughLostHandle
+        | FloorNotRaised => Test("each_rule_is_needed"),
         StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),

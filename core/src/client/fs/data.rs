@@ -20,7 +20,7 @@ use crate::client::op::{
 };
 use crate::format::checksums::Unit;
 use crate::format::extent::Extent;
-use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping};
+use crate::format::item::{FILE_BYTES_MAX, FileExtent, Inode, Mapping, Written};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::Mode;
@@ -188,7 +188,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let to = end.min((extent.last.0 + 1) * BLOCK);
         match extent.mapping {
-            Mapping::Data(at) => Ok((Place::Blocks(block_at(&extent, at, block)), to)),
+            Mapping::Data(Written { at, .. }) => {
+                Ok((Place::Blocks(block_at(&extent, at, block)), to))
+            }
             Mapping::Reserved(at) => {
                 mutant!(UnwrittenBlockSummed => {
                     return Ok((Place::Blocks(block_at(&extent, at, block)), to));
@@ -382,7 +384,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             };
             let to = end.min((extent.last.0 + 1) * BLOCK);
             let place = match extent.mapping {
-                Mapping::Data(at) => Place::Blocks(block_at(&extent, at, block)),
+                Mapping::Data(Written { at, .. }) => Place::Blocks(block_at(&extent, at, block)),
                 Mapping::Reserved(at) => Place::Unwritten(block_at(&extent, at, block)),
                 Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
             };

@@ -9,8 +9,9 @@
 use super::pools::FREED_PER_CHANGE;
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
-use crate::format::item::{FileExtent, Mapping};
+use crate::format::item::{FileExtent, Mapping, Written};
 use crate::format::key::FileBlock;
+use crate::mutant;
 use heapless::Vec;
 
 /// Maximum number of input extents of a patch. Each of them may be freed.
@@ -24,14 +25,16 @@ const NEW_MAX: usize = PATCH_MAX + 3;
 pub enum Change {
     /// Marks reserved blocks as written.
     Write,
-    /// Marks written blocks as reserved, so that they read as zeros.
+    /// Marks written blocks as reserved, so that they read as zeros. Shared ones are unmapped.
     Unwrite,
     /// Unmaps the blocks.
     Free,
     /// Maps a hole to reserved blocks, starting at this device block.
     Fill(BlockNo),
     /// Maps the blocks to written ones, starting at this device block, and frees what they had.
-    Map(BlockNo),
+    Map(Written),
+    /// Marks written blocks as cloned.
+    Share,
     /// Frees written blocks, and marks them as offline.
     Release,
     /// Unmaps offline blocks.
@@ -47,6 +50,10 @@ pub struct Patch {
     pub new: Vec<FileExtent, NEW_MAX>,
     /// Device extents that are freed.
     pub freed: Vec<Extent, PATCH_MAX>,
+    /// Shared device extents that lose a reference.
+    pub dropped: Vec<Extent, PATCH_MAX>,
+    /// One of those is only a part of its extent, so the leader may need more records for it.
+    pub cuts_shared: bool,
     /// Change in the number of blocks that hold data.
     pub online: i64,
     /// Change in the number of offline blocks.
@@ -56,7 +63,7 @@ pub struct Patch {
 /// The mapping of the block `by` blocks later in the same extent.
 fn advance(mapping: Mapping, by: u64) -> Mapping {
     match mapping {
-        Mapping::Data(at) => Mapping::Data(BlockNo(at.0 + by)),
+        Mapping::Data(data) => Mapping::Data(data.plus(by)),
         Mapping::Reserved(at) => Mapping::Reserved(BlockNo(at.0 + by)),
         Mapping::Offline => Mapping::Offline,
         Mapping::OfflineReserved(at) => Mapping::OfflineReserved(BlockNo(at.0 + by)),
@@ -80,7 +87,15 @@ impl Patch {
     pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
-        let mut patch = Patch { old: old_list, new, freed: Vec::new(), online: 0, offline: 0 };
+        let mut patch = Patch {
+            old: old_list,
+            new,
+            freed: Vec::new(),
+            dropped: Vec::new(),
+            cuts_shared: false,
+            online: 0,
+            offline: 0,
+        };
         let (first, last) = (first.0, last.0);
         let whole = |mapping| FileExtent { last: FileBlock(last), len: last - first + 1, mapping };
         let mut filling = match change {
@@ -89,16 +104,21 @@ impl Patch {
                 patch.online += (last - first + 1) as i64;
                 Some(whole(Mapping::Data(at)))
             }
-            Change::Write | Change::Unwrite | Change::Free | Change::Release | Change::Punch => {
-                None
-            }
+            Change::Write
+            | Change::Unwrite
+            | Change::Share
+            | Change::Free
+            | Change::Release
+            | Change::Punch => None,
         };
         for extent in old {
             if let Some(head) = first.checked_sub(1).and_then(|end| part(extent, 0, end)) {
                 patch.push(head);
             }
             if let Some(middle) = part(extent, first, last) {
+                let dropped = patch.dropped.len();
                 patch.change(middle, change);
+                patch.cuts_shared |= patch.dropped.len() > dropped && middle != *extent;
             }
             if let Some(tail) = part(extent, last + 1, u64::MAX) {
                 filling.take().into_iter().for_each(|filled| patch.push(filled));
@@ -109,6 +129,12 @@ impl Patch {
             patch.push(filled);
         }
         patch
+    }
+
+    /// The number of extents that it frees or drops.
+    #[must_use]
+    pub fn released(&self) -> usize {
+        self.freed.len() + self.dropped.len()
     }
 
     /// Change in the number of reserved, unwritten blocks.
@@ -126,9 +152,16 @@ impl Patch {
         match (change, extent.mapping) {
             (Change::Write, Mapping::Reserved(at)) => {
                 self.online += len;
-                self.push(FileExtent { mapping: Mapping::Data(at), ..extent });
+                self.push(FileExtent { mapping: Mapping::Data(Written::exclusive(at)), ..extent });
             }
-            (Change::Unwrite, Mapping::Data(at)) => {
+            (Change::Share, Mapping::Data(Written { at, .. })) => {
+                self.push(FileExtent { mapping: Mapping::Data(Written::cloned(at)), ..extent });
+            }
+            (Change::Unwrite, Mapping::Data(Written { at, is_cloned })) => {
+                mutant!(UnwriteKeepsShared => let is_cloned = false);
+                if is_cloned {
+                    return self.free(extent.len, extent.mapping);
+                }
                 self.online -= len;
                 self.push(FileExtent { mapping: Mapping::Reserved(at), ..extent });
             }
@@ -140,26 +173,29 @@ impl Patch {
             (Change::Punch, mapping) if mapping.is_offline() => self.free(extent.len, mapping),
             (Change::Free | Change::Map(_), mapping) => self.free(extent.len, mapping),
             (
-                Change::Write | Change::Unwrite | Change::Fill(_) | Change::Release | Change::Punch,
+                Change::Write
+                | Change::Unwrite
+                | Change::Share
+                | Change::Fill(_)
+                | Change::Release
+                | Change::Punch,
                 _,
             ) => self.push(extent),
         }
     }
 
     fn free(&mut self, len: u64, mapping: Mapping) {
-        let (run, online) = match mapping {
-            Mapping::Data(at) => (Some(at), true),
-            Mapping::Reserved(at) | Mapping::OfflineReserved(at) => (Some(at), false),
-            Mapping::Offline => (None, false),
-        };
-        if online {
+        if let Mapping::Data(_) = mapping {
             self.online -= len as i64;
         }
         if mapping.is_offline() {
             self.offline -= len as i64;
         }
-        if let Some(first) = run {
-            let freed = self.freed.push(Extent::new(first, len));
+        if let Some(first) = mapping.blkno() {
+            let is_shared = mapping.is_shared();
+            mutant!(SharedBlocksFreed => let is_shared = false);
+            let list = if is_shared { &mut self.dropped } else { &mut self.freed };
+            let freed = list.push(Extent::new(first, len));
             assert!(freed.is_ok(), "each old extent is freed at most once");
         }
     }

@@ -22,9 +22,9 @@ use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, TransferState, Wait};
 use crate::client::op::archive::ByteRange;
 use crate::client::op::{Handle, OpError, Reply};
-use crate::format::item::{FILE_BYTES_MAX, Inode, Mapping};
+use crate::format::Ino;
+use crate::format::item::{FILE_BYTES_MAX, Inode, Mapping, Written};
 use crate::format::key::FileBlock;
-use crate::format::{BlockNo, Ino};
 use crate::lock::Mode;
 use crate::mutant;
 
@@ -183,7 +183,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The piece that begins `skip` blocks into a route: its device blocks if they are to move, and
     /// its length.
-    fn piece(&mut self, route: &Route, skip: u64) -> Result<(Option<BlockNo>, u64), Stop> {
+    fn piece(&mut self, route: &Route, skip: u64) -> Result<(Option<Written>, u64), Stop> {
         let (into, len) = self.run_at(route.target, route.to + skip, route.blocks - skip)?;
         let (out, len) = self.run_at(route.source, route.from + skip, len)?;
         let data = |mapping| if let Some(Mapping::Data(at)) = mapping { Some(at) } else { None };
@@ -228,7 +228,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Patch::plan(&old, first, last, change))
     }
 
-    fn move_piece(&mut self, route: &Route, skip: u64, at: BlockNo, len: u64) -> Result<(), Stop> {
+    fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {
         let Route { source, target, .. } = *route;
         let (out, into) = (self.archived_file(source)?, self.archived_file(target)?);
         let mut taken = self.patch_run(source, route.from + skip, len, Change::Free)?;

@@ -24,7 +24,7 @@ use crate::client::op::archive::{
 };
 use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
-use crate::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Inode, Mapping};
+use crate::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Inode, Mapping, Written};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 use crate::mutant;
@@ -73,7 +73,7 @@ fn stat_record(ino: Ino, inode: &Inode) -> InodeStatRecord {
 
 fn extent_record(extent: &FileExtent) -> FileExtentRecord {
     let (blkno, flags) = match extent.mapping {
-        Mapping::Data(at) => (at.0, 0),
+        Mapping::Data(Written { at, .. }) => (at.0, 0),
         Mapping::Reserved(at) => (at.0, EXTENT_UNWRITTEN),
         Mapping::Offline => (0, EXTENT_OFFLINE),
         Mapping::OfflineReserved(at) => (at.0, EXTENT_OFFLINE | EXTENT_UNWRITTEN),

@@ -3,6 +3,7 @@
 extern crate std;
 
 use super::*;
+use crate::format::item::Written;
 use crate::format::key::Key;
 use proptest::prelude::*;
 use std::string::{String, ToString};
@@ -25,6 +26,7 @@ fn inodes() -> impl Strategy<Value = Inode> {
             permissions: ids.0,
             truncating: ids.1.0,
             preallocated: ids.1.1,
+            allocated: false,
             protection: Protection { immutable: ids.3 % 2 == 1, append_only: ids.4 % 2 == 1 },
             sealed: kind == FileKind::Regular && ids.2 % 3 == 1,
             counted: ids.2 % 2 == 1,
@@ -63,7 +65,7 @@ fn extents() -> impl Strategy<Value = FileExtent> {
                 last: FileBlock(last),
                 len: len.min(last + 1),
                 mapping: match kind {
-                    0 => Mapping::Data(at),
+                    0 => Mapping::Data(Written::exclusive(at)),
                     1 => Mapping::Reserved(at),
                     2 => Mapping::Offline,
                     _ => Mapping::OfflineReserved(at),
@@ -187,6 +189,7 @@ fn sample() -> Inode {
         permissions: 0o644,
         truncating: true,
         preallocated: false,
+        allocated: false,
         protection: Protection::NONE,
         sealed: false,
         counted: false,
@@ -282,7 +285,11 @@ fn golden() {
         name: Name::parse(b"hello").unwrap(),
     };
     let xattr = Xattr::new(XattrName::parse(b"user.test").unwrap(), &[0x11; 501]).unwrap();
-    let extent = FileExtent { last: FileBlock(9), len: 10, mapping: Mapping::Data(BlockNo(77)) };
+    let extent = FileExtent {
+        last: FileBlock(9),
+        len: 10,
+        mapping: Mapping::Data(Written::exclusive(BlockNo(77))),
+    };
     let offline = FileExtent { mapping: Mapping::Offline, ..extent };
     let staged = FileExtent { mapping: Mapping::OfflineReserved(BlockNo(77)), ..extent };
     let (inode, extents) = (sample().emit(), [extent.emit(), offline.emit(), staged.emit()]);

@@ -16,7 +16,7 @@ use crate::block_map::BlockMap;
 use crate::error::Error;
 use crate::report::Change;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Mapping};
+use outrider_core::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Mapping, Written};
 use outrider_core::format::key::{FileBlock, FsKind, Key};
 use outrider_core::format::layout::{FIRST_BLKNO, spare_blkno};
 use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
@@ -54,18 +54,13 @@ impl Sums {
 
 /// The device blocks of an extent.
 pub(super) fn device_blocks(extent: &FileExtent) -> Option<Extent> {
-    match extent.mapping {
-        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => {
-            Some(Extent::new(at, extent.len))
-        }
-        Mapping::Offline => None,
-    }
+    Some(Extent::new(extent.mapping.blkno()?, extent.len))
 }
 
 /// Whether an extent shows blocks that the trees list as unused, so that others may have written
 /// them.
 pub(super) fn has_foreign_data(extent: &FileExtent, not_data: Option<&BlockMap>) -> bool {
-    let Mapping::Data(at) = extent.mapping else { return false };
+    let Mapping::Data(Written { at, .. }) = extent.mapping else { return false };
     not_data.is_some_and(|map| map.overlaps(Extent::new(at, extent.len)))
 }
 
@@ -293,7 +288,8 @@ fn copy_shared(work: &Work<'_>, files: &mut [File], space: &mut Space) {
                 let (to, rest) = room.split(budget.min(extent.len - done));
                 let part = slice(&extent, done, to.len());
                 space.copies.extend(device_blocks(&part).map(|from| (from, to.start())));
-                let copy = FileExtent { mapping: Mapping::Data(to.start()), ..part };
+                let copy =
+                    FileExtent { mapping: Mapping::Data(Written::exclusive(to.start())), ..part };
                 file.keep(vec![copy], &mut space.data);
                 (done, budget, room) = (done + to.len(), budget - to.len(), rest);
             }

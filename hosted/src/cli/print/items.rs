@@ -14,7 +14,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::Block;
 use outrider_core::format::account::QuotaKey;
 use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit};
-use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, XattrHead};
+use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping, Time, Written, XattrHead};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes};
 use outrider_core::format::quota::{Limits, Usage};
 use outrider_core::format::run::{Items, Value as Stored};
@@ -271,7 +271,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
         ItemKey::Extent { ino, last } => {
             let file = FileExtent::parse(*last, bytes)?;
             let (kind, at) = match file.mapping {
-                Mapping::Data(at) => ("data", Some(at.0)),
+                Mapping::Data(Written { at, .. }) => ("data", Some(at.0)),
                 Mapping::Reserved(at) => ("reserved", Some(at.0)),
                 Mapping::Offline => ("offline", None),
                 Mapping::OfflineReserved(at) => ("offline-reserved", Some(at.0)),

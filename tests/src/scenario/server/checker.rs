@@ -376,6 +376,7 @@ impl<'w> BlockAccounting<'w> {
             let pool = Pool::parse(key.pool).map_err(|_| "unknown pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
+                Pool::Add | Pool::Drop => panic!("references are never lent"),
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                     accounting.reserve(ClientId(key.client.get()), extents);
                     extents.iter().try_for_each(|extent| accounting.add(*extent, "a loan"))

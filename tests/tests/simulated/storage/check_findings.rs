@@ -8,7 +8,7 @@ use outrider_core::format::block::{self, Magic, header};
 use outrider_core::format::counter::Figure;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::INCOMPAT_QUOTAS;
-use outrider_core::format::item::{FileKind, Mapping};
+use outrider_core::format::item::{FileKind, Mapping, Written};
 use outrider_core::format::key::{FileBlock, Key, KeyBytes};
 use outrider_core::format::layout::{QUORUM_BLKNO, ROOT_BLKNO, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::quota::{Usage, accounts};
@@ -279,7 +279,7 @@ fn trees() -> Vec<Case> {
             assert!(layout.blocks.keys().all(|at| *at < 1000));
         }),
         draft(Id::Double, &[Id::FileBlocks], |draft| {
-            draft.extent(7, 0, 1, Mapping::Data(BlockNo(4097)));
+            draft.extent(7, 0, 1, Mapping::Data(Written::exclusive(BlockNo(4097))));
             draft.change(7, |inode| inode.size = 4096);
         }),
         layout(Id::Leak, &[], |layout| {
@@ -365,7 +365,7 @@ fn inodes() -> Vec<Case> {
     vec![
         draft(Id::InodeNone, &[Id::MetaIndex], |draft| remove(draft, Key::inode(Ino(5)))),
         draft(Id::InodeKind, &[Id::Double], |draft| {
-            draft.extent(5, 0, 1, Mapping::Data(BlockNo(4096)));
+            draft.extent(5, 0, 1, Mapping::Data(Written::exclusive(BlockNo(4096))));
         }),
         draft(Id::InodeSize, &[], |draft| draft.change(5, |inode| inode.size = 1)),
         draft(Id::MetaIndex, &[], |draft| remove(draft, Key::meta_seq(Seq(53), Ino(3)))),
@@ -421,7 +421,7 @@ fn inodes() -> Vec<Case> {
             draft.items.get_mut(&Key::symlink(Ino(4), 1)).unwrap()[5] = 0;
         }),
         draft(Id::ExtentOrder, &[Id::FileBlocks], |draft| {
-            draft.extent(3, 4, 3, Mapping::Data(BlockNo(FREE)));
+            draft.extent(3, 4, 3, Mapping::Data(Written::exclusive(BlockNo(FREE))));
             assert!(draft.items.contains_key(&Key::extent(Ino(3), FileBlock(6))));
         }),
         draft(Id::ExtentEnd, &[], |draft| draft.change(3, |inode| inode.size = 22 * 4096)),

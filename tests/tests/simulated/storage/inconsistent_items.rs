@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use super::repair::disk::Disk;
-use outrider_core::format::item::{FileExtent, Mapping};
+use outrider_core::format::item::{FileExtent, Mapping, Written};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_tests::fixtures::volumes::{Draft, VOLUME_BLOCKS};
 use outrider_tests::sim::rng::Rng;
@@ -12,9 +12,9 @@ use outrider_tests::trials::trials;
 fn can_lay_out(key: &Key, value: &[u8]) -> bool {
     let Ok(ItemKey::Extent { last, .. }) = ItemKey::parse(key) else { return true };
     FileExtent::parse(last, value).ok().is_none_or(|extent| match extent.mapping {
-        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => {
-            at.0 + extent.len < VOLUME_BLOCKS
-        }
+        Mapping::Data(Written { at, .. })
+        | Mapping::Reserved(at)
+        | Mapping::OfflineReserved(at) => at.0 + extent.len < VOLUME_BLOCKS,
         Mapping::Offline => true,
     })
 }

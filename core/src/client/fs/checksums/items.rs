@@ -86,10 +86,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             && let Some(extent) = self.extent(ino, FileBlock(at / BLOCK))?
         {
             let first = extent.first().0;
-            if let Mapping::Data(blkno) = extent.mapping
+            if let Mapping::Data(data) = extent.mapping
                 && first * BLOCK < bytes.end
             {
-                return Ok(Some(blkno.plus((at / BLOCK).saturating_sub(first))));
+                return Ok(Some(data.at.plus((at / BLOCK).saturating_sub(first))));
             }
             at = (extent.last.0 + 1) * BLOCK;
         }

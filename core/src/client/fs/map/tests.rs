@@ -5,7 +5,7 @@ extern crate std;
 use super::{Change, Patch, advance};
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
-use crate::format::item::{FileExtent, Mapping};
+use crate::format::item::{FileExtent, Mapping, Written};
 use crate::format::key::FileBlock;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
@@ -23,16 +23,17 @@ fn blocks(extents: &[FileExtent]) -> Blocks {
 
 fn mapping(kind: u8, at: BlockNo) -> Mapping {
     match kind {
-        0 => Mapping::Data(at),
+        0 => Mapping::Data(Written::exclusive(at)),
         1 => Mapping::Reserved(at),
         2 => Mapping::OfflineReserved(at),
+        3 => Mapping::Data(Written::cloned(at)),
         _ => Mapping::Offline,
     }
 }
 
 /// Sorted extents with a hole of `gap` blocks before each. Some are mergeable.
 fn extents() -> impl Strategy<Value = Vec<FileExtent>> {
-    let extent = (0u64..3, 1u64..4, 0u8..4, prop_oneof![Just(0u64), 100u64..200]);
+    let extent = (0u64..3, 1u64..4, 0u8..5, prop_oneof![Just(0u64), 100u64..200]);
     prop::collection::vec(extent, 0..9).prop_map(|parts| {
         let mut next = 0;
         let place = |(gap, len, kind, shift): (u64, u64, u8, u64)| {
@@ -51,11 +52,13 @@ fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
         (Change::Free | Change::Map(_), _) => None,
         (Change::Punch, mapping) => Some(mapping).filter(|mapping| !mapping.is_offline()),
         (Change::Release, Mapping::Data(_)) => Some(Mapping::Offline),
-        (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(at)),
-        (Change::Unwrite, Mapping::Data(at)) => Some(Mapping::Reserved(at)),
-        (Change::Write | Change::Unwrite | Change::Fill(_) | Change::Release, mapping) => {
-            Some(mapping)
-        }
+        (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(Written::exclusive(at))),
+        (Change::Unwrite, Mapping::Data(it)) => (!it.is_cloned).then_some(Mapping::Reserved(it.at)),
+        (Change::Share, Mapping::Data(it)) => Some(Mapping::Data(Written::cloned(it.at))),
+        (
+            Change::Write | Change::Unwrite | Change::Share | Change::Fill(_) | Change::Release,
+            mapping,
+        ) => Some(mapping),
     }
 }
 
@@ -68,10 +71,7 @@ fn is_offline(mapping: &Mapping) -> bool {
 }
 
 fn place(mapping: &Mapping) -> Option<u64> {
-    match mapping {
-        Mapping::Data(at) | Mapping::Reserved(at) | Mapping::OfflineReserved(at) => Some(at.0),
-        Mapping::Offline => None,
-    }
+    mapping.blkno().map(|at| at.0)
 }
 
 /// Checks a patch against the old and the expected block maps.
@@ -87,22 +87,26 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
     let is_data = |mapping: &Mapping| matches!(mapping, Mapping::Data(_));
     prop_assert_eq!(patch.online, count(&new, is_data) - count(old, is_data));
     prop_assert_eq!(patch.offline, count(&new, is_offline) - count(old, is_offline));
-    let freed = patch.freed.iter().flat_map(|run| run.start().0..run.end().0);
-    let removed = old.iter().filter(|(block, was)| new.get(block).and_then(place) != place(was));
-    let removed: Vec<u64> = removed.filter_map(|(_, mapping)| place(mapping)).collect();
-    prop_assert_eq!(freed.collect::<Vec<_>>(), removed);
+    for (list, is_shared) in [(&patch.freed, false), (&patch.dropped, true)] {
+        let listed = list.iter().flat_map(|run| run.start().0..run.end().0);
+        let removed = old.iter().filter(|(block, was)| {
+            was.is_shared() == is_shared && new.get(block).and_then(place) != place(was)
+        });
+        let removed: Vec<u64> = removed.filter_map(|(_, mapping)| place(mapping)).collect();
+        prop_assert_eq!(listed.collect::<Vec<_>>(), removed);
+    }
     Ok(())
 }
 
 proptest! {
     #[test]
     fn patch_changes_exactly_the_blocks_in_its_range(
-        old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..6,
+        old in extents(), first in 0u64..30, len in 1u64..20, change in 0usize..7,
     ) {
         let last = first + len - 1;
-        let at = BlockNo(1 << 20);
-        let changes =
-            [Change::Write, Change::Unwrite, Change::Free, Change::Release, Change::Punch];
+        let at = Written::cloned(BlockNo(1 << 20));
+        use Change::{Free, Punch, Release, Share, Unwrite, Write};
+        let changes = [Write, Unwrite, Free, Release, Punch, Share];
         let change = changes.get(change).copied().unwrap_or(Change::Map(at));
         let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change);
         let mapped = blocks(&old);
@@ -139,7 +143,8 @@ proptest! {
 #[test]
 fn patch_handles_the_highest_file_block() {
     let last = FileBlock::MAX;
-    let extent = FileExtent { last, len: 4, mapping: Mapping::Data(BlockNo(10)) };
+    let extent =
+        FileExtent { last, len: 4, mapping: Mapping::Data(Written::exclusive(BlockNo(10))) };
     let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free);
     let left = FileExtent { last: FileBlock(last.0 - 2), len: 2, ..extent };
     assert_eq!(patch.new, [left]);

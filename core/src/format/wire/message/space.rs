@@ -3,6 +3,7 @@
 use super::super::{Malformed, exact, nonzero, reserved, take};
 use super::content::{Bytes, Content, Emitter, Structure};
 use crate::error::Corruption;
+use crate::format::extent::Extent;
 use crate::format::layout::BLOCKS_MAX;
 use crate::format::records::ManifestEntry;
 use crate::format::{BlockNo, CommitNo, Seq};
@@ -47,7 +48,8 @@ record! {
         /// The length.
         count: U32,
         /// The [`Pool`]: 1 blocks for file data, 2 blocks for runs, 3 inode numbers, 4 run IDs, 6
-        /// journal blocks.
+        /// journal blocks. Among freed extents, with the feature `clones`: 8 blocks that gain a
+        /// reference, 9 blocks that lose one.
         pool: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -244,6 +246,20 @@ pub struct PoolPart {
     pub count: u32,
 }
 
+impl PoolPart {
+    /// Its blocks or numbers.
+    #[must_use]
+    pub fn extent(&self) -> Extent {
+        Extent::new(BlockNo(self.start), self.count.into())
+    }
+
+    /// Whether its blocks lie in the allocatable area of a volume of `blocks` blocks.
+    #[must_use]
+    pub fn is_inside(&self, blocks: u64) -> bool {
+        self.start < blocks && self.extent().is_inside(blocks)
+    }
+}
+
 impl PoolPartRecord {
     /// Builds the wire form of an extent.
     #[must_use]
@@ -353,7 +369,7 @@ pub struct Transaction<'p> {
     /// The data blocks and inode numbers used from the client's loans. The blocks and IDs of runs
     /// are given by the runs themselves.
     pub used: PoolParts<'p>,
-    /// The freed extents.
+    /// The freed extents, and the additions and drops of references in their order.
     pub freed: PoolParts<'p>,
     /// Number of journal entries that the transaction voids.
     pub entries: u16,

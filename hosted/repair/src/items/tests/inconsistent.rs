@@ -11,7 +11,7 @@ use crate::report::Change::{
     EntryRebuilt, InodeLost, ItemsRemoved, NameDuplicate, NameLost, XattrsLost,
 };
 use crate::report::Outcome::{Changed, Corrected, Moved};
-use outrider_core::format::item::{FileKind, Inode, Mapping};
+use outrider_core::format::item::{FileKind, Inode, Mapping, Written};
 use outrider_core::format::key::{FsKind, Key};
 use outrider_core::format::{BlockNo, Ino, Seq};
 
@@ -103,7 +103,7 @@ fn root_of_another_type_is_rebuilt() {
 fn entries_of_a_non_directory_move() {
     let (mut volume, dir, file) = sample();
     volume.edit(dir, |it| (it.kind, it.next_readdir_pos) = (FileKind::Fifo, 0));
-    volume.put_extent(dir, 0, 1, Mapping::Data(BlockNo(3000)));
+    volume.put_extent(dir, 0, 1, Mapping::Data(Written::exclusive(BlockNo(3000))));
     let repaired = volume.repair();
     repaired.assert(dir, Changed, &["/d"], &[ItemsRemoved, EntryRebuilt, EntriesChanged]);
     repaired.assert(file, Moved, &["/d/f"], &[NameLost]);
@@ -135,7 +135,7 @@ fn extents_lose_what_lies_on_metadata_or_outside() {
 #[test]
 fn overlapping_extent_past_the_end_is_trimmed_and_kept() {
     let (mut volume, _, file) = sample();
-    volume.put_extent(file, 1, 3, Mapping::Data(BlockNo(2000)));
+    volume.put_extent(file, 1, 3, Mapping::Data(Written::exclusive(BlockNo(2000))));
     let repaired = volume.repair();
     repaired.assert(file, Moved, &["/d/f"], &[DataUncertain, AccessRestricted]);
     assert_eq!(repaired.volume.extents(file), [(0, blocks(1000, 2)), (2, blocks(2001, 2))]);

@@ -9,7 +9,8 @@ use crate::items::{Input, ItemBlocks, Plan, Source, plan};
 use crate::report::{AffectedFile, Change, Outcome};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{
-    FileExtent, FileKind, Inode, Mapping, Time, Xattr, XattrName, symlink_part, symlink_parts,
+    FileExtent, FileKind, Inode, Mapping, Time, Written, Xattr, XattrName, symlink_part,
+    symlink_parts,
 };
 use outrider_core::format::key::{
     FileBlock, FsKind, ItemKey, Key, KeyRange, NameSecret, name_hash,
@@ -180,7 +181,7 @@ impl Volume {
     }
 
     pub(super) fn write(&mut self, ino: Ino, first: u64, at: Extent) {
-        self.put_extent(ino, first, at.len(), Mapping::Data(at.start()));
+        self.put_extent(ino, first, at.len(), Mapping::Data(Written::exclusive(at.start())));
         self.update(ino, |inode| {
             inode.size = inode.size.max((first + at.len()) * 4096 - 100);
             (inode.online_blocks, inode.data_seq) =

@@ -1,7 +1,7 @@
 //! A consistency check of the items that mounts leave.
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping};
+use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping, Written};
 use outrider_core::format::key::{ItemKey, KeyBytes};
 use outrider_core::format::{Ino, Seq};
 use outrider_tests::model::mount_ops::World;
@@ -114,7 +114,7 @@ fn check_blocks(
             assert!(extent.first().0 >= next, "extents overlap");
             next = extent.last.0 + 1;
             let at = match extent.mapping {
-                Mapping::Data(at) => {
+                Mapping::Data(Written { at, .. }) => {
                     assert!(next <= end, "{ino} has data past EOF");
                     online += extent.len;
                     at

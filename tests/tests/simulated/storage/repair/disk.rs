@@ -1,7 +1,7 @@
 //! A disk image as repair's device, and a view of its contents that does not depend on repair.
 
 use outrider_core::format::btree::{BlockRef, Node};
-use outrider_core::format::item::{FileExtent, Mapping, Time};
+use outrider_core::format::item::{FileExtent, Mapping, Time, Written};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
@@ -312,7 +312,7 @@ pub(crate) fn contents(image: &DiskImage) -> BTreeMap<Key, Vec<u8>> {
     }
     for (key, value) in &mut live {
         if let Ok(ItemKey::Extent { last, .. }) = ItemKey::parse(key)
-            && let Ok(FileExtent { len, mapping: Mapping::Data(at), .. }) =
+            && let Ok(FileExtent { len, mapping: Mapping::Data(Written { at, .. }), .. }) =
                 FileExtent::parse(last, value)
         {
             (at.0..at.0 + len).for_each(|blkno| value.extend_from_slice(&image.block(blkno).0));
