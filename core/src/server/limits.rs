@@ -82,12 +82,12 @@ impl fmt::Display for LimitsError {
 /// | for | blocks |
 /// |---|---|
 /// | 8 runs anywhere in the manifest: paths that share a root | 8 * 5 + 1 |
-/// | 5 lists of freed extents, side by side | 6 + 2 |
+/// | 6 lists of freed extents and of references, side by side in two trees | 2 * (6 + 2) |
 /// | 12 lists of loans, of one client: two paths, and what a deletion may be merged with | 2 * 16 |
 /// | one transaction closed, another opened: two paths, one with its siblings | 16 + 6 |
 /// | record and answer, side by side | 6 + 6 |
 /// | the reads that came before | 3 * 12 |
-/// | | 151 |
+/// | | 159 |
 ///
 /// The end of a compaction takes more:
 ///
@@ -103,9 +103,9 @@ const _: () = assert!(PLAN_PINS >= CHANGE_MAX as u32 * (PINS_PER_UPDATE - 1) + 1
 const _: () = assert!(PLAN_PINS >= PINS_PER_MERGE && PLAN_PINS >= PINS_PER_PICK);
 
 /// The number of blocks that the largest plan may create. Each update creates a node on 6 levels
-/// and a root. A transaction has 30 updates. A compaction adds up to 29 runs, since it removes at
+/// and a root. A transaction has 31 updates. A compaction adds up to 29 runs, since it removes at
 /// least one, and a list of freed extents.
-pub const PLAN_CREATES: u32 = 30 * 7;
+pub const PLAN_CREATES: u32 = 31 * 7;
 const _: () = assert!(PLAN_CREATES >= CHANGE_MAX as u32 * CREATES_PER_UPDATE);
 
 impl ServerLimits {

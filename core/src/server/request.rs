@@ -18,6 +18,7 @@
 //! * `replay`: replays the journal of a client in either case.
 //! * `compaction`: records the result of a remote compaction.
 //! * `freed`: returns freed extents to the free trees.
+//! * `references`: applies additions and drops to the counts of shared blocks.
 //! * `trim`: lends free space to a client that discards it.
 //! * `freed_regions`: where space was freed recently.
 //!
@@ -48,6 +49,7 @@ pub(super) mod load;
 pub(super) mod loan;
 mod placement;
 pub(super) mod recall_space;
+pub(super) mod references;
 pub(super) mod replay;
 pub(super) mod shard;
 pub(super) mod table;
@@ -67,7 +69,7 @@ use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LIST_MAX, LoanKey, OpenSeqKey, Pool, list,
 };
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{Emitter, FREED_MAX, Payload, ServerAnswer};
+use crate::format::wire::message::{Emitter, FREED_MAX, Payload, PoolPartRecord, ServerAnswer};
 use crate::format::{ClientId, CommitNo, Seq};
 use crate::mutant;
 use crate::store::Store;
@@ -80,6 +82,7 @@ use freed::FreedDrain;
 use freed_regions::FreedRegions;
 use heapless::Vec;
 use outrider_hal::Instant;
+use references::ReferenceDrain;
 use table::{Slot, Table, Work};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -91,6 +94,7 @@ pub(super) struct Requests<'m> {
     pub(super) table: Table<'m>,
     /// The progress of draining the freed lists.
     pub(super) drain: FreedDrain,
+    pub(super) references: ReferenceDrain,
     pub(super) regions: FreedRegions,
     pub(super) scratch: Option<&'m mut Scratch>,
     /// The time at which the space quarantined for earlier leaders is checked again.
@@ -105,6 +109,7 @@ impl<'m> Requests<'m> {
         Ok(Requests {
             table: Table::carve(arena, limits)?,
             drain: FreedDrain::NEW,
+            references: ReferenceDrain::default(),
             regions: FreedRegions::NEW,
             scratch: arena.slice(1, |_| Scratch::default())?.first_mut(),
             quarantine_at: Instant(0),
@@ -114,6 +119,7 @@ impl<'m> Requests<'m> {
     /// Drops all requests at the end of a term.
     pub(super) fn reset(&mut self, cache: &mut Cache<'_>) {
         self.table.clear(cache);
+        self.references = ReferenceDrain::default();
         (self.drain, self.regions) = (FreedDrain::NEW, FreedRegions::NEW);
     }
 
@@ -177,6 +183,7 @@ pub(super) struct Scratch {
     /// A client's loans, by pool.
     loans: [Loans; 4],
     freed: Vec<Extent, FREED_MAX>,
+    references: Vec<PoolPartRecord, FREED_MAX>,
     /// A client's declaration, if it changes.
     declaration: Option<FileSet>,
     answer: Answer,

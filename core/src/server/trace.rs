@@ -215,6 +215,7 @@ fn work_name(work: &Work) -> &'static str {
     match work {
         Work::Load(_) => "load-clients",
         Work::DrainFreed => "free-extents",
+        Work::DrainReferences => "count-references",
         Work::FreeQuarantined { .. } => "free-quarantined",
         Work::Configure => "configure",
         Work::CheckBlock => "check-block",

@@ -12,7 +12,7 @@
 //! # Invariants
 //!
 //! * Planning and applying walk the same list, so they cover the same keys.
-//! * A key's type determines its tree.
+//! * A key's type determines its tree, unless it is given as a [`TreeKey`].
 //! * At most one extent is allocated or freed: see [`crate::alloc`].
 //! * The runs in each level and the freed lists of the open commit are counted only here.
 
@@ -23,8 +23,9 @@ use crate::btree::{Edit, Tree, UPDATES_MAX};
 use crate::error::Stop;
 use crate::format::extent::Extent;
 use crate::format::records::{
-    ClientKey, FreedKey, LoanKey, ManifestKey, OpenSeqKey, QuarantineKey,
+    BlockKey, ClientKey, FreedKey, LoanKey, ManifestKey, OpenSeqKey, QuarantineKey,
 };
+use crate::format::wire::message::PoolPartRecord;
 use crate::lsm::manifest::{Change, count_edit};
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -44,6 +45,10 @@ pub enum TreeKey {
     Freed(FreedKey),
     /// In the tree of quarantined extents.
     Quarantine(QuarantineKey),
+    /// In the queue of additions and drops.
+    References(FreedKey),
+    /// In the table of shared blocks.
+    Shared(BlockKey),
 }
 
 impl TreeKey {
@@ -53,7 +58,8 @@ impl TreeKey {
             TreeKey::Clients(key) => key.as_bytes(),
             TreeKey::Loans(key) => key.as_bytes(),
             TreeKey::OpenSeqs(key) => key.as_bytes(),
-            TreeKey::Freed(key) => key.as_bytes(),
+            TreeKey::Freed(key) | TreeKey::References(key) => key.as_bytes(),
+            TreeKey::Shared(key) => key.as_bytes(),
             TreeKey::Quarantine(key) => key.as_bytes(),
         }
     }
@@ -66,6 +72,8 @@ impl TreeKey {
             TreeKey::OpenSeqs(_) => &mut trees.open_seqs,
             TreeKey::Freed(_) => &mut trees.freed,
             TreeKey::Quarantine(_) => &mut trees.quarantine,
+            TreeKey::References(_) => &mut trees.references,
+            TreeKey::Shared(_) => &mut trees.shared,
         }
     }
 }
@@ -91,6 +99,7 @@ pub struct Edits<'a> {
     /// The key of the next freed list. `None` if the edits cannot [free](Edits::free) extents.
     next_freed: Option<FreedKey>,
     freed_blocks: u64,
+    queued_references: u64,
 }
 
 impl<'a> Edits<'a> {
@@ -129,11 +138,23 @@ impl<'a> Edits<'a> {
 
     /// Adds a freed list with these ascending extents to the open commit. Returns the list's key.
     pub fn free(&mut self, extents: &'a [Extent]) -> FreedKey {
+        let key = self.next_list();
+        self.insert(key, extents.as_bytes());
+        self.freed_blocks += extents.iter().map(Extent::len).sum::<u64>();
+        key
+    }
+
+    /// Appends a list of additions and drops to the queue of references.
+    pub fn queue(&mut self, list: &'a [PoolPartRecord]) {
+        let key = self.next_list();
+        self.insert(TreeKey::References(key), list.as_bytes());
+        self.queued_references += list.len() as u64;
+    }
+
+    fn next_list(&mut self) -> FreedKey {
         let next = self.next_freed.as_mut().expect("the next list's key is known");
         let key = *next;
         next.part = (key.part.get() + 1).into();
-        self.insert(key, extents.as_bytes());
-        self.freed_blocks += extents.iter().map(Extent::len).sum::<u64>();
         key
     }
 
@@ -239,6 +260,7 @@ impl<'a> Edits<'a> {
         update: &mut Reservation,
         cache: &mut Cache<'_>,
     ) {
+        trees.queued_references = trees.queued_references.saturating_add(self.queued_references);
         if let Some(change) = space {
             trees.free.apply(&change, update, cache);
         }

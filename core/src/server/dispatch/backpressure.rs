@@ -7,8 +7,8 @@
 //!   drain, and a loan without space waits for a recall.
 //! * No request that this work depends on is throttled.
 
-use crate::format::CommitNo;
 use crate::format::wire::message::LoanPurpose;
+use crate::format::{ClientId, CommitNo};
 use crate::node::Next;
 use crate::server::Server;
 use crate::server::request::loan::LoanState;
@@ -26,6 +26,8 @@ impl Server<'_> {
                 // A freeze waits for transactions, and pauses the clients' compactions.
                 self.compactions.throttles_writes(&self.store.trees) && !self.freeze.is_active()
                     || self.is_drain_behind()
+                    || !self.freeze.is_active()
+                        && self.requests.references.throttles(slot, &self.store.trees)
             }
             // A loan that has already changed the trees ends with what it has.
             Work::Loan => {
@@ -33,9 +35,14 @@ impl Server<'_> {
                     || self.waits_for_space(now, &slot.loan)
             }
             // What was freed before a trim is part of it.
-            Work::Trim(_) => self.requests.needs_drain(&self.store.trees) || self.is_drain_behind(),
+            Work::Trim(_) => {
+                self.requests.needs_drain(&self.store.trees)
+                    || self.requests.references.is_due(&self.store.trees)
+                    || self.is_drain_behind()
+            }
             Work::Load(_)
             | Work::DrainFreed
+            | Work::DrainReferences
             | Work::FreeQuarantined { .. }
             | Work::CheckBlock
             | Work::Configure
@@ -56,6 +63,18 @@ impl Server<'_> {
     /// Whether requests that free space must wait for the freed lists to drain.
     pub(super) fn is_drain_behind(&self) -> bool {
         self.requests.drain.is_behind(&self.store.trees.freed)
+    }
+
+    /// Called when the open commit has applied as many additions and drops as it can.
+    pub(super) fn on_references_drained(&mut self, now: Instant) {
+        if !self.store.trees.references.is_empty() {
+            self.commits.close_soon(now);
+        }
+        // Earlier loans would let the clients go on, until the table has taken all reserves.
+        let is_full = self.store.trees.free.free_blocks() < self.store.floors().data();
+        if self.requests.references.take_growth() && is_full {
+            recall(now, ClientId(0), &mut self.clients, &mut self.log);
+        }
     }
 
     /// Wakes the local compaction, and the throttled requests that can resume.
@@ -115,6 +134,7 @@ impl Server<'_> {
         let is_draining =
             (!drain.is_over || drain.is_truncated) && !self.store.trees.freed.is_empty();
         is_draining
+            || self.requests.references.is_progressing(&self.store.trees)
             || (loan.is_awaited() && self.compactions.is_compacting())
             || self.recalls.awaits_commit(&self.commits)
             || is_returning(now, &self.clients.members, &self.requests.table)

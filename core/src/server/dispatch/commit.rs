@@ -130,6 +130,7 @@ impl Server<'_> {
         log.counters.commits += 1;
         self.commits.on_confirmed(commit, store);
         self.requests.drain.on_confirmed();
+        self.requests.references.on_confirmed();
         self.readers.on_confirmed(store.term(), commit, &mut self.clients);
         if let Phase::TakingOver(term) = self.phase {
             self.phase = Phase::LoadingClients(term);

@@ -148,6 +148,10 @@ impl Server<'_> {
                 slot.stage = Stage::Free;
                 return self.serve(now);
             }
+            Work::DrainReferences => {
+                slot.stage = Stage::Free;
+                return self.on_references_drained(now);
+            }
             Work::DrainFreed | Work::FreeQuarantined { .. } | Work::CancelCompaction { .. } => {
                 slot.stage = Stage::Free;
                 if self.is_drain_behind() || self.requests.drain.is_truncated {
@@ -186,6 +190,7 @@ impl Server<'_> {
             // These have no client to answer.
             Work::Load(_)
             | Work::DrainFreed
+            | Work::DrainReferences
             | Work::FreeQuarantined { .. }
             | Work::CancelCompaction { .. }
             | Work::PickCompaction
@@ -234,7 +239,7 @@ impl Server<'_> {
             if self.clients.may_free_record() { ErrorCode::Busy } else { ErrorCode::TooMany };
         let recent_runs = self.handovers.recent_runs(now, &table.slots[index], &self.locks);
         let Server { requests, clients, compactions, store, config, log, bad_blocks, .. } = self;
-        let Requests { table, drain, regions, scratch, .. } = requests;
+        let Requests { table, drain, references, regions, scratch, .. } = requests;
         let Compactions { planner, local } = compactions;
         let members = &mut clients.members;
         let Slot { work, loan: state, pins, payload: buffer, payload_len, client, .. } =
@@ -248,6 +253,7 @@ impl Server<'_> {
         match work {
             Work::Load(loading) => load(&mut cx, loading, members),
             Work::DrainFreed => drain.step(&mut cx, &mut log.counters, regions),
+            Work::DrainReferences => references.step(&mut cx, &mut log.counters, regions),
             Work::FreeQuarantined { from } => {
                 free_quarantined(&mut cx, &self.preempts.fenced_leaders(&self.voter), from)
             }
@@ -461,6 +467,7 @@ impl Server<'_> {
             }
             Work::Load(_)
             | Work::DrainFreed
+            | Work::DrainReferences
             | Work::FreeQuarantined { .. }
             | Work::CancelCompaction { .. } => return,
         };
@@ -498,6 +505,7 @@ impl Server<'_> {
             }
             Work::CheckBlock => unreachable!("a check ends with a finding"),
             Work::DrainFreed => self.requests.drain.on_refused(),
+            Work::DrainReferences => self.requests.references.on_refused(),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. }
             | Work::PickCompaction

@@ -114,8 +114,7 @@ impl FreedDrain {
         counters: &mut Counters,
         regions: &mut FreedRegions,
     ) -> Result<Progress, Halt> {
-        let has_room = cx.store.cache.space().available() >= SPACE_MIN;
-        if self.drained >= DRAIN_MAX || (self.drained >= DRAIN_MIN && !has_room) {
+        if !has_budget(self.drained, cx) {
             (self.is_over, self.is_truncated) = (true, true);
             return Ok(Progress::Done);
         }
@@ -136,6 +135,11 @@ impl FreedDrain {
         self.is_behind = commit.0.saturating_sub(made) > COMMITS_MAX;
         Ok(Progress::More)
     }
+}
+
+/// Whether a job that has made this many steps in the open commit may make another.
+pub(super) fn has_budget(steps: u32, cx: &mut Context<'_, '_>) -> bool {
+    steps < DRAIN_MIN || steps < DRAIN_MAX && cx.store.cache.space().available() >= SPACE_MIN
 }
 
 /// The result of draining one extent.

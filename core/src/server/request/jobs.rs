@@ -33,10 +33,12 @@ impl Requests<'_> {
         fenced_leaders: impl FnOnce() -> FencedLeaders,
     ) -> Next {
         self.drain.take_released(store);
-        let is_running = self
-            .table
-            .active()
-            .any(|slot| matches!(slot.work, Work::DrainFreed | Work::FreeQuarantined { .. }));
+        let is_running = self.table.active().any(|slot| {
+            matches!(
+                slot.work,
+                Work::DrainFreed | Work::DrainReferences | Work::FreeQuarantined { .. }
+            )
+        });
         if self.quarantine_at <= now {
             store.set_fenced_leaders(fenced_leaders());
             let work = Work::FreeQuarantined { from: FIRST_OF_LEADERS };
@@ -45,6 +47,8 @@ impl Requests<'_> {
                 now.plus(if has_begun { QUARANTINE_INTERVAL } else { QUARANTINE_RETRY });
         } else if self.needs_drain(&store.trees) && !is_running {
             let _ = self.table.begin(Work::DrainFreed, ClientId(0));
+        } else if self.references.is_due(&store.trees) && !is_running {
+            let _ = self.table.begin(Work::DrainReferences, ClientId(0));
         }
         Next::At(self.quarantine_at)
     }

@@ -29,6 +29,8 @@ pub(in crate::server) enum Work {
     Load(Loading),
     /// Drains freed extents into the free trees.
     DrainFreed,
+    /// Applies queued additions and drops.
+    DrainReferences,
     /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
     /// Checks a block that may be bad.

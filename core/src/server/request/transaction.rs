@@ -17,9 +17,10 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::key::KeyBytes;
 use crate::format::records::{ClientKey, ClientPart, LIST_MAX, ManifestKey, OpenSeq, Pool};
+use crate::format::super_block::Super;
 use crate::format::wire::message::{
-    FREED_MAX, ManifestRoot, Payload, PoolParts, RUNS_MAX, RunRecord, ServerAnswer, Transaction,
-    TransactionDone,
+    FREED_MAX, ManifestRoot, Payload, PoolPartRecord, PoolParts, RUNS_MAX, RunRecord, ServerAnswer,
+    Transaction, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, Seq};
@@ -118,7 +119,8 @@ pub(super) fn validate_changes(
     written: &Written<'_>,
 ) -> Result<(), Halt> {
     cx.scratch.declaration = declaration::with_created(cx, client, written.used)?;
-    let Scratch { loans, freed, .. } = &mut *cx.scratch;
+    let Scratch { loans, freed, references, .. } = &mut *cx.scratch;
+    check_references(written, cx.store.volume(), references)?;
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     check_freed(written, cx.volume_blocks, freed)?;
     for (loans, pool) in loans.iter_mut().zip(written.pools()) {
@@ -159,6 +161,9 @@ pub(super) fn add_edits<'a>(
     for list in scratch.freed.chunks(LIST_MAX) {
         edits.free(list);
     }
+    for list in scratch.references.chunks(LIST_MAX) {
+        edits.queue(list);
+    }
 }
 
 /// The key of a run in level 0. `opened`, the number of the transaction opened when the run was
@@ -175,7 +180,7 @@ fn check_freed(
     freed: &mut Vec<Extent, FREED_MAX>,
 ) -> Result<(), Halt> {
     freed.clear();
-    for extent in written.freed.iter() {
+    for extent in written.freed.iter().filter(|part| !part.pool.is_reference()) {
         let at = Extent::new(BlockNo(extent.start), extent.count.into());
         if extent.pool != Pool::Data || !at.is_inside(volume_blocks) {
             return Err(Halt::Refuse(ErrorCode::Invalid));
@@ -187,6 +192,23 @@ fn check_freed(
         true => Ok(()),
         false => Err(Halt::Refuse(ErrorCode::Invalid)),
     }
+}
+
+/// Collects the additions and drops of a transaction, in their order.
+fn check_references(
+    written: &Written<'_>,
+    volume: &Super,
+    references: &mut Vec<PoolPartRecord, FREED_MAX>,
+) -> Result<(), Halt> {
+    references.clear();
+    for part in written.freed.iter().filter(|part| part.pool.is_reference()) {
+        if !volume.has_clones() || !part.is_inside(volume.blocks()) {
+            return Err(Halt::Refuse(ErrorCode::Invalid));
+        }
+        references.push(PoolPartRecord::new(part)).expect("bounded by the message");
+    }
+    mutant!(AddPostponed => references.sort_unstable_by_key(|it| it.pool == Pool::Add as u8));
+    Ok(())
 }
 
 /// Removes from a client's loans what a transaction has used.
