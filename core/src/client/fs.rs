@@ -65,6 +65,7 @@ mod queries;
 mod quotas;
 mod read;
 mod recheck;
+mod redirects;
 mod rename;
 mod retained;
 mod seals;
@@ -107,6 +108,7 @@ use prealloc::Prealloc;
 use prefetch::Walks;
 use quotas::Accounts;
 use recheck::Evidence;
+use redirects::Redirects;
 use retained::Retained;
 use seals::Pending;
 use table::Table;
@@ -269,6 +271,7 @@ pub struct Fs<'m> {
     table: Table<'m>,
     evidence: Evidence<'m>,
     last_transfers: LastTransfers,
+    redirects: Redirects,
     prealloc: Prealloc<'m>,
     walks: Walks<'m>,
     changes: Changes<'m>,
@@ -302,6 +305,7 @@ impl<'m> Fs<'m> {
             table,
             evidence: Evidence::carve(arena)?,
             last_transfers: LastTransfers::default(),
+            redirects: Redirects::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
             walks: Walks::carve(arena)?,
             changes,
@@ -407,7 +411,8 @@ impl<'m> Fs<'m> {
         self.release_claims(cx, task);
     }
 
-    fn release_claims(&mut self, cx: &Context<'_, 'm>, task: &mut Task) {
+    fn release_claims(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+        self.redirects.end(cx.op, cx.blocks, false);
         let other = task.other_claim.take().map(|ino| (ino, true));
         for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);

@@ -628,7 +628,7 @@ impl<'m> Loans<'m> {
     /// Whether some freed blocks are not yet committed.
     #[must_use]
     pub fn is_freeing(&self) -> bool {
-        !self.blocks.freed.is_durable()
+        self.blocks.is_releasing()
     }
 
     /// Records a shortage of data blocks, or of run blocks for changes with this effect.
@@ -691,9 +691,8 @@ impl<'m> Loans<'m> {
     /// are nearly full. When they are full, tasks wait for blocks, inode numbers or the commit.
     #[must_use]
     pub fn is_transaction_wanted(&self) -> bool {
-        let is_long =
-            self.blocks.used.is_long() || self.blocks.freed.is_long() || self.inos.used.is_long();
-        is_long || (self.short.freeing && self.blocks.freed.count() > 0)
+        let is_long = self.blocks.is_long() || self.inos.used.is_long();
+        is_long || (self.short.freeing && self.blocks.released() > 0)
     }
 
     /// Whether tasks that wait for [`fs::Wait::BlockPool`](super::fs::Wait) or

@@ -7,7 +7,7 @@
 //! ```
 //!
 //! The inode changes only in the last step, which updates size, times, block counts and extents
-//! atomically. Existing data is overwritten in place.
+//! atomically. Existing data is overwritten in place, unless it is [shared](super::redirects).
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
@@ -216,8 +216,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
+        let copy = self.fs.redirects.copy(self.cx.op);
         self.task.transfer =
-            Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None });
+            Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None, copy });
         Stop::Transfer
     }
 
@@ -289,27 +290,42 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.table.note_written(ino);
         // An empty write does not extend the file, and has not unsealed it.
         self.clear_tail(ino, inode.size, if len > 0 { at } else { 0 })?;
+        let mut may_widen = end <= inode.size;
         loop {
             let from = at + u64::from(self.task.progress);
+            mutant!(SwapBeforeData if self.fs.redirects.copy(self.cx.op).is_some() => {
+                if let TransferState::Done(_, is_ok) = &mut self.task.transfer_state {
+                    *is_ok = true;
+                }
+            });
             match self.task.transfer_state {
                 TransferState::Idle if from >= end => return Ok(()),
-                TransferState::Idle => match self.allocate(ino, handle, (from, end), is_disk) {
-                    Ok((ranges, to)) => {
-                        if is_disk && to == end {
-                            self.share_claim(ino, inode.size, (at, len));
+                TransferState::Idle => {
+                    match self.allocate(ino, handle, (from, end), is_disk, may_widen) {
+                        Ok((ranges, to)) => {
+                            if is_disk && to == end {
+                                self.share_claim(ino, inode.size, (at, len));
+                            }
+                            let file = (ino, inode.size);
+                            let stop =
+                                self.start_transfer(file, Direction::Write, ranges, to - from);
+                            if let Some(unit) = inode.checksums.active_unit()
+                                && self
+                                    .task
+                                    .transfer
+                                    .as_ref()
+                                    .is_some_and(Transfer::is_initializing)
+                            {
+                                self.request_sums(unit, from..to);
+                            }
+                            return Err(stop);
                         }
-                        let file = (ino, inode.size);
-                        let stop = self.start_transfer(file, Direction::Write, ranges, to - from);
-                        if let Some(unit) = inode.checksums.active_unit()
-                            && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
-                        {
-                            self.request_sums(unit, from..to);
+                        Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => {
+                            return Ok(());
                         }
-                        return Err(stop);
+                        Err(stop) => return Err(stop),
                     }
-                    Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => return Ok(()),
-                    Err(stop) => return Err(stop),
-                },
+                }
                 TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
                 TransferState::Done(bytes, true) => {
                     match self.finish_write(ino, from, from + u64::from(bytes), clear_setid) {
@@ -322,10 +338,12 @@ impl OpAttempt<'_, '_, '_, '_> {
                     }
                     self.task.progress += bytes;
                 }
-                TransferState::Done(_, false) if may_be_short && self.task.progress > 0 => {
-                    return Ok(());
-                }
-                TransferState::Done(_, false) => return Err(OpError::Io.into()),
+                TransferState::Done(_, false) => match self.end_redirect(false) {
+                    // An unreadable neighbour must not fail the write.
+                    true => may_widen = false,
+                    false if may_be_short && self.task.progress > 0 => return Ok(()),
+                    false => return Err(OpError::Io.into()),
+                },
             }
             self.task.transfer_state = TransferState::Idle;
         }
@@ -355,6 +373,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         handle: Handle,
         (from, end): (u64, u64),
         is_disk: bool,
+        may_widen: bool,
     ) -> Result<(IoRanges, u64), Stop> {
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
@@ -382,14 +401,17 @@ impl OpAttempt<'_, '_, '_, '_> {
                     Err(stop) => return Err(stop),
                 }
             };
+            if extent.mapping.is_shared() && !ranges.is_empty() {
+                break;
+            }
             let to = end.min((extent.last.0 + 1) * BLOCK);
-            let place = match extent.mapping {
-                Mapping::Data(Written { at, .. }) => Place::Blocks(block_at(&extent, at, block)),
-                Mapping::Reserved(at) => Place::Unwritten(block_at(&extent, at, block)),
-                Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
-            };
-            add(&mut ranges, at, to, place);
-            at = to;
+            let range = self.writable((ino, &extent), at..to, may_widen)?;
+            ranges.push(range).expect("it is not full");
+            at += u64::from(range.len);
+            if extent.mapping.is_shared() {
+                // The file's charge stays the same.
+                return Ok((ranges, at));
+            }
         }
         if admitted.is_some() {
             self.hold_blocks(ino, &ranges)?;
@@ -488,14 +510,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         if clear_setid {
             self.clear_setid(&mut new)?;
         }
-        let (first, last) = (FileBlock(from / BLOCK), FileBlock((to - 1) / BLOCK));
-        let (old, reached) = self.extents_near(ino, first, last)?;
-        assert!(reached >= last, "a transfer has fewer ranges than a patch");
-        let patch = Patch::plan(&old, first, last, Change::Write);
+        let patch = match self.redirect_patch(ino)? {
+            Some(patch) => patch,
+            None => {
+                let (first, last) = (FileBlock(from / BLOCK), FileBlock((to - 1) / BLOCK));
+                let (old, reached) = self.extents_near(ino, first, last)?;
+                assert!(reached >= last, "a transfer has fewer ranges than a patch");
+                Patch::plan(&old, first, last, Change::Write)
+            }
+        };
         new.size = new.size.max(to);
         new.data_version += 1;
         self.touch(&mut new);
-        self.apply_write(ino, &inode, new, (&(from..to), &patch))
+        self.apply_write(ino, &inode, new, (&(from..to), &patch))?;
+        self.end_redirect(true);
+        Ok(())
     }
 
     /// The extents that overlap or adjoin these blocks, and the last block up to which the list is
@@ -620,7 +649,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         data: bool,
     ) -> Result<(), Stop> {
         let new = self.patched(old, new, patch)?;
-        if !self.cx.blocks.has_room(patch.freed.len()) {
+        if !self.cx.blocks.has_room(patch.released()) {
             return Err(Wait::Durable.into());
         }
         self.lock_indices(&[(Some(old), data)])?;
@@ -632,12 +661,12 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Applies that change, and frees the blocks of its patch.
     pub(super) fn apply_planned(&mut self, patch: &Patch) -> Result<(), Stop> {
-        // A hole that splits an extent frees more than its item takes.
-        let splits = patch.new.len() > patch.old.len() && patch.freed.is_empty();
+        // A hole that splits an extent frees more than its item takes. A drop may free nothing.
+        let splits =
+            (patch.new.len() > patch.old.len() || patch.cuts_shared) && patch.freed.is_empty();
+        mutant!(RedirectUsesReserve if patch.cuts_shared => let splits = false);
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
-        for run in &patch.freed {
-            self.cx.blocks.free(*run);
-        }
+        self.cx.blocks.release(patch);
         Ok(())
     }
 
@@ -666,8 +695,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut new = Inode { sealed: inode.sealed && size == inode.size, ..inode };
         self.set_attrs(&mut new, set)?;
         self.clear_tail(ino, inode.size, size)?;
+        let mut cuts_shared = false;
         if size <= inode.size {
             let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
+            cuts_shared =
+                past_end.is_some_and(|it| it.mapping.is_shared() && it.first().0 * BLOCK < size);
             new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
             if !new.truncating {
                 new.checksums = self.checksums_after_truncation(ino, &new);
@@ -685,7 +717,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if is_unsealed {
             self.fs.changes.make_pending(ino);
         }
-        self.apply()?;
+        self.apply_as(cuts_shared.then_some(Effect::Converts))?;
         self.task.resized = true;
         self.finish_truncation(ino)
     }
@@ -717,6 +749,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             TransferState::Idle => {}
             TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
             TransferState::Done(_, ok) => {
+                if ok {
+                    self.finish_zeroing(ino)?;
+                }
                 self.task.transfer_state = TransferState::Idle;
                 self.task.zeroed = Some((stage, at));
                 return if ok { Ok(()) } else { Err(OpError::Io.into()) };
@@ -727,8 +762,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             Place::Blocks(_) => {
                 self.declare(ino)?;
                 let size = self.file(ino)?.size;
+                let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
+                let range = IoRanges::from_iter([self.writable((ino, &extent), at..end, false)?]);
                 (self.task.wiped, self.task.zeroing) = (true, Some(ino));
-                let range = IoRanges::from_iter([IoRange { at, len: (end - at) as u32, place }]);
                 Err(self.start_transfer((ino, size), Direction::Zero, range, 0))
             }
             Place::Hole | Place::Unwritten(_) => {
@@ -746,7 +782,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             };
             let (first, last) = (FileBlock(inode.size.div_ceil(BLOCK)), FileBlock::MAX);
             let (old, reached) = self.extents_near(ino, first, last)?;
-            let patch = Patch::plan(&old, first, reached, Change::Free);
+            // The cut was admitted together with the new size.
+            let patch =
+                Patch { cuts_shared: false, ..Patch::plan(&old, first, reached, Change::Free) };
             // The blocks come first, since a full volume needs them to delete many checksums.
             let truncating = reached < last
                 || patch.old != patch.new && self.has_checksums_past(ino, &inode, inode.size)?;

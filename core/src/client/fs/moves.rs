@@ -222,7 +222,13 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Plans a change of blocks that lie in one extent or one hole.
-    fn patch_run(&mut self, ino: Ino, first: u64, len: u64, change: Change) -> Result<Patch, Stop> {
+    pub(super) fn patch_run(
+        &mut self,
+        ino: Ino,
+        first: u64,
+        len: u64,
+        change: Change,
+    ) -> Result<Patch, Stop> {
         let (first, last) = (FileBlock(first), FileBlock(first + len - 1));
         let (old, _) = self.extents_near(ino, first, last)?;
         Ok(Patch::plan(&old, first, last, change))
@@ -231,11 +237,10 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {
         let Route { source, target, .. } = *route;
         let (out, into) = (self.archived_file(source)?, self.archived_file(target)?);
-        let mut taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
-        mutant!(MovedBlocksStayInSource => {
-            taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?;
-        });
-        taken.freed.clear();
+        let taken = self.patch_run(source, route.from + skip, len, Change::Free)?;
+        mutant!(MovedBlocksStayInSource =>
+            let taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?
+        );
         let given = self.patch_run(target, route.to + skip, len, Change::Map(at))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
         let mut new_into = self.patched(&into, into, &given)?;
@@ -243,7 +248,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             new_into = self.with_new_data(new_into);
             new_into.size = into.size.max(end.min((route.to + skip + len) * BLOCK));
         }
-        if !self.cx.blocks.has_room(given.freed.len()) {
+        if !self.cx.blocks.has_room(given.released()) {
             return Err(Wait::Durable.into());
         }
         self.lock_indices(&[(Some(&out), true), (Some(&into), route.end.is_some())])?;
@@ -261,7 +266,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.put_moved_checksums((source, &out, from), (target, &new_into, to), len)?;
         let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
-        given.freed.iter().for_each(|run| self.cx.blocks.free(*run));
+        self.cx.blocks.release(&given);
         mutant!(AheadOutlivesMove => return Ok(()));
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
         self.cx.locks.invalidate_copies();

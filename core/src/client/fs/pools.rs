@@ -15,18 +15,21 @@
 //! * Nothing is allocated or freed unless it fits in one transaction together with the extents of
 //!   the transaction in flight: if that one fails, the next must list both.
 
+use super::map::Patch;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::CarvedExtents;
-use crate::format::wire::message::{FREED_MAX, USED_MAX};
+use crate::format::wire::message::{FREED_MAX, Pool, USED_MAX};
 use crate::format::{BlockNo, Ino};
 use crate::mutant;
 use admission::Admission;
 use core::ops::Range;
 use need::{Need, Since};
+use references::TxnReferences;
 
 pub mod admission;
 pub mod need;
+pub mod references;
 
 /// Maximum number of used block extents in the open and the in-flight transaction together.
 pub const USES_MAX: usize = USED_MAX - INO_USES_MAX;
@@ -39,6 +42,8 @@ const INO_USES_LONG: usize = INO_USES_MAX - 4;
 /// Maximum number of extents that one change frees.
 pub const FREED_PER_CHANGE: usize = 20;
 
+/// Maximum number of extents that are set aside. They leave room for a transaction that is due.
+pub(super) const ASIDE_MAX: usize = USES_MAX / 2;
 /// Maximum length of an extent, limited by the wire format.
 pub(in crate::client) const EXTENT_BLOCKS_MAX: u64 = u32::MAX as u64;
 
@@ -364,11 +369,15 @@ pub struct BlockPool<'m> {
     pub used: TxnExtents<'m>,
     /// Freed blocks.
     pub freed: TxnExtents<'m>,
+    /// Additions and drops of references. They take room from `freed`.
+    pub references: TxnReferences<'m>,
+    /// The number of extents that are [set aside](Self::set_aside).
+    aside: usize,
     /// Tasks that wait for blocks.
     pub need: Need,
     /// Which changes may use the blocks for runs.
     pub runs: Admission,
-    /// Allocated blocks have been returned to the pool.
+    /// Allocated blocks have been returned to the pool, or more can be set aside.
     is_returned: bool,
     is_closed: bool,
 }
@@ -384,6 +393,8 @@ impl<'m> BlockPool<'m> {
             free: CarvedExtents::carve(arena, free, EXTENT_BLOCKS_MAX)?,
             used: TxnExtents::carve(arena, USES_MAX)?,
             freed: TxnExtents::carve(arena, freed)?,
+            references: TxnReferences::carve(arena, freed)?,
+            aside: 0,
             need: Need::default(),
             runs: Admission::new(),
             is_returned: false,
@@ -444,14 +455,35 @@ impl<'m> BlockPool<'m> {
         Some(given)
     }
 
-    /// Whether this many more extents can be freed.
+    /// Whether this many more extents can be freed, dropped or added.
     pub(in crate::client) fn has_room(&self, extents: usize) -> bool {
-        self.freed.room() >= extents
+        self.freed.room() >= extents + self.references.uncommitted().len()
+    }
+
+    /// Whether the open transaction lists so many extents that it should be closed.
+    #[must_use]
+    pub fn is_long(&self) -> bool {
+        self.used.is_long()
+            || self.freed.open.len() + self.references.open().len() >= self.freed.max / 2
+    }
+
+    /// The most blocks that the open transaction frees. A drop may free none.
+    #[must_use]
+    pub fn released(&self) -> u64 {
+        let drops = self.references.open().iter().filter(|it| it.pool == Pool::Drop);
+        self.freed.count() + drops.map(|it| u64::from(it.count)).sum::<u64>()
+    }
+
+    /// Whether a commit may free blocks.
+    #[must_use]
+    pub fn is_releasing(&self) -> bool {
+        !self.freed.is_durable()
+            || self.references.uncommitted().iter().any(|it| it.pool == Pool::Drop)
     }
 
     /// The extent that an allocation of up to `wanted` blocks would get.
     pub(in crate::client) fn peek(&self, wanted: u64) -> Option<Extent> {
-        let can = !self.is_closed && self.used.room() > 0;
+        let can = !self.is_closed && self.used.room() > self.aside;
         self.free.extents().first().filter(|_| can).map(|first| first.split(wanted).0)
     }
 
@@ -461,10 +493,35 @@ impl<'m> BlockPool<'m> {
         self.used.note(taken);
     }
 
+    /// Takes the beginning of the extent that `peek` returned, and keeps room for it in `used`. No
+    /// transaction lists it yet, so after a crash it is still lent.
+    pub(in crate::client) fn set_aside(&mut self, run: Extent) {
+        self.free.remove(run).expect("`peek` succeeded");
+        self.aside += 1;
+    }
+
+    /// Allocates such an extent, or returns it. If the pool has no room, it stays lent and unused
+    /// until the farewell.
+    pub(in crate::client) fn end_aside(&mut self, run: Extent, is_used: bool) {
+        self.is_returned |= !is_used || self.aside >= ASIDE_MAX.min(self.used.room());
+        self.aside -= 1;
+        match is_used {
+            true => self.used.note(run),
+            false => _ = self.free.add(run),
+        }
+    }
+
+    /// Frees and drops the extents of a patch; the caller has checked `has_room`.
+    pub(in crate::client) fn release(&mut self, patch: &Patch) {
+        for (pool, runs) in [(Pool::Data, &patch.freed), (Pool::Drop, &patch.dropped)] {
+            runs.iter().for_each(|run| self.release_run(pool, *run));
+        }
+    }
+
     /// Takes back an extent that never held data. It returns to the pool if no transaction has
     /// listed it yet, and is freed otherwise. The caller has checked `has_room`.
     pub(in crate::client) fn put_back(&mut self, run: Extent) {
-        if self.free.room() > 0 && self.used.try_remove(run) {
+        if self.free.room() > 0 && self.used.room() > self.aside && self.used.try_remove(run) {
             self.is_returned |= self.free.add(run).is_ok();
         } else {
             self.free(run);
@@ -474,10 +531,17 @@ impl<'m> BlockPool<'m> {
     /// Frees an extent; the caller has checked `has_room`. An extent longer than
     /// `EXTENT_BLOCKS_MAX` is split, and parts that do not fit in the list are not reported.
     pub(in crate::client) fn free(&mut self, run: Extent) {
+        self.release_run(Pool::Data, run);
+    }
+
+    fn release_run(&mut self, pool: Pool, run: Extent) {
         let mut left = run;
-        while !left.is_empty() {
+        while !left.is_empty() && self.has_room(1) {
             let (first, rest) = left.split(EXTENT_BLOCKS_MAX);
-            self.freed.note(first);
+            match pool == Pool::Drop {
+                true => self.references.push(pool, first),
+                false => self.freed.note(first),
+            }
             left = rest;
         }
     }

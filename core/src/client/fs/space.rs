@@ -45,7 +45,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         // All blocks that the range touches; `inner` below are those that it covers completely.
         let (first, last) = (FileBlock(at / BLOCK), FileBlock((end - 1) / BLOCK));
-        if mode != FallocateMode::PunchHole && !self.has_space(ino, first, last)? {
+        let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
+        if mode != FallocateMode::PunchHole && !self.has_space(ino, (first, last), zeroes)? {
             return Err(OpError::NoSpace.into());
         }
         self.drop_capabilities(ino)?;
@@ -114,7 +115,13 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Whether there is space for all holes in a range. Checked first, so that an allocation that
     /// will fail does not exhaust the space for other tasks meanwhile.
-    fn has_space(&mut self, ino: Ino, first: FileBlock, last: FileBlock) -> Result<bool, Stop> {
+    /// A task that `zeroes` replaces the shared blocks too.
+    fn has_space(
+        &mut self,
+        ino: Ino,
+        (first, last): (FileBlock, FileBlock),
+        zeroes: bool,
+    ) -> Result<bool, Stop> {
         if let Some(known) = self.task.fallocate().has_space {
             return Ok(known);
         }
@@ -126,9 +133,15 @@ impl OpAttempt<'_, '_, '_, '_> {
             blocks += hole_end - at.0;
             at = FileBlock(extent.map_or(hole_end, |extent| extent.last.0 + 1));
             self.task.fallocate().counted = (at.0, blocks);
+            if zeroes && extent.is_some_and(|it| it.mapping.is_shared()) {
+                self.task.fallocate().shared += at.0.min(last.0 + 1) - hole_end;
+            }
         }
         if blocks > 0 {
             self.check_room(ino, blocks)?;
+        }
+        blocks += self.task.fallocate().shared;
+        if blocks > 0 {
             return Err(Wait::Space(blocks).into());
         }
         self.task.fallocate().has_space = Some(true);

@@ -14,9 +14,11 @@ impl Loans<'_> {
         freed: &mut [PoolPartRecord],
     ) -> (usize, usize) {
         let (used_len, freed_len) = self.copy_lists(used, freed);
-        self.counters.broken_frees += (self.blocks.freed.extents().len() - freed_len) as u64;
+        let listed = self.blocks.freed.extents().len() + self.blocks.references.open().len();
+        self.counters.broken_frees += (listed - freed_len) as u64;
         self.blocks.used.cut();
         self.blocks.freed.cut();
+        self.blocks.references.cut();
         self.inos.used.cut();
         (used_len, freed_len)
     }
@@ -47,13 +49,17 @@ impl Loans<'_> {
         };
         let all = self.blocks.freed.extents();
         let valid = all.iter().filter(inside).map(|extent| record(Pool::Data, extent));
-        (used_len, fill(freed, valid))
+        // An addition was checked by its clone, and must never be left out.
+        let references = self.blocks.references.open().iter().copied();
+        let references = references.filter(|it| it.pool == Pool::Add || inside(&&it.extent()));
+        (used_len, fill(freed, valid.chain(references.map(PoolPartRecord::new))))
     }
 
     /// The transaction that was cut is durable.
     pub(in crate::client) fn on_durable(&mut self) {
         self.blocks.used.on_durable();
         self.blocks.freed.on_durable();
+        self.blocks.references.on_durable();
         self.inos.used.on_durable();
         self.wake = true;
         if self.short.freeing {
@@ -73,6 +79,7 @@ impl Loans<'_> {
             self.blocks.used.log();
         }
         self.inos.used.restore();
+        self.blocks.references.restore();
         self.blocks.freed.restore(extents(freed, Pool::Data));
         self.wake = true;
     }

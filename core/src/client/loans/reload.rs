@@ -28,6 +28,7 @@ impl Loans<'_> {
     pub fn has_uncommitted(&self) -> bool {
         !self.blocks.used.is_durable()
             || !self.blocks.freed.is_durable()
+            || !self.blocks.references.uncommitted().is_empty()
             || !self.inos.used.extents().is_empty()
     }
 

@@ -145,7 +145,7 @@ impl Commit {
             || usage.dirty_items > items_max / 2
             || usage.dirty_chunks > chunks_max / 2
             || engine.loans.is_transaction_wanted()
-            || (self.expedite_until > now && engine.loans.blocks.freed.count() > 0)
+            || (self.expedite_until > now && engine.loans.blocks.released() > 0)
             || (mount.lifecycle == Lifecycle::Leaving && usage.dirty_items > 0);
         let times = [
             is_wanted.then_some(now),
@@ -167,7 +167,7 @@ impl Commit {
     /// The deadline for making the oldest change durable.
     fn dirty_until(&self, engine: &Engine<'_>) -> Option<Instant> {
         let blocks = &engine.loans.blocks;
-        let age = match blocks.freed.count().max(blocks.used.count()) {
+        let age = match blocks.released().max(blocks.used.count()) {
             SPACE_THRESHOLD.. => engine.config.timing.dirty_age.min(SPACE_AGE),
             _ => engine.config.timing.dirty_age,
         };

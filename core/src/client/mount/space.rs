@@ -155,7 +155,7 @@ impl Space {
         }
         cx.commit.expedite_frees(now.plus(EXPEDITE_TIME));
         // The size of what is still to be deleted or released is not known.
-        spare + cx.engine.loans.blocks.freed.count().max(1)
+        spare + cx.engine.loans.blocks.released().max(1)
     }
 
     /// A loan request was answered.

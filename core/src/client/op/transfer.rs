@@ -1,6 +1,7 @@
 //! Data transfers: byte ranges of a file, mapped to device blocks.
 
 use crate::format::checksums::{Unit, block_sum};
+use crate::format::extent::Extent;
 use crate::format::{BLOCK_BYTES, BlockNo};
 use crate::lock::client::epochs::Epochs;
 use crate::mutant;
@@ -31,6 +32,19 @@ pub struct Transfer {
     /// The file's unit, if the transfer must end with [`Summed`](super::Resume::Summed). Such a
     /// read covers whole units, so it can begin before its request and end after it.
     pub sums: Option<Unit>,
+    /// For a write or a zeroing that is redirected from shared blocks: the data around its only
+    /// range. Such a transfer never uses write-behind.
+    pub copy: Option<BlockCopy>,
+}
+
+/// The new blocks of a redirected write. The transfer writes all of them, and takes each byte
+/// outside its range from the old blocks, as a read would return it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockCopy {
+    /// The first of the old blocks.
+    pub from: BlockNo,
+    /// The new blocks, which contain the range.
+    pub to: Extent,
 }
 
 impl Transfer {
@@ -52,15 +66,18 @@ impl Transfer {
         Some(sums)
     }
 
-    /// Whether it zeroes, or writes to [unwritten](Place::Unwritten) blocks or past the end of the
-    /// file. What the device held there before must never be read.
+    /// Whether it zeroes, copies, or writes to [unwritten](Place::Unwritten) blocks or past the end
+    /// of the file. What the device held there before must never be read.
     #[must_use]
     pub fn is_initializing(&self) -> bool {
         mutant!(LostZeroingCommitted if self.direction == Direction::Zero => return false);
+        mutant!(RedirectNotInitializing if self.copy.is_some() => return false);
         let is_unwritten = |range: &IoRange| matches!(range.place, Place::Unwritten(_));
         match self.direction {
             Direction::Read => false,
-            Direction::Write => self.extends || self.ranges.iter().any(is_unwritten),
+            Direction::Write => {
+                self.extends || self.copy.is_some() || self.ranges.iter().any(is_unwritten)
+            }
             Direction::Zero => true,
         }
     }

@@ -439,7 +439,15 @@ mod tests {
 
     fn uncached(ranges: &[IoRange]) -> Transfer {
         let (direction, ranges) = (Direction::Read, ranges.iter().copied().collect());
-        Transfer { direction, ranges, epochs: None, extends: false, file_bytes: 0, sums: None }
+        Transfer {
+            direction,
+            ranges,
+            epochs: None,
+            extends: false,
+            file_bytes: 0,
+            sums: None,
+            copy: None,
+        }
     }
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {

@@ -565,6 +565,7 @@ mod tests {
             extends: false,
             file_bytes: 0,
             sums: None,
+            copy: None,
         }
     }
 

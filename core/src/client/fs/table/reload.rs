@@ -25,6 +25,7 @@ impl Fs<'_> {
             acls: _,
             evidence: _,
             last_transfers: _,
+            redirects: _,
             walks: _,
             changes: _,
             accounts: _,
