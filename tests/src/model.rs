@@ -323,7 +323,7 @@ impl Model {
             | Op::Setxattr { .. }
             | Op::Listxattr { .. }
             | Op::Removexattr { .. } => self.xattr(asked),
-            Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Checksums(_) => {
+            Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Checksums(_) | Op::Clone(_) => {
                 Err(OpError::NotSupported)
             }
             Op::Statfs { .. } => Ok(Reply::Statfs(self.statfs()).into()),

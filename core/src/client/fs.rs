@@ -48,6 +48,7 @@ mod atime;
 mod attrs;
 mod changes;
 mod checksums;
+mod clones;
 mod data;
 mod declared;
 mod delete;
@@ -163,12 +164,16 @@ pub struct Context<'a, 'm> {
     pub write_errors: u64,
     /// The latest volume statistics from the leader.
     pub volume: Statfs,
+    /// The size against which extents are checked. It includes a growth in progress.
+    pub volume_blocks: u64,
     /// The volume has the feature `archive`, as far as the mount has heard.
     pub has_archive: bool,
     /// Likewise for the feature `metadata-quotas`.
     pub has_metadata_quotas: bool,
     /// Likewise for `checksums`. A file's own state applies even before that.
     pub has_checksums: bool,
+    /// Likewise for `clones`. An extent's flag applies even before that.
+    pub has_clones: bool,
     /// How checksums are treated.
     pub checksum_policy: ChecksumPolicy,
     /// Contended files get locks of their own.
@@ -625,6 +630,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Tags { query, from } => self.query_tags(query, *from),
             Op::Archive(op) => self.archive(op),
             Op::Checksums(op) => self.checksum_op(op),
+            Op::Clone(op) => self.clone_range(op),
         }
     }
 

@@ -716,7 +716,13 @@ impl<'m> Loans<'m> {
         self.inos.close();
     }
 
-    /// Changes the size against which extents are checked.
+    /// The size against which extents are checked.
+    #[must_use]
+    pub fn volume_blocks(&self) -> u64 {
+        self.volume_blocks
+    }
+
+    /// Changes that size.
     pub fn set_volume_blocks(&mut self, blocks: u64) {
         self.volume_blocks = blocks;
         self.limits.data_blocks = self.data_blocks_max.min(data_part(blocks));

@@ -18,8 +18,8 @@
 //! * File data never passes through the core. A [`Transfer`] lists the device blocks to read or
 //!   write, and the core keeps the locks and blocks until the platform reports completion. So data
 //!   is on the device before metadata refers to it.
-//! * A request either takes effect completely or fails without effect. Only a read or write may be
-//!   short.
+//! * A request either takes effect completely or fails without effect. Only a read, a write or a
+//!   [clone](clones) may be short.
 //! * A request that fails may have unsealed its file, which sets mtime and ctime. [`archive`] has
 //!   the other exceptions, and the requests that need offline data.
 //! * A request without permission fails without effect. The platform checks that if it can, and
@@ -76,6 +76,7 @@ pub mod archive;
 mod arguments;
 mod caller;
 pub mod checksums;
+pub mod clones;
 mod entry;
 mod name;
 pub mod query;
@@ -548,6 +549,8 @@ pub enum Op {
     Archive(archive::ArchiveOp),
     /// An operation on a file's checksums.
     Checksums(checksums::ChecksumOp),
+    /// Shares the blocks of one file with another.
+    Clone(clones::CloneOp),
     /// A read-only query by inode number, answered in the buffer: [`Reply::Bytes`].
     /// [`NotPermitted`](OpError::NotPermitted), [`Range`](OpError::Range).
     Query(query::Query),
@@ -592,6 +595,7 @@ impl Op {
             | Op::Link { .. }
             | Op::Write { .. }
             | Op::Fallocate { .. }
+            | Op::Clone(_)
             | Op::Setxattr { .. }
             | Op::Removexattr { .. } => true,
             Op::Lookup { .. }

@@ -574,10 +574,16 @@ impl<'m> LockClient<'m> {
     /// An operation that may write has changed an item or file data under the lock, in this
     /// transaction.
     pub fn mark_dirty(&mut self, name: &LockName, seq: Seq) {
-        let slot = self.table.find(name).expect("a dirty item needs a lock");
+        assert!(self.keep_until_durable(name, seq).writes(), "a dirty item needs a write lock");
+    }
+
+    /// Keeps a lock of any mode until this transaction is durable, because that relies on what was
+    /// read under it. Returns the mode.
+    pub fn keep_until_durable(&mut self, name: &LockName, seq: Seq) -> Mode {
+        let slot = self.table.find(name).expect("the lock is held");
         let lock = &mut self.locks[slot as usize];
-        assert!(lock.mode.writes(), "a dirty item needs a write lock");
         lock.dirty = lock.dirty.max(seq);
+        lock.mode
     }
 
     /// The server took this long to commit a transaction. Hold times follow from that.

@@ -274,6 +274,8 @@ impl<'m> Mount<'m> {
             has_archive: true,
             has_metadata_quotas: false,
             has_checksums: false,
+            has_clones: false,
+            volume_blocks: 0,
             volume,
         };
         (&mut self.fs, cx)

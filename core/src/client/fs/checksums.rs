@@ -14,6 +14,7 @@
 //!   data was read.
 //! * No byte under a checksum in force is returned unverified, even from a cache.
 
+mod clones;
 mod commands;
 mod gaps;
 mod items;

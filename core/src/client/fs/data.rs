@@ -705,6 +705,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 new.checksums = self.checksums_after_truncation(ino, &new);
             }
             new.preallocated = false;
+            new.allocated &= size > 0;
         }
         self.lock_indices(&[(Some(&inode), true)])?;
         self.fs.changes.clear();

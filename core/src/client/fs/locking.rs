@@ -14,7 +14,7 @@ pub(super) type Wanted = Vec<(LockName, Mode), HOLDS_MAX>;
 
 impl OpAttempt<'_, '_, '_, '_> {
     /// Claims an inode against other multi-step tasks of this client. A shared claim excludes only
-    /// writers. Only a [move](super::moves) claims a second inode.
+    /// writers. Only a [move](super::moves) or a clone claims a second inode.
     pub(super) fn claim(&mut self, ino: Ino, exclusive: bool) -> Result<(), Stop> {
         self.claim_past(ino, exclusive, 0)
     }

@@ -121,28 +121,25 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Claims two regular files, locks them for writing, and ends their truncations.
     fn lock_pair(&mut self, source: Ino, target: Ino) -> Result<(Inode, Inode), Stop> {
-        if named(source)? == named(target)? {
+        if self.task.claim.is_none() {
+            self.task.archive().rewind();
+        }
+        self.lock_both((source, Mode::Write), target)?;
+        Ok((self.end_truncation(source)?, self.end_truncation(target)?))
+    }
+
+    /// Claims two different files, and locks the target for writing and the source in this mode.
+    pub(super) fn lock_both(&mut self, source: (Ino, Mode), target: Ino) -> Result<(), Stop> {
+        if named(source.0)? == named(target)? {
             return Err(OpError::Invalid.into());
         }
         if self.task.claim.is_none() {
             let task = &mut *self.task;
-            task.archive().rewind();
             (task.sync, task.zeroed, task.transfer_state) = (None, None, TransferState::Idle);
         }
-        let locked = self
-            .claim_both(source, target)
-            .and_then(|()| self.lock_inodes(&[(source, Mode::Write), (target, Mode::Write)]));
-        if locked.is_err() {
-            self.fs.release_claims(self.cx, self.task);
-        }
-        locked?;
-        for ino in [source, target] {
-            if self.archived_file(ino)?.truncating {
-                self.await_fence(ino)?;
-                self.finish_truncation(ino)?;
-            }
-        }
-        Ok((self.archived_file(source)?, self.archived_file(target)?))
+        self.claim_both(source.0, target)
+            .and_then(|()| self.lock_inodes(&[source, (target, Mode::Write)]))
+            .inspect_err(|_| self.fs.release_claims(self.cx, self.task))
     }
 
     fn claim_both(&mut self, one: Ino, other: Ino) -> Result<(), Stop> {
@@ -155,7 +152,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             if self.task.pending_claim == Some(other) { (other, one) } else { (one, other) };
         self.claim(first, true)?;
         (self.task.claim, self.task.other_claim) = (None, Some(first));
-        self.claim(second, true)
+        self.claim(second, true)?;
+        (self.task.claim, self.task.other_claim) = (Some((other, true)), Some(one));
+        Ok(())
     }
 
     /// Waits until the source of a stage is durable, and fails if one of its writes has failed.
@@ -167,7 +166,12 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The mapping of a block, and the number of blocks from it on, up to `most`, that continue it.
-    fn run_at(&mut self, ino: Ino, block: u64, most: u64) -> Result<(Option<Mapping>, u64), Stop> {
+    pub(super) fn run_at(
+        &mut self,
+        ino: Ino,
+        block: u64,
+        most: u64,
+    ) -> Result<(Option<Mapping>, u64), Stop> {
         Ok(match self.extent(ino, FileBlock(block))? {
             None => (None, most),
             Some(extent) if extent.first().0 > block => (None, most.min(extent.first().0 - block)),
@@ -273,7 +277,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    fn with_new_data(&self, mut inode: Inode) -> Inode {
+    pub(super) fn with_new_data(&self, mut inode: Inode) -> Inode {
         inode.data_version += 1;
         self.touch(&mut inode);
         inode

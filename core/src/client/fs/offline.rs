@@ -132,6 +132,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn lock_archived(&mut self, ino: Ino) -> Result<Inode, Stop> {
         self.claim(named(ino)?, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
+        self.end_truncation(ino)
+    }
+
+    /// Ends the truncation of such a file, and returns its inode.
+    pub(super) fn end_truncation(&mut self, ino: Ino) -> Result<Inode, Stop> {
         if self.archived_file(ino)?.truncating {
             self.await_fence(ino)?;
             self.finish_truncation(ino)?;

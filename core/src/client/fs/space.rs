@@ -101,6 +101,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         } else if mode != FallocateMode::PunchHole {
             new.preallocated |= last.0 * BLOCK >= new.size;
         }
+        new.allocated |= self.cx.has_clones && mode != FallocateMode::PunchHole && !zeroes;
         new.data_version += 1;
         self.touch(&mut new);
         if !self.is_root() {

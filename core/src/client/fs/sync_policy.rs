@@ -17,7 +17,8 @@ pub enum SyncPolicy {
     None,
     /// The changes of directories.
     Directories,
-    /// Also those of attributes, extended attributes and sizes, and fallocate(2). Not writes.
+    /// Also those of attributes, extended attributes and sizes, clones and fallocate(2).
+    /// Not writes.
     Metadata,
 }
 
@@ -28,6 +29,7 @@ impl SyncPolicy {
             Op::Setattr { .. }
             | Op::Setxattr { .. }
             | Op::Removexattr { .. }
+            | Op::Clone(_)
             | Op::Fallocate { .. } => self == SyncPolicy::Metadata,
             Op::Open { how, .. } => self == SyncPolicy::Metadata && how.truncate,
             _ => op.changed_dirs()[0].is_some(),

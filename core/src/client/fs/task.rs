@@ -5,6 +5,7 @@
 
 use super::HOLDS_MAX;
 use super::checksums::ChecksumTask;
+use super::clones::CloneTask;
 use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
@@ -159,6 +160,7 @@ op_states! {
     rename => Rename(RenameTask),
     fallocate => Fallocate(FallocateTask),
     archive => Archive(ArchiveTask),
+    cloning => Clone(CloneTask),
     checksums => Checksums(ChecksumTask),
     loading => Listing(Loading),
     /// The access time was found due for an update, under the shared lock.

@@ -30,6 +30,7 @@ use outrider_hal::Instant;
 macro_rules! context {
     ($engine:expr, $now:expr, $op:expr) => {
         Context {
+            volume_blocks: $engine.loans.volume_blocks(),
             items: &mut $engine.items,
             reader: Some(&mut $engine.reader),
             locks: &mut $engine.locks,
@@ -47,6 +48,7 @@ macro_rules! context {
             sync_policy: $engine.config.sync_policy,
             has_checksums: $engine.config.volume.has_checksums(),
             checksum_policy: $engine.config.checksum_policy,
+            has_clones: $engine.config.volume.has_clones(),
             has_archive: $engine.config.volume.has_archive(),
             has_metadata_quotas: $engine.config.volume.has_metadata_quotas(),
         }

@@ -269,6 +269,7 @@ fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
         Op::Statfs { .. } => return ("statfs", None),
         Op::Tags { .. } => return ("tags", None),
         Op::Quota(_) => return ("quota", None),
+        Op::Clone(op) => return ("clone", Some(op.ino)),
         Op::Checksums(op) => return ("checksums", Some(op.ino)),
         Op::Archive(op) => return ("archive", Some(op.ino())),
         Op::Query(_) => return ("query", None),

@@ -210,7 +210,12 @@ const fn index(op: &Op) -> usize {
         Op::Listxattr { .. } => 27,
         Op::Removexattr { .. } => 28,
         Op::Statfs { .. } => 29,
-        Op::Query(_) | Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Checksums(_) => 30,
+        Op::Query(_)
+        | Op::Quota(_)
+        | Op::Tags { .. }
+        | Op::Archive(_)
+        | Op::Checksums(_)
+        | Op::Clone(_) => 30,
         Op::Find { .. } => 31,
         Op::Tmpfile { .. } => 32,
     }

@@ -220,6 +220,7 @@ fn is_read_only(op: &Op) -> bool {
         Op::Quota(op) => !op.writes(),
         Op::Archive(op) => !op.writes(),
         Op::Checksums(op) => !op.writes(),
+        Op::Clone(_) => false,
         Op::UpdateAtime { .. }
         | Op::Setattr { .. }
         | Op::Symlink { .. }
@@ -571,6 +572,7 @@ fn numbers(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Quota(_)
         | Op::Archive(_)
         | Op::Checksums(_)
+        | Op::Clone(_)
         | Op::Statfs { .. } => Vec::new(),
     }
 }
@@ -615,6 +617,7 @@ fn handle(op: &mut Op) -> Option<&mut Handle> {
         | Op::Quota(_)
         | Op::Archive(_)
         | Op::Checksums(_)
+        | Op::Clone(_)
         | Op::Statfs { .. } => None,
     }
 }

@@ -112,6 +112,7 @@ fn inos_of(op: &mut Op) -> Vec<&mut Ino> {
         | Op::Tags { .. }
         | Op::Archive(_)
         | Op::Checksums(_)
+        | Op::Clone(_)
         | Op::Query(_) => {
             vec![]
         }

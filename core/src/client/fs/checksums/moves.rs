@@ -18,15 +18,31 @@ use core::ops::Range;
 const PIECE_UNITS: u64 = 2 * ITEM_UNITS;
 
 /// One of the two files of a piece, and the piece's first block in it.
-type Side<'i> = (Ino, &'i Inode, u64);
+pub(super) type Side<'i> = (Ino, &'i Inode, u64);
 
-fn units_of(unit: Unit, first: u64, blocks: u64) -> Range<u64> {
+pub(super) fn units_of(unit: Unit, first: u64, blocks: u64) -> Range<u64> {
     unit.touched(&(first * BLOCK..(first + blocks) * BLOCK))
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// Gives a target without data the source's unit. Returns the number of the piece's blocks
-    /// whose checksums fit in one change.
+    /// Gives a target without data the source's unit.
+    pub(in crate::client::fs) fn adopt_unit(
+        &mut self,
+        out: &Inode,
+        target: Ino,
+        into: &mut Inode,
+    ) -> Result<(), Stop> {
+        if let Some(unit) = out.checksums.active_unit()
+            && into.online_blocks == 0
+            && !into.checksums.is_excluded
+            && into.checksums.active_unit() != Some(unit)
+        {
+            self.reset_checksums(target, into, ChecksumState::on(unit))?;
+        }
+        Ok(())
+    }
+
+    /// Does that, and returns the number of the piece's blocks whose checksums fit in one change.
     pub(in crate::client::fs) fn prepare_moved_checksums(
         &mut self,
         (source, from): (Ino, u64),
@@ -34,13 +50,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         mut blocks: u64,
     ) -> Result<u64, Stop> {
         let (out, mut into) = (self.archived_file(source)?, self.archived_file(target)?);
-        if let Some(unit) = out.checksums.active_unit()
-            && into.online_blocks == 0
-            && !into.checksums.is_excluded
-            && into.checksums.active_unit() != Some(unit)
-        {
-            self.reset_checksums(target, &mut into, ChecksumState::on(unit))?;
-        }
+        self.adopt_unit(&out, target, &mut into)?;
         for (ino, inode, first) in [(source, out, from), (target, into, to)] {
             if let Some(unit) = inode.checksums.active_unit()
                 && self.next_checksums(ino, &units_of(unit, first, blocks))?.is_some()
