@@ -704,6 +704,10 @@ mutants! {
     WeakBlockNotKept,
     /// Repair leaves a volume open although whole runs are missing.
     MissingRunsLeaveVolumeOpen,
+    /// Repair trusts cloned extents that outnumber their count after a loss.
+    StaleCloneTrusted,
+    /// Repair trusts a cloned extent on blocks that another file owns alone.
+    ReusedCloneTrusted,
     /// Repair publishes its root before the mark of a closed volume.
     ClosedAfterRoot,
     /// Commits are forgotten before the mark of a closed volume is durable.
@@ -852,8 +856,6 @@ mutants! {
     CloneKeepsChecksum,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
-    /// Queued references reserve no space for their records.
-    FloorNotRaised,
 }
 
 #[cfg(any(test, outrider_mutants))]

@@ -38,9 +38,6 @@ pub const LONG_BLOCKS: u64 = 32;
 pub const RUN_BLOCKS_MIN: u64 = 4;
 /// The largest reserve for the transactions of deletes: full ones, of a few clients.
 const DELETE_BLOCKS_MAX: u64 = 32 * SEGMENT_BLOCKS;
-/// An addition or a drop may need two records of 30 bytes, in mirrored nodes that are half full.
-const REFERENCES_PER_BLOCK: u64 = 16;
-
 /// The most that redundancy adds to [`FREE_MIN`], so that as many leaders in a row can take over as
 /// without it. The smallest volume has no space for this, and has reserves for two.
 const MIRROR_BLOCKS_MAX: u64 = 2048;
@@ -60,8 +57,6 @@ fn delete_reserve(volume_blocks: u64) -> u64 {
 pub struct Floors {
     volume_blocks: u64,
     commits: u64,
-    /// For the records that the queued references may need.
-    table_margin: u64,
 }
 
 impl Floors {
@@ -78,14 +73,7 @@ impl Floors {
             true => MIRROR_BLOCKS_MAX.min(volume_blocks.saturating_sub(BLOCKS_MIN) / 16),
             false => 0,
         };
-        Floors { volume_blocks, commits: FREE_MIN + mirrors, table_margin: 0 }
-    }
-
-    /// The same with this many queued additions and drops. The floors for growth rise.
-    #[must_use]
-    pub fn with_queue(self, references: u64) -> Floors {
-        mutant!(FloorNotRaised => return self);
-        Floors { table_margin: references.div_ceil(REFERENCES_PER_BLOCK), ..self }
+        Floors { volume_blocks, commits: FREE_MIN + mirrors }
     }
 
     /// Free blocks reserved for commits.
@@ -103,7 +91,7 @@ impl Floors {
     /// Free blocks that neither file data nor new metadata may use.
     #[must_use]
     pub fn data(self) -> u64 {
-        self.lend() + delete_reserve(self.volume_blocks) + self.table_margin
+        self.lend() + delete_reserve(self.volume_blocks)
     }
 
     /// Blocks that must stay free after blocks for runs are lent for this purpose.
@@ -113,9 +101,7 @@ impl Floors {
         mutant!(GrowthUsesReserve => return floor);
         match purpose {
             LoanPurpose::Prefetch | LoanPurpose::Grow => self.data(),
-            LoanPurpose::Convert => {
-                floor + delete_reserve(self.volume_blocks) / 2 + self.table_margin
-            }
+            LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2,
             LoanPurpose::Unstated => floor,
             LoanPurpose::Delete => floor - merge_reserve(self.volume_blocks) / 4,
         }

@@ -134,8 +134,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | ClonedTailShown
         | RetainedFileCloned
         | CloneKeepsChecksum
-        | CloneThroughLostHandle
-        | FloorNotRaised => Test("each_rule_is_needed"),
+        | CloneThroughLostHandle => Test("each_rule_is_needed"),
         StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),
@@ -346,6 +345,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         RecoveryInputUnverified => Core("unverified_input_caught"),
         ForgetBeforeClosed => Core("volume_is_closed_before_commits_are_forgotten"),
         HeadIgnored => Core("voters_do_not_write_to_device_with_foreign_label"),
+        StaleCloneTrusted | ReusedCloneTrusted => Test("trusted_stale_clones_are_caught"),
         RepairAdoptsDeadRun => Test("adopted_dead_run_is_caught"),
         DuplicateMachineIdFences => Test("duplicate_machine_id_mutant_is_caught"),
         FreeingIgnored => Test("early_enospc_mutant_is_caught"),

@@ -28,7 +28,9 @@ use heapless::Vec;
 use recount::{NEW_MAX, Recount, Window};
 use zerocopy::{FromBytes, IntoBytes};
 
-/// The length of the queue above which it is not extended.
+/// The length of the queue above which it is not extended. An entry may need two records of 30
+/// bytes, in mirrored nodes that are half full. So all need at most 256 blocks, which is half of
+/// what the smallest volume has between its floors for splits and for deletes.
 const QUEUED_MAX: u64 = 4096;
 
 type List = Vec<PoolPartRecord, LIST_MAX>;

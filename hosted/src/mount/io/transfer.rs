@@ -31,6 +31,8 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+mod redirect;
+
 const BLOCK: usize = BLOCK_BYTES;
 /// Beyond this offset of a file, only small transfers are cached, and reads of a file that the
 /// cache [admits](DataCache::admits).
@@ -163,7 +165,9 @@ impl DataDevice {
 
     /// Whether a write to any block of the transfer is pending.
     pub(in crate::mount) fn has_pending(&self, transfer: &Transfer) -> bool {
-        extents(&transfer.ranges).any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
+        let copied = transfer.copy.map(|copy| copy.to).filter(|to| to.checked_end().is_some());
+        let mut all = extents(&transfer.ranges).chain(copied);
+        all.any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
     }
 
     /// Whether a write to part of one block can do without reading the device.

@@ -272,7 +272,7 @@ impl IoPool {
         data: Buffer,
         base: u64,
     ) -> Result<Option<Buffer>, Buffer> {
-        if !self.device.has_write_behind {
+        if !self.device.has_write_behind || transfer.copy.is_some() {
             return Err(data);
         }
         let (ready_before, _) = self.device.write_behind.backlog();
@@ -478,7 +478,11 @@ impl IoPool {
     }
 
     fn execute(&self, Job { id, transfer, base, data }: Job) -> Finished {
-        let write = |bytes, kind: fn(Buffer) -> Data| {
+        let write = |bytes: Buffer, kind: fn(Buffer) -> Data| {
+            if let Some(copy) = transfer.copy {
+                let result = self.device.redirect(&transfer, copy, base, &bytes);
+                return (id, kind(bytes), result);
+            }
             let (bytes, result) =
                 self.device.write(&transfer.ranges, caching(&transfer), base, bytes);
             (id, kind(bytes), result)
