@@ -3,12 +3,15 @@
 //! ```text
 //! Fixed       verify the super block, its spare, the quorum blocks and the root ring
 //! Reserves    claim the reserves of the newest root
-//! Trees       verify the nodes and records of every btree
+//! Trees       verify the nodes and records of every btree but those of shared blocks
 //! Clients     cross-check the records of each client
 //! FreeTrees   compare the free trees by block and by length
+//! Trees       verify the queue of references and the table of shared blocks
+//! Counted     claim the blocks that those two have
 //! Clashes     find runs that overlap illegally or share an ID
 //! Runs        verify every block and item of every run
 //! Items       cross-check the newest version of every item (see `items`)
+//! Counts      compare the counts of shared blocks with the extents (see `shared`)
 //! Leaks       find blocks without an owner ------------> Done, unless a block may be stale
 //! Reread      read the ring again ---------------------> Done, unless there is a newer root
 //!   |   |
@@ -33,7 +36,7 @@
 //!   (`directories`); that usage counters match the inodes (`accounts`).
 //! * That every block has exactly one owner: free, freed, lent, quarantined, a reserve, a node, a
 //!   run, or a file. Blocks with two owners are reported as [`Id::Double`], blocks with none as
-//!   [`Id::Leak`].
+//!   [`Id::Leak`]. Cloned extents may share the blocks whose counts say so (`shared`).
 //!
 //! # Passes and memory
 //!
@@ -82,6 +85,7 @@ mod records;
 mod ring;
 mod run;
 mod runs;
+mod shared;
 mod table;
 mod walk;
 mod xattr;
@@ -109,6 +113,7 @@ use records::{Claim, Context, Records};
 use ring::Rings;
 use run::{Progress, RunCheck};
 use runs::{RunConflict, Runs};
+use shared::Shared;
 use walk::{Advance, Walk};
 
 /// Maximum number of attempts on a volume that changes during the check.
@@ -149,10 +154,12 @@ enum TreeName {
     OpenSeqs,
     Freed,
     Quarantine,
+    References,
+    Shared,
 }
 
 impl TreeName {
-    const ALL: [TreeName; 8] = [
+    const ALL: [TreeName; 10] = [
         TreeName::Manifest,
         TreeName::FreeByBlock,
         TreeName::FreeByLength,
@@ -161,6 +168,8 @@ impl TreeName {
         TreeName::OpenSeqs,
         TreeName::Freed,
         TreeName::Quarantine,
+        TreeName::References,
+        TreeName::Shared,
     ];
 
     /// The tree's kind number as stored in its nodes, and its field in the root block.
@@ -174,6 +183,8 @@ impl TreeName {
             TreeName::OpenSeqs => (6, &root.open_seqs),
             TreeName::Freed => (7, &root.freed),
             TreeName::Quarantine => (8, &root.quarantine),
+            TreeName::References => (9, &root.references),
+            TreeName::Shared => (10, &root.shared),
         }
     }
 
@@ -195,12 +206,16 @@ enum Phase {
     Clients(usize),
     /// Searching from this block for extents that are in only one free tree.
     FreeTrees(BlockNo),
+    /// Claiming the counted blocks from this one on.
+    Counted(BlockNo),
     /// Comparing the run at this sorted position with its predecessor.
     Clashes(RunConflict, usize),
     /// Checking the run with this index.
     Runs(usize),
     /// Cross-checking all items.
     Items,
+    /// Comparing the counts of shared blocks, from the region with this index on.
+    Counts(usize),
     /// Searching from this block for blocks without an owner.
     Leaks(BlockNo),
     /// Rereading the ring block with this index, to detect a newer root.
@@ -238,6 +253,7 @@ pub struct Check<'m> {
     records: Records,
     runs: Runs<'m>,
     clients: Clients<'m>,
+    shared: Shared<'m>,
     run: Option<RunCheck>,
     items: Items<'m>,
     /// A structure that could own blocks was not read.
@@ -275,6 +291,7 @@ impl<'m> Check<'m> {
             records: Records::new(blocks),
             runs: Runs::carve(arena, blocks)?,
             clients: Clients::carve(arena, volume.fields().limits.clients.get())?,
+            shared: Shared::carve(arena, volume)?,
             run: None,
             items: Items::carve(arena, volume)?,
             partial: false,
@@ -384,9 +401,11 @@ impl<'m> Check<'m> {
             | Phase::Trees(_)
             | Phase::Clients(_)
             | Phase::FreeTrees(_)
+            | Phase::Counted(_)
             | Phase::Clashes(..)
             | Phase::Runs(_)
             | Phase::Items
+            | Phase::Counts(_)
             | Phase::Leaks(_)
             | Phase::ConfirmPin
             | Phase::Done
@@ -463,6 +482,7 @@ impl<'m> Check<'m> {
                     self.log.put(Id::Root, Extent::new(ROOT_BLKNO, RING_BLOCKS), stale);
                 }
                 self.records.begin(root);
+                self.shared.begin(&self.volume, root);
                 if let Some(ring) = self.volume.mirror_ring() {
                     self.records.claim(ring, Holder::Reserve, None, &mut self.counts);
                 }
@@ -516,11 +536,7 @@ impl<'m> Check<'m> {
                 self.records.begin_tree();
                 self.phase = Phase::Trees(number);
             }
-            None => {
-                self.check_sums();
-                self.clients.sort();
-                self.phase = Phase::Clients(0);
-            }
+            None => self.phase = Phase::Counted(FIRST_BLKNO),
         }
     }
 
@@ -569,6 +585,7 @@ impl<'m> Check<'m> {
                     map: &mut self.map,
                     runs: &mut self.runs,
                     clients: &mut self.clients,
+                    shared: &mut self.shared,
                     counts: &mut self.counts,
                     log: &mut self.log,
                 };
@@ -585,6 +602,11 @@ impl<'m> Check<'m> {
                 self.log.put(Id::NodeCopy, Extent::new(failed_at(error), 1), error);
             }
             Advance::Passed => {}
+            Advance::End if name == TreeName::Quarantine => {
+                self.check_sums();
+                self.clients.sort();
+                self.phase = Phase::Clients(0);
+            }
             Advance::End => self.enter_tree(number + 1),
         }
         Ok(())
@@ -617,6 +639,21 @@ impl<'m> Check<'m> {
         if !partial && from == FIRST_BLKNO && by_block != by_length {
             let node = self.fields().free_by_length.node.blkno();
             self.log.put(Id::FreeTrees, Extent::new(node, 1), Problem::MISMATCH);
+        }
+        self.map.begin_counted();
+        self.enter_tree(TreeName::References as usize);
+    }
+
+    fn step_counted(&mut self, from: BlockNo) {
+        let rest = Extent::between(from, spare_blkno(self.volume.blocks()));
+        if let Some(counted) = self.map.counted(rest) {
+            self.shared.take_counted(counted);
+            self.records.claim(counted, Holder::Files, None, &mut self.counts);
+            self.phase = Phase::Counted(counted.end());
+            return;
+        }
+        if self.records.has_all_counts() {
+            self.shared.check_root(self.root.as_ref().expect("there is a root"), &mut self.log);
         }
         self.partial = TreeName::ALL.iter().any(|name| self.records.is_partial(*name));
         if self.runs.is_full() {
@@ -696,13 +733,20 @@ impl<'m> Check<'m> {
             runs: &self.runs,
             clients: &mut self.clients,
             records: &mut self.records,
+            map: &self.map,
+            shared: &mut self.shared,
             counts: &mut self.counts,
             log: &mut self.log,
         };
         if self.items.step(&mut context, &mut self.cache, &mut self.pins)? == More::No {
-            self.phase = Phase::Leaks(FIRST_BLKNO);
+            self.phase = Phase::Counts(0);
         }
         Ok(())
+    }
+
+    fn step_counts(&mut self, from: usize) {
+        let next = self.records.has_all_counts().then(|| self.shared.compare(from, &mut self.log));
+        self.phase = next.flatten().map_or(Phase::Leaks(FIRST_BLKNO), Phase::Counts);
     }
 
     fn step_leaks(&mut self, from: BlockNo) {
@@ -759,9 +803,11 @@ impl<'m> Check<'m> {
             Phase::Trees(number) => self.step_tree(number)?,
             Phase::Clients(at) => self.step_clients(at),
             Phase::FreeTrees(from) => self.step_free_trees(from),
+            Phase::Counted(from) => self.step_counted(from),
             Phase::Clashes(clash, at) => self.step_clashes(clash, at),
             Phase::Runs(at) => self.step_runs(at)?,
             Phase::Items => self.step_items()?,
+            Phase::Counts(from) => self.step_counts(from),
             Phase::Leaks(from) => self.step_leaks(from),
         }
         Ok(())

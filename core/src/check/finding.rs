@@ -98,6 +98,16 @@ ids! {
     Double = "E-DOUBLE",
     /// Blocks without an owner.
     Leak = "E-LEAK",
+    /// The counts of shared blocks are not the number of extents that map them.
+    SharedCount = "E-SHARED-COUNT",
+    /// An extent on shared blocks is not marked as cloned.
+    SharedFlag = "E-SHARED-FLAG",
+    /// The root's count of queued references is wrong.
+    QueuedReferences = "E-QUEUED-REFERENCES",
+    /// The root's count of the blocks that sharing saves is wrong.
+    SavedBlocks = "E-SAVED-BLOCKS",
+    /// A tree or a flag needs a feature that the volume lacks.
+    Feature = "E-FEATURE",
     /// The root inode is missing or is not a valid root directory.
     RootDirectory = "E-ROOT-DIR",
     /// Items belong to an inode that does not exist.
@@ -273,7 +283,7 @@ pub enum Holder {
     Nodes,
     /// Runs.
     Runs,
-    /// Files.
+    /// Files. A shared block counts once.
     Files,
 }
 

@@ -16,9 +16,7 @@ use super::names::NameCheck;
 use super::xattr::XattrCheck;
 use crate::error::Corruption;
 use crate::format::extent::Extent;
-use crate::format::item::{
-    Dirent, FileExtent, FileKind, Inode, Mapping, Written, parse_symlink_part,
-};
+use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping, parse_symlink_part};
 use crate::format::key::{ItemKey, Key, NameSecret};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 
@@ -63,6 +61,14 @@ pub(super) struct InodeCheck {
     data_end: u64,
     online: u64,
     offline: u64,
+}
+
+/// Device blocks that a file maps.
+#[derive(Clone, Copy)]
+pub(super) struct Mapped {
+    pub(super) extent: Extent,
+    pub(super) is_cloned: bool,
+    pub(super) place: Place,
 }
 
 /// The facts about an inode that the directory check needs.
@@ -121,7 +127,7 @@ impl InodeCheck {
         }
     }
 
-    /// Checks an item of the current inode and returns the device blocks that it owns, if any.
+    /// Checks an item of the current inode and returns the device blocks that it maps, if any.
     pub(super) fn take(
         &mut self,
         item: &ItemKey,
@@ -129,7 +135,7 @@ impl InodeCheck {
         place: Place,
         log: &mut FindingQueue,
         differences: &mut Differences<'_>,
-    ) -> Option<Extent> {
+    ) -> Option<Mapped> {
         if !matches!(item, ItemKey::Xattr { .. }) {
             self.xattr.end(log);
         }
@@ -262,24 +268,26 @@ impl InodeCheck {
         file: &FileExtent,
         place: Place,
         log: &mut FindingQueue,
-    ) -> Option<Extent> {
+    ) -> Option<Mapped> {
         let (first, end) = (file.first().0, file.last.0 + 1);
         if first < self.extent_end {
             log.put_item(Id::ExtentOrder, place, Corruption::Order);
         }
         self.extent_end = end;
+        let mapped =
+            |at, is_cloned| Some(Mapped { extent: Extent::new(at, file.len), is_cloned, place });
         match file.mapping {
-            Mapping::Data(Written { at, .. }) => {
+            Mapping::Data(written) => {
                 self.online = self.online.saturating_add(file.len);
                 self.data_end = end;
-                Some(Extent::new(at, file.len))
+                mapped(written.at, written.is_cloned)
             }
-            Mapping::Reserved(at) => Some(Extent::new(at, file.len)),
+            Mapping::Reserved(at) => mapped(at, false),
             Mapping::Offline | Mapping::OfflineReserved(_) => {
                 self.offline = self.offline.saturating_add(file.len);
                 self.data_end = end;
                 match file.mapping {
-                    Mapping::OfflineReserved(at) => Some(Extent::new(at, file.len)),
+                    Mapping::OfflineReserved(at) => mapped(at, false),
                     Mapping::Data(_) | Mapping::Reserved(_) | Mapping::Offline => None,
                 }
             }

@@ -18,10 +18,12 @@ use super::clients::Clients;
 use super::differences::{Difference, Differences, Element, Pair};
 use super::directories::Directories;
 use super::finding::{Counts, FindingQueue, Holder, Id, Limit, Problem};
-use super::inode::{InodeCheck, ROOT};
+use super::inode::{InodeCheck, Mapped, ROOT};
+use super::map::Map;
 use super::merge::{At, Merge, Next as Step};
 use super::records::Records;
 use super::runs::Runs;
+use super::shared::Shared;
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Pins};
 use crate::error::Stop;
@@ -53,6 +55,8 @@ pub(super) struct Context<'a, 'm> {
     pub(super) runs: &'a Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) records: &'a mut Records,
+    pub(super) map: &'a Map<'m>,
+    pub(super) shared: &'a mut Shared<'m>,
     pub(super) counts: &'a mut Counts,
     pub(super) log: &'a mut FindingQueue,
 }
@@ -62,6 +66,8 @@ pub(super) struct Items<'m> {
     frames: u32,
     merge: Merge<'m>,
     inode: InodeCheck,
+    /// The blocks of the last extent that are still to be claimed.
+    mapped: Option<Mapped>,
     has_root: bool,
     differences: Differences<'m>,
     directories: Directories<'m>,
@@ -78,6 +84,7 @@ impl<'m> Items<'m> {
             frames: 0,
             merge: Merge::carve(arena, volume.blocks())?,
             inode: InodeCheck::new(NameSecret(name_key)),
+            mapped: None,
             has_root: false,
             differences: Differences::carve(arena, &name_key)?,
             directories: Directories::carve(arena, volume.blocks())?,
@@ -91,6 +98,7 @@ impl<'m> Items<'m> {
         (self.phase, self.frames, self.has_root) = (Phase::Gather, frames, false);
         self.merge.begin(runs, frames);
         self.inode.begin(next_ino);
+        self.mapped = None;
         self.differences.clear();
         self.directories.clear();
         self.accounts.clear();
@@ -104,6 +112,7 @@ impl<'m> Items<'m> {
         pins: &mut Pins<'_>,
     ) -> Result<More, Stop> {
         match self.phase {
+            Phase::Gather if self.mapped.is_some() => self.claim(context),
             Phase::Gather => match self.merge.next(context.runs, cache, pins)? {
                 Step::Item(at) => self.gather(&at, context, cache),
                 Step::Skipped => {}
@@ -171,11 +180,34 @@ impl<'m> Items<'m> {
                 self.accounts.take_part(name, part, place, log);
             }
         }
-        let extent = self.inode.take(&item, value, place, log, differences);
+        let mapped = self.inode.take(&item, value, place, log, differences);
         // An extent outside the volume was already reported by the run check.
-        if let Some(extent) = extent.filter(|extent| extent.is_inside(context.volume_blocks)) {
-            context.records.claim(extent, Holder::Files, Some(place), context.counts);
+        self.mapped = mapped.filter(|mapped| mapped.extent.is_inside(context.volume_blocks));
+        self.claim(context);
+    }
+
+    /// Claims the blocks of `mapped` before its first counted range, and weighs that range.
+    fn claim(&mut self, context: &mut Context<'_, '_>) {
+        let Some(Mapped { extent, is_cloned, place }) = self.mapped.take() else { return };
+        if is_cloned {
+            context.shared.take_flag(place, context.log);
+            // A lost record may have allowed further owners.
+            if !context.records.has_all_counts() {
+                return;
+            }
         }
+        let counted = context.map.counted(extent);
+        let (own, rest) = counted.map_or((extent, Extent::NONE), |part| extent.without(&part));
+        if !own.is_empty() {
+            context.records.claim(own, Holder::Files, Some(place), context.counts);
+        }
+        if let Some(counted) = counted {
+            context.shared.take_mapped(counted);
+            if !is_cloned {
+                context.log.put_blocks(Id::SharedFlag, counted, Some(place.1));
+            }
+        }
+        self.mapped = (!rest.is_empty()).then_some(Mapped { extent: rest, is_cloned, place });
     }
 
     fn end_inode(&mut self, context: &mut Context<'_, '_>) {
@@ -183,6 +215,9 @@ impl<'m> Items<'m> {
         let Some(summary) = self.inode.end(context.log) else { return };
         if let Some(inode) = self.inode.inode() {
             self.accounts.take_inode(inode, self.inode.place(), context.log);
+            if inode.allocated {
+                context.shared.take_flag(self.inode.place(), context.log);
+            }
         }
         self.has_root |= ino == ROOT;
         context.counts.inodes += 1;

@@ -5,6 +5,7 @@
 //! * The map takes three bits per volume block, and nothing else in it grows with the volume.
 //! * Both free trees toggle `edges` at each extent's first block and at the block after its last.
 //!   The remaining bits therefore delimit exactly the blocks that are free in only one tree.
+//! * Once the free trees are compared, `edges` holds the [counted](super::shared) blocks instead.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::BlockNo;
@@ -36,6 +37,16 @@ fn find(words: &[u64], mut at: u64, end: u64, set: bool) -> u64 {
     end
 }
 
+/// Sets the bits of an extent inside the volume.
+fn mark(words: &mut [u64], extent: Extent) {
+    let (mut at, end) = (extent.start().0, extent.end().0);
+    while at < end {
+        let upto = end.min((at / 64 + 1) * 64);
+        words[(at / 64) as usize] |= (u64::MAX >> (64 - (upto - at))) << (at % 64);
+        at = upto;
+    }
+}
+
 impl<'m> Map<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, blocks: u64) -> Result<Map<'m>, ArenaFull> {
         let words = u32::try_from(blocks.div_ceil(64)).map_err(|_| ArenaFull)?;
@@ -59,22 +70,28 @@ impl<'m> Map<'m> {
     pub(super) fn claim(&mut self, extent: Extent) -> (Option<Extent>, Extent) {
         let (start, end) = (extent.start().0, extent.end().0);
         let double = find(self.owned, start, end, true);
-        self.mark(Extent::between(BlockNo(start), BlockNo(double)));
+        mark(self.owned, Extent::between(BlockNo(start), BlockNo(double)));
         let upto = find(self.owned, double, end, false);
         let rest = Extent::between(BlockNo(upto), BlockNo(end));
         let double = Extent::between(BlockNo(double), BlockNo(upto));
         ((!double.is_empty()).then_some(double), rest)
     }
 
-    /// Marks an extent inside the volume as owned.
-    fn mark(&mut self, extent: Extent) {
-        let (mut at, end) = (extent.start().0, extent.end().0);
-        while at < end {
-            let upto = end.min((at / 64 + 1) * 64);
-            let mask = (u64::MAX >> (64 - (upto - at))) << (at % 64);
-            self.owned[(at / 64) as usize] |= mask;
-            at = upto;
-        }
+    /// Ends the comparison of the free trees. No block is counted yet.
+    pub(super) fn begin_counted(&mut self) {
+        self.edges.fill(0);
+    }
+
+    /// Marks an extent inside the volume as counted.
+    pub(super) fn mark_counted(&mut self, extent: Extent) {
+        mark(self.edges, extent);
+    }
+
+    /// The first range of counted blocks in an extent inside the volume.
+    pub(super) fn counted(&self, within: Extent) -> Option<Extent> {
+        let start = find(self.edges, within.start().0, within.end().0, true);
+        let upto = find(self.edges, start, within.end().0, false);
+        (start < upto).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
     }
 
     /// Marks a block as a visited node. Returns whether this is the first visit.

@@ -10,6 +10,7 @@ use super::clients::Clients;
 use super::finding::{Counts, FindingQueue, Holder, Id, Place, Problem};
 use super::map::Map;
 use super::runs::{Run, Runs};
+use super::shared::Shared;
 use crate::error::Corruption;
 use crate::format::extent::Extent;
 use crate::format::file_set::FileRanges;
@@ -54,6 +55,7 @@ pub(super) struct Context<'a, 'm> {
     pub(super) map: &'a mut Map<'m>,
     pub(super) runs: &'a mut Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
+    pub(super) shared: &'a mut Shared<'m>,
     pub(super) counts: &'a mut Counts,
     pub(super) log: &'a mut FindingQueue,
 }
@@ -71,7 +73,7 @@ pub(super) struct Records {
     /// The key of the last loan list, and the end of its last extent.
     last_loan: Option<(LoanKey, u64)>,
     /// One bit for each tree that could not be read completely.
-    partial: u8,
+    partial: u16,
 }
 
 /// Interprets `bytes` as a structure of exactly that size.
@@ -139,6 +141,11 @@ impl Records {
         self.partial & 1 << name as u8 != 0
     }
 
+    /// Whether the counts of all shared blocks are known.
+    pub(super) fn has_all_counts(&self) -> bool {
+        !self.is_partial(TreeName::References) && !self.is_partial(TreeName::Shared)
+    }
+
     pub(super) fn set_partial(&mut self, name: TreeName) {
         self.partial |= 1 << name as u8;
     }
@@ -177,6 +184,12 @@ impl Records {
                 self.claim_list(list(value)?, Holder::Freed, context)
             }
             TreeName::Quarantine => self.take_quarantine(leaf, key, value, context),
+            TreeName::References => {
+                let commit = whole::<FreedKey>(key)?.commit.get();
+                self.check_next(leaf, commit, self.counters.commit, context.log);
+                context.shared.take_queued(value, context.map)
+            }
+            TreeName::Shared => context.shared.take_record(key, value, context.map),
         }
     }
 

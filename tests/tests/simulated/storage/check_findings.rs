@@ -2,7 +2,7 @@
 //! consistent volume.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use outrider_core::check::{ATTEMPTS, Holder, Id};
+use outrider_core::check::{ATTEMPTS, Holder, Id, Problem};
 use outrider_core::format::account::{QuotaKey, Shard};
 use outrider_core::format::block::{self, Magic, header};
 use outrider_core::format::counter::Figure;
@@ -16,6 +16,7 @@ use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientState, Length, LengthKey, LoanKey, ManifestEntry,
     ManifestKey, Pool,
 };
+use outrider_core::format::references::COUNT_MAX;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::tag_key::{TagKey, TotalName};
 use outrider_core::format::tags::Total;
@@ -24,7 +25,7 @@ use outrider_hal::{Block, BlockNo};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::volume::empty_volume;
 use outrider_tests::fixtures::volumes::{
-    CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
+    CLONED, CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
 };
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
@@ -36,6 +37,8 @@ use zerocopy::{FromBytes, IntoBytes};
 enum Defect {
     /// Changes items or client records.
     Draft(fn(&mut Draft)),
+    /// The same, on a volume with clones.
+    Clones(fn(&mut Draft)),
     /// Records, the root, or blocks of runs.
     Layout(fn(&mut Layout)),
     /// Bytes on the device.
@@ -51,6 +54,10 @@ struct Case {
 
 fn draft(id: Id, implied: &'static [Id], plant: fn(&mut Draft)) -> Case {
     Case { id, implied, defect: Defect::Draft(plant) }
+}
+
+fn clones(id: Id, implied: &'static [Id], plant: fn(&mut Draft)) -> Case {
+    Case { id, implied, defect: Defect::Clones(plant) }
 }
 
 fn layout(id: Id, implied: &'static [Id], plant: fn(&mut Layout)) -> Case {
@@ -154,6 +161,7 @@ fn cases() -> Vec<Case> {
     cases.extend(trees());
     cases.extend(entries());
     cases.extend(inodes());
+    cases.extend(shared_blocks());
     cases
 }
 
@@ -434,9 +442,41 @@ fn inodes() -> Vec<Case> {
     ]
 }
 
+/// Defects of the counts and flags of shared blocks.
+fn shared_blocks() -> Vec<Case> {
+    vec![
+        clones(Id::SharedCount, &[], |draft| draft.shared[0].count += 1),
+        clones(Id::SharedCount, &[], |draft| draft.shared[1].count -= 1),
+        clones(Id::SharedCount, &[], |draft| _ = draft.references.pop()),
+        clones(Id::SharedCount, &[], |draft| draft.references.push(draft.references[2])),
+        // The errors of two neighbours cancel out in a plain sum.
+        clones(Id::SharedCount, &[], |draft| draft.references[0].start += 1),
+        clones(Id::SharedFlag, &[], |draft| {
+            draft.extent(12, 0, 60, Mapping::Data(Written::exclusive(BlockNo(CLONED))));
+        }),
+        clones(Id::SharedFlag, &[Id::SharedCount], |draft| {
+            draft.extent(3, 100, 2, Mapping::Reserved(BlockNo(CLONED + 12)));
+        }),
+        clones(Id::Double, &[], |draft| draft.file(15, CLONED + 55, 2, true)),
+        clones(Id::Double, &[], |draft| draft.freed = vec![draft.shared[2].extent]),
+        clones(Id::Record, &[], |draft| draft.references[0].pool = Pool::Data),
+        clones(Id::Record, &[], |draft| {
+            draft.shared[0].extent = Extent::new(BlockNo(CLONED + 10), 11);
+        }),
+        layout(Id::QueuedReferences, &[], |layout| layout.root.queued_references += 1),
+        layout(Id::SavedBlocks, &[], |layout| layout.root.saved_blocks += 1),
+        clones(Id::Feature, &[], |draft| draft.volume = Draft::consistent().volume),
+        draft(Id::Feature, &[], |draft| draft.file(12, CLONED, 1, true)),
+        draft(Id::Feature, &[], |draft| draft.change(3, |inode| inode.allocated = true)),
+    ]
+}
+
 fn with_defect(plant: &Defect) -> (Layout, DiskImage) {
     let mut draft = Draft::consistent();
-    if let Defect::Draft(plant) = plant {
+    if let Defect::Clones(_) = plant {
+        draft.add_clones();
+    }
+    if let Defect::Draft(plant) | Defect::Clones(plant) = plant {
         plant(&mut draft);
     }
     let mut layout = draft.lay_out();
@@ -479,6 +519,30 @@ fn consistent_volume_has_no_findings() {
     assert!(counts.runs >= 8 && counts.items > counts.items_newest);
     assert_eq!(counts.blocks.iter().sum::<u64>(), VOLUME_BLOCKS - 256 - 1);
     assert!(Holder::ALL.iter().all(|holder| counts.blocks[*holder as usize] > 0));
+}
+
+#[test]
+fn shared_blocks_count_once_and_a_wrong_count_is_located() {
+    let check = |plant| {
+        let (layout, image) = with_defect(&Defect::Clones(plant));
+        CheckRunner::new(&layout.volume).check(&image)
+    };
+    for report in [check(|_| {}), check(|draft| draft.shared[1].count = COUNT_MAX)] {
+        assert_eq!(report.findings, []);
+        assert_eq!(report.counts.blocks.iter().sum::<u64>(), VOLUME_BLOCKS - 256 - 1);
+    }
+    let [finding] = check(|draft| draft.shared[2].count = 3).findings[..] else { panic!() };
+    let wrong = Problem::Count { stored: 10, expected: 0 };
+    assert_eq!((finding.blkno.0, finding.blocks, finding.wrong), (CLONED + 56, 32, wrong));
+}
+
+#[test]
+fn lost_counts_hide_the_findings_about_clones() {
+    for tree in [Tree::References, Tree::Shared] {
+        let (layout, mut image) = with_defect(&Defect::Clones(|_| {}));
+        flip(&mut image, tree.leaf(), 4000);
+        assert_eq!(found(&CheckRunner::new(&layout.volume).check(&image)), names([Id::Node]));
+    }
 }
 
 #[test]
