@@ -47,6 +47,11 @@ impl BlockMap {
         self.words.iter_mut().zip(&other.words).for_each(|(mine, theirs)| *mine |= theirs);
     }
 
+    /// Removes all blocks of another set of the same volume.
+    pub(crate) fn subtract(&mut self, other: &BlockMap) {
+        self.words.iter_mut().zip(&other.words).for_each(|(mine, theirs)| *mine &= !theirs);
+    }
+
     /// The first block in `at..end` whose bit equals `is_set`, or `end` if there is none.
     fn find(&self, mut at: u64, end: u64, is_set: bool) -> u64 {
         while at < end {

@@ -3,8 +3,8 @@
 //! # Invariants
 //!
 //! * A rewritten run keeps its level and its place in the order. Corrections are newer than all.
-//! * The new root has no clients, loans, open transactions, freed or quarantined extents. Every
-//!   block that no run, node, file or reserve has is free.
+//! * The new root has no clients, loans, open transactions, queued references, freed or
+//!   quarantined extents. Every block that no run, node, file or reserve has is free.
 //! * A volume that gains redundancy gets no parity yet, and its mirrors look like unused blocks to
 //!   a reader of the old super block. It therefore opens with either super block.
 
@@ -24,8 +24,10 @@ use crate::tree::{Builder, Shape};
 use crate::walk::Tree;
 use crate::writer::Writer;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::features::INCOMPAT_CLONES;
 use outrider_core::format::layout::RING_BLOCKS;
 use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
+use outrider_core::format::references::{SharedExtent, SharedRecord};
 use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS};
 use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::settings::{Settings, SettingsRecord};
@@ -95,7 +97,11 @@ impl Build<'_> {
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
         let voters = self.fixed.voters(&cx.volume);
         let is_closed = state.has_reused_blocks.then_some(true);
-        let changes = Changes { voters, is_closed, ..Changes::default() };
+        let features = if plan.needs_clones { INCOMPAT_CLONES } else { 0 };
+        if plan.needs_clones && !cx.volume.has_clones() {
+            cx.note(NoteKind::SuperBlock, None, "files use the feature clones; it is enabled");
+        }
+        let changes = Changes { voters, features, is_closed, ..Changes::default() };
         let volume = cx.volume.changed(&changes, self.cluster_key);
         let mut volume = volume.map_err(|_| Error::NoNumbers)?;
         let mut runs_converted = 0;
@@ -137,7 +143,8 @@ impl Build<'_> {
         let bad = state.bad.iter().chain(self.unwritable).chain(cx.device.unreadable());
         let bad: Vec<Extent> = bad.map(|blkno| Extent::new(*blkno, 1)).collect();
         let floor = self.floor(&volume, &records);
-        let free = write_trees(overlay, space, (&volume, commit), records, &bad, &mut root)?;
+        let free =
+            write_trees(overlay, space, (&volume, commit), records, &plan.shared, &bad, &mut root)?;
         self.fixed.write(overlay, &volume, (&root, commit), state.has_reused_blocks)?;
         Ok(Built { volume, runs_converted, missing_blocks: shortfall(&free, floor) })
     }
@@ -235,25 +242,27 @@ fn write_runs(
     Ok(records)
 }
 
-/// Writes the manifest and the free trees, and enters them and the reserves in `root`. Returns the
-/// free extents.
+/// Writes the manifest, the table of shared blocks and the free trees, and enters them and the
+/// reserves in `root`. Returns the free extents.
 fn write_trees(
     overlay: &mut Overlay<'_>,
     mut space: Space,
     (volume, commit): (&Super, CommitNo),
     records: Vec<Record>,
+    shared: &[SharedExtent],
     bad: &[Extent],
     root: &mut RootBlock,
 ) -> Result<Vec<Extent>, Error> {
     let volume = volume.volume();
     let manifest = Shape::of::<ManifestKey, ManifestEntry>(records.len());
+    let table = Shape::of::<BlockKey, SharedRecord>(shared.len());
     // Each node and each reserve may split a free extent, and so enlarge the free trees.
     let (mut places, mut extents) = (Vec::new(), 0);
     let (by_block, by_length) = loop {
         extents = extents.max(space.free().count() + RESERVE_PIECES + TAKEOVER_ROUNDS);
         let by_block = Shape::of::<BlockKey, Length>(extents);
         let by_length = Shape::of::<LengthKey, ()>(extents);
-        let nodes = manifest.nodes() + by_block.nodes() + by_length.nodes();
+        let nodes = manifest.nodes() + table.nodes() + by_block.nodes() + by_length.nodes();
         if places.len() == nodes {
             break (by_block, by_length);
         }
@@ -265,6 +274,10 @@ fn write_trees(
     root.free_blocks = free.iter().map(Extent::len).sum::<u64>().into();
     let mut builder = Builder { overlay, volume, commit, places: places.into_iter() };
     root.manifest = builder.build(Tree::Manifest, &manifest, records.into_iter())?;
+    let records = shared.iter().map(|it| (it.key(), it.emit()));
+    root.shared = builder.build(Tree::Shared, &table, records)?;
+    root.saved_blocks =
+        shared.iter().map(SharedExtent::saved_blocks).fold(0, u64::wrapping_add).into();
     let records = free.iter().map(|extent| (BlockKey::of(extent), Length::new(extent.len())));
     root.free_by_block = builder.build(Tree::FreeByBlock, &by_block, records)?;
     free.sort_by_key(Extent::len);

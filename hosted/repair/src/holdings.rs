@@ -1,9 +1,11 @@
 //! What the trees other than the manifest say: which blocks are unused, and which clients exist.
 //!
-//! Repair builds the free trees again and drops the others. Their records serve only as evidence.
+//! Repair builds the free trees and the table of shared blocks again, and drops the others. Their
+//! records serve only as evidence.
 
 use crate::block_map::BlockMap;
 use crate::context::Context;
+use crate::shared::Counts;
 use crate::tree;
 use crate::walk::Tree;
 use outrider_core::format::btree::TreeRoot;
@@ -12,6 +14,7 @@ use outrider_core::format::records::{
     self, BlockKey, ClientKey, ClientPart, ClientRecord, Length, LengthKey, LoanKey, OpenSeqKey,
     Pool,
 };
+use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::{Root, TAKEOVER_ROUNDS};
 use outrider_core::format::{BlockNo, ClientId};
 use std::collections::BTreeMap;
@@ -45,6 +48,9 @@ pub(crate) struct Holdings {
     pub(crate) has_all_loans: bool,
     /// Whether `unused` is complete.
     pub(crate) has_all_unused: bool,
+    /// The references to each block beyond its first, by the table and the queue.
+    pub(crate) further_references: Counts,
+    pub(crate) has_all_references: bool,
     pub(crate) next: Counters,
 }
 
@@ -85,6 +91,8 @@ impl Holdings {
             has_all_clients: true,
             has_all_loans: true,
             has_all_unused: true,
+            further_references: Counts::default(),
+            has_all_references: true,
             next: Counters { client: 1, ino: 2, seq: 1, run: 1, job: 1 },
         };
         if let Some(root) = root {
@@ -109,6 +117,8 @@ impl Holdings {
             Tree::OpenSeqs,
             Tree::Freed,
             Tree::Quarantine,
+            Tree::References,
+            Tree::Shared,
         ] {
             let take = |key: &[u8], value: &[u8]| holdings.take(tree, key, value, blocks);
             let walked = tree::walk(cx, tree, &root_of(tree), take);
@@ -121,6 +131,7 @@ impl Holdings {
         holdings.has_all_unused =
             [Tree::Loans, Tree::Freed, Tree::Quarantine].into_iter().all(is_whole)
                 && [Tree::FreeByBlock, Tree::FreeByLength].into_iter().any(is_whole);
+        holdings.has_all_references = is_whole(Tree::References) && is_whole(Tree::Shared);
         holdings
     }
 
@@ -154,6 +165,13 @@ impl Holdings {
                 raise(&mut self.next.seq, OpenSeqKey::ref_from_bytes(key).ok()?.seq.get());
             }
             Tree::Freed | Tree::Quarantine => self.take_list(records::list(value).ok()?, blocks)?,
+            Tree::References => {
+                queued(value, blocks).ok()?.iter().for_each(|it| self.further_references.apply(it));
+            }
+            Tree::Shared => {
+                let record = SharedExtent::parse(key, value, blocks).ok()?;
+                self.further_references.add(record.extent, i64::from(record.count) - 1);
+            }
             Tree::Manifest | Tree::Clients => {}
         }
         Some(())

@@ -9,7 +9,7 @@
 //! |---|---|
 //! | [`entries`] | each directory entry has three equal items, or none |
 //! | [`inodes`] | each inode is kept, rebuilt or removed, and has only items that fit its type |
-//! | [`extents`] | no block has two owners |
+//! | [`extents`] | only cloned extents share blocks |
 //! | [`checksums`] | no checksum in force is outdated |
 //! | [`xattrs`] | attributes are complete, and no permission outlives a lost ACL |
 //! | [`tree`] | names are unique, and each linked inode is reachable from the root |
@@ -25,8 +25,9 @@
 //! * An inode whose own items are certain and consistent is not changed, unless it loses a name or,
 //!   as a directory, an entry.
 //! * Consistent items without holes get no correction.
-//! * Memory is a few bits per block, 17 bytes per directory, and tables that grow only with the
-//!   corruption, each up to [`LIMIT`](input::LIMIT) entries.
+//! * Memory is a few bits per block, 17 bytes per directory, an entry for each boundary of cloned
+//!   extents, and tables that grow only with the corruption, each up to [`LIMIT`](input::LIMIT)
+//!   entries.
 
 mod checksums;
 mod differences;
@@ -36,6 +37,7 @@ mod holes;
 mod inodes;
 mod input;
 mod paths;
+mod sharing;
 mod survey;
 mod tags;
 mod totals;
@@ -67,7 +69,7 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
     entries::resolve(&mut work, &survey.positions, &mut survey.name_hashes)?;
     let gaps = paths::gaps(&mut work)?;
     inodes::decide(&mut work)?;
-    let space = extents::decide(&mut work, survey.data, survey.shared.as_ref())?;
+    let space = extents::decide(&mut work, survey.data, survey.sharing)?;
     inodes::remove_without_data(&mut work)?;
     checksums::decide(&mut work)?;
     xattrs::decide(&mut work)?;
@@ -95,11 +97,18 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
         copies: space.copies,
         data: space.data,
         released: space.released,
+        needs_clones: survey.has_allocated || !space.shared.is_empty(),
+        shared: space.shared,
         next_ino,
         next_seq,
         files,
         gaps,
-        notes: closed.into_iter().chain(notes).chain(quota_notes).chain(tag_note).collect(),
+        notes: [closed, notes, survey.counts_note]
+            .into_iter()
+            .flatten()
+            .chain(quota_notes)
+            .chain(tag_note)
+            .collect(),
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
 }

@@ -24,7 +24,7 @@ use outrider_core::format::item::Inode;
 use outrider_core::format::journal::{ENTRY_BLOCKS, EntryHeader, JournalEntry};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::records::{ManifestEntry, Pool};
-use outrider_core::format::wire::message::PoolParts;
+use outrider_core::format::wire::message::{PoolPart, PoolParts};
 use outrider_core::format::{Block, BlockNo, ClientId};
 use outrider_core::mutant;
 use std::cmp::Reverse;
@@ -42,6 +42,7 @@ struct Entry {
     runs: Vec<ManifestEntry>,
     used: Vec<Extent>,
     freed: Vec<Extent>,
+    references: Vec<PoolPart>,
 }
 
 /// What the replays changed.
@@ -52,6 +53,8 @@ pub(crate) struct Replayed {
     /// The blocks that the entries gave to files, and those that they took from files.
     pub(crate) used: Vec<Extent>,
     pub(crate) freed: Vec<Extent>,
+    /// Their additions and drops of references. A drop does not show that blocks are unused.
+    pub(crate) references: Vec<PoolPart>,
     /// The blocks that decided the outcome, and must stay until the new root is durable.
     pub(crate) evidence: Vec<Extent>,
     pub(crate) client_max: u64,
@@ -204,6 +207,7 @@ impl Journals<'_> {
             replayed.entries += 1;
             replayed.used.extend(&entry.used);
             replayed.freed.extend(&entry.freed);
+            replayed.references.extend(&entry.references);
             (void, is_exact) = (entry.number, true);
         }
         if lost.is_some() {
@@ -230,7 +234,9 @@ fn parse(
     };
     let runs: Vec<ManifestEntry> = runs.iter().map(|run| run.entry).collect();
     let is_valid = runs.iter().all(|run| run.check(cx.volume.blocks()).is_ok());
-    let entry = Entry { blkno, number, base, runs, used: data(used), freed: data(freed) };
+    let references = freed.iter().filter(|it| it.pool.is_reference()).collect();
+    let entry =
+        Entry { blkno, number, base, runs, used: data(used), freed: data(freed), references };
     is_valid.then_some((ClientId(header.header.seq.get()), header.nonce, entry))
 }
 

@@ -49,6 +49,7 @@ mod revert;
 mod run;
 pub mod run_reader;
 mod scan;
+mod shared;
 mod space;
 mod state;
 mod tree;

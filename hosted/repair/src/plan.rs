@@ -232,6 +232,7 @@ impl Request<'_> {
             volume_blocks: cx.volume.blocks(),
             metadata: &state.metadata,
             not_data: state.not_data.as_ref(),
+            further_references: state.further_references.as_ref(),
             in_use: &state.in_use,
             blocks_kept_free: Floors::of(&cx.volume).data() + reserve_blocks(&cx.volume.volume()),
             has_quotas: cx.volume.has_feature(INCOMPAT_QUOTAS),
@@ -279,7 +280,12 @@ fn rejection(findings: Vec<Finding>, overlay: &Overlay<'_>) -> Error {
 /// Notes a defect that only the checker has seen.
 fn note_finding(cx: &mut Context<'_, '_>, finding: &Finding) {
     let kind = match finding.id {
-        Id::Leak | Id::Double | Id::FreeTrees | Id::FreeBlocks => NoteKind::Space,
+        Id::Leak
+        | Id::Double
+        | Id::FreeTrees
+        | Id::FreeBlocks
+        | Id::SharedCount
+        | Id::SharedFlag => NoteKind::Space,
         Id::Root | Id::Ring | Id::RootCopy | Id::Next => NoteKind::Root,
         Id::Levels | Id::LevelOrder | Id::Manifest => NoteKind::Manifest,
         _ if finding.key.is_some() => NoteKind::Run,

@@ -26,6 +26,7 @@ use crate::order;
 use crate::report::NoteKind;
 use crate::run::{self, Run, seq_max};
 use crate::scan::Found;
+use crate::shared::Counts;
 use crate::tree::{self, Walked};
 use crate::walk::Tree;
 use outrider_core::format::BlockNo;
@@ -65,6 +66,8 @@ pub(crate) struct State {
     pub(crate) metadata: BlockMap,
     /// The blocks that hold no file data, if the trees that tell it are current.
     pub(crate) not_data: Option<BlockMap>,
+    /// The references to each block beyond its first, if the trees that count them are current.
+    pub(crate) further_references: Option<Counts>,
     /// The metadata that must stay as it is until the new root is durable.
     pub(crate) in_use: BlockMap,
     /// The blocks that failed to verify.
@@ -222,6 +225,12 @@ impl Search {
         replayed.evidence.iter().chain(&replayed.freed).for_each(|extent| in_use.insert(*extent));
         replayed.used.iter().for_each(|extent| claimed.remove(*extent));
         replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
+        let mut references = holdings.further_references;
+        for part in replayed.references {
+            in_use.insert(part.extent());
+            references.apply(part);
+        }
+        let are_counts_known = holdings.has_all_references && !self.is_outdated;
         let mut next = holdings.next;
         raise(&mut next.client, replayed.client_max);
         let next = self.counters(next, &runs);
@@ -231,6 +240,7 @@ impl Search {
         Ok(Some(State {
             metadata: keep_in_place(cx, &mut runs),
             not_data: (!self.is_outdated).then_some(claimed),
+            further_references: are_counts_known.then_some(references),
             in_use,
             bad,
             next,

@@ -9,7 +9,9 @@ use outrider_core::format::block::{self, ExpectedHeader, Magic, Volume};
 use outrider_core::format::btree::{self, BlockRef, Node, TreeRoot};
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::{Block, BlockNo};
-use outrider_core::store::trees::{CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE};
+use outrider_core::store::trees::{
+    CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE, REFERENCES, SHARED,
+};
 
 /// The trees, by the kind number in their nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,6 +33,10 @@ pub enum Tree {
     Freed = FREED.0,
     /// Extents that an unfenced node may still write.
     Quarantine = QUARANTINE.0,
+    /// Queued additions and drops of references.
+    References = REFERENCES.0,
+    /// The counts of shared blocks.
+    Shared = SHARED.0,
 }
 
 impl Tree {
@@ -46,6 +52,8 @@ impl Tree {
             Tree::OpenSeqs => root.open_seqs,
             Tree::Freed => root.freed,
             Tree::Quarantine => root.quarantine,
+            Tree::References => root.references,
+            Tree::Shared => root.shared,
         }
     }
 
@@ -59,6 +67,8 @@ impl Tree {
             Tree::OpenSeqs => "the tree of open transactions",
             Tree::Freed => "the tree of freed extents",
             Tree::Quarantine => "the tree of quarantined extents",
+            Tree::References => "the queue of references",
+            Tree::Shared => "the table of shared blocks",
         }
     }
 }

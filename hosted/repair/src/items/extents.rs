@@ -8,9 +8,11 @@
 //! * A file with missing data does not stay under its name, where programs would read zeros. A
 //!   missing offline extent is missing data too.
 //! * Copies go to blocks that nothing in the old state refers to.
+//! * The blocks of a cloned extent are never copied. Every extent that keeps them becomes cloned.
 
 use super::holes::of_kind;
 use super::input::{Input, check_limit};
+use super::sharing::{Sharing, cloned_blocks};
 use super::work::{Case, Work};
 use crate::block_map::BlockMap;
 use crate::error::Error;
@@ -19,6 +21,7 @@ use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Mapping, Written};
 use outrider_core::format::key::{FileBlock, FsKind, Key};
 use outrider_core::format::layout::{FIRST_BLKNO, spare_blkno};
+use outrider_core::format::references::SharedExtent;
 use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
 use std::collections::BTreeMap;
 use zerocopy::IntoBytes;
@@ -104,9 +107,11 @@ struct File {
     to_copy: Vec<FileExtent>,
     /// It keeps blocks that may hold old data, or another file's.
     has_uncertain_data: bool,
+    /// Some of those are cloned. They stay in use after a drop, so that is no evidence for them.
+    has_uncertain_clones: bool,
     /// Its certain extents contradict each other, the metadata, the free space or the size.
     is_inconsistent: bool,
-    is_shared: bool,
+    is_disputed: bool,
     has_lost_data: bool,
 }
 
@@ -149,14 +154,28 @@ impl File {
         }
     }
 
-    fn keep_certain(&mut self, input: &Input<'_>, shared: Option<&BlockMap>, data: &mut BlockMap) {
+    /// Keeps extents on blocks that clones have. Unwritten ones lose those blocks.
+    fn keep_as_clones(&mut self, extents: Vec<FileExtent>, data: &mut BlockMap) {
+        for extent in extents {
+            if let Mapping::Data(written) = extent.mapping {
+                let mapping = Mapping::Data(Written { is_cloned: true, ..written });
+                self.keep(vec![FileExtent { mapping, ..extent }], data);
+            } else {
+                self.keep_without_blocks(extent);
+            }
+        }
+    }
+
+    fn keep_certain(&mut self, input: &Input<'_>, sharing: &Sharing, data: &mut BlockMap) {
         for extent in self.certain.clone() {
             let blocks = device_blocks(&extent);
-            self.is_shared |= shared.zip(blocks).is_some_and(|(map, blocks)| map.overlaps(blocks));
+            self.is_disputed |= blocks.is_some_and(|blocks| sharing.is_disputed(&extent, blocks));
             let (usable, on_metadata) = split(self.unmapped(&extent, u64::MAX), input.metadata);
             self.is_inconsistent |= usable != [extent] || has_foreign_data(&extent, input.not_data);
             on_metadata.into_iter().for_each(|part| self.keep_without_blocks(part));
-            let (own, taken) = split(usable, data);
+            let (exclusive, on_clones) = split(usable, &sharing.cloned);
+            self.keep_as_clones(on_clones, data);
+            let (own, taken) = split(exclusive, data);
             self.keep(own, data);
             for part in taken {
                 if let Mapping::Data(_) = part.mapping {
@@ -169,18 +188,28 @@ impl File {
         }
     }
 
-    /// Fills unmapped ranges before file block `end` from uncertain extents, avoiding `taken`.
-    fn keep_uncertain(&mut self, end: u64, taken: [Option<&BlockMap>; 2], data: &mut BlockMap) {
+    /// Fills unmapped ranges before file block `end` from uncertain extents.
+    fn keep_uncertain(
+        &mut self,
+        end: u64,
+        input: &Input<'_>,
+        cloned: &BlockMap,
+        data: &mut BlockMap,
+    ) {
         for mut extent in self.uncertain.clone() {
             match extent.mapping {
                 Mapping::Reserved(_) => continue,
                 Mapping::OfflineReserved(_) => extent.mapping = Mapping::Offline,
                 Mapping::Data(_) | Mapping::Offline => {}
             }
-            let maps = taken.into_iter().flatten().chain([&*data]);
+            let maps = input.not_data.into_iter().chain([input.metadata]);
             let parts = maps.fold(self.unmapped(&extent, end), |parts, map| split(parts, map).0);
-            self.has_uncertain_data |= !parts.is_empty();
-            self.keep(parts, data);
+            let (exclusive, on_clones) = split(parts, cloned);
+            let (own, _) = split(exclusive, data);
+            self.has_uncertain_clones |= !on_clones.is_empty();
+            self.has_uncertain_data |= !own.is_empty() || !on_clones.is_empty();
+            self.keep(own, data);
+            self.keep_as_clones(on_clones, data);
         }
     }
 
@@ -202,13 +231,14 @@ pub(super) struct Space {
     pub(super) data: BlockMap,
     pub(super) copies: Vec<(Extent, BlockNo)>,
     pub(super) released: Vec<Extent>,
+    pub(super) shared: Vec<SharedExtent>,
 }
 
 /// Decides on the extents of all cases. `data` has the blocks of all certain extents.
 pub(super) fn decide(
     work: &mut Work<'_>,
     mut data: BlockMap,
-    shared: Option<&BlockMap>,
+    mut sharing: Sharing,
 ) -> Result<Space, Error> {
     let input = work.input;
     let (mut files, mut others, mut extents) = (Vec::new(), Vec::new(), 0);
@@ -217,26 +247,34 @@ pub(super) fn decide(
         extents += file.keys.len();
         check_limit(extents)?;
         file.certain.iter().filter_map(device_blocks).for_each(|blocks| data.remove(blocks));
+        file.certain.iter().filter_map(cloned_blocks).for_each(|it| sharing.counts.add(it, -1));
         if work.case(ino)?.inode.is_some_and(|inode| inode.kind == FileKind::Regular) {
             files.push(file);
         } else if !file.keys.is_empty() {
             others.push(file);
         }
     }
-    files.iter_mut().for_each(|file| file.keep_certain(input, shared, &mut data));
+    // The clones that are not examined keep their blocks.
+    sharing.counts.at_least(1).for_each(|(blocks, _)| data.insert(blocks));
+    files.iter_mut().for_each(|file| file.keep_certain(input, &sharing, &mut data));
+    for blocks in files.iter().flat_map(|file| &file.uncertain).filter_map(cloned_blocks) {
+        data.clear_extents(blocks).for_each(|unowned| sharing.cloned.insert(unowned));
+    }
     for file in &mut files {
         let case = work.case(file.ino)?;
         if !case.has_size || file.is_short(case) {
             let sized = case.inode.filter(|inode| case.has_size && !inode.truncating);
             let end = sized.map_or(u64::MAX, |inode| inode.size.div_ceil(BLOCK_BYTES as u64));
-            file.keep_uncertain(end, [Some(input.metadata), input.not_data], &mut data);
+            file.keep_uncertain(end, input, &sharing.cloned, &mut data);
         }
     }
     let old = files.iter().chain(&others).flat_map(File::old_blocks);
     let released: Vec<Extent> = old.flat_map(|blocks| data.clear_extents(blocks)).collect();
-    let mut space = Space { data, copies: Vec::new(), released };
+    let kept = files.iter().flat_map(|file| file.kept.values());
+    kept.filter_map(cloned_blocks).for_each(|blocks| sharing.counts.add(blocks, 1));
+    let mut space = Space { data, copies: Vec::new(), released, shared: sharing.counts.table() };
     if files.iter().any(|file| !file.to_copy.is_empty()) {
-        copy_shared(work, &mut files, &mut space);
+        copy_disputed(work, &mut files, &mut space);
     }
     for file in &mut files {
         let has_hole = work.view.holes.may_hold(of_kind(file.ino, FsKind::Extent));
@@ -266,9 +304,9 @@ fn read(work: &mut Work<'_>, ino: Ino) -> Result<File, Error> {
     Ok(file)
 }
 
-/// Gives the later owners of shared blocks a copy. Copies take at most half of the space that may
-/// be used, because the new metadata need room too.
-fn copy_shared(work: &Work<'_>, files: &mut [File], space: &mut Space) {
+/// Gives the later owners of disputed blocks a copy. Copies take at most half of the space that
+/// may be used, because the new metadata need room too.
+fn copy_disputed(work: &Work<'_>, files: &mut [File], space: &mut Space) {
     let mut busy = space.data.clone();
     busy.union_with(work.input.in_use);
     busy.union_with(work.input.metadata);
@@ -319,15 +357,16 @@ fn conclude(file: &mut File, case: &mut Case, has_hole: bool) {
     if file.has_uncertain_data || file.is_inconsistent {
         case.changes.insert(Change::DataUncertain);
     }
-    if file.is_shared {
+    if file.is_disputed {
         case.changes.insert(Change::DataShared);
     }
-    if file.has_uncertain_data || file.is_inconsistent || file.is_shared {
+    if file.has_uncertain_data || file.is_inconsistent || file.is_disputed {
         case.make_private();
     }
     // A rebuilt inode that may stay has both change indices to vouch for its uncertain extents.
-    let is_unconfirmed = file.has_uncertain_data && (case.is_certain || !is_exact);
-    if file.has_lost_data || file.is_inconsistent || file.is_shared || is_unconfirmed {
+    let is_unconfirmed =
+        file.has_uncertain_data && (case.is_certain || !is_exact || file.has_uncertain_clones);
+    if file.has_lost_data || file.is_inconsistent || file.is_disputed || is_unconfirmed {
         (case.must_move, case.is_data_changed) = (true, true);
     }
 }

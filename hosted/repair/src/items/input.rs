@@ -3,9 +3,11 @@
 use crate::block_map::BlockMap;
 use crate::error::Error;
 use crate::report::{AffectedFile, Gap, Note};
+use crate::shared::Counts;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Time;
 use outrider_core::format::key::{Key, KeyRange};
+use outrider_core::format::references::SharedExtent;
 use outrider_core::format::{Block, BlockNo, Ino, RunId};
 use std::collections::BTreeMap;
 
@@ -62,6 +64,8 @@ pub(crate) struct Input<'a> {
     /// The blocks that intact trees prove to hold no file data. An uncertain extent loses them, and
     /// a certain one that has them makes its file private.
     pub(crate) not_data: Option<&'a BlockMap>,
+    /// The references to each block beyond its first, if the trees that count them are current.
+    pub(crate) further_references: Option<&'a Counts>,
     /// The blocks that must not be written before the new root is durable.
     pub(crate) in_use: &'a BlockMap,
     /// The number of unused blocks that copies of file data must leave.
@@ -87,6 +91,10 @@ pub(crate) struct Plan {
     pub(crate) data: BlockMap,
     /// Blocks that only removed extents have. They must not be written before the new root.
     pub(crate) released: Vec<Extent>,
+    /// Whether an item has a flag of the feature `clones`.
+    pub(crate) needs_clones: bool,
+    /// The records of the table of shared blocks.
+    pub(crate) shared: Vec<SharedExtent>,
     /// The counter for the new root.
     pub(crate) next_ino: u64,
     /// The counter for the new root.

@@ -14,6 +14,7 @@ use super::checksums;
 use super::differences::{Differences, Element, Side, mix};
 use super::extents::{Sums, device_blocks, has_foreign_data};
 use super::input::{CAPACITIES, Input, LIMIT, ROOT, check_limit, is_usable};
+use super::sharing::Sharing;
 use super::tags::Balance;
 use super::usage::Charges;
 use super::view::{Item, View};
@@ -21,6 +22,7 @@ use super::work::{index_keys, position};
 use super::xattrs::Attributes;
 use crate::block_map::BlockMap;
 use crate::error::Error;
+use crate::report::Note;
 use outrider_core::format::account::QuotaKey;
 use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, parse_symlink_part};
 use outrider_core::format::key::{ItemKey, Key, KeyRange, NameSecret, name_hash};
@@ -48,8 +50,11 @@ pub(super) struct Survey {
     pub(super) directories: Vec<(Ino, Ino)>,
     /// The blocks of all certain extents.
     pub(super) data: BlockMap,
-    /// The blocks that several certain extents have. Their inodes are all suspects.
-    pub(super) shared: Option<BlockMap>,
+    /// Their overlaps. The inodes of disputed extents are all suspects.
+    pub(super) sharing: Sharing,
+    pub(super) counts_note: Option<Note>,
+    /// Whether an inode has the flag `allocated`.
+    pub(super) has_allocated: bool,
     pub(super) highest_ino: u64,
     pub(super) highest_seq: u64,
     /// The number of valid inode items.
@@ -70,7 +75,8 @@ pub(super) fn run(view: &mut View<'_>, input: &Input<'_>) -> Result<Survey, Erro
         let Pass { mut survey, differences, .. } = pass;
         let Some(unmatched) = differences.decode() else { continue };
         unmatched.into_iter().for_each(|(element, side)| survey.add_unmatched(element, side));
-        survey.find_sharers(view)?;
+        survey.counts_note = survey.sharing.compare(input);
+        survey.find_disputed(view)?;
         return Ok(survey);
     }
     Err(Error::TooCorrupt { limit: LIMIT })
@@ -103,15 +109,17 @@ impl Survey {
         }
     }
 
-    /// Finds the first owners of shared blocks. That takes a second pass, but no hole causes it.
-    fn find_sharers(&mut self, view: &mut View<'_>) -> Result<(), Error> {
-        let Some(shared) = &self.shared else { return Ok(()) };
+    /// Finds the inodes of disputed extents. That takes a second pass, but no hole causes it.
+    fn find_disputed(&mut self, view: &mut View<'_>) -> Result<(), Error> {
+        if !self.sharing.has_disputes() {
+            return Ok(());
+        }
         let mut scan = view.scan(KeyRange::ALL)?;
         while let Some(item) = scan.next(view)? {
             if let (ItemKey::Extent { ino, last }, Some(value)) =
                 (item.parsed, item.version.bytes())
                 && let Ok(extent) = FileExtent::parse(last, value)
-                && device_blocks(&extent).is_some_and(|blocks| shared.overlaps(blocks))
+                && device_blocks(&extent).is_some_and(|it| self.sharing.is_disputed(&extent, it))
             {
                 self.suspects.insert(ino);
                 check_limit(self.suspects.len())?;
@@ -189,7 +197,9 @@ impl<'a> Pass<'a> {
             unmatched_index: Vec::new(),
             directories: Vec::new(),
             data: BlockMap::new(input.volume_blocks),
-            shared: None,
+            sharing: Sharing::new(input.volume_blocks),
+            counts_note: None,
+            has_allocated: false,
             highest_ino: ROOT.0,
             highest_seq: 0,
             inodes: 0,
@@ -302,6 +312,7 @@ impl<'a> Pass<'a> {
         let Ok(inode) = Inode::parse(value) else { return };
         let ino = self.current.ino;
         self.survey.inodes += 1;
+        self.survey.has_allocated |= inode.allocated;
         self.survey.charges.add(&inode);
         self.current.inode = Some(inode);
         self.current.is_suspect |= !is_certain || !is_usable(ino.0);
@@ -366,9 +377,7 @@ impl<'a> Pass<'a> {
         }
         current.is_suspect |=
             self.input.metadata.overlaps(blocks) || has_foreign_data(extent, self.input.not_data);
-        for taken in self.survey.data.set_extents(blocks) {
-            self.survey.shared.get_or_insert_with(|| BlockMap::new(volume_blocks)).insert(taken);
-        }
+        self.survey.sharing.take(extent, blocks, &self.survey.data);
         self.survey.data.insert(blocks);
     }
 

@@ -43,8 +43,11 @@ fn change_item(draft: &mut Draft, rng: &mut Rng) {
 #[test]
 fn randomly_changed_items_are_repaired() {
     let mut with_files = 0;
-    for seed in 0..trials(60) {
+    for seed in 0..trials(90) {
         let (mut draft, mut rng) = (Draft::consistent(), Rng::new(seed));
+        if seed % 3 == 2 {
+            draft.add_clones();
+        }
         for _ in 0..=seed % 8 {
             change_item(&mut draft, &mut rng);
         }
@@ -52,5 +55,5 @@ fn randomly_changed_items_are_repaired() {
         let report = report.unwrap_or_else(|what| panic!("seed {seed}: {what}"));
         with_files += u64::from(!report.files.is_empty());
     }
-    assert!(with_files > trials(60) / 2, "only {with_files} volumes had affected files");
+    assert!(with_files > trials(90) / 2, "only {with_files} volumes had affected files");
 }

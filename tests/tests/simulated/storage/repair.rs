@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod bad_sectors;
+mod clone_history;
+mod clones;
 pub(crate) mod disk;
 mod full;
 mod io_errors;

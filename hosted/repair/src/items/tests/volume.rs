@@ -269,6 +269,7 @@ impl Volume {
             volume_blocks: BLOCKS,
             metadata: &metadata,
             not_data: Some(&free),
+            further_references: None,
             in_use: &metadata,
             blocks_kept_free: self.blocks_kept_free,
             has_quotas: self.has_quotas,

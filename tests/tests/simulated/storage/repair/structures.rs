@@ -228,8 +228,7 @@ fn free_trees_of_several_levels_serve_a_server() {
 
 /// A volume whose files have all blocks but the takeover reserve and `spare` of the commit
 /// reserve. It has a bad index block.
-fn full(spare: u64) -> (DiskImage, DiskImage) {
-    let mut draft = Draft::consistent();
+pub(super) fn full(mut draft: Draft, spare: u64) -> (DiskImage, DiskImage) {
     draft.clients.clear();
     draft.quarantine.clear();
     let free = draft.lay_out().of_tree(Tree::FreeByLength).clone();
@@ -261,13 +260,13 @@ fn full(spare: u64) -> (DiskImage, DiskImage) {
 
 #[test]
 fn full_volume_is_repaired_in_its_reserves_or_refused() {
-    let (bad, good) = full(60);
+    let (bad, good) = full(Draft::consistent(), 60);
     assert_eq!(root(&good).fields().free_blocks.get(), 0);
     let mut disk = Disk::new(&bad);
     assert!(matches!(disk.repair(), Err(Error::TooFull { .. })) && !disk.is_written());
     disk.options.accepts_full = true;
     assert!(!disk.repair_cleanly().unwrap().has_loss() && contents(&disk.image) == contents(&good));
-    let mut disk = Disk::new(&full(1).0);
+    let mut disk = Disk::new(&full(Draft::consistent(), 1).0);
     assert!(disk.repair() == Err(Error::NoSpace) && !disk.is_written());
 }
 
