@@ -10,6 +10,7 @@ first error it prints one line on stderr and exits with status 1.
 With --tree it also prints every path and its contents.
 """
 
+import functools
 import json
 import struct
 import sys
@@ -42,11 +43,23 @@ def crc_table():
 TABLE = crc_table()
 
 
-def crc32c(data, seed):
-    register = ~seed & 0xFFFFFFFF
+def advance(register, data):
     for byte in data:
         register = TABLE[(register ^ byte) & 0xFF] ^ register >> 8
-    return ~register & 0xFFFFFFFF
+    return register
+
+
+advance_cached = functools.lru_cache(1 << 14)(advance)
+
+
+def crc32c(data, seed):
+    """A CRC is linear, so a block that recurs is summed once, as is each bit of the register."""
+    register, whole, zeros = ~seed & 0xFFFFFFFF, len(data) // BLOCK * BLOCK, bytes(BLOCK)
+    for at in range(0, whole, BLOCK):
+        before, register = register, advance_cached(0, data[at:at + BLOCK])
+        for bit in range(32):
+            register ^= advance_cached(before & 1 << bit, zeros)
+    return ~advance(register, data[whole:]) & 0xFFFFFFFF
 
 
 # SipHash (Aumasson and Bernstein), with c rounds for each word and d at the end.
@@ -93,6 +106,8 @@ class Volume:
         self.seed = 0
         self.fsid = None
         self.owners = {}
+        # For each shared block, the references that no extent has accounted for yet.
+        self.references, self.saturated = {}, set()
 
     def read(self, blkno):
         demand(blkno < self.device_blocks, f"block {blkno} lies behind the device's end")
@@ -127,8 +142,8 @@ class Volume:
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
-        # Bit 7: quotas.
-        demand(incompat & ~0x32bf1 == 0, f"unknown features {incompat:#x}")
+        # Bit 7: quotas. Bit 14: clones.
+        demand(incompat & ~0x36bf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -162,7 +177,7 @@ class Volume:
     def begin(self):
         found = self.read_super(16)
         self.fsid, self.blocks = found["fsid"], found["blocks"]
-        self.has_settings = struct.unpack_from("<Q", found["rest"], 144 - 32)[0] & 0x20
+        (self.features,) = struct.unpack_from("<Q", found["rest"], 144 - 32)
         self.seed, self.name_key = found["crc_seed"], found["name_key"]
         self.rings = [64]
         if found["mirror_ring"]:
@@ -176,7 +191,7 @@ class Volume:
         if not any(data[offset:offset + 40]):
             return self.blocks
         _, _, blocks, _, _, voters, zero = struct.unpack_from("<QQQQIB3s", data, offset)
-        demand(self.has_settings, "settings without the feature")
+        demand(self.features & 0x20, "settings without the feature")
         demand(16384 <= blocks <= 1 << 52 and 0 < voters < 128 and not any(zero), "settings")
         return max(blocks, self.blocks)
 
@@ -230,12 +245,13 @@ class Volume:
             commit, data = self.open(ring + at, b"ORrt")
             term, _, _, _, _, _, free_blocks, cursor = struct.unpack_from("<8Q", data, 32)
             demand(at == 2 * ((term >> 8) % 32) + commit % 2, "root: in another's place")
-            demand(not any(data[1680:]), "root: reserved bytes")
+            demand(not any(data[1744:]), "root: reserved bytes")
             size = self.settings(data, 1640)
             demand(free_blocks <= size and cursor <= size, "root: a count")
             names = ["free_by_block", "free_by_length", "manifest", "clients", "loans",
                      "open_seqs", "freed", "quarantine"]
             trees = {name: self.tree(data, 96 + 24 * i, size) for i, name in enumerate(names)}
+            trees.update(references=self.tree(data, 1680, size), shared=self.tree(data, 1704, size))
             levels = list(struct.unpack_from("<10Q", data, 288))
             takeover = [start for start in struct.unpack_from("<31Q", data, 368) if start]
             takeover = [(start, 48 * self.node_blocks) for start in takeover]
@@ -250,7 +266,9 @@ class Volume:
         except Wrong:
             return None
         return {"term": term, "commit": commit, "free_blocks": free_blocks, "trees": trees,
-                "levels": levels, "takeover": takeover, "reserve": reserve, "blocks": size}
+                "levels": levels, "takeover": takeover, "reserve": reserve, "blocks": size,
+                "features": struct.unpack_from("<Q", data, 1664)[0],
+                "sharing": struct.unpack_from("<QQ", data, 1728)}
 
     # Btrees.
 
@@ -340,6 +358,46 @@ class Volume:
                 for start, blocks in extents:
                     self.claim(start, blocks, name)
         return counts
+
+    # Shared blocks.
+
+    def refer(self, start, blocks, times):
+        demand(self.has_clones and blocks, f"shared blocks {start}+{blocks}")
+        for blkno in range(start, start + blocks):
+            if blkno not in self.references:
+                self.claim(blkno, 1, "clones")
+            self.references[blkno] = self.references.get(blkno, 1) + times
+
+    def read_shared(self, root):
+        self.has_clones = (self.features | root["features"]) & 1 << 14
+        queued = saved = end = 0
+        for key, value in self.items(root["trees"]["shared"], 10):
+            (last,), (blocks, count) = struct.unpack(">Q", key), struct.unpack("<QI", value)
+            demand(count and last + 1 - blocks >= end, f"the shared blocks up to {last}")
+            end, saved = last + 1, saved + blocks * (count - 1)
+            self.refer(end - blocks, blocks, count - 1)
+            self.saturated.update(range(end - blocks, end) if count == ALL_ONES else ())
+        for key, value in self.items(root["trees"]["references"], 9):
+            demand(len(key) == 12 and value, "a list of references")
+            for start, blocks, pool in struct.iter_unpack("<QII", value):
+                demand(pool in (8, 9), "a reference's pool")
+                for blkno in range(start, min(start + blocks, self.blocks)):
+                    demand(self.references.get(blkno, 1), f"block {blkno}: used after count 0")
+                self.refer(start, blocks, 1 if pool == 8 else -1)
+                queued += 1
+        demand((queued, saved & MASK) == root["sharing"], "the root's totals of shared blocks")
+
+    def claim_cloned(self, start, blocks, owner):
+        demand(self.has_clones, f"{owner}: cloned without the feature")
+        for blkno in range(start, start + blocks):
+            if blkno in self.references:
+                self.references[blkno] -= 1
+            else:
+                self.claim(blkno, 1, owner)
+
+    def verify_counts(self):
+        for blkno, rest in self.references.items():
+            demand(not rest or blkno in self.saturated, f"block {blkno}: count is off by {rest}")
 
     # Runs.
 
@@ -445,8 +503,8 @@ class Volume:
 
 KINDS = {0o010000: 0, 0o020000: 1, 0o040000: 2, 0o060000: 3, 0o100000: 4, 0o120000: 5, 0o140000: 6}
 DIRECTORY, REGULAR, SYMLINK = 2, 4, 5
-OFFLINE, UNWRITTEN = 1, 2
-SEALED, COUNTED = 16, 32
+OFFLINE, UNWRITTEN, CLONED = 1, 2, 4
+SEALED, COUNTED, ALLOCATED = 16, 32, 256
 CHECKSUMS, ALL_ONES = 64, 0xFFFFFFFF
 USER, GROUP, PROJECT = 1, 2, 3
 TAGS = (b"hide", b"srch", b"indx", b"totl")
@@ -467,7 +525,7 @@ class Inode:
         self.unit_shift, self.checksums = value[3], {}
         demand(value[2] <= 8 and self.unit_shift in (0, 12, 16), f"inode {ino}: checksum fields")
         demand(all(nsec < 10 ** 9 for _, nsec in times), f"inode {ino}: a time")
-        demand(self.flags < 256, f"inode {ino}: flags")
+        demand(self.flags < 512, f"inode {ino}: flags")
         demand(self.mode & 0o170000 in KINDS, f"inode {ino}: mode {self.mode:o}")
         self.ino, self.kind = ino, KINDS[self.mode & 0o170000]
         demand(self.kind == REGULAR or not self.flags & SEALED, f"inode {ino}: sealed")
@@ -585,6 +643,8 @@ class Files:
         demand(fourth == 0 or kind == 2, f"inode {ino}: a part of {key}")
         if kind == 1:
             demand(second == third == 0, f"inode {ino}: key")
+            may_be_allocated = inode.kind == REGULAR and self.volume.has_clones
+            demand(may_be_allocated or not inode.flags & ALLOCATED, f"inode {ino}: allocated")
         elif kind == 2:
             parts = inode.xattrs.setdefault((second, third), [])
             demand(len(parts) == fourth and value, f"inode {ino}: parts of attribute {third}")
@@ -644,16 +704,18 @@ class Files:
         blocks = -(-inode.size // BLOCK)
         for last, start, count, flags in inode.extents:
             what = f"inode {inode.ino}: the extent that ends with {last}"
-            demand(flags & ~3 == 0 and 0 < count <= last + 1, what)
+            demand(flags <= CLONED and 0 < count <= last + 1, what)
             demand(last + 1 - count >= end, f"{what} overlaps")
             demand(start or flags & OFFLINE, f"{what} is nowhere")
             demand(bool(start and flags & OFFLINE) <= bool(flags & UNWRITTEN), f"{what}: flags")
             end = last + 1
-            online += 0 if flags else count
+            online += 0 if flags & ~CLONED else count
             offline += count if flags & OFFLINE else 0
             reserved = flags & UNWRITTEN and not flags & OFFLINE
             demand(end <= blocks or reserved or inode.flags & 1, f"{what} lies behind the end")
-            if start:
+            if flags == CLONED:
+                self.volume.claim_cloned(start, count, f"inode {inode.ino}")
+            elif start:
                 self.volume.claim(start, count, f"inode {inode.ino}")
         demand((online, offline) == (inode.online, inode.offline), f"inode {inode.ino}: blocks")
         unwritten = sum(count for _, _, count, flags in inode.extents if flags == UNWRITTEN)
@@ -710,7 +772,7 @@ class Files:
         """A file's contents. Holes read as zeros. The checksums in force must match."""
         data, units = bytearray(-(-inode.size // BLOCK) * BLOCK), set()
         for last, start, count, flags in inode.extents:
-            for number in range(count if start and not flags else 0):
+            for number in range(count if start and not flags & ~CLONED else 0):
                 at = (last + 1 - count + number) * BLOCK
                 if at < len(data):
                     data[at:at + BLOCK] = self.volume.read(start + number)
@@ -770,6 +832,7 @@ def summary(path, with_tree):
     for start, blocks in root["takeover"] + root["reserve"]:
         volume.claim(start, blocks, "a reserve")
     counts = volume.read_trees(root)
+    volume.read_shared(root)
     runs = volume.read_manifest(root)
     counts["manifest"] = len(runs)
     items = {}
@@ -779,6 +842,7 @@ def summary(path, with_tree):
     files = Files(volume, items)
     demand(1 in files.inodes, "no root directory")
     files.verify()
+    volume.verify_counts()
     tree = files.walk()
     leaked = volume.blocks - 1 - FIRST - len(volume.owners)
     demand(leaked == 0, f"{leaked} blocks are nowhere")

@@ -4,7 +4,8 @@
 use outrider_cluster::needs::Need;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
-use outrider_tests::fixtures::second_reader::{Agreed, agree};
+use outrider_tests::fixtures::second_reader::{Agreed, agree, read};
+use outrider_tests::fixtures::volumes::Draft;
 use outrider_tests::scenario::mount;
 
 #[test]
@@ -22,4 +23,16 @@ fn independent_reader_agrees_on_simulated_disks() {
     }
     println!("{agreed:?}");
     assert!(agreed.paths > 60);
+}
+
+#[test]
+fn independent_reader_verifies_the_counts_of_shared_blocks() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    let mut draft = Draft::consistent();
+    draft.add_clones();
+    read(&draft.lay_out().image()).unwrap();
+    draft.shared[0].count += 1;
+    assert!(read(&draft.lay_out().image()).unwrap_err().contains("count"));
 }
