@@ -27,6 +27,7 @@ use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, FreedKey, Length, LoanKey, OpenSeq, OpenSeqKey,
     OwnerKind, QuarantineKey, extent, list,
 };
+use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
 use outrider_repair::walk::Tree;
@@ -65,7 +66,7 @@ pub(crate) enum Section {
     Items,
     /// The run number NR, with all its items.
     Segment,
-    /// Free, freed, quarantined and reserved space.
+    /// Free, freed, quarantined, reserved and shared space.
     Alloc,
     /// Clients and their preallocated space.
     Clients,
@@ -311,7 +312,31 @@ impl Volume {
             "quarantine": quarantine,
             "reserve": extents(root.reserve()),
             "takeover": takeover,
+            "references": self.references(&root)?,
+            "shared": self.shared(&root)?,
         }))
+    }
+
+    fn references(&self, root: &Root) -> Result<Value, Failure> {
+        let mut lists = Vec::new();
+        self.each(root, Tree::References, &mut |key, value| {
+            let commit = whole::<FreedKey>(key)?.commit.get();
+            let entries = journal::references(queued(value, self.super_block.blocks())?);
+            lists.push(json!({ "commit": commit, "entries": entries }));
+            Ok(())
+        })?;
+        Ok(lists.into())
+    }
+
+    fn shared(&self, root: &Root) -> Result<Value, Failure> {
+        let (mut records, blocks) = (Vec::new(), self.super_block.blocks());
+        self.each(root, Tree::Shared, &mut |key, value| {
+            let SharedExtent { extent, count } = SharedExtent::parse(key, value, blocks)?;
+            let blkno = extent.start().0;
+            records.push(json!({ "blkno": blkno, "blocks": extent.len(), "count": count }));
+            Ok(())
+        })?;
+        Ok(records.into())
     }
 
     fn clients(&self) -> Result<Value, Failure> {
@@ -405,6 +430,8 @@ fn show_root(root: &Root) -> Value {
         ("open_seqs", &fields.open_seqs),
         ("freed", &fields.freed),
         ("quarantine", &fields.quarantine),
+        ("references", &fields.references),
+        ("shared", &fields.shared),
     ];
     let trees: Map<String, Value> = trees
         .iter()
@@ -421,6 +448,8 @@ fn show_root(root: &Root) -> Value {
         "commit": root.commit().0,
         "settings": root.settings().as_ref().map(show_settings),
         "free_blocks": fields.free_blocks.get(),
+        "queued_references": fields.queued_references.get(),
+        "saved_blocks": fields.saved_blocks.get(),
         "next_client": next_client.get(),
         "next_ino": next_ino.get(),
         "next_seq": next_seq.get(),

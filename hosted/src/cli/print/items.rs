@@ -236,6 +236,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "next_xattr_id": inode.next_xattr_id,
                 "truncating": inode.truncating,
                 "preallocated": inode.preallocated,
+                "allocated": inode.allocated,
                 "unwritten_blocks": inode.unwritten_blocks,
                 "immutable": inode.protection.immutable,
                 "append_only": inode.protection.append_only,
@@ -279,6 +280,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
             json!({
                 "ino": ino.0, "first": file.first().0, "blocks": file.len,
                 "mapping": kind, "blkno": at,
+                "cloned": matches!(file.mapping, Mapping::Data(written) if written.is_cloned),
             })
         }
     })

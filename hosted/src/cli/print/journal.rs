@@ -3,7 +3,7 @@
 use crate::volume::journals::{Journal, as_run};
 use outrider_core::format::journal::JournalEntry;
 use outrider_core::format::records::Pool;
-use outrider_core::format::wire::message::PoolParts;
+use outrider_core::format::wire::message::{PoolPart, PoolParts};
 use serde_json::{Value, json};
 
 /// The size and usage of a journal.
@@ -26,6 +26,15 @@ pub(super) fn details(journal: &Journal) -> Value {
     value
 }
 
+/// The additions and drops of references in a list, in their order.
+pub(super) fn references(parts: PoolParts<'_>) -> Value {
+    let show = |part: PoolPart| {
+        let verb = if part.pool == Pool::Add { "add" } else { "drop" };
+        format!("{verb} {}+{}", part.start, part.count)
+    };
+    parts.iter().filter(|part| part.pool.is_reference()).map(show).collect()
+}
+
 fn show_entry(entry: &JournalEntry<'_>) -> Value {
     let parts = |parts: PoolParts<'_>, pool| -> Value {
         let parts = parts.iter().filter(|part| part.pool == pool);
@@ -39,5 +48,6 @@ fn show_entry(entry: &JournalEntry<'_>) -> Value {
         "used": parts(entry.used, Pool::Data),
         "inodes": parts(entry.used, Pool::Inodes),
         "freed": parts(entry.freed, Pool::Data),
+        "references": references(entry.freed),
     })
 }
