@@ -8,8 +8,8 @@
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
-    block, btree, extent, item, journal, key, parity, quorum, quota, records, root, run, settings,
-    super_block, tags,
+    block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
+    run, settings, super_block, tags,
 };
 use std::path::{Path, PathBuf};
 
@@ -52,6 +52,7 @@ const DISK: &[(&str, &[Structure])] = &[
             records::OpenSeq,
             records::FreedKey,
             records::QuarantineKey,
+            references::SharedRecord,
         ],
     ),
     (
