@@ -6,6 +6,8 @@ use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_DEFAULT, INCOMPAT_REDUNDANCY};
 use outrider_core::format::super_block::Super;
+use outrider_core::lsm::picker::Policy;
+use outrider_core::server::ServerLimits;
 use outrider_repair::report::NoteKind;
 use outrider_tests::check::image::check;
 use outrider_tests::cluster::volume::{BLOCKS, formatted_as, volume};
@@ -22,7 +24,10 @@ struct Host(Walk<MountedImage>);
 impl Host {
     fn mount(image: DiskImage, power: u8) -> Host {
         let volume = volume(&image).unwrap();
-        let cluster = MountedImage::new(image, volume, power);
+        // Older versions of the items stay, for a loss to uncover.
+        let compaction = Policy { level_0_runs: 32, ..Policy::STANDARD };
+        let limits = ServerLimits { compaction, ..ServerLimits::for_clients(4) };
+        let cluster = MountedImage::with_limits(image, volume, power, limits);
         cluster.mount().unwrap();
         Host(Walk::over(cluster))
     }
@@ -64,7 +69,6 @@ impl Host {
 
     fn unmount(self) -> DiskImage {
         self.0.model.unmount().unwrap();
-        self.0.model.quiesce().unwrap();
         self.image()
     }
 }
@@ -85,7 +89,6 @@ fn crashed() -> (DiskImage, Super, Tree) {
     host.run(&create("new", 4, 8));
     host.clone_file("new", "new copy");
     host.0.model.idle().unwrap();
-    host.0.model.quiesce().unwrap();
     host.clone_file("a", "d");
     host.overwrite_and_sync("b", 70_000);
     let image = host.image();
@@ -105,6 +108,7 @@ fn no_lost_block_changes_a_clone_silently() {
     let (image, volume, expected) = crashed();
     assert_eq!(files(&image), expected);
     let shared = root(&image).fields().shared.node.blkno().0;
+    let mut is_source_rescued = false;
     for place in parts(&image, &volume) {
         if !matches!(place.part, Part::Root | Part::Node(_) | Part::Items) {
             continue;
@@ -115,6 +119,10 @@ fn no_lost_block_changes_a_clone_silently() {
             assert!(place.part == Part::Items || !report.has_loss(), "{place:?}: {report:?}");
             let found = files(&disk.image);
             assert!(report.has_loss() || found == expected, "{place:?}");
+            // Its older extent lacks the flag, and has the blocks of its clones.
+            is_source_rescued |= found.iter().any(|(path, file)| {
+                path.ends_with("-template") && file.data == expected["/template"].data
+            });
             if report.notes.iter().any(|it| it.kind == NoteKind::Journal && it.may_lose_data) {
                 continue;
             }
@@ -123,6 +131,7 @@ fn no_lost_block_changes_a_clone_silently() {
             }
         }
     }
+    assert!(is_source_rescued);
 }
 
 #[test]
@@ -136,6 +145,7 @@ fn rebuilt_table_serves_until_the_last_clone_is_deleted() {
     assert_eq!(read_tree(&mut host.0.model).unwrap().0["/c"], expected["/c"]);
     let names = ["template", "a", "b", "c", "d", "new", "new copy"];
     host.run(&names.map(|name| Step::Unlink { path: vec![name] }));
+    host.0.model.quiesce().unwrap();
     let image = host.unmount();
     assert_eq!(check(&image, &volume(&image).unwrap()), []);
     assert_eq!(root(&image).fields().saved_blocks.get(), 0);
