@@ -4,7 +4,8 @@
 //! between guest memory and the device. Any other is passed to the I/O workers with a copy. So is
 //! one that must wait for the lease, the write barrier or an earlier write, and one that has
 //! failed: a guest may change a buffer in flight, which a device with digests refuses. For the
-//! same reason, a read that has checksums is verified in a copy.
+//! same reason, a read that has checksums is verified in a copy. The workers also do the redirected
+//! writes that copy from shared blocks.
 //!
 //! # Invariants
 //!
@@ -340,6 +341,7 @@ impl InFlight {
         let device = workers.device();
         let may_begin = running.copied_from.is_none()
             && transfer.sums.is_none()
+            && transfer.copy.is_none()
             && !has_faulted()
             && workers.can_begin(&transfer);
         let queue = |&IoRange { at, len, place }: &IoRange| {
