@@ -38,6 +38,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.list_names(Key::readdir(*dir, *pos), Key::readdir(*dir, u64::MAX))
             }
             Query::Stat { ino } => self.stat(*ino),
+            Query::Allocated(ino) => {
+                self.lock_inodes(&[(*ino, Mode::Read)])?;
+                Ok(Reply::Count(self.inode(*ino)?.allocated.into()))
+            }
         }
     }
 

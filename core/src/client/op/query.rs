@@ -136,6 +136,9 @@ impl Link {
 /// A query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Query {
+    /// A [`Count`](super::Reply::Count) of 1 if fallocate(2) has reserved space for this file on a
+    /// volume with clones, or else of 0.
+    Allocated(Ino),
     /// A [`Page`] of the inodes between two positions of a feed. Root only, because it bypasses
     /// directory permissions.
     Walk {

@@ -158,6 +158,7 @@ impl Image {
     /// Continues with a file that is open, or lost.
     pub(super) fn inherit(&mut self, open: Option<(Handle, Claim)>, size: u64) {
         let Export { spec, is_snapshot, .. } = &*self.export;
+        let has_clones = self.requests.client().with(|node, _| node.config().volume.has_clones());
         self.open = open.map(|(handle, claim)| {
             let image = OpenImage {
                 ino: spec.ino,
@@ -166,6 +167,7 @@ impl Image {
                 is_writable: !spec.is_read_only,
                 is_shared: spec.is_shared,
                 is_snapshot: *is_snapshot,
+                has_clones,
             };
             (handle, Ownership::new(image, claim, RandomState::new().hash_one(0)))
         });

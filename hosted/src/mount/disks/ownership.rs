@@ -27,6 +27,7 @@ use claim::Guest;
 pub use claim::{Claim, Peer, Refusal};
 use mark::Mark;
 pub use mark::nanoseconds;
+use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Attr, Handle, Op, OpError, Reply, XattrMode};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
@@ -67,6 +68,8 @@ pub struct OpenImage {
     pub is_shared: bool,
     /// It is on a snapshot mount, which has no writers, and no server for locks.
     pub is_snapshot: bool,
+    /// Its volume has the feature `clones`.
+    pub has_clones: bool,
 }
 
 /// A call of the client.
@@ -97,6 +100,8 @@ enum Step {
     Probe(u64),
     Unlock(u64, u64),
     Stat,
+    /// Asks whether fallocate(2) has reserved the image.
+    ReadAllocated,
     ReadMark,
     WriteMark(Mark),
     Sync,
@@ -128,6 +133,8 @@ pub struct Ownership {
     mark: Mark,
     attr: Option<Attr>,
     reserved_sectors: u64,
+    /// The image may be a clone, whose blocks reserve nothing.
+    may_share: bool,
     must_probe: bool,
     wants_write: bool,
     /// A sync must precede a clean mark and an unlock.
@@ -156,6 +163,7 @@ impl Ownership {
             mark: Mark::default(),
             attr: None,
             reserved_sectors: 0,
+            may_share: false,
             must_probe: false,
             wants_write: false,
             owes_sync: false,
@@ -336,7 +344,7 @@ impl Ownership {
         if self.claim.is_booting() && !self.is_overdue(now) {
             plan.push(Step::Test(HANDS_OVER));
         }
-        plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadMark]);
+        plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadAllocated, Step::ReadMark]);
         let has_kept_locks = self.claim.expected_until.is_some()
             || (self.claim.is_owner && self.claim.mtimes.is_none());
         plan.extend((!has_kept_locks).then_some(Step::TrySync));
@@ -391,7 +399,7 @@ impl Ownership {
                 let was_owner = self.claim.expected_until.take().is_some() || self.claim.is_owner;
                 self.owes_sync = was_owner && self.image.is_writable;
                 (self.claim.is_owner, self.claim.mtimes, self.waits_since) = (true, None, None);
-                self.reserved_sectors = self.mark.reserved_sectors_of(&attr);
+                self.reserved_sectors = self.mark.reserved_sectors_of(&attr, self.may_share);
             }
             // The guest goes on waiting, for as long as the holder of the locks changes nothing.
             Stage::Unlocked => {
@@ -445,7 +453,8 @@ impl Ownership {
 
     /// The call of a step, unless this kind of export has no use for it.
     fn call_for(&self, step: Step) -> Option<Call> {
-        let OpenImage { ino, handle, pid, is_writable, is_shared, is_snapshot } = self.image;
+        let OpenImage { ino, handle, pid, is_writable, is_shared, is_snapshot, has_clones } =
+            self.image;
         let lock = |command, kind, first, last| {
             let file = File { ino, family: Family::Fcntl };
             let (owner, span) = (Owner { client: ClientId(0), id: handle.0 }, Span { first, last });
@@ -464,6 +473,7 @@ impl Ownership {
             }
             Step::Unlock(first, last) => lock(LockCommand::Unlock, kind, first, last),
             Step::Stat => Some(plain(Op::Getattr { ino })),
+            Step::ReadAllocated => has_clones.then(|| plain(Op::Query(Query::Allocated(ino)))),
             Step::ReadMark | Step::WriteMark(_) if is_shared => None,
             Step::ReadMark => Some(plain(Op::Getxattr { ino, name: Mark::name() })),
             Step::WriteMark(mark) => {
@@ -498,6 +508,7 @@ impl Ownership {
             }
             (Step::Probe(_), _) => self.claim.ignores_mark &= result == Ok(Reply::FileLock(None)),
             (Step::Stat, Ok(Reply::Attr(attr))) => self.attr = Some(attr),
+            (Step::ReadAllocated, Ok(reply)) => self.may_share = reply == Reply::Count(0),
             (Step::ReadMark, Ok(_)) => self.mark = Mark::parse(bytes),
             (Step::ReadMark, Err(OpError::NoData | OpError::Range)) => self.mark = Mark::default(),
             // A reserved image must be writable on a volume that is too full for a first mark.

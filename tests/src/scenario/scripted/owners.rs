@@ -42,8 +42,15 @@ struct Site {
 }
 
 fn ownership(File { ino, handle, .. }: File, claim: Claim, rng: &mut Rng) -> Ownership {
-    let image =
-        OpenImage { ino, handle, pid: 1, is_writable: true, is_shared: false, is_snapshot: false };
+    let image = OpenImage {
+        ino,
+        handle,
+        pid: 1,
+        is_writable: true,
+        is_shared: false,
+        is_snapshot: false,
+        has_clones: false,
+    };
     Ownership::new(image, claim, rng.below(u64::MAX))
 }
 

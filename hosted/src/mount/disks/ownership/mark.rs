@@ -53,10 +53,11 @@ impl Mark {
         words.map(u64::to_le_bytes).concat()
     }
 
-    /// The space that its image has reserved now. One that only guests have filled is still thin.
-    pub(super) fn reserved_sectors_of(self, attr: &Attr) -> u64 {
+    /// The space that its image has reserved now. One that only guests have filled is still thin,
+    /// and so is one that `may_share` its blocks: keeping those at a discard would take new space.
+    pub(super) fn reserved_sectors_of(self, attr: &Attr, may_share: bool) -> u64 {
         let is_as_left = self.is_dirty || self.mtime == nanoseconds(attr.mtime);
-        if !is_as_left && attr.sectors >= attr.size / 512 {
+        if !is_as_left && !may_share && attr.sectors >= attr.size / 512 {
             attr.sectors
         } else if attr.sectors >= self.reserved_sectors {
             self.reserved_sectors
