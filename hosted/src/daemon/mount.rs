@@ -205,6 +205,7 @@ pub(crate) fn run_checked(
     predecessors.map(|it| it.start(node.clone())).transpose().map_err(failed)?;
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     requests.fail_offline(config.options.fails_offline);
+    requests.clone_copies(config.options.clones_copies);
     // A successor's node has output at once, for which the connection must be there.
     let connect = || drop(requests_slot.set(Arc::clone(&requests)));
     if !inheritance.is_successor() {

@@ -28,6 +28,7 @@ use listers::Listers;
 use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
+use outrider_core::client::op::clones::CloneOp;
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::Invalidation;
@@ -218,7 +219,7 @@ impl Coherence {
                     Some(_) | None => Subject::None,
                 }
             }
-            Op::Write { ino, .. } | Op::Fallocate { ino, .. } => {
+            Op::Write { ino, .. } | Op::Fallocate { ino, .. } | Op::Clone(CloneOp { ino, .. }) => {
                 locked(&self.pages).note_write(ino);
                 Subject::None
             }
@@ -235,6 +236,7 @@ impl Coherence {
             Op::Write { ino, .. }
             | Op::Setattr { ino, .. }
             | Op::Fallocate { ino, .. }
+            | Op::Clone(CloneOp { ino, .. })
             | Op::Setxattr { ino, .. }
             | Op::Archive(ArchiveOp::Move { ino, .. } | ArchiveOp::Restore { ino, .. })
             | Op::Removexattr { ino, .. } => Some(ino),

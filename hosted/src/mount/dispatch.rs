@@ -115,6 +115,8 @@ pub struct Dispatcher<H: ClientHandle> {
     waiters: Waiters,
     /// Requests that meet offline data fail instead of waiting.
     fails_offline: AtomicBool,
+    /// A copy may clone, if the volume has the feature.
+    clones_copies: AtomicBool,
     atimes: AtimeQueue,
     filler: Filler,
     own_listing: OwnListing,
@@ -158,6 +160,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             interrupts: Interrupts::default(),
             waiters: Waiters::new(),
             fails_offline: AtomicBool::new(false),
+            clones_copies: AtomicBool::new(true),
             atimes: AtimeQueue::default(),
             filler,
             own_listing: OwnListing::default(),
@@ -390,12 +393,24 @@ impl<H: ClientHandle> Dispatcher<H> {
         {
             return self.submit_unless_locked(id, ino, request);
         }
-        match self.kernel.get() {
+        match &request.op {
+            // Before a copy_file_range(2), the kernel writes the source's pages back by itself.
+            Op::Clone(clone) if is_ioctl => {
+                let source = Changed { files: [Some(clone.source), None], ..changed };
+                self.after_invalidating(source, move |this| this.enqueue(id, request));
+            }
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {
                     this.perform(Action::Submit(id, request));
                 });
             }
+            _ => self.enqueue(id, request),
+        }
+    }
+
+    /// Passes a recorded request through its file's queue.
+    fn enqueue(&self, id: RequestId, request: Request<Buffer>) {
+        match self.kernel.get() {
             Some(kernel) => {
                 let actions = self.coherence.enqueue(kernel, id, request);
                 actions.into_iter().for_each(|action| self.perform(action));

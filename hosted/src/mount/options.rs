@@ -51,6 +51,8 @@ fields! {
     snapshot: bool = false,
     /// Reads verify the checksums of file data.
     verify: bool = true,
+    /// Large copies share blocks, if the volume has the feature `clones`.
+    clones_copies: bool = true,
     /// The directory of the volume to mount, instead of its root.
     subdir: Option<PathBuf> = None,
     /// Users other than the mounting user have access.

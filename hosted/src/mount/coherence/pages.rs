@@ -62,6 +62,7 @@ impl Role {
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => Role::WritesBack(*ino),
             Op::Setattr { ino, set, .. } if set.size.is_some() => Role::WritesBack(*ino),
             Op::ReadPages { ino, .. } | Op::Write { ino, .. } => Role::Queued(*ino),
+            Op::Clone(clone) => Role::Queued(clone.ino),
             _ => Role::None,
         }
     }

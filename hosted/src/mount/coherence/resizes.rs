@@ -16,6 +16,7 @@
 
 use super::barrier::{is_capability, proves_applied};
 use outrider_core::client::op::Op;
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::REPLY_DELAY_MAX;
 use outrider_hal::Instant;
@@ -73,7 +74,8 @@ impl Resizes {
             _ if thread == 0 => return None,
             Op::Getxattr { ino, name } if is_capability(name) => (*ino, true),
             Op::Setattr { ino, set, .. } if set.size.is_some() => (*ino, false),
-            Op::Fallocate { ino, .. } => (*ino, false),
+            Op::Fallocate { ino, .. }
+            | Op::Clone(CloneOp { ino, mode: CloneMode::Copy(_), .. }) => (*ino, false),
             _ => {
                 if proves_applied(op, false) {
                     self.threads.remove(&thread);

@@ -139,7 +139,7 @@ const fn mode_name(mode: Mode) -> &'static str {
 }
 
 /// Operation names, in the order of [`index`]. The last is for file lock requests.
-const NAMES: [&str; 34] = [
+const NAMES: [&str; 35] = [
     "lookup",
     "forget",
     "getattr",
@@ -173,6 +173,7 @@ const NAMES: [&str; 34] = [
     "query",
     "find",
     "tmpfile",
+    "clone",
     "lock",
 ];
 const READ: usize = 19;
@@ -210,14 +211,10 @@ const fn index(op: &Op) -> usize {
         Op::Listxattr { .. } => 27,
         Op::Removexattr { .. } => 28,
         Op::Statfs { .. } => 29,
-        Op::Query(_)
-        | Op::Quota(_)
-        | Op::Tags { .. }
-        | Op::Archive(_)
-        | Op::Checksums(_)
-        | Op::Clone(_) => 30,
+        Op::Query(_) | Op::Quota(_) | Op::Tags { .. } | Op::Archive(_) | Op::Checksums(_) => 30,
         Op::Find { .. } => 31,
         Op::Tmpfile { .. } => 32,
+        Op::Clone(_) => 33,
     }
 }
 

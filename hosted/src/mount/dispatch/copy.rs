@@ -1,11 +1,12 @@
 //! copy_file_range(2) inside the mount: runs the [steps](super::copying) of a copy.
 
-use super::copying::{Copying, Next};
+use super::copying::{Copying, Next, suits_clone};
 use super::pending::{RequestKind, Signal};
-use super::{ClientHandle, Dispatcher};
+use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{CopyRange, Filesystem, wall_clock};
 use crate::mount::io::transfer::block_start;
 use outrider_core::client::op::{Caller, OpBuffer, OpError, Reply, Request, RequestId};
+use outrider_core::format::super_block::Super;
 use std::sync::atomic::Ordering::SeqCst;
 
 /// The first read and write of a copy, up to this size, are followed up on the thread that ends
@@ -13,11 +14,19 @@ use std::sync::atomic::Ordering::SeqCst;
 const INLINE_BYTES_MAX: usize = 64 << 10;
 
 impl<H: ClientHandle> Dispatcher<H> {
+    /// Sets whether copies may clone.
+    pub fn clone_copies(&self, clones: bool) {
+        self.clones_copies.store(clones, SeqCst);
+    }
+
     /// Starts a copy.
     pub(super) fn begin_copy(&self, id: RequestId, caller: Caller, range: CopyRange) {
         // Only writes tell the mount whether their caller may keep the set-ID bits.
         let caller = Caller { may_keep_setid: true, ..caller };
-        let mut copying = Box::new(Copying::new(caller, range));
+        let clones = suits_clone(&range)
+            && self.clones_copies.load(SeqCst)
+            && self.client.with(|client, _| client.volume().is_some_and(Super::has_clones));
+        let mut copying = Box::new(Copying::new(caller, range, clones));
         let next = copying.proceed();
         self.continue_copy(id, copying, next);
     }

@@ -1,7 +1,9 @@
-//! The steps of a copy_file_range(2): reads and writes under one request id.
+//! The steps of a copy_file_range(2): clones, reads and writes under one request id.
 //!
 //! ```text
-//!            data                            more to copy
+//!   Clone, repeated
+//!     |  what cannot be cloned
+//!     v      data                            more to copy
 //!   Read ------------> Write ------------------------------------> Read
 //!     |  only holes                                                 ^
 //!     +--------------> Punch ---------------------------------------+
@@ -13,22 +15,34 @@
 //!
 //! * Each step is an ordinary request. Locks, declarations, quotas, seals, freezes and rejoins
 //!   therefore apply to a copy as they do to reads and writes, and it is no more atomic than those.
-//! * The reply counts the bytes up to the end of the last write, so the target is at least that
-//!   long. An error is reported only if there are none.
+//! * The reply counts the bytes up to the end of the last write or clone, so the target is at least
+//!   that long. An error is reported only if there are none.
 //! * A signal ends a copy after the step in progress, once it has something to report.
 //! * A copy never waits for offline data. It ends there, or leaves the work to the kernel.
 
 use crate::fuse::{Buffer, CopyRange};
 use crate::mount::io::transfer::block_start;
+use outrider_core::client::op::clones::{COPY_BYTES_MIN, CloneMode, CloneOp};
 use outrider_core::client::op::{
     Caller, FallocateMode, IO_BYTES_MAX, Op, OpError, Place, Reply, Transfer, WriteAt,
 };
 
 /// The most that one request copies. The kernel locks the target meanwhile, and a reload waits.
 const COPY_BYTES_MAX: u32 = 256 << 20;
+/// The least that is cloned of a large file's end, or of its data between two holes.
+const CLONED_PART_BYTES_MIN: u64 = 64 << 10;
+
+/// Whether to try a clone for this copy.
+pub(super) fn suits_clone(&CopyRange { from, to, len }: &CopyRange) -> bool {
+    let is_part = from.at == to.at && from.at >= COPY_BYTES_MIN;
+    from.ino != to.ino
+        && [from.at, to.at].into_iter().all(|at| block_start(at) == at)
+        && len >= if is_part { CLONED_PART_BYTES_MIN } else { COPY_BYTES_MIN }
+}
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
+    Clone,
     /// It reads this many bytes.
     Read(u32),
     Write(u32),
@@ -43,9 +57,11 @@ pub(super) struct Copying {
     step: Step,
     /// Bytes to copy; lowered at the end of the source, and by a signal.
     len: u32,
-    /// Bytes written or punched.
+    /// The copy suits a clone, and the client has not refused one.
+    clones: bool,
+    /// Bytes cloned, written or punched.
     done: u32,
-    /// Bytes up to the end of the last write.
+    /// Bytes up to the end of the last write or clone.
     written: u32,
     /// The read has met a block with data.
     has_data: bool,
@@ -60,12 +76,13 @@ pub(super) enum Next {
 }
 
 impl Copying {
-    pub(super) fn new(caller: Caller, range: CopyRange) -> Copying {
+    pub(super) fn new(caller: Caller, range: CopyRange, clones: bool) -> Copying {
         Copying {
             caller,
             range,
             step: Step::Read(0),
             len: range.len.min(COPY_BYTES_MAX.into()) as u32,
+            clones,
             done: 0,
             written: 0,
             has_data: false,
@@ -78,17 +95,19 @@ impl Copying {
         self.has_data |= transfer.ranges.iter().any(|range| range.place != Place::Hole);
     }
 
-    /// Whether nothing is copied yet. That holds for at most two steps.
+    /// Whether nothing is copied yet. That holds for at most three steps.
     pub(super) fn is_at_start(&self) -> bool {
         self.done == 0
     }
 
-    /// Reads on, or ends the copy.
+    /// Clones or reads on, or ends the copy.
     pub(super) fn proceed(&mut self) -> Next {
         if self.has_signal && self.done > 0 {
             self.len = self.done;
         }
-        if self.done < self.len {
+        if self.done < self.len && self.clones {
+            self.clone_rest()
+        } else if self.done < self.len {
             let at = self.range.from.at + u64::from(self.done);
             // Every write but the first begins at a block of the target.
             let to = self.range.to.at + u64::from(self.done);
@@ -102,6 +121,21 @@ impl Copying {
         } else {
             Next::End(Ok(Reply::Count(self.written)))
         }
+    }
+
+    fn clone_rest(&mut self) -> Next {
+        let (CopyRange { from, to, .. }, done) = (self.range, u64::from(self.done));
+        self.step = Step::Clone;
+        let clone = CloneOp {
+            source: from.ino,
+            from: from.at + done,
+            ino: to.ino,
+            handle: to.handle,
+            to: to.at + done,
+            len: u64::from(self.len) - done,
+            mode: CloneMode::Copy(from.handle),
+        };
+        Next::Step(Op::Clone(clone), None)
     }
 
     fn write(&mut self, data: &[u8]) -> Next {
@@ -127,6 +161,19 @@ impl Copying {
         may_punch: bool,
     ) -> Next {
         match (self.step, result) {
+            (Step::Clone, Ok(Reply::Offset(count))) => {
+                self.done += count as u32;
+                self.written = self.done;
+                // Only the source's end gives such a count.
+                if count == 0 || block_start(count) < count {
+                    self.len = self.done;
+                }
+                self.proceed()
+            }
+            (Step::Clone, Err(OpError::NotSupported)) => {
+                self.clones = false;
+                self.proceed()
+            }
             (Step::Read(wanted), Ok(_)) => {
                 let len = data.len() as u32;
                 if len < wanted {

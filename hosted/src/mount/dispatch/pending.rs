@@ -101,6 +101,9 @@ impl Changed {
             Op::Archive(op) => {
                 Changed { files: op.changed_files(), has_contents: true, fills: Some(op.ino()) }
             }
+            Op::Clone(clone) => {
+                Changed { files: [Some(clone.ino), None], has_contents: true, fills: None }
+            }
             Op::Setxattr { ino, .. } | Op::Removexattr { ino, .. } => {
                 Changed { files: [Some(*ino), None], ..Changed::default() }
             }

@@ -79,6 +79,7 @@ impl Dispatcher<Handle<MountNode>> {
             // These start again in the next program.
             this: _,
             fails_offline: _,
+            clones_copies: _,
             atimes: _,
             filler: _,
             lock_holders: _,

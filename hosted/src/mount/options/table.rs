@@ -73,6 +73,13 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         effect: Effect::Flag(|it, name| it.verify = name == "verify"),
     },
     MountOption {
+        forms: &["clone", "noclone"],
+        default: "clone",
+        help: "Whether copy_file_range(2), and so cp, clones large files on a volume with the \
+               feature clones. A remount does not change this.",
+        effect: Effect::Flag(|it, name| it.clones_copies = name == "clone"),
+    },
+    MountOption {
         forms: &["subdir=PATH"],
         default: "the volume's root",
         help: "Mount this directory of the volume. Needs root. Put a path with commas in double \

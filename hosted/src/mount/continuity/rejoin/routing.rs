@@ -14,6 +14,7 @@ use crate::mount::continuity::{FileState, OpenFile, Usage};
 use crate::mount::dispatch::internal::is_internal;
 use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
     Answer, Caller, Handle, Op, OpError, OpenAccess, OpenHow, Reply, ReplyTtl, Request, RequestId,
     Resume, WriteAt,
@@ -249,6 +250,24 @@ impl<'m> Rejoin<'m> {
             Some(file) => self.route_file(mount, now, &request, file),
             None => self.route_path(id, &request, &mut clearance),
         };
+        mutant!(CloneThroughLostHandle => let route = match (&request.op, route) {
+            (Op::Clone(clone), Route::Answer(_)) => {
+                Route::Client(self.handles.iter().find_map(|(_, other)| match other.state {
+                    FileState::Open(own) if other.ino == clone.ino => Some(own),
+                    _ => None,
+                }))
+            }
+            _ => route,
+        });
+        let source = source_of(&mut request.op).map(|(ino, handle)| (ino, *handle));
+        let (route, own_source) = match (route, source) {
+            (Route::Client(_), Some(source)) => match self.route_file(mount, now, &request, source)
+            {
+                Route::Client(own) => (route, own),
+                other => (other, None),
+            },
+            _ => (route, None),
+        };
         let released = file.filter(|_| is_release(&request.op));
         match route {
             Route::Hold => {
@@ -258,9 +277,9 @@ impl<'m> Rejoin<'m> {
             Route::Answer(result) => self.answer(id, Call::Op(request), result),
             Route::Client(own) => {
                 let opening = Opening::of(&request);
-                set_handle(&mut request.op, own);
+                set_handles(&mut request.op, [own, own_source]);
                 if let Err(mut request) = mount.submit(now, id, request) {
-                    set_handle(&mut request.op, file.map(|(_, handle)| handle));
+                    set_handles(&mut request.op, [file, source].map(|it| Some(it?.1)));
                     return Err(request);
                 }
                 self.opening.extend(opening.map(|opening| (id, opening)));
@@ -433,7 +452,8 @@ impl<'m> Rejoin<'m> {
             return self.answer(id, Call::Op(request), Ok(Reply::Empty));
         }
         self.opening.remove(&id);
-        if let Some((_, handle)) = file_of(&mut request.op) {
+        for file in FILES {
+            let Some((_, handle)) = file(&mut request.op) else { continue };
             match self.former.get(handle) {
                 Some(kernels) => *handle = *kernels,
                 None => return self.answer(id, Call::Op(request), Err(OpError::Io)),
@@ -495,7 +515,8 @@ impl<'m> Rejoin<'m> {
     fn fail_users_of(&mut self, handle: Handle, error: OpError) {
         let needs_it = |_: &RequestId, held: &mut Held<'m>| match &mut held.call {
             Call::Op(Request { op, .. }) => {
-                !is_release(op) && file_of(op).is_some_and(|(_, other)| *other == handle)
+                !is_release(op)
+                    && FILES.iter().any(|file| file(op).is_some_and(|it| *it.1 == handle))
             }
             Call::Lock(_, lock) => lock.handle == handle.0,
         };
@@ -525,9 +546,24 @@ fn is_release(op: &Op) -> bool {
     matches!(op, Op::Release { .. } | Op::Releasedir { .. })
 }
 
-fn set_handle(op: &mut Op, to: Option<Handle>) {
-    if let Some(((_, handle), to)) = file_of(op).zip(to) {
-        *handle = to;
+/// A function that finds one of an operation's open files.
+type FileOf = fn(&mut Op) -> Option<(Ino, &mut Handle)>;
+
+const FILES: [FileOf; 2] = [file_of, source_of];
+
+fn set_handles(op: &mut Op, handles: [Option<Handle>; 2]) {
+    for (file, to) in FILES.into_iter().zip(handles) {
+        if let Some(((_, handle), to)) = file(op).zip(to) {
+            *handle = to;
+        }
+    }
+}
+
+/// The second open file of an operation that has two.
+fn source_of(op: &mut Op) -> Option<(Ino, &mut Handle)> {
+    match op {
+        Op::Clone(CloneOp { source, mode: CloneMode::Copy(handle), .. }) => Some((*source, handle)),
+        _ => None,
     }
 }
 
@@ -544,6 +580,7 @@ fn file_of(op: &mut Op) -> Option<(Ino, &mut Handle)> {
         | Op::Flush { ino, handle }
         | Op::Fsync { ino, handle, .. }
         | Op::Fallocate { ino, handle, .. }
+        | Op::Clone(CloneOp { ino, handle, .. })
         | Op::Archive(ArchiveOp::Stage { source: ino, handle, .. })
         | Op::Lseek { ino, handle, .. } => Some((*ino, handle)),
         _ => None,
