@@ -89,6 +89,7 @@ impl LeaderMetrics {
         let mut one = |family: &Definition, value: Value| add(family, &[(None, value)]);
         one(&m::VOLUME_BYTES, bytes(space.blocks));
         one(&m::FREE_BYTES, bytes(space.blocks_free));
+        one(&m::SAVED_BYTES, bytes(space.blocks_saved));
         one(&m::QUARANTINED_BYTES, bytes(status.blocks_quarantined));
         one(&m::COMMITS_TOTAL, Count(status.commit.0));
         one(&m::LEADER_SECONDS, Millis(status.leading_ms));

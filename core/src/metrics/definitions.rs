@@ -56,6 +56,8 @@ metrics! {
         "Size of the volume";
     FREE_BYTES: Gauge "outrider_free_bytes"
         "Space available to files";
+    SAVED_BYTES: Gauge "outrider_saved_bytes"
+        "Space that clones save by sharing blocks";
     QUARANTINED_BYTES: Gauge "outrider_quarantined_bytes"
         "Space quarantined until evicted clients are fenced";
     COMMITS_TOTAL: Counter "outrider_commits_total"

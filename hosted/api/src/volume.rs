@@ -4,13 +4,13 @@ use crate::call::{Call, IOCTL_BYTES, PAGE_BYTES, ReplyRecord, Token};
 use crate::error::{Error, Result};
 use crate::sys;
 use crate::xattr::{
-    self, IDENTITY_XATTR, IdentityRecord, PID_XATTR, SPACE_XATTR, TOKEN_XATTR,
+    self, IDENTITY_XATTR, IdentityRecord, PID_XATTR, SAVED_XATTR, SPACE_XATTR, TOKEN_XATTR,
     UNCHECKED_XATTR_PREFIX,
 };
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::features::{
-    INCOMPAT_ARCHIVE, INCOMPAT_CHECKSUMS, INCOMPAT_CLOSED, INCOMPAT_METADATA_QUOTAS,
-    INCOMPAT_QUOTAS,
+    INCOMPAT_ARCHIVE, INCOMPAT_CHECKSUMS, INCOMPAT_CLONES, INCOMPAT_CLOSED,
+    INCOMPAT_METADATA_QUOTAS, INCOMPAT_QUOTAS,
 };
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Statx, StatxAttributes, StatxFlags, statx};
@@ -54,6 +54,8 @@ pub struct Identity {
     pub has_metadata_quotas: bool,
     /// The volume has the feature `checksums`.
     pub has_checksums: bool,
+    /// The volume has the feature `clones`.
+    pub has_clones: bool,
     /// The volume is closed: any file may show the data of another, and must not replace a copy.
     pub is_closed: bool,
 }
@@ -120,6 +122,7 @@ impl Volume {
             has_quotas,
             has_metadata_quotas,
             has_checksums: features.get() & INCOMPAT_CHECKSUMS != 0,
+            has_clones: features.get() & INCOMPAT_CLONES != 0,
             is_closed,
         })
     }
@@ -142,6 +145,18 @@ impl Volume {
             Err(errno) => return Err(errno.into()),
         };
         Ok(Space { bytes: all.saturating_mul(unit), bytes_free: free.saturating_mul(unit) })
+    }
+
+    /// The bytes that clones save, as of the last [`space`](Self::space) or later. `None` if the
+    /// volume lacks the feature `clones`.
+    pub fn bytes_saved(&self) -> Result<Option<u64>> {
+        let name = format!("{UNCHECKED_XATTR_PREFIX}{SAVED_XATTR}");
+        let value = match xattr::try_value(&self.root, &name) {
+            Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::ACCESS) => return Ok(None),
+            value => value?,
+        };
+        let blocks = str::from_utf8(&value).ok().and_then(|text| text.parse::<u64>().ok());
+        Ok(Some(blocks.ok_or(Error::Malformed)?.saturating_mul(BLOCK_BYTES as u64)))
     }
 
     /// The inode number of a file, which must be in this mount. Follows symlinks. Unlike stat(2),

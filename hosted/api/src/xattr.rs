@@ -31,6 +31,8 @@ pub const IDENTITY_XATTR: &str = "outrider.identity";
 pub const PID_XATTR: &str = "outrider.pid";
 /// The volume's total and free blocks, as of the last statfs(2) or later, with a space between.
 pub const SPACE_XATTR: &str = "outrider.space";
+/// The blocks that clones save, as of the same time. Only a volume with that feature has it.
+pub const SAVED_XATTR: &str = "outrider.saved";
 /// The attribute with the mount's token.
 pub const TOKEN_XATTR: &str = "trusted.outrider.token";
 

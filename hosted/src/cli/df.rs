@@ -17,6 +17,8 @@ use serde_json::json;
 use std::path::{Path, PathBuf};
 
 /// Show a volume's used and free space.
+///
+/// A block that clones share is used once. The space that this saves is shown too.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -36,11 +38,10 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
         .path
         .is_none()
         .then(|| Waiting::on(format!("the mount of {}", target.device.display())));
-    let space = match &target.mounted {
-        Some(at) => query_mount(at)?,
+    let ((blocks, free), saved) = match &target.mounted {
+        Some(at) => (query_mount(at)?, query_saved(at)?),
         None => query_leader(&target)?,
     };
-    let (blocks, free) = space;
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
     let (all, used) = (bytes(blocks), bytes(blocks.saturating_sub(free)));
     if options.json {
@@ -50,11 +51,16 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
             "bytes": all,
             "bytes_used": used,
             "bytes_free": all.saturating_sub(used),
+            "bytes_saved": bytes(saved),
         });
         return Ok((0, Some(value)));
     }
+    let saved = match saved {
+        0 => String::new(),
+        _ => format!(", {} saved by clones", size::show(bytes(saved))),
+    };
     let line = format!(
-        "{}: {} of {} used, {} free\n",
+        "{}: {} of {} used, {} free{saved}\n",
         plain(target.device.display()),
         size::show(used),
         size::show(all),
@@ -69,8 +75,14 @@ pub(super) fn query_mount(at: &Path) -> Result<(u64, u64), Failure> {
     Ok((space.bytes / BLOCK_BYTES as u64, space.bytes_free / BLOCK_BYTES as u64))
 }
 
-/// Queries the leader for the volume's total and free blocks.
-fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
+/// Queries a mount for the blocks that clones save.
+fn query_saved(at: &Path) -> Result<u64, Failure> {
+    let saved = Volume::open(at).and_then(|it| it.bytes_saved()).map_err(query_failure(at))?;
+    Ok(saved.unwrap_or(0) / BLOCK_BYTES as u64)
+}
+
+/// Queries the leader for the volume's total and free blocks, and those that clones save.
+fn query_leader(target: &Target) -> Result<((u64, u64), u64), Failure> {
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
     let name = reader.name();
@@ -85,5 +97,5 @@ fn query_leader(target: &Target) -> Result<(u64, u64), Failure> {
         let at = leader.endpoint;
         Failure::new(format!("cannot query the leader of {name} at {at}: {why}"))
     })?;
-    Ok((space.blocks, space.blocks_free))
+    Ok(((space.blocks, space.blocks_free), space.blocks_saved))
 }

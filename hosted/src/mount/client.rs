@@ -78,6 +78,11 @@ pub trait Client {
         None
     }
 
+    /// The blocks that clones save, if the volume has that feature.
+    fn blocks_saved(&self) -> Option<u64> {
+        None
+    }
+
     /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
@@ -259,6 +264,10 @@ impl Client for MountNode {
 
     fn counters(&self) -> Counters {
         Mount::counters(self)
+    }
+
+    fn blocks_saved(&self) -> Option<u64> {
+        self.config().volume.has_clones().then(|| Mount::blocks_saved(self))
     }
 
     fn volume_status(&self) -> VolumeStatus {

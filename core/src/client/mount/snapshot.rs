@@ -87,6 +87,7 @@ impl<'m> SnapshotVolume<'m> {
                 blocks,
                 blocks_free: blocks_free.saturating_add(lent).min(blocks),
                 ino_next: fields.next_ino.into(),
+                blocks_saved: fields.saved_blocks.get(),
             },
         }
     }

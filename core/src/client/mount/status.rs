@@ -132,6 +132,12 @@ impl Mount<'_> {
         self.engine.space
     }
 
+    /// The blocks that clones save, as of the same time.
+    #[must_use]
+    pub fn blocks_saved(&self) -> u64 {
+        self.statfs.blocks_saved
+    }
+
     /// The newest known root.
     #[must_use]
     pub fn root(&self) -> CommitNo {

@@ -306,7 +306,8 @@ impl Rig {
             }
             Some(Incoming::Request(ClientRequest::Statfs)) => {
                 let (blocks, blocks_free, ino_next) = (1 << 14, 1 << 13, Ino(9));
-                Outcome::Done(ServerAnswer::Statfs(Statfs { blocks, blocks_free, ino_next }))
+                let space = Statfs { blocks, blocks_free, ino_next, blocks_saved: 0 };
+                Outcome::Done(ServerAnswer::Statfs(space))
             }
             Some(Incoming::Request(ClientRequest::Loan(request))) => {
                 assert_eq!(request.purpose, LoanPurpose::Unstated, "the server lacks the feature");

@@ -136,7 +136,7 @@ messages! {
         Root = 5, SHARED, () -> (root: RootNow);
         /// Requests the volume's space usage.
         ///
-        /// * Reply: a `StatfsRecord`.
+        /// * Reply: a `StatfsRecord`, then the blocks that clones save (8 bytes), unless that is 0.
         Statfs = 6, SHARED.for_admin(), () -> (statfs: Statfs);
         /// Ends the session: the client leaves the volume.
         ///

@@ -58,6 +58,7 @@ impl Server<'_> {
             blocks,
             blocks_free: (free + lent).saturating_sub(self.store.floors().data()),
             ino_next: trees.next_ino,
+            blocks_saved: trees.saved_blocks,
         }
     }
 

@@ -40,6 +40,8 @@ struct Totals {
 pub(crate) struct StatfsCache {
     /// No inode has this number or a higher one.
     pub(super) ino_next: Ino,
+    /// The blocks that clones save.
+    pub(crate) blocks_saved: u64,
     /// The server's count of free blocks, and the changes of this mount that it includes.
     reported: (u64, Totals),
     at: Option<Instant>,
@@ -65,7 +67,7 @@ impl StatfsCache {
     pub(crate) fn update(&mut self, now: Instant, answer: &Statfs, space: &mut op::Statfs) {
         space.blocks = answer.blocks;
         (space.blocks_free, space.blocks_available) = (answer.blocks_free, answer.blocks_free);
-        self.ino_next = answer.ino_next;
+        (self.ino_next, self.blocks_saved) = (answer.ino_next, answer.blocks_saved);
         self.reported = (answer.blocks_free, self.asked.take().unwrap_or_default());
         self.at = Some(now);
     }

@@ -283,14 +283,21 @@ pub struct Statfs {
     pub blocks_free: u64,
     /// The next inode number that will be lent.
     pub ino_next: Ino,
+    /// The blocks that files would take in addition if they shared none.
+    pub blocks_saved: u64,
 }
 
 impl Content<'_> for Statfs {
-    const BYTES: Bytes = Bytes::of::<StatfsRecord>();
+    const BYTES: Bytes = Bytes::of::<StatfsRecord>().and::<U64>(0, 1);
     const RECORDS: &'static [Structure] = &[Structure::of::<StatfsRecord>()];
 
     fn parse(payload: &[u8]) -> Result<Statfs, Malformed> {
-        let record: &StatfsRecord = exact(payload)?;
+        let (fixed, rest) = payload.split_at(payload.len().min(size_of::<StatfsRecord>()));
+        let record: &StatfsRecord = exact(fixed)?;
+        let blocks_saved = if rest.is_empty() { 0 } else { u64::parse(rest)? };
+        if blocks_saved == 0 && !rest.is_empty() {
+            return Err(Malformed::Length);
+        }
         if record.blocks_free > record.blocks {
             return Err(Malformed::Range);
         }
@@ -298,6 +305,7 @@ impl Content<'_> for Statfs {
             blocks: record.blocks.get(),
             blocks_free: record.blocks_free.get(),
             ino_next: record.ino_next.into(),
+            blocks_saved,
         })
     }
 
@@ -307,6 +315,10 @@ impl Content<'_> for Statfs {
             blocks_free: self.blocks_free.into(),
             ino_next: self.ino_next.into(),
         });
+        // A node that would refuse this length also refuses a volume with clones.
+        if self.blocks_saved > 0 {
+            self.blocks_saved.emit(to);
+        }
     }
 }
 
@@ -314,7 +326,7 @@ impl Content<'_> for Statfs {
 #[cfg(test)]
 impl Statfs {
     pub(in crate::format::wire) fn sample() -> Statfs {
-        Statfs { blocks: 1 << 30, blocks_free: 1 << 29, ino_next: Ino(0x1234) }
+        Statfs { blocks: 1 << 30, blocks_free: 1 << 29, ino_next: Ino(0x1234), blocks_saved: 0 }
     }
 }
 
