@@ -4,6 +4,7 @@ mod archive;
 mod changes;
 mod check;
 mod checksums;
+mod clone;
 mod counters;
 mod df;
 mod doctor;
@@ -104,6 +105,7 @@ pub(crate) enum Command {
     Trim(trim::Options),
     Quota(quota::Options),
     Export(export::Options),
+    Clone(clone::Options),
     Server(server::Options),
     Servers(servers::Options),
     Mount(mount::Options),
@@ -191,6 +193,7 @@ impl Command {
             | Command::Checksums(_)
             | Command::Quota(_)
             | Command::Export(_)
+            | Command::Clone(_)
             | Command::Stat(_)
             | Command::Statfs(_)
             | Command::Counters(_)
@@ -262,6 +265,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Salvage(options) => salvage::run(&options),
         Command::Quota(options) => quota::run(&options).map(|()| 0),
         Command::Export(options) => export::run(&options).map(|()| 0),
+        Command::Clone(options) => clone::run(&options).map(|()| 0),
         Command::Servers(options) => servers::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {

@@ -15,9 +15,10 @@
 
 use outrider_core::client::op::archive::{ByteRange, Restored};
 use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::query::Link;
 use outrider_core::client::op::tags::{Cursor, TagQuery};
-use outrider_core::client::op::{XattrMode, XattrNameBuf};
+use outrider_core::client::op::{Handle, XattrMode, XattrNameBuf};
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
 use outrider_core::format::tag_key::{IndexEntry, TotalName};
@@ -282,6 +283,43 @@ pub fn parse_checksums(bytes: &[u8]) -> Result<Option<(ChecksumOp, Token)>, Errn
     let op = ChecksumOp { ino: Ino(ino), from, end, action };
     let is_canonical = checksums_record(&op, record.token) == record;
     is_canonical.then_some(Some((op, record.token))).ok_or(Errno::INVAL)
+}
+
+/// The code of a clone into the descriptor's file, which is no variant of [`Call`] either.
+const CLONE: u32 = 49;
+
+/// The numbers are the source, its offset, the target's offset, the length, and 1 for a whole file.
+fn clone_record(source: Ino, part: Option<(ByteRange, u64)>, token: Token) -> CallRecord {
+    let [from, to, len, whole] =
+        part.map_or([0, 0, u64::MAX, 1], |(it, to)| [it.at, to, it.len, 0]);
+    let numbers = [source.0, from, to, len, whole, 0, 0, 0, 0, 0, 0, 0].map(U64::new);
+    CallRecord { code: CLONE.into(), token, numbers, ..CallRecord::new_zeroed() }
+}
+
+/// The ioctl's argument for a clone of a range to an offset, or else of the whole source.
+#[must_use]
+pub fn emit_clone(source: Ino, part: Option<(ByteRange, u64)>, token: Token) -> [u8; IOCTL_BYTES] {
+    let mut bytes = [0; IOCTL_BYTES];
+    bytes[..size_of::<CallRecord>()].copy_from_slice(clone_record(source, part, token).as_bytes());
+    bytes
+}
+
+/// Parses the argument of an ioctl on this open file, if it is a clone. EINVAL for a malformed one.
+pub fn parse_clone(
+    (ino, handle): (Ino, Handle),
+    bytes: &[u8],
+) -> Result<Option<(CloneOp, Token)>, Errno> {
+    let (record, _) = CallRecord::read_from_prefix(bytes).map_err(|_| Errno::INVAL)?;
+    let [source, from, to, len, whole, ..] = record.numbers.map(U64::get);
+    let (mode, part) = match whole {
+        _ if record.code != CLONE => return Ok(None),
+        0 => (CloneMode::Step, Some((ByteRange { at: from, len }, to))),
+        _ => (CloneMode::Whole, None),
+    };
+    let op = CloneOp { source: Ino(source), from, ino, handle, to, len, mode };
+    let is_valid = clone_record(op.source, part, record.token) == record
+        && from.max(to).checked_add(len).is_some();
+    is_valid.then_some(Some((op, record.token))).ok_or(Errno::INVAL)
 }
 
 /// The code of a query about tags, and its numbers: whether it has a cursor, that, and its bounds.

@@ -14,6 +14,7 @@
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
 //! | show a file's checksums | [`Volume::checksums_of`] | to open it |
 //! | verify, add or turn off checksums | [`Volume::checksums`] | `CAP_SYS_ADMIN` |
+//! | clone a file | [`Volume::clone_range`], [`Volume::clone_whole`] | `CAP_SYS_ADMIN` |
 //! | pin a file, or ask for its release | [`owner`] | to own it |
 //! | back up and restore quotas | [`Volume::limits`], [`Volume::set_limits`], [`Volume::set_project`] | `CAP_SYS_ADMIN` |
 //!
@@ -28,6 +29,7 @@
 
 pub mod call;
 pub mod checksums;
+mod clones;
 mod error;
 pub mod escape;
 mod feed;

@@ -28,8 +28,8 @@ use uuid::Uuid;
 /// device with unreadable blocks does not count as empty, and needs -f twice unless its volume is
 /// found.
 ///
-/// A new volume has the features 0.2,redundancy,checksums. Add -O quotas for quotas, and
-/// -O wire-encryption to refuse unencrypted connections.
+/// A new volume has the features 0.2,redundancy,checksums. Add -O quotas for quotas, -O clones for
+/// clones of files, and -O wire-encryption to refuse unencrypted connections.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Overwrite existing data on the device. Given twice, also overwrite a volume whose server is

@@ -18,6 +18,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../doctor.md", &["doctor"]),
     ("../quotas.md", &["quota"]),
     ("../virtual-machines.md", &["export"]),
+    ("../clones.md", &["clone"]),
     ("archive.md", &["archive"]),
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),
@@ -91,24 +92,41 @@ fn section(command: &Command, name: &str, level: usize) -> String {
     text
 }
 
-/// The page of the commands for operators, or of the low-level ones.
-fn commands(is_low_level: bool) -> String {
+/// A page of commands.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Page {
+    Main,
+    Monitoring,
+    LowLevel,
+}
+
+impl Page {
+    fn of(group: &Group) -> Page {
+        if group.shown == Shown::Omitted || group.commands.contains(&"changes") {
+            Page::LowLevel
+        } else if group.commands.contains(&"metrics") {
+            Page::Monitoring
+        } else {
+            Page::Main
+        }
+    }
+}
+
+fn commands(page: Page, heading: &str) -> String {
     let mut program = Program::command();
     program.build();
-    let heading = if is_low_level { "Low-level commands" } else { "Commands" };
     let mut text = title(heading, "the definitions in hosted/src/cli");
-    let is_for_programs =
-        |it: &Group| it.shown == Shown::Omitted || it.commands.contains(&"changes");
-    let groups = || GROUPS.iter().filter(|it| is_for_programs(it) == is_low_level);
+    let groups = || GROUPS.iter().filter(|it| Page::of(it) == page);
     text += "| purpose | commands |\n|---|---|\n";
     for group in groups() {
         let links = group.commands.iter().map(|name| format!("[{name}](#{name})"));
         text += &format!("| {} | {} |\n", group.purpose, links.collect::<Vec<_>>().join(", "));
     }
     text.push('\n');
-    if !is_low_level {
-        text += "The [low-level commands](low-level-commands.md) for tracking changes and for \
-                 archivers have their own page. [JSON](json.md) describes the output of \
+    if page == Page::Main {
+        text += "The [commands for monitoring and debugging](monitoring-commands.md), and the \
+                 [low-level commands](low-level-commands.md) for tracking changes and for \
+                 archivers, have their own pages. [JSON](json.md) describes the output of \
                  `--json`.\n\n## All commands\n\n";
         text += description(&program).split_once("\n\n").expect("the summary comes first").1;
     }
@@ -134,9 +152,9 @@ fn mount_options() -> String {
 
 fn metrics() -> String {
     let mut text = title("Metrics", "core/src/metrics/definitions.rs");
-    text += "[`outrider metrics`](commands.md#metrics) prints or serves these, and so does the \
-             option `metrics` of a mount or a server. All have the volume's `label` and `uuid` as \
-             labels.\n\n| metric | type | meaning |\n|---|---|---|\n";
+    text += "[`outrider metrics`](monitoring-commands.md#metrics) prints or serves these, and so \
+             does the option `metrics` of a mount or a server. All have the volume's `label` and \
+             `uuid` as labels.\n\n| metric | type | meaning |\n|---|---|---|\n";
     for metric in METRICS {
         let kind = metric.kind.name();
         text += &format!("| `{}` | {kind} | {} |\n", metric.name, metric.help);
@@ -148,8 +166,12 @@ fn metrics() -> String {
 fn reference_pages_are_current() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference");
     let pages = [
-        ("commands.md", commands(false)),
-        ("low-level-commands.md", commands(true)),
+        ("commands.md", commands(Page::Main, "Commands")),
+        (
+            "monitoring-commands.md",
+            commands(Page::Monitoring, "Commands for monitoring and debugging"),
+        ),
+        ("low-level-commands.md", commands(Page::LowLevel, "Low-level commands")),
         ("mount-options.md", mount_options()),
         ("metrics.md", metrics()),
     ];

@@ -15,7 +15,9 @@ use super::wire::{IoctlIn, IoctlOut};
 use crate::mount::continuity::Usage;
 use crate::sys::mountinfo::mounts_of;
 use crate::sys::procfs::Process;
-use outrider_api::call::{Call, IOCTL, PAGE_BYTES, ReplyRecord, Token, parse_checksums};
+use outrider_api::call::{
+    Call, IOCTL, PAGE_BYTES, ReplyRecord, Token, parse_checksums, parse_clone,
+};
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange, InodeStatRecord};
 use outrider_core::client::op::checksums::ChecksumAction;
 use outrider_core::client::op::query::{QUERY_BYTES_MAX, Query};
@@ -115,6 +117,14 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
             (ChecksumAction::Show, true) => Unchecked::Unprivileged(checked),
             _ => Unchecked::Call(checked, token),
         });
+    }
+    if let Some((op, token)) = parse_clone((own, handle), passed)? {
+        let checked = Checked { op: Op::Clone(op), buffer: None, format: CallFormat::Part(0) };
+        return match Usage::of(handle) {
+            Usage::List => Err(Errno::ISDIR),
+            Usage::Read => Err(Errno::BADF),
+            Usage::Write | Usage::ReadWrite => Ok(Unchecked::Call(Box::new(checked), token)),
+        };
     }
     let (call, record) = Call::parse(passed)?;
     let change = |op| (Op::Archive(op), None);

@@ -1,0 +1,179 @@
+//! `outrider clone`: a copy of a file at one instant, which shares its blocks.
+//!
+//! # Invariants
+//!
+//! * The clone gets its name only when it is complete and durable, and replaces no file.
+//! * It is one state of the source: either the source's data version has stayed the same during a
+//!   whole pass, or one call has cloned all differences.
+
+use crate::failure::Failure;
+use crate::volume::device::system_error;
+use clap::Args;
+use outrider_api::owner::{path_of, versions};
+use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+/// After a pass this short, the source's users can wait for the rest.
+const SHORT_PASS: Duration = Duration::from_millis(50);
+/// The most attempts of the last call, which fails if the source has just shrunk.
+const WHOLE_TRIES: u32 = 10;
+/// The first copy of a mapped file changes its version, by writing back its dirty pages.
+const COPY_TRIES: u32 = 2;
+
+/// Copy a file at one instant, without copying its data.
+///
+/// The two files share their blocks until one is written. The volume needs the feature clones. The
+/// source may be in use on any host, also as the disk of a running guest. The clone appears only
+/// when it is complete and durable. As with cp, it belongs to the caller, has the source's
+/// permissions less the umask, and gets none of its extended attributes.
+///
+/// Without CAP_SYS_ADMIN, or in a mount with -o subdir, the command fails if the source keeps
+/// changing, and copies the data wherever cp would.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    /// A regular file.
+    source: PathBuf,
+    /// The name of the clone, in the same mount. It must not exist.
+    target: PathBuf,
+}
+
+pub(crate) fn run(Options { source: from, target: to }: &Options) -> Result<(), Failure> {
+    let refused = |why: &str| {
+        Failure::new(format!("cannot clone {} to {}: {why}", from.display(), to.display()))
+    };
+    let failed = |error: Error| refused(&explain(error));
+    // Opening a FIFO or a device could block.
+    let found = from.metadata().map_err(|error| system_error(from, "open", &error))?;
+    if !found.is_file() {
+        return Err(refused("the source is not a regular file; for a directory, use cp -a"));
+    }
+    if to.symlink_metadata().is_ok() {
+        return Err(failed(Errno::EXIST.into()));
+    }
+    let source = File::open(from).map_err(|error| system_error(from, "open", &error))?;
+    let dir = to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let volume = Volume::open(dir).map_err(failed)?;
+    volume.ino_of(&source).map_err(failed)?;
+    if volume.bytes_saved().map_err(failed)?.is_none() {
+        return Err(refused("the volume lacks the feature clones; run outrider enable clones"));
+    }
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let target = rustix::fs::open(dir, flags, Mode::from_raw_mode(found.mode() & 0o777));
+    let target = target.map_err(|errno| failed(errno.into()))?.into();
+    let cloning = Cloning { volume, source, target };
+    match cloning.by_calls() {
+        Err(Error::NotPermitted | Error::Subdir) => cloning.by_copies(),
+        result => result,
+    }
+    .map_err(failed)?;
+    cloning.link(to).map_err(|error| failed(error.into()))
+}
+
+fn explain(error: Error) -> String {
+    match error {
+        Error::NotOutrider => "they are not in one mount of an Outrider volume; use cp",
+        Error::Os(Errno::EXIST) => "the target exists already; specify the name of a new file",
+        Error::Os(Errno::DQUOT) => "a clone counts in full against quotas; see outrider quota list",
+        Error::Offline => "the source has offline data; run outrider archive recall first",
+        Error::NotSupported => "the mount cannot share this file's blocks; use cp",
+        Error::Again => {
+            "the source keeps changing; stop its writer, or run the command as root in a mount of \
+             the whole volume"
+        }
+        other => return other.to_string(),
+    }
+    .to_owned()
+}
+
+/// A source, and the unnamed file that becomes its clone.
+struct Cloning {
+    volume: Volume,
+    source: File,
+    target: File,
+}
+
+impl Cloning {
+    /// The source's data version. A copy would wait for offline data, so that is an error.
+    fn version(&self) -> Result<u64, Error> {
+        let found = versions(&self.source)?;
+        (found.offline_blocks == 0).then_some(found.data_version).ok_or(Error::Offline)
+    }
+
+    /// Repeats passes while they get clearly shorter, and then makes the source's users wait.
+    fn by_calls(&self) -> Result<(), Error> {
+        let mut limit = Duration::MAX;
+        loop {
+            let (version, began) = (self.version()?, Instant::now());
+            if self.pass()? && self.version()? == version {
+                return Ok(());
+            }
+            let took = began.elapsed();
+            if !(SHORT_PASS..limit).contains(&took) {
+                break;
+            }
+            limit = took * 3 / 4;
+        }
+        for _ in 0..WHOLE_TRIES {
+            match self.volume.clone_whole(self.volume.ino_of(&self.source)?, &self.target) {
+                Err(Error::Os(Errno::RANGE)) => self.follow_truncation().map(drop)?,
+                result => return result.map(drop),
+            }
+        }
+        Err(Error::Again)
+    }
+
+    /// Shortens the target if the source has become shorter. Returns the source's size.
+    fn follow_truncation(&self) -> io::Result<u64> {
+        let size = self.source.metadata()?.len();
+        if self.target.metadata()?.len() > size {
+            self.target.set_len(size - size % BLOCK_BYTES)?;
+        }
+        Ok(size)
+    }
+
+    /// Clones in steps, between which the source can be written. Returns whether it is complete.
+    fn pass(&self) -> Result<bool, Error> {
+        let (source, size) = (self.volume.ino_of(&self.source)?, self.follow_truncation()?);
+        let mut at = 0;
+        while at < size {
+            let rest = ByteRange { at, len: size.next_multiple_of(BLOCK_BYTES) - at };
+            match self.volume.clone_range(source, rest, &self.target, at) {
+                // The source has shrunk meanwhile.
+                Ok(0) | Err(Error::Invalid) => return Ok(false),
+                count => at += count?,
+            }
+        }
+        Ok(true)
+    }
+
+    /// Fills the target by copy_file_range(2), which needs no privilege.
+    fn by_copies(&self) -> Result<(), Error> {
+        for _ in 0..COPY_TRIES {
+            let (version, size) = (self.version()?, self.source.metadata()?.len());
+            let (mut from, mut to) = (0, 0);
+            self.target.set_len(0)?;
+            while let len @ 1.. = usize::try_from(size - from).unwrap_or(usize::MAX) {
+                let (from, to) = (Some(&mut from), Some(&mut to));
+                if copy_file_range(&self.source, from, &self.target, to, len)? == 0 {
+                    break;
+                }
+            }
+            if from == size && self.version()? == version {
+                return Ok(());
+            }
+        }
+        Err(Error::Again)
+    }
+
+    /// Names the target. On this file system, an fsync of a file also covers its new name.
+    fn link(&self, name: &Path) -> io::Result<()> {
+        self.target.sync_all()?;
+        linkat(CWD, path_of(&self.target), CWD, name, AtFlags::SYMLINK_FOLLOW)?;
+        self.target.sync_all()
+    }
+}
