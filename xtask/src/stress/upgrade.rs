@@ -176,6 +176,9 @@ fn refused(command: &mut Command, reason: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// The features that the last step enables. A volume of version 0.1 needs `settings` first.
+const NEW_FEATURES: [&str; 4] = ["settings", ENCRYPTION, "clones", "checksums"];
+
 /// What a step changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
@@ -183,7 +186,7 @@ enum Part {
     Mount(usize),
     /// The program of a mount, which stays mounted.
     Reload(usize),
-    /// The volume, which gets the feature [`ENCRYPTION`].
+    /// The volume, which gets the [`NEW_FEATURES`].
     Encryption,
 }
 
@@ -201,19 +204,18 @@ impl Upgrade<'_> {
     /// Upgrades a cluster of the old program, and requires encryption.
     fn require_encryption(&mut self, old: &Path, new: &Path) -> Result<(), Failure> {
         let features = output("outrider --version", Command::new(old).arg("--version"))?;
-        let (is_too_old, device) = (!features.contains(ENCRYPTION), self.cluster.volume.device());
+        let unknown = NEW_FEATURES.into_iter().find(|feature| !features.contains(feature));
+        let device = self.cluster.volume.device();
         let part = if can_reload(old)? { Part::Reload } else { Part::Mount };
         for host in 0..HOSTS.into() {
             self.step(&format!("server {host} is upgraded again"), Part::Server(host), new)?;
-            if is_too_old {
-                // A volume of version 0.1 needs the feature `settings` first.
-                let feature = if features.contains("settings") { ENCRYPTION } else { "settings" };
+            if let Some(feature) = unknown {
                 refused(&mut self.enable(new, feature), "is too old for")?;
             }
             self.step(&format!("mount {host} is upgraded again"), part(host), new)?;
         }
         self.step("encryption becomes required", Part::Encryption, new)?;
-        if is_too_old {
+        if unknown.is_some() {
             let (at, server) = (self.cluster.volume.at("old"), &mut self.cluster.servers[0]);
             server.stop()?;
             let run = |args: &[&str]| {
@@ -278,11 +280,9 @@ impl Upgrade<'_> {
                 mount.wait_mounted()
             }
             Part::Reload(host) => reload(&mut self.cluster.mounts[host], program),
-            Part::Encryption => {
-                ["settings", ENCRYPTION, "checksums"].into_iter().try_for_each(|feature| {
-                    succeed("outrider enable", &mut self.enable(program, feature))
-                })
-            }
+            Part::Encryption => NEW_FEATURES.into_iter().try_for_each(|feature| {
+                succeed("outrider enable", &mut self.enable(program, feature))
+            }),
         }
     }
 
