@@ -24,14 +24,14 @@ const UNITS: [u64; 2] = [BLOCK, 16 * BLOCK];
 const EIO: &str = "Input/output error";
 
 /// The device block with this offset of a file.
-fn locate(volume: &Volume, name: &str, at: u64) -> u64 {
+pub(crate) fn locate(volume: &Volume, name: &str, at: u64) -> u64 {
     let path = volume.dir().join(name);
     let volume = api::Volume::open(&path).unwrap();
     let extents = volume.extents_from(volume.ino_at(&path).unwrap(), at / BLOCK);
     extents.unwrap()[0].device_block.unwrap()
 }
 
-fn corrupt(volume: &Volume, name: &str, at: u64, change: impl FnOnce(&mut [u8])) {
+pub(crate) fn corrupt(volume: &Volume, name: &str, at: u64, change: impl FnOnce(&mut [u8])) {
     let device = File::options().read(true).write(true).open(volume.device()).unwrap();
     let (at, mut block) = (locate(volume, name, at) * BLOCK, [0; BLOCK as usize]);
     device.read_exact_at(&mut block, at).unwrap();
@@ -40,37 +40,37 @@ fn corrupt(volume: &Volume, name: &str, at: u64, change: impl FnOnce(&mut [u8]))
 }
 
 /// The mounts `one` and `two`, and outside them the file `good` of 2 MiB.
-struct Site {
+pub(crate) struct Site {
     one: Mount,
     two: Mount,
     server: Process,
-    volume: Volume,
+    pub(crate) volume: Volume,
 }
 
 impl Site {
-    fn new(options: &[&str]) -> Option<Site> {
+    pub(crate) fn new(options: &[&str]) -> Option<Site> {
         let volume = Volume::with("256M", 1, options)?;
         sh(volume.dir(), "chmod 755 .; head -c 2M /dev/urandom >good");
         let server = volume.serve();
         Some(Site { one: volume.mount("one").0, two: volume.mount("two").0, server, volume })
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.volume.dir().join(name)
     }
 
     #[track_caller]
-    fn sh(&self, script: &str) -> String {
+    pub(crate) fn sh(&self, script: &str) -> String {
         sh(self.volume.dir(), &format!("set -e; {script}"))
     }
 
     #[track_caller]
-    fn fails(&self, script: &str, message: &str) {
+    pub(crate) fn fails(&self, script: &str, message: &str) {
         assert_fails(self.volume.dir(), script, message);
     }
 
     /// A file's state, unit and unprotected bytes.
-    fn show(&self, name: &str) -> Value {
+    pub(crate) fn show(&self, name: &str) -> Value {
         let file = &compare(&["checksums", "show"], &self.path(name), &[])["files"][0];
         json!([file["state"], file["unit_bytes"], file["unprotected_bytes"]])
     }
@@ -91,7 +91,7 @@ impl Site {
         corrupt(&self.volume, "one/bad", MIB, |block| block[9] ^= 1);
     }
 
-    fn finish(mut self) -> Volume {
+    pub(crate) fn finish(mut self) -> Volume {
         self.one.stop();
         self.two.stop();
         self.server.stop();

@@ -1,6 +1,7 @@
 //! Files that are exported as virtual disks.
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod clones;
 mod crashes;
 mod guest;
 mod images;

@@ -8,6 +8,7 @@ mod faulty_device;
 
 mod checksums;
 mod cli;
+mod clones;
 mod cluster;
 mod coherence;
 mod compat;

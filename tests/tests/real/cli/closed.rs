@@ -50,7 +50,7 @@ fn open(volume: &Volume) -> File {
 }
 
 /// Sets the mark as a repair does.
-fn close(volume: &Volume) {
+pub(crate) fn close(volume: &Volume) {
     let (file, mut block) = (open(volume), Block::ZERO);
     file.read_exact_at(&mut block.0, SUPER_BLKNO.0 * 4096).unwrap();
     let found = Unverified::new(&block).verify(SUPER_BLKNO, u64::MAX).unwrap();

@@ -186,6 +186,24 @@ fn paths_and_read_only_files_work_after_a_rejoin() {
 }
 
 #[test]
+fn clone_after_a_rejoin_needs_two_usable_descriptors() {
+    let Some(mut rig) = Need::Python.is_met().then(|| Rig::start("rw")).flatten() else { return };
+    rig.volume.succeeds(&["enable", "clones", "at"]);
+    let mut user = Program::start(&rig.at);
+    user.ok("size = 1 << 20; put('a', b'a' * size); put('b', b'b' * size); sync('a')");
+    user.ok("kept, lost = os.open('a', O_RDONLY), os.open('b', O_RDWR)");
+    rig.evict(|| (), |_| ());
+    user.ok("new = os.open('c', O_WRONLY | O_CREAT)");
+    user.expect("os.copy_file_range(kept, lost, size)", "EIO");
+    user.expect("os.copy_file_range(lost, new, size)", "EIO");
+    user.expect("os.copy_file_range(kept, new, size) == size", "True");
+    user.expect("sync('c'); get('b')[-1:], get('c') == get('a')", "(b'b', True)");
+    crate::clones::await_saved(&rig.volume, "volume", 1 << 20);
+    drop(user);
+    rig.finish();
+}
+
+#[test]
 fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
     if !Need::Python.is_met() {
         return;
