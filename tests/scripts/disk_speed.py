@@ -40,11 +40,15 @@ def export(socket: Path, image: Path) -> Iterator[str]:
 
 @contextlib.contextmanager
 def storage_daemon(socket: Path, image: Path) -> Iterator[str]:
-    """Serves an image by qemu-storage-daemon."""
+    """Serves an image by qemu-storage-daemon. One named *.qcow2 has that format."""
+    disk = f"file,filename={image},aio=io_uring"
+    if image.suffix == ".qcow2":
+        disk = (f"qcow2,file.driver=file,file.filename={image},file.aio=io_uring,"
+                "file.cache.direct=on")
     ready = socket.with_suffix(".pid")
     with subprocess.Popen([
         "qemu-storage-daemon", "--pidfile", ready,
-        "--blockdev", f"file,node-name=disk,filename={image},cache.direct=on,aio=io_uring",
+        "--blockdev", f"{disk},node-name=disk,cache.direct=on",
         "--export",
         f"vhost-user-blk,id=disk,node-name=disk,writable=on,addr.type=unix,addr.path={socket}",
     ]) as daemon:
@@ -59,6 +63,15 @@ def storage_daemon(socket: Path, image: Path) -> Iterator[str]:
 def plain_file(image: Path) -> Iterator[str]:
     """Uses an image as an ordinary file."""
     yield f"driver=file,filename={image},aio=native"
+
+
+def make_ext4(cluster: Cluster, mib: int) -> Path:
+    """Mounts a new ext4 on a loop device."""
+    at, device = cluster.dir / "ext4", cluster.loop(cluster.file("ext4.disk", mib))
+    run("mkfs.ext4", "-q", "-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0", device)
+    run("mount", "--mkdir", device, at)
+    cluster.callback(run, "umount", at)
+    return at
 
 
 def measure(top: Path, serve: Callable[[Path], contextlib.AbstractContextManager]) -> list[float]:
@@ -89,11 +102,8 @@ def main() -> None:
     if not all(map(shutil.which, tools)) or DRIVER not in run("qemu-img", "--help"):
         parser.error(f"it needs qemu-storage-daemon, and qemu-img with the driver {DRIVER}")
     with Cluster(1, 1, 3 * IMAGE_MIB) as cluster:
-        mount, ext4, socket = cluster.mounts[0].at, cluster.dir / "ext4", cluster.dir / "socket"
-        device = cluster.loop(cluster.file("ext4.disk", 3 * IMAGE_MIB))
-        run("mkfs.ext4", "-q", "-E", "nodiscard,lazy_itable_init=0,lazy_journal_init=0", device)
-        run("mount", "--mkdir", device, ext4)
-        cluster.callback(run, "umount", ext4)
+        mount, socket = cluster.mounts[0].at, cluster.dir / "socket"
+        ext4 = make_ext4(cluster, 3 * IMAGE_MIB)
         systems = [(ext4, functools.partial(storage_daemon, socket)),
                    (mount, functools.partial(export, socket)), (mount, plain_file)]
         if feature:

@@ -39,12 +39,12 @@ exec /bin/busybox chroot /new /usr/bin/python3 -c "$(/bin/busybox cat /verify.py
 class VirtualMachine:
     """A guest, and the QEMU process that runs it now."""
 
-    def __init__(self, cluster: Cluster, image: Image) -> None:
+    def __init__(self, cluster: Cluster, image: Image, program: str = "verify_disk.py") -> None:
         self.cluster, self.image = cluster, image
         # The lines of the console, with their times.
         self.lines: list[tuple[float, str]] = []
         self.kernel, initrd = image.kernel("trixie")
-        added = {"init": INIT, "verify.py": (GUESTS / "inside/verify_disk.py").read_text()}
+        added = {"init": INIT, "verify.py": (GUESTS / "inside" / program).read_text()}
         archive = initrd.read_bytes()
         for name, text in added.items():
             # An entry of a cpio archive: an executable file.

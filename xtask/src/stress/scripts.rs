@@ -53,6 +53,8 @@ enum Script {
     VirtualMachine,
     /// Show which writers' data gets checksums, and measure a scrub and databases.
     Checksums,
+    /// Check clones under random copies, on a full volume, and of a running guest's disk.
+    Clones,
 }
 
 impl Script {
@@ -68,6 +70,7 @@ impl Script {
             Script::Sizing => "sizing.sh",
             Script::VirtualMachine => "virtual_machine.py",
             Script::Checksums => "checksums.py",
+            Script::Clones => "clones.py",
         })
     }
 
@@ -81,7 +84,7 @@ impl Script {
             Script::CountRequests => &[RSYNC, GIT],
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
-            Script::VirtualMachine => &guests::TOOLS,
+            Script::VirtualMachine | Script::Clones => &guests::TOOLS,
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }
@@ -137,6 +140,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
             standalone(&[])
         }
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
+        Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Offline => {
