@@ -854,6 +854,8 @@ mutants! {
     RetainedFileCloned,
     /// A clone leaves the checksums of the data that it replaces.
     CloneKeepsChecksum,
+    /// A copy shares unverified data with a file that cannot get its checksums.
+    CopyLosesChecksums,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
 }

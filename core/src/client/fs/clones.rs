@@ -1,7 +1,7 @@
 //! [Clones](crate::client::op::clones): the mapping of one file's blocks into another.
 //!
-//! A clone claims and locks its files as a [move](super::moves) does, and also walks them a piece at
-//! a time.
+//! A clone claims and locks its files as a [move](super::moves) does, and also walks them a piece
+//! at a time.
 //!
 //! # Invariants
 //!
@@ -21,6 +21,7 @@ use super::{OpAttempt, Stop, Wait};
 use crate::client::op::clones::{COPY_BYTES_MIN, CloneMode, CloneOp};
 use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
+use crate::format::checksums::Unit;
 use crate::format::extent::Extent;
 use crate::format::item::{FILE_BYTES_MAX, Inode, Mapping, Written};
 use crate::lock::Mode;
@@ -77,7 +78,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                 Ok(Reply::Offset(done))
             }
             (
-                Err(Stop::Fail(OpError::Invalid | OpError::NoData) | Stop::Wait(Wait::Fence)),
+                Err(
+                    Stop::Fail(OpError::Invalid | OpError::NoData | OpError::NoSpace)
+                    | Stop::Wait(Wait::Fence),
+                ),
                 CloneMode::Copy(_),
             ) => Err(OpError::NotSupported.into()),
             (Err(stop), _) => Err(stop),
@@ -98,14 +102,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (out, mut into) = (self.file(op.source)?, self.end_truncation(op.ino)?);
         let len = length(op, &out, &into)?;
         self.await_fence(op.ino)?;
-        while let CloneTask { done, .. } = *self.task.cloning()
+        while let CloneTask { done, work, .. } = *self.task.cloning()
             && done < len
         {
-            let rest = CloneOp { from: op.from + done, to: op.to + done, len: len - done, ..*op };
+            // The next call begins at a unit of checksums.
+            let is_last = work >= WORK_MAX && op.mode != CloneMode::Whole;
+            let end = if is_last {
+                len.min((done + 1).next_multiple_of(Unit::Large.bytes()))
+            } else {
+                len
+            };
+            let rest = CloneOp { from: op.from + done, to: op.to + done, len: end - done, ..*op };
             let bytes = self.clone_piece(&rest, &out, &mut into)?;
             let state = self.task.cloning();
             (state.done, state.work) = (done + bytes, state.work.saturating_add(1));
-            if state.work >= WORK_MAX && op.mode != CloneMode::Whole {
+            if state.done == end {
                 break;
             }
         }
@@ -197,6 +208,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.clear_tail(op.ino, into.size, op.to)?;
         *into = self.file(op.ino)?;
         self.adopt_unit(out, op.ino, into)?;
+        if let CloneMode::Copy(_) = op.mode {
+            self.fill_gaps_later(op.ino, into);
+        }
         self.task.cloning().is_prepared = true;
         Ok(())
     }
@@ -232,7 +246,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.cx.blocks.release(&patch);
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
-        self.cx.locks.invalidate_copies();
+        if data.is_some() {
+            self.cx.locks.invalidate_copies();
+        }
         mutant!(SourceLockClean => return Ok(()));
         self.cx.locks.keep_until_durable(&self.cx.locks.lock_of(op.source), self.cx.seq);
         Ok(())
@@ -248,7 +264,8 @@ fn length(op: &CloneOp, out: &Inode, into: &Inode) -> Result<u64, Stop> {
     // The rest of the source's last block is undefined.
     let ends_both = op.from + len == out.size && end >= into.size;
     mutant!(ClonedTailShown => let ends_both = true);
-    let excess = if ends_both { 0 } else { len % BLOCK };
+    let unit = out.checksums.active_unit().filter(|_| matches!(op.mode, CloneMode::Copy(_)));
+    let excess = if ends_both { 0 } else { len % unit.map_or(BLOCK, Unit::bytes) };
     match op.mode {
         _ if into.is_offline() => Err(OpError::NoData.into()),
         CloneMode::Copy(_) if !suits_copy(op, out, into) => Err(OpError::NotSupported.into()),
@@ -260,12 +277,14 @@ fn length(op: &CloneOp, out: &Inode, into: &Inode) -> Result<u64, Stop> {
     }
 }
 
-/// Whether a copy may share the blocks. It must not void a reservation, nor pass on data that it
-/// would have verified to a file that would have protected it.
+/// Whether a copy may share the blocks. It must not void a reservation. Nor does it verify the
+/// data, so the target must get every checksum.
 fn suits_copy(op: &CloneOp, out: &Inode, into: &Inode) -> bool {
-    let units = out.checksums.active_unit().zip(into.checksums.active_unit());
-    let keeps_checksums = units.is_none_or(|(unit, own)| {
-        (unit == own || into.online_blocks == 0) && op.from % unit.bytes() == op.to % unit.bytes()
+    let adopts_unit = into.online_blocks == 0 && !into.checksums.is_excluded;
+    let keeps_checksums = out.checksums.active_unit().is_none_or(|unit| {
+        (adopts_unit || into.checksums.active_unit() == Some(unit))
+            && (op.from | op.to).is_multiple_of(unit.bytes())
     });
+    mutant!(CopyLosesChecksums => let keeps_checksums = true);
     out.size >= COPY_BYTES_MIN && !out.allocated && !into.allocated && keeps_checksums
 }

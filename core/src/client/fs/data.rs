@@ -283,6 +283,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             // The bytes that it has already written keep their checksums.
             let rest = at + u64::from(self.task.progress)..end;
+            self.await_redirect_space((ino, &inode), &rest)?;
             self.prepare_checksums(ino, &mut inode, rest, is_disk)?;
             self.unseal(ino, &inode)?;
             self.free_skipped(ino, inode.size, at)?;
@@ -450,9 +451,19 @@ impl OpAttempt<'_, '_, '_, '_> {
             _ => ahead.min(self.fs.prealloc.limit(ino, self.cx.volume.blocks_available)),
         };
         let most = (wanted + ahead).min(ALLOCATE_MAX).min(room);
-        let most = if writes.is_none() { self.admit_unwritten(&inode, most)? } else { most };
+        // The shared blocks that a zeroing has dropped were charged, so their successors are
+        // admitted.
+        let most = match writes.is_none().then(|| self.task.fallocate().shared) {
+            Some(0) => self.admit_unwritten(&inode, most)?,
+            Some(replaced) => most.min(replaced),
+            None => most,
+        };
         let run = self.peek_blocks(most, writes.is_none() && self.task.changed)?;
         self.reserve_run((ino, &inode), first, run, writes.is_none())?;
+        if writes.is_none() {
+            let shared = &mut self.task.fallocate().shared;
+            *shared = shared.saturating_sub(run.len());
+        }
         if run.len() > wanted {
             self.fs.prealloc.insert(ino);
         }

@@ -6,7 +6,6 @@
 //!   touches.
 //! * A patch changes the mapping only of blocks in its range.
 
-use super::pools::FREED_PER_CHANGE;
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping, Written};
@@ -15,7 +14,7 @@ use crate::mutant;
 use heapless::Vec;
 
 /// Maximum number of input extents of a patch. Each of them may be freed.
-pub const PATCH_MAX: usize = FREED_PER_CHANGE;
+pub const PATCH_MAX: usize = 20;
 
 /// Maximum number of output extents of a patch. Two extents may be split.
 const NEW_MAX: usize = PATCH_MAX + 3;

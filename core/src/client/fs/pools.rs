@@ -15,7 +15,7 @@
 //! * Nothing is allocated or freed unless it fits in one transaction together with the extents of
 //!   the transaction in flight: if that one fails, the next must list both.
 
-use super::map::Patch;
+use super::map::{PATCH_MAX, Patch};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::CarvedExtents;
@@ -40,7 +40,7 @@ pub const INO_USES_MAX: usize = 72;
 const INO_USES_LONG: usize = INO_USES_MAX - 4;
 
 /// Maximum number of extents that one change frees.
-pub const FREED_PER_CHANGE: usize = 20;
+pub const FREED_PER_CHANGE: usize = PATCH_MAX;
 
 /// Maximum number of extents that are set aside. They leave room for a transaction that is due.
 pub(super) const ASIDE_MAX: usize = USES_MAX / 2;

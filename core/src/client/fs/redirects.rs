@@ -18,7 +18,7 @@ use super::pools::{ASIDE_MAX, BlockPool};
 use super::{OpAttempt, Stop, Wait};
 use crate::client::op::{BlockCopy, IoRange, OpError, Place};
 use crate::format::extent::Extent;
-use crate::format::item::{FileExtent, Mapping, Written};
+use crate::format::item::{FileExtent, Inode, Mapping, Written};
 use crate::format::key::FileBlock;
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::OpId;
@@ -71,8 +71,8 @@ impl Redirects {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// The place to write these bytes of an extent. If that is shared, this begins a redirect, which
-    /// may take fewer of them, and must be the only range of its transfer.
+    /// The place to write these bytes of an extent. If that is shared, this begins a redirect,
+    /// which may take fewer of them, and must be the only range of its transfer.
     pub(super) fn writable(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
@@ -90,6 +90,25 @@ impl OpAttempt<'_, '_, '_, '_> {
             Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
         };
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
+    }
+
+    /// Fails a write whose first redirect has no space, before it removes any checksum.
+    pub(super) fn await_redirect_space(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        let block = FileBlock(bytes.start / BLOCK);
+        if self.cx.has_clones
+            && inode.checksums.is_on
+            && self.task.is_at_start()
+            && self
+                .extent(ino, block)?
+                .is_some_and(|it| it.mapping.is_shared() && it.first() <= block)
+        {
+            self.peek_blocks(1, false)?;
+        }
+        Ok(())
     }
 
     fn redirect(

@@ -101,7 +101,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         } else if mode != FallocateMode::PunchHole {
             new.preallocated |= last.0 * BLOCK >= new.size;
         }
-        new.allocated |= self.cx.has_clones && mode != FallocateMode::PunchHole && !zeroes;
+        // Guests and qemu-img zero ranges within an image, and mean to reserve nothing.
+        let reserves = mode != FallocateMode::PunchHole && (!zeroes || end > inode.size);
+        new.allocated |= self.cx.has_clones && reserves;
         new.data_version += 1;
         self.touch(&mut new);
         if !self.is_root() {

@@ -120,7 +120,7 @@ pub(super) struct FallocateTask {
     /// The block below which the range's holes are counted, and their number of blocks. Both walks
     /// continue after a wait, because the extents may not fit in the item cache together.
     pub(super) counted: (u64, u64),
-    /// The shared blocks below that block, if they are to be replaced.
+    /// The shared blocks below that block that are still to be replaced.
     pub(super) shared: u64,
     /// The block below which those holes are filled.
     pub(super) filled: u64,

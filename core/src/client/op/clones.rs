@@ -1,11 +1,13 @@
 //! The operation that makes a range of one file share the blocks of another.
 //!
-//! It is a write to its target: mtime, ctime. Clears set-ID. The target is charged in full, and gets
-//! the source's checksums. Holes and unwritten blocks become holes. The source keeps its times, its
-//! seal and its place in the change feeds.
+//! It is a write to its target: mtime, ctime. Clears set-ID. The target is charged in full, and
+//! gets the source's checksums. Holes and unwritten blocks become holes. The source keeps its
+//! times, its seal and its place in the change feeds.
 //!
 //! [`Reply::Offset`](super::Reply::Offset) has the number of bytes, and the target is at least long
 //! enough for them. That may be fewer than asked for, and is 0 only if the source has no more.
+//!
+//! If the checksums of a piece cannot be read or stored, the target keeps that piece uncounted.
 //!
 //! | error | cause |
 //! |---|---|
@@ -35,7 +37,7 @@ pub struct CloneOp {
     pub to: u64,
     /// The most bytes to clone.
     pub len: u64,
-    /// For whom it is made.
+    /// Its kind.
     pub mode: CloneMode,
 }
 
@@ -45,7 +47,7 @@ pub enum CloneMode {
     /// A part of a copy, with the source's handle. `NotSupported` means that the caller should copy
     /// the data. It stands for the other errors above, and is also given if either file is retained
     /// or [allocated](crate::format::item::Inode::allocated), if the source is shorter than
-    /// [`COPY_BYTES_MIN`], and if its checksums do not fit the target.
+    /// [`COPY_BYTES_MIN`], if the target cannot get its checksums, and on a full volume.
     Copy(Handle),
     /// A bounded amount of work. What the target already shares is left alone.
     Step,

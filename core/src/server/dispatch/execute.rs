@@ -40,7 +40,7 @@ use crate::server::request::load::load;
 use crate::server::request::loan::{loan, loan_answer, parse_loan_request};
 use crate::server::request::replay::Replayed;
 use crate::server::request::table::{Slot, Stage, Work};
-use crate::server::request::transaction::{Opened, transaction};
+use crate::server::request::transaction::{Opened, parse_transaction, transaction};
 use crate::server::request::trim::Trim;
 use crate::server::request::{Context, Halt, Progress, Requests, declaration, shard};
 use crate::server::trace::WorkStep;
@@ -336,9 +336,7 @@ impl Server<'_> {
                 stepped
             }
             Work::Transaction { seq_next } => {
-                let Ok(ClientRequest::Transaction(request)) = asked(Kind::Transaction) else {
-                    return Err(Halt::Refuse(ErrorCode::Invalid));
-                };
+                let request = parse_transaction(payload)?;
                 let (opened, progress) = match transaction(&mut cx, client, &request)? {
                     Opened::Before { seq_next } => (seq_next, Progress::AlreadyDone),
                     Opened::Now { seq_next, floor, has } => {

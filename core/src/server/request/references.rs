@@ -14,13 +14,14 @@ mod recount;
 use super::freed::has_budget;
 use super::freed_regions::FreedRegions;
 use super::table::Slot;
+use super::transaction::parse_transaction;
 use super::{Context, Halt, Progress};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::records::{BlockKey, FreedKey, LIST_MAX};
 use crate::format::references::{SharedExtent, SharedRecord, queued};
-use crate::format::wire::message::{ClientRequest, Kind, Payload, PoolPart, PoolPartRecord};
+use crate::format::wire::message::{PoolPart, PoolPartRecord};
 use crate::server::counters::Counters;
 use crate::store::edits::TreeKey;
 use crate::store::trees::Trees;
@@ -76,13 +77,10 @@ impl ReferenceDrain {
 
     /// Whether this transaction must wait for the queue to shrink.
     pub(in crate::server) fn throttles(&self, slot: &Slot<'_>, trees: &Trees) -> bool {
-        if trees.queued_references <= QUEUED_MAX || !self.is_progressing(trees) {
-            return false;
-        }
-        match ClientRequest::parse(Kind::Transaction, &slot.payload[..slot.payload_len]) {
-            Ok(ClientRequest::Transaction(it)) => it.freed.iter().any(|it| it.pool.is_reference()),
-            _ => false,
-        }
+        trees.queued_references > QUEUED_MAX
+            && self.is_progressing(trees)
+            && parse_transaction(&slot.payload[..slot.payload_len])
+                .is_ok_and(|it| it.freed.iter().any(|part| part.pool.is_reference()))
     }
 
     /// Applies the first entry, or its beginning, if the commit has room for that.

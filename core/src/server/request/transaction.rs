@@ -19,8 +19,8 @@ use crate::format::key::KeyBytes;
 use crate::format::records::{ClientKey, ClientPart, LIST_MAX, ManifestKey, OpenSeq, Pool};
 use crate::format::super_block::Super;
 use crate::format::wire::message::{
-    FREED_MAX, ManifestRoot, Payload, PoolPartRecord, PoolParts, RUNS_MAX, RunRecord, ServerAnswer,
-    Transaction, TransactionDone,
+    ClientRequest, FREED_MAX, ManifestRoot, Payload, PoolPartRecord, PoolParts, RUNS_MAX,
+    RunRecord, ServerAnswer, Transaction, TransactionDone,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{BlockNo, ClientId, Seq};
@@ -55,6 +55,15 @@ impl Written<'_> {
     fn pools(&self) -> [Pool; 4] {
         POOLS.map(|pool| if pool == Pool::Runs { self.pool } else { pool })
     }
+}
+
+/// Parses the payload of a transaction.
+pub(in crate::server) fn parse_transaction(payload: &[u8]) -> Result<Transaction<'_>, Halt> {
+    let Ok(ClientRequest::Transaction(request)) = ClientRequest::parse(Kind::Transaction, payload)
+    else {
+        return Err(Halt::Refuse(ErrorCode::Invalid));
+    };
+    Ok(request)
 }
 
 /// Executes a transaction.

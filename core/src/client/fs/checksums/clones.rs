@@ -3,15 +3,16 @@
 //! # Invariants
 //!
 //! * The change that maps a piece removes the checksum of each unit that it touches in the target.
-//! * A later change copies a checksum if the unit has the same blocks and length in both files. So a
-//!   unit of several pieces keeps its checksum too.
+//! * A later change copies a checksum if the unit has the same blocks and length in both files. So
+//!   a unit of several pieces keeps its checksum too.
 
 use super::moves::{Side, units_of};
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
-use crate::client::op::OpError;
+use crate::format::Ino;
 use crate::format::checksums::ITEM_UNITS;
+use crate::format::item::Inode;
 use crate::mutant;
 
 /// The most items that a piece has in either file.
@@ -83,10 +84,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             })?;
             units.start = part.start + count;
         }
-        match self.apply_checksums(Effect::Grows) {
-            // As for a write, a full volume leaves a gap.
-            Err(Stop::Fail(OpError::NoSpace)) => Ok(()),
-            result => result,
+        self.apply_checksums(Effect::Grows)
+    }
+
+    /// Has the target of a copy get the checksums that its source lacks, as written data would.
+    pub(in crate::client::fs) fn fill_gaps_later(&mut self, ino: Ino, inode: &Inode) {
+        if inode.checksums.is_on {
+            self.fs.checksums.gaps.insert(ino, self.cx.now);
         }
     }
 }

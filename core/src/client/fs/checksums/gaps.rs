@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * A file is listed once for each time that this mount has written it from empty, or has moved
-//!   blocks into it. So a database is not read again and again.
+//!   or copied blocks into it. So a database is not read again and again.
 //! * A file that does not fit in the list keeps its gaps.
 
 use crate::arena::{Arena, ArenaFull};
