@@ -18,6 +18,7 @@ pub mod late_writes;
 pub mod leaders;
 pub mod readers;
 pub mod settings;
+pub mod shared_blocks;
 pub mod volume;
 
 pub use crate::sim::world::checker::{Checker, Violation};

@@ -174,6 +174,8 @@ impl LeaderChecker {
             &fields.open_seqs,
             &fields.freed,
             &fields.quarantine,
+            &fields.references,
+            &fields.shared,
         ];
         let in_tree = |what| format!("the newest root, {:?}: {what}", newest.rank());
         trees.into_iter().try_for_each(|tree| self.check_durable(world, tree)).map_err(in_tree)

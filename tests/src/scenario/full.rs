@@ -20,6 +20,7 @@ pub use user::Filler;
 use super::Scenario;
 use crate::check::Checker;
 use crate::check::checksums::ChecksumChecker;
+use crate::check::shared_blocks::SharedBlockChecker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::Builder;
 use crate::cluster::volume::formatted_as;
@@ -35,6 +36,7 @@ use driver::{Driver, Port, Script, join};
 use outrider_core::client::mount::{MountLimits, MountState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::extent::Extent;
+use outrider_core::format::features::INCOMPAT_CLONES;
 use outrider_core::format::layout::BLOCKS_MIN;
 use outrider_core::server::Server;
 use outrider_core::store::finalize::RESERVE_MIN;
@@ -113,9 +115,18 @@ impl Plan {
     /// The plan of a seed.
     #[must_use]
     pub fn draw(seed: u64) -> Plan {
-        use Filler::{Attributes, Data, Links, Logs, Names};
+        use Filler::{Attributes, Clones, Data, Links, Logs, Names, Pieces};
         let mut rng = Rng::new(seed).fork("plan");
-        let filler = [Attributes, Names, Links, Data, Logs][(seed % 5) as usize];
+        let filler = match features::draw(seed) & INCOMPAT_CLONES {
+            0 => [Attributes, Names, Links, Data, Logs][(seed % 5) as usize],
+            _ => {
+                if seed % 10 == 9 {
+                    Pieces
+                } else {
+                    Clones
+                }
+            }
+        };
         Plan {
             filler,
             mounts: rng.within(1..=3) as u16,
@@ -137,7 +148,9 @@ impl Plan {
 /// If the volume cannot be formatted.
 #[must_use]
 pub fn world(seed: u64, plan: Plan) -> World {
-    let (image, volume) = formatted_as(1, BLOCKS_MIN, features::draw(seed));
+    let clones = matches!(plan.filler, Filler::Clones | Filler::Pieces);
+    let features = features::draw(seed) | if clones { INCOMPAT_CLONES } else { 0 };
+    let (image, volume) = formatted_as(1, BLOCKS_MIN, features);
     let root = journals::newest_root(&image, &volume).expect("mkfs wrote a root");
     let fresh = root.fields().free_blocks.get() + blocks(root.reserve());
     let mut limits = MountLimits::small();
@@ -156,6 +169,9 @@ pub fn world(seed: u64, plan: Plan) -> World {
         Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor, reserve_min };
     world.add_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
+    if clones {
+        SharedBlockChecker::add_to(&mut world, volume);
+    }
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume));
     world

@@ -36,6 +36,7 @@ use vanishing::CompactionCrashes;
 pub mod applications;
 pub mod archive;
 mod checksums;
+pub mod clones;
 pub mod export;
 pub mod freezes;
 pub mod growth;
@@ -169,6 +170,7 @@ fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
     }
     if !strict {
         checksums::ChecksumCalls::add_to(world, volume, &cluster.mounts, seed);
+        clones::Cloners::add_to(world, volume, &cluster.mounts, seed);
         world.add_workload(CompactionCrashes::new(Rng::new(seed).fork("vanishing")));
     }
     cluster

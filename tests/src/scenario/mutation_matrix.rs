@@ -2,7 +2,7 @@
 
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
-    self, aborted_writes, bad_blocks, busy_loops, checksums, courtesy, freezes, handovers,
+    self, aborted_writes, bad_blocks, busy_loops, checksums, clones, courtesy, freezes, handovers,
     journals, offline, orphans, quotas, reloads, reservations, retained, settings, sharing, tags,
     trims, waiters, write_errors,
 };
@@ -116,25 +116,19 @@ pub fn detector(mutant: Mutant) -> Detector {
         RemovalAwaitedOnce => Script(checksums::NO_SYNC),
         ReadListedNarrow => Script(checksums::MARGIN),
         AddedBeforeSync | RetainedFileSummed => Script(checksums::ADDED),
-        SharedBlocksFreed
-        | UnwriteKeepsShared
-        | SharedOverwritten
-        | TailZeroedInPlace
-        | SwapBeforeData
-        | RedirectClaimsNarrow
-        | RedirectWidensOverRead
-        | RedirectNotInitializing
-        | CopiedBytesZeroed
-        | RedirectUsesReserve
-        | AddPostponed
-        | DropsMerged
-        | ReferencesNotRestored
-        | SourceNotFlagged
-        | SourceLockClean
-        | ClonedTailShown
-        | RetainedFileCloned
-        | CloneKeepsChecksum
-        | CloneThroughLostHandle => Test("each_rule_is_needed"),
+        SharedBlocksFreed | UnwriteKeepsShared | SharedOverwritten | TailZeroedInPlace
+        | CopiedBytesZeroed | AddPostponed | SourceNotFlagged | ClonedTailShown => {
+            Script(clones::POWER_CUTS)
+        }
+        DropsMerged | CloneKeepsChecksum => Script(clones::RANDOM),
+        RedirectClaimsNarrow | RedirectWidensOverRead => Script(clones::NEIGHBOURS),
+        SourceLockClean => Script(clones::failures::TEMPLATE_DELETED),
+        ReferencesNotRestored | RedirectNotInitializing => Script(clones::failures::FLUSH_FAILS),
+        SwapBeforeData => Script(clones::failures::BAD_BLOCKS),
+        CloneThroughLostHandle => Script(clones::failures::LOCK_LOST),
+        RetainedFileCloned => Script(clones::failures::RETAINED),
+        CopyLosesChecksums => Script(clones::features::COPIED_CHECKSUMS),
+        RedirectUsesReserve => Script(clones::features::FULL),
         StagedTailSummed => Script(checksums::STAGED),
         ScannedOrphanNotConfirmed => Script(orphans::LINKED_TMPFILE),
         AbandonedOrphanStaysQueued => Script(orphans::RELOAD_CANCELLED),
@@ -200,7 +194,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         MergeSpaceUnowned => Script(scripted::LOCAL_COMPACTION),
         PagesOutliveLock | PagesReadInInvalidation => Script(scripted::MAPPED_AND_WRITTEN),
         FailedFenceAccepted => Script(scripted::MOUNT_NOT_FENCED),
-        AnswerAfterLease => Script(scripted::MOUNT_PARTITIONED),
+        AnswerAfterLease => Script(scripted::READ_AFTER_LEASE),
         EvictionByLease => Script(scripted::MOUNT_PARTITIONED_BRIEFLY),
         FencedWithoutConfirmation => Script(scripted::MOUNT_PAUSED),
         CompactionBusyIgnored => Script(scripted::MOUNT_PAUSED_COMPACTING),

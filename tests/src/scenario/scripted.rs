@@ -13,6 +13,7 @@ pub mod bad_blocks;
 pub mod busy_loops;
 mod calls;
 pub mod checksums;
+pub mod clones;
 mod copies;
 pub mod costs;
 pub mod courtesy;
@@ -40,12 +41,13 @@ pub mod waiters;
 pub mod write_errors;
 
 use crate::check::Violation;
-use crate::cluster::leader;
+use crate::cluster::{Cluster, leader};
 use crate::scenario::{readers, register, server};
 use crate::sim::faults::Fault;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
+use outrider_core::client::op::Op;
 use outrider_core::format::layout::{FIRST_BLKNO, ROOT_BLKNO, default_mirror_ring};
 use outrider_core::server::{CompactionCounters, Server};
 use std::ops::Range;
@@ -164,6 +166,24 @@ pub const ALL: &[Script] = &[
     checksums::STAGED,
     checksums::DATABASE,
     checksums::FULL,
+    clones::POWER_CUTS,
+    clones::RANDOM,
+    clones::FRAGMENTED,
+    clones::ONE_INSTANT,
+    clones::NEIGHBOURS,
+    clones::failures::TEMPLATE_DELETED,
+    clones::failures::FLUSH_FAILS,
+    clones::failures::WRITE_LOST,
+    clones::failures::BAD_BLOCKS,
+    clones::failures::RETAINED,
+    clones::failures::LOCK_LOST,
+    READ_AFTER_LEASE,
+    clones::failures::TABLE_UNREADABLE,
+    clones::features::QUOTAS,
+    clones::features::ARCHIVED,
+    clones::features::COPIES,
+    clones::features::COPIED_CHECKSUMS,
+    clones::features::FULL,
     quotas::offline::NO_ROOM,
     quotas::metadata::LIMITED,
     reloads::KEEPS_CHANGES,
@@ -527,6 +547,21 @@ fn mount_partitioned(how_long: Duration) -> Result<(), Violation> {
         run(&mut world, SECOND * 10)?;
     }
     Ok(())
+}
+
+/// A partitioned mount is asked for cached attributes that another host has changed.
+pub const READ_AFTER_LEASE: Script =
+    Script { name: "a mount reads after its lease", run: read_after_lease };
+
+fn read_after_lease() -> Result<(), Violation> {
+    let mut stage = Cluster::new(&[])?;
+    let file = stage.sync("file")?;
+    let other = calls::open(&mut stage.world, journals::stage::OTHER, file)?;
+    stage.partition(MINUTE);
+    calls::change(&mut stage.world, other, 99)?;
+    let call = calls::begin(&mut stage.world, file.host, Op::Getattr { ino: file.ino });
+    let found = calls::outcome(&mut stage.world, file.host, call, SECOND)?;
+    stage.require("the old attributes are not returned", !matches!(found, Some(Ok(_))))
 }
 
 /// A mount is partitioned and evicted while its kernel caches entries.

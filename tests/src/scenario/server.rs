@@ -22,6 +22,7 @@ use crate::check::compaction::{
     BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
 use crate::check::leaders::LeaderChecker;
+use crate::check::shared_blocks::SharedBlockChecker;
 use crate::cluster::programs::MountProgram;
 use crate::cluster::{Builder, Cluster};
 use crate::scenario::{Scenario, features};
@@ -230,6 +231,7 @@ pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<Re
     world.add_checker(checker);
     world.add_checker(CompactionChecker::default());
     world.add_checker(LeaderChecker::new(volume));
+    SharedBlockChecker::add_to(&mut world, volume);
     (world, log)
 }
 

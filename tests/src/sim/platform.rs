@@ -20,8 +20,8 @@ use outrider_core::client::mount::{
 };
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{
-    Answer, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply, ReplyTtl,
-    Request, RequestId, Resume, Transfer, Verdict,
+    Answer, BlockCopy, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply,
+    ReplyTtl, Request, RequestId, Resume, Transfer, Verdict,
 };
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
@@ -101,6 +101,8 @@ pub enum WriteFault {
 struct BlockIo {
     blkno: Option<BlockNo>,
     within: Range<usize>,
+    /// The block that has its other bytes, if the write is redirected.
+    from: Option<BlockNo>,
     fresh: bool,
     /// It zeroes, or [extends](Transfer::extends) the file.
     extends: bool,
@@ -109,6 +111,11 @@ struct BlockIo {
 }
 
 impl BlockIo {
+    /// The same on the block that it reads.
+    fn as_read(&self) -> BlockIo {
+        BlockIo { blkno: self.from.or(self.blkno), ..self.clone() }
+    }
+
     /// The bytes that it writes, for a call that has written `moved` bytes.
     fn source<'c>(&self, call: &'c Call, moved: usize) -> &'c [u8] {
         let is_zero = self.direction == Direction::Zero;
@@ -129,8 +136,8 @@ struct Running {
     /// Bytes read so far, from this offset on.
     read: Vec<u8>,
     read_from: u64,
-    /// The transfer in progress if it has asked for sums, and the bytes written before it.
-    summed: Option<(Transfer, usize)>,
+    /// The transfer in progress, and the bytes written before it.
+    transfer: Option<(Transfer, usize)>,
     block_ios: VecDeque<BlockIo>,
     /// The result so far of the transfer in progress, if any.
     transfer_result: Option<Result<(), IoError>>,
@@ -146,14 +153,19 @@ impl Running {
         }
         // The core may repeat a part of the read.
         self.read.truncate((first - self.read_from) as usize);
-        self.summed = transfer.sums.map(|_| (transfer.clone(), self.moved));
+        self.transfer = Some((transfer.clone(), self.moved));
         (self.block_ios, self.transfer_result) = (pieces(transfer), Some(Ok(())));
     }
 
     fn end_transfer(&mut self, result: Result<(), IoError>) -> Resume {
-        let Some((transfer, moved)) = self.summed.take().filter(|_| result.is_ok()) else {
+        let (transfer, moved) = self.transfer.take().expect("it has begun");
+        if result.is_err() {
+            // The core may repeat it.
+            self.moved = moved;
+        }
+        if result.is_err() || transfer.sums.is_none() {
             return Resume::Transferred(result);
-        };
+        }
         let data = if transfer.direction == Direction::Read {
             &self.read
         } else {
@@ -447,7 +459,7 @@ impl Platform {
                 moved: 0,
                 read: Vec::new(),
                 read_from: 0,
-                summed: None,
+                transfer: None,
                 block_ios: VecDeque::new(),
                 transfer_result: None,
                 io_in_flight: false,
@@ -488,6 +500,7 @@ impl Platform {
                     | Op::Setattr { ino, .. }
                     | Op::Fallocate { ino, .. } = running.call.op
                         && is_deferred
+                        && transfer.copy.is_none()
                     {
                         for block_io in running.block_ios.drain(..) {
                             let bytes = block_io.source(&running.call, running.moved).to_vec();
@@ -543,7 +556,8 @@ impl Platform {
                 continue;
             };
             let blkno = block_io.blkno.expect("holes were skipped");
-            if self.write_behind.has_block(blkno) {
+            let read = block_io.from.unwrap_or(blkno);
+            if self.write_behind.has_block(blkno) || self.write_behind.has_block(read) {
                 continue;
             }
             let Some(buffer) = self.buffers.pop() else { continue };
@@ -553,7 +567,7 @@ impl Platform {
                 fill(running, buffer);
                 BlockOp::Write(blkno, buffer)
             } else {
-                BlockOp::Read(blkno, buffer)
+                BlockOp::Read(read, buffer)
             };
             running.io_in_flight = true;
             let tag = Tag(TAG_BASE + id);
@@ -568,12 +582,12 @@ impl Platform {
         running.io_in_flight = false;
         let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
-            BlockOp::Read(blkno, buffer) => {
+            BlockOp::Read(_, buffer) => {
                 if block_io.direction != Direction::Read && done.result.is_ok() {
                     let change = |block: &mut Block| fill(running, block);
-                    self.block_cache.modify(&block_io, buffer, self.loses_writes, change);
+                    self.block_cache.modify(&block_io.as_read(), buffer, self.loses_writes, change);
                     running.io_in_flight = true;
-                    let op = BlockOp::Write(blkno, buffer);
+                    let op = BlockOp::Write(block_io.blkno.expect("it has a block"), buffer);
                     let request = BlockRequest { tag: done.tag, op };
                     return self.actions.push_back(Action::Block(request));
                 }
@@ -625,6 +639,7 @@ fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
             pieces.push_back(BlockIo {
                 blkno,
                 within: start..start + count,
+                from: None,
                 fresh,
                 extends: transfer.extends || direction == Direction::Zero,
                 direction,
@@ -633,7 +648,14 @@ fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
             from += count as u64;
         }
     }
-    pieces
+    let Some(BlockCopy { from, to }) = transfer.copy else { return pieces };
+    let copy = |index: u64| {
+        let blkno = Some(to.start().plus(index));
+        let within =
+            pieces.iter().find(|it| it.blkno == blkno).map_or(0..0, |it| it.within.clone());
+        BlockIo { blkno, within, from: Some(from.plus(index)), ..pieces[0].clone() }
+    };
+    (0..to.len()).map(copy).collect()
 }
 
 impl Node<'static> for Platform {

@@ -1,6 +1,7 @@
 //! Simulated clusters of servers and mounts.
 
 pub(crate) mod chaos;
+pub(crate) mod clones;
 pub(crate) mod courtesy;
 pub(crate) mod debug_trace;
 pub(crate) mod export;

@@ -4,6 +4,7 @@ use super::driver::Port;
 use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
     FallocateMode, Handle, NameBuf, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply,
     SetAttr, WriteAt, XattrMode, XattrNameBuf,
@@ -16,6 +17,8 @@ const MODE: NewMode = NewMode { permissions: 0o755, umask: 0 };
 const DIR_ENTRIES: usize = 500;
 /// Files that grow in turn.
 const LOGS: usize = 12;
+/// The size of the files that are cloned.
+const CLONE_BLOCKS: u64 = 200;
 
 /// The kind of content that fills a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +33,10 @@ pub enum Filler {
     Attributes,
     /// Hard links with long names.
     Links,
+    /// Clones that are overwritten.
+    Clones,
+    /// Clones with ever more holes, so only extents and counts.
+    Pieces,
 }
 
 /// The reason why a sequence of calls has stopped.
@@ -192,6 +199,7 @@ impl User {
                 self.open.rotate_left(1);
                 self.append(self.open[0], 4 * BLOCK_BYTES as u32).await
             }
+            Filler::Clones | Filler::Pieces => self.grow_clones(filler == Filler::Clones).await,
             Filler::Names => self.mknod(255).await.map(drop),
             Filler::Attributes => {
                 let ino = self.mknod(100).await?;
@@ -208,6 +216,28 @@ impl User {
                 }
             },
         }
+    }
+
+    /// Clones the newest file, and then overwrites or punches some blocks of the clone.
+    async fn grow_clones(&mut self, overwrites: bool) -> Result<(), Halt> {
+        let (block, source) = (BLOCK_BYTES as u64, self.open.last().map(|(ino, _)| *ino));
+        self.close_all().await?;
+        let ((ino, handle), len) = (self.create().await?, CLONE_BLOCKS * block);
+        let Some(source) = source else { return self.append((ino, handle), len as u32).await };
+        let op = CloneOp { source, from: 0, ino, handle, to: 0, len, mode: CloneMode::Whole };
+        self.call(Op::Clone(op)).await?;
+        for _ in 0..8 {
+            let (at, clear_setid, sync) = (self.rng.below(len - block), false, None);
+            let (mode, even) = (FallocateMode::PunchHole, at - at % (2 * block));
+            let op = match overwrites {
+                true => {
+                    Op::Write { ino, handle, at: WriteAt::Offset(at), len: 99, clear_setid, sync }
+                }
+                false => Op::Fallocate { ino, handle, at: even, len: block, mode },
+            };
+            self.call_with(op, vec![9; 99]).await?;
+        }
+        Ok(())
     }
 
     /// Adds to the volume until a call fails with ENOSPC.

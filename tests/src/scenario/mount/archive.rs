@@ -91,6 +91,7 @@ pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
         world.add_workload(Freezes::new(volume, rng.fork("freeze times")));
     }
     super::checksums::ChecksumCalls::add_to(&mut world, volume, &hosts, seed);
+    super::clones::Cloners::add_to(&mut world, volume, &hosts, seed);
     world.add_checker(reloaded);
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));

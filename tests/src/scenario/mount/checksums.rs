@@ -10,6 +10,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::op::Op;
 use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
+use outrider_core::format::Ino;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::ItemKey;
 use outrider_core::format::super_block::Super;
@@ -37,13 +38,7 @@ impl ChecksumCalls {
 
 impl Workload for ChecksumCalls {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        let (image, rng) = (world.disk().image(), &mut self.rng);
-        let items = recovered_items(&image, &amended(&image, &self.volume)).unwrap_or_default();
-        let file_of = |key| match ItemKey::parse(key) {
-            Ok(ItemKey::Extent { ino, .. }) => Some(ino),
-            _ => None,
-        };
-        let files: Vec<_> = items.keys().filter_map(file_of).collect();
+        let (files, rng) = (files_with_blocks(world, &self.volume), &mut self.rng);
         for (host, last) in &mut self.calls {
             let Some(&ino) = rng.pick(&files) else { break };
             let unit = rng.one_of(&[None, None, Some(Unit::Small), Some(Unit::Large)]);
@@ -64,4 +59,15 @@ impl Workload for ChecksumCalls {
         (world.now() < Time(0).plus(super::SCENARIO.faulty))
             .then(|| rng.span(MILLI * 10, SECOND * 3))
     }
+}
+
+/// The file of each durable extent.
+pub(super) fn files_with_blocks(world: &World, volume: &Super) -> Vec<Ino> {
+    let image = world.disk().image();
+    let items = recovered_items(&image, &amended(&image, volume)).unwrap_or_default();
+    let file_of = |key| match ItemKey::parse(key) {
+        Ok(ItemKey::Extent { ino, .. }) => Some(ino),
+        _ => None,
+    };
+    items.keys().filter_map(file_of).collect()
 }

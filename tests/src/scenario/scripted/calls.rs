@@ -10,8 +10,10 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, SetTime, WriteAt,
 };
-use outrider_core::format::Ino;
+use outrider_core::file_locks::client::LockCommand;
+use outrider_core::file_locks::{self, Family, FileLock, Kind, Owner, Span};
 use outrider_core::format::item::Time;
+use outrider_core::format::{ClientId, Ino};
 use std::time::Duration;
 
 /// A file that a mount has open.
@@ -108,4 +110,17 @@ pub(super) fn write_twice(world: &mut World, file: File, data: &[u8]) -> Result<
 
 pub(super) fn fsync(File { ino, handle, .. }: File) -> Op {
     Op::Fsync { ino, handle, data_only: false }
+}
+
+/// Starts a call for an exclusive lock of the whole file.
+pub(super) fn begin_lock(world: &mut World, file: File, want: LockCommand) -> u64 {
+    let lock = FileLock {
+        file: file_locks::File { ino: file.ino, family: Family::Fcntl },
+        owner: Owner { client: ClientId(0), id: 7 },
+        kind: Kind::Exclusive,
+        span: Span::ALL,
+        pid: 7,
+        handle: file.handle.0,
+    };
+    world.with(file.host, |at: &mut Platform, _| at.lock_file(want, &lock)).expect("it runs")
 }

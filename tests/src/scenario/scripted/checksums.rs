@@ -1,6 +1,6 @@
 //! Scripts for checksums of file data: no false alarm, no corrupt byte, and which data is covered.
 
-mod pair;
+pub(super) mod pair;
 
 use super::Script;
 use super::calls::{File, begin, begin_with, call, create_named, end};
@@ -280,19 +280,7 @@ pub const FULL: Script = Script { name: "checksums find no space", run: full };
 fn full() -> Result<(), Violation> {
     let mut pair = Pair::on(pair(15).blocks(1 << 14).start()?, Unit::Small)?;
     pair.run(&[Zero(0, 32 * LARGE), Write(0, LARGE)])?;
-    let (File { ino, handle, .. }, mode, mut at) =
-        (pair.files[1], FallocateMode::AllocateKeepSize, 0);
-    for len in [1 << 22, 1 << 18, BLOCK] {
-        while pair.stage.result(WRITER, &Op::Fallocate { ino, handle, at, len, mode })?.is_ok() {
-            at += len;
-        }
-    }
-    for number in 0.. {
-        let op = Op::Link { ino, dir: ROOT, name: name(&format!("{number:0250}")) };
-        if pair.stage.result(WRITER, &op)?.is_err() {
-            break;
-        }
-    }
+    fill_volume(&mut pair.stage, pair.files[1])?;
     (0..32).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE), Commit]))?;
     pair.compare()?;
     pair.stage.audit_volume()?;
@@ -303,4 +291,21 @@ fn full() -> Result<(), Violation> {
     pair.lacks(left.get(), &[])?;
     pair.run(&[Swap, Resize(0), Commit, Swap, Checksums(ADD)])?;
     pair.lacks(0, &[])
+}
+
+/// Gives a file all free blocks, and then as many links as fit.
+pub(super) fn fill_volume(stage: &mut Cluster, file: File) -> Result<(), Violation> {
+    let (File { ino, handle, .. }, mode, mut at) = (file, FallocateMode::AllocateKeepSize, 0);
+    for len in [1 << 22, 1 << 18, BLOCK] {
+        while stage.result(WRITER, &Op::Fallocate { ino, handle, at, len, mode })?.is_ok() {
+            at += len;
+        }
+    }
+    for number in 0.. {
+        let op = Op::Link { ino, dir: ROOT, name: name(&format!("{number:0250}")) };
+        if stage.result(WRITER, &op)?.is_err() {
+            break;
+        }
+    }
+    Ok(())
 }

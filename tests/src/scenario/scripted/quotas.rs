@@ -13,7 +13,7 @@ use crate::cluster::volume::BLOCKS;
 use crate::model::name;
 use crate::scenario::configurer::Configurer;
 use crate::scenario::mount::reloads::try_reload;
-use crate::sim::platform::TIMING;
+use crate::sim::platform::{Platform, TIMING, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::world::World;
 use cluster::create_op;
@@ -58,6 +58,15 @@ fn one_mount() -> Result<(), Violation> {
     };
     cluster.race(&[WRITER; 4], create, |_, _| ())?;
     cluster.expect(PROJECT, 20, 301)?;
+    // All four ask for the last block while its write is in flight.
+    cluster.limit(PROJECT, 302, 20)?;
+    cluster
+        .world
+        .with(WRITER, |at: &mut Platform, _| at.write_fault = Some(WriteFault::Unanswered));
+    files.iter().for_each(|file| _ = cluster.begin_append(*file, 1));
+    cluster.wait(SECOND)?;
+    cluster.world.with(WRITER, |at: &mut Platform, _| at.write_fault = None);
+    cluster.expect(PROJECT, 20, 302)?;
     cluster.verify()
 }
 

@@ -1,6 +1,6 @@
 //! Scripts in which a mount is reloaded: it keeps its changes, loans, journal, files and locks.
 
-use super::calls::{File, begin, call, outcome};
+use super::calls::{File, begin, begin_lock, call, outcome};
 use super::journals::stage::{OTHER, WRITER, writer};
 use super::kernel_cache::{CACHING, caching_limits, changes_unseen, world_with_cached_entry};
 use super::{Script, run};
@@ -16,8 +16,6 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::{NewMode, Op, OpError, SetAttr};
 use outrider_core::file_locks::client::LockCommand;
-use outrider_core::file_locks::{self, Family, FileLock, Kind, Owner, Span};
-use outrider_core::format::ClientId;
 
 pub(super) fn reload_with(
     world: &mut World,
@@ -98,15 +96,7 @@ fn keeps_file_locks() -> Result<(), Violation> {
     let mut stage = Cluster::new(&[])?;
     let [held, awaited] = [stage.put("held")?, stage.put("awaited")?];
     let begin = |stage: &mut Cluster, host, want, file: File| {
-        let lock = FileLock {
-            file: file_locks::File { ino: file.ino, family: Family::Fcntl },
-            owner: Owner { client: ClientId(0), id: 7 },
-            kind: Kind::Exclusive,
-            span: Span::ALL,
-            pid: 7,
-            handle: file.handle.0,
-        };
-        stage.world.with(host, |at: &mut Platform, _| at.lock_file(want, &lock)).expect("it runs")
+        begin_lock(&mut stage.world, File { host, ..file }, want)
     };
     let expect = |stage: &mut Cluster, what, host, call, expected: Result<(), OpError>| {
         let result = outcome(&mut stage.world, host, call, MINUTE)?;

@@ -13,6 +13,7 @@ pub(super) mod happened;
 mod items;
 
 use crate::check::Checker;
+use crate::check::shared_blocks::Counts;
 use crate::scenario::server::log::{Client, Log};
 use crate::scenario::server::{BLOCKS, FAREWELLS, GRANTS, SERVERS};
 use crate::sim::net::Wiretap;
@@ -279,6 +280,7 @@ struct BlockAccounting<'w> {
     last_run: Option<(u8, KeyBytes)>,
     /// The extents lent to each client or quarantined for it.
     reserved: BTreeMap<ClientId, Vec<Extent>>,
+    shared: Counts,
 }
 
 type Visit<'a> = dyn FnMut(&mut BlockAccounting<'_>, &[u8], &[u8]) -> Result<(), String> + 'a;
@@ -295,6 +297,7 @@ impl<'w> BlockAccounting<'w> {
             runs: BTreeMap::new(),
             level_runs: [0; LEVELS],
             last_run: None,
+            shared: Counts::default(),
             reserved: BTreeMap::new(),
         }
     }
@@ -376,7 +379,7 @@ impl<'w> BlockAccounting<'w> {
             let pool = Pool::parse(key.pool).map_err(|_| "unknown pool")?;
             let extents = list(value).map_err(|what| format!("{what:?}"))?;
             match pool {
-                Pool::Add | Pool::Drop => panic!("references are never lent"),
+                Pool::Add | Pool::Drop => Err("references are lent".to_owned()),
                 Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                     accounting.reserve(ClientId(key.client.get()), extents);
                     extents.iter().try_for_each(|extent| accounting.add(*extent, "a loan"))
@@ -396,6 +399,8 @@ impl<'w> BlockAccounting<'w> {
             }
             extents.iter().try_for_each(|extent| accounting.add(*extent, "the quarantine"))
         })?;
+        self.tree(&fields.shared, &mut |it, key, value| it.shared.take_record(key, value, BLOCKS))?;
+        self.tree(&fields.references, &mut |it, _, value| it.shared.take_list(value, BLOCKS))?;
         self.tree(&fields.manifest, &mut |accounting, key, value| {
             let key = ManifestKey::ref_from_bytes(key).map_err(|_| "malformed key")?;
             let entry = ManifestEntry::ref_from_bytes(value).map_err(|_| "malformed entry")?;
@@ -465,9 +470,16 @@ impl<'w> BlockAccounting<'w> {
 
     /// Checks that the remaining blocks are exactly the files' blocks.
     fn files(&mut self, files: &[i32]) -> Result<(), String> {
+        for (blkno, count) in self.shared.0.clone() {
+            self.add(Extent::new(BlockNo(blkno), 1), "the shared blocks")?;
+            if files[blkno as usize] != count as i32 {
+                return Err(format!("block {blkno} has the wrong count {count}"));
+            }
+        }
         for (blkno, uses) in (0..).zip(files) {
             match uses {
                 0 => {}
+                _ if self.shared.0.contains_key(&blkno) => {}
                 1 => self.add(Extent::new(BlockNo(blkno), 1), "a file")?,
                 _ => return Err(format!("block {blkno} is in {uses} files")),
             }

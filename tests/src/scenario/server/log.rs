@@ -270,7 +270,8 @@ impl Log {
                 of_runs.chain(used.clone()).for_each(|blkno| _ = client.unused.remove(&blkno));
                 let runs = sent.runs().map(|run| WrittenRun::read(at.world, volume, run));
                 let runs = runs.collect::<Result<_, _>>()?;
-                let planned = Planned { runs, used, freed, opened: None };
+                let references = sent.freed.iter().filter(|it| it.pool.is_reference()).collect();
+                let planned = Planned { runs, used, freed, references, opened: None };
                 self.planned.insert((at.client, sent.number), planned);
             }
             ClientRequest::LockRequest(record) => {

@@ -5,23 +5,25 @@
 //!
 //! # Invariants
 //!
-//! * Files get blocks, but no data. Every write of the mount therefore goes to a loan, and is
-//!   harmless however late it lands.
+//! * Files get blocks, but no data reaches the disk: the writes that make blocks to clone are
+//!   dropped. Every write of the mount therefore goes to a loan, and is harmless however late it
+//!   lands.
 
 use super::log::Log;
 use super::{Compactors, Setting, merging_mount};
 use crate::model::{User as Credentials, name};
 use crate::sim::faults::Fault;
 use crate::sim::node::ScheduledFault;
-use crate::sim::platform::{Call, Platform};
+use crate::sim::platform::{Call, Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
-    FallocateMode, Handle, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, XattrMode,
+    FallocateMode, Handle, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt, XattrMode,
     XattrNameBuf,
 };
 use outrider_core::format::Ino;
@@ -84,6 +86,22 @@ impl User {
         }
     }
 
+    /// Plans to write the first block of a new file, and to clone an older file behind it.
+    fn plan_clone(&mut self, ino: Ino, handle: Handle) {
+        let (source, to, mode) = (self.open[0].0, BLOCK_BYTES as u64, CloneMode::Step);
+        self.next.push_front(Op::Clone(CloneOp {
+            source,
+            from: 0,
+            ino,
+            handle,
+            to,
+            len: 4 * to,
+            mode,
+        }));
+        let (at, clear_setid, sync) = (WriteAt::Offset(0), false, None);
+        self.next.push_front(Op::Write { ino, handle, at, len: 1, clear_setid, sync });
+    }
+
     fn next_op(&mut self, shares: bool, rng: &mut Rng) -> Op {
         if let Some(op) = self.next.pop_front() {
             return op;
@@ -137,6 +155,12 @@ impl Users {
         for (user, shares) in self.users.iter_mut().zip([true, false]) {
             if let Some((id, op)) = user.call.take_if(|(id, _)| at.has_ended(*id)) {
                 let result = at.take(id).expect("it has ended").map(|done| done.reply);
+                if let (&Op::Fallocate { ino, handle, .. }, Ok(_)) = (&op, result)
+                    && at.mount.config().volume.has_clones()
+                {
+                    at.write_fault = Some(WriteFault::Dropped);
+                    user.plan_clone(ino, handle);
+                }
                 user.on_result(&op, result, self.rng.within(1..=self.setting.data_blocks));
             }
             // Scripts keep one temporary file: the tombstones of more would slow them down.

@@ -56,7 +56,7 @@ impl Platform {
             moved: 0,
             read: Vec::new(),
             read_from: 0,
-            summed: None,
+            transfer: None,
             block_ios: VecDeque::new(),
             transfer_result: None,
             io_in_flight: false,

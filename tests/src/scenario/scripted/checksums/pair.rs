@@ -6,34 +6,40 @@ use super::super::offline::agent::BLOCK;
 use super::super::offline::resize;
 use crate::check::Violation;
 use crate::check::checksums::scrub;
+use crate::check::shared_blocks::census;
 use crate::cluster::Cluster;
 use crate::crash::{Bounds, explore};
+use crate::fixtures::journals::{content, recovered_items};
+use crate::sim::disk_image::DiskImage;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange, FileExtentRecord};
 use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp, ChecksumRecord};
-use outrider_core::client::op::{FallocateMode, Op};
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
+use outrider_core::client::op::{FallocateMode, Op, OpError, Reply};
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::{BlockNo, Ino};
 use zerocopy::FromBytes;
 
-pub(super) const ADD: ChecksumAction = ChecksumAction::Add { unit: None, includes: true };
+pub(in super::super) const ADD: ChecksumAction = ChecksumAction::Add { unit: None, includes: true };
 
-pub(super) fn checksum_op(ino: Ino, action: ChecksumAction) -> Op {
+pub(in super::super) fn checksum_op(ino: Ino, action: ChecksumAction) -> Op {
     Op::Checksums(ChecksumOp { ino, from: 0, end: u64::MAX, action })
 }
 
 /// A step on the first file. The numbers are an offset and a length, in bytes.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Step {
+pub(in super::super) enum Step {
     Write(u64, u64),
     Punch(u64, u64),
     Zero(u64, u64),
     Resize(u64),
     /// Moves whole blocks of the second file to this third offset, where the first has a hole.
     Move(u64, u64, u64),
+    /// Clones bytes of the second file to this third offset, as far as their ends allow.
+    Share(u64, u64, u64),
     Checksums(ChecksumAction),
     Fsync,
     Commit,
@@ -41,19 +47,19 @@ pub(super) enum Step {
     Swap,
 }
 
-pub(super) struct Pair {
-    pub(super) stage: Cluster,
-    pub(super) files: [File; 2],
-    pub(super) contents: [Vec<u8>; 2],
+pub(in super::super) struct Pair {
+    pub(in super::super) stage: Cluster,
+    pub(in super::super) files: [File; 2],
+    pub(in super::super) contents: [Vec<u8>; 2],
     rng: Rng,
 }
 
 impl Pair {
-    pub(super) fn new(unit: Unit) -> Result<Pair, Violation> {
+    pub(in super::super) fn new(unit: Unit) -> Result<Pair, Violation> {
         Pair::on(Cluster::on_volume(false)?, unit)
     }
 
-    pub(super) fn on(mut stage: Cluster, unit: Unit) -> Result<Pair, Violation> {
+    pub(in super::super) fn on(mut stage: Cluster, unit: Unit) -> Result<Pair, Violation> {
         let world = &mut stage.world;
         let action = ChecksumAction::Add { unit: Some(unit), includes: true };
         call(world, WRITER, checksum_op(ROOT, action))?;
@@ -61,13 +67,14 @@ impl Pair {
         Ok(Pair { stage, files, contents: Default::default(), rng: Rng::new(1) })
     }
 
-    pub(super) fn run(&mut self, steps: &[Step]) -> Result<(), Violation> {
+    pub(in super::super) fn run(&mut self, steps: &[Step]) -> Result<(), Violation> {
         steps.iter().try_for_each(|step| self.step(*step))
     }
 
     fn step(&mut self, step: Step) -> Result<(), Violation> {
         let ([file @ File { ino, handle, .. }, source], [content, other]) =
             (self.files, &mut self.contents);
+        let size = content.len() as u64;
         let mut put = |at: u64, data: &[u8]| {
             content.resize(content.len().max(at as usize + data.len()), 0);
             content[at as usize..][..data.len()].copy_from_slice(data);
@@ -104,6 +111,25 @@ impl Pair {
                     to,
                 })
             }
+            Step::Share(from, len, to) => {
+                let len = len.min((other.len() as u64).saturating_sub(from));
+                let ends_both = from + len == other.len() as u64 && to + len >= size;
+                let count = if ends_both { len } else { len - len % BLOCK };
+                if count > 0 {
+                    put(to, &other[from as usize..][..count as usize]);
+                }
+                let op = CloneOp {
+                    source: source.ino,
+                    from,
+                    ino,
+                    handle,
+                    to,
+                    len,
+                    mode: CloneMode::Step,
+                };
+                let reply = (count > 0 || len == 0).then_some(Reply::Offset(count));
+                return self.stage.answers(WRITER, &Op::Clone(op), reply.ok_or(OpError::Invalid));
+            }
             Step::Checksums(action) => checksum_op(ino, action),
             Step::Fsync => fsync(file),
             Step::Commit => return self.stage.wait(SECOND * 2),
@@ -116,24 +142,55 @@ impl Pair {
         call(&mut self.stage.world, WRITER, op).map(drop)
     }
 
-    /// Requires that no power cut during the steps leaves a wrong checksum.
-    pub(super) fn run_with_cuts(&mut self, steps: &[Step]) -> Result<(), Violation> {
+    /// Requires that no power cut during the steps leaves a wrong checksum or count, or a byte that
+    /// its file never had.
+    pub(in super::super) fn run_with_cuts(&mut self, steps: &[Step]) -> Result<(), Violation> {
         self.step(Step::Commit)?;
         self.stage.until("the disk rests", |world| world.disk().in_flight() == 0)?;
         self.stage.world.disk_mut().record();
-        self.run(steps)?;
+        let mut states = self.states().to_vec();
+        for step in steps {
+            self.step(*step)?;
+            states.extend(self.states());
+        }
         self.stage.wait(MILLI * 100)?;
         self.step(Step::Fsync)?;
+        self.stage.world.disk_mut().mark(0);
         let recording = self.stage.world.disk_mut().take_recording().expect("it was recording");
         let bounds = Bounds { exhaustive_max: 4, few: 1, torn_max: 3, tears: &[0x0f, 0xf0] };
-        let cuts =
-            explore(&recording, &bounds, |_, image| scrub(&image, &self.stage.volume).map(drop));
+        let cuts = explore(&recording, &bounds, |cut, image| {
+            scrub(&image, &self.stage.volume)?;
+            census(&image, &self.stage.volume)?;
+            let first = if cut.acknowledged.is_empty() { 0 } else { states.len() - 2 };
+            self.compare_image(&image, &states[first..])
+        });
         self.stage.require(&format!("{steps:?} survive {cuts:?}"), cuts.is_ok())?;
         self.compare()
     }
 
+    fn states(&self) -> [(Ino, Vec<u8>); 2] {
+        [0, 1].map(|at| (self.files[at].ino, self.contents[at].clone()))
+    }
+
+    /// Requires that each byte of both files is as in one of these states.
+    fn compare_image(&self, image: &DiskImage, states: &[(Ino, Vec<u8>)]) -> Result<(), String> {
+        let items = recovered_items(image, &self.stage.volume)?;
+        for File { ino, .. } in self.files {
+            let found = content(image, &items, ino).ok_or("a file is missing")?;
+            let own = || states.iter().filter(|it| it.0 == ino).map(|it| &it.1);
+            let is_known = |at: &usize| own().any(|it| it.get(*at) == found.get(*at));
+            let is_short = own().all(|it| it.len() > found.len());
+            if own().all(|it| *it != found)
+                && let Some(at) = (0..found.len() + usize::from(is_short)).find(|at| !is_known(at))
+            {
+                return Err(format!("inode {ino} never had its byte {at}"));
+            }
+        }
+        Ok(())
+    }
+
     /// Reads both files in odd pieces.
-    pub(super) fn compare(&mut self) -> Result<(), Violation> {
+    pub(in super::super) fn compare(&mut self) -> Result<(), Violation> {
         for (File { host, ino, handle }, content) in self.files.into_iter().zip(&self.contents) {
             let len = self.rng.within(20_000..=300_000) as u32;
             for (at, wanted) in (0..).step_by(len as usize).zip(content.chunks(len as usize)) {
@@ -145,13 +202,16 @@ impl Pair {
         Ok(())
     }
 
-    pub(super) fn report(&mut self, action: ChecksumAction) -> Result<ChecksumRecord, Violation> {
+    pub(in super::super) fn report(
+        &mut self,
+        action: ChecksumAction,
+    ) -> Result<ChecksumRecord, Violation> {
         let done = call(&mut self.stage.world, WRITER, checksum_op(self.files[0].ino, action))?;
         Ok(ChecksumRecord::read_from_bytes(&done.data).expect("a record"))
     }
 
     /// Requires that this many bytes of the first file have no checksum.
-    pub(super) fn lacks(&mut self, bytes: u64, after: &[Step]) -> Result<(), Violation> {
+    pub(in super::super) fn lacks(&mut self, bytes: u64, after: &[Step]) -> Result<(), Violation> {
         let found = self.report(ChecksumAction::Show)?;
         self.stage.require(
             &format!("{after:?} leave {bytes} unprotected: {found:?}"),
@@ -160,7 +220,7 @@ impl Pair {
     }
 
     /// The device block of a byte of the first file.
-    pub(super) fn blkno(&mut self, at: u64) -> Result<BlockNo, Violation> {
+    pub(in super::super) fn blkno(&mut self, at: u64) -> Result<BlockNo, Violation> {
         let op = ArchiveOp::Extents { ino: self.files[0].ino, from: FileBlock(at / BLOCK) };
         let data = call(&mut self.stage.world, WRITER, Op::Archive(op))?.data;
         let (extent, _) = FileExtentRecord::read_from_prefix(&data).expect("an extent");

@@ -11,6 +11,7 @@ use super::super::partition;
 use crate::check::Violation;
 use crate::check::checksums::scrub;
 use crate::check::image::first_corruption;
+use crate::check::shared_blocks::census;
 use crate::cluster::volume::{formatted, formatted_without_redundancy};
 use crate::cluster::{Builder, Cluster};
 use crate::fixtures::journals::{self, Journal};
@@ -182,6 +183,8 @@ impl Cluster {
     pub(in crate::scenario::scripted) fn audit_volume(&self) -> Result<(), Violation> {
         let wrong = first_corruption(&self.world.disk().image(), &self.volume);
         self.require(&format!("the volume is consistent: {wrong:?}"), wrong.is_none())?;
+        let miscounted = census(&self.world.disk().image(), &self.volume).err();
+        self.require(&format!("the counts match: {miscounted:?}"), miscounted.is_none())?;
         let scrubbed = scrub(&self.world.disk().image(), &self.volume);
         self.require(&format!("the checksums match: {scrubbed:?}"), scrubbed.is_ok())
     }

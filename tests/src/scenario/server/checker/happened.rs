@@ -14,6 +14,7 @@ use outrider_core::format::key::KeyBytes;
 use outrider_core::format::records::ManifestEntry;
 use outrider_core::format::run::{Items, RunBlock, Value};
 use outrider_core::format::super_block::Super;
+use outrider_core::format::wire::message::{Pool, PoolPart};
 use outrider_core::format::{ClientId, Seq};
 use outrider_hal::Block;
 use std::collections::BTreeMap;
@@ -42,6 +43,7 @@ pub(crate) struct Planned {
     /// The blocks that files have gained and lost.
     pub(crate) used: Vec<u64>,
     pub(crate) freed: Vec<u64>,
+    pub(crate) references: Vec<PoolPart>,
     /// The sequence number that it has opened, once it is answered. It orders the runs.
     pub(crate) opened: Option<Seq>,
 }
@@ -103,6 +105,10 @@ impl Applied {
         self.last.insert(client, number);
         planned.used.iter().for_each(|blkno| self.files[*blkno as usize] += 1);
         planned.freed.iter().for_each(|blkno| self.files[*blkno as usize] -= 1);
+        for PoolPart { pool, start, count } in planned.references {
+            let blocks = &mut self.files[start as usize..][..count as usize];
+            blocks.iter_mut().for_each(|it| *it += if pool == Pool::Add { 1 } else { -1 });
+        }
         for (index, run) in planned.runs.into_iter().enumerate() {
             let order = (opened, index);
             for (key, value) in run.items() {

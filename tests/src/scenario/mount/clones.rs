@@ -1,0 +1,245 @@
+//! A workload that clones random files in use, so that the other workloads write shared data.
+//!
+//! Each host keeps a few unnamed clones. It changes them, and clones them into each other.
+//!
+//! # Invariants
+//!
+//! * A clone changes only by the calls on it, unless its fsync reports a lost write.
+
+use super::checksums::files_with_blocks;
+use super::session::{Process, Session};
+use crate::check::Checker;
+use crate::check::shared_blocks::SharedBlockChecker;
+use crate::sim::rng::Rng;
+use crate::sim::time::{MILLI, SECOND, Time};
+use crate::sim::trace::HostId;
+use crate::sim::world::{Workload, World};
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::op::clones::{CloneMode, CloneOp};
+use outrider_core::client::op::{
+    FallocateMode, Handle, NewMode, Op, OpError, Reply, SetAttr, WriteAt,
+};
+use outrider_core::format::super_block::Super;
+use outrider_core::format::{BLOCK_BYTES, Ino};
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::time::Duration;
+
+/// The name of the count of clones with data that were compared with their model.
+pub const COMPARED: &str = "clones compared";
+const BLOCK: u64 = BLOCK_BYTES as u64;
+/// The most bytes that are cloned at a time.
+const BYTES_MAX: u64 = 20 * BLOCK;
+/// The clones of one host.
+const KEPT_MAX: usize = 3;
+
+#[derive(Default)]
+struct Log {
+    sources: Vec<Ino>,
+    compared: u64,
+    violation: Option<String>,
+    is_done: bool,
+}
+
+struct Judge(Rc<RefCell<Log>>);
+
+impl Checker for Judge {
+    fn name(&self) -> &'static str {
+        "clones"
+    }
+
+    fn after_step(&mut self, _: &World, _: HostId) -> Result<(), String> {
+        self.0.borrow().violation.clone().map_or(Ok(()), Err)
+    }
+
+    fn unsettled(&self, _: &World) -> Option<String> {
+        (!self.0.borrow().is_done).then(|| "a call on a clone has not ended".to_owned())
+    }
+
+    fn stats(&self) -> Vec<(&'static str, u64)> {
+        vec![(COMPARED, self.0.borrow().compared)]
+    }
+}
+
+/// The workload. It runs one program on each host.
+pub(super) struct Cloners {
+    volume: Super,
+    hosts: Vec<(HostId, Option<Process>)>,
+    log: Rc<RefCell<Log>>,
+    /// The time at which the sources are listed again.
+    list_at: Time,
+    rng: Rng,
+}
+
+impl Cloners {
+    /// Adds it with its checkers, if the volume has the feature.
+    pub(super) fn add_to(world: &mut World, volume: Super, hosts: &[HostId], seed: u64) {
+        if volume.has_clones() {
+            let (log, rng) = (Rc::default(), Rng::new(seed).fork("clones"));
+            let hosts = hosts.iter().map(|host| (*host, None)).collect();
+            SharedBlockChecker::add_to(world, volume);
+            world.add_checker(Judge(Rc::clone(&log)));
+            world.add_workload(Cloners { volume, hosts, log, list_at: Time(0), rng });
+        }
+    }
+}
+
+impl Workload for Cloners {
+    fn tick(&mut self, world: &mut World) -> Option<Duration> {
+        if world.now() >= self.list_at {
+            self.list_at = world.now().plus(SECOND * 2);
+            let mut sources = files_with_blocks(world, &self.volume);
+            sources.dedup();
+            self.log.borrow_mut().sources = sources;
+        }
+        let mut is_done = true;
+        for (host, process) in &mut self.hosts {
+            let boots = world.boots(*host);
+            process.take_if(|it| it.boots != boots);
+            let process = process.get_or_insert_with(|| {
+                let (session, log) = (Rc::<Session>::default(), Rc::clone(&self.log));
+                let rng = Rng::new(self.rng.number());
+                let program = Program { session: Rc::clone(&session), log, rng, kept: Vec::new() };
+                Process { boots, session, call: None, program: Some(Box::pin(program.run())) }
+            });
+            process.poll(world, *host);
+            is_done &= process.program.is_none();
+        }
+        self.log.borrow_mut().is_done = is_done;
+        (!is_done).then_some(MILLI * 5)
+    }
+}
+
+/// An open clone, and its content.
+struct Kept {
+    ino: Ino,
+    handle: Handle,
+    content: Vec<u8>,
+}
+
+struct Program {
+    session: Rc<Session>,
+    log: Rc<RefCell<Log>>,
+    rng: Rng,
+    kept: Vec<Kept>,
+}
+
+impl Program {
+    async fn run(mut self) {
+        while self.session.now.get() < Time(0).plus(super::SCENARIO.faulty) {
+            self.session.sleep(self.rng.span(MILLI, MILLI * 300)).await;
+            let is_new = self.kept.len() < KEPT_MAX;
+            let file = if is_new { self.create().await } else { Some(self.kept.remove(0)) };
+            let Some(mut file) = file else { continue };
+            let result =
+                if is_new { self.fill(&mut file).await } else { self.change(&mut file).await };
+            // After an error the content is not known.
+            if result.is_ok() && self.compare(&file).await.is_ok() && !self.rng.one_in(3) {
+                self.kept.push(file);
+            } else {
+                self.close(&file).await;
+            }
+        }
+        for file in &self.kept {
+            self.close(file).await;
+        }
+    }
+
+    /// Only a mount that has ended fails these calls.
+    async fn close(&self, &Kept { ino, handle, .. }: &Kept) {
+        _ = self.session.call(Op::Release { ino, handle }, &[]).await;
+        _ = self.session.call(Op::Forget { ino, lookups: 1 }, &[]).await;
+    }
+
+    async fn create(&self) -> Option<Kept> {
+        let op = Op::Tmpfile { dir: ROOT, mode: NewMode { permissions: 0o600, umask: 0 } };
+        let reply = self.session.call(op, &[]).await.ok()?.reply;
+        let Reply::Created(attr, handle) = reply else { panic!("{reply:?}") };
+        Some(Kept { ino: attr.ino, handle, content: Vec::new() })
+    }
+
+    async fn read(&self, &Kept { ino, handle, .. }: &Kept) -> Result<Vec<u8>, OpError> {
+        let op = Op::Read { ino, handle, at: 0, len: 2 * BYTES_MAX as u32 };
+        Ok(self.session.call(op, &[]).await?.data)
+    }
+
+    async fn fill(&mut self, file: &mut Kept) -> Result<(), OpError> {
+        let source = *self.rng.pick(&self.log.borrow().sources).ok_or(OpError::NotFound)?;
+        let (ino, handle) = (file.ino, file.handle);
+        let mode = self.rng.one_of(&[CloneMode::Step, CloneMode::Whole]);
+        let op = CloneOp { source, from: 0, ino, handle, to: 0, len: BYTES_MAX, mode };
+        self.session.call(Op::Clone(op), &[]).await?;
+        file.content = self.read(file).await?;
+        Ok(())
+    }
+
+    async fn change(&mut self, file: &mut Kept) -> Result<(), OpError> {
+        let (&mut Kept { ino, handle, ref mut content }, rng) = (file, &mut self.rng);
+        let (at, len) =
+            (rng.below(BYTES_MAX.min(content.len() as u64 + BLOCK)), rng.within(1..=9000));
+        let (op, at, data) = match rng.below(6) {
+            0 => {
+                content.resize(at as usize, 0);
+                let set = SetAttr { size: Some(at), ..SetAttr::default() };
+                (Op::Setattr { ino, handle: Some(handle), set }, 0, Vec::new())
+            }
+            1 => {
+                content.iter_mut().skip(at as usize).take(len as usize).for_each(|it| *it = 0);
+                let mode = rng.one_of(&[FallocateMode::PunchHole, FallocateMode::ZeroKeepSize]);
+                (Op::Fallocate { ino, handle, at, len, mode }, 0, Vec::new())
+            }
+            2 => {
+                let (from, to, source) = (len - len % BLOCK, at - at % BLOCK, self.kept[0].ino);
+                let op = CloneOp {
+                    source,
+                    from,
+                    ino,
+                    handle,
+                    to,
+                    len: BYTES_MAX,
+                    mode: CloneMode::Step,
+                };
+                (
+                    Op::Clone(op),
+                    to,
+                    self.kept[0].content.iter().skip(from as usize).copied().collect(),
+                )
+            }
+            3 => (Op::Fsync { ino, handle, data_only: true }, 0, Vec::new()),
+            _ => {
+                let (len, data) = (len as u32, vec![rng.number() as u8; len as usize]);
+                let (clear_setid, sync) = (false, None);
+                (
+                    Op::Write { ino, handle, at: WriteAt::Offset(at), len, clear_setid, sync },
+                    at,
+                    data,
+                )
+            }
+        };
+        let count = match self.session.call(op, &data).await?.reply {
+            Reply::Count(count) if (count as usize) < data.len() => return Err(OpError::Io),
+            Reply::Count(count) => count as usize,
+            Reply::Offset(count @ 1..) => count as usize,
+            _ => return Ok(()),
+        };
+        content.resize(content.len().max(at as usize + count), 0);
+        content[at as usize..][..count].copy_from_slice(&data[..count]);
+        Ok(())
+    }
+
+    async fn sync(&self, &Kept { ino, handle, .. }: &Kept) -> Result<(), OpError> {
+        self.session.call(Op::Fsync { ino, handle, data_only: false }, &[]).await.map(drop)
+    }
+
+    async fn compare(&self, file: &Kept) -> Result<(), OpError> {
+        let found = self.read(file).await?;
+        if found != file.content {
+            self.sync(file).await?;
+            let at = found.iter().zip(&file.content).position(|(one, other)| one != other);
+            let what = format!("clone {} of {} bytes differs at {at:?}", file.ino, found.len());
+            self.log.borrow_mut().violation = Some(what);
+        }
+        self.log.borrow_mut().compared += u64::from(!found.is_empty());
+        Ok(())
+    }
+}
