@@ -113,7 +113,9 @@ def template() -> None:
             lacking = mount.ask("checksums", "show", mount.at / name)["files"][0]
             print(f"{name}: {mib} MiB in {took:.2f} s, {sectors / 2048:.1f} MiB read, "
                   f"{lacking['unprotected_bytes']} bytes without checksums", flush=True)
-            until("all is shared", lambda: space(cluster, "bytes_saved") == nth * mib * MIB, 20)
+            # Past 2 GiB, the ranges of qemu-img end within blocks, which are copied.
+            least = nth * mib * MIB - (mib * BLOCK if name == "qemu-img" else 0)
+            until("all is shared", lambda: space(cluster, "bytes_saved") >= least, 20)
         empty(cluster)
 
 
@@ -238,6 +240,8 @@ def change(chance: random.Random, top: Path) -> str:
     with open(top / name, "r+b") as target, open(top / other, "rb") as source:
         match chance.choices(["copy", "write", "cut", "fallocate", "sync"], [8, 8, 2, 2, 1])[0]:
             case "copy":
+                if chance.random() < 0.5:
+                    start += at % BLOCK - start % BLOCK
                 end = at + MIB + size + chance.choice([0, 0, 77])
                 while done := os.copy_file_range(source.fileno(), target.fileno(), end - at,
                                                  start, at):

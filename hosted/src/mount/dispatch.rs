@@ -396,8 +396,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         match &request.op {
             // Before a copy_file_range(2), the kernel writes the source's pages back by itself.
             Op::Clone(clone) if is_ioctl => {
-                let source = Changed { files: [Some(clone.source), None], ..changed };
-                self.after_invalidating(source, move |this| this.enqueue(id, request));
+                // It passes through the queue of only one of them.
+                let both = Changed { files: [Some(clone.source), Some(clone.ino)], ..changed };
+                self.after_invalidating(both, move |this| this.enqueue(id, request));
             }
             _ if !changed.is_empty() => {
                 self.after_invalidating(changed, move |this| {

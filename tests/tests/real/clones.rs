@@ -168,6 +168,44 @@ fn clone_of_a_file_that_is_being_written_is_one_instant() {
 }
 
 #[test]
+fn copy_that_begins_within_a_block_clones_the_units_that_it_covers() {
+    let Some(site) = site() else { return };
+    for unit in ["4K", "64K"] {
+        site.sh(&format!(
+            "$O checksums add --unit {unit} one/a; touch one/b
+            $O checksums add --unit {unit} one/b"
+        ));
+        let source = File::open(site.path("one/a")).unwrap();
+        let target = File::options().write(true).open(site.path("one/b")).unwrap();
+        let (mut from, mut to) = (0, 0);
+        for len in [3584, MIB as usize, 1 << 30] {
+            copy_file_range(&source, Some(&mut from), &target, Some(&mut to), len).unwrap();
+        }
+        assert!(shares(&site, ["one/a", "one/b"], 1 << 16));
+        assert_eq!(shares(&site, ["one/a", "one/b"], 4096), unit == "4K");
+        site.sh("cmp good two/b; rm one/b");
+    }
+    site.finish();
+}
+
+#[test]
+fn clone_of_a_mapping_that_is_being_written_is_one_instant() {
+    let Some(site) = Need::Python.is_met().then(site).flatten() else { return };
+    site.sh(r#"head -c 1M /dev/zero >one/mapped; python3 -c 'import mmap, os, subprocess
+words, count = memoryview(mmap.mmap(os.open("one/mapped", os.O_RDWR), 0)).cast("Q"), 0
+for name in map("one/{}".format, range(20)):
+    command = subprocess.Popen("$O clone one/mapped " + name, shell=True)
+    while command.poll() is None:
+        count += 1
+        for at in range(0, len(words), 4096):
+            words[at] = count
+    found = list(memoryview(open(name, "rb").read()).cast("Q")[::4096])
+    assert found == sorted(found, reverse=True) and found[0] - found[-1] <= 1, found
+'"#);
+    site.finish();
+}
+
+#[test]
 fn mappings_are_coherent_with_clones_and_learn_of_a_full_volume_at_msync() {
     let Some(site) = Need::Python.is_met().then(site).flatten() else { return };
     let python = |script: &str| {

@@ -25,6 +25,7 @@ use crate::fuse::{Buffer, Caching};
 use crate::mount::coherence::records::{WORD, inodes};
 use crate::mount::continuity::{CrashState, Record};
 use cached_inodes::CachedInodes;
+use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
@@ -62,6 +63,8 @@ impl Role {
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => Role::WritesBack(*ino),
             Op::Setattr { ino, set, .. } if set.size.is_some() => Role::WritesBack(*ino),
             Op::ReadPages { ino, .. } | Op::Write { ino, .. } => Role::Queued(*ino),
+            // A mapping of the source must not change between its write-back and the clone.
+            Op::Clone(clone) if clone.mode == CloneMode::Whole => Role::Queued(clone.source),
             Op::Clone(clone) => Role::Queued(clone.ino),
             _ => Role::None,
         }

@@ -26,17 +26,23 @@ use outrider_core::client::op::clones::{COPY_BYTES_MIN, CloneMode, CloneOp};
 use outrider_core::client::op::{
     Caller, FallocateMode, IO_BYTES_MAX, Op, OpError, Place, Reply, Transfer, WriteAt,
 };
+use outrider_core::format::checksums::Unit;
 
 /// The most that one request copies. The kernel locks the target meanwhile, and a reload waits.
 const COPY_BYTES_MAX: u32 = 256 << 20;
 /// The least that is cloned of a large file's end, or of its data between two holes.
 const CLONED_PART_BYTES_MIN: u64 = 64 << 10;
 
+/// The bytes from an offset up to a multiple of this unit.
+fn bytes_to(unit: Unit, at: u64) -> u32 {
+    (at.wrapping_neg() % unit.bytes()) as u32
+}
+
 /// Whether to try a clone for this copy.
 pub(super) fn suits_clone(&CopyRange { from, to, len }: &CopyRange) -> bool {
     let is_part = from.at == to.at && from.at >= COPY_BYTES_MIN;
     from.ino != to.ino
-        && [from.at, to.at].into_iter().all(|at| block_start(at) == at)
+        && from.at.abs_diff(to.at).is_multiple_of(Unit::Small.bytes())
         && len >= if is_part { CLONED_PART_BYTES_MIN } else { COPY_BYTES_MIN }
 }
 
@@ -57,8 +63,8 @@ pub(super) struct Copying {
     step: Step,
     /// Bytes to copy; lowered at the end of the source, and by a signal.
     len: u32,
-    /// The copy suits a clone, and the client has not refused one.
-    clones: bool,
+    /// The bytes after which a clone is tried. Past 2 GiB, qemu-img's ranges begin within blocks.
+    clones_from: Option<u32>,
     /// Bytes cloned, written or punched.
     done: u32,
     /// Bytes up to the end of the last write or clone.
@@ -82,7 +88,7 @@ impl Copying {
             range,
             step: Step::Read(0),
             len: range.len.min(COPY_BYTES_MAX.into()) as u32,
-            clones,
+            clones_from: clones.then(|| bytes_to(Unit::Small, range.to.at)),
             done: 0,
             written: 0,
             has_data: false,
@@ -105,13 +111,14 @@ impl Copying {
         if self.has_signal && self.done > 0 {
             self.len = self.done;
         }
-        if self.done < self.len && self.clones {
+        if self.done < self.len && self.clones_from.is_some_and(|from| from <= self.done) {
             self.clone_rest()
         } else if self.done < self.len {
             let at = self.range.from.at + u64::from(self.done);
             // Every write but the first begins at a block of the target.
             let to = self.range.to.at + u64::from(self.done);
-            let len = (self.len - self.done).min(IO_BYTES_MAX - (to - block_start(to)) as u32);
+            let end = self.clones_from.map_or(self.len, |from| from.min(self.len));
+            let len = (end - self.done).min(IO_BYTES_MAX - (to - block_start(to)) as u32);
             (self.step, self.has_data) = (Step::Read(len), false);
             let (ino, handle) = (self.range.from.ino, self.range.from.handle);
             Next::Step(Op::Read { ino, handle, at, len }, None)
@@ -163,7 +170,7 @@ impl Copying {
         match (self.step, result) {
             (Step::Clone, Ok(Reply::Offset(count))) => {
                 self.done += count as u32;
-                self.written = self.done;
+                self.written = if count > 0 { self.done } else { self.written };
                 // Only the source's end gives such a count.
                 if count == 0 || block_start(count) < count {
                     self.len = self.done;
@@ -171,7 +178,9 @@ impl Copying {
                 self.proceed()
             }
             (Step::Clone, Err(OpError::NotSupported)) => {
-                self.clones = false;
+                // With large units of checksums, it may succeed at the next one.
+                let skip = bytes_to(Unit::Large, self.range.to.at + u64::from(self.done));
+                self.clones_from = (skip > 0).then_some(self.done + skip);
                 self.proceed()
             }
             (Step::Read(wanted), Ok(_)) => {
