@@ -32,6 +32,8 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 const BYTES_MAX: u64 = 20 * BLOCK;
 /// The clones of one host.
 const KEPT_MAX: usize = 3;
+/// The turns that a program makes with short pauses, also if the faults have stopped.
+const QUICK_TURNS: u32 = 40;
 
 #[derive(Default)]
 struct Log {
@@ -87,7 +89,7 @@ impl Cloners {
 impl Workload for Cloners {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         if world.now() >= self.list_at {
-            self.list_at = world.now().plus(SECOND * 2);
+            self.list_at = world.now().plus(SECOND / 2);
             let mut sources = files_with_blocks(world, &self.volume);
             sources.dedup();
             self.log.borrow_mut().sources = sources;
@@ -126,8 +128,12 @@ struct Program {
 
 impl Program {
     async fn run(mut self) {
-        while self.session.now.get() < Time(0).plus(super::SCENARIO.faulty) {
-            self.session.sleep(self.rng.span(MILLI, MILLI * 300)).await;
+        // Some seeds leave a mount only moments between their faults.
+        let (end, mut turns) = (Time(0).plus(super::SCENARIO.faulty), 0);
+        while self.session.now.get() < end || turns < QUICK_TURNS {
+            let is_quick = turns < QUICK_TURNS && !self.log.borrow().sources.is_empty();
+            turns += u32::from(is_quick || self.session.now.get() >= end);
+            self.session.sleep(self.rng.span(MILLI, MILLI * if is_quick { 20 } else { 300 })).await;
             let is_new = self.kept.len() < KEPT_MAX;
             let file = if is_new { self.create().await } else { Some(self.kept.remove(0)) };
             let Some(mut file) = file else { continue };
