@@ -40,6 +40,6 @@ mod tests {
     fn seeds_draw_every_release_and_every_set() {
         let drawn = |seeds| (0..seeds).map(draw).collect::<BTreeSet<u64>>();
         assert!(RELEASED.iter().all(|features| drawn(32).contains(features)));
-        assert_eq!(drawn(40_000).len(), 1 << FEATURES.len());
+        assert_eq!(drawn(32 << FEATURES.len()).len(), 1 << FEATURES.len());
     }
 }

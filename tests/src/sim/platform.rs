@@ -624,8 +624,8 @@ fn fill(running: &Running, block: &mut Block) {
 fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
     let mut pieces = VecDeque::new();
     let block = BLOCK_BYTES as u64;
-    for IoRange { at, len, place } in &transfer.ranges {
-        let (mut from, end) = (*at, at + u64::from(*len));
+    for &IoRange { at, len, place } in &transfer.ranges {
+        let (mut from, end) = (at, at + u64::from(len));
         while from < end {
             let start = (from % block) as usize;
             let count = (BLOCK_BYTES - start).min((end - from) as usize);

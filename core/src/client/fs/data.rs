@@ -46,7 +46,7 @@ fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
 fn add(ranges: &mut IoRanges, at: u64, end: u64, place: Place) -> bool {
     let len = (end - at) as u32;
     if let (Some(last), Place::Hole) = (ranges.last_mut(), place)
-        && last.place == Place::Hole
+        && matches!(last.place, Place::Hole)
     {
         last.len += len;
         return true;

@@ -97,6 +97,8 @@ pub enum Direction {
 
 /// A byte range of a file with a single mapping.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// Without padding, because each answer has room for a transfer's ranges.
+#[repr(Rust, packed(4))]
 pub struct IoRange {
     /// Offset in the file, in bytes.
     pub at: u64,

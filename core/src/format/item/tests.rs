@@ -225,7 +225,7 @@ fn each_invalid_value_has_its_error() {
     };
     assert_eq!(inode(|record| record.version = 2.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.flags = 64.into()), Err(Corruption::Value));
-    assert_eq!(inode(|record| record.flags = 256.into()), Err(Corruption::Value));
+    assert_eq!(inode(|record| record.flags = 512.into()), Err(Corruption::Value));
     assert_eq!(inode(|record| record.checksum_unit = 13), Err(Corruption::Value));
     assert_eq!(inode(|record| record.checksum_removals = 9), Err(Corruption::Value));
     assert_eq!(inode(|record| record.mode = 0o644.into()), Err(Corruption::Value));
@@ -254,7 +254,10 @@ fn each_invalid_value_has_its_error() {
     assert_eq!(extent(9, 0, 1, 0), Some(Corruption::Value));
     assert_eq!(extent(9, 0, 1, EXTENT_UNWRITTEN), Some(Corruption::Value));
     assert_eq!(extent(9, 1, 1, EXTENT_OFFLINE), Some(Corruption::Value));
-    assert_eq!(extent(9, 1, 1, 4), Some(Corruption::Value));
+    assert_eq!(extent(9, 1, 1, EXTENT_CLONED), None);
+    assert_eq!(extent(9, 0, 1, EXTENT_CLONED), Some(Corruption::Value));
+    assert_eq!(extent(9, 1, 1, EXTENT_CLONED | EXTENT_UNWRITTEN), Some(Corruption::Value));
+    assert_eq!(extent(9, 1, 1, 8), Some(Corruption::Value));
 
     assert_eq!(parse_symlink_part(b"a\0", 0, 2), Err(Corruption::Value));
     assert_eq!(parse_symlink_part(b"a", 0, 2), Err(Corruption::Bounds));

@@ -98,7 +98,7 @@ impl Copying {
 
     /// Records a transfer of the step in progress.
     pub(super) fn note_transfer(&mut self, transfer: &Transfer) {
-        self.has_data |= transfer.ranges.iter().any(|range| range.place != Place::Hole);
+        self.has_data |= transfer.ranges.iter().any(|range| !matches!(range.place, Place::Hole));
     }
 
     /// Whether nothing is copied yet. That holds for at most three steps.

@@ -44,7 +44,7 @@ impl Piece {
     /// The bytes of data in one of its units.
     fn data_bytes(&self, number: u64) -> u64 {
         let span = self.unit.span(number..number + 1);
-        let written = self.ranges.iter().filter(|range| range.place != Place::Hole);
+        let written = self.ranges.iter().filter(|range| !matches!(range.place, Place::Hole));
         let parts = written.map(|range| overlap(&span, range.at..range.at + u64::from(range.len)));
         parts.map(|part| part.end.saturating_sub(part.start)).sum()
     }

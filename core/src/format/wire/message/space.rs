@@ -315,13 +315,18 @@ impl<'p> PoolParts<'p> {
         self.0.is_empty()
     }
 
+    /// Splits off a list of what was lent, which has no additions or drops.
     fn take(
         payload: &'p [u8],
         count: U16,
         max: usize,
     ) -> Result<(PoolParts<'p>, &'p [u8]), Malformed> {
         let (parts, rest) = take_slice(payload, count, max)?;
-        Ok((PoolParts::new(parts)?, rest))
+        let parts = PoolParts::new(parts)?;
+        if parts.iter().any(|part| part.pool.is_reference()) {
+            return Err(Malformed::Value);
+        }
+        Ok((parts, rest))
     }
 }
 
@@ -415,7 +420,8 @@ impl<'p> Content<'p> for Transaction<'p> {
         let (record, rest) = take::<TransactionRecord>(payload)?;
         let (runs, rest) = take_slice(rest, record.runs, RUNS_MAX)?;
         let (used, rest) = PoolParts::take(rest, record.used, USED_MAX)?;
-        let (freed, rest) = PoolParts::take(rest, record.freed, FREED_MAX)?;
+        let (freed, rest) = take_slice(rest, record.freed, FREED_MAX)?;
+        let freed = PoolParts::new(freed)?;
         check_end(rest)?;
         let (seq, root_commit) = (record.seq.into(), record.root_commit.into());
         let made = Transaction::new(record.number.get(), seq, root_commit, runs, used, freed)?;
