@@ -4,7 +4,7 @@
 //!
 //! * In every state that a crash can leave, the table, the queue and the journals give each block
 //!   as many references as extents map it. No count passes through 0.
-//! * An extent that is not cloned is the only one on its blocks, and they have no count.
+//! * The blocks of an extent that is not cloned have no count.
 //! * No write or discard is in flight to a block of a durable cloned extent.
 
 use super::Checker;

@@ -151,7 +151,7 @@ fn fragmented() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A writer on either host keeps the first byte of a file ahead of its last. So does the clone.
+/// A writer keeps the first byte of a file ahead of its last. So does a clone made on either host.
 pub const ONE_INSTANT: Script =
     Script { name: "a file is cloned while it is written", run: one_instant };
 

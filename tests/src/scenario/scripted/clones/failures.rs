@@ -169,7 +169,7 @@ fn lock_lost() -> Result<(), Violation> {
             .world
             .with(WRITER, |at: &mut Platform, _| at.rejoin.as_mut().map(Rejoin::all_invalidated));
     }
-    // In the new client, this handle has the number of the lost one.
+    // Another handle of the same file must not stand in for the lost one.
     call(
         &mut stage.world,
         WRITER,
