@@ -183,6 +183,8 @@ pub const ALL: &[Script] = &[
     clones::features::ARCHIVED,
     clones::features::COPIES,
     clones::features::COPIED_CHECKSUMS,
+    clones::features::COPY_STOPPED,
+    clones::features::PART_MOVED,
     clones::features::FULL,
     quotas::offline::NO_ROOM,
     quotas::metadata::LIMITED,

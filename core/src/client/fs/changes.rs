@@ -251,14 +251,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Waits until changes of this effect are admitted.
+    pub(super) fn await_admission(&mut self, effect: Effect) -> Result<(), Stop> {
+        if self.cx.blocks.runs.admits(effect) { Ok(()) } else { Err(self.want_runs(effect)) }
+    }
+
     /// As [`apply`](Self::apply). `effect` is given where the size of the edits does not show it.
     pub(super) fn apply_as(&mut self, effect: Option<Effect>) -> Result<(), Stop> {
         let effect_of = |run: &mut Self| effect.map_or_else(|| run.effect(), Ok);
         if !self.cx.blocks.runs.admits(Effect::Grows) {
             let effect = effect_of(self)?;
-            if !self.cx.blocks.runs.admits(effect) {
-                return Err(self.want_runs(effect));
-            }
+            self.await_admission(effect)?;
         }
         match self.apply_admitted() {
             // Nothing is dirty, so no commit would help: the blocks for runs are too few for this

@@ -31,6 +31,8 @@ use crate::mutant;
 const CHANGE_WORK: u32 = 15;
 /// The work after which a bounded clone ends: that of 1,024 changed pieces.
 const WORK_MAX: u32 = 1024 * (CHANGE_WORK + 1);
+/// A multiple of every unit of checksums.
+const UNIT_BYTES: u64 = Unit::Large.bytes();
 
 /// The progress of a clone.
 #[derive(Debug, Default)]
@@ -71,11 +73,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             // It can begin again at any time, so it gives way to a signal and to a freeze.
             self.task.changed = result.is_ok();
         }
+        // A copy has not verified a unit that it leaves unfinished, so its caller copies that.
+        let excess = if matches!(op.mode, CloneMode::Copy(_)) { done % UNIT_BYTES } else { 0 };
         match (result, op.mode) {
             (Ok(()), _) => Ok(Reply::Offset(done)),
             (Err(stop), CloneMode::Whole) => Err(stop),
-            (Err(Stop::Fail(_) | Stop::Wait(Wait::Fence)), _) if done > 0 => {
-                Ok(Reply::Offset(done))
+            (Err(Stop::Fail(_) | Stop::Wait(Wait::Fence)), _) if done > excess => {
+                Ok(Reply::Offset(done - excess))
             }
             (
                 Err(
@@ -84,6 +88,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 ),
                 CloneMode::Copy(_),
             ) => Err(OpError::NotSupported.into()),
+            (Err(Stop::Fail(_)), _) if excess > 0 => Err(OpError::NotSupported.into()),
             (Err(stop), _) => Err(stop),
         }
     }
@@ -107,11 +112,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         {
             // The next call begins at a unit of checksums.
             let is_last = work >= WORK_MAX && op.mode != CloneMode::Whole;
-            let end = if is_last {
-                len.min((done + 1).next_multiple_of(Unit::Large.bytes()))
-            } else {
-                len
-            };
+            let end = if is_last { len.min((done + 1).next_multiple_of(UNIT_BYTES)) } else { len };
             let rest = CloneOp { from: op.from + done, to: op.to + done, len: end - done, ..*op };
             let bytes = self.clone_piece(&rest, &out, &mut into)?;
             let state = self.task.cloning();
@@ -145,11 +146,16 @@ impl OpAttempt<'_, '_, '_, '_> {
             {
                 piece.blocks = admitted.div_ceil(BLOCK) - to;
             }
-            self.share_piece(op, piece, into)?;
+            self.share_piece(op, piece, out, into)?;
             self.task.cloning().work = self.task.cloning().work.saturating_add(CHANGE_WORK);
             *into = self.file(op.ino)?;
+        } else {
+            // An earlier piece may have removed the checksum of a unit that ends here.
+            self.fs.changes.clear();
+            let (source, target) = ((op.source, out, from), (op.ino, &*into, to));
+            self.put_cloned_checksums(source, target, piece.blocks, false)?;
+            self.apply_checksums(Effect::Grows)?;
         }
-        self.copy_checksums((op.source, out, from), (op.ino, into, to), piece.blocks)?;
         Ok(op.len.min(piece.blocks * BLOCK))
     }
 
@@ -215,7 +221,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    fn share_piece(&mut self, op: &CloneOp, piece: Piece, into: &Inode) -> Result<(), Stop> {
+    fn share_piece(
+        &mut self,
+        op: &CloneOp,
+        piece: Piece,
+        out: &Inode,
+        into: &Inode,
+    ) -> Result<(), Stop> {
         let (from, to, Piece { blocks, data, .. }) = (op.from / BLOCK, op.to / BLOCK, piece);
         let added = data.map(|data| Extent::new(data.at, blocks));
         if added.is_some_and(|added| !added.is_inside(self.cx.volume_blocks)) {
@@ -237,7 +249,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let marked = self.patch_run(op.source, from, blocks, Change::Share)?;
             self.put_patch(op.source, &marked);
         }
-        self.put_replaced_checksums((op.ino, into, to), blocks)?;
+        self.put_cloned_checksums((op.source, out, from), (op.ino, &new, to), blocks, true)?;
         self.apply_as(Some(Effect::Grows))?;
 
         if let Some(added) = added {

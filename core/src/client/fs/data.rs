@@ -692,6 +692,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         if size != 0 && size != inode.size {
             self.require_online(ino, &inode, WaitKind::Resize)?;
         }
+        if size < inode.size {
+            self.await_cut_space(ino, size, false)?;
+        }
         let is_resized = size != inode.size;
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
         // Offline blocks need the seal until the size is 0.

@@ -18,11 +18,13 @@ use super::access::may_alter;
 use super::data::BLOCK;
 use super::map::{Change, Patch};
 use super::offline::{bytes_of, check_version, named};
+use super::pools::EXTENT_BLOCKS_MAX;
 use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, TransferState, Wait};
 use crate::client::op::archive::ByteRange;
 use crate::client::op::{Handle, OpError, Reply};
 use crate::format::Ino;
+use crate::format::extent::Extent;
 use crate::format::item::{FILE_BYTES_MAX, Inode, Mapping, Written};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
@@ -216,7 +218,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if let Some(at) = at {
                 let (source, target) =
                     ((route.source, route.from + skip), (route.target, route.to + skip));
-                len = self.prepare_moved_checksums(source, target, len)?;
+                len = self.prepare_moved_checksums(source, target, len.min(EXTENT_BLOCKS_MAX))?;
                 self.move_piece(route, skip, at, len)?;
                 self.task.archive().answer += len;
             }
@@ -252,7 +254,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             new_into = self.with_new_data(new_into);
             new_into.size = into.size.max(end.min((route.to + skip + len) * BLOCK));
         }
-        if !self.cx.blocks.has_room(given.released()) {
+        if !self.cx.blocks.has_room(given.released() + 2 * usize::from(taken.cuts_shared)) {
             return Err(Wait::Durable.into());
         }
         self.lock_indices(&[(Some(&out), true), (Some(&into), route.end.is_some())])?;
@@ -268,9 +270,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let (from, to) = (route.from + skip, route.to + skip);
         self.put_moved_checksums((source, &out, from), (target, &new_into, to), len)?;
-        let splits = taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
+        let splits = taken.cuts_shared
+            || taken.new.len() + given.new.len() > taken.old.len() + given.old.len();
         self.apply_as(Some(if splits { Effect::Converts } else { Effect::Frees }))?;
         self.cx.blocks.release(&given);
+        if taken.cuts_shared {
+            // The counts stay, but the leader's records now end where the extents do.
+            self.cx.blocks.references.add(Extent::new(at.at, len), false);
+            self.cx.blocks.release(&taken);
+        }
         mutant!(AheadOutlivesMove => return Ok(()));
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
         self.cx.locks.invalidate_copies();

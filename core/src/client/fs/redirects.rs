@@ -14,6 +14,7 @@
 use super::data::BLOCK;
 use super::disks::AVAILABLE_MIN;
 use super::map::{Change, Patch};
+use super::pools::admission::Effect;
 use super::pools::{ASIDE_MAX, BlockPool};
 use super::{OpAttempt, Stop, Wait};
 use crate::client::op::{BlockCopy, IoRange, OpError, Place};
@@ -107,6 +108,23 @@ impl OpAttempt<'_, '_, '_, '_> {
                 .is_some_and(|it| it.mapping.is_shared() && it.first() <= block)
         {
             self.peek_blocks(1, false)?;
+        }
+        Ok(())
+    }
+
+    /// Fails a task that would cut a shared extent at this offset without space, before it has any
+    /// effect. If it `zeroes` from or up to there, a partial block needs a new one.
+    pub(super) fn await_cut_space(&mut self, ino: Ino, at: u64, zeroes: bool) -> Result<(), Stop> {
+        if !self.cx.has_clones || self.task.wiped {
+            return Ok(());
+        }
+        let block = FileBlock(if zeroes { at / BLOCK } else { at.div_ceil(BLOCK) });
+        let extent = self.extent(ino, block.min(FileBlock::MAX))?;
+        if extent.is_some_and(|it| it.mapping.is_shared() && it.first().0 * BLOCK < at) {
+            self.await_admission(Effect::Converts)?;
+            if zeroes && !at.is_multiple_of(BLOCK) {
+                self.peek_blocks(1, false)?;
+            }
         }
         Ok(())
     }

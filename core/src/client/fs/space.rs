@@ -49,6 +49,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         if mode != FallocateMode::PunchHole && !self.has_space(ino, (first, last), zeroes)? {
             return Err(OpError::NoSpace.into());
         }
+        if zeroes || mode == FallocateMode::PunchHole {
+            for edge in [at, end].into_iter().filter(|edge| *edge < inode.size) {
+                self.await_cut_space(ino, edge, true)?;
+            }
+        }
         self.drop_capabilities(ino)?;
         let mut inode = self.file(ino)?;
         match mode {

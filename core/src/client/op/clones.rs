@@ -7,9 +7,6 @@
 //! [`Reply::Offset`](super::Reply::Offset) has the number of bytes, and the target is at least long
 //! enough for them. That may be fewer than asked for, and is 0 only if the source has no more.
 //!
-//! If the checksums of a piece cannot be read or stored, the target keeps that piece without them,
-//! and the reply does not include its bytes.
-//!
 //! | error | cause |
 //! |---|---|
 //! | `NotSupported` | the volume lacks the feature `clones` |

@@ -214,7 +214,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Applies edits that leave the file's content, so that the task can still be aborted.
-    pub(super) fn apply_checksums(&mut self, effect: Effect) -> Result<(), Stop> {
+    pub(in crate::client::fs) fn apply_checksums(&mut self, effect: Effect) -> Result<(), Stop> {
         if !self.fs.changes.is_empty() {
             let changed = self.task.changed;
             self.apply_as(Some(effect))?;

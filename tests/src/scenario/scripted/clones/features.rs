@@ -4,13 +4,14 @@ use super::super::Script;
 use super::super::calls::{File, call, create_named, write};
 use super::super::checksums::fill_volume;
 use super::super::checksums::pair::Pair;
-use super::super::checksums::pair::Step::{Checksums, Resize, Swap, Write};
+use super::super::checksums::pair::Step::{Checksums, Commit, Move, Resize, Swap, Write};
 use super::super::journals::stage::{WRITER, counted};
 use super::super::offline::agent::{BLOCK, blocks, content, write_op};
 use super::super::offline::resize;
 use super::{FEATURES, LARGE, SIZE, clone_op, cloned, finish, plan, start};
 use crate::check::Violation;
 use crate::cluster::Cluster;
+use crate::fixtures::journals::{items, newest_root};
 use crate::sim::time::SECOND;
 use outrider_core::client::op::archive::{ByteRange, STAT_SEALED};
 use outrider_core::client::op::checksums::ChecksumAction;
@@ -135,6 +136,39 @@ fn copied_checksums() -> Result<(), Violation> {
     pair.stage.answers(WRITER, &copy(0, LARGE), refused)
 }
 
+/// A copy that a quota stops reports only whole units, so its caller verifies the unfinished one.
+pub const COPY_STOPPED: Script =
+    Script { name: "a copy that shares is stopped within a unit", run: copy_stopped };
+
+fn copy_stopped() -> Result<(), Violation> {
+    let mut pair = Pair::on(start(plan().features(FEATURES | INCOMPAT_QUOTAS))?, Large)?;
+    pair.run(&[Write(0, COPY_BYTES_MIN), Swap])?;
+    let (stage, source, project) = (&mut pair.stage, pair.files[1], Account::project(7));
+    let dir = stage.project(project)?;
+    stage.limit(project, 25, 0)?;
+    pair.files[0] = stage.create(WRITER, dir, "copy")?;
+    stage.changes(WRITER, &clone_op(source, pair.files[0], Copy(source.handle)), LARGE)?;
+    pair.lacks(25 * BLOCK - LARGE, &[])
+}
+
+/// The records end where the extents do, so that neither file needs space for its deletion.
+pub const PART_MOVED: Script =
+    Script { name: "a part of a shared extent is moved", run: part_moved };
+
+fn part_moved() -> Result<(), Violation> {
+    let mut pair = cloned(plan(), Small)?;
+    let mut records_after = |step| {
+        pair.run(&[step, Commit, Commit])?;
+        let (image, volume) = (pair.stage.world.disk().durable(), &pair.stage.volume);
+        let root = newest_root(image, volume).expect("a root");
+        Ok(items(image, volume, &root.fields().shared).len())
+    };
+    let found = [records_after(Commit)?, records_after(Move(BLOCK, BLOCK, 2 * LARGE))?];
+    // The target's old last block is redirected, which makes the fourth.
+    pair.stage.require(&format!("the moved part has a record: {found:?}"), found == [1, 4])?;
+    finish(pair)
+}
+
 /// What needs a block or a record fails, and leaves the data. Files can still be emptied.
 pub const FULL: Script = Script { name: "clones are changed on a full volume", run: full };
 
@@ -162,10 +196,8 @@ fn full() -> Result<(), Violation> {
         "a growing table recalls the loans",
         counted(&stage.world, |it| it.recalls) > recalls,
     )?;
-    stage.answers(WRITER, &write_op(file, WriteAt::Offset(BLOCK), b"x"), Err(OpError::NoSpace))?;
-    pair.lacks(0, &[])?;
-    let stage = &mut pair.stage;
     for op in [
+        write_op(file, WriteAt::Offset(BLOCK), b"x"),
         write_op(file, WriteAt::End, b"x"),
         fallocate(file, BLOCK, 9, PunchHole),
         fallocate(file, BLOCK, BLOCK, Zero),
@@ -173,6 +205,8 @@ fn full() -> Result<(), Violation> {
     ] {
         stage.answers(WRITER, &op, Err(OpError::NoSpace))?;
     }
+    pair.lacks(0, &[])?;
+    let stage = &mut pair.stage;
     // Compaction returns a little of the reserve now and then.
     for punches in [true, false] {
         let mut is_refused = false;
