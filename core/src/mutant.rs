@@ -347,8 +347,8 @@ mutants! {
     ReadErrorEndsJournal,
     /// A journal entry is accepted without checking its nonce.
     ForeignEntryTaken,
-    /// A snapshot mount ignores the contents of journals.
-    SnapshotWithoutJournals,
+    /// A serverless mount ignores the contents of journals.
+    ServerlessWithoutJournals,
     /// A client keeps answering requests after its lease has expired.
     AnswerAfterLease,
     /// A client treats the expiry of its lease as an eviction.
@@ -570,8 +570,8 @@ mutants! {
     OldSuperResealed,
     /// A client connects to the leader named on its device without seeing it write there.
     LeaderNotSeen,
-    /// A snapshot mount does not detect that its volume is in use.
-    SnapshotWithoutDeviceCheck,
+    /// A serverless mount does not detect that its volume is in use.
+    ServerlessWithoutDeviceCheck,
     /// The greeting does not cover the server's incarnation.
     AnyServer,
     /// The greeting does not cover the hello, with the features that it offers.

@@ -50,7 +50,7 @@
 //! | attribute | contents | readable by |
 //! |---|---|---|
 //! | `outrider.pid` | the process to wait for after unmounting | all |
-//! | `outrider.snapshot` | whether this is a snapshot mount, without a server | all |
+//! | `outrider.snapshot` | whether this is a serverless mount, without a server | all |
 //! | `outrider.read_only` | whether the process rejects all changes | all |
 //! | `outrider.space` | the volume's total and free blocks, also inside a project | all |
 //! | `outrider.saved` | the blocks that clones save, if the volume has that feature | all |

@@ -15,7 +15,7 @@
 //!    Joining ---- its device is not the leader's -------------------------> Refused
 //! ```
 //!
-//! A [snapshot mount](Mount::mount_snapshot) has no server.
+//! A [serverless mount](Mount::mount_serverless) has no server.
 //!
 //! # Structure
 //!
@@ -85,8 +85,8 @@ use quotas::Quotas;
 use reload::Reload;
 use reservation::Reservation;
 use scans::Scans;
+use serverless::LocalServer;
 use settings::Notices;
-use snapshot::LocalServer;
 use space::Space;
 use space::statfs::StatfsCache;
 use trimmer::Trimmer;
@@ -119,9 +119,9 @@ mod quotas;
 mod reload;
 mod reservation;
 mod scans;
+mod serverless;
 mod settings;
 mod slots;
-mod snapshot;
 mod space;
 mod status;
 mod trace;
@@ -134,7 +134,7 @@ pub use counters::Counters;
 pub use limits::{LimitsError, MountLimits};
 pub use membership::Refusal;
 pub use reload::Obstacle;
-pub use snapshot::SnapshotVolume;
+pub use serverless::ServerlessVolume;
 pub use status::MountState;
 pub use trimmer::discard_unit::DiscardUnit;
 
@@ -167,8 +167,8 @@ pub struct Mount<'m> {
     trimmer: Trimmer,
     waiters: Waiters<'m>,
     profile: Profile,
-    /// The substitute for a server, in a snapshot mount.
-    snapshot: Option<LocalServer>,
+    /// The substitute for a server, in a serverless mount.
+    serverless: Option<LocalServer>,
 
     // The interface to the platform.
     actions: ActionQueue<'m>,
@@ -220,7 +220,7 @@ impl<'m> Mount<'m> {
             trimmer: Trimmer::new(config),
             waiters: Waiters::carve(arena, limits.requests)?,
             profile: Profile::default(),
-            snapshot: None,
+            serverless: None,
             actions: ActionQueue::default(),
             flushes: Flushes::default(),
             initializing: InitializingWrites::default(),
@@ -231,17 +231,17 @@ impl<'m> Mount<'m> {
         })
     }
 
-    /// Makes this a snapshot mount. Must be the first call on a read-only mount.
+    /// Makes this a serverless mount. Must be the first call on a read-only mount.
     ///
     /// Returns false if the volume's state is invalid.
-    pub fn mount_snapshot(&mut self, now: Instant, volume: &SnapshotVolume<'m>) -> bool {
+    pub fn mount_serverless(&mut self, now: Instant, volume: &ServerlessVolume<'m>) -> bool {
         assert!(self.engine.config.read_only, "a snapshot mount is read-only");
         if self.note_root(&volume.root().root).is_ok() {
             self.scans.note_stable(volume.root().seq_stable);
-            self.snapshot =
+            self.serverless =
                 LocalServer::start(now, volume, &mut self.statfs, &mut self.engine, &mut self.link);
         }
-        self.snapshot.is_some()
+        self.serverless.is_some()
     }
 
     /// Whether the mount executes operations, ignoring the lease.
@@ -281,7 +281,7 @@ impl<'m> Mount<'m> {
             is_operating: self.is_operating(),
             may_submit: self.may_submit(),
             is_read_only: self.engine.config.read_only,
-            is_snapshot: self.snapshot.is_some(),
+            is_serverless: self.serverless.is_some(),
             is_quiescing: self.membership.is_quiescing(),
             is_preparing_reload: self.reload.is_preparing,
             is_freezing: self.is_freezing(),
@@ -366,7 +366,7 @@ impl<'m> Mount<'m> {
         self.bad_blocks.collect(mount, engine);
         // These two change the conditions.
         next |= self.freeze.step(now, mount, engine, link);
-        next | self.step_snapshot(now)
+        next | self.step_serverless(now)
     }
 
     fn step_membership(&mut self, now: Instant) -> Next {
@@ -380,8 +380,8 @@ impl<'m> Mount<'m> {
         self.membership.step(now, mount, work, &mut self.engine, &mut self.link)
     }
 
-    fn step_snapshot(&mut self, now: Instant) -> Next {
-        let Some(server) = &mut self.snapshot else { return Next::Idle };
+    fn step_serverless(&mut self, now: Instant) -> Next {
+        let Some(server) = &mut self.serverless else { return Next::Idle };
         server.step(now, &mut self.membership, &mut self.engine, &mut self.link).unwrap_or_else(
             |refusal| {
                 self.refuse(now, refusal);

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 /// Timeout for connecting to the leader, and for each reply.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a mount to report whether it is a snapshot mount.
+/// Timeout for a mount to report whether it is a serverless mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval for a change of the leader's quorum block.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -50,9 +50,9 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Rejects a snapshot mount: the quorum blocks on its device describe the original's servers.
+    /// Rejects a serverless mount: the quorum blocks on its device describe the original's servers.
     pub(crate) fn check_served(&self) -> Result<(), Failure> {
-        match self.mounted.as_deref().filter(|at| is_snapshot(at)) {
+        match self.mounted.as_deref().filter(|at| is_serverless(at)) {
             None => Ok(()),
             Some(at) => {
                 let (at, device) = (at.display(), self.device.display());
@@ -64,12 +64,12 @@ impl Target {
         }
     }
 
-    /// One mount of each volume on this host, other than snapshot mounts, ordered by device.
+    /// One mount of each volume on this host, other than serverless mounts, ordered by device.
     pub(crate) fn all_mounted() -> Result<Vec<Target>, Failure> {
         let table = mounts()
             .map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
         let ours =
-            table.into_iter().filter(|mount| mount.is_outrider() && !is_snapshot(&mount.path));
+            table.into_iter().filter(|mount| mount.is_outrider() && !is_serverless(&mount.path));
         let mut targets: Vec<_> =
             ours.map(|at| Target { device: at.source.into(), mounted: Some(at.path) }).collect();
         targets.sort_by(|a, b| a.device.cmp(&b.device));
@@ -111,9 +111,9 @@ pub(crate) fn device_of_directory(path: &Path) -> Option<PathBuf> {
     (is_root || found.is_dir()).then(|| mount.source.clone().into())
 }
 
-/// Whether the mount at `at` is a snapshot mount. A mount that does not reply at once is not,
-/// because a snapshot mount never waits for a server.
-fn is_snapshot(at: &Path) -> bool {
+/// Whether the mount at `at` is a serverless mount. A mount that does not reply at once is not,
+/// because a serverless mount never waits for a server.
+fn is_serverless(at: &Path) -> bool {
     let at = at.to_owned();
     let ask = move || {
         let mut value = [0; 1];

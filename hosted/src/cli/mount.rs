@@ -111,7 +111,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if parsed.remount {
         return if options.fake { Ok(0) } else { remount(dir, &list).map(|()| 0) };
     }
-    let open = match parsed.snapshot {
+    let open = match parsed.serverless {
         false => DeviceReader::volume_to_use,
         true if is_daemon || options.fake => DeviceReader::volume,
         // The background process warns if the spare is used.

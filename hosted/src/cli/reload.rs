@@ -32,7 +32,7 @@ use std::path::{Path, PathBuf};
 /// A mount of version 0.3 closes the connections of its exports. It is not reloaded while one of
 /// their guests is paused, is blocked or migrates.
 ///
-/// Exits with 1 if a mount was not reloaded. A snapshot mount cannot be reloaded.
+/// Exits with 1 if a mount was not reloaded. A serverless mount cannot be reloaded.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Reload all mounts on this host, one after the other.

@@ -5,7 +5,7 @@
 //! * The device is only opened read-only. What a repair would write is in a scratch file.
 //!   So is the metadata that the device delivered only after a failure.
 //! * The quorum blocks are read from the device, so that a server that starts is detected as by any
-//!   snapshot mount. Once the mount watches them, they are compared with those from before the
+//!   serverless mount. Once the mount watches them, they are compared with those from before the
 //!   plan.
 //! * The process that mounts also plans, so the plan ends with the mount.
 

@@ -21,7 +21,7 @@
 //! * After an eviction the main thread replaces the client ([`rejoin`]), while it serves.
 //! * After a [`reload`] or a crash, the process takes over a mounted file system ([`inheritance`]).
 //!   It serves at once, and its requests wait for a server like any others.
-//! * A snapshot mount uses no server, no watchdog and no network.
+//! * A serverless mount uses no server, no watchdog and no network.
 //! * If changes were lost, the exit report records that, and `outrider umount` shows it.
 
 pub(crate) mod background;
@@ -96,7 +96,7 @@ pub(crate) struct Config<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) options: &'a MountOptions,
     pub(crate) volume: &'a Super,
-    /// For a snapshot mount: the blocks of a planned repair, which replace the device's.
+    /// For a serverless mount: the blocks of a planned repair, which replace the device's.
     pub(crate) overlay: Option<&'a Arc<SharedOverlay>>,
     /// The process was started by [`background::spawn`], and logs to the system log.
     pub(crate) background: bool,
@@ -106,7 +106,7 @@ impl Config<'_> {
     /// How long requests wait without a server before they fail, if they ever do.
     fn no_server_timeout(&self) -> Option<Duration> {
         match self.options.no_server {
-            Some(NoServer::Fail(timeout)) if !self.options.snapshot => Some(timeout),
+            Some(NoServer::Fail(timeout)) if !self.options.serverless => Some(timeout),
             Some(_) | None => None,
         }
     }
@@ -170,7 +170,7 @@ pub(crate) fn run_checked(
     let inherited = inheritance.inherited.reload_channel.take().map(|it| it.0);
     let mut listener = Listener::new(Arc::clone(&control), inherited).map_err(failed)?;
 
-    if !options.snapshot {
+    if !options.serverless {
         generation::watch(device).map_err(failed)?;
     }
     let shared = Arc::new(Shared::new().map_err(failed)?);
@@ -193,7 +193,7 @@ pub(crate) fn run_checked(
     syncs.inherit(pump.node_mut(), inheritance.inherited.sync_fails);
     let mut driver =
         MountDriver::new(Arc::clone(&shared), watchdog, syncs, config.no_server_timeout());
-    if !options.snapshot {
+    if !options.serverless {
         let barrier = pump.device_mut().barrier();
         let start = || start_keeper(device, config.volume, Duty::Mount, barrier, &node_waker);
         driver.keeper = priority::with_raised(start)?;
@@ -234,7 +234,7 @@ pub(crate) fn run_checked(
         let Inherited { disks, crashed_exports, .. } = &mut inheritance.inherited;
         DiskExports::begin(
             &requests,
-            options.snapshot,
+            options.serverless,
             std::mem::take(disks),
             crashed_exports.take(),
         );
@@ -323,7 +323,7 @@ fn take_charge(
         keep_resident();
         requests.disks().note_client_change();
     }
-    if options.snapshot { Ok(()) } else { start_detection() }
+    if options.serverless { Ok(()) } else { start_detection() }
 }
 
 fn serve_metrics(

@@ -159,7 +159,7 @@ const TIMED: [&str; 4] = ["read", "write", "flush", "discard"];
 struct Export {
     spec: Spec,
     store: Store,
-    is_snapshot: bool,
+    is_serverless: bool,
     inbox: Arc<Inbox>,
     /// The number of the mount's exports with requests in progress.
     busy: Arc<AtomicUsize>,
@@ -286,7 +286,7 @@ struct Table {
     all: Vec<Arc<Export>>,
     is_paused: bool,
     is_closed: bool,
-    is_snapshot: bool,
+    is_serverless: bool,
     busy: Arc<AtomicUsize>,
     /// Where the watchdog keeps the exports, if it can restart the mount.
     for_restart: Option<Slot>,

@@ -48,7 +48,7 @@ fields! {
     /// The mount is read-only.
     read_only: bool = false,
     /// The volume is an unused copy, and is read without a server.
-    snapshot: bool = false,
+    serverless: bool = false,
     /// Reads verify the checksums of file data.
     verify: bool = true,
     /// Large copies share blocks, if the volume has the feature `clones`.
@@ -232,10 +232,10 @@ impl MountOptions {
         if remount {
             return Ok(options);
         }
-        if options.snapshot && wants_rw {
+        if options.serverless && wants_rw {
             return Err(OptionError::WritableSnapshot);
         }
-        options.read_only |= options.snapshot;
+        options.read_only |= options.serverless;
         if !options.verify && !options.read_only {
             return Err(OptionError::WritableUnverified);
         }
@@ -381,7 +381,8 @@ mod tests {
 
     #[test]
     fn snapshot_implies_ro() {
-        let expected = MountOptions { read_only: true, snapshot: true, ..MountOptions::default() };
+        let expected =
+            MountOptions { read_only: true, serverless: true, ..MountOptions::default() };
         for list in ["snapshot", "ro,snapshot", "rw,ro,snapshot", "snapshot,defaults,noatime"] {
             assert_eq!(parse(list), Ok(expected.clone()), "{list}");
         }

@@ -1,4 +1,4 @@
-//! Offline reader of client journals, for `status`, `check`, `print` and snapshot mounts.
+//! Offline reader of client journals, for `status`, `check`, `print` and serverless mounts.
 //!
 //! # Invariants
 //!

@@ -9,7 +9,7 @@ use crate::sim::trace::HostId;
 use outrider_core::arena::Arena;
 use outrider_core::block::Chaos;
 use outrider_core::client::fs::SyncPolicy;
-use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, SnapshotVolume};
+use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, ServerlessVolume};
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;
@@ -148,8 +148,8 @@ pub struct MountProgram {
     pub read_only: bool,
     /// The changes that are durable before their reply.
     pub sync_policy: SyncPolicy,
-    /// The state for a snapshot mount, which needs no server.
-    pub snapshot: Option<SnapshotVolume<'static>>,
+    /// The state for a serverless mount, which needs no server.
+    pub serverless: Option<ServerlessVolume<'static>>,
     /// Whether it evicts cache entries at random.
     pub evicts_at_random: bool,
     /// If false, a write-behind write is lost at its first failure.
@@ -175,7 +175,7 @@ impl MountProgram {
             read_only,
             sync_policy: SyncPolicy::None,
             host: None,
-            snapshot: None,
+            serverless: None,
             timing: platform::TIMING,
             rejoins: None,
             io_lifetime: TIMING.io_lifetime,
@@ -218,7 +218,7 @@ impl Program for MountProgram {
 
     fn start(&self, mut boot: Boot) -> Box<dyn Guest> {
         let mut config = Platform::config(self.volume, &mut boot.entropy);
-        config.read_only = self.read_only || self.snapshot.is_some();
+        config.read_only = self.read_only || self.serverless.is_some();
         config.machine.host = self.host.unwrap_or_default();
         config.timing = self.timing;
         config.sync_policy = self.sync_policy;
@@ -231,9 +231,9 @@ impl Program for MountProgram {
         }
         let mut arena = Arena::new(boot.region).expect("regions are aligned");
         let mut platform = self.carve(&mut arena, &config, &mut boot.entropy);
-        if let Some(snapshot) = &self.snapshot {
+        if let Some(snapshot) = &self.serverless {
             assert!(
-                platform.mount.mount_snapshot(boot.now, snapshot),
+                platform.mount.mount_serverless(boot.now, snapshot),
                 "it was read from the volume"
             );
         }

@@ -5,7 +5,7 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::net::Net;
 use crate::sim::trace::HostId;
 use outrider_core::arena::{Arena, REGION_ALIGN};
-use outrider_core::client::mount::SnapshotVolume;
+use outrider_core::client::mount::ServerlessVolume;
 use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY};
 use outrider_core::format::item::Time as FileTime;
 use outrider_core::format::layout::SUPER_BLKNO;
@@ -124,10 +124,10 @@ pub fn volume(image: &DiskImage) -> Option<Super> {
     Unverified::new(block).verify(SUPER_BLKNO, image.blocks()).ok()
 }
 
-/// The state that a snapshot mount needs of an image, if the image has a root.
+/// The state that a serverless mount needs of an image, if the image has a root.
 #[must_use]
-pub fn snapshot_volume(image: &DiskImage, volume: &Super) -> Option<SnapshotVolume<'static>> {
+pub fn serverless_volume(image: &DiskImage, volume: &Super) -> Option<ServerlessVolume<'static>> {
     let root = journals::newest_root(image, volume)?;
     let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
-    Some(SnapshotVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
+    Some(ServerlessVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
 }

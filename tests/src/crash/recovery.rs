@@ -59,23 +59,23 @@ pub fn record(image: DiskImage, volume: &Super, power: u8) -> Result<Recording, 
     recording.ok_or_else(|| "nothing was recorded".to_owned())
 }
 
-/// Reads all files of an image through a snapshot mount, without a server.
+/// Reads all files of an image through a serverless mount, without a server.
 ///
 /// # Errors
 ///
 /// If mounting or reading fails.
-pub fn snapshot_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
-    let mut cluster = MountedImage::snapshot(image, *volume).ok_or("there is no root")?;
+pub fn serverless_tree(image: DiskImage, volume: &Super) -> Result<Tree, String> {
+    let mut cluster = MountedImage::serverless(image, *volume).ok_or("there is no root")?;
     cluster.mount()?;
     read_tree(&mut cluster).map(|(tree, _)| tree).map_err(|error| format!("{error:?}"))
 }
 
-/// Recovers an image. A snapshot mount of the unrecovered image must show the same files.
+/// Recovers an image. A serverless mount of the unrecovered image must show the same files.
 #[must_use]
 pub fn recover(image: &DiskImage, volume: &Super, power: u8) -> Recovered {
     let tree = tree(image.clone(), volume, power).and_then(|served| {
         scrub(image, volume)?;
-        let snapshot = snapshot_tree(image.clone(), volume);
+        let snapshot = serverless_tree(image.clone(), volume);
         match snapshot.as_ref() == Ok(&served) {
             true => Ok(served),
             false => Err(format!("snapshot mount shows {snapshot:?}, expected {served:?}")),

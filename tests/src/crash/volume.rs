@@ -8,7 +8,7 @@
 //!   operation here returns otherwise.
 
 use crate::cluster::Builder;
-use crate::cluster::volume::{formatted, snapshot_volume};
+use crate::cluster::volume::{formatted, serverless_volume};
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, OpOutput, User};
 use crate::sim::disk_image::DiskImage;
@@ -67,7 +67,7 @@ pub fn empty_volume() -> (DiskImage, Super) {
     formatted(1)
 }
 
-/// A server and a mount on an image, or a snapshot mount alone.
+/// A server and a mount on an image, or a serverless mount alone.
 #[derive(Clone)]
 pub struct MountedImage {
     world: Rc<RefCell<World>>,
@@ -100,12 +100,12 @@ impl MountedImage {
         }))
     }
 
-    /// A snapshot mount of an image. Returns `None` if the image has no root.
+    /// A serverless mount of an image. Returns `None` if the image has no root.
     #[must_use]
-    pub fn snapshot(image: DiskImage, volume: Super) -> Option<MountedImage> {
-        let snapshot = snapshot_volume(&image, &volume)?;
+    pub fn serverless(image: DiskImage, volume: Super) -> Option<MountedImage> {
+        let snapshot = serverless_volume(&image, &volume)?;
         let cluster = Builder::new(0).on((image, volume)).servers(0);
-        Some(MountedImage::of(cluster.each_mount(|it| it.snapshot = Some(snapshot))))
+        Some(MountedImage::of(cluster.each_mount(|it| it.serverless = Some(snapshot))))
     }
 
     fn of(cluster: Builder<'_>) -> MountedImage {

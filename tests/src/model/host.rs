@@ -7,7 +7,7 @@
 
 use super::User;
 use super::script::{
-    FileSnapshot, OpenArg, Outcome, Path, SLOTS, Snapshot, Stat, Step, Subject, TimeArg, UMASK,
+    FileContent, OpenArg, Outcome, Path, SLOTS, Stat, Step, Subject, TimeArg, TreeContent, UMASK,
     Value,
 };
 use outrider_core::client::op::{FallocateMode, OpError, RenameMode, Whence, XattrMode};
@@ -227,11 +227,11 @@ impl Host {
         Ok(Value::Unit)
     }
 
-    fn collect(&self, at: &std::path::Path, path: &str, seen: &mut Snapshot) {
+    fn collect(&self, at: &std::path::Path, path: &str, seen: &mut TreeContent) {
         let flags = StatxFlags::BASIC_STATS | StatxFlags::BTIME;
         let Ok(statx) = fs::statx(CWD, at, AtFlags::SYMLINK_NOFOLLOW, flags) else { return };
         let lstat = fs::lstat(at).expect("statx just found the file");
-        let entry = FileSnapshot {
+        let entry = FileContent {
             stat: stat(&lstat),
             id: (statx.stx_ino, statx.stx_btime.tv_sec, statx.stx_btime.tv_nsec),
             mtime: (statx.stx_mtime.tv_sec, statx.stx_mtime.tv_nsec),
@@ -259,14 +259,14 @@ impl Subject for Host {
         done.map_err(outcome)
     }
 
-    fn snapshot(&mut self) -> Snapshot {
-        let mut seen = Snapshot::new();
+    fn tree_content(&mut self) -> TreeContent {
+        let mut seen = TreeContent::new();
         self.collect(&self.root.clone(), "", &mut seen);
         seen
     }
 
     fn contents(&mut self) -> BTreeMap<String, Vec<Vec<u8>>> {
-        let snapshot = self.snapshot();
+        let snapshot = self.tree_content();
         let mut contents = BTreeMap::new();
         for (path, seen) in snapshot {
             let at = self.root.join(path.trim_start_matches('/'));

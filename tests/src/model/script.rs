@@ -122,7 +122,7 @@ pub struct Stat {
 
 /// A file's state in a snapshot, used to detect what a call changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FileSnapshot {
+pub struct FileContent {
     /// Attributes.
     pub stat: Stat,
     /// A file identity that is never reused.
@@ -134,7 +134,7 @@ pub struct FileSnapshot {
 }
 
 /// All files, by path.
-pub type Snapshot = BTreeMap<String, FileSnapshot>;
+pub type TreeContent = BTreeMap<String, FileContent>;
 
 /// Something that executes calls.
 pub trait Subject {
@@ -142,7 +142,7 @@ pub trait Subject {
     fn run(&mut self, user: &User, step: &Step) -> Outcome;
 
     /// The state of every file, read as root.
-    fn snapshot(&mut self) -> Snapshot;
+    fn tree_content(&mut self) -> TreeContent;
 
     /// The contents of every regular file and all extended attributes, read as root.
     fn contents(&mut self) -> BTreeMap<String, Vec<Vec<u8>>>;
@@ -150,9 +150,12 @@ pub trait Subject {
 
 /// Each file's attributes, and whether its mtime and ctime changed since `before`.
 #[must_use]
-pub fn changes(before: &Snapshot, after: &Snapshot) -> BTreeMap<String, (Stat, Option<[bool; 2]>)> {
+pub fn changes(
+    before: &TreeContent,
+    after: &TreeContent,
+) -> BTreeMap<String, (Stat, Option<[bool; 2]>)> {
     let old: BTreeMap<_, _> = before.values().map(|seen| (seen.id, seen)).collect();
-    let change = |seen: &FileSnapshot| {
+    let change = |seen: &FileContent| {
         let old = old.get(&seen.id)?;
         Some([old.mtime != seen.mtime, old.ctime != seen.ctime])
     };

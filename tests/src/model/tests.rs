@@ -66,7 +66,7 @@ fn compare(place: &Path, seed: u64, cast: Callers, steps: usize, seen: &mut Cove
         (_, true) => Space::ReservedAndZero,
     };
     let script = Script::new(seed, cast, space);
-    let (mut kernel_was, mut model_was) = (kernel.snapshot(), model.snapshot());
+    let (mut kernel_was, mut model_was) = (kernel.tree_content(), model.tree_content());
     for (number, (user, step)) in script.take(steps).enumerate() {
         let (there, here) = (kernel.run(&user, &step), model.run(&user, &step));
         if there != Ok(script::Value::Skipped) {
@@ -74,7 +74,7 @@ fn compare(place: &Path, seed: u64, cast: Callers, steps: usize, seen: &mut Cove
         }
         let at = format!("seed {seed}, step {number}, user {}: {step:?}", user.uid);
         assert_eq!(there, here, "kernel and model differ: {at}");
-        let (kernel_is, model_is) = (kernel.snapshot(), model.snapshot());
+        let (kernel_is, model_is) = (kernel.tree_content(), model.tree_content());
         let there = changes(&kernel_was, &kernel_is);
         let here = changes(&model_was, &model_is);
         assert_eq!(there, here, "kernel and model states differ after: {at}");
@@ -123,6 +123,6 @@ fn removed_inodes_and_closed_handles_do_not_leak() {
         let _ = model.run(&User::ROOT, &script::Step::Close { slot });
     }
     assert_eq!(model.model.count_handles(), 0);
-    let named: BTreeSet<_> = model.snapshot().values().map(|seen| seen.id).collect();
+    let named: BTreeSet<_> = model.tree_content().values().map(|seen| seen.id).collect();
     assert_eq!(model.model.count_inodes(), named.len());
 }

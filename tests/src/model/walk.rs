@@ -5,7 +5,7 @@
 //! it sends a request, such as whether a descriptor is open for writing.
 
 use super::script::{
-    FileSnapshot, OpenArg, Outcome, Path, SLOTS, Snapshot, Stat, Step, Subject, TimeArg, UMASK,
+    FileContent, OpenArg, Outcome, Path, SLOTS, Stat, Step, Subject, TimeArg, TreeContent, UMASK,
     Value,
 };
 use super::{Model, ModelRequest, OpOutput, ROOT, Result, User};
@@ -397,8 +397,8 @@ impl<F: Executor> Walk<F> {
         })
     }
 
-    fn collect(&mut self, attr: &Attr, path: &str, seen: &mut Snapshot) {
-        let entry = FileSnapshot {
+    fn collect(&mut self, attr: &Attr, path: &str, seen: &mut TreeContent) {
+        let entry = FileContent {
             stat: stat(attr),
             id: (attr.ino.0, 0, 0),
             mtime: (attr.mtime.sec, attr.mtime.nsec),
@@ -439,8 +439,8 @@ impl<F: Executor> Subject for Walk<F> {
         self.call(user, step)
     }
 
-    fn snapshot(&mut self) -> Snapshot {
-        let mut seen = Snapshot::new();
+    fn tree_content(&mut self) -> TreeContent {
+        let mut seen = TreeContent::new();
         let root = self.find(&User::ROOT, &Vec::new()).expect("there is a root");
         self.collect(&root, "", &mut seen);
         seen
@@ -448,7 +448,7 @@ impl<F: Executor> Subject for Walk<F> {
 
     fn contents(&mut self) -> BTreeMap<String, Vec<Vec<u8>>> {
         let user = User::ROOT;
-        let snapshot = self.snapshot();
+        let snapshot = self.tree_content();
         let mut contents = BTreeMap::new();
         for (path, seen) in snapshot {
             let ino = Ino(seen.id.0);

@@ -176,7 +176,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         StableTooEarly => Script(scripted::CHANGE_DURING_COMMIT),
         AnswerKeptTillSent => Script(scripted::CONNECTION_LOST),
         LeaderNotSeen => Script(scripted::COPY_MOUNTED),
-        SnapshotWithoutDeviceCheck => Script(scripted::COPY_READ),
+        ServerlessWithoutDeviceCheck => Script(scripted::COPY_READ),
         AnyServer => Script(scripted::COPY_SERVED),
         MountWithoutDeviceCheck => Script(scripted::DEVICE_EXCHANGED),
         RunsNotVerified => Script(scripted::DEVICE_EXCHANGED_IN_COMMIT),
@@ -353,7 +353,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         UncertainTakenAsCertain | UncertainNotCovered | PermissionsOutliveAcl => {
             Test("item_repair_mutants_are_caught")
         }
-        EntryBeforeFlush | LoggedBeforeFlush | EntryInPlace | SnapshotWithoutJournals => {
+        EntryBeforeFlush | LoggedBeforeFlush | EntryInPlace | ServerlessWithoutJournals => {
             Test("journal_entry_mutants_are_caught")
         }
         PatchForgetsPendingBytes

@@ -629,7 +629,7 @@ pub const COPY_MOUNTED: Script =
 pub const COPY_SERVED: Script =
     Script { name: "a copy of a volume in use has a server", run: copies::copy_served };
 
-/// A copy of a volume in use has a snapshot mount, until a server starts on the copy.
+/// A copy of a volume in use has a serverless mount, until a server starts on the copy.
 pub const COPY_READ: Script =
     Script { name: "a copy of a volume in use has a snapshot mount", run: copies::copy_read };
 

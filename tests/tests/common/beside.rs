@@ -36,7 +36,7 @@ pub(crate) fn compare(here: &mut Host, work: Work) -> Option<usize> {
     set_permissions(beside.path(), Permissions::from_mode(0o777))
         .expect("the test owns the directory");
     let mut there = Host::new(beside.path().to_owned());
-    let (mut there_was, mut here_was) = (there.snapshot(), here.snapshot());
+    let (mut there_was, mut here_was) = (there.tree_content(), here.tree_content());
     let mut succeeded = 0;
     for (number, (user, step)) in Script::new(seed, cast, space).take(steps).enumerate() {
         let at = format!("seed {seed}, step {number}, user {}: {step:?}", user.uid);
@@ -47,7 +47,7 @@ pub(crate) fn compare(here: &mut Host, work: Work) -> Option<usize> {
         );
         succeeded += usize::from(expected.is_ok_and(|value| value != Value::Skipped));
         if number % compare_every == 0 {
-            let (there_is, here_is) = (there.snapshot(), here.snapshot());
+            let (there_is, here_is) = (there.tree_content(), here.tree_content());
             let expected = changes(&there_was, &there_is);
             assert_eq!(expected, changes(&here_was, &here_is), "at the latest after {at}");
             (there_was, here_was) = (there_is, here_is);

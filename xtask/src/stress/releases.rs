@@ -47,7 +47,7 @@ const SUITES: [Suite; RELEASES.len()] = [
         targets: "real",
         filters: "outrider_program:: outrider_server:: tune:: check_live:: changes:: fencing:: \
                   health:: json:: metrics:: mistakes:: named_volume:: odd_names:: remount:: \
-                  snapshots::",
+                  device_copies::",
     },
     Suite { edits: "0.2.sed", targets: "real", filters: "cli::" },
     Suite { edits: "0.2.sed races.sed", targets: "real", filters: "cli::" },

@@ -104,7 +104,7 @@ impl Mount<'_> {
         });
         match step {
             // No agent can stage into a snapshot.
-            Step::Done(Err(OpError::Offline(_))) if self.snapshot.is_some() => {
+            Step::Done(Err(OpError::Offline(_))) if self.serverless.is_some() => {
                 self.finish(now, at, Err(OpError::NoData));
             }
             Step::Done(Ok(_)) if next_tag_range(at, &mut self.engine).is_some() => {

@@ -128,7 +128,7 @@ impl BadBlocks {
     pub(super) fn record(&mut self, bad: BadBlock, mount: Conditions, engine: &mut Engine<'_>) {
         let entry = self.add(bad);
         // A snapshot's root is never stale.
-        if mount.is_snapshot || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
+        if mount.is_serverless || bad.cause == Cause::Unreadable || bad.cause.is_in_contents() {
             engine.counters.bad_blocks += entry.confirm();
         }
     }

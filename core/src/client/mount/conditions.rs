@@ -33,7 +33,7 @@ pub(super) struct Conditions {
     pub(super) may_submit: bool,
     pub(super) is_read_only: bool,
     /// The mount has no server, and no node changes its volume.
-    pub(super) is_snapshot: bool,
+    pub(super) is_serverless: bool,
     /// The mount is about to send its farewell, and begins no request.
     pub(super) is_quiescing: bool,
     /// A reload is waiting for the work in progress to end.

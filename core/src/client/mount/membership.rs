@@ -62,7 +62,7 @@ pub enum Refusal {
     VolumeGone,
     /// The volume has a later transaction, loan or journal entry of this client than its memory.
     Reverted,
-    /// The server in this slot uses the volume of a [snapshot mount](super::SnapshotVolume).
+    /// The server in this slot uses the volume of a [serverless mount](super::ServerlessVolume).
     InUse(Slot),
     /// The volume has grown beyond the size that this host sees.
     SmallDevice {

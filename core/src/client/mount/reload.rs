@@ -27,8 +27,8 @@ use outrider_hal::Instant;
 /// The reason why a mount cannot be saved now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Obstacle {
-    /// It is a snapshot mount.
-    Snapshot,
+    /// It is a serverless mount.
+    Serverless,
     /// It is unmounting, or has failed.
     Ended,
     /// It has no leader, or that is still recovering its locks.
@@ -82,7 +82,7 @@ impl Mount<'_> {
             && self.engine.file_locks.is_at_rest()
             && self.link.leader.session.is_at_rest();
         match self.membership.lifecycle() {
-            _ if self.snapshot.is_some() => Some(Obstacle::Snapshot),
+            _ if self.serverless.is_some() => Some(Obstacle::Serverless),
             Lifecycle::Leaving | Lifecycle::Left | Lifecycle::Evicted | Lifecycle::Refused => {
                 Some(Obstacle::Ended)
             }
@@ -131,7 +131,7 @@ impl Mount<'_> {
             profile: _,
             trimmer: _,
             waiters: _,
-            snapshot: _,
+            serverless: _,
             actions: _,
             flushes: _,
             initializing: _,

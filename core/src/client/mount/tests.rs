@@ -3,7 +3,7 @@
 extern crate std;
 
 use super::slots::{Park, Stage};
-use super::{Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal, SnapshotVolume};
+use super::{Mount, MountConfig, MountLimits, MountState, MountTiming, Refusal, ServerlessVolume};
 use crate::arena::Arena;
 use crate::arena::tests::region;
 use crate::client::items::Edit;
@@ -501,8 +501,8 @@ fn missing_device_check_caught() {
     assert_eq!(worked, Duration::from_secs(60));
 }
 
-/// A snapshot mount of a copy that was taken while a leader was listening.
-fn snapshot_rig() -> Rig {
+/// A serverless mount of a copy that was taken while a leader was listening.
+fn serverless_rig() -> Rig {
     let mut rig = Rig::of(&MountLimits::small(), true);
     let listened = SlotRecord { state: State::Listening, ..stopped(TERM, false) };
     rig.script.slot_record = Some(SlotRecord { endpoint: Some(LEADER.endpoint), ..listened });
@@ -511,18 +511,16 @@ fn snapshot_rig() -> Rig {
     let mut block = Block::ZERO;
     let at = Root::seal(&root, &rig.volume.volume(), CommitNo(1), &mut block);
     let root = Root::open(&block, &rig.volume.volume(), at, rig.volume.blocks()).unwrap();
-    assert!(
-        rig.mount.mount_snapshot(
-            rig.now,
-            &SnapshotVolume::new(&root, rig.volume.blocks(), None, 0, &[])
-        )
-    );
+    assert!(rig.mount.mount_serverless(
+        rig.now,
+        &ServerlessVolume::new(&root, rig.volume.blocks(), None, 0, &[])
+    ));
     rig
 }
 
 #[test]
 fn snapshot_mount_works_until_a_server_starts() {
-    let mut rig = snapshot_rig();
+    let mut rig = serverless_rig();
     rig.run(Duration::from_secs(1));
     assert_eq!(rig.mount.state(), MountState::Joining, "a leader may still write");
     rig.run(Duration::from_secs(1));
@@ -546,7 +544,7 @@ fn snapshot_mount_works_until_a_server_starts() {
 
 #[test]
 fn snapshot_mount_of_live_volume_is_refused() {
-    let mut rig = snapshot_rig();
+    let mut rig = serverless_rig();
     (rig.script.silent, rig.script.slot_record) = (false, None);
     assert!(rig.ask(1));
     rig.run(Duration::from_secs(2));
@@ -556,7 +554,7 @@ fn snapshot_mount_of_live_volume_is_refused() {
 
 #[test]
 fn snapshot_mount_detects_replaced_volume() {
-    let mut rig = snapshot_rig();
+    let mut rig = serverless_rig();
     rig.run(Duration::from_secs(2));
     rig.script.replaced = true;
     rig.run(Duration::from_secs(4));
@@ -565,7 +563,7 @@ fn snapshot_mount_detects_replaced_volume() {
 
 #[test]
 fn snapshot_mount_unmounts_at_once() {
-    let mut rig = snapshot_rig();
+    let mut rig = serverless_rig();
     rig.run(Duration::from_secs(2));
     assert!(rig.ask(1));
     rig.run(Duration::from_secs(1));

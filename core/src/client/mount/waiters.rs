@@ -211,7 +211,7 @@ impl<'m> Waiters<'m> {
     ) {
         if engine.slots.body(at).request.caller.uid != 0 {
             engine.slots.finish(at, Err(OpError::NotPermitted));
-        } else if mount.is_snapshot || !engine.config.volume.has_archive() {
+        } else if mount.is_serverless || !engine.config.volume.has_archive() {
             engine.slots.finish(at, Err(OpError::NotSupported));
         } else if let Op::Query(Query::AwaitWaiters { seen, timeout_ms }) =
             engine.slots.body(at).request.op

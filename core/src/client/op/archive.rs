@@ -18,7 +18,7 @@
 //! # Requests that meet offline data
 //!
 //! They end with [`OpError::Offline`], without effect and before any transfer, and hold nothing
-//! afterwards. The platform submits them again later. A snapshot mount answers
+//! afterwards. The platform submits them again later. A serverless mount answers
 //! [`OpError::NoData`] instead.
 //!
 //! | request | needs online |

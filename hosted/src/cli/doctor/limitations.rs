@@ -14,7 +14,7 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
         let remedy = "Run this command as root, in the pid namespace of the mount.";
         return vec![Level::Unknown.remark("options", "Its process cannot be examined.", remedy)];
     };
-    let (is_live, writes) = (!options.snapshot, !options.read_only);
+    let (is_live, writes) = (!options.serverless, !options.read_only);
     let misses_sync = mount.kind != "fuseblk.outrider" || kernel.is_before(FORWARDS_SYNC);
     let all = [
         (

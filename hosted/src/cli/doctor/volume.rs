@@ -18,7 +18,7 @@ fn text(value: &Value) -> &str {
 /// The remarks on one volume.
 pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let mut options = facts.mounts.iter().map(|mount| mount.options());
-    if !facts.mounts.is_empty() && options.all(|it| it.is_some_and(|it| it.snapshot)) {
+    if !facts.mounts.is_empty() && options.all(|it| it.is_some_and(|it| it.serverless)) {
         return vec![Remark::ok("state", "It is mounted as a snapshot, which needs no server.")];
     }
     let status = match &facts.status {

@@ -47,10 +47,10 @@ pub(super) fn join(
     let deadline =
         (options.no_server != Some(NoServer::Wait)).then(|| BootClock.now().plus(timeout));
     let (path, volume) = (device.to_owned(), *config.volume);
-    let (is_snapshot, slot) = (options.snapshot, options.quorum_slot);
+    let (is_serverless, slot) = (options.serverless, options.quorum_slot);
     let _waiting = Waiting::logged(move || {
         Some(match slot {
-            _ if is_snapshot => format!("{} to respond", path.display()),
+            _ if is_serverless => format!("{} to respond", path.display()),
             Some(slot) => format!("the server of slot {slot} or another to admit this client"),
             None => format!("a server: {}", diagnose_no_server(&path, &volume, "")),
         })
@@ -69,7 +69,7 @@ pub(super) fn join(
         {
             return Err(Failure::new(format!("{name}: {why}")));
         }
-        if timed_out && options.snapshot {
+        if timed_out && options.serverless {
             return Err(Failure::new(format!("{name} does not respond; see the system log")));
         }
         if timed_out {
@@ -119,7 +119,7 @@ pub(super) fn serve(
         log::notice(&format!("{} is mounted at {}", config.device.display(), config.dir.display()));
         Ok(())
     };
-    if !config.options.snapshot {
+    if !config.options.serverless {
         outrider_hosted::platform::pause::warn_if_undetectable();
     }
     signals.unwatch_reader();

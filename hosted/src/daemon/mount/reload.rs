@@ -135,8 +135,8 @@ impl Attempt<'_> {
     fn run(&mut self) -> Result<String, String> {
         let Reloader { config, inheritance, requests, shared, held, .. } = *self.parts;
         let node = requests.client();
-        if config.options.snapshot {
-            return Err(explain(Busy::Client(Obstacle::Snapshot)));
+        if config.options.serverless {
+            return Err(explain(Busy::Client(Obstacle::Serverless)));
         }
         if shared.is_stopping.load(Ordering::SeqCst) {
             return Err(explain(Busy::Client(Obstacle::Ended)));
@@ -336,7 +336,9 @@ fn system_error(error: io::Error) -> String {
 /// The reason for a refusal, with its remedy.
 fn explain(busy: Busy) -> String {
     let what = match busy {
-        Busy::Client(Obstacle::Snapshot) => "it is a snapshot mount; unmount it and mount it again",
+        Busy::Client(Obstacle::Serverless) => {
+            "it is a snapshot mount; unmount it and mount it again"
+        }
         Busy::Client(Obstacle::Ended) => "it is unmounting, or its client has failed; see its log",
         Busy::Client(Obstacle::NoLeader) => "it reaches no server; see outrider status",
         Busy::Client(Obstacle::Requests) | Busy::Invalidating => {

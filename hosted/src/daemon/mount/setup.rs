@@ -1,7 +1,7 @@
 //! Construction of a mount's node and of its FUSE mount, from the mount options.
 
 use super::{Config, Requests, source};
-use crate::daemon::snapshot;
+use crate::daemon::serverless;
 use crate::daemon::superblock::Handler;
 use crate::failure::Failure;
 use crate::volume::closed;
@@ -55,7 +55,7 @@ pub(super) fn cache_ttl(config: &Config<'_>) -> Duration {
 /// Whether the watchdog starts another process after a crash.
 pub(super) fn is_restartable(config: &Config<'_>) -> bool {
     let options = config.options;
-    options.watchdog && !options.snapshot && options.rejoin != RejoinPolicy::Never
+    options.watchdog && !options.serverless && options.rejoin != RejoinPolicy::Never
 }
 
 /// Opens the device and builds the node, with a predecessor's `nonce` if it continues that client.
@@ -79,9 +79,9 @@ pub(super) fn build_node(
         .with_write_behind(write_behind);
     let data = data.with_overlay(config.overlay.cloned()).with_barrier(device.barrier());
     let mut pump = allocate_node(config, &node_config(config, nonce)?, device)?;
-    if config.options.snapshot {
-        let snapshot = snapshot::read(path, config.volume, config.overlay)?;
-        if !pump.node_mut().mount_snapshot(BootClock.now(), &snapshot) {
+    if config.options.serverless {
+        let snapshot = serverless::read(path, config.volume, config.overlay)?;
+        if !pump.node_mut().mount_serverless(BootClock.now(), &snapshot) {
             return Err(Failure::new(format!(
                 "the newest root of {} refers to an invalid manifest; run outrider check",
                 path.display()
@@ -245,12 +245,12 @@ fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Option
         },
         mount_id: mount_id(config.volume, at),
         contexts: options.contexts.clone(),
-        // A snapshot mount has no server to arbitrate file locks.
-        file_locks: options.cluster_locks && !options.snapshot,
+        // A serverless mount has no server to arbitrate file locks.
+        file_locks: options.cluster_locks && !options.serverless,
         acls: config.volume.has_acls(),
         idmap: options.idmap,
         is_restartable: is_restartable(config),
-        caches_mutable_files: options.page_cache == Some(true) || options.snapshot,
+        caches_mutable_files: options.page_cache == Some(true) || options.serverless,
         caching: match (options.cache, options.page_cache.unwrap_or(true)) {
             (false, _) => fuse::Caching::DropAndBypass,
             (true, false) => fuse::Caching::Bypass,

@@ -71,7 +71,7 @@ impl WatchdogFeed {
             grace: mount_grace(timing(config).lease, recovery),
             system_log: config.background,
         };
-        let is_wanted = config.options.watchdog && !config.options.snapshot;
+        let is_wanted = config.options.watchdog && !config.options.serverless;
         let watchdog = is_wanted.then(|| launch.spawn()).transpose().map_err(|error| {
             let remedy = "use -o nowatchdog to mount without one";
             Failure::new(format!("cannot start a watchdog: {error}; {remedy}"))

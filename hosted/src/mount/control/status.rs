@@ -25,7 +25,7 @@ pub const LATENCIES_XATTR: &str = "outrider.latencies";
 pub const EXPORT_LATENCIES_XATTR: &str = "outrider.export_latencies.";
 pub use outrider_api::xattr::{PID_XATTR, SPACE_XATTR};
 
-/// 1 for a snapshot mount, which has no server; otherwise 0.
+/// 1 for a serverless mount, which has no server; otherwise 0.
 pub const SNAPSHOT_XATTR: &str = "outrider.snapshot";
 /// 1 if the mount's process rejects all changes; otherwise 0.
 pub const READ_ONLY_XATTR: &str = "outrider.read_only";

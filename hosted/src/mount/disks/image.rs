@@ -157,7 +157,7 @@ impl Image {
 
     /// Continues with a file that is open, or lost.
     pub(super) fn inherit(&mut self, open: Option<(Handle, Claim)>, size: u64) {
-        let Export { spec, is_snapshot, .. } = &*self.export;
+        let Export { spec, is_serverless, .. } = &*self.export;
         let has_clones = self.requests.client().with(|node, _| node.config().volume.has_clones());
         self.open = open.map(|(handle, claim)| {
             let image = OpenImage {
@@ -166,7 +166,7 @@ impl Image {
                 pid: std::process::id(),
                 is_writable: !spec.is_read_only,
                 is_shared: spec.is_shared,
-                is_snapshot: *is_snapshot,
+                is_serverless: *is_serverless,
                 has_clones,
             };
             (handle, Ownership::new(image, claim, RandomState::new().hash_one(0)))

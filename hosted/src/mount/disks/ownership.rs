@@ -66,8 +66,8 @@ pub struct OpenImage {
     pub is_writable: bool,
     /// Others may write at the same time.
     pub is_shared: bool,
-    /// It is on a snapshot mount, which has no writers, and no server for locks.
-    pub is_snapshot: bool,
+    /// It is on a serverless mount, which has no writers, and no server for locks.
+    pub is_serverless: bool,
     /// Its volume has the feature `clones`.
     pub has_clones: bool,
 }
@@ -453,13 +453,13 @@ impl Ownership {
 
     /// The call of a step, unless this kind of export has no use for it.
     fn call_for(&self, step: Step) -> Option<Call> {
-        let OpenImage { ino, handle, pid, is_writable, is_shared, is_snapshot, has_clones } =
+        let OpenImage { ino, handle, pid, is_writable, is_shared, is_serverless, has_clones } =
             self.image;
         let lock = |command, kind, first, last| {
             let file = File { ino, family: Family::Fcntl };
             let (owner, span) = (Owner { client: ClientId(0), id: handle.0 }, Span { first, last });
             let lock = FileLock { file, owner, kind, span, pid, handle: handle.0 };
-            let is_needed = !is_snapshot && (!is_shared || first == IS_EXPORTED);
+            let is_needed = !is_serverless && (!is_shared || first == IS_EXPORTED);
             is_needed.then_some(Call::Lock(command, lock))
         };
         let kind = if is_writable { Kind::Exclusive } else { Kind::Shared };

@@ -91,11 +91,11 @@ impl DiskExports {
     /// Continues the exports of a reloaded or a crashed process. One that cannot start is logged.
     pub fn begin(
         requests: &Arc<Requests>,
-        is_snapshot: bool,
+        is_serverless: bool,
         reloaded: saved::Disks,
         crashed: Option<Slot>,
     ) {
-        locked(&requests.disks().0).is_snapshot = is_snapshot;
+        locked(&requests.disks().0).is_serverless = is_serverless;
         let start = |spec, store, origin| {
             DiskExports::start(requests, spec, store, origin).map(drop).map_err(io::Error::other)
         };

@@ -61,11 +61,11 @@ impl DiskExports {
             raise_file_limit()?;
             let (inbox, (control, counts, latencies)) =
                 (Arc::new(Inbox::new()?), Default::default());
-            let (busy, is_snapshot) = (Arc::clone(&table.busy), table.is_snapshot);
+            let (busy, is_serverless) = (Arc::clone(&table.busy), table.is_serverless);
             let export = Arc::new(Export {
                 spec,
                 store,
-                is_snapshot,
+                is_serverless,
                 inbox,
                 busy,
                 control,

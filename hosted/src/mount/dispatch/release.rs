@@ -39,7 +39,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     }
 
     fn require_unlocked(&self, id: RequestId, ino: Ino) -> Result<(), OpError> {
-        // The client refuses the request then, and a snapshot mount has no leader to ask.
+        // The client refuses the request then, and a serverless mount has no leader to ask.
         if self.client.with(|client, _| client.volume_status().read_only) {
             return Ok(());
         }

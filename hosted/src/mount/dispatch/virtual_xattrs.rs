@@ -55,8 +55,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         }
         if name == SNAPSHOT_XATTR {
             // A mount with a server has its client id before it serves any request.
-            let is_snapshot = self.client.with(|client, _| client.volume_status().client.is_none());
-            return Some(Ok(vec![if is_snapshot { b'1' } else { b'0' }]));
+            let is_serverless =
+                self.client.with(|client, _| client.volume_status().client.is_none());
+            return Some(Ok(vec![if is_serverless { b'1' } else { b'0' }]));
         }
         if name == READ_ONLY_XATTR {
             let read_only = self.client.with(|client, _| client.volume_status().read_only);

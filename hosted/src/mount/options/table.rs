@@ -63,7 +63,7 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         default: "",
         help: "Read an unused copy of a volume without a server. Implies ro, and conflicts with \
                rw, except for the rw that mount(8) adds by default.",
-        effect: Effect::Flag(|it, _| it.snapshot = true),
+        effect: Effect::Flag(|it, _| it.serverless = true),
     },
     MountOption {
         forms: &["verify", "noverify"],

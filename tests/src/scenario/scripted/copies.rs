@@ -9,7 +9,7 @@ use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
 use crate::check::image::first_corruption;
 use crate::cluster::programs::{MountProgram, ServerProgram};
-use crate::cluster::volume::{BLOCKS, snapshot_volume, volume};
+use crate::cluster::volume::{BLOCKS, serverless_volume, volume};
 use crate::cluster::{fault_free, state};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
@@ -96,7 +96,7 @@ pub(super) fn copy_read() -> Result<(), Violation> {
     let recorded = clients(&pair.world);
     let image = pair.world.disk_mut().image();
     let mounting = MountProgram {
-        snapshot: snapshot_volume(&image, &pair.volume),
+        serverless: serverless_volume(&image, &pair.volume),
         ..MountProgram::new(pair.volume, MountLimits::small())
     };
     let host = pair.world.add_host("mount of the copy", mounting);

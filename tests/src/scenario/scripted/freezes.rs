@@ -5,7 +5,7 @@ use super::courtesy::{ends, evictions, start_for};
 use super::journals::stage::{OTHER, WRITER, pair, writer};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::volume::snapshot_volume;
+use crate::cluster::volume::serverless_volume;
 use crate::cluster::{Builder, Cluster};
 use crate::fixtures::journals::recovered_items;
 use crate::model::name;
@@ -73,13 +73,13 @@ fn begin_write(stage: &mut Cluster, file: File, at: WriteAt, data: &[u8]) -> u64
     begin_with(&mut stage.world, host, op, data)
 }
 
-/// Requires that a snapshot mount of a copy of the device finds the expected files.
+/// Requires that a serverless mount of a copy of the device finds the expected files.
 fn audit_copy(stage: &Cluster) -> Result<(), Violation> {
     let (image, volume) = (stage.world.disk().durable().clone(), stage.volume);
-    let snapshot = snapshot_volume(&image, &volume);
+    let snapshot = serverless_volume(&image, &volume);
     // The audit uses the last of these mounts.
     let copy = Builder::new(1).on((image, volume)).servers(0).mounts(OTHER.0 + 1);
-    let mut copy = copy.each_mount(|it| it.snapshot = snapshot).build();
+    let mut copy = copy.each_mount(|it| it.serverless = snapshot).build();
     copy.await_state(OTHER, MountState::Mounted)?;
     for (file, data) in &stage.synced {
         let lookup = begin(&mut copy.world, OTHER, Op::Lookup { dir: ROOT, name: name(file) });

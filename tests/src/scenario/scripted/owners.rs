@@ -48,7 +48,7 @@ fn ownership(File { ino, handle, .. }: File, claim: Claim, rng: &mut Rng) -> Own
         pid: 1,
         is_writable: true,
         is_shared: false,
-        is_snapshot: false,
+        is_serverless: false,
         has_clones: false,
     };
     Ownership::new(image, claim, rng.below(u64::MAX))

@@ -15,7 +15,7 @@ use crate::model::OpOutput;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
-use crate::sim::world::revert::{ClockAfter, Snapshot};
+use crate::sim::world::revert::{ClockAfter, MemorySnapshot};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{
     FallocateMode, Op, OpenAccess, OpenHow, Reply, SyncScope, WriteAt,
@@ -61,7 +61,7 @@ pub const MOUNT_RELEASES: Script =
 fn snapshot_at<T>(
     plan: impl Fn() -> Builder<'static>,
     reach: impl Fn(&mut Cluster) -> Result<(HostId, T), Violation>,
-) -> Result<(Cluster, Snapshot, HostId, T), Violation> {
+) -> Result<(Cluster, MemorySnapshot, HostId, T), Violation> {
     let run = || {
         let mut stage = plan().certain_faults(&[]).start()?;
         commit_files(&mut stage, "early", 2)?;
@@ -103,7 +103,7 @@ fn expect_stop(stage: &mut Cluster, host: HostId) -> Result<(), Violation> {
     stage.audit()
 }
 
-fn revert_and_tell(stage: &mut Cluster, snapshot: Snapshot, host: HostId) {
+fn revert_and_tell(stage: &mut Cluster, snapshot: MemorySnapshot, host: HostId) {
     stage.world.revert(snapshot, ClockAfter::Saved);
     stage.world.with(host, |server: &mut Server<'_>, now| server.on_restored(now));
 }
@@ -386,7 +386,11 @@ fn end_invalidating(stage: &mut Cluster, host: HostId, call: u64) -> Result<OpOu
 }
 
 /// Reverts the writer, whose lease has expired since the snapshot, and checks that it stops.
-fn revert_mount(stage: &mut Cluster, snapshot: Snapshot, file: File) -> Result<(), Violation> {
+fn revert_mount(
+    stage: &mut Cluster,
+    snapshot: MemorySnapshot,
+    file: File,
+) -> Result<(), Violation> {
     stage.world.revert(snapshot, ClockAfter::Present);
     // The append would take blocks that the later files have.
     let (ino, handle, at, len) = (file.ino, file.handle, WriteAt::Offset(4), 1 << 15);

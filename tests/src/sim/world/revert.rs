@@ -13,7 +13,7 @@ use outrider_core::node::Event;
 use outrider_hal::{BlockOp, Endpoint};
 
 /// The saved state of a machine.
-pub struct Snapshot {
+pub struct MemorySnapshot {
     host: HostId,
     machine: Machine,
     listening: Option<Endpoint>,
@@ -43,7 +43,7 @@ impl World {
     /// # Errors
     ///
     /// The first violation that a checker finds meanwhile.
-    pub fn snapshot(&mut self, host: HostId, mut twin: World) -> Result<Snapshot, Violation> {
+    pub fn snapshot(&mut self, host: HostId, mut twin: World) -> Result<MemorySnapshot, Violation> {
         let index = usize::from(host.0);
         // A hypervisor stops the processors, and then waits for their I/O.
         for world in [&mut *self, &mut twin] {
@@ -55,12 +55,12 @@ impl World {
         }
         assert_eq!(self.trace.hash(), twin.trace.hash(), "the two worlds differ");
         let (machine, listening) = (twin.machines.swap_remove(index), twin.net.listening(host));
-        Ok(Snapshot { host, machine, listening, at: self.now })
+        Ok(MemorySnapshot { host, machine, listening, at: self.now })
     }
 
     /// Ends the machine's present node, and resumes the saved one. Its connections are reset.
-    pub fn revert(&mut self, snapshot: Snapshot, clock: ClockAfter) {
-        let Snapshot { host, mut machine, listening, at } = snapshot;
+    pub fn revert(&mut self, snapshot: MemorySnapshot, clock: ClockAfter) {
+        let MemorySnapshot { host, mut machine, listening, at } = snapshot;
         self.crash(host);
         if clock == ClockAfter::Saved {
             machine.clock.freeze(at, self.now);

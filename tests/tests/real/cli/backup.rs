@@ -2,9 +2,9 @@
 //!
 //! Needs root and /dev/fuse, and for the backup rsync.
 
+use super::device_copies::read;
 use super::json::compare;
 use super::offline_data::{assert_fails, sh, try_sh};
-use super::snapshots::read;
 use crate::needs::skip;
 use crate::volume::Volume;
 use serde_json::json;

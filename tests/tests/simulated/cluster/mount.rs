@@ -11,7 +11,7 @@ use outrider_core::format::item::Time;
 use outrider_core::server::{Fence, Server, ServerEvent};
 use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::cluster::{Builder, fault_free};
-use outrider_tests::model::script::{Callers, Script, Snapshot, Space, Step, Subject};
+use outrider_tests::model::script::{Callers, Script, Space, Step, Subject, TreeContent};
 use outrider_tests::model::walk::{Executor, Walk};
 use outrider_tests::model::{ModelRequest, OpOutput, User, name};
 use outrider_tests::scenario::mount::{SCENARIO, without_faults};
@@ -43,7 +43,7 @@ fn play(seed: u64, count: u16, calls: usize) {
     let script = Script::new(seed, Callers::Everyone, Space::Reserved);
     for (at, (user, step)) in script.take(2 * calls).enumerate() {
         // The tree grows and shrinks. The calls go on until there is enough of it to compare.
-        if at >= calls && model.snapshot().len() > 3 {
+        if at >= calls && model.tree_content().len() > 3 {
             break;
         }
         // A descriptor stays with the mount that opened it.
@@ -57,7 +57,7 @@ fn play(seed: u64, count: u16, calls: usize) {
         }
         assert_eq!(result, expected, "call {at} on {mount}: {step:?} by {user:?}");
     }
-    assert!(model.snapshot().len() > 3, "the script does something");
+    assert!(model.tree_content().len() > 3, "the script does something");
     for mount in &mut mounts {
         compare(mount, &mut model);
     }
@@ -83,9 +83,10 @@ fn slot_of(step: &Step) -> Option<usize> {
 }
 
 fn compare(mount: &mut Walk<MountHandle>, model: &mut Walk) {
-    let stats =
-        |seen: Snapshot| seen.into_iter().map(|(path, seen)| (path, seen.stat)).collect::<Vec<_>>();
-    assert_eq!(stats(mount.snapshot()), stats(model.snapshot()));
+    let stats = |seen: TreeContent| {
+        seen.into_iter().map(|(path, seen)| (path, seen.stat)).collect::<Vec<_>>()
+    };
+    assert_eq!(stats(mount.tree_content()), stats(model.tree_content()));
     // The order of listed attributes is unspecified.
     let sorted = |contents: BTreeMap<String, Vec<Vec<u8>>>| -> BTreeMap<_, _> {
         let sort = |(path, mut all): (String, Vec<Vec<u8>>)| {

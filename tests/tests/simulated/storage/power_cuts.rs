@@ -156,7 +156,7 @@ fn journal_entry_mutants_are_caught() {
         Mutant::EntryBeforeFlush,
         Mutant::LoggedBeforeFlush,
         Mutant::EntryInPlace,
-        Mutant::SnapshotWithoutJournals,
+        Mutant::ServerlessWithoutJournals,
     ] {
         let mut cuts = CrashTester::new().expect("nothing fails");
         activate(Some(mutant));

@@ -71,7 +71,7 @@ impl EmptyCommits {
         let waits = mount.lifecycle == Lifecycle::Mounted
             && self.same_manifests < SAME_MANIFESTS_MAX
             && !mount.is_freezing
-            && !mount.is_snapshot;
+            && !mount.is_serverless;
         let pause = engine.config.timing.empty_commit.saturating_mul(1 << self.doublings);
         (waits && !engine.is_dirty()).then(|| self.last.plus(pause))
     }

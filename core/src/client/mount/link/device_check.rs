@@ -21,7 +21,7 @@
 //! * The mount fails only after two reads show that the device holds something else.
 //! * A read-only mount does not check the [head](crate::format::head): it may be salvaging what is
 //!   left.
-//! * A snapshot mount that has seen neither block intact was started from the spare super block,
+//! * A serverless mount that has seen neither block intact was started from the spare super block,
 //!   and checks that instead.
 
 use super::Link;
@@ -54,7 +54,7 @@ pub(crate) struct DeviceCheck<'m> {
     period: Duration,
     /// The super block that confirms a foreign quorum block: the primary, or the spare.
     identity: BlockNo,
-    /// The spare super block, while a snapshot mount may still turn to it.
+    /// The spare super block, while a serverless mount may still turn to it.
     spare: Option<BlockNo>,
     /// Quorum slot of the leader that last admitted the client; `None` before the first.
     slot: Option<Slot>,

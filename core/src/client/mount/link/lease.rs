@@ -7,7 +7,7 @@
 //! # Invariants
 //!
 //! * `until` is at most one lease period after both `renewed_at` and the leader's last observed
-//!   write to the device: see [`device_check`](super::device_check). A snapshot mount is exempt.
+//!   write to the device: see [`device_check`](super::device_check). A serverless mount is exempt.
 //! * `until` stays during a [verification](super::verification).
 //! * At most one root request is outstanding.
 

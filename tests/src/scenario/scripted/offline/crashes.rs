@@ -7,7 +7,7 @@ use super::super::{Script, run};
 use super::agent::{BLOCK, blocks, content, read_op, write_op};
 use super::{ALL, resize};
 use crate::check::Violation;
-use crate::cluster::volume::snapshot_volume;
+use crate::cluster::volume::serverless_volume;
 use crate::cluster::{Builder, Cluster};
 use crate::fixtures::journals;
 use crate::sim::disk_image::DiskImage;
@@ -29,11 +29,11 @@ struct Left {
     is_copy: bool,
 }
 
-/// Checks the volume in an image, and compares a file with its copy through a snapshot mount.
+/// Checks the volume in an image, and compares a file with its copy through a serverless mount.
 fn left(image: DiskImage, volume: Super, ino: Ino, copy: &[u8]) -> Result<Left, Violation> {
-    let snapshot = snapshot_volume(&image, &volume);
+    let snapshot = serverless_volume(&image, &volume);
     let mut stage = Builder::new(48).on((image, volume)).servers(0).build();
-    let host = stage.add_mount_with(|it| it.snapshot = snapshot);
+    let host = stage.add_mount_with(|it| it.serverless = snapshot);
     stage.audit_volume()?;
     stage.await_state(host, MountState::Mounted)?;
     let (stat, how) = (stage.stat(host, ino)?, OpenHow::new(OpenAccess::Read));

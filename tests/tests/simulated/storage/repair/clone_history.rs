@@ -98,7 +98,7 @@ fn crashed() -> (DiskImage, Super, Tree) {
 
 /// The files that a mount without a server shows.
 fn files(image: &DiskImage) -> Tree {
-    let mut mount = MountedImage::snapshot(image.clone(), volume(image).unwrap()).unwrap();
+    let mut mount = MountedImage::serverless(image.clone(), volume(image).unwrap()).unwrap();
     mount.mount().unwrap();
     read_tree(&mut mount).unwrap().0
 }

@@ -1,4 +1,4 @@
-//! Snapshot mounts: copies of a volume, read without a server while the original is in use.
+//! Serverless mounts: copies of a volume, read without a server while the original is in use.
 //!
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]

@@ -1,5 +1,5 @@
-//! Snapshot mounts: read-only access, without a server, to a volume that no node changes, such as a
-//! device snapshot.
+//! Serverless mounts: read-only access, without a server, to a volume that no node changes, such as
+//! a device snapshot.
 //!
 //! ```text
 //!            no server writes for a lease period          a server writes
@@ -44,15 +44,15 @@ const TERM: Term = Term::new(1, 0);
 /// The lease never expires.
 const LEASE_END: Instant = Instant(u64::MAX);
 
-/// The state of a volume that a snapshot mount needs in place of a server.
+/// The state of a volume that a serverless mount needs in place of a server.
 #[derive(Debug, Clone, Copy)]
-pub struct SnapshotVolume<'m> {
+pub struct ServerlessVolume<'m> {
     logged: &'m [ManifestEntry],
     root: RootNow,
     statfs: Statfs,
 }
 
-impl<'m> SnapshotVolume<'m> {
+impl<'m> ServerlessVolume<'m> {
     /// Builds it from the newest root of a volume of `blocks` blocks. `open` is the lowest sequence
     /// number of the transactions that were open, and `lent` the number of data blocks that were
     /// lent but unused. `logged` holds the runs of the
@@ -64,7 +64,7 @@ impl<'m> SnapshotVolume<'m> {
         open: Option<Seq>,
         lent: u64,
         logged: &'m [ManifestEntry],
-    ) -> SnapshotVolume<'m> {
+    ) -> ServerlessVolume<'m> {
         let fields = root.fields();
         let manifest = ManifestRoot {
             commit: root.commit(),
@@ -76,7 +76,7 @@ impl<'m> SnapshotVolume<'m> {
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
         let floor = Floors::new(blocks, root.is_mirrored()).data();
         let blocks_free = fields.free_blocks.get().saturating_sub(floor);
-        SnapshotVolume {
+        ServerlessVolume {
             logged,
             root: RootNow {
                 root: manifest,
@@ -111,7 +111,7 @@ impl LocalServer {
     /// invalid.
     pub(super) fn start<'m>(
         now: Instant,
-        volume: &SnapshotVolume<'m>,
+        volume: &ServerlessVolume<'m>,
         statfs: &mut StatfsCache,
         engine: &mut Engine<'m>,
         link: &mut Link<'_>,
@@ -124,7 +124,7 @@ impl LocalServer {
             return None;
         }
         let logged = volume.logged;
-        mutant!(SnapshotWithoutJournals => let logged = &logged[..0]);
+        mutant!(ServerlessWithoutJournals => let logged = &logged[..0]);
         engine.reader.overlay(logged);
         engine.transactions.open(seq_open);
         statfs.update(now, &volume.statfs, &mut engine.space);
@@ -145,7 +145,7 @@ impl LocalServer {
         }
         let is_written = |slot: &Slot| link.leader.watcher.is_written(*slot);
         let written = Slot::ALL.into_iter().find(is_written);
-        mutant!(SnapshotWithoutDeviceCheck => let written = None);
+        mutant!(ServerlessWithoutDeviceCheck => let written = None);
         if let Some(slot) = written {
             return Err(Refusal::InUse(slot));
         }

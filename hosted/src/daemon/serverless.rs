@@ -1,4 +1,4 @@
-//! The volume state for a snapshot mount, read from the device because there is no server.
+//! The volume state for a serverless mount, read from the device because there is no server.
 //!
 //! The mount, not this module, detects a server that uses the volume after all.
 //!
@@ -12,7 +12,7 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
-use outrider_core::client::mount::SnapshotVolume;
+use outrider_core::client::mount::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::log;
@@ -25,7 +25,7 @@ pub(crate) fn read(
     path: &Path,
     found: &Super,
     overlay: Option<&Arc<SharedOverlay>>,
-) -> Result<SnapshotVolume<'static>, Failure> {
+) -> Result<ServerlessVolume<'static>, Failure> {
     let device = DeviceReader::open_with_retries(path)?.with_overlay(overlay.cloned());
     let volume = Volume { device, super_block: *found };
     let root = if overlay.is_some() { volume.newest_root()? } else { volume.confirmed_root()? };
@@ -36,5 +36,5 @@ pub(crate) fn read(
     let journals = journals::read_verified(&volume, &root)?;
     journals.iter().flat_map(Journal::losses).for_each(|loss| log::warn(&loss.to_string()));
     let logged: Vec<_> = journals.iter().flat_map(Journal::runs).collect();
-    Ok(SnapshotVolume::new(&root, found.blocks(), open, lent, logged.leak()))
+    Ok(ServerlessVolume::new(&root, found.blocks(), open, lent, logged.leak()))
 }
