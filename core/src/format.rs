@@ -42,6 +42,7 @@ pub mod root;
 pub mod run;
 pub mod run_faults;
 pub mod settings;
+pub mod snapshots;
 pub mod super_block;
 pub mod tag_key;
 pub mod tags;

@@ -858,6 +858,54 @@ mutants! {
     CopyLosesChecksums,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
+    /// File data is freed although a snapshot maps it.
+    HeldBlocksFreed,
+    /// A compaction frees a run that a snapshot lists.
+    SharedRunFreed,
+    /// The deletion of a snapshot frees what others hold.
+    SweepIgnoresOthers,
+    /// No space is reserved for deleting files under a snapshot.
+    FloorNotRaised,
+    /// A snapshot is taken while an evicted client may write its files.
+    RetainedFileInSnapshot,
+    /// A snapshot becomes ready although a mount has thawed by itself.
+    UnconfirmedSnapshotKept,
+    /// Mounts write again before they know the new horizon.
+    ThawBeforeEra,
+    /// Compactions change the manifest while it is copied.
+    CompactionDuringCopy,
+    /// A snapshot gets runs from after its instant.
+    LaterRunCopied,
+    /// A snapshot's blocks are freed while mounts may still use it.
+    ClosedWithoutAnswers,
+    /// A snapshot's blocks are freed while additions to them are queued.
+    SweepBeforeAdds,
+    /// The blocks of a closing snapshot are overwritten.
+    HorizonFallsAtClosing,
+    /// A new leader removes a snapshot without its waits and its sweep.
+    DeletionNotResumed,
+    /// A mount gives up a snapshot before its clones of it are committed.
+    NoticeAnsweredBeforeCommit,
+    /// A mount gives up a snapshot that it is still reading.
+    NoticeAnsweredDuringRead,
+    /// A mount keeps its list of snapshots for ever.
+    SnapshotListCached,
+    /// A repeated fill of a snapshot reads the live manifest.
+    SnapshotFillRenewed,
+    /// The entries of a snapshot name live inodes.
+    EntryNotRelocated,
+    /// The inodes of a snapshot can be changed.
+    SnapshotWritable,
+    /// Every user can read a private snapshot.
+    PrivateSnapshotShown,
+    /// A set-ID program in a snapshot can be executed.
+    OldPrivilegesGranted,
+    /// A clone out of a snapshot does not mark the live file.
+    TwinNotFlagged,
+    /// Blocks of a snapshot move to another file without being marked as cloned.
+    MoveNotFlagged,
+    /// Moved blocks count as newer than all snapshots.
+    MoveResetsBirth,
 }
 
 #[cfg(any(test, outrider_mutants))]

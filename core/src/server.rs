@@ -54,6 +54,7 @@ mod net;
 mod registration;
 mod request;
 mod settings;
+mod snapshots;
 mod status;
 mod trace;
 
@@ -104,6 +105,7 @@ use request::Requests;
 use request::handovers::Handovers;
 use request::recall_space::Recalls;
 use settings::SettingsState;
+use snapshots::Snapshots;
 use status::readers::Readers;
 use status::waiters::Waiters;
 use trace::ElectionTrace;
@@ -166,6 +168,7 @@ pub struct Server<'m> {
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
     freeze: Freeze,
+    snapshots: Snapshots<'m>,
     recalls: Recalls,
     handovers: Handovers,
     courtesy: Courtesy,
@@ -254,6 +257,7 @@ impl<'m> Server<'m> {
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
             freeze: Freeze::new(),
+            snapshots: Snapshots::carve(arena)?,
             recalls: Recalls::default(),
             handovers: Handovers::default(),
             courtesy: Courtesy::default(),
@@ -461,6 +465,18 @@ impl<'m> Server<'m> {
             self.orphans.step(&mut self.clients);
             next |= self.readers.step(now, &mut self.store, &mut self.clients, &mut self.log);
             next |= self.step_freeze(now);
+            let Server { store, commits, requests, clients, freeze, claims, voter, log, .. } = self;
+            let mut cx = snapshots::Borrowed {
+                store,
+                commits,
+                requests,
+                clients,
+                freeze,
+                claims,
+                voter,
+                log,
+            };
+            next |= self.snapshots.step(now, &mut cx);
         }
         if self.freeze.holds_requests() {
             // The commit that a freeze waits for may itself wait for a read.

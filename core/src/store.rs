@@ -274,7 +274,7 @@ impl<'m> Store<'m> {
     /// The free space that each kind of allocation must leave.
     #[must_use]
     pub fn floors(&self) -> Floors {
-        Floors::of(&self.volume)
+        Floors::of(&self.volume).with_snapshots(self.trees.snapshot_run_blocks)
     }
 
     /// The term that has begun.

@@ -277,7 +277,7 @@ impl Records {
             before.filter(|(before, _)| (before.client, before.pool) == (key.client, key.pool));
         let (part, low) = before.map_or((0, 0), |(key, end)| (u32::from(key.part.get()) + 1, end));
         let ordered = match pool {
-            Pool::Add | Pool::Drop => false,
+            Pool::Add | Pool::Drop | Pool::DropRun => false,
             // The two lists are independent, and either may be absent.
             Pool::Compaction => key.part.get() < u16::from(AT_ONCE_MAX),
             Pool::Data | Pool::Runs | Pool::Inodes | Pool::RunIds | Pool::Journal | Pool::Trim => {
@@ -294,7 +294,7 @@ impl Records {
             Pool::Data | Pool::Runs | Pool::Compaction | Pool::Journal | Pool::Trim => {
                 return self.claim_list(extents, Holder::Lent, context);
             }
-            Pool::Add | Pool::Drop => return Err(Corruption::Value),
+            Pool::Add | Pool::Drop | Pool::DropRun => return Err(Corruption::Value),
             Pool::Inodes => self.counters.ino,
             Pool::RunIds => self.counters.run,
         };

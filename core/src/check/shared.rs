@@ -117,7 +117,7 @@ impl<'m> Shared<'m> {
         map: &mut Map<'_>,
     ) -> Result<(), Corruption> {
         let record = SharedExtent::parse(key, value, self.volume_blocks)?;
-        let SharedExtent { extent, count } = record;
+        let SharedExtent { extent, count, .. } = record;
         if extent.start() < core::mem::replace(&mut self.table_end, extent.end()) {
             return Err(Corruption::Order);
         }

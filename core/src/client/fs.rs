@@ -70,6 +70,7 @@ mod redirects;
 mod rename;
 mod retained;
 mod seals;
+mod snapshots;
 mod space;
 mod sync;
 mod sync_policy;
@@ -96,6 +97,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::fair_share::LimitReached;
 use crate::format::item::Time;
 use crate::format::key::NameSecret;
+use crate::format::snapshots::{Era, InoKind};
 use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
@@ -174,6 +176,10 @@ pub struct Context<'a, 'm> {
     pub has_checksums: bool,
     /// Likewise for `clones`. An extent's flag applies even before that.
     pub has_clones: bool,
+    /// Likewise for `snapshots`.
+    pub has_snapshots: bool,
+    /// The horizon of the newest known root.
+    pub horizon: Era,
     /// How checksums are treated.
     pub checksum_policy: ChecksumPolicy,
     /// Contended files get locks of their own.
@@ -218,6 +224,8 @@ pub enum Wait {
     Fence,
     /// Something that quotas need: a shard, a view, a recheck, a commit or an announcement.
     Account,
+    /// The leader's list of snapshots.
+    Snapshots,
     /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
     Space(u64),
 }
@@ -394,7 +402,7 @@ impl<'m> Fs<'m> {
     }
 
     /// Releases the task's cluster locks and its inode claim.
-    fn release_locks(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
+    pub(super) fn release_locks(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         Fs::end_zeroing(cx, task);
         // A write that ends before it has recorded its transfer has dirtied no item, but the data
         // may be in write-behind. The commit that a dirty lock awaits also waits for that.
@@ -554,6 +562,7 @@ struct OpAttempt<'r, 'a, 'b, 'm> {
 
 impl OpAttempt<'_, '_, '_, '_> {
     fn execute(&mut self, op: &Op) -> Result<Reply, Stop> {
+        self.check_snapshot_access(op)?;
         match op {
             Op::Lookup { dir, name } => self.lookup(*dir, name.name()),
             Op::Forget { ino, lookups } => {
@@ -564,6 +573,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Op::Getattr { ino } => self.getattr(*ino),
             Op::Setattr { ino, handle, set } => self.setattr(*ino, *handle, set),
             Op::Access { ino, mask } => self.access(*ino, *mask),
+            Op::UpdateAtime { ino } if self.kind_of(*ino) != InoKind::Live => Ok(Reply::Empty),
             Op::UpdateAtime { ino } => self.update_atime(*ino),
             Op::Readlink { ino } => self.readlink(*ino),
             Op::Symlink { dir, name } => self.symlink(*dir, name.name()),

@@ -752,7 +752,7 @@ impl<'m> Loans<'m> {
     /// Adds lent extents to the pools.
     pub(super) fn accept(&mut self, lent: &PoolParts<'_>) {
         let mut lent = lent.iter();
-        while let Some(PoolPart { pool, start, count }) = lent.next() {
+        while let Some(PoolPart { pool, start, count, .. }) = lent.next() {
             let extent = Extent::new(BlockNo(start), count.into());
             let inside = extent.is_inside(self.volume_blocks);
             let added = match pool {
@@ -764,7 +764,9 @@ impl<'m> Loans<'m> {
                 Pool::RunIds if start == 0 => Err(NotChanged::Overlaps),
                 Pool::RunIds => self.ids.add(extent),
                 Pool::Journal => self.accept_journal(extent, lent.next()),
-                Pool::Compaction | Pool::Trim | Pool::Add | Pool::Drop => Err(NotChanged::Overlaps),
+                Pool::Compaction | Pool::Trim | Pool::Add | Pool::Drop | Pool::DropRun => {
+                    Err(NotChanged::Overlaps)
+                }
             };
             match added {
                 Ok(()) if matches!(pool, Pool::Data | Pool::Runs) => {
@@ -783,9 +785,12 @@ impl<'m> Loans<'m> {
         let sizes =
             u64::from(JOURNAL_BLOCKS_MIN)..=core::mem::take(&mut self.journal_wanted).into();
         match ids {
-            Some(PoolPart { pool: Pool::RunIds, start: start @ 1.., count: JOURNAL_RUN_IDS })
-                if sizes.contains(&blocks.len()) =>
-            {
+            Some(PoolPart {
+                pool: Pool::RunIds,
+                start: start @ 1..,
+                count: JOURNAL_RUN_IDS,
+                ..
+            }) if sizes.contains(&blocks.len()) => {
                 let run_ids = Extent::new(BlockNo(start), JOURNAL_RUN_IDS.into());
                 self.journal = Some(JournalLoan { blocks, run_ids });
                 Ok(())
@@ -836,7 +841,7 @@ pub(super) fn is_definitive(error: ErrorCode) -> bool {
 
 /// Converts an extent of at most [`EXTENT_BLOCKS_MAX`] to its wire form.
 fn part(pool: Pool, extent: &Extent) -> PoolPart {
-    PoolPart { pool, start: extent.start().0, count: extent.len() as u32 }
+    PoolPart::new(pool, extent.start().0, extent.len() as u32)
 }
 
 fn extents(records: &[PoolPartRecord], pool: Pool) -> impl Iterator<Item = Extent> {

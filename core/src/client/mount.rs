@@ -87,6 +87,7 @@ use reservation::Reservation;
 use scans::Scans;
 use serverless::LocalServer;
 use settings::Notices;
+use snapshots::Snapshots;
 use space::Space;
 use space::statfs::StatfsCache;
 use trimmer::Trimmer;
@@ -122,6 +123,7 @@ mod scans;
 mod serverless;
 mod settings;
 mod slots;
+mod snapshots;
 mod space;
 mod status;
 mod trace;
@@ -160,6 +162,7 @@ pub struct Mount<'m> {
     declarations: Declarations,
     compaction: Compaction,
     freeze: Freeze,
+    snapshots: Snapshots,
     notices: Notices,
     reservation: Reservation,
     bad_blocks: BadBlocks,
@@ -213,6 +216,7 @@ impl<'m> Mount<'m> {
             declarations: Declarations::default(),
             compaction: Compaction::default(),
             freeze: Freeze::default(),
+            snapshots: Snapshots::default(),
             notices: Notices::default(),
             reservation: Reservation::default(),
             bad_blocks: BadBlocks::default(),

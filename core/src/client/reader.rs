@@ -56,9 +56,11 @@ mod ahead;
 mod job;
 mod limits;
 mod search;
+mod snapshots;
 
 pub use limits::{ReaderLimits, ReaderLimitsError};
 pub use search::Scanned;
+pub use snapshots::{KnownSnapshots, inode_of};
 
 use super::items::fill::one_key;
 use super::items::key::{FIRST, predecessor, successor};
@@ -71,6 +73,7 @@ use crate::format::bad_block::BadBlock;
 use crate::format::btree::{BlockRef, TreeRoot};
 use crate::format::records::ManifestEntry;
 use crate::format::run::{self, Value};
+use crate::format::snapshots::Era;
 use crate::format::super_block::Super;
 use crate::format::wire::blocks::PackedBlocks;
 use crate::format::wire::message::ManifestRoot;
@@ -83,6 +86,7 @@ use ahead::Prefetch;
 use job::{Job, Root, State, Target};
 use outrider_hal::{Block, BlockRequest, Completion};
 use search::Search;
+use snapshots::{shown_key, shown_value, stored_key};
 use zerocopy::transmute;
 
 /// Items that count as one unit of work.
@@ -193,6 +197,8 @@ struct Slot {
 
 /// The reader of a client.
 pub struct Reader<'m> {
+    /// The snapshots whose items it can fill.
+    pub snapshots: KnownSnapshots<'m>,
     cache: Cache<'m>,
     volume_blocks: u64,
     newest: Option<Root>,
@@ -218,10 +224,6 @@ fn hull(a: &Range, b: &Range) -> Range {
 
 fn key_range(range: &Range) -> KeyRange {
     KeyRange { first: transmute!(range.first), last: transmute!(range.last) }
-}
-
-fn range(range: &KeyRange) -> Range {
-    Range { first: transmute!(range.first), last: transmute!(range.last) }
 }
 
 impl<'m> Reader<'m> {
@@ -255,6 +257,7 @@ impl<'m> Reader<'m> {
             stale_key: None,
         })?;
         Ok(Reader {
+            snapshots: KnownSnapshots::carve(arena)?,
             cache: Cache::carve(arena, &cache, volume.volume())?,
             volume_blocks: volume.blocks(),
             newest: None,
@@ -272,7 +275,19 @@ impl<'m> Reader<'m> {
 
     /// Also reads these already verified runs, oldest first, as newer than all runs of any root.
     pub fn overlay(&mut self, runs: &'m [ManifestEntry]) {
-        self.jobs.iter_mut().flatten().for_each(|job| job.fill.overlay(runs));
+        self.jobs.iter_mut().flatten().for_each(|job| job.overlay = runs);
+    }
+
+    /// The horizon of the newest known root.
+    #[must_use]
+    pub fn horizon(&self) -> Era {
+        self.newest.as_ref().map_or(Era(0), |root| root.horizon)
+    }
+
+    /// Whether a fill of a view is in progress.
+    #[must_use]
+    pub fn is_reading_snapshot(&self) -> bool {
+        self.jobs.iter().flatten().any(|job| job.view.is_some())
     }
 
     /// Starts or stops injecting spurious waits.
@@ -309,7 +324,7 @@ impl<'m> Reader<'m> {
             } else {
                 self.jobs.iter_mut().flatten().for_each(|job| job.fill.expect_new_runs());
             }
-            self.newest = Some(Root { commit: root.commit, manifest });
+            self.newest = Some(Root { commit: root.commit, manifest, horizon: root.horizon });
             self.needs_root = false;
         }
         Ok(())
@@ -407,8 +422,11 @@ impl<'m> Reader<'m> {
         (slot.phase, slot.id) = (Phase::Reading, Some(id));
         (slot.at, slot.wanted, slot.stale_key) = (*at, one_key(at), None);
         let reach = reach(at, &range);
-        job(self.jobs, index)
-            .begin(Target::Around(transmute!(*at), key_range(&range), reach), &root);
+        let job = job(self.jobs, index);
+        job.view = self.snapshots.view_of(at);
+        let [at, first, last] =
+            [at, &range.first, &range.last].map(|key| stored_key(job.view.as_ref(), key));
+        job.begin(Target::Around(at, KeyRange { first, last }, reach), &root);
         self.has_fills = true;
         self.counters.fills += 1;
         Ok(Some(index))
@@ -493,7 +511,10 @@ impl<'m> Reader<'m> {
             return self.on_stale(index);
         }
         let done = self.advance(index, slice);
-        let narrowed = range(&job(self.jobs, index).narrow());
+        let job = job(self.jobs, index);
+        let KeyRange { first, last } = job.narrow();
+        let [first, last] = [first, last].map(|key| shown_key(job.view.as_ref(), &key));
+        let narrowed = Range { first, last };
         if items.fill_narrow(id, &narrowed).is_err() {
             return self.on_stale(index);
         }
@@ -542,17 +563,20 @@ impl<'m> Reader<'m> {
         items: &mut ItemCache<'_>,
         slice: u32,
     ) {
-        let window = job(self.jobs, index).window();
+        let job = job(self.jobs, index);
+        let (window, view, mut room) = (job.window(), job.view.as_ref(), [0; run::VALUE_BYTES_MAX]);
         let end = window.len().min(from + (slice * ITEMS_PER_UNIT) as usize);
         let mut result = Ok(());
         for nth in from..end {
             let (key, value) = window.get(nth);
             let Value::Bytes(bytes) = value else { unreachable!("the window has no tombstones") };
-            result = result.and_then(|()| items.fill_item(id, &transmute!(*key), bytes));
+            let bytes = view.map_or(bytes, |view| shown_value(view, key, bytes, &mut room));
+            result = result.and_then(|()| items.fill_item(id, &shown_key(view, key), bytes));
         }
         let complete = end == window.len();
         if complete {
-            result = result.and_then(|()| items.fill_end(id, &range(window.range()).last));
+            result =
+                result.and_then(|()| items.fill_end(id, &shown_key(view, &window.range().last)));
         }
         match result {
             Ok(()) if complete => self.end(index, Ok(())),

@@ -33,6 +33,8 @@ pub const INCOMPAT_INODE_LOCKS: u64 = 1 << 11;
 pub const INCOMPAT_WIRE_ENCRYPTION: u64 = 1 << 13;
 /// Incompatible feature: files can [share blocks](super::references).
 pub const INCOMPAT_CLONES: u64 = 1 << 14;
+/// Incompatible feature: [snapshots](super::snapshots). It includes [`INCOMPAT_CLONES`].
+pub const INCOMPAT_SNAPSHOTS: u64 = 1 << 15;
 /// Incompatible feature: [checksums of file data](super::checksums).
 pub const INCOMPAT_CHECKSUMS: u64 = 1 << 16;
 /// Incompatible feature: extended attributes and hard links are charged as space. It takes effect
@@ -77,6 +79,7 @@ pub const FEATURES: &[Feature] = &[
         is_default: false,
     },
     Feature { bit: INCOMPAT_CLONES, name: "clones", is_online: true, is_default: false },
+    Feature { bit: INCOMPAT_SNAPSHOTS, name: "snapshots", is_online: true, is_default: false },
     Feature { bit: INCOMPAT_CHECKSUMS, name: "checksums", is_online: true, is_default: true },
     Feature {
         bit: INCOMPAT_METADATA_QUOTAS,

@@ -24,6 +24,7 @@
 
 use super::checksums::{ChecksumState, REMOVALS_MAX, Unit};
 use super::key::{FIRST_POS, FileBlock, ItemKey, LAST_POS, SYMLINK_PARTS_MAX};
+use super::snapshots::Era;
 use super::{BlockNo, Ino, Seq};
 use crate::error::Corruption;
 use crate::record;
@@ -169,7 +170,8 @@ record! {
         /// reserved and read as zeros. An extent has device blocks, is OFFLINE, or both. With both
         /// it is also UNWRITTEN: the blocks are reserved for restoring the data from the archive.
         /// On volumes with bit 14 of `incompat`, bit 2, CLONED, excludes both: other extents may
-        /// map the same blocks.
+        /// map the same blocks. With bit 15, the birth of a written extent follows in 3 bytes,
+        /// unless it is 0.
         flags: u8,
     }
 }
@@ -853,19 +855,33 @@ pub struct Written {
     /// Other extents may map them too. They are never written, and have
     /// [reference counts](super::references).
     pub is_cloned: bool,
+    /// No [snapshot](super::snapshots) up to this one maps them.
+    pub birth: Era,
 }
 
 impl Written {
     /// Blocks that no other extent maps.
     #[must_use]
     pub const fn exclusive(at: BlockNo) -> Written {
-        Written { at, is_cloned: false }
+        Written { at, is_cloned: false, birth: Era(0) }
     }
 
     /// Blocks that other extents may map.
     #[must_use]
     pub const fn cloned(at: BlockNo) -> Written {
-        Written { at, is_cloned: true }
+        Written { at, is_cloned: true, birth: Era(0) }
+    }
+
+    /// Blocks that are first written under this horizon.
+    #[must_use]
+    pub const fn new(at: BlockNo, horizon: Era) -> Written {
+        Written { at, is_cloned: false, birth: horizon }
+    }
+
+    /// Whether other extents or snapshots may map them, under this horizon.
+    #[must_use]
+    pub fn is_shared(self, horizon: Era) -> bool {
+        self.is_cloned || self.birth < horizon
     }
 
     /// The same, from a later block on.
@@ -900,10 +916,10 @@ impl Mapping {
         }
     }
 
-    /// Whether other extents may map its blocks.
+    /// Whether other extents or snapshots may map its blocks, under this horizon.
     #[must_use]
-    pub const fn is_shared(self) -> bool {
-        matches!(self, Mapping::Data(Written { is_cloned: true, .. }))
+    pub fn is_shared(self, horizon: Era) -> bool {
+        matches!(self, Mapping::Data(data) if data.is_shared(horizon))
     }
 
     /// Whether the data is only in an archive.
@@ -927,7 +943,12 @@ pub struct FileExtent {
 impl FileExtent {
     /// Parses the value of the extent item whose key contains `last`.
     pub fn parse(last: FileBlock, value: &[u8]) -> Result<FileExtent, Corruption> {
-        let record = ExtentRecord::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
+        let (record, rest) =
+            ExtentRecord::ref_from_prefix(value).map_err(|_| Corruption::Bounds)?;
+        let birth = rest.try_into().map_or(Era(0), Era::from_bytes);
+        if !rest.is_empty() && (birth == Era(0) || record.flags & !EXTENT_CLONED != 0) {
+            return Err(Corruption::Bounds);
+        }
         let (map, len) = (record.map.get(), record.len.get());
         let in_file = len > 0 && last <= FileBlock::MAX && len - 1 <= last.0;
         if !in_file || map.checked_add(len).is_none() {
@@ -935,8 +956,9 @@ impl FileExtent {
         }
         let at = BlockNo(map);
         let mapping = match (map != 0, record.flags) {
-            (true, 0) => Mapping::Data(Written::exclusive(at)),
-            (true, EXTENT_CLONED) => Mapping::Data(Written::cloned(at)),
+            (true, 0 | EXTENT_CLONED) => {
+                Mapping::Data(Written { at, is_cloned: record.flags != 0, birth })
+            }
             (true, EXTENT_UNWRITTEN) => Mapping::Reserved(at),
             (false, EXTENT_OFFLINE) => Mapping::Offline,
             (true, flags) if flags == EXTENT_OFFLINE | EXTENT_UNWRITTEN => {
@@ -949,16 +971,21 @@ impl FileExtent {
 
     /// Encodes the extent as an item value.
     #[must_use]
-    pub fn emit(&self) -> ExtentRecord {
+    pub fn emit(&self) -> heapless::Vec<u8, { size_of::<ExtentRecord>() + 3 }> {
         let (map, flags) = match self.mapping {
-            Mapping::Data(Written { at, is_cloned }) => {
+            Mapping::Data(Written { at, is_cloned, .. }) => {
                 (at, if is_cloned { EXTENT_CLONED } else { 0 })
             }
             Mapping::Reserved(at) => (at, EXTENT_UNWRITTEN),
             Mapping::Offline => (BlockNo(0), EXTENT_OFFLINE),
             Mapping::OfflineReserved(at) => (at, EXTENT_OFFLINE | EXTENT_UNWRITTEN),
         };
-        ExtentRecord { map: map.0.into(), len: self.len.into(), flags }
+        let record = ExtentRecord { map: map.0.into(), len: self.len.into(), flags };
+        let mut value = heapless::Vec::from_slice(record.as_bytes()).expect("it has room");
+        if let Mapping::Data(Written { birth: birth @ Era(1..), .. }) = self.mapping {
+            value.extend(birth.to_bytes());
+        }
+        value
     }
 
     /// First file block.

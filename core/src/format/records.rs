@@ -233,13 +233,15 @@ pub enum Pool {
     Add = 8,
     /// Never lent: blocks that lose one.
     Drop = 9,
+    /// Only in the leader's queue: a run that has left the manifest.
+    DropRun = 10,
 }
 
 impl Pool {
     /// Whether it stands for a change of reference counts.
     #[must_use]
     pub fn is_reference(self) -> bool {
-        matches!(self, Pool::Add | Pool::Drop)
+        matches!(self, Pool::Add | Pool::Drop | Pool::DropRun)
     }
 }
 
@@ -270,7 +272,7 @@ macro_rules! parse_number {
 parse_number! {
     ClientPart { Client, TransactionAnswer, LoanAnswer, Declaration }
     ClientState { Mounted, Leaving, Evicted }
-    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim, Add, Drop }
+    Pool { Data, Runs, Inodes, RunIds, Compaction, Journal, Trim, Add, Drop, DropRun }
     OwnerKind { Round, Client, Spare }
 }
 

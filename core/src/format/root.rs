@@ -21,13 +21,14 @@ use super::extent::Extent;
 use super::features::INCOMPAT_KNOWN;
 use super::layout::root_blkno;
 use super::settings::{Settings, SettingsRecord};
+use super::snapshots::Era;
 use super::super_block::Super;
 use super::{Block, BlockNo, ClientId, CommitNo, Term};
 use crate::error::Corruption;
 use crate::mutant;
 use crate::record;
 use core::cmp::Reverse;
-use zerocopy::little_endian::U64;
+use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 /// Number of rounds for which a root lists a takeover reserve: all rounds that fit in the ring
@@ -99,8 +100,22 @@ record! {
         queued_references: U64,
         /// The blocks of all records in `shared`, each times its count minus 1.
         saved_blocks: U64,
+        /// With the feature `snapshots`: their records.
+        snapshots: TreeRoot,
+        /// The manifest of a snapshot, while it is being copied or removed. It owns no runs.
+        working: TreeRoot,
+        /// The era of the last snapshot that was ever created.
+        era: U32,
+        /// The era of the newest snapshot that is not being deleted, or 0.
+        horizon: U32,
+        /// The lowest inode number that no view ever had; 0 before the first snapshot.
+        next_view_ino: U64,
+        /// The blocks of the records in `shared` whose count is 0.
+        held_blocks: U64,
+        /// The `run_blocks` of the newest snapshot that is ready or closing, or 0.
+        snapshot_run_blocks: U64,
         /// Zero.
-        reserved_end: [u8; 2352],
+        reserved_end: [u8; 2272],
     }
 }
 
@@ -279,8 +294,9 @@ impl RootBlock {
         if !is_newer && self.reserved_end.iter().any(|byte| *byte != 0) {
             return Err(Corruption::Reserved);
         }
-        let bounded = [self.free_blocks, self.cursor];
-        if bounded.iter().any(|value| value.get() > blocks) {
+        let bounded = [self.free_blocks, self.cursor, self.snapshot_run_blocks];
+        let has_era = self.horizon <= self.era && self.era.get() < Era::NEVER.0;
+        if bounded.iter().any(|value| value.get() > blocks) || !has_era {
             return Err(Corruption::Value);
         }
         let trees = [
@@ -294,6 +310,8 @@ impl RootBlock {
             &self.quarantine,
             &self.references,
             &self.shared,
+            &self.snapshots,
+            &self.working,
         ];
         trees.iter().try_for_each(|tree| check_tree(tree, volume, blocks))?;
         let used = self.reserve.iter().take_while(|extent| !extent.is_empty()).count();

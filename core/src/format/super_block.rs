@@ -640,7 +640,13 @@ impl Super {
     /// Whether files can share blocks.
     #[must_use]
     pub fn has_clones(&self) -> bool {
-        self.has_feature(super::features::INCOMPAT_CLONES)
+        self.has_feature(super::features::INCOMPAT_CLONES) || self.has_snapshots()
+    }
+
+    /// Whether the volume can have snapshots.
+    #[must_use]
+    pub fn has_snapshots(&self) -> bool {
+        self.has_feature(super::features::INCOMPAT_SNAPSHOTS)
     }
 
     /// Whether new files get checksums.

@@ -263,6 +263,12 @@ impl Manifest {
         Manifest { tree, volume_blocks }
     }
 
+    /// Another manifest of the same volume.
+    #[must_use]
+    pub fn with_tree(self, tree: Tree) -> Manifest {
+        Manifest { tree, ..self }
+    }
+
     /// Builds the error for an inconsistency between runs, reported at the tree's root node.
     pub(super) fn corrupt(&self, what: Corruption) -> Error {
         Error::Corrupt { blkno: self.tree.root().node.blkno(), what }

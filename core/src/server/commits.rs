@@ -1,6 +1,7 @@
 //! The commits of a term: when the open one is closed, and what the last confirmed one holds.
 
 use super::config::ServerTiming;
+use crate::format::snapshots::Era;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{CommitNo, Seq};
 use crate::node::Next;
@@ -104,5 +105,6 @@ fn manifest_root(store: &Store<'_>) -> ManifestRoot {
         blkno: manifest.node.blkno(),
         seq: manifest.node.seq(),
         height: manifest.height,
+        horizon: Era(root.fields().horizon.get()),
     }
 }

@@ -9,6 +9,10 @@
 //!    +----------- all clients have confirmed, and no later leader exists: answer ----- Thawing
 //! ```
 //!
+//! The freeze for a [snapshot](super::snapshots) goes from `Draining` through `Recording`, in which
+//! the leader keeps writing, to `Thawing`. Commands neither see nor end it, and their own freeze
+//! waits for it.
+//!
 //! # Invariants
 //!
 //! * From the answer to a freeze until the freeze ends, every client has committed all its changes,
@@ -51,6 +55,8 @@ enum Phase {
     /// The leader finishes the commit that it is writing.
     Settling,
     Frozen,
+    /// The clients are quiet, and the leader records a snapshot.
+    Recording,
     /// Writes have resumed. The thaw waits for this claim check and this many clients.
     Thawing {
         check: CheckToken,
@@ -71,6 +77,12 @@ pub(super) struct Freeze {
     report: FreezeReport,
     /// A thaw without its token has ended it.
     is_taken_over: bool,
+    /// The freeze in progress is that of a snapshot, which leaves `token` and `report` alone.
+    is_for_snapshot: bool,
+    /// How the last such freeze ended.
+    snapshot_report: Option<FreezeReport>,
+    /// A command's request that waits for such a freeze.
+    queued: Option<(Asked, FreezeRequest)>,
 }
 
 impl Freeze {
@@ -82,12 +94,64 @@ impl Freeze {
             waiter: None,
             report: FreezeResult::NotFrozen.into(),
             is_taken_over: false,
+            is_for_snapshot: false,
+            snapshot_report: None,
+            queued: None,
         }
     }
 
     /// Whether a freeze is being reached or holds.
     pub(super) fn is_active(&self) -> bool {
-        matches!(self.phase, Phase::Draining | Phase::Settling | Phase::Frozen)
+        !matches!(self.phase, Phase::Idle | Phase::Thawing { .. })
+    }
+
+    /// Whether a command's freeze or thaw is in progress, or waits for its turn.
+    pub(super) fn is_commanded(&self) -> bool {
+        self.phase != Phase::Idle && !self.is_for_snapshot || self.queued.is_some()
+    }
+
+    /// Begins the freeze for a snapshot. No other may be in progress.
+    pub(super) fn begin_for_snapshot(&mut self, until: Instant) {
+        assert!(self.phase == Phase::Idle);
+        (self.phase, self.until) = (Phase::Draining, until);
+        (self.is_for_snapshot, self.snapshot_report) = (true, None);
+    }
+
+    /// Whether all clients are quiet for a snapshot.
+    pub(super) fn is_recording(&self) -> bool {
+        self.phase == Phase::Recording
+    }
+
+    /// How the last freeze for a snapshot has ended, if it has.
+    pub(super) fn snapshot_report(&self) -> Option<FreezeReport> {
+        self.snapshot_report
+    }
+
+    /// Ends the freeze of a snapshot whose creation has failed.
+    pub(super) fn cancel_for_snapshot(&mut self, clients: &mut Clients<'_>, log: &mut Log<'_>) {
+        if self.is_for_snapshot {
+            self.end(FreezeResult::Interrupted.into(), clients, log);
+        }
+    }
+
+    /// Lets the quiet clients write again. Each of them, and the claim check, confirms the freeze.
+    pub(super) fn begin_thaw(
+        &mut self,
+        now: Instant,
+        check: CheckToken,
+        members: &mut Members<'_>,
+    ) {
+        let awaited = members.all().iter().filter(|member| self.includes(member)).count();
+        mutant!(ThawIgnoresMounts => let awaited = 0);
+        (self.phase, self.until) = (Phase::Thawing { check, awaited }, now.plus(CONFIRM_TIMEOUT));
+        release_clients(members);
+    }
+
+    /// Whether the freeze depends on this client. Once its files are no longer retained, an evicted
+    /// client can write only its quarantined blocks, which are in no snapshot.
+    fn includes(&self, member: &Member) -> bool {
+        mutant!(RetainedFileInSnapshot if self.is_for_snapshot => return !member.was_evicted());
+        !(self.is_for_snapshot && member.was_evicted() && member.is_retention_over())
     }
 
     /// Whether the leader runs no requests.
@@ -125,14 +189,19 @@ impl Freeze {
         request: &FreezeRequest,
         clients: &mut Clients<'_>,
     ) {
-        if self.phase != Phase::Idle {
+        if self.is_commanded() {
             return send_report(clients, asked, FreezeResult::AlreadyFrozen.into());
+        }
+        if self.is_for_snapshot {
+            self.queued = Some((asked, *request));
+            return;
         }
         *self = Freeze {
             phase: Phase::Draining,
             token: request.token,
             until: now.plus(Duration::from_millis(request.timeout_ms.into())),
             waiter: Some(asked),
+            snapshot_report: self.snapshot_report,
             ..Freeze::new()
         };
     }
@@ -150,22 +219,19 @@ impl Freeze {
         mutant!(LateThawSucceeds if token == 0 && self.phase == Phase::Idle => {
             return send_report(clients, asked, self.report);
         });
-        let report = match self.phase {
+        let phase = if self.is_for_snapshot { Phase::Idle } else { self.phase };
+        let report = match phase {
             _ if token != 0 && token != self.token => FreezeResult::NotFrozen.into(),
             _ if token != 0 && self.is_taken_over => FreezeResult::Interrupted.into(),
             Phase::Idle if token == 0 => self.report_without_token(),
             Phase::Idle => self.report,
-            Phase::Draining | Phase::Settling => {
+            Phase::Draining | Phase::Settling | Phase::Recording => {
                 self.end(FreezeResult::Interrupted.into(), clients, log);
                 FreezeResult::NotFrozen.into()
             }
             Phase::Frozen => {
                 (self.waiter, self.is_taken_over) = (Some(asked), token == 0);
-                self.until = now.plus(CONFIRM_TIMEOUT);
-                let awaited = clients.members.all().len();
-                mutant!(ThawIgnoresMounts => let awaited = 0);
-                self.phase = Phase::Thawing { check: begin_claim_check(), awaited };
-                return release_clients(&mut clients.members);
+                return self.begin_thaw(now, begin_claim_check(), &mut clients.members);
             }
             Phase::Thawing { .. } => {
                 return clients.answer(asked, Err(ErrorCode::Busy));
@@ -225,6 +291,9 @@ impl Freeze {
         if let Some(report) = self.ending(now, claims, clients) {
             self.end(report, clients, log);
         }
+        if let Some((asked, request)) = self.queued.take_if(|_| self.phase == Phase::Idle) {
+            self.on_freeze(now, asked, &request, clients);
+        }
         if self.phase == Phase::Draining {
             self.quiesce_clients(now, clients);
         }
@@ -250,7 +319,8 @@ impl Freeze {
     fn ending(&self, now: Instant, claims: &Claims, clients: &Clients<'_>) -> Option<FreezeReport> {
         let is_expired = self.until <= now;
         let named = |result, is_cause: &dyn Fn(&Member) -> bool| {
-            let causes = clients.members.all().iter().filter(|member| is_cause(member));
+            let causes =
+                clients.members.all().iter().filter(|it| self.includes(it) && is_cause(it));
             FreezeReport::new(result, causes.map(|member| member.client))
         };
         let any = |result, is_cause: &dyn Fn(&Member) -> bool| {
@@ -264,17 +334,21 @@ impl Freeze {
             Phase::Thawing { .. } => is_expired.then(|| {
                 named(FreezeResult::Unconfirmed, &|member| member.quiescence != Quiescence::Running)
             }),
-            Phase::Draining | Phase::Settling | Phase::Frozen => {
+            Phase::Draining | Phase::Settling | Phase::Frozen | Phase::Recording => {
                 // A client that disconnects once it is quiet may still confirm at the thaw.
                 let is_awaited =
                     |member: &Member| member.is_mounted() && member.quiescence != Quiescence::Quiet;
                 let is_silent =
                     |member: &Member| is_awaited(member) && !clients.is_connected(member.client);
                 let is_old = |member: &Member| is_awaited(member) && !member.can_freeze;
+                // The leader may have recorded a client whose greeting came before the freeze.
+                let is_late =
+                    |it: &Member| self.is_recording() && it.quiescence != Quiescence::Quiet;
                 let is_abandoned = self.waiter.is_some_and(|(at, _)| !clients.sessions.is_up(at));
                 any(FreezeResult::Evicted, &Member::is_evicting_or_evicted)
                     .or_else(|| any(FreezeResult::Silent, &is_silent))
                     .or_else(|| any(FreezeResult::Unsupported, &is_old))
+                    .or_else(|| any(FreezeResult::Unconfirmed, &is_late))
                     .or_else(|| is_expired.then(|| named(FreezeResult::Expired, &is_awaited)))
                     .or_else(|| is_abandoned.then(|| FreezeResult::Interrupted.into()))
             }
@@ -285,7 +359,7 @@ impl Freeze {
     fn quiesce_clients(&mut self, now: Instant, clients: &mut Clients<'_>) {
         let request = ServerRequest::Quiesce(self.remaining_ms(now).into());
         let mut is_quiet = true;
-        for member in clients.members.all_mut() {
+        for member in clients.members.all_mut().iter_mut().filter(|it| self.includes(it)) {
             let is_mounted = member.is_mounted();
             if is_mounted
                 && member.quiescence == Quiescence::Running
@@ -297,11 +371,15 @@ impl Freeze {
             is_quiet &= is_mounted && member.quiescence == Quiescence::Quiet;
         }
         if is_quiet {
-            self.phase = Phase::Settling;
+            self.phase = if self.is_for_snapshot { Phase::Recording } else { Phase::Settling };
         }
     }
 
     fn end(&mut self, report: FreezeReport, clients: &mut Clients<'_>, log: &mut Log<'_>) {
+        if core::mem::take(&mut self.is_for_snapshot) {
+            (self.phase, self.snapshot_report) = (Phase::Idle, Some(report));
+            return release_clients(&mut clients.members);
+        }
         if matches!(self.phase, Phase::Frozen | Phase::Thawing { .. }) {
             log.push(ServerEvent::Thawed(report.result));
         }

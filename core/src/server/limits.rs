@@ -175,8 +175,8 @@ impl ServerLimits {
     #[must_use]
     pub const fn requests(clients_max: u16, half_open_max: u16) -> u32 {
         // The store's own, the free space job or the loading of client records, the compaction
-        // picker, and the local compaction.
-        4
+        // picker, the local compaction, and the job for snapshots.
+        5
             // For each client: a transaction or a declaration, a loan, and a compaction result or
             // the freeing of a job's space. A farewell or an eviction takes the place of these.
             + 3 * clients_max as u32

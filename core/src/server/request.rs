@@ -68,6 +68,7 @@ use crate::format::file_set::FileSet;
 use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LIST_MAX, LoanKey, OpenSeqKey, Pool, list,
 };
+use crate::format::snapshots::Snapshot;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Emitter, FREED_MAX, Payload, PoolPartRecord, ServerAnswer};
 use crate::format::{ClientId, CommitNo, Seq};
@@ -175,6 +176,8 @@ pub(super) struct Context<'a, 'm> {
     pub(super) volume_blocks: u64,
     /// Takes the client's runs, if locks are changing hands.
     pub(super) recent_runs: Option<&'a mut RecentRuns>,
+    /// The snapshots, if their records are known.
+    pub(super) snapshots: Option<&'a [Snapshot]>,
 }
 
 /// Scratch memory that all attempts share.

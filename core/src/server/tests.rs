@@ -201,7 +201,14 @@ impl Rig {
         }
         let (store, pins) = (&mut self.store, &mut job.pins);
         let scratch = &mut self.scratch;
-        let mut cx = Context { store, pins, scratch, volume_blocks: BLOCKS, recent_runs: None };
+        let mut cx = Context {
+            store,
+            pins,
+            scratch,
+            volume_blocks: BLOCKS,
+            recent_runs: None,
+            snapshots: None,
+        };
         let ran = match at {
             0 => self.planner.run(&mut cx, &mut self.members, self.local_compaction.inputs()),
             _ => self.local_compaction.run(&mut cx),
@@ -264,6 +271,7 @@ impl Rig {
                 scratch,
                 volume_blocks: BLOCKS,
                 recent_runs: None,
+                snapshots: None,
             });
             match ran {
                 Err(Stop::Wait(Wait::Again)) => {}

@@ -216,6 +216,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::Load(_) => "load-clients",
         Work::DrainFreed => "free-extents",
         Work::DrainReferences => "count-references",
+        Work::Snapshots => "snapshots",
         Work::FreeQuarantined { .. } => "free-quarantined",
         Work::Configure => "configure",
         Work::CheckBlock => "check-block",

@@ -25,6 +25,7 @@ use crate::format::extent::Extent;
 use crate::format::records::{
     BlockKey, ClientKey, FreedKey, LoanKey, ManifestKey, OpenSeqKey, QuarantineKey,
 };
+use crate::format::snapshots::SnapshotKey;
 use crate::format::wire::message::PoolPartRecord;
 use crate::lsm::manifest::{Change, count_edit};
 use heapless::Vec;
@@ -49,12 +50,17 @@ pub enum TreeKey {
     References(FreedKey),
     /// In the table of shared blocks.
     Shared(BlockKey),
+    /// In the tree of snapshots.
+    Snapshots(SnapshotKey),
+    /// In the manifest that is being copied or removed.
+    Working(ManifestKey),
 }
 
 impl TreeKey {
     fn key(&self) -> &[u8] {
         match self {
-            TreeKey::Manifest(key) => key.as_bytes(),
+            TreeKey::Manifest(key) | TreeKey::Working(key) => key.as_bytes(),
+            TreeKey::Snapshots(key) => key.as_bytes(),
             TreeKey::Clients(key) => key.as_bytes(),
             TreeKey::Loans(key) => key.as_bytes(),
             TreeKey::OpenSeqs(key) => key.as_bytes(),
@@ -74,6 +80,8 @@ impl TreeKey {
             TreeKey::Quarantine(_) => &mut trees.quarantine,
             TreeKey::References(_) => &mut trees.references,
             TreeKey::Shared(_) => &mut trees.shared,
+            TreeKey::Snapshots(_) => &mut trees.snapshots,
+            TreeKey::Working(_) => &mut trees.working,
         }
     }
 }

@@ -98,7 +98,7 @@ impl Store<'_> {
 }
 
 /// All trees, those that are usually small first.
-fn all(trees: &mut Trees) -> [&mut Tree; 10] {
+fn all(trees: &mut Trees) -> [&mut Tree; 12] {
     let Trees {
         free,
         manifest,
@@ -109,11 +109,13 @@ fn all(trees: &mut Trees) -> [&mut Tree; 10] {
         quarantine,
         references,
         shared,
+        snapshots,
+        working,
         ..
     } = trees;
     let [by_block, by_length] = free.trees_mut();
     [
         open_seqs, clients, loans, quarantine, freed, by_block, by_length, manifest, references,
-        shared,
+        shared, snapshots, working,
     ]
 }

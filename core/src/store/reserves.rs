@@ -57,6 +57,8 @@ fn delete_reserve(volume_blocks: u64) -> u64 {
 pub struct Floors {
     volume_blocks: u64,
     commits: u64,
+    /// What snapshots add to the floors for data and for splits.
+    snapshots: u64,
 }
 
 impl Floors {
@@ -73,7 +75,22 @@ impl Floors {
             true => MIRROR_BLOCKS_MAX.min(volume_blocks.saturating_sub(BLOCKS_MIN) / 16),
             false => 0,
         };
-        Floors { volume_blocks, commits: FREE_MIN + mirrors }
+        Floors { volume_blocks, commits: FREE_MIN + mirrors, snapshots: 0 }
+    }
+
+    /// The floors if the newest snapshot has runs of this many blocks. Compacting those frees
+    /// nothing, and deleting their files adds records of held blocks.
+    #[must_use]
+    pub fn with_snapshots(self, run_blocks: u64) -> Floors {
+        mutant!(FloorNotRaised => return self);
+        Floors { snapshots: 2 * run_blocks, ..self }
+    }
+
+    /// The floors for the space in long extents. Counting those takes a walk, so these floors do
+    /// not grow with snapshots.
+    #[must_use]
+    pub fn for_long_extents(self) -> Floors {
+        self.with_snapshots(0)
     }
 
     /// Free blocks reserved for commits.
@@ -91,7 +108,7 @@ impl Floors {
     /// Free blocks that neither file data nor new metadata may use.
     #[must_use]
     pub fn data(self) -> u64 {
-        self.lend() + delete_reserve(self.volume_blocks)
+        self.lend() + delete_reserve(self.volume_blocks) + self.snapshots
     }
 
     /// Blocks that must stay free after blocks for runs are lent for this purpose.
@@ -101,7 +118,7 @@ impl Floors {
         mutant!(GrowthUsesReserve => return floor);
         match purpose {
             LoanPurpose::Prefetch | LoanPurpose::Grow => self.data(),
-            LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2,
+            LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2 + self.snapshots,
             LoanPurpose::Unstated => floor,
             LoanPurpose::Delete => floor - merge_reserve(self.volume_blocks) / 4,
         }

@@ -10,6 +10,7 @@ use crate::btree::{Tree, TreeKind};
 use crate::error::Corruption;
 use crate::format::root::{LEVELS, RootBlock};
 use crate::format::settings::{Settings, SettingsRecord};
+use crate::format::snapshots::Era;
 use crate::format::{BlockNo, ClientId, Ino, RunId, Seq};
 
 /// Node kind of the manifest.
@@ -28,6 +29,10 @@ pub const QUARANTINE: TreeKind = TreeKind(8);
 pub const REFERENCES: TreeKind = TreeKind(9);
 /// Node kind of the table of shared blocks.
 pub const SHARED: TreeKind = TreeKind(10);
+/// Node kind of the tree of snapshots.
+pub const SNAPSHOTS: TreeKind = TreeKind(11);
+/// Node kind of the manifests of snapshots.
+pub const SNAPSHOT_MANIFEST: TreeKind = TreeKind(12);
 
 /// The trees and the monotonic counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +59,20 @@ pub struct Trees {
     pub queued_references: u64,
     /// The blocks that sharing saves, according to `shared`.
     pub saved_blocks: u64,
+    /// The blocks that are held for snapshots, according to `shared`.
+    pub held_blocks: u64,
+    /// The records of the snapshots.
+    pub snapshots: Tree,
+    /// The manifest of a snapshot, while it is being copied or removed.
+    pub working: Tree,
+    /// The era of the last snapshot that was ever created.
+    pub era: Era,
+    /// The era of the newest snapshot that holds blocks, or 0.
+    pub horizon: Era,
+    /// The lowest inode number that no view ever had; 0 before the first snapshot.
+    pub next_view_ino: Ino,
+    /// The blocks of the runs of the newest snapshot that is ready or closing.
+    pub snapshot_run_blocks: u64,
     /// The next new client's number.
     pub next_client: ClientId,
     /// The lowest inode number that was never lent.
@@ -88,6 +107,13 @@ impl Trees {
             shared: Tree::empty(SHARED),
             queued_references: 0,
             saved_blocks: 0,
+            held_blocks: 0,
+            snapshots: Tree::empty(SNAPSHOTS),
+            working: Tree::empty(SNAPSHOT_MANIFEST),
+            era: Era(0),
+            horizon: Era(0),
+            next_view_ino: Ino(0),
+            snapshot_run_blocks: 0,
             next_client: ClientId(1),
             next_ino: Ino(2),
             next_seq: Seq(1),
@@ -116,6 +142,13 @@ impl Trees {
             shared: Tree::open(SHARED, &root.shared)?,
             queued_references: root.queued_references.get(),
             saved_blocks: root.saved_blocks.get(),
+            held_blocks: root.held_blocks.get(),
+            snapshots: Tree::open(SNAPSHOTS, &root.snapshots)?,
+            working: Tree::open(SNAPSHOT_MANIFEST, &root.working)?,
+            era: Era(root.era.get()),
+            horizon: Era(root.horizon.get()),
+            next_view_ino: root.next_view_ino.into(),
+            snapshot_run_blocks: root.snapshot_run_blocks.get(),
             next_client: root.next_client.into(),
             next_ino: root.next_ino.into(),
             next_seq: root.next_seq.into(),
@@ -140,6 +173,13 @@ impl Trees {
         root.shared = self.shared.root();
         root.queued_references = self.queued_references.into();
         root.saved_blocks = self.saved_blocks.into();
+        root.held_blocks = self.held_blocks.into();
+        root.snapshots = self.snapshots.root();
+        root.working = self.working.root();
+        root.era = self.era.0.into();
+        root.horizon = self.horizon.0.into();
+        root.next_view_ino = self.next_view_ino.into();
+        root.snapshot_run_blocks = self.snapshot_run_blocks.into();
         root.next_client = self.next_client.into();
         root.next_ino = self.next_ino.into();
         root.next_seq = self.next_seq.into();

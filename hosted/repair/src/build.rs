@@ -274,7 +274,8 @@ fn write_trees(
     root.free_blocks = free.iter().map(Extent::len).sum::<u64>().into();
     let mut builder = Builder { overlay, volume, commit, places: places.into_iter() };
     root.manifest = builder.build(Tree::Manifest, &manifest, records.into_iter())?;
-    let records = shared.iter().map(|it| (it.key(), it.emit()));
+    let records =
+        shared.iter().map(|it| (it.key(), <[u8; 12]>::try_from(&it.emit()[..]).expect("no hold")));
     root.shared = builder.build(Tree::Shared, &table, records)?;
     root.saved_blocks =
         shared.iter().map(SharedExtent::saved_blocks).fold(0, u64::wrapping_add).into();

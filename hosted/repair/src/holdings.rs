@@ -149,7 +149,7 @@ impl Holdings {
                 let (key, list) = (LoanKey::ref_from_bytes(key).ok()?, records::list(value).ok()?);
                 let last = list.last()?.last().0;
                 match Pool::parse(key.pool).ok()? {
-                    Pool::Add | Pool::Drop => return None,
+                    Pool::Add | Pool::Drop | Pool::DropRun => return None,
                     Pool::Inodes => raise(&mut self.next.ino, last),
                     Pool::RunIds => raise(&mut self.next.run, last),
                     Pool::Data | Pool::Runs | Pool::Compaction | Pool::Trim => {

@@ -55,7 +55,11 @@ impl Counts {
             {
                 last.extent = joined;
             } else {
-                table.push(SharedExtent { extent, count: count.try_into().unwrap_or(COUNT_MAX) });
+                table.push(SharedExtent {
+                    extent,
+                    count: count.try_into().unwrap_or(COUNT_MAX),
+                    hold: None,
+                });
             }
         }
         table

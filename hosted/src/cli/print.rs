@@ -331,7 +331,7 @@ impl Volume {
     fn shared(&self, root: &Root) -> Result<Value, Failure> {
         let (mut records, blocks) = (Vec::new(), self.super_block.blocks());
         self.each(root, Tree::Shared, &mut |key, value| {
-            let SharedExtent { extent, count } = SharedExtent::parse(key, value, blocks)?;
+            let SharedExtent { extent, count, .. } = SharedExtent::parse(key, value, blocks)?;
             let blkno = extent.start().0;
             records.push(json!({ "blkno": blkno, "blocks": extent.len(), "count": count }));
             Ok(())

@@ -9,11 +9,10 @@
 //!   caller reaches cached pages or listings.
 //! * A caller whose credentials are unknown is not the administrator. Nor is a kernel thread.
 
-use super::caller::{identify_fully, is_user_thread};
+use super::caller::identify_fully;
 use super::credentials::verdict;
 use super::wire::{InHeader, opcode};
-use outrider_core::client::op::{Capability, Question, Verdict};
-use rustix::process::geteuid;
+use outrider_core::client::op::{Question, Verdict};
 
 /// Whether the mount of a closed volume serves this request.
 pub(super) fn admits(header: &InHeader) -> bool {
@@ -39,13 +38,6 @@ pub(super) fn admits(header: &InHeader) -> bool {
         | opcode::LOOKUP
         | opcode::GETATTR
         | opcode::STATX => true,
-        _ => is_administrator(header),
+        _ => verdict(&identify_fully(header), Question::Administrator) == Verdict::Yes,
     }
-}
-
-/// The user of an unprivileged mount counts, because that user can read the device.
-fn is_administrator(header: &InHeader) -> bool {
-    let (caller, own) = (identify_fully(header), geteuid());
-    let is_capable = || verdict(&caller, Question::Capable(Capability::SysAdmin)) == Verdict::Yes;
-    caller.uid == own.as_raw() && (!own.is_root() || is_user_thread(caller.pid) && is_capable())
 }

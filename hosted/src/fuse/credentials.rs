@@ -8,6 +8,7 @@
 //!   the request. They differ when the kernel acts with other credentials (nfsd, overlayfs). A
 //!   thread outside the mount's pid namespace has number 0, and is not shown at all.
 
+use super::caller::is_user_thread;
 use crate::sys::procfs::{Process, Status};
 use outrider_core::client::op::{Caller, Capability, Question, Verdict};
 use std::fs;
@@ -32,6 +33,13 @@ fn answer(caller: &Caller, question: Question) -> Option<bool> {
             let maps = |map, id| is_mapped(&thread.read(map).ok()?, id);
             let covers = || Some(maps("uid_map", uid)? && maps("gid_map", gid)?);
             Some(has(&status, capability) && (shares_user_namespace(&thread)? || covers()?))
+        }
+        // The user of an unprivileged mount counts, because that user can read the device.
+        Question::Administrator => {
+            let (own, capable) =
+                (rustix::process::geteuid(), Question::Capable(Capability::SysAdmin));
+            let is_capable = || is_user_thread(caller.pid) && answer(caller, capable) == Some(true);
+            Some(caller.uid == own.as_raw() && (!own.is_root() || is_capable()))
         }
         Question::ProtectedRegular(level) => {
             let setting = fs::read_to_string("/proc/sys/fs/protected_regular").ok()?;

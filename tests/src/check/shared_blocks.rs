@@ -84,7 +84,7 @@ pub fn census(image: &DiskImage, volume: &Super) -> Result<(Counts, u64), String
         let Some(blocks) = extent.mapping.blkno().map(|at| at.0..at.0 + extent.len) else {
             continue;
         };
-        if extent.mapping.is_shared() {
+        if extent.mapping.is_shared(Default::default()) {
             blocks.for_each(|block| *mapped.entry(block).or_insert(0) += 1);
         } else if let Some((block, _)) = counts.0.range(blocks).next() {
             return Err(format!("block {block} is counted, but {key} is not cloned"));

@@ -275,6 +275,8 @@ impl<'m> Mount<'m> {
             has_metadata_quotas: false,
             has_checksums: false,
             has_clones: false,
+            has_snapshots: false,
+            horizon: Default::default(),
             volume_blocks: 0,
             volume,
         };
@@ -669,7 +671,7 @@ impl<'m> World<'m> {
             Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
             }
-            Wait::Lock(_) | Wait::Account | Wait::Declared | Wait::Fence => false,
+            Wait::Lock(_) | Wait::Account | Wait::Declared | Wait::Fence | Wait::Snapshots => false,
         }
     }
 
@@ -709,6 +711,7 @@ impl<'m> World<'m> {
                 }
                 6
             }
+            Wait::Snapshots => unreachable!("the volume has no snapshots"),
             Wait::Declared | Wait::Fence => unreachable!("no leader reports retained files"),
             Wait::Account => unreachable!("the volume has no quotas"),
             Wait::Space(_) => unreachable!("space waits are resolved in `run`"),

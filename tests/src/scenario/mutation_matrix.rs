@@ -127,6 +127,30 @@ pub fn detector(mutant: Mutant) -> Detector {
         SwapBeforeData => Script(clones::failures::BAD_BLOCKS),
         CloneThroughLostHandle => Script(clones::failures::LOCK_LOST),
         RetainedFileCloned => Script(clones::failures::RETAINED),
+        HeldBlocksFreed
+        | SharedRunFreed
+        | SweepIgnoresOthers
+        | FloorNotRaised
+        | RetainedFileInSnapshot
+        | UnconfirmedSnapshotKept
+        | ThawBeforeEra
+        | CompactionDuringCopy
+        | LaterRunCopied
+        | ClosedWithoutAnswers
+        | SweepBeforeAdds
+        | HorizonFallsAtClosing
+        | DeletionNotResumed
+        | NoticeAnsweredBeforeCommit
+        | NoticeAnsweredDuringRead
+        | SnapshotListCached
+        | SnapshotFillRenewed
+        | EntryNotRelocated
+        | SnapshotWritable
+        | PrivateSnapshotShown
+        | OldPrivilegesGranted
+        | TwinNotFlagged
+        | MoveNotFlagged
+        | MoveResetsBirth => Script(clones::RANDOM), //TMP
         CopyLosesChecksums => Script(clones::features::COPIED_CHECKSUMS),
         RedirectUsesReserve => Script(clones::features::FULL),
         StagedTailSummed => Script(checksums::STAGED),

@@ -517,6 +517,7 @@ impl Platform {
                             (self.protected_regular >= level).into()
                         }
                         _ if caller.pid == 0 || caller.mapped => Verdict::Unknown,
+                        Question::Administrator => (caller.uid == 0).into(),
                         Question::Member(gid) => user.groups.contains(&gid).into(),
                         Question::Capable(_) | Question::CapableOver(..) => (user.uid == 0).into(),
                     };

@@ -63,8 +63,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 }
             }
         }
-        self.lock_inodes(&[(ino, Mode::Write)])?;
-        self.finish_truncation(ino)?;
+        self.resume_truncation(ino)?;
         let inode = self.inode(ino)?;
         Ok(Reply::Attr(attr(ino, &inode)))
     }

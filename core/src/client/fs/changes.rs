@@ -274,6 +274,16 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Applies edits that leave the file's content, so that the task can still be aborted.
+    pub(super) fn apply_invisible(&mut self, effect: Effect) -> Result<(), Stop> {
+        if !self.fs.changes.is_empty() {
+            let changed = self.task.changed;
+            self.apply_as(Some(effect))?;
+            self.task.changed = changed;
+        }
+        Ok(())
+    }
+
     fn apply_admitted(&mut self) -> Result<(), Stop> {
         self.reserve_pending(self.fs.changes.pending.len())?;
         self.put_counters()?;

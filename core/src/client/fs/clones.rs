@@ -9,6 +9,8 @@
 //!   and releases what it replaces. So the counts are right after any crash.
 //! * The source's lock stays until that change is committed or replayed, so no other client's drop
 //!   overtakes the addition. A read lock suffices for a piece that is already cloned.
+//! * A piece of a snapshot is first marked in its *twin*, the live file, if that still maps it. So
+//!   it stays shared when the snapshot is deleted.
 //! * No block becomes shared while an evicted client may write it.
 //! * The bytes past the end of either file never become part of the target.
 
@@ -103,9 +105,18 @@ impl OpAttempt<'_, '_, '_, '_> {
             state.done = if op.mode == CloneMode::Whole { 0 } else { state.done };
         }
         let mode = if self.task.cloning().writes_source { Mode::Write } else { Mode::Read };
-        self.lock_both((op.source, mode), op.ino)?;
+        let twin = self.twin(op.source)?;
+        self.lock_both(op.source, (twin, mode), op.ino)?;
         let (out, mut into) = (self.file(op.source)?, self.end_truncation(op.ino)?);
         let len = length(op, &out, &into)?;
+        // A restore from a snapshot shares at any size, since the blocks are shared already.
+        let prefers_copy = match twin == op.source {
+            true => out.size < COPY_BYTES_MIN,
+            false => self.find_inode(twin)?.is_some_and(|twin| twin.allocated),
+        };
+        if prefers_copy && matches!(op.mode, CloneMode::Copy(_)) {
+            return Err(OpError::NotSupported.into());
+        }
         self.await_fence(op.ino)?;
         while let CloneTask { done, work, .. } = *self.task.cloning()
             && done < len
@@ -129,8 +140,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         let (from, to) = (op.from / BLOCK, op.to / BLOCK);
         let most = op.len.div_ceil(BLOCK).min(EXTENT_BLOCKS_MAX);
         let mut piece = self.compare((op.source, from), (op.ino, to), most)?;
-        if piece.data.is_some_and(|data| !data.is_cloned) {
-            self.prepare_source(op)?;
+        if let Some(data) = piece.data.filter(|data| !data.is_cloned) {
+            match self.twin(op.source)? {
+                twin if twin == op.source => self.prepare_source(op, twin)?,
+                twin => {
+                    piece.blocks = self.mark_twin(op, twin, data, piece.blocks)?;
+                    piece.data = Some(Written { is_cloned: true, ..data });
+                }
+            }
         }
         if !self.task.cloning().is_prepared {
             self.prepare_target(op, out, into)?;
@@ -154,7 +171,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.fs.changes.clear();
             let (source, target) = ((op.source, out, from), (op.ino, &*into, to));
             self.put_cloned_checksums(source, target, piece.blocks, false)?;
-            self.apply_checksums(Effect::Grows)?;
+            self.apply_invisible(Effect::Grows)?;
         }
         Ok(op.len.min(piece.blocks * BLOCK))
     }
@@ -175,7 +192,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Err(OpError::NoData.into());
             }
         };
-        Ok(Piece { blocks, data, is_same: old == data.map(Mapping::Data) })
+        // A snapshot has the flag of its time.
+        let cloned = data.map(|data| Mapping::Data(Written { is_cloned: true, ..data }));
+        Ok(Piece { blocks, data, is_same: old == data.map(Mapping::Data) || old == cloned })
     }
 
     /// Whether the target is a clone of the source in this many blocks.
@@ -196,13 +215,33 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(true)
     }
 
-    /// Gets the right to mark the source's extents.
-    fn prepare_source(&mut self, op: &CloneOp) -> Result<(), Stop> {
+    /// Gets the right to mark the extents of the live source, or of its twin.
+    fn prepare_source(&mut self, op: &CloneOp, live: Ino) -> Result<(), Stop> {
         if !core::mem::replace(&mut self.task.cloning().writes_source, true) {
-            self.lock_both((op.source, Mode::Write), op.ino)?;
+            self.lock_both(op.source, (live, Mode::Write), op.ino)?;
         }
         mutant!(RetainedFileCloned => return Ok(()));
-        self.await_fence(op.source)
+        self.await_fence(live)
+    }
+
+    /// Marks the first blocks of a piece as cloned if the twin maps them. Returns their number.
+    fn mark_twin(
+        &mut self,
+        op: &CloneOp,
+        twin: Ino,
+        data: Written,
+        most: u64,
+    ) -> Result<u64, Stop> {
+        mutant!(TwinNotFlagged => return Ok(most));
+        let (mapping, blocks) = self.run_at(twin, op.from / BLOCK, most)?;
+        if matches!(mapping, Some(Mapping::Data(it)) if it.at == data.at && !it.is_cloned) {
+            self.prepare_source(op, twin)?;
+            let marked = self.patch_run(twin, op.from / BLOCK, blocks, Change::Share)?;
+            self.fs.changes.clear();
+            self.put_patch(twin, &marked);
+            self.apply_invisible(Effect::Grows)?;
+        }
+        Ok(blocks)
     }
 
     /// Does what precedes a write at the target's offset.
@@ -234,7 +273,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             // The leader would refuse the whole transaction.
             return Err(OpError::Io.into());
         }
-        let change = data.map_or(Change::Free, |data| Change::Map(Written::cloned(data.at)));
+        let change =
+            data.map_or(Change::Free, |data| Change::Map(Written { is_cloned: true, ..data }));
         let patch = self.patch_run(op.ino, to, blocks, change)?;
         if !self.cx.blocks.has_room(patch.released() + 1) {
             return Err(Wait::Durable.into());
@@ -298,5 +338,5 @@ fn suits_copy(op: &CloneOp, out: &Inode, into: &Inode) -> bool {
             && (op.from | op.to).is_multiple_of(unit.bytes())
     });
     mutant!(CopyLosesChecksums => let keeps_checksums = true);
-    out.size >= COPY_BYTES_MIN && !out.allocated && !into.allocated && keeps_checksums
+    !out.allocated && !into.allocated && keeps_checksums
 }

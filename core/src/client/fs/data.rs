@@ -87,7 +87,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         if from >= end {
             return Ok(Reply::Count(self.task.progress));
         }
-        let end = if inode.is_offline() { self.readable_end(ino, from..end)? } else { end };
+        let end = match inode.is_offline().then(|| self.readable_end(ino, from..end)) {
+            // No agent can stage into a snapshot.
+            Some(Err(Stop::Fail(OpError::Offline(_)))) if self.snapshot_view(ino)?.is_some() => {
+                return Err(OpError::NoData.into());
+            }
+            readable => readable.unwrap_or(Ok(end))?,
+        };
         let unit = self.unit_to_verify((ino, &inode), &(at..end))?;
         let widen =
             |bytes: Range<u64>| unit.map_or(bytes.clone(), |it| it.span(it.touched(&bytes)));
@@ -402,14 +408,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                     Err(stop) => return Err(stop),
                 }
             };
-            if extent.mapping.is_shared() && !ranges.is_empty() {
+            if extent.mapping.is_shared(self.cx.horizon) && !ranges.is_empty() {
                 break;
             }
             let to = end.min((extent.last.0 + 1) * BLOCK);
             let range = self.writable((ino, &extent), at..to, may_widen)?;
             ranges.push(range).expect("it is not full");
             at += u64::from(range.len);
-            if extent.mapping.is_shared() {
+            if extent.mapping.is_shared(self.cx.horizon) {
                 // The file's charge stays the same.
                 return Ok((ranges, at));
             }
@@ -497,7 +503,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         let last = FileBlock(first.0 + run.len() - 1);
         let (old, _) = self.extents_near(ino, first, last)?;
-        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()));
+        let patch = Patch::plan(&old, first, last, Change::Fill(run.start()), self.cx.horizon);
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
         if is_counted || inode.unwritten_blocks > 0 {
@@ -527,7 +533,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let (first, last) = (FileBlock(from / BLOCK), FileBlock((to - 1) / BLOCK));
                 let (old, reached) = self.extents_near(ino, first, last)?;
                 assert!(reached >= last, "a transfer has fewer ranges than a patch");
-                Patch::plan(&old, first, last, Change::Write)
+                Patch::plan(&old, first, last, Change::Write, self.cx.horizon)
             }
         };
         new.size = new.size.max(to);
@@ -712,8 +718,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut cuts_shared = false;
         if size <= inode.size {
             let past_end = self.extent(ino, FileBlock(size.div_ceil(BLOCK)))?;
-            cuts_shared =
-                past_end.is_some_and(|it| it.mapping.is_shared() && it.first().0 * BLOCK < size);
+            cuts_shared = past_end.is_some_and(|it| {
+                it.mapping.is_shared(self.cx.horizon) && it.first().0 * BLOCK < size
+            });
             new.truncating = past_end.is_some() || self.has_checksums_past(ino, &inode, size)?;
             if !new.truncating {
                 new.checksums = self.checksums_after_truncation(ino, &new);
@@ -789,6 +796,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Continues the task's own truncation, which a freeze may have paused.
+    pub(super) fn resume_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
+        self.claim(ino, true)?;
+        self.lock_inodes(&[(ino, Mode::Write)])?;
+        self.finish_truncation(ino)
+    }
+
     /// Frees the extents and checksums past EOF of a file that is being truncated, in steps.
     pub(super) fn finish_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
         loop {
@@ -798,8 +812,10 @@ impl OpAttempt<'_, '_, '_, '_> {
             let (first, last) = (FileBlock(inode.size.div_ceil(BLOCK)), FileBlock::MAX);
             let (old, reached) = self.extents_near(ino, first, last)?;
             // The cut was admitted together with the new size.
-            let patch =
-                Patch { cuts_shared: false, ..Patch::plan(&old, first, reached, Change::Free) };
+            let patch = Patch {
+                cuts_shared: false,
+                ..Patch::plan(&old, first, reached, Change::Free, self.cx.horizon)
+            };
             // The blocks come first, since a full volume needs them to delete many checksums.
             let truncating = reached < last
                 || patch.old != patch.new && self.has_checksums_past(ino, &inode, inode.size)?;
@@ -809,6 +825,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                 new.checksums = self.checksums_after_truncation(ino, &inode);
             }
             self.apply_patch(ino, &inode, new, &patch)?;
+            if reached < last {
+                self.task.note_long_removal();
+            }
         }
     }
 }

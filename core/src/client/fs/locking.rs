@@ -48,7 +48,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Locks these inodes, each in the given mode. The locks need not cover any other inode.
     pub(super) fn lock_inodes(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
-        let wanted = self.locks_for(inodes);
+        let wanted = self.locks_for(inodes)?;
         self.lock(wanted).inspect_err(|_| self.note_awaited(inodes))
     }
 
@@ -61,15 +61,16 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// The locks to acquire for these inodes.
-    fn locks_for(&mut self, inodes: &[(Ino, Mode)]) -> Wanted {
+    fn locks_for(&mut self, inodes: &[(Ino, Mode)]) -> Result<Wanted, Stop> {
         let mut wanted = Wanted::new();
         for &(ino, mode) in inodes {
+            self.admit_lock(ino, mode)?;
             let may_narrow = self.task.narrows == Some(ino) && mode == Mode::Write;
             let name = self.cx.locks.lock_for(self.cx.op, (ino, mode), self.cx.class, may_narrow);
             self.task.has_awaited_group |= may_narrow && self.task.waits == Some(name.widened());
             want(&mut wanted, name, mode);
         }
-        wanted
+        Ok(wanted)
     }
 
     /// Locks one inode, waiting in `class` instead of the task's own class.
@@ -83,7 +84,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Locks these inodes and releases all other inode locks: those are no longer needed, and a
     /// change may need all of `HOLDS_MAX`.
     pub(super) fn lock_only(&mut self, inodes: &[(Ino, Mode)]) -> Result<(), Stop> {
-        let wanted = self.locks_for(inodes);
+        let wanted = self.locks_for(inodes)?;
         let is_spare = |held: &LockName| {
             let is_wanted = wanted.iter().any(|(name, _)| name == held);
             matches!(held.scope(), Scope::Group(_) | Scope::Inode(_)) && !is_wanted

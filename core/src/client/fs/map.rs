@@ -10,6 +10,7 @@ use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping, Written};
 use crate::format::key::FileBlock;
+use crate::format::snapshots::Era;
 use crate::mutant;
 use heapless::Vec;
 
@@ -49,14 +50,16 @@ pub struct Patch {
     pub new: Vec<FileExtent, NEW_MAX>,
     /// Device extents that are freed.
     pub freed: Vec<Extent, PATCH_MAX>,
-    /// Shared device extents that lose a reference.
-    pub dropped: Vec<Extent, PATCH_MAX>,
+    /// Shared device extents that lose a reference, with their births.
+    pub dropped: Vec<(Extent, Era), PATCH_MAX>,
     /// One of those is only a part of its extent, so the leader may need more records for it.
     pub cuts_shared: bool,
     /// Change in the number of blocks that hold data.
     pub online: i64,
     /// Change in the number of offline blocks.
     pub offline: i64,
+    /// The mount's horizon: older blocks are shared, and new ones get it as their birth.
+    pub horizon: Era,
 }
 
 /// The mapping of the block `by` blocks later in the same extent.
@@ -83,7 +86,13 @@ impl Patch {
     /// Plans a change of blocks `first..=last`. `old` must list, in order, all extents that overlap
     /// them, and may include their neighbours; at most [`PATCH_MAX`].
     #[must_use]
-    pub fn plan(old: &[FileExtent], first: FileBlock, last: FileBlock, change: Change) -> Patch {
+    pub fn plan(
+        old: &[FileExtent],
+        first: FileBlock,
+        last: FileBlock,
+        change: Change,
+        horizon: Era,
+    ) -> Patch {
         let new = Vec::new();
         let old_list = Vec::from_slice(old).expect("a patch has at most PATCH_MAX extents");
         let mut patch = Patch {
@@ -94,6 +103,7 @@ impl Patch {
             cuts_shared: false,
             online: 0,
             offline: 0,
+            horizon,
         };
         let (first, last) = (first.0, last.0);
         let whole = |mapping| FileExtent { last: FileBlock(last), len: last - first + 1, mapping };
@@ -151,14 +161,19 @@ impl Patch {
         match (change, extent.mapping) {
             (Change::Write, Mapping::Reserved(at)) => {
                 self.online += len;
-                self.push(FileExtent { mapping: Mapping::Data(Written::exclusive(at)), ..extent });
+                self.push(FileExtent {
+                    mapping: Mapping::Data(Written::new(at, self.horizon)),
+                    ..extent
+                });
             }
-            (Change::Share, Mapping::Data(Written { at, .. })) => {
-                self.push(FileExtent { mapping: Mapping::Data(Written::cloned(at)), ..extent });
+            (Change::Share, Mapping::Data(data)) => {
+                let mapping = Mapping::Data(Written { is_cloned: true, ..data });
+                self.push(FileExtent { mapping, ..extent });
             }
-            (Change::Unwrite, Mapping::Data(Written { at, is_cloned })) => {
-                mutant!(UnwriteKeepsShared => let is_cloned = false);
-                if is_cloned {
+            (Change::Unwrite, Mapping::Data(data @ Written { at, .. })) => {
+                let is_shared = data.is_shared(self.horizon);
+                mutant!(UnwriteKeepsShared => let is_shared = false);
+                if is_shared {
                     return self.free(extent.len, extent.mapping);
                 }
                 self.online -= len;
@@ -191,11 +206,14 @@ impl Patch {
             self.offline -= len as i64;
         }
         if let Some(first) = mapping.blkno() {
-            let is_shared = mapping.is_shared();
+            let is_shared = mapping.is_shared(self.horizon);
             mutant!(SharedBlocksFreed => let is_shared = false);
-            let list = if is_shared { &mut self.dropped } else { &mut self.freed };
-            let freed = list.push(Extent::new(first, len));
-            assert!(freed.is_ok(), "each old extent is freed at most once");
+            let blocks = Extent::new(first, len);
+            let is_listed = match mapping {
+                Mapping::Data(data) if is_shared => self.dropped.push((blocks, data.birth)).is_ok(),
+                _ => self.freed.push(blocks).is_ok(),
+            };
+            assert!(is_listed, "each old extent is freed at most once");
         }
     }
 

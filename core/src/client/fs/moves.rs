@@ -126,27 +126,37 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.task.claim.is_none() {
             self.task.archive().rewind();
         }
-        self.lock_both((source, Mode::Write), target)?;
+        self.lock_both(source, (source, Mode::Write), target)?;
         Ok((self.end_truncation(source)?, self.end_truncation(target)?))
     }
 
-    /// Claims two different files, and locks the target for writing and the source in this mode.
-    pub(super) fn lock_both(&mut self, source: (Ino, Mode), target: Ino) -> Result<(), Stop> {
-        if named(source.0)? == named(target)? {
+    /// Claims and locks a target for writing, and a different source in this mode. A source in a
+    /// snapshot is only read, and its twin takes its place.
+    pub(super) fn lock_both(
+        &mut self,
+        source: Ino,
+        twin: (Ino, Mode),
+        target: Ino,
+    ) -> Result<(), Stop> {
+        if named(source)? == named(target)? {
             return Err(OpError::Invalid.into());
         }
         if self.task.claim.is_none() {
             let task = &mut *self.task;
             (task.sync, task.zeroed, task.transfer_state) = (None, None, TransferState::Idle);
         }
-        self.claim_both(source.0, target)
-            .and_then(|()| self.lock_inodes(&[source, (target, Mode::Write)]))
+        let all = [twin, (target, Mode::Write), (source, Mode::Read)];
+        self.claim_both(twin.0, target)
+            .and_then(|()| self.lock_inodes(&all[..2 + usize::from(source != twin.0)]))
             .inspect_err(|_| self.fs.release_claims(self.cx, self.task))
     }
 
     fn claim_both(&mut self, one: Ino, other: Ino) -> Result<(), Stop> {
         if self.task.claim.is_some() {
             return Ok(());
+        }
+        if one == other {
+            return self.claim(one, true);
         }
         // Begin with the one that was busy: giving up its turn would wake the next waiter, which
         // may be such a task too.
@@ -237,7 +247,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Patch, Stop> {
         let (first, last) = (FileBlock(first), FileBlock(first + len - 1));
         let (old, _) = self.extents_near(ino, first, last)?;
-        Ok(Patch::plan(&old, first, last, change))
+        Ok(Patch::plan(&old, first, last, change, self.cx.horizon))
     }
 
     fn move_piece(&mut self, route: &Route, skip: u64, at: Written, len: u64) -> Result<(), Stop> {
@@ -247,7 +257,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(MovedBlocksStayInSource =>
             let taken = self.patch_run(source, route.from + skip, len, Change::Map(at))?
         );
-        let given = self.patch_run(target, route.to + skip, len, Change::Map(at))?;
+        // A snapshot maps them in another file, so a clone out of it would not find this extent.
+        let moved = Written { is_cloned: at.is_shared(self.cx.horizon), ..at };
+        mutant!(MoveNotFlagged => let moved = at);
+        mutant!(MoveResetsBirth => let moved = Written { birth: self.cx.horizon, ..moved });
+        let given = self.patch_run(target, route.to + skip, len, Change::Map(moved))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
         let mut new_into = self.patched(&into, into, &given)?;
         if let Some(end) = route.end {

@@ -42,6 +42,14 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// lock may rank first. Locking the directory alone would then release the lock just waited
     /// for, in this attempt and every later one.
     fn lock_with_last_found(&mut self, dir: Ino, mode: Mode) -> Result<(), Stop> {
+        if self
+            .task
+            .last_found
+            .is_some_and(|ino| self.snapshot_view(ino) == Err(OpError::Stale.into()))
+        {
+            // Its snapshot was deleted meanwhile.
+            self.task.last_found = None;
+        }
         match self.task.last_found {
             None => self.lock_only(&[(dir, mode)]),
             Some(ino) => self.lock_only(&[(dir, mode), (ino, mode)]),
@@ -553,7 +561,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn finish_open(&mut self, ino: Ino) -> Result<Handle, Stop> {
         if self.task.resized {
-            self.finish_truncation(ino)?;
+            self.resume_truncation(ino)?;
         }
         match self.task.opened.take() {
             Some(handle) => Ok(handle),

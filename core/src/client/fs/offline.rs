@@ -201,7 +201,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         while first + self.task.archive().done < end {
             let from = FileBlock(first + self.task.archive().done);
             let (old, reached) = self.extents_by_unit(ino, from, FileBlock(end - 1))?;
-            let patch = Patch::plan(&old, from, reached, change);
+            let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
             if patch.offline != 0 {
                 let inode = self.archived_file(ino)?;
                 self.apply_patch_as(ino, &inode, inode, &patch, false)?;

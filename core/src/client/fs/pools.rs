@@ -19,6 +19,7 @@ use super::map::{PATCH_MAX, Patch};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
 use crate::format::extents::CarvedExtents;
+use crate::format::snapshots::Era;
 use crate::format::wire::message::{FREED_MAX, Pool, USED_MAX};
 use crate::format::{BlockNo, Ino};
 use crate::mutant;
@@ -513,9 +514,8 @@ impl<'m> BlockPool<'m> {
 
     /// Frees and drops the extents of a patch; the caller has checked `has_room`.
     pub(in crate::client) fn release(&mut self, patch: &Patch) {
-        for (pool, runs) in [(Pool::Data, &patch.freed), (Pool::Drop, &patch.dropped)] {
-            runs.iter().for_each(|run| self.release_run(pool, *run));
-        }
+        patch.freed.iter().for_each(|run| self.free(*run));
+        patch.dropped.iter().for_each(|(run, birth)| self.release_run(*run, Some(*birth)));
     }
 
     /// Takes back an extent that never held data. It returns to the pool if no transaction has
@@ -531,16 +531,17 @@ impl<'m> BlockPool<'m> {
     /// Frees an extent; the caller has checked `has_room`. An extent longer than
     /// `EXTENT_BLOCKS_MAX` is split, and parts that do not fit in the list are not reported.
     pub(in crate::client) fn free(&mut self, run: Extent) {
-        self.release_run(Pool::Data, run);
+        self.release_run(run, None);
     }
 
-    fn release_run(&mut self, pool: Pool, run: Extent) {
+    /// Drops blocks that have a birth, and frees others.
+    fn release_run(&mut self, run: Extent, birth: Option<Era>) {
         let mut left = run;
         while !left.is_empty() && self.has_room(1) {
             let (first, rest) = left.split(EXTENT_BLOCKS_MAX);
-            match pool == Pool::Drop {
-                true => self.references.push(pool, first),
-                false => self.freed.note(first),
+            match birth {
+                Some(birth) => self.references.push(Pool::Drop, first, birth),
+                None => self.freed.note(first),
             }
             left = rest;
         }

@@ -5,10 +5,11 @@ use super::{Context, OpAttempt, ROOT, Stop, Wait};
 use crate::client::items;
 use crate::client::items::key::key_bytes;
 use crate::client::op::{Attr, OpError};
-use crate::client::reader::{Busy, FillStatus};
+use crate::client::reader::{Busy, FillStatus, inode_of};
 use crate::error::Corruption;
 use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Name, VALUE_BYTES_MAX, ValueBuf};
 use crate::format::key::{FileBlock, ItemKey, Key, KeyBytes, name_hash};
+use crate::format::snapshots::InoKind;
 use crate::format::{BLOCK_BYTES, Ino};
 use crate::lock::client::LockClient;
 use crate::lock::{LockName, Scope};
@@ -79,7 +80,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let value = loop {
             match self.cx.items.lookup(&key) {
                 Ok(value) => break value,
-                Err(miss) => fill(self.cx, &mut self.fills, &miss)?,
+                Err(miss) => self.fill_miss(&miss)?,
             }
         };
         match value {
@@ -100,7 +101,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let item = loop {
             match self.cx.items.next(&first, &last) {
                 Ok(item) => break item,
-                Err(miss) => fill(self.cx, &mut self.fills, &miss)?,
+                Err(miss) => self.fill_miss(&miss)?,
             }
         };
         let Some(item) = item else { return Ok(None) };
@@ -109,8 +110,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Some(Copied { key: ItemKey::parse(&key.into())?, value }))
     }
 
+    /// The reader must know the view of a snapshot's key, or it would read the live manifest.
+    fn fill_miss(&mut self, miss: &items::Miss) -> Result<(), Stop> {
+        if let Some(ino) = inode_of(&miss.at) {
+            self.snapshot_view(ino)?;
+        }
+        fill(self.cx, &mut self.fills, miss)
+    }
+
     /// The inode, if there is one.
     pub(super) fn find_inode(&mut self, ino: Ino) -> Result<Option<Inode>, Stop> {
+        if let InoKind::Views(dir) = self.kind_of(ino) {
+            return self.views_inode(dir);
+        }
         match self.get(Key::inode(ino), &mut value_buf())? {
             Some(value) => Ok(Some(Inode::parse(value)?)),
             None => Ok(None),
@@ -170,7 +182,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             first = Key::dirent(dir, hash, entry.pos + 1);
         }
-        Ok(None)
+        self.snapshot_entry(dir, name)
     }
 
     /// The entry at this position, or the next one before `end`.
@@ -184,21 +196,30 @@ impl OpAttempt<'_, '_, '_, '_> {
         if pos >= end {
             return Ok(None);
         }
+        if let InoKind::Views(dir) = self.kind_of(dir) {
+            return self.view_entry_at(dir, pos, room);
+        }
         self.next(Key::readdir(dir, pos), Key::readdir(dir, end - 1), room)
     }
 
     /// The parent of a directory, or `None` if the directory is removed. The root is its own
     /// parent.
     pub(super) fn parent(&mut self, dir: Ino) -> Result<Option<Ino>, Stop> {
-        if dir == ROOT {
-            return Ok(Some(ROOT));
+        let view = self.snapshot_view(dir)?;
+        match (self.kind_of(dir), view) {
+            _ if dir == ROOT => return Ok(Some(ROOT)),
+            (InoKind::Views(parent), _) => return Ok(Some(parent)),
+            (_, Some(view)) if dir == view.top() => return Ok(Some(view.parent())),
+            _ => {}
         }
         let (first, last) =
             (Key::backref(dir, Ino(0), 0), Key::backref(dir, Ino(u64::MAX), u64::MAX));
         let mut room = value_buf();
         let Some(item) = self.next(first, last, &mut room)? else { return Ok(None) };
         match item.key {
-            ItemKey::Backref { ino: _, dir, pos: _ } => Ok(Some(dir)),
+            ItemKey::Backref { ino: _, dir, pos: _ } => {
+                Ok(view.map_or(Some(dir), |it| it.shown(dir)))
+            }
             ItemKey::MetaSeq { .. }
             | ItemKey::DataSeq { .. }
             | ItemKey::Orphan(_)

@@ -81,7 +81,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         may_widen: bool,
     ) -> Result<IoRange, Stop> {
         let skip = bytes.start / BLOCK - extent.first().0;
-        let is_shared = extent.mapping.is_shared();
+        let is_shared = extent.mapping.is_shared(self.cx.horizon);
         mutant!(SharedOverwritten if may_widen => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
         let place = match extent.mapping {
@@ -105,7 +105,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             && self.task.is_at_start()
             && self
                 .extent(ino, block)?
-                .is_some_and(|it| it.mapping.is_shared() && it.first() <= block)
+                .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first() <= block)
         {
             self.peek_blocks(1, false)?;
         }
@@ -120,7 +120,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let block = FileBlock(if zeroes { at / BLOCK } else { at.div_ceil(BLOCK) });
         let extent = self.extent(ino, block.min(FileBlock::MAX))?;
-        if extent.is_some_and(|it| it.mapping.is_shared() && it.first().0 * BLOCK < at) {
+        if extent
+            .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first().0 * BLOCK < at)
+        {
             self.await_admission(Effect::Converts)?;
             if zeroes && !at.is_multiple_of(BLOCK) {
                 self.peek_blocks(1, false)?;
@@ -172,8 +174,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(&Redirect { first, to, .. }) = self.fs.redirects.of(self.cx.op) else {
             return Ok(None);
         };
-        self.patch_run(ino, first.0, to.len(), Change::Map(Written::exclusive(to.start())))
-            .map(Some)
+        self.patch_run(
+            ino,
+            first.0,
+            to.len(),
+            Change::Map(Written::new(to.start(), self.cx.horizon)),
+        )
+        .map(Some)
     }
 
     /// See [`Redirects::end`].

@@ -141,7 +141,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             blocks += hole_end - at.0;
             at = FileBlock(extent.map_or(hole_end, |extent| extent.last.0 + 1));
             self.task.fallocate().counted = (at.0, blocks);
-            if zeroes && extent.is_some_and(|it| it.mapping.is_shared()) {
+            if zeroes && extent.is_some_and(|it| it.mapping.is_shared(self.cx.horizon)) {
                 self.task.fallocate().shared += at.0.min(last.0 + 1) - hole_end;
             }
         }
@@ -176,7 +176,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Ok(());
             }
             let (old, reached) = self.extents_by_unit(ino, from, last)?;
-            let patch = Patch::plan(&old, from, reached, change);
+            let patch = Patch::plan(&old, from, reached, change, self.cx.horizon);
             if patch.old != patch.new {
                 let inode = self.file(ino)?;
                 self.apply_patch(ino, &inode, inode, &patch)?;
@@ -251,7 +251,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             let first = FileBlock(inode.size.div_ceil(BLOCK));
             let (old, reached) = self.extents_near(ino, first, last)?;
-            let patch = Patch::plan(&old, first, reached, Change::Free);
+            let patch = Patch::plan(&old, first, reached, Change::Free, self.cx.horizon);
             if patch.freed.is_empty() || patch.online != 0 || patch.offline != 0 {
                 return Ok(());
             }

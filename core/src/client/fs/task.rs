@@ -200,7 +200,7 @@ pub struct Task {
     pub(super) transfer_state: TransferState,
     /// The transfer to request.
     pub(super) transfer: Option<Transfer>,
-    /// Bytes read, written or listed so far. For a deletion, 1 if it has proved to be long.
+    /// Bytes read, written or listed so far. For a deletion or a truncation, 1 if it is long.
     pub(super) progress: u32,
     /// The offset of an append, or the position of a search.
     pub(super) at: Option<u64>,
@@ -257,10 +257,20 @@ impl Task {
         matches!(self.purpose, Purpose::Confirm(_))
     }
 
-    /// Whether it deletes a file with many checksums. It can release everything, and go on later.
+    /// Whether it deletes or truncates a file with many items. It can release its locks, and go on
+    /// later.
     #[must_use]
-    pub fn is_long_deletion(&self) -> bool {
-        matches!(self.purpose, Purpose::Delete(_)) && self.progress > 0
+    pub fn is_long_removal(&self) -> bool {
+        self.is_removal() && self.progress > 0 && !self.has_held_reply()
+    }
+
+    /// Called when a change has left further items of a file to remove.
+    pub(super) fn note_long_removal(&mut self) {
+        self.progress |= u32::from(self.is_removal());
+    }
+
+    fn is_removal(&self) -> bool {
+        self.resized || matches!(self.purpose, Purpose::Delete(_))
     }
 
     pub(super) fn new(purpose: Purpose) -> Task {

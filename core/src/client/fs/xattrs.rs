@@ -251,6 +251,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Whether the file has capabilities.
+    pub(super) fn has_capabilities(&mut self, ino: Ino) -> Result<bool, Stop> {
+        let name = XattrName::parse(CAPABILITY).expect("the xattr name is valid");
+        Ok(self.find_xattr(ino, name)?.is_some())
+    }
+
     /// Lists xattr names, resuming after the last one after each wait.
     pub(super) fn listxattr(&mut self, ino: Ino) -> Result<Reply, Stop> {
         self.claim(ino, false)?;

@@ -50,6 +50,7 @@ impl Cause {
             | Park::Inos
             | Park::Blocks
             | Park::Declared
+            | Park::Snapshots
             | Park::Frozen
             | Park::Account
             | Park::Statfs

@@ -31,6 +31,7 @@ macro_rules! context {
     ($engine:expr, $now:expr, $op:expr) => {
         Context {
             volume_blocks: $engine.loans.volume_blocks(),
+            horizon: $engine.reader.horizon(),
             items: &mut $engine.items,
             reader: Some(&mut $engine.reader),
             locks: &mut $engine.locks,
@@ -49,6 +50,7 @@ macro_rules! context {
             has_checksums: $engine.config.volume.has_checksums(),
             checksum_policy: $engine.config.checksum_policy,
             has_clones: $engine.config.volume.has_clones(),
+            has_snapshots: $engine.config.volume.has_snapshots(),
             has_archive: $engine.config.volume.has_archive(),
             has_metadata_quotas: $engine.config.volume.has_metadata_quotas(),
         }
@@ -153,6 +155,13 @@ impl<'m> Engine<'m> {
     /// Releases all that the operation in a slot holds, because it is aborted.
     pub(super) fn end_task(&mut self, now: Instant, at: usize) {
         self.fs.end_task(&mut context!(self, now, at as u32), &mut self.slots.body(at).task);
+    }
+
+    /// Releases the locks and claims of an operation that goes on later.
+    pub(super) fn pause_task(&mut self, now: Instant, at: usize) {
+        let body = self.slots.body(at);
+        body.has_awaited_lock = true;
+        self.fs.release_locks(&mut context!(self, now, at as u32), &mut body.task);
     }
 
     /// Passes the journal's loan to the journal, once there is one.

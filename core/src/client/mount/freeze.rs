@@ -16,7 +16,7 @@
 //!   or in the platform. It submits none.
 //! * An operation that is held back has changed nothing, and holds no lock or claim. So it delays
 //!   no reader on any host, and a signal can end it. An operation that has begun to change
-//!   something runs to its end.
+//!   something runs to its end, except that a long deletion or truncation pauses.
 //! * The mount confirms a freeze only if it is still quiet when the leader ends it.
 //! * The freeze ends at its timeout, with or without a leader.
 
@@ -220,8 +220,8 @@ impl Freeze {
             return false;
         }
         let body = engine.slots.body(at);
-        if body.task.is_long_deletion() {
-            engine.end_task(now, at);
+        if body.task.is_long_removal() {
+            engine.pause_task(now, at);
             engine.slots.wake_busy(at, None);
             engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
             return true;

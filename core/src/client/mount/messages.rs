@@ -14,6 +14,7 @@ use super::locks::file_locks;
 use super::membership::Refusal;
 use super::orphans::Orphans;
 use super::scans::Scans;
+use super::slots::Park;
 use super::space::Space;
 use super::{Lifecycle, Mount, Violation, orphans};
 use crate::client::op::{self, OpError};
@@ -59,6 +60,7 @@ enum Received {
     Recall,
     /// A client's announcement, with a root that may have new quota limits.
     LimitsChanged(ManifestRoot),
+    SnapshotsChanged(ManifestRoot),
     /// The start of a freeze that lasts at most this many milliseconds.
     Quiesce(u64),
     Unfreeze,
@@ -90,6 +92,7 @@ impl<'m> Mount<'m> {
                     if renewed {
                         self.engine.compactor.handle_new_leader();
                         self.freeze.forget(&mut self.engine, &mut self.link);
+                        self.snapshots.forget(&mut self.engine);
                         self.trimmer.handle_new_leader();
                         self.bad_blocks.on_new_leader();
                         file_locks::on_new_leader(&mut self.engine, &self.link);
@@ -201,6 +204,7 @@ impl<'m> Mount<'m> {
                 rest = Received::Lent;
             }
             ServerAnswer::FileLocks(list) => file_locks::on_messages(&list, engine)?,
+            ServerAnswer::ListSnapshots(list) => self.snapshots.on_list(&list, engine)?,
             ServerAnswer::Declare => self.declarations.on_recorded(engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
             ServerAnswer::Trim(loan) => self.trimmer.handle_loan(now, &loan)?,
@@ -274,6 +278,12 @@ impl<'m> Mount<'m> {
                 self.quotas.on_notice(now, ticket);
                 self.note_root(root)?;
                 self.engine.fs.accounts.note_new_limits();
+            }
+            Received::SnapshotsChanged(root) => {
+                self.note_root(root)?;
+                self.snapshots.on_notice(ticket, &mut self.commit, &mut self.engine);
+                // Only its answer acknowledges it.
+                return Ok(());
             }
             Received::Quiesce(ms) => self.freeze.on_quiesce(now, ticket, *ms, mount, engine, link),
             Received::Unfreeze => self.freeze.on_unfreeze(ticket, engine, link),
@@ -399,6 +409,14 @@ impl<'m> Mount<'m> {
                     self.refuse(now, refusal);
                 }
             }
+            Kind::ListSnapshots => {
+                self.snapshots.on_refused(later);
+                while error != ErrorCode::Busy
+                    && let Some(at) = self.engine.slots.oldest_parked(|it| *it == Park::Snapshots)
+                {
+                    self.fail(now, at, OpError::Io);
+                }
+            }
             Kind::Declare => self.declarations.on_refused(later),
             Kind::Trim => self.trimmer.on_refused(now, error),
             // The waiters are reported again, and the watch is sent again.
@@ -441,7 +459,7 @@ impl<'m> Mount<'m> {
             self.waiters.send_query(engine, link);
         }
         self.waiters.send_watch(mount, &self.engine.slots, &mut self.link);
-        next
+        next | self.snapshots.step(now, mount, &mut self.engine, &mut self.link)
     }
 
     fn send_lock_messages(&mut self, now: Instant) {
@@ -469,6 +487,7 @@ fn read_request(
         ServerRequest::Recover(from) => Received::Recover(from.into()),
         ServerRequest::Recall => Received::Recall,
         ServerRequest::LimitsChanged(root) => Received::LimitsChanged(root),
+        ServerRequest::SnapshotsChanged(root) => Received::SnapshotsChanged(root),
         ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
         ServerRequest::Unfreeze => Received::Unfreeze,
         ServerRequest::SettingsNotify(notice) => Received::Settings(notice),

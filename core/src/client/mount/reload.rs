@@ -124,6 +124,7 @@ impl Mount<'_> {
             quotas: _,
             compaction: _,
             freeze: _,
+            snapshots: _,
             notices: _,
             reservation: _,
             bad_blocks: _,

@@ -27,6 +27,7 @@ use super::space::statfs::StatfsCache;
 use crate::format::quorum::Slot;
 use crate::format::records::ManifestEntry;
 use crate::format::root::Root;
+use crate::format::snapshots::{Era, Snapshot};
 use crate::format::wire::message::{ManifestRoot, RootNow, Statfs};
 use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
@@ -48,6 +49,7 @@ const LEASE_END: Instant = Instant(u64::MAX);
 #[derive(Debug, Clone, Copy)]
 pub struct ServerlessVolume<'m> {
     logged: &'m [ManifestEntry],
+    snapshots: &'m [Snapshot],
     root: RootNow,
     statfs: Statfs,
 }
@@ -71,13 +73,17 @@ impl<'m> ServerlessVolume<'m> {
             blkno: fields.manifest.node.blkno(),
             seq: fields.manifest.node.seq(),
             height: fields.manifest.height,
+            horizon: Era(fields.horizon.get()),
         };
         let seq_next = Seq(fields.next_seq.get());
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
-        let floor = Floors::new(blocks, root.is_mirrored()).data();
+        let floor = Floors::new(blocks, root.is_mirrored())
+            .with_snapshots(fields.snapshot_run_blocks.get())
+            .data();
         let blocks_free = fields.free_blocks.get().saturating_sub(floor);
         ServerlessVolume {
             logged,
+            snapshots: &[],
             root: RootNow {
                 root: manifest,
                 seq_stable: Seq(first_open.0.saturating_sub(1)),
@@ -88,8 +94,15 @@ impl<'m> ServerlessVolume<'m> {
                 blocks_free: blocks_free.saturating_add(lent).min(blocks),
                 ino_next: fields.next_ino.into(),
                 blocks_saved: fields.saved_blocks.get(),
+                blocks_held: fields.held_blocks.get(),
             },
         }
+    }
+
+    /// The same with the root's snapshots, oldest first.
+    #[must_use]
+    pub fn with_snapshots(self, snapshots: &'m [Snapshot]) -> ServerlessVolume<'m> {
+        ServerlessVolume { snapshots, ..self }
     }
 
     /// What a server would answer to a root request.
@@ -126,6 +139,7 @@ impl LocalServer {
         let logged = volume.logged;
         mutant!(ServerlessWithoutJournals => let logged = &logged[..0]);
         engine.reader.overlay(logged);
+        engine.reader.snapshots.extend(volume.snapshots.iter().copied(), true).ok()?;
         engine.transactions.open(seq_open);
         statfs.update(now, &volume.statfs, &mut engine.space);
         link.watch_only(now, engine.config.volume.blocks());

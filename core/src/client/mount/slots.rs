@@ -73,6 +73,8 @@ pub(super) enum Park {
     Frozen,
     /// Something that quotas need.
     Account,
+    /// The leader's list of snapshots.
+    Snapshots,
     /// Fresh statfs figures.
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
@@ -92,7 +94,7 @@ pub(super) enum Park {
 }
 
 /// The reasons to wait that have a queue of their own. All others share one, which is searched.
-const QUEUED: [Park; 13] = [
+const QUEUED: [Park; 14] = [
     Park::Lock,
     Park::Busy,
     Park::Durable,
@@ -106,6 +108,7 @@ const QUEUED: [Park; 13] = [
     Park::Frozen,
     Park::Statfs,
     Park::Account,
+    Park::Snapshots,
 ];
 const LOCK: Queue = Queue::Parked(0);
 const BUSY: Queue = Queue::Parked(1);
@@ -617,7 +620,8 @@ impl<'m> Slots<'m> {
     /// Parks an operation after an attempt.
     pub(super) fn park(&mut self, at: usize, wait: Wait) {
         // These waits may outlast an invalidation of the kernel's caches.
-        self.body(at).has_awaited_lock |= matches!(wait, Wait::Lock(_) | Wait::Fence);
+        self.body(at).has_awaited_lock |=
+            matches!(wait, Wait::Lock(_) | Wait::Fence | Wait::Snapshots);
         let park = match wait {
             Wait::Fill { at, range, asked } => Park::Fill { at, range, asked },
             Wait::Durable => Park::Durable,
@@ -630,6 +634,7 @@ impl<'m> Slots<'m> {
             Wait::Account => Park::Account,
             Wait::Declared => Park::Declared,
             Wait::Fence => Park::Fence,
+            Wait::Snapshots => Park::Snapshots,
             Wait::Space(_) => unreachable!("handled by await_space"),
         };
         self.set_stage(at, Stage::Parked(park));

@@ -306,7 +306,8 @@ impl Rig {
             }
             Some(Incoming::Request(ClientRequest::Statfs)) => {
                 let (blocks, blocks_free, ino_next) = (1 << 14, 1 << 13, Ino(9));
-                let space = Statfs { blocks, blocks_free, ino_next, blocks_saved: 0 };
+                let space =
+                    Statfs { blocks, blocks_free, ino_next, blocks_saved: 0, blocks_held: 0 };
                 Outcome::Done(ServerAnswer::Statfs(space))
             }
             Some(Incoming::Request(ClientRequest::Loan(request))) => {
@@ -395,7 +396,7 @@ impl Rig {
 
     /// Dirties `count` items, and lends blocks for their runs.
     fn dirty(&mut self, count: u64) {
-        let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
+        let lend = |pool, start, count| PoolPartRecord::new(PoolPart::new(pool, start, count));
         let lent = [lend(Pool::Runs, 1000, 512), lend(Pool::RunIds, 9, 64)];
         self.mount.engine.loans.accept(&PoolParts::new(&lent).unwrap());
         self.run(STEP);
@@ -884,7 +885,7 @@ fn lease_from_paused_leader_expires_before_eviction() {
 fn returns_unwritten_blocks() -> (bool, bool) {
     let mut rig = Rig::new();
     rig.run(Duration::from_secs(1));
-    let lent = [PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 64 })];
+    let lent = [PoolPartRecord::new(PoolPart::new(Pool::Data, 2000, 64))];
     rig.mount.engine.loans.accept(&PoolParts::new(&lent).unwrap());
     rig.mount.set_write_behind(true);
     rig.mount.with_space(|space, cx| space.on_recall(rig.now, cx));

@@ -216,6 +216,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Batch => "transaction-snapshot",
         Park::Lock => "lock",
         Park::Declared => "declaration",
+        Park::Snapshots => "snapshots",
         Park::Fence => "fence",
         Park::Invalidation(_) => "kernel-invalidation",
         Park::Closing(_) => "file-lock-release",

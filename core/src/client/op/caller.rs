@@ -105,6 +105,8 @@ pub enum Question {
     CapableOver(Capability, u32, u32),
     /// Whether the host's `fs.protected_regular` is at least this.
     ProtectedRegular(u8),
+    /// Whether the caller is the host's administrator, and not a container's root or an NFS client.
+    Administrator,
 }
 
 /// A truth value that may be unknown. `min` is conjunction and `max` is disjunction.

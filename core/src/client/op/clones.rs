@@ -17,7 +17,7 @@
 use super::Handle;
 use crate::format::Ino;
 
-/// A copy of a shorter file does not share its blocks.
+/// A copy of a shorter live file does not share its blocks.
 pub const COPY_BYTES_MIN: u64 = 1 << 20;
 
 /// The arguments of a clone.

@@ -21,14 +21,19 @@
 
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{self, Cache, Pins, RequestId};
+use crate::btree::Tree;
 use crate::error::{Error, Stop, Wait};
 use crate::format::CommitNo;
 use crate::format::key::KeyBytes;
+use crate::format::records::ManifestEntry;
+use crate::format::snapshots::{Era, View};
 use crate::lsm::KeyRange;
 use crate::lsm::manifest::Manifest;
 use crate::lsm::read::{Fill, Reach, is_stale};
 use crate::lsm::window::{Window, WindowLimits};
+use crate::mutant;
 use crate::node::More;
+use crate::store::trees::SNAPSHOT_MANIFEST;
 
 /// Number of I/O errors after which a job fails.
 const TRIES: u32 = 4;
@@ -38,6 +43,7 @@ const TRIES: u32 = 4;
 pub(super) struct Root {
     pub(super) commit: CommitNo,
     pub(super) manifest: Manifest,
+    pub(super) horizon: Era,
 }
 
 /// The target of a job.
@@ -75,6 +81,10 @@ pub(super) struct Job<'m> {
     pub(super) id: RequestId,
     pub(super) state: State,
     pub(super) fill: Fill<'m>,
+    /// The view whose manifest it reads in place of the root's.
+    pub(super) view: Option<View>,
+    /// Runs that are newer than any root. No snapshot has them.
+    pub(super) overlay: &'m [ManifestEntry],
     pins: Pins<'m>,
     target: Target,
     /// The commit of the root that it reads.
@@ -97,6 +107,8 @@ impl<'m> Job<'m> {
             id: RequestId { index, generation: 0 },
             state: State::Idle,
             fill: Fill::carve(arena, window, filter_key)?,
+            view: None,
+            overlay: &[],
             pins: Pins::carve(arena, cache)?,
             target: Target::First(KeyRange::all()),
             root: CommitNo(0),
@@ -116,11 +128,16 @@ impl<'m> Job<'m> {
 
     /// Restarts under this root.
     pub(super) fn renew(&mut self, root: &Root) {
+        let view = self.view;
+        mutant!(SnapshotFillRenewed if self.state != State::Idle => let view = None);
+        let tree = view.map(|it| Tree::open(SNAPSHOT_MANIFEST, &it.manifest).expect("verified"));
+        let manifest = tree.map_or(root.manifest, |tree| root.manifest.with_tree(tree));
+        self.fill.overlay(if view.is_some() { &[] } else { self.overlay });
         match &self.target {
             Target::Around(key, range, reach) => {
-                self.fill.begin(&root.manifest, key, range, *reach);
+                self.fill.begin(&manifest, key, range, *reach);
             }
-            Target::First(range) => self.fill.begin_search(&root.manifest, range),
+            Target::First(range) => self.fill.begin_search(&manifest, range),
         }
         (self.root, self.state) = (root.commit, State::Ready);
     }
@@ -129,7 +146,7 @@ impl<'m> Job<'m> {
     pub(super) fn reset(&mut self, cache: &mut Cache<'m>) {
         if self.state != State::Idle {
             cache.release(&mut self.pins);
-            self.state = State::Idle;
+            (self.state, self.view) = (State::Idle, None);
         }
     }
 

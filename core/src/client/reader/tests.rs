@@ -98,6 +98,7 @@ impl Bench {
         let durable = &self.fixture.rig.durable;
         let root = durable.world.manifest.root();
         ManifestRoot {
+            horizon: Default::default(),
             commit: CommitNo(durable.number),
             blkno: root.node.blkno(),
             seq: root.node.seq(),

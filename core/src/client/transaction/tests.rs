@@ -117,7 +117,7 @@ impl Server {
                 count += 1;
             }
             self.account(pool).add(Extent::new(BlockNo(start), count.into())).unwrap();
-            lent.push(PoolPartRecord::new(PoolPart { pool, start, count }));
+            lent.push(PoolPartRecord::new(PoolPart::new(pool, start, count)));
             wanted -= count;
         }
     }
@@ -144,7 +144,7 @@ impl Server {
         ] {
             if count > 0 {
                 self.account(pool).add(Extent::new(BlockNo(start), count.into())).unwrap();
-                lent.push(PoolPartRecord::new(PoolPart { pool, start, count }));
+                lent.push(PoolPartRecord::new(PoolPart::new(pool, start, count)));
             }
         }
         self.next_ino += u64::from(request.inodes);
@@ -835,7 +835,7 @@ fn fragments_are_returned_when_they_fill_the_pool() {
         loans.handle_loan(&Loan { number, lent: PoolParts::new(lent).unwrap() });
         returned
     };
-    let blocks = |start, count| PoolPartRecord::new(PoolPart { pool: Pool::Runs, start, count });
+    let blocks = |start, count| PoolPartRecord::new(PoolPart::new(Pool::Runs, start, count));
     let fragments: Vec<_> = (0..17).map(|at| blocks(1000 + 2 * at, 1)).collect();
     assert_eq!(answer(loans, &fragments), 0);
     // These are too few blocks for a transaction, and too many extents for another loan.
@@ -863,7 +863,7 @@ fn partial_loan_does_not_cause_enospc() {
     let (mut since, mut attempts) = (None, Attempts::default());
     let mut fails =
         |loans: &mut Loans<'_>| loans.blocks.runs.want(Effect::Grows, &mut since, &mut attempts);
-    let ids = PoolPartRecord::new(PoolPart { pool: Pool::RunIds, start: 9, count: 64 });
+    let ids = PoolPartRecord::new(PoolPart::new(Pool::RunIds, 9, 64));
     let number = ask(loans);
     loans.handle_loan(&Loan { number, lent: PoolParts::new(&[ids]).unwrap() });
     assert!(!loans.is_short() && !fails(loans));
@@ -926,7 +926,7 @@ fn futile_loan_causes_backoff() {
         loans.handle_loan(&Loan { number, lent: PoolParts::new(lent).unwrap() });
         true
     };
-    let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
+    let lend = |pool, start, count| PoolPartRecord::new(PoolPart::new(pool, start, count));
     let few = [lend(Pool::RunIds, 9, 64), lend(Pool::Inodes, 4096, 3072), lend(Pool::Runs, 300, 1)];
     assert!(answer(&mut world.loans, &few));
     let mut factors = Vec::new();

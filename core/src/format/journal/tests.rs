@@ -21,7 +21,7 @@ fn sealed(at: usize, (base, number): (u64, u64), author: &JournalOwner) -> Block
     (run.item_blocks, run.index_blocks) = (1.into(), 1.into());
     run.zones[2].append(&Key::inode(Ino(1)).into());
     let runs = &[RunRecord::new(&run); RUNS_MAX];
-    let part = PoolPartRecord::new(PoolPart { pool: Pool::Data, start: 2000, count: 1 });
+    let part = PoolPartRecord::new(PoolPart::new(Pool::Data, 2000, 1));
     let parts = [part; ENTRY_EXTENTS_MAX];
     let [used, freed] = [&parts[..3], &parts[3..]].map(|parts| PoolParts::new(parts).unwrap());
     let entry = JournalEntry { number, base, since_ms: 77, runs, used, freed };

@@ -167,6 +167,8 @@ pub const FEATURE_WATCH: u64 = 1 << 17;
 pub const FEATURE_ENCRYPTION: u64 = 1 << 18;
 /// In [`Hello::features`]: mounts report their activity, and the leader passes that on.
 pub const FEATURE_ACTIVITY: u64 = 1 << 19;
+/// In [`Hello::features`]: the leader creates, lists and deletes snapshots.
+pub const FEATURE_SNAPSHOTS: u64 = 1 << 20;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

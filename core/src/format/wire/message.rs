@@ -37,6 +37,7 @@ mod pin;
 mod quota;
 mod reservation;
 mod settings;
+mod snapshots;
 mod space;
 mod status;
 mod trim;
@@ -72,6 +73,7 @@ pub use settings::{
     NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Readiness, ReadinessRecord,
     Reason, SettingsNotice, SettingsNoticeRecord,
 };
+pub use snapshots::{CreateSnapshotRecord, SNAPSHOT_LIST_MAX, SnapshotList};
 pub use space::{
     FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRecord, LoanRequest, LoanRequestRecord,
     ManifestRoot, Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow,
@@ -91,12 +93,15 @@ pub use waiter::{
 
 use super::greeting::{
     FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
-    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_TRIM, FEATURE_WATCH,
+    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_SNAPSHOTS, FEATURE_TRIM,
+    FEATURE_WATCH,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
-use crate::format::features::{INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS};
+use crate::format::features::{
+    INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
+};
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
 use crate::format::settings::Settings;
@@ -136,7 +141,8 @@ messages! {
         Root = 5, SHARED, () -> (root: RootNow);
         /// Requests the volume's space usage.
         ///
-        /// * Reply: a `StatfsRecord`, then the blocks that clones save (8 bytes), unless that is 0.
+        /// * Reply: a `StatfsRecord`, then the blocks that clones save and those that snapshots
+        ///   hold, 8 bytes each. Zeros at the end are left out.
         Statfs = 6, SHARED.for_admin(), () -> (statfs: Statfs);
         /// Ends the session: the client leaves the volume.
         ///
@@ -330,6 +336,32 @@ messages! {
         ///   too old; `Busy` if it has yet to answer another query.
         GetActivity = 44, ONE.term_scoped().for_admin().requires(FEATURE_ACTIVITY),
             (query: ActivityQuery) -> (activity: Activity<'p>);
+        /// Creates a snapshot. A request with the name and the token of a ready one succeeds.
+        ///
+        /// * Request: a `CreateSnapshotRecord`.
+        /// * Reply: a `FreezeReportRecord`, once the snapshot is ready or its freeze has failed.
+        /// * Errors: `Exists` if the name is taken; `Busy` if the request must be repeated later;
+        ///   `TooMany` at a limit; `NoSpace`; `Invalid` if the name or a view is invalid.
+        CreateSnapshot = 45,
+            ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),
+            (request: &'p CreateSnapshotRecord) -> (report: FreezeReport);
+        /// Deletes a snapshot. It is listed until its blocks are freed.
+        ///
+        /// * Request: its era.
+        /// * Reply: nothing, once that is durable and no connected mount shows it.
+        /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later.
+        DeleteSnapshot = 46,
+            ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),
+            (era: u64) -> ();
+        /// Lists snapshots.
+        ///
+        /// * Request: the first era.
+        /// * Reply: up to 4 records of snapshots as on the disk, by era. A list that is not full is
+        ///   the end.
+        /// * Errors: `Busy` if the request must be repeated later; `Io` or `Corrupt` if the records
+        ///   cannot be read.
+        ListSnapshots = 47, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS),
+            (from: u64) -> (snapshots: SnapshotList<'p>);
     }
 
     /// A request from the server.
@@ -406,6 +438,12 @@ messages! {
         ///   then up to 8 `ExportRecord`s, by inode. A list of exports that is not full is the end.
         ReportActivity = 141, ONE.term_scoped().requires(FEATURE_ACTIVITY),
             (query: ActivityQuery) -> (activity: Activity<'p>);
+        /// Delivers a new horizon, and makes the client forget the list of snapshots.
+        ///
+        /// * Request: a `RootRecord`.
+        /// * Reply: nothing, once the client's reads of snapshots have ended, and its additions of
+        ///   references are committed.
+        SnapshotsChanged = 142, ONE.term_scoped(), (root: ManifestRoot) -> ();
         /// Requests a compaction. [`Kind::Compacted`] reports the result.
         ///
         /// * Request: a `CompactRecord`, the `CompactRunRecord`s of the upper runs and of the lower

@@ -90,7 +90,7 @@ fn inos() -> [U64; 3] {
 }
 
 fn extents() -> Vec<PoolPartRecord> {
-    let extent = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
+    let extent = |pool, start, count| PoolPartRecord::new(PoolPart::new(pool, start, count));
     vec![
         extent(Pool::Data, 0x1000, 0x20),
         extent(Pool::Runs, 0x2000, 1),
@@ -198,6 +198,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
     vectors.extend(quota_messages());
     vectors.extend(activity_messages());
+    vectors.extend(snapshot_messages());
     vectors.extend(waiter_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
@@ -337,6 +338,24 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
         ("answer refusewaiters", payload(&ServerAnswer::RefuseWaiters(2))),
         ("request watchwaiters", payload(&ClientRequest::WatchWaiters)),
         ("answer watchwaiters", payload(&ServerAnswer::WatchWaiters(LIST))),
+    ]
+}
+
+fn snapshot_messages() -> [(&'static str, Vec<u8>); 8] {
+    use super::message::{CreateSnapshotRecord, FreezeResult, ManifestRoot, SnapshotList};
+    let snapshot = crate::format::snapshots::tests::sample();
+    let (request, records) = (CreateSnapshotRecord::new(&snapshot.spec, 2000), [snapshot.emit()]);
+    let root = ManifestRoot { horizon: snapshot.era, ..ManifestRoot::sample() };
+    let (list, done) = (SnapshotList::new(&records).unwrap(), FreezeResult::Done.into());
+    [
+        ("request createsnapshot", payload(&ClientRequest::CreateSnapshot(&request))),
+        ("answer createsnapshot", payload(&ServerAnswer::CreateSnapshot(done))),
+        ("request deletesnapshot", payload(&ClientRequest::DeleteSnapshot(7))),
+        ("answer deletesnapshot", payload(&ServerAnswer::DeleteSnapshot)),
+        ("request listsnapshots", payload(&ClientRequest::ListSnapshots(7))),
+        ("answer listsnapshots", payload(&ServerAnswer::ListSnapshots(list))),
+        ("request snapshotschanged", payload(&ServerRequest::SnapshotsChanged(root))),
+        ("answer snapshotschanged", payload(&ClientAnswer::SnapshotsChanged)),
     ]
 }
 

@@ -338,7 +338,7 @@ impl<'m> World<'m> {
     /// Sends a client request of `kind`, a lock request or a transaction, with the next serial.
     pub(super) fn client_requests(&mut self, kind: Kind) {
         let serial = self.asked.len() as u64;
-        let extent = PoolPartRecord::new(PoolPart { pool: Pool::Data, start: serial, count: 1 });
+        let extent = PoolPartRecord::new(PoolPart::new(Pool::Data, serial, 1));
         let freed = vec![extent; self.extents];
         let sent = match kind {
             Kind::Transaction => self.client.request(&ClientRequest::Transaction(

@@ -127,6 +127,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) is_limits_notice_due: bool,
     /// What it has been told about the settings.
     pub(in crate::server) notices: Notices,
+    /// What it has been told about the snapshots.
+    pub(in crate::server) snapshot_notices: SnapshotNotices,
     /// Its watch on the table of waiters.
     pub(in crate::server) watch: Watch,
 }
@@ -153,6 +155,13 @@ impl Notices {
     pub(in crate::server) fn answer_to(&self, version: u64) -> Option<Readiness> {
         self.answer.filter(|_| self.sent == version)
     }
+}
+
+/// The versions of the last notices about snapshots that a client was sent, and has answered.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::server) struct SnapshotNotices {
+    pub(in crate::server) sent: u64,
+    pub(in crate::server) answered: u64,
 }
 
 /// A client's part in a freeze.
@@ -303,6 +312,7 @@ impl Member {
             is_limits_notice_due: false,
             watch: Watch::default(),
             notices: Notices::default(),
+            snapshot_notices: SnapshotNotices::default(),
         }
     }
 }
@@ -341,6 +351,12 @@ impl<'m> Members<'m> {
     pub(in crate::server) fn first_from(&self, from: ClientId) -> Option<Member> {
         let later = self.all().iter().filter(|member| member.client >= from);
         later.min_by_key(|member| member.client).copied()
+    }
+
+    /// The unused blocks that mounted clients have borrowed.
+    pub(in crate::server) fn lent_blocks(&self) -> u64 {
+        let mounted = self.all().iter().filter(|member| member.is_mounted());
+        mounted.map(|member| member.lent[0] + member.lent[1] + member.trimming).sum()
     }
 
     /// A client's open transaction; 0 if none.

@@ -42,7 +42,7 @@ pub(super) struct SpaceBudget {
 
 impl SpaceBudget {
     pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<SpaceBudget, Stop> {
-        let floors = cx.store.floors();
+        let floors = cx.store.floors().for_long_extents();
         let (space, cache) = (&cx.store.trees.free, &mut cx.store.cache);
         let enough = floors.data() + 2 * MERGE_BLOCKS_MAX;
         let longest = space.find(cx.volume_blocks, cache, cx.pins)?;

@@ -21,6 +21,7 @@ use crate::format::{ClientId, RunId};
 use crate::lsm::manifest::{CHANGE_MAX, Change, Run};
 use crate::lsm::picker::Pick;
 use crate::mutant;
+use crate::server::request::references::runs;
 use crate::server::request::{Context, Halt, copy_list, find_for_run, part_for_run};
 use crate::store::edits::TreeKey;
 use crate::store::reserves::{LONG_BLOCKS, RUN_BLOCKS_MIN};
@@ -202,6 +203,7 @@ pub(in crate::server) fn unused(
 }
 
 /// Ends a compaction in one plan: applies `change`, frees `left`, and deletes the holder's list.
+/// If snapshots may hold some of those blocks, it queues their drops instead of freeing them.
 pub(in crate::server) fn end_compaction(
     change: &Change<'_>,
     holder: Holder,
@@ -214,6 +216,7 @@ pub(in crate::server) fn end_compaction(
         let blkno = cx.store.trees.manifest.root().node.blkno();
         return Err(Error::Corrupt { blkno, what: Corruption::Mismatch }.into());
     }
+    let drops = runs::drops(change.remove, left, cx);
     let mut edits = cx.store.edits();
     edits.change(change);
     edits.delete(holder.list());
@@ -225,6 +228,10 @@ pub(in crate::server) fn end_compaction(
         edits = cx.store.edits();
         edits.change(change);
     });
+    if let Some(drops) = &drops {
+        edits.queue(drops);
+        return cx.store.apply(&edits, cx.pins);
+    }
     let freed = edits.free(left);
     cx.store.apply(&edits, cx.pins)?;
     if cx.store.deferred.is_any_pinned(commit, change.remove.iter().map(Run::id)) {

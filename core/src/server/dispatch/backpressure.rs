@@ -40,15 +40,16 @@ impl Server<'_> {
                     || self.requests.references.is_due(&self.store.trees)
                     || self.is_drain_behind()
             }
+            Work::LocalCompaction | Work::PickCompaction | Work::Compacted { .. } => {
+                self.snapshots.holds_manifest()
+            }
             Work::Load(_)
             | Work::DrainFreed
             | Work::DrainReferences
             | Work::FreeQuarantined { .. }
             | Work::CheckBlock
             | Work::Configure
-            | Work::LocalCompaction
-            | Work::PickCompaction
-            | Work::Compacted { .. }
+            | Work::Snapshots
             | Work::CompactReady { .. }
             | Work::CancelCompaction { .. }
             | Work::Greet { .. }
@@ -136,6 +137,7 @@ impl Server<'_> {
         is_draining
             || self.requests.references.is_progressing(&self.store.trees)
             || (loan.is_awaited() && self.compactions.is_compacting())
+            || self.snapshots.is_freeing()
             || self.recalls.awaits_commit(&self.commits)
             || is_returning(now, &self.clients.members, &self.requests.table)
     }

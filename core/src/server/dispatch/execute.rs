@@ -165,7 +165,7 @@ impl Server<'_> {
             }
             Work::Evict(state) => state.commit,
             Work::CheckBlock => store.current_commit(),
-            Work::Trim(_) => store.last_changed_commit(),
+            Work::Trim(_) | Work::Snapshots => store.last_changed_commit(),
             Work::Greet { .. }
             | Work::Transaction { .. }
             | Work::Declare
@@ -194,6 +194,7 @@ impl Server<'_> {
             | Work::FreeQuarantined { .. }
             | Work::CancelCompaction { .. }
             | Work::PickCompaction
+            | Work::Snapshots
             | Work::LocalCompaction => self.answer(now, index),
             Work::CheckBlock if self.bad_blocks.has_found_bad() => {
                 self.on_corrupt_block(now, index);
@@ -247,7 +248,11 @@ impl Server<'_> {
         let client = *client;
         let scratch = scratch.as_deref_mut().expect("carved");
         let volume_blocks = store.volume().blocks();
-        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs };
+        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs, snapshots: None };
+        if let Work::Snapshots = work {
+            return self.snapshots.run(&mut cx);
+        }
+        cx.snapshots = self.snapshots.all().ok();
         let payload = &buffer[..*payload_len];
         let asked = |kind| ClientRequest::parse(kind, payload);
         match work {
@@ -257,6 +262,7 @@ impl Server<'_> {
             Work::FreeQuarantined { from } => {
                 free_quarantined(&mut cx, &self.preempts.fenced_leaders(&self.voter), from)
             }
+            Work::Snapshots => unreachable!("it has run above"),
             Work::CheckBlock => bad_blocks.run(&mut cx),
             Work::Configure => {
                 let proposal =
@@ -437,6 +443,12 @@ impl Server<'_> {
                 }
                 return;
             }
+            Work::Snapshots => {
+                if self.snapshots.on_done() {
+                    compactions.planner.on_space_gained();
+                }
+                return;
+            }
             Work::Configure => {
                 return self.settings.on_configured(Ok(()), &mut self.voter, clients);
             }
@@ -504,6 +516,7 @@ impl Server<'_> {
             Work::CheckBlock => unreachable!("a check ends with a finding"),
             Work::DrainFreed => self.requests.drain.on_refused(),
             Work::DrainReferences => self.requests.references.on_refused(),
+            Work::Snapshots => self.snapshots.on_refused(now, error),
             // These are retried, or end by themselves.
             Work::FreeQuarantined { .. }
             | Work::PickCompaction
@@ -532,7 +545,8 @@ impl Server<'_> {
         let member = members.find(*client).filter(|member| member.has_journal)?;
         let store = &mut self.store;
         let volume_blocks = store.volume().blocks();
-        let mut cx = Context { store, pins, scratch, volume_blocks, recent_runs: None };
+        let mut cx =
+            Context { store, pins, scratch, volume_blocks, recent_runs: None, snapshots: None };
         let stepped = replay.step(&mut cx, member, payload);
         let client = *client;
         let unreadable = match stepped {

@@ -28,6 +28,7 @@ use crate::server::request::eviction::RecordUpdate;
 use crate::server::request::recall_space::on_recalled;
 use crate::server::request::table::Work;
 use crate::server::request::trim::TrimState;
+use crate::server::snapshots::on_notice_answered;
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
@@ -134,6 +135,15 @@ impl Server<'_> {
             ClientRequest::Pin(request) => self.on_pin(now, asked, &request),
             ClientRequest::Freeze(request) => self.freeze.on_freeze(now, asked, &request, clients),
             ClientRequest::Thaw(token) => self.on_thaw(now, asked, token),
+            ClientRequest::CreateSnapshot(it) => {
+                self.snapshots.on_create(now, asked, it, store, clients);
+            }
+            ClientRequest::DeleteSnapshot(era) => self.snapshots.on_delete(asked, era, clients),
+            ClientRequest::ListSnapshots(from) => {
+                let mut records = heapless::Vec::new();
+                let list = self.snapshots.list(from, &mut records);
+                clients.answer(asked, list.map(ServerAnswer::ListSnapshots));
+            }
             ClientRequest::Fence(request) => {
                 if clients.on_fence_request(asked, &request) {
                     self.begin_eviction(now, request.client, EvictionCause::Other);
@@ -241,6 +251,7 @@ impl Server<'_> {
             (Kind::Unfreeze, _) => self.freeze.on_unfrozen(client, error, clients, log),
             (_, Some(ClientAnswer::ReportActivity(it))) => clients.on_activity(client, Some(it)),
             (Kind::ReportActivity, _) => clients.on_activity(client, None),
+            (_, Some(ClientAnswer::SnapshotsChanged)) => on_notice_answered(client, members),
             (Kind::LimitsChanged, _) | (_, Some(_)) => {}
             // A client may refuse no other request.
             (_, None) => return Err(ProtocolViolation),

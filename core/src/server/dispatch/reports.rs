@@ -44,21 +44,14 @@ impl Server<'_> {
     pub(super) fn statfs(&self) -> Statfs {
         let (trees, blocks) = (&self.store.trees, self.store.volume().blocks());
         // Blocks that clients have borrowed ahead can be recalled, so they count as free.
-        let mounted = |member: &&Member| member.is_mounted();
-        let lent: u64 = self
-            .clients
-            .members
-            .all()
-            .iter()
-            .filter(mounted)
-            .map(|member| member.lent[0] + member.lent[1] + member.trimming)
-            .sum();
+        let lent = self.clients.members.lent_blocks();
         let free = trees.free.free_blocks() + self.store.freed_blocks();
         Statfs {
             blocks,
             blocks_free: (free + lent).saturating_sub(self.store.floors().data()),
             ino_next: trees.next_ino,
             blocks_saved: trees.saved_blocks,
+            blocks_held: trees.held_blocks,
         }
     }
 
@@ -96,7 +89,7 @@ impl Server<'_> {
             last_eviction: self.courtesy.last_eviction(now),
             recovery_ms: ms(self.config.timing.recovery),
             limit_ms: ms(self.clients.silence_limit()),
-            frozen_ms: self.freeze.remaining_ms(now),
+            frozen_ms: if self.freeze.is_commanded() { self.freeze.remaining_ms(now) } else { 0 },
             is_link_down: self.link.is_down(),
         }
     }

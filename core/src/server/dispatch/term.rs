@@ -170,6 +170,7 @@ impl Server<'_> {
             waiters,
             settings,
             freeze,
+            snapshots,
             recalls,
             handovers,
             courtesy,
@@ -204,6 +205,7 @@ impl Server<'_> {
         readers.reset();
         waiters.reset();
         settings.reset();
+        snapshots.reset();
         recalls.reset();
         client_info.reset();
         orphans.reset();

@@ -138,7 +138,7 @@ impl FreedDrain {
 }
 
 /// Whether a job that has made this many steps in the open commit may make another.
-pub(super) fn has_budget(steps: u32, cx: &mut Context<'_, '_>) -> bool {
+pub(in crate::server) fn has_budget(steps: u32, cx: &mut Context<'_, '_>) -> bool {
     steps < DRAIN_MIN || steps < DRAIN_MAX && cx.store.cache.space().available() >= SPACE_MIN
 }
 

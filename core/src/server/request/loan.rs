@@ -18,6 +18,7 @@ use crate::format::extent::Extent;
 use crate::format::journal::{JOURNAL_BLOCKS_MIN, JOURNAL_RUN_IDS};
 use crate::format::records::{ClientKey, ClientPart, ClientRecord, LIST_MAX, Pool};
 use crate::format::run::SEGMENT_BLOCKS;
+use crate::format::snapshots::LIVE_INOS;
 use crate::format::wire::message::{
     ClientRequest, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRequest, Payload, PoolPart,
     PoolPartRecord, PoolParts, ServerAnswer,
@@ -162,13 +163,16 @@ fn exchange(
         0 => trees.next_ino.0,
         _ => trees.next_ino.0.next_multiple_of(GROUP_KEYS),
     };
+    if trees.era.0 > 0 && request.inodes > 0 && first_ino + u64::from(request.inodes) > LIVE_INOS {
+        return Err(Halt::Refuse(ErrorCode::NoSpace));
+    }
     let first_run = trees.next_run.0;
     for (pool, start, count) in
         [(Pool::Inodes, first_ino, request.inodes), (Pool::RunIds, first_run, request.run_ids)]
     {
         if count > 0 {
             loans[pool as usize - 1].add(Extent::new(BlockNo(start), count.into()))?;
-            lent.push(PoolPartRecord::new(PoolPart { pool, start, count }))
+            lent.push(PoolPartRecord::new(PoolPart::new(pool, start, count)))
                 .expect("the answer is still empty");
         }
     }
@@ -236,7 +240,7 @@ fn take(
     loans.add(part)?;
     let mut lent = state.lent.clone();
     let count = u32::try_from(part.len()).expect("at most as many as wanted");
-    let fits = lent.push(PoolPartRecord::new(PoolPart { pool, start: part.start().0, count }));
+    let fits = lent.push(PoolPartRecord::new(PoolPart::new(pool, part.start().0, count)));
     fits.expect("a loan ends when its answer is full");
     stored.loan = number.into();
     emit_loan(number, &lent, answer);
@@ -265,11 +269,12 @@ fn take_journal(
 ) -> Result<(), Halt> {
     let commit = cx.commit();
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
-    let floor = cx.store.floors().data();
+    let floors = cx.store.floors();
+    let floor = floors.for_long_extents().data();
     let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     let enough = long_floor(floor) + u64::from(request.journal_blocks);
     let long = trees.free.count_long(LONG_BLOCKS, enough, cache, pins)?;
-    let spare = trees.free.free_blocks().saturating_sub(floor);
+    let spare = trees.free.free_blocks().saturating_sub(floors.data());
     let wanted = u64::from(request.journal_blocks).min(spare / JOURNAL_PART);
     let wanted = wanted.min(long.saturating_sub(long_floor(floor)));
     // The best fit may lie between runs; the longest extent is used then.
@@ -287,7 +292,7 @@ fn take_journal(
     for (loans, (pool, extent)) in loans.iter_mut().zip(parts) {
         loans.read(client, pool, trees, cache, pins)?;
         loans.add(extent)?;
-        let part = PoolPart { pool, start: extent.start().0, count: extent.len() as u32 };
+        let part = PoolPart::new(pool, extent.start().0, extent.len() as u32);
         lent.push(PoolPartRecord::new(part)).expect("the answer has room in the second plan");
     }
     stored.journal_blocks = (blocks.len() as u16).into();

@@ -33,8 +33,8 @@ pub(super) fn place_data(
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
     let free = &trees.free;
-    let (floor, zone) = (floors.data(), run_zone(free.volume_blocks()));
-    let mut wanted = wanted.min(free.free_blocks().saturating_sub(floor));
+    let (floor, zone) = (floors.for_long_extents().data(), run_zone(free.volume_blocks()));
+    let mut wanted = wanted.min(free.free_blocks().saturating_sub(floors.data()));
     if wanted == 0 {
         return Ok(None);
     }
@@ -64,8 +64,9 @@ pub(super) fn place_run(
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
+    let wanted = wanted.min(trees.free.free_blocks().saturating_sub(floors.runs(purpose)));
+    let floors = floors.for_long_extents();
     let (free, floor) = (&trees.free, floors.runs(purpose));
-    let wanted = wanted.min(free.free_blocks().saturating_sub(floor));
     let piece_min = match purpose {
         LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
         LoanPurpose::Prefetch | LoanPurpose::Grow | LoanPurpose::Convert | LoanPurpose::Delete => {

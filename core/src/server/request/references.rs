@@ -1,5 +1,5 @@
 //! The job that applies queued additions and drops to the [counts](crate::format::references) of
-//! shared blocks, and frees the blocks whose count reaches 0.
+//! shared blocks, and frees the blocks whose count reaches 0, unless snapshots hold them.
 //!
 //! # Invariants
 //!
@@ -10,6 +10,7 @@
 //!   further entries are throttled.
 
 mod recount;
+pub(in crate::server) mod runs;
 
 use super::freed::has_budget;
 use super::freed_regions::FreedRegions;
@@ -17,13 +18,14 @@ use super::table::Slot;
 use super::transaction::parse_transaction;
 use super::{Context, Halt, Progress};
 use crate::error::{Corruption, Error, Stop};
-use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::records::{BlockKey, FreedKey, LIST_MAX};
-use crate::format::references::{SharedExtent, SharedRecord, queued};
-use crate::format::wire::message::{PoolPart, PoolPartRecord};
+use crate::format::references::{Hold, SharedExtent, SharedValue, queued};
+use crate::format::wire::message::{Pool, PoolPart, PoolPartRecord};
+use crate::format::{BlockNo, CommitNo};
+use crate::mutant;
 use crate::server::counters::Counters;
-use crate::store::edits::TreeKey;
+use crate::store::edits::{Edits, TreeKey};
 use crate::store::trees::Trees;
 use heapless::Vec;
 use recount::{NEW_MAX, Recount, Window};
@@ -47,6 +49,8 @@ pub(in crate::server) struct ReferenceDrain {
     steps: u32,
     /// A step has added records.
     has_grown: bool,
+    /// The commit that queued the last list which it has read.
+    reached: CommitNo,
 }
 
 impl ReferenceDrain {
@@ -68,6 +72,11 @@ impl ReferenceDrain {
     /// Whether it has entries, and can apply them.
     pub(in crate::server) fn is_progressing(&self, trees: &Trees) -> bool {
         !self.is_stopped && !trees.references.is_empty()
+    }
+
+    /// Whether it has applied all entries that were queued up to this commit.
+    pub(in crate::server) fn has_applied(&self, commit: CommitNo, trees: &Trees) -> bool {
+        trees.references.is_empty() || self.reached > commit
     }
 
     /// Whether it has added records since the last call.
@@ -95,7 +104,14 @@ impl ReferenceDrain {
             self.is_over = true;
             return Ok(Progress::Done);
         };
-        let mut recount = Recount::plan(records_near(cx, entry.extent())?, entry);
+        self.reached = CommitNo(key.commit.get());
+        if entry.pool == Pool::DropRun {
+            runs::apply_drops(cx, key, &list)?;
+            (self.steps, self.is_stopped) = (self.steps + 1, false);
+            return Ok(Progress::More);
+        }
+        let hold = hold_for(entry, &cx.store.trees);
+        let mut recount = Recount::plan(records_near(cx, entry.extent())?, entry, hold);
         match recount.rest {
             Some(rest) => list[0] = PoolPartRecord::new(rest),
             None => _ = list.remove(0),
@@ -109,10 +125,40 @@ impl ReferenceDrain {
             result => result?,
         }
         recount.freed.into_iter().for_each(|extent| regions.mark(extent));
+        counters.freed_twice += u64::from(recount.is_dropped_twice);
         self.has_grown |= recount.new.len() > recount.old.len();
         (self.steps, self.is_stopped) = (self.steps + 1, false);
         Ok(Progress::More)
     }
+}
+
+/// What keeps the blocks of this drop from being freed, if it is their last.
+fn hold_for(PoolPart { pool, birth, .. }: PoolPart, trees: &Trees) -> Option<Hold> {
+    mutant!(HeldBlocksFreed if pool == Pool::Drop => return None);
+    let hold = Hold { birth, death: trees.era, is_run: pool == Pool::DropRun };
+    (birth < trees.horizon).then_some(hold)
+}
+
+/// Adds the edit that leaves these entries of a list.
+fn shorten<'a>(key: FreedKey, rest: &'a [PoolPartRecord], edits: &mut Edits<'a>) {
+    match rest.is_empty() {
+        true => edits.delete(TreeKey::References(key)),
+        false => edits.replace(TreeKey::References(key), rest.as_bytes()),
+    }
+}
+
+/// Updates the root's sums, after the `old` records were replaced.
+pub(in crate::server) fn count_records(
+    old: &[SharedExtent],
+    new: &[SharedExtent],
+    trees: &mut Trees,
+) {
+    let replace = |sum: u64, blocks: fn(&SharedExtent) -> u64| {
+        let without = old.iter().map(blocks).fold(sum, u64::wrapping_sub);
+        new.iter().map(blocks).fold(without, u64::wrapping_add)
+    };
+    trees.saved_blocks = replace(trees.saved_blocks, SharedExtent::saved_blocks);
+    trees.held_blocks = replace(trees.held_blocks, SharedExtent::held_blocks);
 }
 
 /// The key of the first list, its first entry, and all its entries.
@@ -155,8 +201,8 @@ fn apply(
     key: FreedKey,
     list: &[PoolPartRecord],
 ) -> Result<(), Stop> {
-    let Recount { old, new, freed, rest } = recount;
-    let values: Vec<SharedRecord, NEW_MAX> = new.iter().map(SharedExtent::emit).collect();
+    let Recount { old, new, freed, rest, .. } = recount;
+    let values: Vec<SharedValue, NEW_MAX> = new.iter().map(SharedExtent::emit).collect();
     let mut edits = cx.store.edits();
     for gone in old.iter().filter(|old| new.iter().all(|new| new.key() != old.key())) {
         edits.delete(TreeKey::Shared(gone.key()));
@@ -164,17 +210,12 @@ fn apply(
     for (record, value) in new.iter().zip(&values).filter(|(record, _)| !old.contains(record)) {
         edits.put(TreeKey::Shared(record.key()), value.as_bytes());
     }
-    match list.is_empty() {
-        true => edits.delete(TreeKey::References(key)),
-        false => edits.replace(TreeKey::References(key), list.as_bytes()),
-    }
+    shorten(key, list, &mut edits);
     freed.iter().for_each(|extent| edits.give_unlisted(*extent));
     cx.store.apply(&edits, cx.pins)?;
 
     let trees = &mut cx.store.trees;
-    let without =
-        old.iter().fold(trees.saved_blocks, |sum, it| sum.wrapping_sub(it.saved_blocks()));
-    trees.saved_blocks = new.iter().fold(without, |sum, it| sum.wrapping_add(it.saved_blocks()));
+    count_records(old, new, trees);
     trees.queued_references = trees.queued_references.saturating_sub(rest.is_none().into());
     Ok(())
 }

@@ -31,6 +31,8 @@ pub(in crate::server) enum Work {
     DrainFreed,
     /// Applies queued additions and drops.
     DrainReferences,
+    /// Advances the creation or deletion of snapshots.
+    Snapshots,
     /// Frees the space quarantined for fenced leaders, starting at this list.
     FreeQuarantined { from: QuarantineKey },
     /// Checks a block that may be bad.

@@ -211,7 +211,7 @@ fn check_references(
 ) -> Result<(), Halt> {
     references.clear();
     for part in written.freed.iter().filter(|part| part.pool.is_reference()) {
-        if !volume.has_clones() || !part.is_inside(volume.blocks()) {
+        if !volume.has_clones() || part.pool == Pool::DropRun || !part.is_inside(volume.blocks()) {
             return Err(Halt::Refuse(ErrorCode::Invalid));
         }
         references.push(PoolPartRecord::new(part)).expect("bounded by the message");

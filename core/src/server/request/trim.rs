@@ -181,7 +181,7 @@ fn spare(cx: &mut Context<'_, '_>, whole: Extent, wanted: u64) -> Result<u64, St
     if whole.len() < LONG_BLOCKS {
         return Ok(wanted);
     }
-    let floor = long_floor(cx.store.floors().data());
+    let floor = long_floor(cx.store.floors().for_long_extents().data());
     let (free, cache) = (&cx.store.trees.free, &mut cx.store.cache);
     let long = free.count_long(LONG_BLOCKS, floor + wanted, cache, cx.pins)?;
     Ok(wanted.min(long.saturating_sub(floor)))

@@ -182,10 +182,10 @@ fn reserve_of_full_volume_stays_unfragmented() {
         let mut freed = Vec::new();
         while freed.len() < 100 {
             let at = rig.rng.below(files.len() as u64) as usize;
-            let PoolPart { pool, start, count } = files.swap_remove(at);
+            let PoolPart { pool, start, count, .. } = files.swap_remove(at);
             let len = count.min(1 + rig.rng.below(5) as u32);
             let skip = rig.rng.below(u64::from(count - len) + 1) as u32;
-            let piece = |from, count| PoolPart { pool, start: start + u64::from(from), count };
+            let piece = |from, count| PoolPart::new(pool, start + u64::from(from), count);
             let rests = [piece(0, skip), piece(skip + len, count - skip - len)];
             files.extend(rests.into_iter().filter(|rest| rest.count > 0));
             freed.push(piece(skip, len));

@@ -17,7 +17,7 @@ use outrider_core::mutant;
 
 /// The device blocks of an extent, if it is cloned.
 pub(super) fn cloned_blocks(extent: &FileExtent) -> Option<Extent> {
-    let Mapping::Data(Written { at, is_cloned: true }) = extent.mapping else { return None };
+    let Mapping::Data(Written { at, is_cloned: true, .. }) = extent.mapping else { return None };
     Some(Extent::new(at, extent.len))
 }
 

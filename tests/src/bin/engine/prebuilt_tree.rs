@@ -287,7 +287,7 @@ impl Builder<'_> {
             height += 1;
         }
         let blkno = BlockNo(self.blkno - 1);
-        ManifestRoot { commit: CommitNo(SEQ), blkno, seq: SEQ, height }
+        ManifestRoot { horizon: Default::default(), commit: CommitNo(SEQ), blkno, seq: SEQ, height }
     }
 
     fn node(&mut self, level: u8, items: &[(Vec<u8>, Vec<u8>)]) -> BlockRef {

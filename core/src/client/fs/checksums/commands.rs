@@ -122,7 +122,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                     // A full volume must refuse the new unit before the old checksums are gone.
                     self.fs.changes.clear();
                     self.put_checksum_state(ino, inode, old);
-                    self.apply_checksums(Effect::Grows)?;
+                    self.apply_invisible(Effect::Grows)?;
                 }
                 self.reset_checksums(ino, inode, new)
             }
@@ -273,6 +273,6 @@ impl OpAttempt<'_, '_, '_, '_> {
                 (piece.data_bytes(number) > 0).then(|| piece.unit.combine(number, first, &sums))
             })
         })?;
-        self.apply_checksums(Effect::Grows)
+        self.apply_invisible(Effect::Grows)
     }
 }

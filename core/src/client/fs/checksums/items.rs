@@ -155,17 +155,20 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn discard_units(&mut self, ino: Ino, mut units: Range<u64>) -> Result<(), Stop> {
         while !units.is_empty() {
             self.plan_removal(ino, &mut units)?;
-            self.apply_checksums(Effect::Frees)?;
-            if self.task.purpose == Purpose::Delete(ino) && !units.is_empty() {
+            self.apply_invisible(Effect::Frees)?;
+            if units.is_empty() {
+                break;
+            }
+            self.task.note_long_removal();
+            if self.task.purpose == Purpose::Delete(ino) {
                 self.yield_deletion(ino)?;
             }
         }
         Ok(())
     }
 
-    /// A large file has millions of items, so its deletion gives way to a freeze and to a revoke.
+    /// A large file has millions of items, so its deletion gives way to a revoke.
     fn yield_deletion(&mut self, ino: Ino) -> Result<(), Stop> {
-        self.task.progress = 1;
         if !self.cx.locks.is_settled(&self.cx.locks.lock_of(ino)) {
             self.fs.release_locks(self.cx, self.task);
             self.claim(ino, true)?;
@@ -192,7 +195,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         self.fs.changes.clear();
         self.put_checksum_state(ino, inode, new);
-        self.apply_checksums(Effect::Frees)
+        self.apply_invisible(Effect::Frees)
     }
 
     /// Drops all of a file's checksums, and then gives it this state.
@@ -211,15 +214,5 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         self.discard_units(ino, ALL_UNITS)?;
         self.change_checksum_state(ino, inode, new)
-    }
-
-    /// Applies edits that leave the file's content, so that the task can still be aborted.
-    pub(in crate::client::fs) fn apply_checksums(&mut self, effect: Effect) -> Result<(), Stop> {
-        if !self.fs.changes.is_empty() {
-            let changed = self.task.changed;
-            self.apply_as(Some(effect))?;
-            self.task.changed = changed;
-        }
-        Ok(())
     }
 }

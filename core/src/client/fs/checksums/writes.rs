@@ -71,7 +71,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if !self.fs.changes.is_empty() {
                 self.note_gap(ino);
             }
-            self.apply_checksums(Effect::Frees)?;
+            self.apply_invisible(Effect::Frees)?;
         }
         Ok(())
     }

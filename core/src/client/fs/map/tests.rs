@@ -7,6 +7,7 @@ use crate::format::BlockNo;
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping, Written};
 use crate::format::key::FileBlock;
+use crate::format::snapshots::Era;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::vec::Vec;
@@ -87,10 +88,12 @@ fn check(patch: &Patch, old: &Blocks, expected: &Blocks) -> Result<(), TestCaseE
     let is_data = |mapping: &Mapping| matches!(mapping, Mapping::Data(_));
     prop_assert_eq!(patch.online, count(&new, is_data) - count(old, is_data));
     prop_assert_eq!(patch.offline, count(&new, is_offline) - count(old, is_offline));
-    for (list, is_shared) in [(&patch.freed, false), (&patch.dropped, true)] {
+    for (list, is_shared) in
+        [(&patch.freed, false), (&patch.dropped.iter().map(|it| it.0).collect(), true)]
+    {
         let listed = list.iter().flat_map(|run| run.start().0..run.end().0);
         let removed = old.iter().filter(|(block, was)| {
-            was.is_shared() == is_shared && new.get(block).and_then(place) != place(was)
+            was.is_shared(Era(0)) == is_shared && new.get(block).and_then(place) != place(was)
         });
         let removed: Vec<u64> = removed.filter_map(|(_, mapping)| place(mapping)).collect();
         prop_assert_eq!(listed.collect::<Vec<_>>(), removed);
@@ -108,7 +111,7 @@ proptest! {
         use Change::{Free, Punch, Release, Share, Unwrite, Write};
         let changes = [Write, Unwrite, Free, Release, Punch, Share];
         let change = changes.get(change).copied().unwrap_or(Change::Map(at));
-        let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change);
+        let patch = Patch::plan(&old, FileBlock(first), FileBlock(last), change, Era(0));
         let mapped = blocks(&old);
         let expected = mapped.iter().filter_map(|(&block, &mapping)| {
             let inside = (first..=last).contains(&block);
@@ -133,7 +136,7 @@ proptest! {
         prop_assume!(len > 0);
         let at = BlockNo(1000 + first + shift);
         let last = FileBlock(first + len - 1);
-        let patch = Patch::plan(&old, FileBlock(first), last, Change::Fill(at));
+        let patch = Patch::plan(&old, FileBlock(first), last, Change::Fill(at), Era(0));
         let mut expected = mapped.clone();
         expected.extend((0..len).map(|by| (first + by, Mapping::Reserved(BlockNo(at.0 + by)))));
         check(&patch, &mapped, &expected)?;
@@ -145,7 +148,7 @@ fn patch_handles_the_highest_file_block() {
     let last = FileBlock::MAX;
     let extent =
         FileExtent { last, len: 4, mapping: Mapping::Data(Written::exclusive(BlockNo(10))) };
-    let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free);
+    let patch = Patch::plan(&[extent], FileBlock(last.0 - 1), last, Change::Free, Era(0));
     let left = FileExtent { last: FileBlock(last.0 - 2), len: 2, ..extent };
     assert_eq!(patch.new, [left]);
     assert_eq!(patch.freed, [Extent::new(BlockNo(12), 2)]);

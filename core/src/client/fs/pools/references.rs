@@ -8,6 +8,7 @@
 use super::EXTENT_BLOCKS_MAX;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
+use crate::format::snapshots::Era;
 use crate::format::wire::message::{Pool, PoolPart};
 use crate::mutant;
 
@@ -20,7 +21,7 @@ pub struct TxnReferences<'m> {
 
 impl<'m> TxnReferences<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, max: usize) -> Result<TxnReferences<'m>, ArenaFull> {
-        let unused = PoolPart { pool: Pool::Add, start: 0, count: 0 };
+        let unused = PoolPart::new(Pool::Add, 0, 0);
         Ok(TxnReferences { entries: arena.slice(max as u32, |_| unused)?, len: 0, in_flight: 0 })
     }
 
@@ -37,9 +38,9 @@ impl<'m> TxnReferences<'m> {
     }
 
     /// Appends an entry, for which the caller has checked the room.
-    pub(super) fn push(&mut self, pool: Pool, blocks: Extent) {
+    pub(super) fn push(&mut self, pool: Pool, blocks: Extent, birth: Era) {
         assert!(blocks.len() <= EXTENT_BLOCKS_MAX);
-        let entry = PoolPart { pool, start: blocks.start().0, count: blocks.len() as u32 };
+        let entry = PoolPart { pool, start: blocks.start().0, count: blocks.len() as u32, birth };
         mutant!(DropsMerged if pool == Pool::Drop && self.open().contains(&entry) => return);
         self.entries[self.len] = entry;
         self.len += 1;
@@ -56,7 +57,7 @@ impl<'m> TxnReferences<'m> {
         {
             last.count = count;
         } else {
-            self.push(Pool::Add, blocks);
+            self.push(Pool::Add, blocks, Era(0));
         }
     }
 

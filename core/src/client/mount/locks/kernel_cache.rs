@@ -9,6 +9,7 @@
 //! * Attributes get no TTL if their request waited for a lock. The request may predate the last
 //!   invalidation; the kernel then keeps its existing attributes. After a second invalidation
 //!   before its next request it would keep them again, when they are stale.
+//! * No revoke covers a `.snapshots`, so its name, absence, attributes and entries get no TTL.
 //! * A request that a page invalidation waits for gets a slot, even if all others wait for their
 //!   locks.
 
@@ -17,6 +18,7 @@ use crate::client::mount::engine::Engine;
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, WriteAt, entry_bytes};
 use crate::format::Ino;
 use crate::format::item::NAME_BYTES_MAX;
+use crate::format::snapshots::{DIRECTORY_NAME, InoKind};
 use crate::lock::client::kernel_cache::BRIEF;
 use crate::mutant;
 use core::time::Duration;
@@ -45,6 +47,9 @@ pub(crate) fn reply_ttl(
     let (locks, body) = (&mut engine.locks, engine.slots.body(at));
     let mut last = None;
     let mut may = |ino: Ino| {
+        if let InoKind::Views(_) = InoKind::of(ino) {
+            return Duration::ZERO;
+        }
         let name = locks.lock_of(ino);
         // The entries of a listing mostly have the lock of the one before.
         if let Some((_, ttl)) = last.filter(|(lock, _)| *lock == name) {
@@ -89,7 +94,9 @@ pub(crate) fn reply_ttl(
         (_, _) => (Duration::ZERO, Duration::ZERO),
     };
     let attributes = if body.has_awaited_lock { Duration::ZERO } else { attributes };
-    let names = if names > BRIEF { names } else { Duration::ZERO };
+    let is_views = matches!(&body.request.op,
+        Op::Lookup { name, .. } if name.name().bytes() == DIRECTORY_NAME.as_bytes());
+    let names = if names > BRIEF && !is_views { names } else { Duration::ZERO };
     if let Op::Getxattr { ino, name } = &body.request.op
         && body.request.caller.checked
         && AclKind::of(name.name()).is_some()

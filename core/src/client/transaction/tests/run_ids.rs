@@ -7,7 +7,7 @@ use crate::mutant::{Mutant, activate};
 /// Whether a transaction can begin when the whole dirty budget is used.
 fn budget_can_be_written(ids: u32) -> bool {
     let mut world = World::new(1000);
-    let lend = |pool, start, count| PoolPartRecord::new(PoolPart { pool, start, count });
+    let lend = |pool, start, count| PoolPartRecord::new(PoolPart::new(pool, start, count));
     let mut lent: Vec<_> = (0..16).map(|n| lend(Pool::Runs, 1000 + 8 * n, 4)).collect();
     lent.push(lend(Pool::RunIds, 9, ids));
     world.loans.accept(&PoolParts::new(&lent).unwrap());

@@ -6,6 +6,7 @@ use crate::error::Corruption;
 use crate::format::extent::Extent;
 use crate::format::layout::BLOCKS_MAX;
 use crate::format::records::ManifestEntry;
+use crate::format::snapshots::Era;
 use crate::format::{BlockNo, CommitNo, Seq};
 use crate::record;
 use zerocopy::little_endian::{U16, U32, U64};
@@ -34,8 +35,10 @@ record! {
         seq: U64,
         /// Levels of the tree; 0 when the manifest is empty.
         height: u8,
+        /// With the feature `snapshots`: the horizon of that commit.
+        horizon: [u8; 3],
         /// Zero.
-        reserved: [u8; 7],
+        reserved: [u8; 4],
     }
 
     /// An extent of a pool: blocks or numbers.
@@ -49,10 +52,11 @@ record! {
         count: U32,
         /// The [`Pool`]: 1 blocks for file data, 2 blocks for runs, 3 inode numbers, 4 run IDs, 6
         /// journal blocks. Among freed extents, with the feature `clones`: 8 blocks that gain a
-        /// reference, 9 blocks that lose one.
+        /// reference, 9 blocks that lose one. Only in the tree `references`: 10 the blocks of a
+        /// run.
         pool: u8,
-        /// Zero.
-        reserved: [u8; 3],
+        /// In pools 9 and 10, the birth of the blocks; otherwise zero.
+        birth: [u8; 3],
     }
 
     /// A newly written run, to be added to the manifest.
@@ -160,6 +164,8 @@ pub struct ManifestRoot {
     pub seq: u64,
     /// Levels of the tree; 0 when the manifest is empty.
     pub height: u8,
+    /// The newest snapshot that holds blocks, as of that commit; 0 if none does.
+    pub horizon: Era,
 }
 
 impl ManifestRoot {
@@ -173,6 +179,7 @@ impl ManifestRoot {
             blkno: BlockNo(record.blkno.get()),
             seq: record.seq.get(),
             height: record.height,
+            horizon: Era::from_bytes(record.horizon),
         })
     }
 
@@ -182,7 +189,8 @@ impl ManifestRoot {
             blkno: self.blkno.0.into(),
             seq: self.seq.into(),
             height: self.height,
-            reserved: [0; 7],
+            horizon: self.horizon.to_bytes(),
+            reserved: [0; 4],
         }
     }
 }
@@ -191,7 +199,13 @@ impl ManifestRoot {
 #[cfg(test)]
 impl ManifestRoot {
     pub(in crate::format::wire) fn sample() -> ManifestRoot {
-        ManifestRoot { commit: CommitNo(0x1122), blkno: BlockNo(0x3344), seq: 0x5566, height: 2 }
+        ManifestRoot {
+            commit: CommitNo(0x1122),
+            blkno: BlockNo(0x3344),
+            seq: 0x5566,
+            height: 2,
+            horizon: Era(0),
+        }
     }
 }
 
@@ -244,9 +258,17 @@ pub struct PoolPart {
     pub start: u64,
     /// The length: at least 1, and the last number does not overflow.
     pub count: u32,
+    /// The birth of blocks that are dropped; otherwise 0.
+    pub birth: Era,
 }
 
 impl PoolPart {
+    /// An extent without a birth.
+    #[must_use]
+    pub const fn new(pool: Pool, start: u64, count: u32) -> PoolPart {
+        PoolPart { pool, start, count, birth: Era(0) }
+    }
+
     /// Its blocks or numbers.
     #[must_use]
     pub fn extent(&self) -> Extent {
@@ -268,14 +290,16 @@ impl PoolPartRecord {
             start: part.start.into(),
             count: part.count.into(),
             pool: part.pool as u8,
-            reserved: [0; 3],
+            birth: part.birth.to_bytes(),
         }
     }
 
     fn parse(&self) -> Result<PoolPart, Malformed> {
-        reserved(&self.reserved)?;
-        let part =
-            PoolPart { pool: pool(self.pool)?, start: self.start.get(), count: self.count.get() };
+        let (pool, birth) = (pool(self.pool)?, Era::from_bytes(self.birth));
+        if !matches!(pool, Pool::Drop | Pool::DropRun) {
+            reserved(&self.birth)?;
+        }
+        let part = PoolPart { pool, start: self.start.get(), count: self.count.get(), birth };
         check_extent(part.start, part.count)?;
         Ok(part)
     }

@@ -285,17 +285,20 @@ pub struct Statfs {
     pub ino_next: Ino,
     /// The blocks that files would take in addition if they shared none.
     pub blocks_saved: u64,
+    /// The blocks that only snapshots keep from being free.
+    pub blocks_held: u64,
 }
 
 impl Content<'_> for Statfs {
-    const BYTES: Bytes = Bytes::of::<StatfsRecord>().and::<U64>(0, 1);
+    const BYTES: Bytes = Bytes::of::<StatfsRecord>().and::<U64>(0, 2);
     const RECORDS: &'static [Structure] = &[Structure::of::<StatfsRecord>()];
 
     fn parse(payload: &[u8]) -> Result<Statfs, Malformed> {
         let (fixed, rest) = payload.split_at(payload.len().min(size_of::<StatfsRecord>()));
         let record: &StatfsRecord = exact(fixed)?;
-        let blocks_saved = if rest.is_empty() { 0 } else { u64::parse(rest)? };
-        if blocks_saved == 0 && !rest.is_empty() {
+        let rest = <[U64]>::ref_from_bytes(rest).map_err(|_| Malformed::Length)?;
+        let [blocks_saved, blocks_held] = [0, 1].map(|at| rest.get(at).map_or(0, |it| it.get()));
+        if rest.len() > 2 || rest.last().is_some_and(|last| *last == 0) {
             return Err(Malformed::Length);
         }
         if record.blocks_free > record.blocks {
@@ -306,6 +309,7 @@ impl Content<'_> for Statfs {
             blocks_free: record.blocks_free.get(),
             ino_next: record.ino_next.into(),
             blocks_saved,
+            blocks_held,
         })
     }
 
@@ -316,8 +320,11 @@ impl Content<'_> for Statfs {
             ino_next: self.ino_next.into(),
         });
         // A node that would refuse this length also refuses a volume with clones.
-        if self.blocks_saved > 0 {
+        if self.blocks_saved > 0 || self.blocks_held > 0 {
             self.blocks_saved.emit(to);
+        }
+        if self.blocks_held > 0 {
+            self.blocks_held.emit(to);
         }
     }
 }
@@ -326,7 +333,13 @@ impl Content<'_> for Statfs {
 #[cfg(test)]
 impl Statfs {
     pub(in crate::format::wire) fn sample() -> Statfs {
-        Statfs { blocks: 1 << 30, blocks_free: 1 << 29, ino_next: Ino(0x1234), blocks_saved: 0 }
+        Statfs {
+            blocks: 1 << 30,
+            blocks_free: 1 << 29,
+            ino_next: Ino(0x1234),
+            blocks_saved: 0,
+            blocks_held: 0,
+        }
     }
 }
 

@@ -4,13 +4,15 @@
 //!
 //! * A record stays until its blocks are freed, also at the count 1. So an addition finds no gaps
 //!   within a cloned extent, and needs at most two more records.
-//! * Only records of the count 1 are merged. So the drop of a whole extent splits only a record
-//!   whose blocks it frees, and deleting a file needs no space.
+//! * Records of a count above 1 are never merged. So the drop of a whole extent splits only a
+//!   record whose blocks it frees, and without snapshots deleting a file needs no space.
+//! * Blocks whose birth is below the horizon are held at their last drop. Their death is the era at
+//!   that time, because a clone may have entered any snapshot until then.
 
 use crate::btree::UPDATES_MAX;
 use crate::format::BlockNo;
 use crate::format::extent::Extent;
-use crate::format::references::{COUNT_MAX, SharedExtent};
+use crate::format::references::{COUNT_MAX, Hold, SharedExtent};
 use crate::format::wire::message::{Pool, PoolPart};
 use heapless::Vec;
 
@@ -33,15 +35,19 @@ pub(super) struct Recount {
     pub(super) freed: Option<Extent>,
     /// The part of the entry that is still to be applied.
     pub(super) rest: Option<PoolPart>,
+    /// Blocks without a reference were dropped again. They stay held.
+    pub(super) is_dropped_twice: bool,
 }
 
 impl Recount {
-    /// Plans an entry, given the first records that overlap or adjoin its blocks.
-    pub(super) fn plan(old: Window, entry: PoolPart) -> Recount {
+    /// Plans an entry, given the first records that overlap or adjoin its blocks. Those that lose
+    /// their last reference get the `hold`, or are freed.
+    pub(super) fn plan(old: Window, entry: PoolPart, hold: Option<Hold>) -> Recount {
         let blocks = entry.extent();
         // The last record of a full window serves only as a neighbour to merge with.
         let limit = old.get(WINDOW_MAX - 1).map_or(blocks.end(), |last| last.extent.start());
-        let mut recount = Recount { old, new: Vec::new(), freed: None, rest: None };
+        let mut recount =
+            Recount { old, new: Vec::new(), freed: None, rest: None, is_dropped_twice: false };
         let mut at = blocks.start();
         recount.keep(BlockNo(0), at);
         while at < limit && recount.freed.is_none() {
@@ -52,10 +58,15 @@ impl Recount {
             };
             let extent = Extent::between(at, end.min(limit));
             match (count, entry.pool == Pool::Add) {
-                (COUNT_MAX, _) => recount.push(extent, count),
-                (_, true) => recount.push(extent, count + 1),
+                (COUNT_MAX, _) => recount.push(extent, count, None),
+                (_, true) => recount.push(extent, count + 1, None),
+                (0, false) => {
+                    recount.keep(at, extent.end());
+                    recount.is_dropped_twice = true;
+                }
+                (1, false) if hold.is_some() => recount.push(extent, 0, hold),
                 (1, false) => recount.freed = Some(extent),
-                (_, false) => recount.push(extent, count - 1),
+                (_, false) => recount.push(extent, count - 1, None),
             }
             at = extent.end();
         }
@@ -67,21 +78,22 @@ impl Recount {
 
     /// Appends what the old records have of these blocks.
     fn keep(&mut self, start: BlockNo, end: BlockNo) {
-        for SharedExtent { extent, count } in self.old.clone() {
+        for SharedExtent { extent, count, hold } in self.old.clone() {
             let (start, end) = (start.max(extent.start()), end.min(extent.end()));
             if start < end {
-                self.push(Extent::between(start, end), count);
+                self.push(Extent::between(start, end), count, hold);
             }
         }
     }
 
-    fn push(&mut self, extent: Extent, count: u32) {
-        if let Some(last) = self.new.last_mut().filter(|last| last.count == 1 && count == 1)
+    fn push(&mut self, extent: Extent, count: u32, hold: Option<Hold>) {
+        if let Some(last) = self.new.last_mut().filter(|it| (it.count, it.hold) == (count, hold))
+            && hold.map_or(count == 1, |hold| !hold.is_run)
             && let Some(joined) = last.extent.joined(&extent)
         {
             last.extent = joined;
         } else {
-            self.new.push(SharedExtent { extent, count }).expect("at most NEW_MAX records");
+            self.new.push(SharedExtent { extent, count, hold }).expect("at most NEW_MAX records");
         }
     }
 }
@@ -100,7 +112,7 @@ mod tests {
         while let Some(entry) = next {
             let first = table.partition_point(|it| it.extent.end().0 < entry.start);
             let near = table[first..].iter().filter(|it| it.extent.start() <= entry.extent().end());
-            let recount = Recount::plan(near.take(WINDOW_MAX).copied().collect(), entry);
+            let recount = Recount::plan(near.take(WINDOW_MAX).copied().collect(), entry, None);
             table.splice(first..first + recount.old.len(), recount.new);
             freed.extend(recount.freed.iter().flat_map(|it| it.start().0..it.end().0));
             assert_ne!(recount.rest, next, "no progress");
@@ -126,9 +138,9 @@ mod tests {
                     freed.extend((after == 0).then_some(block));
                 }
                 let pool = if adds { Pool::Add } else { Pool::Drop };
-                prop_assert_eq!(apply(&mut table, PoolPart { pool, start, count }), freed);
+                prop_assert_eq!(apply(&mut table, PoolPart::new(pool, start, count)), freed);
                 let mut stored = [None; 200];
-                for SharedExtent { extent, count } in &table {
+                for SharedExtent { extent, count, .. } in &table {
                     stored[extent.start().0 as usize..extent.end().0 as usize].fill(Some(*count));
                 }
                 prop_assert_eq!(stored, counts);
@@ -142,8 +154,9 @@ mod tests {
 
     #[test]
     fn highest_count_never_falls() {
-        let entry = PoolPart { pool: Pool::Add, start: 5, count: 2 };
-        let mut table = std::vec![SharedExtent { extent: entry.extent(), count: COUNT_MAX - 1 }];
+        let entry = PoolPart::new(Pool::Add, 5, 2);
+        let mut table =
+            std::vec![SharedExtent { extent: entry.extent(), count: COUNT_MAX - 1, hold: None }];
         for pool in [Pool::Add, Pool::Add, Pool::Drop] {
             apply(&mut table, PoolPart { pool, ..entry });
             assert_eq!(table[0].count, COUNT_MAX);

@@ -56,8 +56,13 @@ fn answer() -> LeaderStatus {
         data_wait_ms: 0,
         blocks_quarantined: 0,
     };
-    let space =
-        Statfs { blocks: 1 << 18, blocks_free: 1 << 17, ino_next: Ino(100), blocks_saved: 0 };
+    let space = Statfs {
+        blocks: 1 << 18,
+        blocks_free: 1 << 17,
+        ino_next: Ino(100),
+        blocks_saved: 0,
+        blocks_held: 0,
+    };
     LeaderStatus {
         status,
         space,

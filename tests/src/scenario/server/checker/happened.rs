@@ -105,7 +105,7 @@ impl Applied {
         self.last.insert(client, number);
         planned.used.iter().for_each(|blkno| self.files[*blkno as usize] += 1);
         planned.freed.iter().for_each(|blkno| self.files[*blkno as usize] -= 1);
-        for PoolPart { pool, start, count } in planned.references {
+        for PoolPart { pool, start, count, .. } in planned.references {
             let blocks = &mut self.files[start as usize..][..count as usize];
             blocks.iter_mut().for_each(|it| *it += if pool == Pool::Add { 1 } else { -1 });
         }

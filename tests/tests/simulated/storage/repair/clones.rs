@@ -21,7 +21,11 @@ fn with_clones(count: u32) -> Draft {
     let mut draft = Draft::consistent();
     draft.add_clones();
     (0..count).for_each(|nth| draft.file(20 + u64::from(nth), TEMPLATE, 200, true));
-    draft.shared.push(SharedExtent { extent: Extent::new(BlockNo(TEMPLATE), 200), count });
+    draft.shared.push(SharedExtent {
+        extent: Extent::new(BlockNo(TEMPLATE), 200),
+        count,
+        hold: None,
+    });
     draft
 }
 

@@ -1,0 +1,141 @@
+//! The mount's part in snapshots: it fetches their list on demand, and answers the leader's
+//! notices.
+//!
+//! # Invariants
+//!
+//! * A notice and a new leader make the list unknown, and void the request for it that is in
+//!   flight.
+//! * The list stays unknown until the notice is answered, so no read of a snapshot begins
+//!   meanwhile.
+//! * The answer waits for the reads in progress, and for the commit of all earlier additions of
+//!   references. It waits for no lock and no loan.
+
+use super::Violation;
+use super::commit::Commit;
+use super::conditions::Conditions;
+use super::engine::Engine;
+use super::link::Link;
+use super::slots::{Park, PendingAnswer, Stage};
+use crate::client::op::Op;
+use crate::client::op::checksums::ChecksumOp;
+use crate::format::snapshots::InoKind;
+use crate::format::wire::Kind;
+use crate::format::wire::message::{ClientAnswer, ClientRequest, Pool, SnapshotList};
+use crate::mutant;
+use crate::net::Ticket;
+use crate::node::Next;
+use outrider_hal::Instant;
+
+/// The part of a mount that follows the snapshots.
+#[derive(Debug, Default)]
+pub(super) struct Snapshots {
+    /// The unanswered notice, and the number of edits at its arrival.
+    notice: Option<(Ticket, u64)>,
+    /// The era from which the list continues.
+    from: u64,
+    /// The answer to the request in flight counts.
+    is_requested: bool,
+    retry_at: Instant,
+}
+
+impl Snapshots {
+    /// Forgets the list, and the notice of an earlier leader.
+    pub(super) fn forget(&mut self, engine: &mut Engine<'_>) {
+        *self = Snapshots::default();
+        mutant!(SnapshotListCached if engine.reader.snapshots.ready().is_some() => return);
+        if engine.reader.snapshots.ready().is_some() {
+            // Each must check its snapshot again before the reader gets its request.
+            engine.slots.wake(|park| matches!(park, Park::Fill { asked: false, .. }));
+        }
+        engine.reader.snapshots.forget();
+    }
+
+    /// Handles a notice, whose root is already recorded.
+    pub(super) fn on_notice(
+        &mut self,
+        ticket: Ticket,
+        commit: &mut Commit,
+        engine: &mut Engine<'_>,
+    ) {
+        self.forget(engine);
+        self.notice = Some((ticket, engine.items.edits()));
+        if has_additions(engine) {
+            commit.request_for_revoke();
+        }
+    }
+
+    /// Takes a part of the list.
+    pub(super) fn on_list(
+        &mut self,
+        list: &SnapshotList<'_>,
+        engine: &mut Engine<'_>,
+    ) -> Result<(), Violation> {
+        if core::mem::take(&mut self.is_requested) {
+            let known = &mut engine.reader.snapshots;
+            if known.extend(list.iter(), list.next().is_none()).is_err() {
+                known.forget();
+                self.from = 0;
+                return Err(Violation);
+            }
+            match list.next() {
+                Some(from) => self.from = from,
+                None => engine.slots.wake(|park| *park == Park::Snapshots),
+            }
+        }
+        Ok(())
+    }
+
+    /// The leader has refused the request, which is not repeated before this time.
+    pub(super) fn on_refused(&mut self, later: Instant) {
+        (self.is_requested, self.retry_at) = (false, later);
+    }
+
+    /// Answers the notice, and requests the list if an operation waits for it.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        mount: Conditions,
+        engine: &mut Engine<'_>,
+        link: &mut Link<'_>,
+    ) -> Next {
+        if let Some((ticket, edits)) = self.notice {
+            let is_committed = !has_additions(engine) || engine.journal.recorded() >= edits;
+            mutant!(NoticeAnsweredBeforeCommit => let is_committed = true);
+            // The journal of a mount that has failed may have additions.
+            if !is_committed || is_reading_snapshot(engine) || mount.has_ended() {
+                return Next::Idle;
+            }
+            link.answer(ticket, Ok(ClientAnswer::SnapshotsChanged));
+            self.notice = None;
+        }
+        if !engine.slots.waits(|park| *park == Park::Snapshots) || mount.is_quiescing {
+            return Next::Idle;
+        }
+        if now < self.retry_at {
+            return Next::At(self.retry_at);
+        }
+        if link.can_send(Kind::ListSnapshots) {
+            self.is_requested = link.send(&ClientRequest::ListSnapshots(self.from));
+        }
+        Next::Idle
+    }
+}
+
+fn has_additions(engine: &Engine<'_>) -> bool {
+    engine.loans.blocks.references.uncommitted().iter().any(|it| it.pool == Pool::Add)
+}
+
+fn is_reading_snapshot(engine: &mut Engine<'_>) -> bool {
+    mutant!(NoticeAnsweredDuringRead => return false);
+    engine.reader.is_reading_snapshot()
+        || (0..engine.slots.high_water()).any(|at| {
+            matches!(engine.slots.stage(at), Stage::Answering | Stage::Transferring)
+                && matches!(
+                    engine.slots.body(at).request.op,
+                    Op::Read { ino, .. }
+                    | Op::ReadPages { ino, .. }
+                    | Op::Checksums(ChecksumOp { ino, .. }) if InoKind::of(ino) == InoKind::InView
+                )
+                && !matches!(engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
+        })
+}

@@ -1,0 +1,100 @@
+//! The reader's list of snapshots, and the translation of a view's inode numbers.
+//!
+//! A fill lies within one lock group, and so within one view. Keys change only in their inode
+//! number, which keeps their order. The directory of a back reference stays the live one.
+
+use crate::arena::{Arena, ArenaFull};
+use crate::client::items;
+use crate::error::Corruption;
+use crate::format::Ino;
+use crate::format::item::{DirentRecord, ValueBuf};
+use crate::format::key::{ItemKey, Key, KeyBytes, Zone};
+use crate::format::snapshots::{Snapshot, SnapshotState, SnapshotTable, View};
+use crate::mutant;
+use zerocopy::{FromBytes, transmute};
+
+/// The snapshots that are ready, as far as they are known.
+pub struct KnownSnapshots<'m> {
+    table: SnapshotTable<'m>,
+    is_complete: bool,
+}
+
+impl<'m> KnownSnapshots<'m> {
+    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<KnownSnapshots<'m>, ArenaFull> {
+        Ok(KnownSnapshots { table: SnapshotTable::carve(arena)?, is_complete: false })
+    }
+
+    /// All of them, if they are known.
+    #[must_use]
+    pub fn ready(&self) -> Option<&[Snapshot]> {
+        self.is_complete.then(|| self.table.all())
+    }
+
+    /// Takes the next snapshots of a list, in any state.
+    pub fn extend(
+        &mut self,
+        next: impl Iterator<Item = Snapshot>,
+        is_last: bool,
+    ) -> Result<(), Corruption> {
+        next.filter(|it| it.state == SnapshotState::Ready)
+            .try_for_each(|it| self.table.push(&it))?;
+        self.is_complete = is_last;
+        Ok(())
+    }
+
+    /// Makes them unknown. No fill of a view may be requested until they are known again.
+    pub fn forget(&mut self) {
+        self.table.clear();
+        self.is_complete = false;
+    }
+
+    pub(super) fn view_of(&self, key: &items::Key) -> Option<View> {
+        View::find(self.ready()?, inode_of(key)?)
+    }
+}
+
+/// The inode whose item has this key.
+#[must_use]
+pub fn inode_of(key: &items::Key) -> Option<Ino> {
+    let bytes: KeyBytes = transmute!(*key);
+    let key = Key::from(bytes);
+    (key.zone == Zone::Fs as u8).then_some(Ino(key.first))
+}
+
+/// A key of the item cache, as the runs have it.
+pub(super) fn stored_key(view: Option<&View>, key: &items::Key) -> KeyBytes {
+    let bytes: KeyBytes = transmute!(*key);
+    let Some(view) = view else { return bytes };
+    let key = Key::from(bytes);
+    Key { first: view.twin(Ino(key.first)).0, ..key }.into()
+}
+
+/// A key of the runs, as the item cache has it.
+pub(super) fn shown_key(view: Option<&View>, bytes: &KeyBytes) -> items::Key {
+    let Some(view) = view else { return transmute!(*bytes) };
+    let key = Key::from(*bytes);
+    let first = view.shown(Ino(key.first)).expect("a fill stays within its view").0;
+    transmute!(KeyBytes::from(Key { first, ..key }))
+}
+
+/// A value of the runs, as the item cache has it. An entry that names no inode of the view becomes
+/// invalid.
+pub(super) fn shown_value<'v>(
+    view: &View,
+    key: &KeyBytes,
+    value: &'v [u8],
+    room: &'v mut ValueBuf,
+) -> &'v [u8] {
+    mutant!(EntryNotRelocated => return value);
+    let Ok(ItemKey::Dirent { .. } | ItemKey::Readdir { .. } | ItemKey::Backref { .. }) =
+        ItemKey::parse(&(*key).into())
+    else {
+        return value;
+    };
+    let copy = &mut room[..value.len()];
+    copy.copy_from_slice(value);
+    if let Ok((entry, _)) = DirentRecord::mut_from_prefix(copy) {
+        entry.ino = view.shown(entry.ino.into()).unwrap_or_default().into();
+    }
+    copy
+}
