@@ -3,16 +3,18 @@
 //! ```text
 //! Fixed       verify the super block, its spare, the quorum blocks and the root ring
 //! Reserves    claim the reserves of the newest root
-//! Trees       verify the nodes and records of every btree but those of shared blocks
+//! Trees       verify the nodes and records of every btree but those of sharing
 //! Clients     cross-check the records of each client
 //! FreeTrees   compare the free trees by block and by length
-//! Trees       verify the queue of references and the table of shared blocks
-//! Counted     claim the blocks that those two have
+//! Trees       verify the snapshots' records, the queue of references and the shared blocks
+//! Counted     claim the blocks that the last two have
 //! Clashes     find runs that overlap illegally or share an ID
 //! Runs        verify every block and item of every run
 //! Items       cross-check the newest version of every item (see `items`)
 //! Counts      compare the counts of shared blocks with the extents (see `shared`)
-//! Leaks       find blocks without an owner ------------> Done, unless a block may be stale
+//! Snapshot    verify each snapshot's manifest, and its runs that are not live (see `snapshots`)
+//! Leaks       find blocks without an owner
+//! SnapshotData  on request (see `snapshot_data`) ------> Done, unless a block may be stale
 //! Reread      read the ring again ---------------------> Done, unless there is a newer root
 //!   |   |
 //!   |   +--> ConfirmPin (pinned, same term) -----------> Done, if the pin held
@@ -86,6 +88,8 @@ mod ring;
 mod run;
 mod runs;
 mod shared;
+mod snapshot_data;
+mod snapshots;
 mod table;
 mod walk;
 mod xattr;
@@ -95,14 +99,15 @@ pub use finding::{Counts, Finding, Holder, Id, Limit, Problem};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Limits, Pins, RequestId};
 use crate::error::{Corruption, Error, Stop};
-use crate::format::btree::TreeRoot;
+use crate::format::btree::{HEIGHT_MAX, TreeRoot};
 use crate::format::extent::Extent;
 use crate::format::layout::spare_blkno;
 use crate::format::layout::{FIRST_BLKNO, QUORUM_BLKNO, RING_BLOCKS, ROOT_BLKNO, SUPER_BLKNO};
 use crate::format::quorum::{self, SLOTS, Slot};
 use crate::format::root::{RESERVE_EXTENTS, Root, RootBlock, TAKEOVER_ROUNDS};
+use crate::format::snapshots::Snapshot;
 use crate::format::super_block::{Super, SuperError, Unverified};
-use crate::format::{Block, BlockNo, CommitNo, Term};
+use crate::format::{Block, BlockNo, CommitNo, RunId, Term};
 use crate::node::{More, OnDevice};
 use clients::Clients;
 use finding::FindingQueue;
@@ -114,6 +119,8 @@ use ring::Rings;
 use run::{Progress, RunCheck};
 use runs::{RunConflict, Runs};
 use shared::Shared;
+use snapshot_data::Pass;
+use snapshots::Snapshots;
 use walk::{Advance, Walk};
 
 /// Maximum number of attempts on a volume that changes during the check.
@@ -134,8 +141,9 @@ const fn limits(blocks: u64) -> Limits {
     Limits {
         frames: if frames < 320 { 320 } else { frames },
         dirty: 0,
-        // A node; a run's item block with its index and its filter; three blocks of a merge.
-        pins: 8,
+        // A node; a run's item block with its index and its filter; three blocks of a merge; two
+        // paths through the table of shared blocks.
+        pins: 2 * HEIGHT_MAX as u32,
         creates: 0,
         requests: 1,
         fresh: 0,
@@ -154,12 +162,14 @@ enum TreeName {
     OpenSeqs,
     Freed,
     Quarantine,
+    Snapshots,
+    Working,
     References,
     Shared,
 }
 
 impl TreeName {
-    const ALL: [TreeName; 10] = [
+    const ALL: [TreeName; 12] = [
         TreeName::Manifest,
         TreeName::FreeByBlock,
         TreeName::FreeByLength,
@@ -168,6 +178,8 @@ impl TreeName {
         TreeName::OpenSeqs,
         TreeName::Freed,
         TreeName::Quarantine,
+        TreeName::Snapshots,
+        TreeName::Working,
         TreeName::References,
         TreeName::Shared,
     ];
@@ -185,6 +197,8 @@ impl TreeName {
             TreeName::Quarantine => (8, &root.quarantine),
             TreeName::References => (9, &root.references),
             TreeName::Shared => (10, &root.shared),
+            TreeName::Snapshots => (11, &root.snapshots),
+            TreeName::Working => (12, &root.working),
         }
     }
 
@@ -216,8 +230,12 @@ enum Phase {
     Items,
     /// Comparing the counts of shared blocks, from the region with this index on.
     Counts(usize),
+    /// Checking the manifest and the runs of the snapshot with this index.
+    Snapshot(usize),
     /// Searching from this block for blocks without an owner.
     Leaks(BlockNo),
+    /// Checking that the blocks of the snapshot with this index are protected.
+    SnapshotData(usize, Pass),
     /// Rereading the ring block with this index, to detect a newer root.
     Reread(u64),
     /// Waiting for the caller to report whether the pin held.
@@ -254,6 +272,8 @@ pub struct Check<'m> {
     runs: Runs<'m>,
     clients: Clients<'m>,
     shared: Shared<'m>,
+    snapshots: Snapshots<'m>,
+    wants_snapshot_data: bool,
     run: Option<RunCheck>,
     items: Items<'m>,
     /// A structure that could own blocks was not read.
@@ -292,6 +312,8 @@ impl<'m> Check<'m> {
             runs: Runs::carve(arena, blocks)?,
             clients: Clients::carve(arena, volume.fields().limits.clients.get())?,
             shared: Shared::carve(arena, volume)?,
+            snapshots: Snapshots::carve(arena)?,
+            wants_snapshot_data: false,
             run: None,
             items: Items::carve(arena, volume)?,
             partial: false,
@@ -300,6 +322,18 @@ impl<'m> Check<'m> {
             log: FindingQueue::new(),
             counts: Counts::default(),
         })
+    }
+
+    /// Also checks that no block of a snapshot's files can be overwritten or freed. For each
+    /// snapshot, that reads its items and the live ones again. Must be called before the first step.
+    pub fn include_snapshot_data(&mut self) {
+        self.wants_snapshot_data = true;
+    }
+
+    /// The snapshots whose records have been read, oldest first.
+    #[must_use]
+    pub fn snapshots(&self) -> &[Snapshot] {
+        &self.snapshots.all
     }
 
     /// Takes the next finding. The check pauses while its queue of findings is full.
@@ -406,7 +440,9 @@ impl<'m> Check<'m> {
             | Phase::Runs(_)
             | Phase::Items
             | Phase::Counts(_)
+            | Phase::Snapshot(_)
             | Phase::Leaks(_)
+            | Phase::SnapshotData(..)
             | Phase::ConfirmPin
             | Phase::Done
             | Phase::Busy => None,
@@ -504,6 +540,7 @@ impl<'m> Check<'m> {
         self.map.clear();
         self.runs.clear();
         self.clients.clear();
+        self.snapshots.clear();
         self.run = None;
         (self.partial, self.items_partial) = (false, false);
         (self.log, self.counts) = (FindingQueue::new(), Counts::default());
@@ -560,23 +597,29 @@ impl<'m> Check<'m> {
         }
     }
 
+    /// Claims the node that the walk has reached. Returns false if the walk must skip it.
+    fn admit_node(&mut self, blkno: BlockNo) -> bool {
+        let extent = Extent::new(blkno, 1);
+        let copies = Extent::new(blkno, self.volume.volume().node_blocks());
+        if !copies.is_inside(self.volume.blocks()) {
+            self.log.put(Id::Node, extent, Corruption::Bounds);
+        } else if !self.map.visit(blkno) {
+            self.log.put(Id::Double, extent, Problem::MISMATCH);
+        } else {
+            self.counts.nodes += 1;
+            self.records.claim(copies, Holder::Nodes, None, &mut self.counts);
+            return true;
+        }
+        self.walk.refuse();
+        false
+    }
+
     fn step_tree(&mut self, number: usize) -> Result<(), Stop> {
         let name = TreeName::ALL[number];
         match self.walk.advance(self.volume.is_redundant(), &mut self.cache, &mut self.pins)? {
             Advance::Node(blkno) => {
-                let extent = Extent::new(blkno, 1);
-                let copies = Extent::new(blkno, self.volume.volume().node_blocks());
-                if !copies.is_inside(self.volume.blocks()) {
+                if !self.admit_node(blkno) {
                     self.records.set_partial(name);
-                    self.log.put(Id::Node, extent, Corruption::Bounds);
-                    self.walk.refuse();
-                } else if !self.map.visit(blkno) {
-                    self.log.put(Id::Double, extent, Problem::MISMATCH);
-                    self.records.set_partial(name);
-                    self.walk.refuse();
-                } else {
-                    self.counts.nodes += 1;
-                    self.records.claim(copies, Holder::Nodes, None, &mut self.counts);
                 }
             }
             Advance::Item(blkno, key, value) => {
@@ -586,6 +629,7 @@ impl<'m> Check<'m> {
                     runs: &mut self.runs,
                     clients: &mut self.clients,
                     shared: &mut self.shared,
+                    snapshots: &mut self.snapshots,
                     counts: &mut self.counts,
                     log: &mut self.log,
                 };
@@ -641,7 +685,7 @@ impl<'m> Check<'m> {
             self.log.put(Id::FreeTrees, Extent::new(node, 1), Problem::MISMATCH);
         }
         self.map.begin_counted();
-        self.enter_tree(TreeName::References as usize);
+        self.enter_tree(TreeName::Snapshots as usize);
     }
 
     fn step_counted(&mut self, from: BlockNo) {
@@ -652,8 +696,12 @@ impl<'m> Check<'m> {
             self.phase = Phase::Counted(counted.end());
             return;
         }
+        let root = self.root.as_ref().expect("there is a root");
         if self.records.has_all_counts() {
-            self.shared.check_root(self.root.as_ref().expect("there is a root"), &mut self.log);
+            self.shared.check_root(root, &mut self.log);
+        }
+        if !self.records.is_partial(TreeName::Snapshots) {
+            self.snapshots.check_root(&self.volume, root, &mut self.log);
         }
         self.partial = TreeName::ALL.iter().any(|name| self.records.is_partial(*name));
         if self.runs.is_full() {
@@ -688,32 +736,49 @@ impl<'m> Check<'m> {
     }
 
     fn step_runs(&mut self, at: usize) -> Result<(), Stop> {
-        let Some(run) = &mut self.run else {
-            let Some(run) = self.runs.get(at) else {
-                self.enter_items();
-                return Ok(());
-            };
+        let Some(run) = self.runs.get(at) else {
+            self.enter_items();
+            return Ok(());
+        };
+        if self.run.is_none() {
             if self.clients.is_run_lent(run.entry.run().0) {
                 self.log.put(Id::Number, Extent::new(run.leaf, 1), Problem::MISMATCH);
             }
             self.counts.runs += 1;
             self.run = Some(RunCheck::new(run, &mut self.cache));
-            return Ok(());
-        };
+        } else if let Some(whole) = self.step_run(run.entry.run())? {
+            self.items_partial |= !whole;
+            self.phase = Phase::Runs(at + 1);
+        }
+        Ok(())
+    }
+
+    /// Continues the check of the current run. At its end, returns whether all items were readable.
+    /// Stops only to wait.
+    fn step_run(&mut self, id: RunId) -> Result<Option<bool>, Stop> {
+        let run = self.run.as_mut().expect("a run is being checked");
         let volume = self.volume.volume();
         let name_key = &self.volume.fields().name_key;
         let volume_blocks = self.volume.blocks();
         let context = run::Context { volume: &volume, volume_blocks, name_key };
         let sum = self.sum.as_deref_mut().expect("the sum was carved");
-        match run.step(&context, sum, &mut self.cache, &mut self.pins, &mut self.log)? {
-            Progress::More => {}
-            Progress::Done { whole, items } => {
-                self.items_partial |= !whole;
+        let whole = match run.step(&context, sum, &mut self.cache, &mut self.pins, &mut self.log) {
+            Ok(Progress::More) => return Ok(None),
+            Ok(Progress::Done { whole, items }) => {
                 self.counts.items += u64::from(items);
-                (self.run, self.phase) = (None, Phase::Runs(at + 1));
+                whole
             }
+            Err(Stop::Fail(error)) => {
+                self.log.put(Id::RunItems, Extent::new(failed_at(error), 1), error);
+                false
+            }
+            Err(wait @ Stop::Wait(_)) => return Err(wait),
+        };
+        if !whole {
+            self.snapshots.damaged_runs.push(id);
         }
-        Ok(())
+        self.run = None;
+        Ok(Some(whole))
     }
 
     fn enter_items(&mut self) {
@@ -721,10 +786,10 @@ impl<'m> Check<'m> {
         let next_ino = self.fields().next_ino.get();
         self.items.begin(next_ino, &self.runs, limits(self.volume.blocks()).frames);
         self.clients.sort();
-        self.phase = match self.items_partial {
-            true => Phase::Leaks(FIRST_BLKNO),
-            false => Phase::Items,
-        };
+        match self.items_partial {
+            true => self.enter_snapshot(0),
+            false => self.phase = Phase::Items,
+        }
     }
 
     fn step_items(&mut self) -> Result<(), Stop> {
@@ -746,7 +811,10 @@ impl<'m> Check<'m> {
 
     fn step_counts(&mut self, from: usize) {
         let next = self.records.has_all_counts().then(|| self.shared.compare(from, &mut self.log));
-        self.phase = next.flatten().map_or(Phase::Leaks(FIRST_BLKNO), Phase::Counts);
+        match next.flatten() {
+            Some(next) => self.phase = Phase::Counts(next),
+            None => self.enter_snapshot(0),
+        }
     }
 
     fn step_leaks(&mut self, from: BlockNo) {
@@ -755,9 +823,12 @@ impl<'m> Check<'m> {
                 self.log.put(Id::Leak, leak, Problem::MISMATCH);
                 self.phase = Phase::Leaks(leak.end());
             }
-            None if self.log.is_stale => self.phase = Phase::Reread(0),
-            None => self.phase = Phase::Done,
+            None => self.enter_snapshot_data(0),
         }
+    }
+
+    fn end_attempt(&mut self) {
+        self.phase = if self.log.is_stale { Phase::Reread(0) } else { Phase::Done };
     }
 
     /// Decides how to end after the ring has been reread.
@@ -808,7 +879,9 @@ impl<'m> Check<'m> {
             Phase::Runs(at) => self.step_runs(at)?,
             Phase::Items => self.step_items()?,
             Phase::Counts(from) => self.step_counts(from),
+            Phase::Snapshot(index) => self.step_snapshot(index)?,
             Phase::Leaks(from) => self.step_leaks(from),
+            Phase::SnapshotData(index, pass) => self.step_snapshot_data(index, pass)?,
         }
         Ok(())
     }
@@ -833,10 +906,10 @@ impl<'m> Check<'m> {
                 self.log.put(Id::RunItems, Extent::new(failed_at(error), 1), error);
                 self.cache.release(&mut self.pins);
                 self.pins.begin(JOB);
-                self.phase = match self.phase {
-                    Phase::Runs(at) => Phase::Runs(at + usize::from(self.run.take().is_some())),
-                    _ => Phase::Leaks(FIRST_BLKNO),
-                };
+                match self.phase {
+                    Phase::Items => self.enter_snapshot(0),
+                    _ => self.end_attempt(),
+                }
             }
         }
         if self.runnable { More::Yes } else { More::No }

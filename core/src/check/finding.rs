@@ -11,6 +11,7 @@ use crate::format::block::Magic;
 use crate::format::extent::Extent;
 use crate::format::key::Key;
 use crate::format::run::RunBlock;
+use crate::format::snapshots::Era;
 use crate::format::{BlockNo, RunId};
 use outrider_hal::IoError;
 
@@ -106,6 +107,14 @@ ids! {
     QueuedReferences = "E-QUEUED-REFERENCES",
     /// The root's count of the blocks that sharing saves is wrong.
     SavedBlocks = "E-SAVED-BLOCKS",
+    /// The root's count of the blocks that are held for snapshots is wrong.
+    HeldBlocks = "E-HELD-BLOCKS",
+    /// A number in the root or in a snapshot's record does not match the snapshots.
+    SnapshotCount = "E-SNAPSHOT-COUNT",
+    /// Blocks of a snapshot may be overwritten or freed.
+    SnapshotBlocks = "E-SNAPSHOT-BLOCKS",
+    /// Some items of a snapshot cannot be read. Another finding has the cause.
+    SnapshotDamaged = "E-SNAPSHOT-DAMAGED",
     /// A tree or a flag needs a feature that the volume lacks.
     Feature = "E-FEATURE",
     /// The root inode is missing or is not a valid root directory.
@@ -237,9 +246,25 @@ pub struct Finding {
     pub wrong: Problem,
     /// The run, if the finding is a bad block of a run.
     pub run: Option<RunId>,
+    /// The snapshot that it concerns; for a run that is not live, the oldest that lists it.
+    pub snapshot: Option<Era>,
 }
 
 impl Finding {
+    /// A finding about blocks.
+    #[must_use]
+    pub fn new(id: Id, extent: Extent, wrong: Problem) -> Finding {
+        let (blkno, blocks) = (extent.start(), extent.len());
+        Finding { id, blkno, blocks, key: None, wrong, run: None, snapshot: None }
+    }
+
+    /// Whether it concerns only what snapshots read, and ends with their deletion.
+    #[must_use]
+    pub fn is_confined_to_snapshots(&self) -> bool {
+        self.snapshot.is_some()
+            && !matches!(self.id, Id::Double | Id::SnapshotCount | Id::SnapshotBlocks)
+    }
+
     /// The finding as a report for the leader, if it is a bad block of a run, a tree node or a
     /// copy of the newest root. The `seq` of a node or root is unknown.
     #[must_use]
@@ -283,7 +308,7 @@ pub enum Holder {
     Nodes,
     /// Runs.
     Runs,
-    /// Files. A shared block counts once.
+    /// Files, and all that is held for snapshots. A shared block counts once.
     Files,
 }
 
@@ -361,11 +386,19 @@ pub(super) struct FindingQueue {
     /// At least one finding may be caused by a stale root.
     pub(super) is_stale: bool,
     pub(super) limit: Option<Limit>,
+    /// The snapshot that new findings concern.
+    pub(super) snapshot: Option<Era>,
 }
 
 impl FindingQueue {
     pub(super) const fn new() -> FindingQueue {
-        FindingQueue { findings: heapless::Deque::new(), count: 0, is_stale: false, limit: None }
+        FindingQueue {
+            findings: heapless::Deque::new(),
+            count: 0,
+            is_stale: false,
+            limit: None,
+            snapshot: None,
+        }
     }
 
     /// Whether the queue has room for all findings of one step.
@@ -375,29 +408,31 @@ impl FindingQueue {
 
     /// Reports a finding about blocks.
     pub(super) fn put(&mut self, id: Id, extent: Extent, wrong: impl Into<Problem>) {
-        let (blkno, blocks) = (extent.start(), extent.len());
-        self.add(Finding { id, blkno, blocks, key: None, wrong: wrong.into(), run: None });
+        self.add(Finding::new(id, extent, wrong.into()));
     }
 
     /// Reports a mismatch about blocks, with the key of the item that refers to them, if any.
     pub(super) fn put_blocks(&mut self, id: Id, extent: Extent, key: Option<Key>) {
-        let (blkno, blocks) = (extent.start(), extent.len());
-        self.add(Finding { id, blkno, blocks, key, wrong: Problem::MISMATCH, run: None });
+        self.add(Finding { key, ..Finding::new(id, extent, Problem::MISMATCH) });
     }
 
     /// Reports a bad block of a run.
     pub(super) fn put_run_block(&mut self, id: Id, at: &RunBlock, wrong: impl Into<Problem>) {
         let (blkno, run) = (at.blkno, Some(at.run));
-        self.add(Finding { id, blkno, blocks: 1, key: None, wrong: wrong.into(), run });
+        self.add(Finding { run, ..Finding::new(id, Extent::new(blkno, 1), wrong.into()) });
     }
 
     /// Reports a finding about an item.
     pub(super) fn put_item(&mut self, id: Id, at: (BlockNo, Key), wrong: impl Into<Problem>) {
         let (blkno, key) = at;
-        self.add(Finding { id, blkno, blocks: 1, key: Some(key), wrong: wrong.into(), run: None });
+        self.add(Finding {
+            key: Some(key),
+            ..Finding::new(id, Extent::new(blkno, 1), wrong.into())
+        });
     }
 
     fn add(&mut self, finding: Finding) {
+        let finding = Finding { snapshot: self.snapshot, ..finding };
         self.findings.push_back(finding).expect("a step begins with room for all it can find");
         self.count += 1;
         let fixed =

@@ -18,6 +18,7 @@ use crate::error::Corruption;
 use crate::format::extent::Extent;
 use crate::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping, parse_symlink_part};
 use crate::format::key::{ItemKey, Key, NameSecret};
+use crate::format::snapshots::Era;
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 
 /// The root directory.
@@ -68,6 +69,7 @@ pub(super) struct InodeCheck {
 pub(super) struct Mapped {
     pub(super) extent: Extent,
     pub(super) is_cloned: bool,
+    pub(super) birth: Era,
     pub(super) place: Place,
 }
 
@@ -274,20 +276,21 @@ impl InodeCheck {
             log.put_item(Id::ExtentOrder, place, Corruption::Order);
         }
         self.extent_end = end;
-        let mapped =
-            |at, is_cloned| Some(Mapped { extent: Extent::new(at, file.len), is_cloned, place });
+        let mapped = |at, is_cloned, birth| {
+            Some(Mapped { extent: Extent::new(at, file.len), is_cloned, birth, place })
+        };
         match file.mapping {
             Mapping::Data(written) => {
                 self.online = self.online.saturating_add(file.len);
                 self.data_end = end;
-                mapped(written.at, written.is_cloned)
+                mapped(written.at, written.is_cloned, written.birth)
             }
-            Mapping::Reserved(at) => mapped(at, false),
+            Mapping::Reserved(at) => mapped(at, false, Era(0)),
             Mapping::Offline | Mapping::OfflineReserved(_) => {
                 self.offline = self.offline.saturating_add(file.len);
                 self.data_end = end;
                 match file.mapping {
-                    Mapping::OfflineReserved(at) => mapped(at, false),
+                    Mapping::OfflineReserved(at) => mapped(at, false, Era(0)),
                     Mapping::Data(_) | Mapping::Reserved(_) | Mapping::Offline => None,
                 }
             }

@@ -64,7 +64,7 @@ pub(super) struct Context<'a, 'm> {
 pub(super) struct Items<'m> {
     phase: Phase,
     frames: u32,
-    merge: Merge<'m>,
+    pub(super) merge: Merge<'m>,
     inode: InodeCheck,
     /// The blocks of the last extent that are still to be claimed.
     mapped: Option<Mapped>,
@@ -181,6 +181,9 @@ impl<'m> Items<'m> {
             }
         }
         let mapped = self.inode.take(&item, value, place, log, differences);
+        if let Some(mapped) = &mapped {
+            context.records.check_birth(mapped.birth, place, context.log);
+        }
         // An extent outside the volume was already reported by the run check.
         self.mapped = mapped.filter(|mapped| mapped.extent.is_inside(context.volume_blocks));
         self.claim(context);
@@ -188,7 +191,7 @@ impl<'m> Items<'m> {
 
     /// Claims the blocks of `mapped` before its first counted range, and weighs that range.
     fn claim(&mut self, context: &mut Context<'_, '_>) {
-        let Some(Mapped { extent, is_cloned, place }) = self.mapped.take() else { return };
+        let Some(Mapped { extent, is_cloned, birth, place }) = self.mapped.take() else { return };
         if is_cloned {
             context.shared.take_flag(place, context.log);
             // A lost record may have allowed further owners.
@@ -207,7 +210,8 @@ impl<'m> Items<'m> {
                 context.log.put_blocks(Id::SharedFlag, counted, Some(place.1));
             }
         }
-        self.mapped = (!rest.is_empty()).then_some(Mapped { extent: rest, is_cloned, place });
+        self.mapped =
+            (!rest.is_empty()).then_some(Mapped { extent: rest, is_cloned, birth, place });
     }
 
     fn end_inode(&mut self, context: &mut Context<'_, '_>) {

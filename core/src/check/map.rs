@@ -6,6 +6,7 @@
 //! * Both free trees toggle `edges` at each extent's first block and at the block after its last.
 //!   The remaining bits therefore delimit exactly the blocks that are free in only one tree.
 //! * Once the free trees are compared, `edges` holds the [counted](super::shared) blocks instead.
+//! * Once the leaks are found, `owned` holds the [protected](super::snapshot_data) blocks instead.
 
 use crate::arena::{Arena, ArenaFull};
 use crate::format::BlockNo;
@@ -94,7 +95,19 @@ impl<'m> Map<'m> {
         (start < upto).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
     }
 
-    /// Marks a block as a visited node. Returns whether this is the first visit.
+    /// Marks an extent inside the volume as protected.
+    pub(super) fn protect(&mut self, extent: Extent) {
+        mark(self.owned, extent);
+    }
+
+    /// The first range of an extent inside the volume that is not protected.
+    pub(super) fn unprotected(&self, within: Extent) -> Option<Extent> {
+        let start = find(self.owned, within.start().0, within.end().0, false);
+        let upto = find(self.owned, start, within.end().0, true);
+        (start < upto).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
+    }
+
+    /// Marks a node, or the start of a held run, as visited. Returns whether it was not before.
     pub(super) fn visit(&mut self, blkno: BlockNo) -> bool {
         let (word, mask) = bit(blkno.0);
         let first = self.nodes[word] & mask == 0;

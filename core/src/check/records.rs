@@ -11,6 +11,7 @@ use super::finding::{Counts, FindingQueue, Holder, Id, Place, Problem};
 use super::map::Map;
 use super::runs::{Run, Runs};
 use super::shared::Shared;
+use super::snapshots::Snapshots;
 use crate::error::Corruption;
 use crate::format::extent::Extent;
 use crate::format::file_set::FileRanges;
@@ -20,6 +21,7 @@ use crate::format::records::{
     QuarantineKey, extent, list,
 };
 use crate::format::root::{LEVELS, Root};
+use crate::format::snapshots::Era;
 use crate::format::wire::message::AT_ONCE_MAX;
 use crate::format::{BlockNo, ClientId};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
@@ -48,6 +50,7 @@ struct Counters {
     run: u64,
     commit: u64,
     round: u64,
+    era: u64,
 }
 
 /// The state that records are added to and checked against.
@@ -56,6 +59,7 @@ pub(super) struct Context<'a, 'm> {
     pub(super) runs: &'a mut Runs<'m>,
     pub(super) clients: &'a mut Clients<'m>,
     pub(super) shared: &'a mut Shared<'m>,
+    pub(super) snapshots: &'a mut Snapshots<'m>,
     pub(super) counts: &'a mut Counts,
     pub(super) log: &'a mut FindingQueue,
 }
@@ -89,7 +93,7 @@ fn nothing(bytes: &[u8]) -> Result<(), Corruption> {
 }
 
 /// Parses and validates a manifest record.
-fn run_entry<'v>(
+pub(super) fn run_entry<'v>(
     key: &'v [u8],
     value: &'v [u8],
     volume_blocks: u64,
@@ -129,6 +133,7 @@ impl Records {
             run: fields.next_run.get(),
             commit: root.commit().0.saturating_add(1),
             round: root.term().round().saturating_add(1),
+            era: u64::from(fields.era.get()) + 1,
         };
         *self = Records { counters, ..Records::new(self.volume_blocks) };
     }
@@ -189,7 +194,18 @@ impl Records {
                 self.check_next(leaf, commit, self.counters.commit, context.log);
                 context.shared.take_queued(value, context.map)
             }
-            TreeName::Shared => context.shared.take_record(key, value, context.map),
+            TreeName::Shared => {
+                let record = context.shared.take_record(key, value, context.map)?;
+                if let Some(hold) = record.hold {
+                    self.check_next(leaf, hold.death.0.into(), self.counters.era, context.log);
+                    if !self.is_partial(TreeName::Snapshots) && !context.snapshots.explain(hold) {
+                        context.log.put(Id::Leak, record.extent, Problem::MISMATCH);
+                    }
+                }
+                Ok(())
+            }
+            TreeName::Snapshots => context.snapshots.take(key, value, self.volume_blocks),
+            TreeName::Working => run_entry(key, value, self.volume_blocks).map(drop),
         }
     }
 
@@ -197,6 +213,14 @@ impl Records {
     fn check_next(&self, leaf: BlockNo, stored: u64, next: u64, log: &mut FindingQueue) {
         if stored >= next {
             log.put(Id::Next, Extent::new(leaf, 1), Problem::Count { stored, expected: next });
+        }
+    }
+
+    /// Reports an extent from a future era. The next snapshot would not protect its blocks.
+    pub(super) fn check_birth(&self, birth: Era, place: Place, log: &mut FindingQueue) {
+        let (stored, expected) = (birth.0.into(), self.counters.era);
+        if stored >= expected {
+            log.put_item(Id::Next, place, Problem::Count { stored, expected });
         }
     }
 

@@ -7,10 +7,10 @@
 
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
-use crate::format::BlockNo;
 use crate::format::key::KeyBytes;
 use crate::format::records::{ManifestEntry, ManifestKey};
 use crate::format::run::RunBlock;
+use crate::format::{BlockNo, RunId};
 
 /// Capacity of the run table for a volume of `blocks` blocks: four times the run count at which
 /// commits stall, plus an eighth of the volume in segments.
@@ -119,6 +119,12 @@ impl<'m> Runs<'m> {
     pub(super) fn sort_by_number(&mut self) {
         let runs = &self.runs;
         self.order.sort_unstable_by_key(|at| runs[*at as usize].entry.run());
+    }
+
+    /// The run with this ID, after [`sort_by_number`](Self::sort_by_number).
+    pub(super) fn find(&self, id: RunId) -> Option<&Run> {
+        let found = self.order.binary_search_by_key(&id, |at| self.runs[*at as usize].entry.run());
+        self.sorted(found.ok()?)
     }
 
     /// Returns the run at sorted position `at` if it conflicts with its predecessor.

@@ -57,6 +57,7 @@ pub(super) struct Shared<'m> {
     table_end: BlockNo,
     queued_references: u64,
     saved_blocks: u64,
+    held_blocks: u64,
 }
 
 impl<'m> Shared<'m> {
@@ -69,6 +70,7 @@ impl<'m> Shared<'m> {
             table_end: BlockNo(0),
             queued_references: 0,
             saved_blocks: 0,
+            held_blocks: 0,
         })
     }
 
@@ -78,6 +80,7 @@ impl<'m> Shared<'m> {
         self.lacks_feature =
             !volume.has_clones() && !volume.with_settings(root.settings().as_ref()).has_clones();
         (self.table_end, self.queued_references, self.saved_blocks) = (BlockNo(0), 0, 0);
+        self.held_blocks = 0;
     }
 
     fn region_blocks(&self) -> u64 {
@@ -115,19 +118,20 @@ impl<'m> Shared<'m> {
         key: &[u8],
         value: &[u8],
         map: &mut Map<'_>,
-    ) -> Result<(), Corruption> {
+    ) -> Result<SharedExtent, Corruption> {
         let record = SharedExtent::parse(key, value, self.volume_blocks)?;
         let SharedExtent { extent, count, .. } = record;
         if extent.start() < core::mem::replace(&mut self.table_end, extent.end()) {
             return Err(Corruption::Order);
         }
         self.saved_blocks = self.saved_blocks.wrapping_add(record.saved_blocks());
+        self.held_blocks += record.held_blocks();
         map.mark_counted(extent);
-        self.weigh(extent, (count - 1).into(), |region| {
+        self.weigh(extent, i64::from(count) - 1, |region| {
             region.is_saturated |= count == COUNT_MAX;
             &mut region.stored
         });
-        Ok(())
+        Ok(record)
     }
 
     /// Takes the first reference of counted blocks, which they have without any record.
@@ -157,6 +161,7 @@ impl<'m> Shared<'m> {
         for (id, stored, expected) in [
             (Id::QueuedReferences, fields.queued_references.get(), self.queued_references),
             (Id::SavedBlocks, fields.saved_blocks.get(), self.saved_blocks),
+            (Id::HeldBlocks, fields.held_blocks.get(), self.held_blocks),
         ] {
             if stored != expected {
                 log.put(id, at, Problem::Count { stored, expected });

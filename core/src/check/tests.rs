@@ -107,7 +107,15 @@ fn forge_root(disk: &mut Disk, change: impl FnOnce(&mut RootBlock)) {
 }
 
 fn finding(id: Id, blkno: BlockNo, blocks: u64, what: Corruption) -> Finding {
-    Finding { id, blkno, blocks, key: None, wrong: Problem::Corrupt(what), run: None }
+    Finding {
+        id,
+        blkno,
+        blocks,
+        key: None,
+        wrong: Problem::Corrupt(what),
+        run: None,
+        snapshot: None,
+    }
 }
 
 fn miscount(id: Id, blkno: BlockNo, stored: u64, expected: u64) -> Finding {

@@ -20,6 +20,7 @@ use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, parse};
 use outrider_core::format::root::Root;
@@ -42,10 +43,12 @@ const SPEEDUP: NonZeroU64 = NonZeroU64::new(4).expect("not zero");
 /// What a finding calls for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Remedy {
-    /// Nothing: the block is not in use.
+    /// Nothing: the block is not in use, or only snapshots use it and nothing is lost.
     Unneeded,
     /// Nothing is lost, and a leader rewrites the block once it knows of it.
     Rewrite,
+    /// The deletion of the snapshots that have lost items. No live file is affected.
+    DeleteSnapshot,
     /// `outrider repair`.
     Repair,
 }
@@ -74,13 +77,23 @@ impl Checked {
         self.check.limit().is_none() && self.unreadable.iter().all(|at| reported.contains(at))
     }
 
+    /// The name of the snapshot that a finding of this check concerns.
+    pub(crate) fn snapshot_name(&self, finding: &Finding) -> Option<&str> {
+        let snapshot = self.check.snapshots().iter().find(|it| Some(it.era) == finding.snapshot)?;
+        Some(snapshot.spec.name.as_str())
+    }
+
     /// What a finding of this check calls for.
     pub(crate) fn remedy(&self, finding: &Finding) -> Remedy {
         let is_redundant = self.volume.is_redundant();
         let slot = u8::try_from(finding.blkno.0.wrapping_sub(QUORUM_BLKNO.0)).ok();
         let voters = Slots::of(&self.volume);
         let is_mismatch = finding.wrong == Problem::Corrupt(Corruption::Mismatch);
+        let is_recovered = finding.bad_block().is_some_and(|bad| bad.is_recovered);
         match finding.id {
+            // A leader rewrites nothing of a snapshot.
+            _ if finding.is_confined_to_snapshots() && is_recovered => Remedy::Unneeded,
+            _ if finding.is_confined_to_snapshots() => Remedy::DeleteSnapshot,
             // No server starts without the primary, but a running one rewrites it.
             Id::Super if is_redundant && self.pinned => Remedy::Rewrite,
             // A valid spare that differs may be newer, and is left alone.
@@ -91,7 +104,7 @@ impl Checked {
             }
             // If the block held a confirmed commit, there is also an `Id::Root`.
             Id::Ring => Remedy::Unneeded,
-            _ if finding.bad_block().is_some_and(|bad| bad.is_recovered) => Remedy::Rewrite,
+            _ if is_recovered => Remedy::Rewrite,
             _ => Remedy::Repair,
         }
     }
@@ -123,6 +136,11 @@ impl Checked {
         stored as u64 + if remedy == Remedy::Repair { others } else { 0 }
     }
 
+    /// The number of findings that need the operator.
+    pub(crate) fn errors(&self) -> u64 {
+        self.count(Remedy::Repair) + self.count(Remedy::DeleteSnapshot)
+    }
+
     /// The bad blocks to report to the leader, each once. The recoverable ones come first, so that
     /// a full list does not keep them from being healed.
     pub(crate) fn bad_blocks(&self) -> Vec<BadBlock> {
@@ -136,7 +154,8 @@ impl Checked {
             Some(BadBlock { blkno: finding.blkno, kind: Magic::Super, seq, cause, is_recovered })
         };
         let bad = |finding: &Finding| finding.bad_block().or_else(|| super_block(finding));
-        let mut blocks: Vec<_> = self.findings.iter().filter_map(bad).collect();
+        let live = self.findings.iter().filter(|finding| finding.snapshot.is_none());
+        let mut blocks: Vec<_> = live.filter_map(bad).collect();
         blocks.sort_by_key(|bad| (!bad.is_recovered, bad.blkno));
         blocks.dedup_by_key(|bad| bad.blkno);
         blocks
@@ -148,11 +167,15 @@ impl Checked {
 pub(crate) fn check_volume(
     device: &Path,
     rate: Option<NonZeroU64>,
+    with_snapshot_data: bool,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
     let reader = DeviceReader::open_with_retries(device)?;
     let volume = reader.volume()?;
-    let check = carved(|arena| Check::carve(arena, &volume))?;
+    let mut check = carved(|arena| Check::carve(arena, &volume))?;
+    if with_snapshot_data {
+        check.include_snapshot_data();
+    }
     let (mut findings, mut attempt) = (Vec::new(), check.attempt());
     // Each attempt takes its pin before it reads the root ring.
     let (mut pin, mut chosen) = (RootPin::begin(&reader, &volume), false);
@@ -199,7 +222,7 @@ pub(crate) fn check_volume(
     let blocks_now = || DeviceReader::open_with_retries(device)?.volume().map(|it| it.blocks());
     if check.is_outgrown() && blocks_now()? > volume.blocks() {
         drop(pin);
-        return check_volume(device, rate, progress);
+        return check_volume(device, rate, with_snapshot_data, progress);
     }
     if check.is_busy() {
         return Err(Failure::new(format!(
@@ -222,7 +245,7 @@ pub(crate) fn check_volume(
     for blkno in volume.super_block.root_blknos().filter(|blkno| unreadable.contains(blkno)) {
         if findings.iter().all(|finding| finding.blkno != blkno) {
             let wrong = Problem::Io(IoError::Device);
-            findings.push(Finding { id: Id::Ring, blkno, blocks: 1, key: None, wrong, run: None });
+            findings.push(Finding::new(Id::Ring, Extent::new(blkno, 1), wrong));
             check.count_finding();
         }
     }
@@ -288,5 +311,5 @@ fn journal_finding(bad: &BadBlock) -> Finding {
         Cause::Corrupt(what) => Problem::Corrupt(what),
         Cause::Unreadable => Problem::Io(IoError::Device),
     };
-    Finding { id: Id::RunItems, blkno: bad.blkno, blocks: 1, key: None, wrong, run: None }
+    Finding::new(Id::RunItems, Extent::new(bad.blkno, 1), wrong)
 }

@@ -49,6 +49,9 @@ pub(crate) struct Options {
     /// Read at most SIZE bytes per second; at least 64K.
     #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
     rate: Option<NonZeroU64>,
+    /// Also verify that the file data of each snapshot is protected. Reads all items for each.
+    #[arg(long)]
+    snapshots: bool,
     /// Refused: `outrider repair` does that.
     #[arg(long, short = 'r', alias = "yes", short_alias = 'y', hide = true)]
     repair: bool,
@@ -73,12 +76,14 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     if options.at_boot > 0
         && options.whole == 0
         && !options.json
+        && !options.snapshots
         && let Some(usable) = usable(&options.device).map_err(failed)?
     {
         output::put(usable.as_bytes())?;
         return Ok(CLEAN);
     }
-    let checked = check_with_progress(&options.device, options.rate).map_err(failed)?;
+    let checked =
+        check_with_progress(&options.device, options.rate, options.snapshots).map_err(failed)?;
     let device = &options.device;
     match options.json {
         true => output::show(&value(device, &checked), true)?,
@@ -118,9 +123,10 @@ pub(super) fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
 pub(super) fn check_with_progress(
     device: &Path,
     rate: Option<NonZeroU64>,
+    with_snapshot_data: bool,
 ) -> Result<Checked, Failure> {
     let mut progress = Progress::new();
-    check_volume(device, rate, |check| {
+    check_volume(device, rate, with_snapshot_data, |check| {
         progress.show(|| {
             let Counts { runs, items, inodes, .. } = check.counts();
             let (runs, items) = (plural(runs, "run"), plural(items, "item"));
@@ -155,9 +161,11 @@ pub(super) fn value(device: &Path, checked: &Checked) -> Value {
     let total = check.counts().findings;
     let finding = |finding: &Finding| {
         let mut value = findings::value(finding);
+        value["snapshot"] = checked.snapshot_name(finding).into();
         value["remedy"] = match checked.remedy(finding) {
             Remedy::Unneeded => "none",
             Remedy::Rewrite => "scrub",
+            Remedy::DeleteSnapshot => "delete-snapshot",
             Remedy::Repair => "repair",
         }
         .into();
@@ -184,7 +192,11 @@ pub(super) fn value(device: &Path, checked: &Checked) -> Value {
 pub(super) fn text(device: &Path, checked: &Checked) -> String {
     let (check, found) = (&checked.check, &checked.findings);
     let total = check.counts().findings;
-    let mut text: String = found.iter().map(findings::line).collect();
+    let line = |finding| match (findings::line(finding), checked.snapshot_name(finding)) {
+        (line, Some(name)) => format!("{} (snapshot {})\n", line.trim_end(), plain(name)),
+        (line, None) => line,
+    };
+    let mut text: String = found.iter().map(line).collect();
     let (name, counts) = (plain(device.display()), check.counts());
     if total > found.len() as u64 {
         text += &format!("{} more findings are not shown\n", total - found.len() as u64);
@@ -236,7 +248,17 @@ pub(super) fn advice(device: &Path, checked: &Checked) -> String {
         false => ". If the unreadable blocks cost files, it needs --accept-unreadable",
     };
     match [Remedy::Repair, Remedy::Rewrite, Remedy::Unneeded].map(|remedy| checked.count(remedy)) {
+        [0, ..] if checked.count(Remedy::DeleteSnapshot) > 0 => {
+            "no live file is affected. Copy what you need from the damaged snapshots, and remove \
+             them with outrider snapshot delete\n"
+                .to_owned()
+        }
         [0, 0, 0] => String::new(),
+        [0, 0, _] if checked.findings.iter().any(|finding| finding.snapshot.is_some()) => {
+            "nothing is lost. A bad block of a snapshot is not rewritten; it goes out of use when \
+             the snapshots that have it are deleted\n"
+                .to_owned()
+        }
         [0, 0, _] => format!(
             "these blocks are not in use and need no action; outrider repair {name} clears them\n"
         ),

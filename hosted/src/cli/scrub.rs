@@ -143,10 +143,10 @@ fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result
     }
     reader.check_up()?;
     let began = Instant::now();
-    let mut checked = check_with_progress(device, Some(options.rate))?;
+    let mut checked = check_with_progress(device, Some(options.rate), false)?;
     let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
     checked.await_quorum_blocks(&reader);
-    let (errors, is_complete) = (checked.count(Remedy::Repair), checked.is_complete());
+    let (errors, is_complete) = (checked.errors(), checked.is_complete());
     let record = ScrubRecord::new(clock_ms(), took_ms, u32::try_from(errors).unwrap_or(u32::MAX));
     let blocks = checked.bad_blocks();
     let record = is_complete.then_some(record);
@@ -185,7 +185,7 @@ fn outcome(device: &Path, checked: &Checked, reported: &Result<usize, String>) -
     let name = plain(device.display());
     match reported {
         Err(why) => format!("the leader was not told: {why}\n{}", check::advice(device, checked)),
-        Ok(_) if checked.count(Remedy::Repair) > 0 => check::advice(device, checked),
+        Ok(_) if checked.errors() > 0 => check::advice(device, checked),
         Ok(0) if checked.count(Remedy::Rewrite) == 0 => check::advice(device, checked),
         Ok(0) => format!(
             "nothing is lost: the leader is rewriting the bad blocks; see outrider status {name}\n"

@@ -18,14 +18,15 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::references::COUNT_MAX;
 use outrider_core::format::root::RootBlock;
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::tag_key::{TagKey, TotalName};
 use outrider_core::format::tags::Total;
-use outrider_core::format::{ClientId, Ino, Seq};
+use outrider_core::format::{ClientId, Ino, RunId, Seq};
 use outrider_hal::{Block, BlockNo};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::volume::empty_volume;
 use outrider_tests::fixtures::volumes::{
-    CLONED, CheckRunner, Draft, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
+    CLONED, CheckRunner, Draft, HELD_DATA, HELD_RUN, Layout, Report, Tree, VOLUME_BLOCKS, root_at,
 };
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
@@ -41,6 +42,8 @@ enum Defect {
     Clones(fn(&mut Draft)),
     /// Records, the root, or blocks of runs.
     Layout(fn(&mut Layout)),
+    /// The same, on a volume with snapshots.
+    Snapshots(fn(&mut Layout)),
     /// Bytes on the device.
     Image(fn(&mut DiskImage)),
 }
@@ -162,6 +165,7 @@ fn cases() -> Vec<Case> {
     cases.extend(entries());
     cases.extend(inodes());
     cases.extend(shared_blocks());
+    cases.extend(snapshots());
     cases
 }
 
@@ -471,6 +475,56 @@ fn shared_blocks() -> Vec<Case> {
     ]
 }
 
+/// Defects of snapshots, and of what is held for them.
+fn snapshots() -> Vec<Case> {
+    fn hold(layout: &mut Layout, start: u64, blocks: u64, birth: u32, death: u32) {
+        layout.put_hold(Extent::new(BlockNo(start), blocks), birth, death);
+    }
+    let case = |id, implied, plant| Case { id, implied, defect: Defect::Snapshots(plant) };
+    vec![
+        case(Id::HeldBlocks, &[][..], |it| it.root.held_blocks += 1),
+        case(Id::SnapshotCount, &[], |it| it.root.horizon -= 1),
+        case(Id::SnapshotCount, &[], |it| it.root.next_view_ino -= 1),
+        case(Id::SnapshotCount, &[], |it| it.root.snapshot_run_blocks += 1),
+        case(Id::SnapshotCount, &[], |it| it.change_snapshot(1, |it| it.run_blocks += 1)),
+        case(Id::SnapshotBlocks, &[], |it| it.change_snapshot(2, |it| it.next_run = RunId(11))),
+        case(Id::SnapshotBlocks, &[], |it| it.change_snapshot(2, |it| it.next_seq = Seq(0))),
+        case(Id::SnapshotBlocks, &[], |it| hold(it, HELD_DATA, 10, 1, 2)),
+        case(Id::SnapshotBlocks, &[], |it| hold(it, HELD_RUN, 3, 1, 2)),
+        case(Id::Leak, &[Id::Next, Id::SnapshotBlocks], |it| hold(it, HELD_DATA, 10, 2, 3)),
+        case(Id::Feature, &[], |it| it.volume = Draft::consistent().volume),
+        draft(Id::Next, &[], |draft| {
+            draft.file(12, CLONED, 1, false);
+            draft.extent(12, 0, 1, Mapping::Data(Written::new(BlockNo(CLONED), Era(1))));
+        }),
+    ]
+}
+
+/// Lost blocks, with the findings of each and the era that those name. No repair restores them.
+const LOST_IN_SNAPSHOTS: [(u64, &[(Id, u32)]); 3] = [
+    (HELD_RUN, &[(Id::RunItems, 1), (Id::SnapshotDamaged, 1)]),
+    // The first live run, and the manifest of the newer snapshot.
+    (512, &[(Id::RunItems, 0), (Id::SnapshotDamaged, 1), (Id::SnapshotDamaged, 2)]),
+    (269, &[(Id::Node, 2), (Id::SnapshotDamaged, 2)]),
+];
+
+#[test]
+fn runs_are_verified_once_and_each_damaged_snapshot_is_named() {
+    let (layout, whole) = with_defect(&Defect::Snapshots(|_| {}));
+    let mut checks = CheckRunner::new(&layout.volume);
+    let Report { findings, counts, .. } = checks.check(&whole);
+    assert_eq!(findings, []);
+    assert_eq!(counts.runs, layout.records[&Tree::Manifest].len() as u64 + 1);
+    assert_eq!(counts.blocks.iter().sum::<u64>(), VOLUME_BLOCKS - 256 - 1);
+    for (blkno, expected) in LOST_IN_SNAPSHOTS {
+        let mut image = whole.clone();
+        flip(&mut image, BlockNo(blkno), 100);
+        let findings = checks.check(&image).findings.into_iter();
+        let found: Vec<_> = findings.map(|it| (it.id, it.snapshot.unwrap_or_default().0)).collect();
+        assert_eq!(found, expected);
+    }
+}
+
 fn with_defect(plant: &Defect) -> (Layout, DiskImage) {
     let mut draft = Draft::consistent();
     if let Defect::Clones(_) = plant {
@@ -479,8 +533,11 @@ fn with_defect(plant: &Defect) -> (Layout, DiskImage) {
     if let Defect::Draft(plant) | Defect::Clones(plant) = plant {
         plant(&mut draft);
     }
-    let mut layout = draft.lay_out();
-    if let Defect::Layout(plant) = plant {
+    let mut layout = match plant {
+        Defect::Snapshots(_) => draft.lay_out_with_snapshots(),
+        _ => draft.lay_out(),
+    };
+    if let Defect::Layout(plant) | Defect::Snapshots(plant) = plant {
         plant(&mut layout);
     }
     let mut image = layout.image();
@@ -590,6 +647,7 @@ fn each_bad_block_of_a_redundant_volume_gives_exactly_its_finding() {
 #[test]
 fn every_finding_has_a_case() {
     let planted = cases().into_iter().map(|case| case.id);
+    let planted = planted.chain(LOST_IN_SNAPSHOTS.iter().flat_map(|it| it.1).map(|it| it.0));
     let planted: BTreeSet<Id> = planted.chain(REDUNDANT.map(|(id, _)| id)).collect();
     assert_eq!(names(planted), names(Id::ALL.iter().copied()));
     assert_eq!(names(Id::ALL.iter().copied()).len(), Id::ALL.len(), "names are all different");
