@@ -5,6 +5,7 @@
 pub mod definitions;
 
 use crate::format::BLOCK_BYTES;
+use crate::format::snapshots::{Snapshot, SnapshotState};
 use crate::format::wire::message::{BadBlockSummary, ClientStatusRecord, Health, Statfs, Status};
 use definitions::{self as m, Definition};
 
@@ -46,6 +47,21 @@ impl ClientCounts {
     }
 }
 
+/// The number of snapshots that are ready, and the time of the newest.
+#[derive(Debug, Clone, Copy)]
+pub struct SnapshotSummary {
+    count: u64,
+    newest_s: u64,
+}
+
+impl From<&[Snapshot]> for SnapshotSummary {
+    fn from(all: &[Snapshot]) -> SnapshotSummary {
+        let ready = || all.iter().filter(|it| it.state == SnapshotState::Ready);
+        let newest_s = ready().next_back().and_then(|it| it.spec.time_s.try_into().ok());
+        SnapshotSummary { count: ready().count() as u64, newest_s: newest_s.unwrap_or(0) }
+    }
+}
+
 /// What a leader reports.
 #[derive(Debug, Clone, Copy)]
 pub struct LeaderMetrics {
@@ -61,6 +77,8 @@ pub struct LeaderMetrics {
     pub health: Option<Health>,
     /// `None` if the leader's version keeps no list of bad blocks.
     pub bad_blocks: Option<BadBlockSummary>,
+    /// `None` if the leader cannot list them.
+    pub snapshots: Option<SnapshotSummary>,
 }
 
 impl LeaderMetrics {
@@ -90,6 +108,7 @@ impl LeaderMetrics {
         one(&m::VOLUME_BYTES, bytes(space.blocks));
         one(&m::FREE_BYTES, bytes(space.blocks_free));
         one(&m::SAVED_BYTES, bytes(space.blocks_saved));
+        one(&m::HELD_BYTES, bytes(space.blocks_held));
         one(&m::QUARANTINED_BYTES, bytes(status.blocks_quarantined));
         one(&m::COMMITS_TOTAL, Count(status.commit.0));
         one(&m::LEADER_SECONDS, Millis(status.leading_ms));
@@ -103,6 +122,10 @@ impl LeaderMetrics {
             one(&m::EVICTIONS_TOTAL, Count(health.evictions));
             one(&m::LEADER_LINK_DOWN, Count(health.is_link_down.into()));
             one(&m::FROZEN, Count((health.frozen_ms > 0).into()));
+        }
+        if let Some(snapshots) = &self.snapshots {
+            one(&m::SNAPSHOTS, Count(snapshots.count));
+            one(&m::SNAPSHOT_TIMESTAMP_SECONDS, Count(snapshots.newest_s));
         }
         let Some(bad) = &self.bad_blocks else { return };
         one(&m::BAD_BLOCKS_FOUND_TOTAL, Count(bad.found.get()));

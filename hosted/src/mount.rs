@@ -54,6 +54,7 @@
 //! | `outrider.read_only` | whether the process rejects all changes | all |
 //! | `outrider.space` | the volume's total and free blocks, also inside a project | all |
 //! | `outrider.saved` | the blocks that clones save, if the volume has that feature | all |
+//! | `outrider.held` | the blocks that only snapshots hold, likewise | all |
 //! | `outrider.counters`, `outrider.statfs` | lines of a name and a value | root |
 //! | `outrider.identity` | the volume's UUID, features and a hash of its key | root |
 //! | `outrider.latencies` | a latency histogram for each operation | root |

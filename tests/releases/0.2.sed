@@ -22,7 +22,7 @@ s/\["man", "absent"\]/["man", "outrider.1"]/
 s/" {} {features} ", .*/" {} all ", version.split([' ', '-', '\\n']).nth(1).unwrap());/
 
 # upgrade.md: `--version` lists `wire-encryption`
-s/archive, inode-locks";/archive, inode-locks, wire-encryption, clones, checksums, metadata-quotas";/
+s/archive, inode-locks";/archive, inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas";/
 
 # upgrade.md: gives its limit back at once, even while a deleted file in it is open
 s/("t", \[8, 6\], 2)/("t", [8, 6], 4)/

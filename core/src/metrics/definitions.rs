@@ -58,6 +58,12 @@ metrics! {
         "Space available to files";
     SAVED_BYTES: Gauge "outrider_saved_bytes"
         "Space that clones save by sharing blocks";
+    HELD_BYTES: Gauge "outrider_held_bytes"
+        "Space that only snapshots hold";
+    SNAPSHOTS: Gauge "outrider_snapshots"
+        "Snapshots that are ready";
+    SNAPSHOT_TIMESTAMP_SECONDS: Gauge "outrider_snapshot_timestamp_seconds"
+        "When the newest of them was created, in seconds since 1970; 0 without any";
     QUARANTINED_BYTES: Gauge "outrider_quarantined_bytes"
         "Space quarantined until evicted clients are fenced";
     COMMITS_TOTAL: Counter "outrider_commits_total"

@@ -13,7 +13,7 @@
 //!   the mount cannot see presents the *token*: a secret of the mount's process, which Linux gives
 //!   only to callers with that capability. Any caller may show its own descriptor's checksums.
 
-use outrider_core::client::op::archive::{ByteRange, Restored};
+use outrider_core::client::op::archive::{ArchiveOp, ByteRange, Restored};
 use outrider_core::client::op::checksums::{ChecksumAction, ChecksumOp};
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::query::Link;
@@ -264,9 +264,7 @@ fn checksums_record(op: &ChecksumOp, token: Token) -> CallRecord {
 /// The ioctl's argument for a call on checksums.
 #[must_use]
 pub fn emit_checksums(op: &ChecksumOp, token: Token) -> [u8; IOCTL_BYTES] {
-    let mut bytes = [0; IOCTL_BYTES];
-    bytes[..size_of::<CallRecord>()].copy_from_slice(checksums_record(op, token).as_bytes());
-    bytes
+    argument(&checksums_record(op, token))
 }
 
 /// Parses the ioctl's argument, if it is a call on checksums. EINVAL for a malformed one.
@@ -299,9 +297,7 @@ fn clone_record(source: Ino, part: Option<(ByteRange, u64)>, token: Token) -> Ca
 /// The ioctl's argument for a clone of a range to an offset, or else of the whole source.
 #[must_use]
 pub fn emit_clone(source: Ino, part: Option<(ByteRange, u64)>, token: Token) -> [u8; IOCTL_BYTES] {
-    let mut bytes = [0; IOCTL_BYTES];
-    bytes[..size_of::<CallRecord>()].copy_from_slice(clone_record(source, part, token).as_bytes());
-    bytes
+    argument(&clone_record(source, part, token))
 }
 
 /// Parses the argument of an ioctl on this open file, if it is a clone. EINVAL for a malformed one.
@@ -320,6 +316,45 @@ pub fn parse_clone(
     let is_valid = clone_record(op.source, part, record.token) == record
         && from.max(to).checked_add(len).is_some();
     is_valid.then_some(Some((op, record.token))).ok_or(Errno::INVAL)
+}
+
+/// The code of a release that includes blocks of snapshots. Its numbers are those of a release.
+const RELEASE_HELD: u32 = 50;
+
+fn release_held_record(ino: Ino, range: ByteRange, version: u64, token: Token) -> CallRecord {
+    let plain = Call::Release { ino, range, version }.record(0, token);
+    CallRecord { code: RELEASE_HELD.into(), ..plain }
+}
+
+/// The ioctl's argument for such a release.
+#[must_use]
+pub fn emit_release_held(
+    ino: Ino,
+    range: ByteRange,
+    version: u64,
+    token: Token,
+) -> [u8; IOCTL_BYTES] {
+    argument(&release_held_record(ino, range, version, token))
+}
+
+/// Parses the ioctl's argument, if it is such a release. EINVAL for a malformed one.
+pub fn parse_release_held(bytes: &[u8]) -> Result<Option<(ArchiveOp, Token)>, Errno> {
+    let (record, _) = CallRecord::read_from_prefix(bytes).map_err(|_| Errno::INVAL)?;
+    if record.code != RELEASE_HELD {
+        return Ok(None);
+    }
+    let [ino, at, len, version, ..] = record.numbers.map(U64::get);
+    let (ino, range) = (Ino(ino), ByteRange { at, len });
+    let is_canonical = release_held_record(ino, range, version, record.token) == record;
+    let op = ArchiveOp::Release { ino, range, version };
+    is_canonical.then_some(Some((op, record.token))).ok_or(Errno::INVAL)
+}
+
+/// The ioctl's argument for a call without a name or a value.
+fn argument(record: &CallRecord) -> [u8; IOCTL_BYTES] {
+    let mut bytes = [0; IOCTL_BYTES];
+    bytes[..size_of::<CallRecord>()].copy_from_slice(record.as_bytes());
+    bytes
 }
 
 /// The code of a query about tags, and its numbers: whether it has a cursor, that, and its bounds.

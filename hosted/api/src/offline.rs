@@ -4,7 +4,7 @@
 //! size is ignored. Only a seal is durable when it returns. A failure or a crash may leave a call
 //! partly done, and repeating it does the rest.
 
-use crate::call::Call;
+use crate::call::{Call, emit_release_held};
 use crate::error::Result;
 use crate::volume::{Volume, number};
 use outrider_core::client::op::archive::{AGENT_FILE_MODE, ByteRange, Restored};
@@ -27,9 +27,19 @@ impl Volume {
     /// of blocks released. **The caller must have a copy of that version.**
     ///
     /// [`Stale`](crate::Error::Stale) unless the file is sealed with `version`;
-    /// [`Busy`](crate::Error::Busy) if it is open on this mount, or locked or exported on any host.
+    /// [`Busy`](crate::Error::Busy) if it is open on this mount, or locked or exported on any host,
+    /// or if the range has data that is older than a snapshot.
     pub fn release(&self, ino: Ino, range: ByteRange, version: u64) -> Result<u64> {
         number(&self.call(&Call::Release { ino, range, version })?)
+    }
+
+    /// The same, also for data that snapshots hold. Its space returns only when those are deleted, so
+    /// an agent that keeps a watermark must count [`bytes_held`](Self::bytes_held) as free.
+    pub fn release_held(&self, ino: Ino, range: ByteRange, version: u64) -> Result<u64> {
+        match self.part(self.fd()?, 0, |token| Ok(emit_release_held(ino, range, version, token))) {
+            Err(crate::Error::OldMount) => self.release(ino, range, version),
+            result => number(&result?.1),
+        }
     }
 
     /// A new file without a name, to be filled and passed to [`stage`](Self::stage). No quota

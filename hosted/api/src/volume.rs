@@ -4,8 +4,8 @@ use crate::call::{Call, IOCTL_BYTES, PAGE_BYTES, ReplyRecord, Token};
 use crate::error::{Error, Result};
 use crate::sys;
 use crate::xattr::{
-    self, IDENTITY_XATTR, IdentityRecord, PID_XATTR, SAVED_XATTR, SPACE_XATTR, TOKEN_XATTR,
-    UNCHECKED_XATTR_PREFIX,
+    self, HELD_XATTR, IDENTITY_XATTR, IdentityRecord, PID_XATTR, SAVED_XATTR, SPACE_XATTR,
+    TOKEN_XATTR, UNCHECKED_XATTR_PREFIX,
 };
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::features::{
@@ -150,7 +150,17 @@ impl Volume {
     /// The bytes that clones save, as of the last [`space`](Self::space) or later. `None` if the
     /// volume lacks the feature `clones`.
     pub fn bytes_saved(&self) -> Result<Option<u64>> {
-        let name = format!("{UNCHECKED_XATTR_PREFIX}{SAVED_XATTR}");
+        self.optional_bytes(SAVED_XATTR)
+    }
+
+    /// The bytes that only snapshots hold, likewise. `None` without the feature `snapshots`.
+    pub fn bytes_held(&self) -> Result<Option<u64>> {
+        self.optional_bytes(HELD_XATTR)
+    }
+
+    /// Reads an attribute with a number of blocks, which not every mount has.
+    fn optional_bytes(&self, name: &str) -> Result<Option<u64>> {
+        let name = format!("{UNCHECKED_XATTR_PREFIX}{name}");
         let value = match xattr::try_value(&self.root, &name) {
             Err(Errno::OPNOTSUPP | Errno::NODATA | Errno::ACCESS) => return Ok(None),
             value => value?,

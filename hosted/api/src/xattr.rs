@@ -33,6 +33,8 @@ pub const PID_XATTR: &str = "outrider.pid";
 pub const SPACE_XATTR: &str = "outrider.space";
 /// The blocks that clones save, as of the same time. Only a volume with that feature has it.
 pub const SAVED_XATTR: &str = "outrider.saved";
+/// The blocks that only snapshots hold, likewise.
+pub const HELD_XATTR: &str = "outrider.held";
 /// The attribute with the mount's token.
 pub const TOKEN_XATTR: &str = "trusted.outrider.token";
 

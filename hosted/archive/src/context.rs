@@ -73,6 +73,8 @@ pub(crate) struct Context<'a> {
     pub(crate) is_pressed: AtomicBool,
     /// A stage has found no space.
     pub(crate) is_starved: AtomicBool,
+    /// The usage that would show the last releases, and since when it is awaited.
+    pub(crate) expected_usage: Mutex<Option<(u64, Option<u64>)>>,
     /// The bytes below the high watermark that staging ahead may still take.
     pub(crate) room: AtomicU64,
     /// A user's release waits for a catalog.
@@ -99,6 +101,7 @@ impl<'a> Context<'a> {
             is_stopping: AtomicBool::new(false),
             is_pressed: AtomicBool::new(false),
             is_starved: AtomicBool::new(false),
+            expected_usage: Mutex::default(),
             room: AtomicU64::new(0),
             is_catalog_wanted: AtomicBool::new(false),
             in_use: Mutex::default(),

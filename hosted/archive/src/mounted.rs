@@ -156,6 +156,10 @@ impl Volume for Mounted {
         Ok(Space { total: space.bytes, used: space.bytes.saturating_sub(space.bytes_free) })
     }
 
+    fn held_bytes(&self) -> Result<Option<u64>> {
+        self.api.bytes_held().call("get the space of snapshots")
+    }
+
     fn limits(&self) -> Result<Vec<Limit>> {
         let limits = self.api.limits().call("read the quota limits")?.into_iter();
         Ok(limits
@@ -331,7 +335,7 @@ impl Volume for Mounted {
         // The mount can learn late that this process has closed the file.
         let polling = Polling::start(Duration::from_secs(1), Duration::from_millis(10));
         loop {
-            match self.api.release(api::Ino(ino), ByteRange::ALL, version) {
+            match self.api.release_held(api::Ino(ino), ByteRange::ALL, version) {
                 Err(api::Error::Busy) if polling.pause() => {}
                 result => return result.map(drop).call("release a file"),
             }

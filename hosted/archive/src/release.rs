@@ -6,6 +6,7 @@
 //!   its chain of catalogs is complete, and the file has just passed its [proof](crate::proof).
 //! * No pinned file is released, unless its owner's pins exceed their limit. One that is pinned
 //!   during its release is staged again at once.
+//! * Space that only snapshots hold counts as free: no further release would bring it back.
 //! * All of that is read from the volume and the target, so a deposed agent may still release.
 
 mod pins;
@@ -31,6 +32,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// A pass goes on after this many files whose copies the target does not deliver.
 const UNDELIVERED_MAX: usize = 16;
+/// How long the usage may take to show a release of shared blocks, which the leader counts later.
+const USAGE_LAG_MS: u64 = 5000;
 
 const PINNED: &str = "it is pinned; run outrider archive unpin";
 const IN_DOUBT: &str =
@@ -42,12 +45,17 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
     let (space, policy) = (cx.volume.space()?, &cx.policy);
     cx.room.store(space.percent(policy.high).saturating_sub(space.used), Ordering::Relaxed);
     lock(&cx.in_use).retain(|_, used_ms| now_ms < used_ms.saturating_add(policy.min_resident_ms));
-    let mut wanted = space.used.saturating_sub(space.percent(policy.low));
+    let held = cx.volume.held_bytes()?;
+    let used = space.used.saturating_sub(held.unwrap_or(0));
+    if is_outdated(cx, now_ms, used) {
+        return Ok(0);
+    }
+    let mut wanted = used.saturating_sub(space.percent(policy.low));
     let is_starved = cx.is_starved.swap(false, Ordering::Relaxed);
     if is_starved {
-        wanted = wanted.max(policy.window_bytes * 2);
+        wanted = wanted.max((policy.window_bytes * 2).saturating_sub(held.unwrap_or(0)));
     }
-    let is_high = space.used >= space.percent(policy.high) || is_starved;
+    let is_high = used >= space.percent(policy.high) || is_starved;
     let is_pressed = wanted > 0 && (is_high || cx.is_pressed.load(Ordering::Relaxed));
     cx.is_pressed.store(is_pressed, Ordering::Relaxed);
     if !is_pressed || !may_release(cx)? {
@@ -83,7 +91,21 @@ pub(crate) fn release(cx: &Context<'_>, now_ms: u64) -> Result<u64> {
     }
     // Freed blocks are usable only when that is durable.
     cx.volume.sync()?;
-    lock(&undelivered).pop().map_or(Ok(freed.load(Ordering::Relaxed)), Err)
+    let freed = freed.into_inner();
+    if held.is_some() && freed > 0 {
+        // The releases themselves take some space.
+        *lock(&cx.expected_usage) = Some((used.saturating_sub(freed - freed / 8), None));
+    }
+    lock(&undelivered).pop().map_or(Ok(freed), Err)
+}
+
+/// Whether this usage may still include what the last pass has released.
+fn is_outdated(cx: &Context<'_>, now_ms: u64, used: u64) -> bool {
+    let mut expected = lock(&cx.expected_usage);
+    expected.take_if(|(usage, since_ms)| {
+        used <= *usage || now_ms.abs_diff(*since_ms.get_or_insert(now_ms)) >= USAGE_LAG_MS
+    });
+    expected.is_some()
 }
 
 /// Reports an error as a file's problem. The fault is the file's only if the mount works.

@@ -121,6 +121,10 @@ pub(crate) trait Volume: Sync {
     /// The inode of [`LOCK_FILE`].
     fn lock_file(&self) -> Ino;
     fn space(&self) -> Result<Space>;
+    /// The part of the used space that only snapshots hold. `None` without that feature.
+    fn held_bytes(&self) -> Result<Option<u64>> {
+        Ok(None)
+    }
     /// Makes all changes through this mount durable. Fails if any may have been lost.
     fn sync(&self) -> Result<()>;
     /// The stored quota limits.

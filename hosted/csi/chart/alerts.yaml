@@ -19,6 +19,8 @@ groups:
       - alert: OutriderNearlyFull
         expr: outrider_free_bytes / outrider_volume_bytes < 0.05
         for: 10m
+      - alert: OutriderSnapshotOverdue
+        expr: time() - (outrider_snapshot_timestamp_seconds > 0) > 26 * 3600
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
       - alert: OutriderBadBlockNotHealed

@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Timeout for connecting to the leader, and for each reply.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a mount to report whether it is a serverless mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Poll interval for a change of the leader's quorum block.

@@ -6,13 +6,15 @@
 
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
+use crate::admin::snapshots;
 use outrider_core::format::ClientId;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, ClientStatusRecord, Health, LockWaitRecord, ServerAnswer, Statfs,
     Status,
 };
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::memory::ScratchRegion;
 
 /// Maximum number of waiting lock requests to fetch.
@@ -32,6 +34,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) bad_blocks: Option<BadBlockList>,
     /// `None` if the leader's version does not report it.
     pub(crate) health: Option<Health>,
+    /// Oldest first, or why the leader cannot list them.
+    pub(crate) snapshots: Result<Vec<Snapshot>, ErrorCode>,
     /// The connection over which this status came was encrypted.
     pub(crate) is_encrypted: bool,
 }
@@ -72,6 +76,10 @@ impl LeaderStatus {
         let client_infos = client_infos(&mut connection)?;
         let bad_blocks = BadBlockList::query(&mut connection)?;
         let health = health(&mut connection)?;
+        let snapshots = match volume.has_snapshots() {
+            true => snapshots::list(&mut connection)?,
+            false => Ok(Vec::new()),
+        };
         Ok(LeaderStatus {
             status,
             space,
@@ -80,6 +88,7 @@ impl LeaderStatus {
             client_infos,
             bad_blocks,
             health,
+            snapshots,
             is_encrypted: connection.is_encrypted(),
         })
     }

@@ -77,6 +77,7 @@ fn volume(page: &mut Page, answer: &LeaderStatus) {
         lock_wait_ms: answer.waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0),
         health: answer.health,
         bad_blocks: answer.bad_blocks.as_ref().map(|list| list.summary),
+        snapshots: answer.snapshots.as_deref().ok().map(Into::into),
     };
     let convert = |&(state, value): &Sample| {
         let value = match value {

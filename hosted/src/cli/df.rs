@@ -18,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 /// Show a volume's used and free space.
 ///
-/// A block that clones share is used once. The space that this saves is shown too.
+/// A block that clones share is used once. The space that this saves is shown too, and so is the
+/// part of the used space that only snapshots hold.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Report as JSON.
@@ -38,8 +39,8 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
         .path
         .is_none()
         .then(|| Waiting::on(format!("the mount of {}", target.device.display())));
-    let ((blocks, free), saved) = match &target.mounted {
-        Some(at) => (query_mount(at)?, query_saved(at)?),
+    let ((blocks, free), [saved, held]) = match &target.mounted {
+        Some(at) => (query_mount(at)?, query_shared(at)?),
         None => query_leader(&target)?,
     };
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
@@ -52,15 +53,17 @@ fn report(options: &Options, target: Target) -> Result<Report, Failure> {
             "bytes_used": used,
             "bytes_free": all.saturating_sub(used),
             "bytes_saved": bytes(saved),
+            "bytes_held": bytes(held),
         });
         return Ok((0, Some(value)));
     }
-    let saved = match saved {
+    let note = |blocks, what| match blocks {
         0 => String::new(),
-        _ => format!(", {} saved by clones", size::show(bytes(saved))),
+        _ => format!(", {} {what}", size::show(bytes(blocks))),
     };
+    let (saved, held) = (note(saved, "saved by clones"), note(held, "held by snapshots"));
     let line = format!(
-        "{}: {} of {} used, {} free{saved}\n",
+        "{}: {} of {} used, {} free{saved}{held}\n",
         plain(target.device.display()),
         size::show(used),
         size::show(all),
@@ -75,14 +78,14 @@ pub(super) fn query_mount(at: &Path) -> Result<(u64, u64), Failure> {
     Ok((space.bytes / BLOCK_BYTES as u64, space.bytes_free / BLOCK_BYTES as u64))
 }
 
-/// Queries a mount for the blocks that clones save.
-fn query_saved(at: &Path) -> Result<u64, Failure> {
-    let saved = Volume::open(at).and_then(|it| it.bytes_saved()).map_err(query_failure(at))?;
-    Ok(saved.unwrap_or(0) / BLOCK_BYTES as u64)
+/// Queries a mount for the blocks that clones save, and those that snapshots hold.
+fn query_shared(at: &Path) -> Result<[u64; 2], Failure> {
+    let bytes = Volume::open(at).and_then(|it| Ok([it.bytes_saved()?, it.bytes_held()?]));
+    Ok(bytes.map_err(query_failure(at))?.map(|it| it.unwrap_or(0) / BLOCK_BYTES as u64))
 }
 
-/// Queries the leader for the volume's total and free blocks, and those that clones save.
-fn query_leader(target: &Target) -> Result<((u64, u64), u64), Failure> {
+/// Queries the leader for the volume's total and free blocks, and the saved and the held ones.
+fn query_leader(target: &Target) -> Result<((u64, u64), [u64; 2]), Failure> {
     let reader = DeviceReader::open(&target.device)?;
     let volume = reader.volume()?;
     let name = reader.name();
@@ -97,5 +100,5 @@ fn query_leader(target: &Target) -> Result<((u64, u64), u64), Failure> {
         let at = leader.endpoint;
         Failure::new(format!("cannot query the leader of {name} at {at}: {why}"))
     })?;
-    Ok(((space.blocks, space.blocks_free), space.blocks_saved))
+    Ok(((space.blocks, space.blocks_free), [space.blocks_saved, space.blocks_held]))
 }

@@ -29,8 +29,8 @@ pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long)]
     json: bool,
-    /// The set 0.2, quotas, clones, wire-encryption, or another feature that outrider --version
-    /// lists.
+    /// The set 0.2, quotas, clones, snapshots, wire-encryption, or another feature that outrider
+    /// --version lists.
     #[arg(value_parser = features::parse)]
     feature: Feature,
     /// A path in a mount, or the block device or image file of a volume with a running server.

@@ -48,7 +48,7 @@ use std::time::{Duration, Instant};
 /// The longest timeout of a freeze, in seconds.
 const TIMEOUT_MAX: u32 = 24 * 3600;
 /// Added to the time for which the leader itself may wait.
-const ANSWER_MARGIN: Duration = Duration::from_secs(15);
+pub(super) const ANSWER_MARGIN: Duration = Duration::from_secs(15);
 /// Poll interval for the command's exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -96,19 +96,19 @@ fn parse_token(text: &str) -> Result<u64, String> {
 }
 
 /// Parses a timeout into seconds.
-fn parse_timeout(text: &str) -> Result<u32, String> {
+pub(super) fn parse_timeout(text: &str) -> Result<u32, String> {
     let seconds = outrider_hosted::duration::seconds(text).ok();
     let seconds = seconds.filter(|seconds| (1..=TIMEOUT_MAX).contains(seconds));
     seconds.ok_or_else(|| "give a time from 1s to 24h, such as 90 or 5m".to_owned())
 }
 
 /// A volume and its leader.
-struct Served {
+pub(super) struct Served {
     device: PathBuf,
-    reader: DeviceReader,
-    volume: Super,
+    pub(super) reader: DeviceReader,
+    pub(super) volume: Super,
     /// The last leader that was found.
-    leader: Option<VerifiedLeader>,
+    pub(super) leader: Option<VerifiedLeader>,
     /// The time by which the freeze ends by itself, if this command has asked for it.
     until: Option<Instant>,
 }
@@ -124,7 +124,7 @@ fn take_report(answer: &ServerAnswer<'_>) -> Option<FreezeReport> {
 }
 
 impl Served {
-    fn open(path: &Path) -> Result<Served, Failure> {
+    pub(super) fn open(path: &Path) -> Result<Served, Failure> {
         let target = Target::find(path)?;
         target.check_served()?;
         let reader = DeviceReader::open_with_retries(&target.device)?;
@@ -133,7 +133,7 @@ impl Served {
     }
 
     /// Finds the current leader. `remedy` ends the message if no server is running.
-    fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
+    pub(super) fn find_leader(&mut self, remedy: &str) -> Result<VerifiedLeader, Setback> {
         let (reader, volume, name) = (&self.reader, &self.volume, self.reader.name());
         let found = connection::leader(reader, volume).map_err(|it| Setback::Retry(it.what))?;
         let leader = match found {
@@ -147,7 +147,7 @@ impl Served {
         Ok(*self.leader.insert(leader.map_err(Setback::Retry)?))
     }
 
-    fn connect<'m>(
+    pub(super) fn connect<'m>(
         &self,
         memory: &'m mut ScratchRegion,
         leader: &VerifiedLeader,
@@ -212,9 +212,16 @@ impl Served {
             Err(Setback::Retry(why)) => return Err(failure(format!("{why}; see outrider status"))),
             Err(Setback::Final(failure)) => return Err(failure),
         };
-        let clients = || self.clients(&report);
-        let why = match report.result {
-            FreezeResult::Done => return Ok(()),
+        match report.result == FreezeResult::Done {
+            true => Ok(()),
+            false => Err(failure(self.obstacle(&report, seconds))),
+        }
+    }
+
+    /// Why a freeze with this timeout has failed, and the remedy.
+    pub(super) fn obstacle(&self, report: &FreezeReport, seconds: u32) -> String {
+        let clients = || self.clients(report);
+        match report.result {
             FreezeResult::AlreadyFrozen => {
                 "it is already frozen; wait for that freeze, or end it with outrider thaw"
                     .to_owned()
@@ -239,11 +246,14 @@ impl Served {
                 )
             }
             FreezeResult::Expired => "the timeout has expired; retry with a longer one".to_owned(),
-            FreezeResult::NotFrozen | FreezeResult::Interrupted | FreezeResult::Unconfirmed => {
+            FreezeResult::Unconfirmed if report.count > 0 => {
+                format!("{} did not confirm the pause; retry with a longer --timeout", clients())
+            }
+            FreezeResult::Unconfirmed => "the leader could not confirm its term; retry".to_owned(),
+            FreezeResult::Done | FreezeResult::NotFrozen | FreezeResult::Interrupted => {
                 "another command has thawed it; retry".to_owned()
             }
-        };
-        Err(failure(why))
+        }
     }
 
     /// Ends the freeze with this token, or any if it is 0. Fails if no leader answers. A repeated

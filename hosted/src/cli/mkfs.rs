@@ -29,7 +29,8 @@ use uuid::Uuid;
 /// found.
 ///
 /// A new volume has the features 0.2,redundancy,checksums. Add -O quotas for quotas, -O clones for
-/// clones of files, and -O wire-encryption to refuse unencrypted connections.
+/// clones of files, -O snapshots for those and snapshots, and -O wire-encryption to refuse
+/// unencrypted connections.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Overwrite existing data on the device. Given twice, also overwrite a volume whose server is

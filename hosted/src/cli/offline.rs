@@ -251,7 +251,7 @@ pub(crate) fn release(options: &ReleaseOptions) -> Result<(), Failure> {
     let range = file.range(offset, length.unwrap_or(u64::MAX))?;
     let polling = Polling::start(CLOSE_TIMEOUT, CLOSE_TIMEOUT / 100);
     loop {
-        match file.volume.release(file.ino, range, version) {
+        match file.volume.release_held(file.ino, range, version) {
             Err(Error::Busy) if polling.pause() => {}
             result => return file.report(json, result.map_err(|error| file.refuse(error))?),
         }

@@ -19,6 +19,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../quotas.md", &["quota"]),
     ("../virtual-machines.md", &["export"]),
     ("../clones.md", &["clone"]),
+    ("../snapshots.md", &["snapshot"]),
     ("archive.md", &["archive"]),
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),

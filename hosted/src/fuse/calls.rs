@@ -16,7 +16,7 @@ use crate::mount::continuity::Usage;
 use crate::sys::mountinfo::mounts_of;
 use crate::sys::procfs::Process;
 use outrider_api::call::{
-    Call, IOCTL, PAGE_BYTES, ReplyRecord, Token, parse_checksums, parse_clone,
+    Call, IOCTL, PAGE_BYTES, ReplyRecord, Token, parse_checksums, parse_clone, parse_release_held,
 };
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange, InodeStatRecord};
 use outrider_core::client::op::checksums::ChecksumAction;
@@ -126,6 +126,10 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
             Usage::Write | Usage::ReadWrite => Ok(Unchecked::Call(Box::new(checked), token)),
         };
     }
+    if let Some((op, token)) = parse_release_held(passed)? {
+        let checked = Checked { op: Op::Archive(op), buffer: None, format: CallFormat::Part(0) };
+        return Ok(Unchecked::Call(Box::new(checked), token));
+    }
     let (call, record) = Call::parse(passed)?;
     let change = |op| (Op::Archive(op), None);
     let (op, buffer) = match call {
@@ -146,7 +150,9 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
         Call::Setxattr { .. } | Call::Removexattr { .. } => return Err(Errno::INVAL),
         Call::Tags { query, from } => (Op::Tags { query, from }, output(PAGE_BYTES)),
         Call::Seal { ino } => change(ArchiveOp::Seal { ino }),
-        Call::Release { ino, range, version } => change(ArchiveOp::Release { ino, range, version }),
+        Call::Release { ino, range, version } => {
+            change(ArchiveOp::ReleaseUnheld { ino, range, version })
+        }
         Call::Stage { from, ino, range, version } => {
             change(ArchiveOp::Stage { source: own, handle, from, ino, range, version })
         }

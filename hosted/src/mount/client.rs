@@ -83,6 +83,11 @@ pub trait Client {
         None
     }
 
+    /// The blocks that only snapshots hold, if the volume has that feature.
+    fn blocks_held(&self) -> Option<u64> {
+        None
+    }
+
     /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
@@ -268,6 +273,10 @@ impl Client for MountNode {
 
     fn blocks_saved(&self) -> Option<u64> {
         self.config().volume.has_clones().then(|| Mount::blocks_saved(self))
+    }
+
+    fn blocks_held(&self) -> Option<u64> {
+        self.config().volume.has_snapshots().then(|| Mount::blocks_held(self))
     }
 
     fn volume_status(&self) -> VolumeStatus {

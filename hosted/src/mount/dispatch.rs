@@ -388,7 +388,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         };
         locked(&self.pending)
             .insert(id, Pending { tracked, is_direct_read, changed, copying, inbox, ..pending });
-        if let Op::Archive(ArchiveOp::Release { ino, .. })
+        if let Op::Archive(ArchiveOp::Release { ino, .. } | ArchiveOp::ReleaseUnheld { ino, .. })
         | Op::Checksums(ChecksumOp { ino, action: ChecksumAction::Add { .. }, .. }) = request.op
         {
             return self.submit_unless_locked(id, ino, request);

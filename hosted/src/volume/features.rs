@@ -1,8 +1,8 @@
 //! Names of a volume's incompatible features, and of the sets in which versions have added them.
 
 use outrider_core::format::features::{
-    FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_DECLARATIONS,
-    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS,
+    FEATURES, Feature, INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CLONES, INCOMPAT_DECLARATIONS,
+    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
 };
 
 /// The features of version 0.2 that leave nothing to choose. A set is accepted wherever a feature
@@ -37,8 +37,14 @@ pub(crate) fn summary(incompat: u64) -> String {
     [vec![set.to_owned()], names(rest)].concat().join(",")
 }
 
-/// Parses the name of a feature, or of a set.
+/// Parses the name of a feature, or of a set. Its `bit` includes the features that it needs.
 pub(crate) fn parse(name: &str) -> Result<Feature, String> {
+    let feature = find(name)?;
+    let needed = if feature.bit == INCOMPAT_SNAPSHOTS { INCOMPAT_CLONES } else { 0 };
+    Ok(Feature { bit: feature.bit | needed, ..feature })
+}
+
+fn find(name: &str) -> Result<Feature, String> {
     let found = FEATURES.iter().chain([&SET_0_2]).find(|feature| feature.name == name);
     found.copied().ok_or_else(|| {
         let (all, members) = (summary(INCOMPAT_KNOWN), names(SET_0_2.bit).join(", "));
@@ -61,7 +67,7 @@ impl Choice {
         match text.strip_prefix('^') {
             None if text == "none" => Ok(Choice::Without(u64::MAX)),
             None => parse(text).map(|feature| Choice::With(feature.bit)),
-            Some(name) => parse(name).map(|feature| Choice::Without(feature.bit)),
+            Some(name) => find(name).map(|feature| Choice::Without(feature.bit)),
         }
     }
 
@@ -69,6 +75,7 @@ impl Choice {
     pub(crate) fn apply(self, features: u64) -> u64 {
         match self {
             Choice::With(bits) => features | bits,
+            Choice::Without(INCOMPAT_CLONES) => features & !(INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS),
             Choice::Without(bits) => features & !bits,
         }
     }
@@ -76,7 +83,7 @@ impl Choice {
 
 #[cfg(test)]
 mod tests {
-    use super::{names, parse, summary};
+    use super::{Choice, names, parse, summary};
     use outrider_core::format::super_block::INCOMPAT_KNOWN;
 
     #[test]
@@ -87,10 +94,18 @@ mod tests {
     }
 
     #[test]
+    fn snapshots_never_come_without_clones() {
+        let apply = |bits, text| Choice::parse(text).unwrap().apply(bits);
+        let both = apply(0, "snapshots");
+        assert_eq!(names(both), ["clones", "snapshots"]);
+        assert_eq!([apply(both, "^snapshots"), apply(both, "^clones")], [apply(0, "clones"), 0]);
+    }
+
+    #[test]
     fn whole_set_is_shown_by_its_name() {
         assert_eq!(
             summary(INCOMPAT_KNOWN),
-            "0.2,redundancy,quotas,wire-encryption,clones,checksums,metadata-quotas"
+            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas"
         );
         assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
         assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);

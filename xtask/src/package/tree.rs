@@ -11,8 +11,14 @@ use std::process::Command;
 /// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
 /// The systemd units. A timer follows its service.
-pub(super) const UNITS: [&str; 4] =
-    ["outrider-server@.service", "outrider-export@.service", "outrider-scrub.service", TIMER];
+pub(super) const UNITS: [&str; 6] = [
+    "outrider-server@.service",
+    "outrider-export@.service",
+    "outrider-scrub.service",
+    TIMER,
+    "outrider-snapshot@.service",
+    "outrider-snapshot@.timer",
+];
 /// The unit that the package enables.
 const TIMER: &str = "outrider-scrub.timer";
 

@@ -100,6 +100,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             ArchiveOp::Extents { ino, from } => self.list_extents(ino, from),
             ArchiveOp::Seal { ino } => self.seal(ino),
             ArchiveOp::Release { ino, range, version } => self.release_data(ino, range, version),
+            ArchiveOp::ReleaseUnheld { ino, range, version } => {
+                let inode = self.lock_archived(ino)?;
+                check_version(&inode, version)?;
+                self.require_unheld(ino, bytes_of(range, inode.size)?)?;
+                self.release_data(ino, range, version)
+            }
             ArchiveOp::Punch { ino, range, version } => {
                 let inode = self.lock_archived(ino)?;
                 check_version(&inode, version)?;
@@ -176,6 +182,25 @@ impl OpAttempt<'_, '_, '_, '_> {
             from = FileBlock(extent.last.0 + 1);
         }
         Ok(Reply::Bytes)
+    }
+
+    /// Fails if any of these bytes are older than a snapshot. The search continues after a wait, and
+    /// is not repeated.
+    fn require_unheld(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
+        let (first, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
+        self.task.online_below = self.task.online_below.max(first);
+        while self.cx.horizon.0 > 0
+            && self.task.online_below < end
+            && let Some(extent) = self.extent(ino, FileBlock(self.task.online_below))?
+            && extent.first().0 < end
+        {
+            if matches!(extent.mapping, Mapping::Data(data) if data.birth < self.cx.horizon) {
+                return Err(OpError::Busy.into());
+            }
+            self.task.online_below = extent.last.0 + 1;
+        }
+        self.task.online_below = end;
+        Ok(())
     }
 
     fn release_data(&mut self, ino: Ino, range: ByteRange, version: u64) -> Result<Reply, Stop> {

@@ -138,6 +138,12 @@ impl Mount<'_> {
         self.statfs.blocks_saved
     }
 
+    /// The blocks that only snapshots hold, as of the same time.
+    #[must_use]
+    pub fn blocks_held(&self) -> u64 {
+        self.statfs.blocks_held
+    }
+
     /// The newest known root.
     #[must_use]
     pub fn root(&self) -> CommitNo {

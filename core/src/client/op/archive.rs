@@ -222,6 +222,16 @@ pub enum ArchiveOp {
         /// The version that the archive holds.
         version: u64,
     },
+    /// The same, but `Busy` if a snapshot may hold any of the blocks. This is for agents that know no
+    /// snapshots: they would see no space return, and go on to release every file.
+    ReleaseUnheld {
+        /// The file.
+        ino: Ino,
+        /// The range.
+        range: ByteRange,
+        /// The version that the archive holds.
+        version: u64,
+    },
     /// Syncs `source`, then moves its blocks to wherever the range is offline. The rest of the
     /// range and of the source stays, so a stage that comes second does nothing. The source gets
     /// holes and a new version. `Io` if a write of it may have failed, and no fsync has said so.
@@ -286,6 +296,7 @@ impl ArchiveOp {
             | ArchiveOp::Extents { ino, .. }
             | ArchiveOp::Seal { ino }
             | ArchiveOp::Release { ino, .. }
+            | ArchiveOp::ReleaseUnheld { ino, .. }
             | ArchiveOp::Stage { ino, .. }
             | ArchiveOp::Punch { ino, .. }
             | ArchiveOp::Restore { ino, .. }
@@ -307,7 +318,8 @@ impl ArchiveOp {
             ArchiveOp::Stat { .. }
             | ArchiveOp::Extents { .. }
             | ArchiveOp::Seal { .. }
-            | ArchiveOp::Release { .. } => [None; 2],
+            | ArchiveOp::Release { .. }
+            | ArchiveOp::ReleaseUnheld { .. } => [None; 2],
             ArchiveOp::Stage { source: ino, .. }
             | ArchiveOp::Punch { ino, .. }
             | ArchiveOp::Restore { ino, .. } => [Some(ino), None],

@@ -38,6 +38,7 @@ impl Server<'_> {
             lock_wait_ms: oldest.map_or(0, |since| ms(now.since(since))),
             health,
             bad_blocks: Some(self.bad_blocks.entry(0, &self.voter, &self.log).summary),
+            snapshots: self.snapshots.all().ok().map(Into::into),
         })
     }
 

@@ -23,6 +23,8 @@ use crate::volume::closed;
 use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::quorum::Slot;
+use outrider_core::format::snapshots::SnapshotState;
+use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -126,6 +128,7 @@ pub(super) fn evaluate(observations: &Observations<'_>) -> Verdict {
             degraded.extend(data_waits(answer));
             degraded.extend(unresponsive(observations, answer));
             degraded.extend(evicted(observations, answer));
+            degraded.extend(snapshots(observations, answer));
             degraded.extend(missing(observations));
             degraded.extend(silence::unreachable(observations.voters, observations.unreachable));
             degraded.extend(health.and_then(silence::recent_eviction));
@@ -415,14 +418,48 @@ fn full(answer: &LeaderStatus) -> Option<String> {
     };
     let is_full = answer.space.blocks_free < FULL_BLOCKS;
     let remedy = "delete files, or enlarge the device and run `outrider resize`";
-    is_full.then(|| format!("the volume is full: {remedy}{quarantined}"))
+    is_full.then(|| format!("the volume is full: {remedy}{quarantined}{}", held(answer)))
 }
 
 /// Reports a nearly full volume.
 fn nearly_full(answer: &LeaderStatus) -> Option<String> {
     let left = size::show(answer.space.blocks_free.saturating_mul(BLOCK_BYTES as u64));
     let is_near = used(answer) >= NEARLY_FULL && answer.space.blocks_free >= FULL_BLOCKS;
-    is_near.then(|| format!("the volume is nearly full ({left} free): delete files"))
+    is_near
+        .then(|| format!("the volume is nearly full ({left} free): delete files{}", held(answer)))
+}
+
+/// The further remedy for a lack of space, if there are snapshots.
+fn held(answer: &LeaderStatus) -> String {
+    if answer.snapshots.as_ref().is_ok_and(Vec::is_empty) {
+        return String::new();
+    }
+    format!(
+        "; snapshots hold {}, and deleting their files frees nothing and may wait: see `outrider \
+         snapshot list`, and delete the oldest",
+        size::show(answer.space.blocks_held.saturating_mul(BLOCK_BYTES as u64))
+    )
+}
+
+/// Reports unreadable records of snapshots, or a deletion that waits for a client.
+fn snapshots(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let closing = match &answer.snapshots {
+        Ok(all) => all.iter().find(|it| it.state == SnapshotState::Closing)?,
+        Err(ErrorCode::Busy) => return None,
+        Err(error) => {
+            return Some(format!(
+                "the list of snapshots cannot be read ({error}), so deleted data may keep its \
+                 space; run `outrider check {}`, and then repair the volume",
+                observations.device
+            ));
+        }
+    };
+    let silent = answer.clients.iter().find(|it| !it.is_connected() && !it.is_evicted())?;
+    Some(format!(
+        "the deletion of the snapshot {:?} waits until {} answers or is evicted",
+        closing.spec.name,
+        observations.names.client(silent)
+    ))
 }
 
 /// Reports a slow device.

@@ -27,6 +27,7 @@
 //!   before its lock is released. A reply that is appended later completes nothing.
 //! * Nor is it known when a handle has begun to list pages that another has completed. So its next
 //!   request counts as a rewind, and the client omits no entry that is older than that.
+//! * The listing of a `.snapshots` is never cached: no lock covers it, and it depends on the caller.
 //! * The crash state has every caching handle before the kernel does.
 //!
 //! # Attributes
@@ -38,6 +39,7 @@ use crate::fuse::Caching;
 use crate::mount::continuity::{CrashState, Record};
 use outrider_core::client::op::{EntryReader, Handle, Op, RequestId};
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::InoKind;
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
 use outrider_core::mutant;
 use outrider_hal::Instant;
@@ -273,7 +275,8 @@ impl Listings {
             self.dirs.retain(|_, dir| !dir.handles.is_empty() || is_live(dir));
             self.bare_readers.retain(|_, ino| self.dirs.contains_key(ino));
         }
-        if self.dirs.len() >= DIRS_MAX && !self.dirs.contains_key(&ino) {
+        let is_full = self.dirs.len() >= DIRS_MAX && !self.dirs.contains_key(&ino);
+        if is_full || matches!(InoKind::of(ino), InoKind::Views(_)) {
             return Caching::Bypass;
         }
         let dir = self.dirs.entry(ino).or_default();

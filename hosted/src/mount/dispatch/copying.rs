@@ -27,6 +27,7 @@ use outrider_core::client::op::{
     Caller, FallocateMode, IO_BYTES_MAX, Op, OpError, Place, Reply, Transfer, WriteAt,
 };
 use outrider_core::format::checksums::Unit;
+use outrider_core::format::snapshots::InoKind;
 
 /// The most that one request copies. The kernel locks the target meanwhile, and a reload waits.
 const COPY_BYTES_MAX: u32 = 256 << 20;
@@ -41,9 +42,10 @@ fn bytes_to(unit: Unit, at: u64) -> u32 {
 /// Whether to try a clone for this copy.
 pub(super) fn suits_clone(&CopyRange { from, to, len }: &CopyRange) -> bool {
     let is_part = from.at == to.at && from.at >= COPY_BYTES_MIN;
+    let is_large = len >= if is_part { CLONED_PART_BYTES_MIN } else { COPY_BYTES_MIN };
     from.ino != to.ino
         && from.at.abs_diff(to.at).is_multiple_of(Unit::Small.bytes())
-        && len >= if is_part { CLONED_PART_BYTES_MIN } else { COPY_BYTES_MIN }
+        && (is_large || InoKind::of(from.ino) == InoKind::InView)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

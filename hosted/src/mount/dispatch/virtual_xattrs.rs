@@ -12,7 +12,7 @@ use crate::sync::locked;
 use crate::sys::mountinfo::UNCHECKED_XATTR_PREFIX;
 use blake2::digest::consts::U32;
 use blake2::{Blake2b, Digest};
-use outrider_api::xattr::{IDENTITY_XATTR, IdentityRecord, SAVED_XATTR, TOKEN_XATTR};
+use outrider_api::xattr::{HELD_XATTR, IDENTITY_XATTR, IdentityRecord, SAVED_XATTR, TOKEN_XATTR};
 use outrider_core::client::op::query::QUERY_BYTES_MAX;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
 use outrider_core::format::features::INCOMPAT_CLOSED;
@@ -71,8 +71,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             let (blocks, free) = self.client.with(|client, _| client.volume_status().space);
             return Some(Ok(format!("{blocks} {free}").into_bytes()));
         }
-        if name == SAVED_XATTR {
-            let blocks = self.client.with(|client, _| client.blocks_saved());
+        if name == SAVED_XATTR || name == HELD_XATTR {
+            let blocks = self.client.with(|client, _| match name {
+                SAVED_XATTR => client.blocks_saved(),
+                _ => client.blocks_held(),
+            });
             return Some(blocks.map(|it| it.to_string().into_bytes()).ok_or(OpError::NoData));
         }
         let skip = |list| name.strip_prefix(list)?.parse().ok();

@@ -42,6 +42,8 @@ pub(crate) struct StatfsCache {
     pub(super) ino_next: Ino,
     /// The blocks that clones save.
     pub(crate) blocks_saved: u64,
+    /// The blocks that only snapshots hold.
+    pub(crate) blocks_held: u64,
     /// The server's count of free blocks, and the changes of this mount that it includes.
     reported: (u64, Totals),
     at: Option<Instant>,
@@ -68,6 +70,7 @@ impl StatfsCache {
         space.blocks = answer.blocks;
         (space.blocks_free, space.blocks_available) = (answer.blocks_free, answer.blocks_free);
         (self.ino_next, self.blocks_saved) = (answer.ino_next, answer.blocks_saved);
+        self.blocks_held = answer.blocks_held;
         self.reported = (answer.blocks_free, self.asked.take().unwrap_or_default());
         self.at = Some(now);
     }

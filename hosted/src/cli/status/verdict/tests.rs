@@ -71,6 +71,7 @@ fn answer() -> LeaderStatus {
         client_infos: Vec::new(),
         bad_blocks: None,
         health: None,
+        snapshots: Ok(Vec::new()),
         is_encrypted: true,
     }
 }

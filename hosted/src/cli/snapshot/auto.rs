@@ -1,0 +1,168 @@
+//! `outrider snapshot auto`: hourly and daily snapshots.
+//!
+//! # Invariants
+//!
+//! * Expiry reads no clock: only newer snapshots displace one, in the order of their creation. So
+//!   all hosts agree, and an outage expires nothing.
+//! * A snapshot whose hour is before that of its predecessor, or more than [`STEP_HOURS_MAX`] after
+//!   it, displaces none: its creator's clock may have been wrong.
+
+use super::requests::Snapshots;
+use super::{create, expire, show_time};
+use crate::admin::snapshots::{is_ready, now_s};
+use crate::cli::output;
+use crate::failure::{Failure, USAGE};
+use clap::Args;
+use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState};
+use std::time::UNIX_EPOCH;
+
+const PREFIX: &str = "auto-";
+const HOUR_S: i64 = 3600;
+const DAY_HOURS: i64 = 24;
+/// The most hours between snapshots of two consecutive days.
+const STEP_HOURS_MAX: i64 = 2 * DAY_HOURS - 1;
+
+#[derive(Debug, Args)]
+pub(super) struct Schedule {
+    /// Keep the snapshots of this many hours that have one. With 0, one is created each day.
+    #[arg(long, value_name = "COUNT", default_value = "24")]
+    hourly: u8,
+    /// Keep the first snapshot of this many days that have one.
+    #[arg(long, value_name = "COUNT", default_value = "14")]
+    daily: u8,
+    /// While less of the volume is free, create none, and delete the oldest.
+    #[arg(long, value_name = "PERCENT", default_value = "5%", value_parser = parse_percent)]
+    min_free: u8,
+}
+
+fn parse_percent(text: &str) -> Result<u8, String> {
+    let percent = text.strip_suffix('%').unwrap_or(text).parse().ok().filter(|it| *it < 100);
+    percent.ok_or_else(|| "give a whole percentage from 0% to 99%".to_owned())
+}
+
+/// The name for an hour since 1970.
+fn name_of(hour: i64) -> SnapshotName {
+    let time = show_time(hour * HOUR_S)[.."YYYY-MM-DD-HH".len()].replace('T', "-");
+    SnapshotName::new(&format!("{PREFIX}{time}")).expect("a date is a valid name")
+}
+
+/// The inverse of [`name_of`].
+fn hour_of(name: SnapshotName) -> Option<i64> {
+    let (day, hour) = name.as_str().strip_prefix(PREFIX)?.rsplit_once('-')?;
+    let time = humantime::parse_rfc3339(&format!("{day}T{hour}:00:00Z")).ok()?;
+    let hour = time.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed() / HOUR_S;
+    (name_of(hour) == name).then_some(hour)
+}
+
+/// The automatic snapshots and their hours, oldest first.
+fn automatic(all: &[Snapshot]) -> (Vec<Snapshot>, Vec<i64>) {
+    all.iter()
+        .filter(|it| is_ready(it))
+        .filter_map(|it| Some((*it, hour_of(it.spec.name)?)))
+        .unzip()
+}
+
+impl Schedule {
+    pub(super) fn run(
+        &self,
+        snapshots: &mut Snapshots,
+        how: &create::Options,
+    ) -> Result<(), Failure> {
+        if !(1..SNAPSHOTS_MAX).contains(&(usize::from(self.hourly) + usize::from(self.daily))) {
+            let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
+            return Err(Failure { status: USAGE, what });
+        }
+        let created = self.make_room(snapshots).and_then(|()| self.create(snapshots, how));
+        // This is due after a failure too, which may be for their number.
+        let (own, hours) = automatic(&snapshots.list()?);
+        let old: Vec<_> = self.expired(&hours).into_iter().map(|at| own[at]).collect();
+        created.and(expire(snapshots, &old, false))
+    }
+
+    fn create(&self, snapshots: &mut Snapshots, how: &create::Options) -> Result<(), Failure> {
+        let (now, period) = (now_s() / HOUR_S, if self.hourly == 0 { DAY_HOURS } else { 1 });
+        let (name, (_, hours)) = (name_of(now), automatic(&snapshots.list()?));
+        if hours.iter().all(|hour| hour / period != now / period) && how.create(snapshots, name)? {
+            output::put(format!("created {}\n", name.as_str()).as_bytes())?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the oldest automatic snapshots until enough is free, or none holds anything.
+    fn make_room(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
+        use SnapshotState::{Closing, Deleting};
+        loop {
+            let (all, space) = (snapshots.list()?, snapshots.space()?);
+            if space.blocks_free >= space.blocks / 100 * u64::from(self.min_free) {
+                return Ok(());
+            }
+            // The deletion that another host has begun may suffice.
+            if let Some(begun) = all.iter().find(|it| matches!(it.state, Closing | Deleting)) {
+                snapshots.delete(&[*begun], true)?;
+            } else if let Some(oldest) = automatic(&all).0.first().filter(|_| space.blocks_held > 0)
+            {
+                expire(snapshots, &[*oldest], true)?;
+            } else {
+                return Err(Failure::new(format!(
+                    "less than {}% of {} is free, so no snapshot is created; delete files or other \
+                     snapshots, or lower --min-free",
+                    self.min_free,
+                    snapshots.served.reader.name()
+                )));
+            }
+        }
+    }
+
+    /// The positions of the expired ones among snapshots of these hours.
+    fn expired(&self, hours: &[i64]) -> Vec<usize> {
+        let mut is_kept = vec![false; hours.len()];
+        for (mut left, period) in [(self.hourly, 1), (self.daily, DAY_HOURS)] {
+            for (at, hour) in hours.iter().enumerate().rev() {
+                let before = hours[..at].last();
+                if left > 0 && before.is_none_or(|before| before / period != hour / period) {
+                    is_kept[at] = true;
+                    let step = before.map_or(0, |before| hour - before);
+                    left -= u8::from((1..=STEP_HOURS_MAX).contains(&step));
+                }
+            }
+        }
+        (0..hours.len()).filter(|at| !is_kept[*at]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Schedule, SnapshotName, hour_of, name_of};
+
+    /// The snapshots that are left after runs in these hours.
+    fn kept(runs: impl Iterator<Item = i64>) -> Vec<i64> {
+        let (schedule, mut hours) = (Schedule { hourly: 3, daily: 2, min_free: 0 }, Vec::new());
+        for hour in runs {
+            hours.push(hour);
+            schedule.expired(&hours).into_iter().rev().for_each(|at| _ = hours.remove(at));
+            assert!(schedule.expired(&hours).is_empty(), "a second run expires more: {hours:?}");
+        }
+        hours
+    }
+
+    #[test]
+    fn newest_hours_and_first_of_newest_days_stay() {
+        assert_eq!(kept(0..80), [48, 72, 77, 78, 79]);
+        assert_eq!(kept((1..80).step_by(6)), [49, 67, 73, 79]);
+    }
+
+    #[test]
+    fn wrong_clock_expires_nothing_and_its_snapshots_expire_in_turn() {
+        let wrong = [9000, 5, 20_000, 30_000];
+        assert_eq!(kept((0..80).chain(wrong)), [kept(0..80), wrong.to_vec()].concat());
+        assert_eq!(kept((0..80).chain(wrong).chain(80..130)), kept(0..130));
+    }
+
+    #[test]
+    fn only_exact_names_are_automatic() {
+        assert_eq!((name_of(25).as_str(), hour_of(name_of(25))), ("auto-1970-01-02-01", Some(25)));
+        for name in ["auto-", "auto-1970-01-02-1", "auto-1970-02-30-01", "auto-1970-01-02-01-old"] {
+            assert_eq!(hour_of(SnapshotName::new(name).unwrap()), None, "{name}");
+        }
+    }
+}

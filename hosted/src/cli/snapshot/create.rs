@@ -1,0 +1,125 @@
+//! The creation of a snapshot, and the choice of the directories that show it.
+//!
+//! # Invariants
+//!
+//! * All attempts have one token, so a request whose answer was lost creates no second snapshot.
+
+use super::requests::Snapshots;
+use crate::admin::connection::Target;
+use crate::admin::snapshots::now_s;
+use crate::cli::freeze::{ANSWER_MARGIN, parse_timeout};
+use crate::failure::Failure;
+use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::random::random;
+use clap::Args;
+use outrider_core::format::Ino;
+use outrider_core::format::snapshots::{
+    DIRECTORY_NAME, InoKind, SNAPSHOTS_MAX, SnapshotName, SnapshotSpec, VIEWS_MAX,
+};
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::message::{
+    ClientRequest, CreateSnapshotRecord, FreezeResult, ServerAnswer,
+};
+use outrider_hosted::sys::timed_call::with_timeout;
+use outrider_hosted::sys::waiting::Waiting;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+/// The most attempts.
+const TRIES: u32 = 3;
+/// The time in which writers catch up between two attempts.
+const PAUSE: Duration = Duration::from_millis(500);
+/// Timeout for a lookup, which may wait for a failed host. The leader then names that host.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(super) struct Options {
+    /// Also show this directory, as it was, in DIR/.snapshots/NAME: for a mount with -o subdir, or
+    /// a share. Up to 31 times.
+    #[arg(long, value_name = "DIR")]
+    at: Vec<PathBuf>,
+    /// Only the hosts' administrators may read it: no other user, container or NFS client.
+    #[arg(long)]
+    private: bool,
+    /// The longest pause of the writers in each attempt: seconds, or a number with the suffix s or
+    /// m.
+    #[arg(long, value_name = "TIME", default_value = "2", value_parser = parse_timeout)]
+    timeout: u32,
+}
+
+impl Options {
+    /// Creates a snapshot. Returns false if its name is taken.
+    pub(super) fn create(
+        &self,
+        snapshots: &mut Snapshots,
+        name: SnapshotName,
+    ) -> Result<bool, Failure> {
+        let _waiting = Waiting::on("all clients to commit their changes");
+        let record = CreateSnapshotRecord::new(&self.spec(snapshots, name)?, self.timeout * 1000);
+        let request = ClientRequest::CreateSnapshot(&record);
+        let timeout = Duration::from_secs(self.timeout.into()) + ANSWER_MARGIN;
+        let take = |answer: &ServerAnswer<'_>| match answer {
+            ServerAnswer::CreateSnapshot(report) => Some(*report),
+            _ => None,
+        };
+        let mut retries = 1..TRIES;
+        let why = loop {
+            match snapshots.ask(|it| it.request_with_timeout(timeout, &request, take))? {
+                Ok(report) if report.result == FreezeResult::Done => return Ok(true),
+                Ok(_) if retries.next().is_some() => std::thread::sleep(PAUSE),
+                Ok(report) => break snapshots.served.obstacle(&report, self.timeout),
+                Err(ErrorCode::Exists) => return Ok(false),
+                Err(ErrorCode::TooMany) => {
+                    break format!("a volume can have {SNAPSHOTS_MAX}; delete some");
+                }
+                Err(ErrorCode::NoSpace) => {
+                    break "the volume is too full; delete snapshots or files".to_owned();
+                }
+                Err(error) => return Err(snapshots.rejected(error)),
+            }
+        };
+        let volume = snapshots.served.reader.name();
+        Err(Failure::new(format!("cannot create a snapshot of {volume}: {why}")))
+    }
+
+    fn spec(&self, snapshots: &Snapshots, name: SnapshotName) -> Result<SnapshotSpec, Failure> {
+        let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
+        spec.is_private = self.private;
+        for dir in &self.at {
+            spec = spec.with_view(live_directory(snapshots, dir)?).ok_or_else(|| {
+                Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
+            })?;
+        }
+        for dir in self.at.iter().chain(&snapshots.mounted) {
+            let entry = dir.join(DIRECTORY_NAME);
+            let what =
+                format!("{} exists, and would hide the snapshot; rename it", entry.display());
+            let is_taken = move || entry.symlink_metadata().is_ok_and(|it| is_live(&it));
+            if with_timeout(LOOKUP_TIMEOUT, is_taken).unwrap_or(false) {
+                return Err(Failure::new(what));
+            }
+        }
+        Ok(spec)
+    }
+}
+
+fn is_live(file: &Metadata) -> bool {
+    InoKind::of(Ino(file.ino())) == InoKind::Live
+}
+
+/// The inode of a directory of this volume.
+fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, Failure> {
+    let found = dir.metadata().map_err(|error| system_error(dir, "access", &error))?;
+    let target = Target::find(dir).ok().filter(|_| found.is_dir() && is_live(&found));
+    let volume = target.map(|it| DeviceReader::open(&it.device)?.volume()).transpose()?;
+    if volume.is_some_and(|it| it.fsid() == snapshots.served.volume.fsid()) {
+        return Ok(Ino(found.ino()));
+    }
+    let (dir, name) = (dir.display(), snapshots.served.reader.name());
+    Err(Failure::new(format!(
+        "{dir} cannot show snapshots; give a directory in a mount of {name}, outside its snapshots"
+    )))
+}
