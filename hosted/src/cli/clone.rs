@@ -2,9 +2,14 @@
 //!
 //! # Invariants
 //!
-//! * The clone gets its name only when it is complete and durable, and replaces no file.
+//! * The clone gets its name only when it is complete and durable, and replaces no file
+//!   without `--replace`.
 //! * It is one state of the source: either the source's data version has stayed the same during a
 //!   whole pass, or one call has cloned all differences.
+
+mod node;
+mod replaced;
+mod tree;
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
@@ -25,8 +30,9 @@ const WHOLE_TRIES: u32 = 10;
 /// The first copy of a mapped file changes its version, by writing back its dirty pages.
 const COPY_TRIES: u32 = 2;
 
-/// Copy a file at one instant, without copying its data.
+/// Copy a file or a tree without copying its data.
 ///
+/// The clone of a file is that file at one instant.
 /// The two files share their blocks until one is written. The volume needs the feature clones. The
 /// source may be in use on any host, also as the disk of a running guest. The clone appears only
 /// when it is complete and durable. As with cp, it belongs to the caller, has the source's
@@ -34,53 +40,76 @@ const COPY_TRIES: u32 = 2;
 ///
 /// Without CAP_SYS_ADMIN, or in a mount with -o subdir, the command fails if the source keeps
 /// changing, and copies the data wherever cp would.
+///
+/// With -r or --replace, clones keep owners, permissions, times, hard links, ACLs and extended
+/// attributes, as with cp -a. If such a command is killed, repeat it: that also removes the
+/// directory .outrider-clone-* which it has left.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A regular file.
+    /// Clone a directory and all in it, following no symlink. The whole is one instant only if the
+    /// source is in a snapshot.
+    #[arg(short, long)]
+    recursive: bool,
+    /// Replace the target if it exists, and delete what it had. No file in it may be locked or
+    /// exported.
+    #[arg(long)]
+    replace: bool,
+    /// A regular file, or with -r a directory.
     source: PathBuf,
-    /// The name of the clone, in the same mount. It must not exist.
+    /// The name of the clone, in the same mount. Without --replace, it must not exist.
     target: PathBuf,
 }
 
-pub(crate) fn run(Options { source: from, target: to }: &Options) -> Result<(), Failure> {
+pub(crate) fn run(options: &Options) -> Result<(), Failure> {
+    let (from, to) = (&options.source, &options.target);
     let refused = |why: &str| {
         Failure::new(format!("cannot clone {} to {}: {why}", from.display(), to.display()))
     };
     let failed = |error: Error| refused(&explain(error));
     // Opening a FIFO or a device could block.
     let found = from.metadata().map_err(|error| system_error(from, "open", &error))?;
-    if !found.is_file() {
-        return Err(refused("the source is not a regular file; for a directory, use cp -a"));
+    if !(found.is_file() || found.is_dir() && options.recursive) {
+        return Err(refused("the source is not a regular file; for a directory, add -r"));
+    }
+    if options.recursive || options.replace {
+        return tree::clone(from, to, options.replace).map_err(|why| refused(&why));
     }
     if to.symlink_metadata().is_ok() {
         return Err(failed(Errno::EXIST.into()));
     }
     let source = File::open(from).map_err(|error| system_error(from, "open", &error))?;
-    let dir = to.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let volume = Volume::open(dir).map_err(failed)?;
-    volume.ino_of(&source).map_err(failed)?;
-    if volume.bytes_saved().map_err(failed)?.is_none() {
-        return Err(refused("the volume lacks the feature clones; run outrider enable clones"));
-    }
+    let dir = parent(to);
+    let volume = &open_volume(dir, &source).map_err(|why| refused(&why))?;
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
     let target = rustix::fs::open(dir, flags, Mode::from_raw_mode(found.mode() & 0o777));
     let target = target.map_err(|errno| failed(errno.into()))?.into();
     let cloning = Cloning { volume, source, target };
-    match cloning.by_calls() {
-        Err(Error::NotPermitted | Error::Subdir) => cloning.by_copies(),
-        result => result,
-    }
-    .map_err(failed)?;
+    cloning.fill().map_err(failed)?;
     cloning.link(to).map_err(|error| failed(error.into()))
+}
+
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
+}
+
+/// The mount of a directory, if the source can be cloned there.
+fn open_volume(dir: &Path, source: &File) -> Result<Volume, String> {
+    let volume = Volume::open(dir).map_err(explain)?;
+    volume.ino_of(source).map_err(explain)?;
+    match volume.bytes_saved().map_err(explain)? {
+        Some(_) => Ok(volume),
+        None => Err("the volume lacks the feature clones; run outrider enable clones".to_owned()),
+    }
 }
 
 fn explain(error: Error) -> String {
     match error {
         Error::NotOutrider => "they are not in one mount of an Outrider volume; use cp",
-        Error::Os(Errno::EXIST) => "the target exists already; specify the name of a new file",
+        Error::Os(Errno::EXIST) => "the target exists already; specify a new name, or --replace",
         Error::Os(Errno::DQUOT) => "a clone counts in full against quotas; see outrider quota list",
         Error::Offline => "the source has offline data; run outrider archive recall first",
         Error::NotSupported => "the mount cannot share this file's blocks; use cp",
+        Error::ReadOnly => "the target is in a snapshot or a read-only mount; choose another",
         Error::Again => {
             "the source keeps changing; stop its writer, or run the command as root in a mount of \
              the whole volume"
@@ -90,14 +119,21 @@ fn explain(error: Error) -> String {
     .to_owned()
 }
 
-/// A source, and the unnamed file that becomes its clone.
-struct Cloning {
-    volume: Volume,
+/// A source, and the new file that becomes its clone.
+struct Cloning<'v> {
+    volume: &'v Volume,
     source: File,
     target: File,
 }
 
-impl Cloning {
+impl Cloning<'_> {
+    fn fill(&self) -> Result<(), Error> {
+        match self.by_calls() {
+            Err(Error::NotPermitted | Error::Subdir) => self.by_copies(),
+            result => result,
+        }
+    }
+
     /// The source's data version. A copy would wait for offline data, so that is an error.
     fn version(&self) -> Result<u64, Error> {
         let found = versions(&self.source)?;

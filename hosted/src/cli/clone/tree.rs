@@ -1,0 +1,207 @@
+//! Clones of trees, and clones that replace their target.
+//!
+//! The clone is built in a *staging directory*, which only the caller can enter. That is beside the
+//! target, or in it if the target keeps its inode.
+//!
+//! # Invariants
+//!
+//! * Nothing of the target is replaced before the whole clone is durable. Then one rename replaces
+//!   it, or one each of its entries.
+//! * The staging directory's name follows from the target's, and a lock in it admits one command.
+//!   So a repeated command removes what a killed one has left.
+
+use super::node::{Node, Result};
+use super::{Cloning, explain, open_volume, parent, replaced};
+use outrider_api::{Errno, Error, Ino, Volume};
+use outrider_core::crc32c::crc32c;
+use outrider_core::format::snapshots::InoKind;
+use outrider_hosted::platform::clock::Polling;
+use rustix::fs::{self, AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags};
+use std::collections::BTreeSet;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+
+/// In the staging directory: the clone, and later what it has replaced.
+const TREE: &str = "tree";
+/// There too: the clones of files with several names, by the inode numbers of their sources.
+const LINKS: &str = "links";
+/// There too: the file that the command locks.
+const LOCK: &str = "lock";
+/// The lock of a killed command can outlast it for a moment.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
+const PRIVATE_FILE: Mode = Mode::RUSR.union(Mode::WUSR);
+
+/// Clones a file or a tree with its attributes.
+pub(super) fn clone(from: &Path, to: &Path, replaces: bool) -> Result<()> {
+    let name = to.file_name().ok_or("the target must end in a name")?;
+    let (source, dir) = (Node::at(from)?, Node::at(parent(to))?);
+    let target = dir.child(name)?;
+    let mut kept = None;
+    if let Some(target) = &target {
+        if !replaces {
+            return Err(explain(Errno::EXIST.into()));
+        }
+        check_pair(&source, target)?;
+        kept = replaced::keeps_inode(target)?.then_some(target);
+    }
+    let home = kept.unwrap_or(&dir);
+    let volume = open_volume(&home.shown, &source.fd)?;
+    let staging = Staging::begin(home, name)?;
+    let check = || target.iter().try_for_each(|it| replaced::check(it, &staging.name));
+    // A program may have begun to use the target during the build.
+    let built = check().and_then(|()| staging.build(&volume, &source)).and_then(|()| check());
+    let published = built.and_then(|()| match kept {
+        Some(target) => staging.replace_entries(target),
+        None => rename(&staging.dir, TREE.as_ref(), &dir, name, target.is_some()),
+    });
+    let removed = staging.remove(home);
+    published?;
+    if let Some(target) = kept {
+        target.clear_xattrs()?;
+        source.copy_attributes(target)?;
+    }
+    staging.sync()?;
+    removed.map_err(|why| format!("the clone is in place, but old files are left: {why}"))
+}
+
+fn check_pair(source: &Node, target: &Node) -> Result<()> {
+    if source.stat.file_type() != target.stat.file_type() {
+        return target.refuse("it is not of the source's type; give the clone's own name");
+    }
+    let [from, to] = [source, target].map(|it| it.check(it.shown.canonicalize()));
+    match InoKind::of(Ino(source.stat.ino())) != InoKind::InView && from?.starts_with(to?) {
+        true => target.refuse("replacing it would delete the source; choose another target"),
+        false => Ok(()),
+    }
+}
+
+fn rename(dir: &Node, name: &OsStr, to: &Node, new_name: &OsStr, exchanges: bool) -> Result<()> {
+    let flags = if exchanges { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
+    to.check(fs::renameat_with(&dir.fd, name, &to.fd, new_name, flags))
+}
+
+/// A locked staging directory.
+struct Staging {
+    name: String,
+    dir: Node,
+    lock: File,
+}
+
+impl Staging {
+    /// Creates the one for a target of this name, or takes over that of a killed command.
+    fn begin(home: &Node, target: &OsStr) -> Result<Staging> {
+        let name = format!(".outrider-clone-{:08x}", crc32c(target.as_bytes()));
+        let dir = home.private_dir(&name)?;
+        if !dir.stat.is_dir() || !dir.is_own() || dir.stat.mode() & 0o077 != 0 {
+            return dir.refuse("it is not this user's private directory; remove it");
+        }
+        let flags = OFlags::CREATE | OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let lock = fs::openat(&dir.fd, LOCK, flags, PRIVATE_FILE);
+        // The first error is the one to report.
+        let lock = lock.inspect_err(|_| _ = fs::unlinkat(&home.fd, &name, AtFlags::REMOVEDIR));
+        let lock = File::from(home.check(lock)?);
+        let polling = Polling::start(LOCK_TIMEOUT, LOCK_TIMEOUT / 50);
+        loop {
+            match fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
+                Ok(()) if dir.check(lock.metadata())?.nlink() > 0 => break,
+                Err(Errno::AGAIN) if polling.pause() => {}
+                Ok(()) | Err(Errno::AGAIN) => {
+                    return Err("another command clones to that target; wait for it".to_owned());
+                }
+                Err(errno) => return dir.check(Err(errno)),
+            }
+        }
+        Ok(Staging { name, dir, lock })
+    }
+
+    /// An fsync covers all changes of its mount, and fails after an eviction has taken the lock.
+    fn sync(&self) -> Result<()> {
+        self.dir.check(self.lock.sync_all())
+    }
+
+    fn empty(&self) -> Result<()> {
+        [TREE, LINKS].iter().try_for_each(|name| self.dir.remove(name))
+    }
+
+    fn remove(&self, home: &Node) -> Result<()> {
+        self.empty()?;
+        self.dir.remove(LOCK)?;
+        match fs::unlinkat(&home.fd, &self.name, AtFlags::REMOVEDIR) {
+            // The next command has taken it over.
+            Err(Errno::NOTEMPTY | Errno::NOENT) => Ok(()),
+            result => self.dir.check(result),
+        }
+    }
+
+    fn build(&self, volume: &Volume, source: &Node) -> Result<()> {
+        self.empty()?;
+        // The clones must not inherit a default ACL.
+        self.dir.clear_xattrs()?;
+        let walk = Walk { volume, links: self.dir.private_dir(LINKS)?, skipped: &self.name };
+        walk.copy(source, &self.dir, TREE.as_ref())?;
+        self.dir.remove(LINKS)?;
+        self.sync()
+    }
+
+    /// Exchanges the entries of the clone and of the target.
+    fn replace_entries(&self, target: &Node) -> Result<()> {
+        let clone = self.dir.existing(TREE)?;
+        let (new, mut old) = (clone.names()?, BTreeSet::from_iter(target.names()?));
+        old.remove(OsStr::new(&self.name));
+        new.iter()
+            .try_for_each(|name| rename(&clone, name, target, name, old.remove(name)))
+            .and_then(|()| old.iter().try_for_each(|it| rename(target, it, &clone, it, false)))
+            .map_err(|why| format!("{why}; some entries may be replaced, so repeat the command"))
+    }
+}
+
+/// The walk of the source.
+struct Walk<'a> {
+    volume: &'a Volume,
+    links: Node,
+    /// The name of the staging directory, which may be in the source.
+    skipped: &'a str,
+}
+
+impl Walk<'_> {
+    fn copy(&self, source: &Node, dir: &Node, name: &OsStr) -> Result<()> {
+        source.check_depth()?;
+        let number = source.check(self.volume.ino_of(&source.fd))?.0.to_string();
+        let is_linked = source.stat.nlink() > 1 && !source.stat.is_dir();
+        if is_linked {
+            match fs::linkat(&self.links.fd, &number, &dir.fd, name, AtFlags::empty()) {
+                Err(Errno::NOENT) => {}
+                result => return source.check(result),
+            }
+        }
+        source.check(self.create(source, dir, name))?;
+        if is_linked {
+            source.check(fs::linkat(&dir.fd, name, &self.links.fd, &number, AtFlags::empty()))?;
+        }
+        let clone = dir.existing(name)?;
+        for name in source.names()?.iter().filter(|name| *name != self.skipped) {
+            source.child(name)?.map_or(Ok(()), |child| self.copy(&child, &clone, name))?;
+        }
+        source.copy_attributes(&clone)
+    }
+
+    /// Creates an inode with the type and the data of the source.
+    fn create(&self, source: &Node, dir: &Node, name: &OsStr) -> std::result::Result<(), Error> {
+        match FileType::from_raw_mode(source.stat.mode()) {
+            FileType::RegularFile => {
+                let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+                let target = fs::openat(&dir.fd, name, flags, PRIVATE_FILE)?.into();
+                Cloning { volume: self.volume, source: File::open(source.path())?, target }
+                    .fill()?;
+            }
+            FileType::Directory => fs::mkdirat(&dir.fd, name, Mode::RWXU)?,
+            FileType::Symlink => fs::symlinkat(fs::readlinkat(&source.fd, "", [])?, &dir.fd, name)?,
+            kind => fs::mknodat(&dir.fd, name, kind, PRIVATE_FILE, source.stat.rdev())?,
+        }
+        Ok(())
+    }
+}
