@@ -129,6 +129,9 @@ pub const ATTEMPTS: u32 = 5;
 const READS: u32 = 3;
 /// Units of work per step.
 const BATCH: u32 = 128;
+/// The kinds in the nodes of the table of shared blocks, and of a snapshot's manifest.
+const SHARED: u8 = 10;
+const SNAPSHOT_MANIFEST: u8 = 12;
 const JOB: RequestId = RequestId { index: 0, generation: 0 };
 const TAG_FIXED: Tag = Tag(Cache::TAGS);
 /// Number of fixed blocks before the rings: the super block, its spare and the quorum blocks.
@@ -196,9 +199,9 @@ impl TreeName {
             TreeName::Freed => (7, &root.freed),
             TreeName::Quarantine => (8, &root.quarantine),
             TreeName::References => (9, &root.references),
-            TreeName::Shared => (10, &root.shared),
+            TreeName::Shared => (SHARED, &root.shared),
             TreeName::Snapshots => (11, &root.snapshots),
-            TreeName::Working => (12, &root.working),
+            TreeName::Working => (SNAPSHOT_MANIFEST, &root.working),
         }
     }
 
@@ -325,7 +328,7 @@ impl<'m> Check<'m> {
     }
 
     /// Also checks that no block of a snapshot's files can be overwritten or freed. For each
-    /// snapshot, that reads its items and the live ones again. Must be called before the first step.
+    /// snapshot, that reads its items and the live ones again. Call it before the first step.
     pub fn include_snapshot_data(&mut self) {
         self.wants_snapshot_data = true;
     }
@@ -775,7 +778,7 @@ impl<'m> Check<'m> {
             Err(wait @ Stop::Wait(_)) => return Err(wait),
         };
         if !whole {
-            self.snapshots.damaged_runs.push(id);
+            self.snapshots.corrupt_runs.push(id);
         }
         self.run = None;
         Ok(Some(whole))

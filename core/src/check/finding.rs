@@ -114,7 +114,7 @@ ids! {
     /// Blocks of a snapshot may be overwritten or freed.
     SnapshotBlocks = "E-SNAPSHOT-BLOCKS",
     /// Some items of a snapshot cannot be read. Another finding has the cause.
-    SnapshotDamaged = "E-SNAPSHOT-DAMAGED",
+    SnapshotCorrupt = "E-SNAPSHOT-CORRUPT",
     /// A tree or a flag needs a feature that the volume lacks.
     Feature = "E-FEATURE",
     /// The root inode is missing or is not a valid root directory.

@@ -9,7 +9,7 @@ use super::TreeName;
 use super::clients::Clients;
 use super::finding::{Counts, FindingQueue, Holder, Id, Place, Problem};
 use super::map::Map;
-use super::runs::{Run, Runs};
+use super::runs::{Run, Runs, run_entry};
 use super::shared::Shared;
 use super::snapshots::Snapshots;
 use crate::error::Corruption;
@@ -17,8 +17,7 @@ use crate::format::extent::Extent;
 use crate::format::file_set::FileRanges;
 use crate::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, FreedKey, LIST_MAX, Length,
-    LengthKey, LoanKey, ManifestEntry, ManifestKey, OpenSeq, OpenSeqKey, OwnerKind, Pool,
-    QuarantineKey, extent, list,
+    LengthKey, LoanKey, OpenSeq, OpenSeqKey, OwnerKind, Pool, QuarantineKey, extent, list,
 };
 use crate::format::root::{LEVELS, Root};
 use crate::format::snapshots::Era;
@@ -90,23 +89,6 @@ where
 
 fn nothing(bytes: &[u8]) -> Result<(), Corruption> {
     if bytes.is_empty() { Ok(()) } else { Err(Corruption::Bounds) }
-}
-
-/// Parses and validates a manifest record.
-pub(super) fn run_entry<'v>(
-    key: &'v [u8],
-    value: &'v [u8],
-    volume_blocks: u64,
-) -> Result<(&'v ManifestKey, &'v ManifestEntry), Corruption> {
-    let (key, entry) = (whole::<ManifestKey>(key)?, whole::<ManifestEntry>(value)?);
-    entry.check(volume_blocks)?;
-    if usize::from(key.level) >= LEVELS {
-        return Err(Corruption::Level);
-    }
-    match entry.range() {
-        Some((first, _)) if first == key.first => Ok((key, entry)),
-        Some(_) | None => Err(Corruption::Mismatch),
-    }
 }
 
 impl Records {

@@ -7,10 +7,13 @@
 
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
+use crate::error::Corruption;
 use crate::format::key::KeyBytes;
 use crate::format::records::{ManifestEntry, ManifestKey};
+use crate::format::root::LEVELS;
 use crate::format::run::RunBlock;
 use crate::format::{BlockNo, RunId};
+use zerocopy::FromBytes;
 
 /// Capacity of the run table for a volume of `blocks` blocks: four times the run count at which
 /// commits stall, plus an eighth of the volume in segments.
@@ -19,6 +22,24 @@ pub(super) const fn capacity(blocks: u64) -> u32 {
     let fit = blocks / 3;
     let least = if most < fit { most } else { fit };
     if least > 1 << 24 { 1 << 24 } else { least as u32 }
+}
+
+/// Parses and validates a manifest record.
+pub(super) fn run_entry<'v>(
+    key: &'v [u8],
+    value: &'v [u8],
+    volume_blocks: u64,
+) -> Result<(&'v ManifestKey, &'v ManifestEntry), Corruption> {
+    let key = ManifestKey::ref_from_bytes(key).map_err(|_| Corruption::Bounds)?;
+    let entry = ManifestEntry::ref_from_bytes(value).map_err(|_| Corruption::Bounds)?;
+    entry.check(volume_blocks)?;
+    if usize::from(key.level) >= LEVELS {
+        return Err(Corruption::Level);
+    }
+    match entry.range() {
+        Some((first, _)) if first == key.first => Ok((key, entry)),
+        Some(_) | None => Err(Corruption::Mismatch),
+    }
 }
 
 /// A run as recorded in the manifest.

@@ -11,11 +11,10 @@
 
 use super::finding::{Id, Limit};
 use super::merge::Next;
-use super::records::run_entry;
-use super::runs::Run;
+use super::runs::{Run, run_entry};
 use super::snapshots::is_held;
 use super::walk::{Advance, Walk};
-use super::{Check, Phase, TreeName, limits};
+use super::{Check, Phase, SNAPSHOT_MANIFEST, TreeName, limits};
 use crate::error::{Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Mapping};
@@ -23,7 +22,6 @@ use crate::format::key::{ItemKey, Key};
 use crate::format::records::Pool;
 use crate::format::references::{SharedExtent, queued};
 use crate::format::run::{Items, Value};
-use crate::store::trees::SNAPSHOT_MANIFEST;
 
 /// What is read for each snapshot, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,8 +37,8 @@ pub(super) enum Pass {
 impl Check<'_> {
     /// Continues with the first snapshot from this index on that can be checked.
     pub(super) fn enter_snapshot_data(&mut self, from: usize) {
-        let (all, is_damaged) = (&self.snapshots.all, &self.snapshots.is_damaged);
-        let next = (from..all.len()).find(|at| all[*at].is_holding() && !is_damaged[*at]);
+        let (all, is_corrupt) = (&self.snapshots.all, &self.snapshots.is_corrupt);
+        let next = (from..all.len()).find(|at| all[*at].is_holding() && !is_corrupt[*at]);
         let is_possible = self.records.has_all_counts() && !self.items_partial;
         match next.filter(|_| self.wants_snapshot_data && is_possible) {
             Some(index) => {
@@ -69,7 +67,7 @@ impl Check<'_> {
             Pass::LiveRuns => (Pass::LiveItems, None),
             Pass::LiveItems => {
                 self.log.snapshot = Some(snapshot.era);
-                (Pass::Runs, Some(Walk::new(SNAPSHOT_MANIFEST.0, &snapshot.manifest)))
+                (Pass::Runs, Some(Walk::new(SNAPSHOT_MANIFEST, &snapshot.manifest)))
             }
             Pass::Runs if !self.runs.is_full() => (Pass::Items, None),
             Pass::Runs | Pass::Items => {

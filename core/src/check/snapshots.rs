@@ -8,14 +8,13 @@
 //! * The runs of a snapshot that is being deleted may be free, and are not read.
 
 use super::finding::{FindingQueue, Id, Problem};
-use super::records::run_entry;
 use super::run::RunCheck;
-use super::runs::Run;
+use super::runs::{Run, run_entry};
 use super::table::Table;
 use super::walk::{Advance, Walk};
-use super::{Check, Phase, TreeName, failed_at};
+use super::{Check, Phase, SHARED, SNAPSHOT_MANIFEST, TreeName, failed_at};
 use crate::arena::{Arena, ArenaFull};
-use crate::btree::Tree;
+use crate::btree::{Tree, TreeKind};
 use crate::error::{Corruption, Stop};
 use crate::format::RunId;
 use crate::format::extent::Extent;
@@ -25,18 +24,17 @@ use crate::format::references::{Hold, SharedExtent};
 use crate::format::root::Root;
 use crate::format::snapshots::{Era, SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use crate::format::super_block::Super;
-use crate::store::trees::{SHARED, SNAPSHOT_MANIFEST};
 use zerocopy::IntoBytes;
 
-/// The damaged runs that are traced to all their snapshots. Further ones are reported only once.
-const DAMAGED_RUNS_MAX: u32 = 1024;
+/// The corrupt runs that are traced to all their snapshots. Further ones are reported only once.
+const CORRUPT_RUNS_MAX: u32 = 1024;
 
 pub(super) struct Snapshots<'m> {
     /// The valid records, in order.
     pub(super) all: Table<'m, Snapshot>,
     /// For each of them, whether some of its items cannot be read.
-    pub(super) is_damaged: [bool; SNAPSHOTS_MAX],
-    pub(super) damaged_runs: Table<'m, RunId>,
+    pub(super) is_corrupt: [bool; SNAPSHOTS_MAX],
+    pub(super) corrupt_runs: Table<'m, RunId>,
     /// The run of the current manifest that is to be checked next.
     listed: Option<Run>,
     /// The blocks of the current manifest's runs so far.
@@ -47,8 +45,8 @@ impl<'m> Snapshots<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Snapshots<'m>, ArenaFull> {
         Ok(Snapshots {
             all: Table::carve(arena, SNAPSHOTS_MAX as u32)?,
-            is_damaged: [false; _],
-            damaged_runs: Table::carve(arena, DAMAGED_RUNS_MAX)?,
+            is_corrupt: [false; _],
+            corrupt_runs: Table::carve(arena, CORRUPT_RUNS_MAX)?,
             listed: None,
             run_blocks: 0,
         })
@@ -56,8 +54,8 @@ impl<'m> Snapshots<'m> {
 
     pub(super) fn clear(&mut self) {
         self.all.clear();
-        self.damaged_runs.clear();
-        self.is_damaged.fill(false);
+        self.corrupt_runs.clear();
+        self.is_corrupt.fill(false);
     }
 
     /// Takes a record, in key order, of a volume of `blocks` blocks.
@@ -119,7 +117,7 @@ impl Check<'_> {
     pub(super) fn enter_snapshot(&mut self, index: usize) {
         let next = self.snapshots.all.get(index);
         self.log.snapshot = next.filter(|it| it.is_holding()).map(|it| it.era);
-        self.walk = next.map_or(Walk::none(), |it| Walk::new(SNAPSHOT_MANIFEST.0, &it.manifest));
+        self.walk = next.map_or(Walk::none(), |it| Walk::new(SNAPSHOT_MANIFEST, &it.manifest));
         self.phase = next.map_or(Phase::Leaks(FIRST_BLKNO), |_| Phase::Snapshot(index));
         (self.snapshots.listed, self.snapshots.run_blocks) = (None, 0);
     }
@@ -157,7 +155,7 @@ impl Check<'_> {
             Advance::End => self.end_snapshot(index),
         }
         self.partial |= is_lost;
-        self.snapshots.is_damaged[index] |= is_lost;
+        self.snapshots.is_corrupt[index] |= is_lost;
         Ok(())
     }
 
@@ -165,8 +163,8 @@ impl Check<'_> {
         let snapshot = &self.snapshots.all[index];
         let at = Extent::new(snapshot.manifest.node.blkno(), 1);
         let (stored, expected) = (snapshot.run_blocks, self.snapshots.run_blocks);
-        if snapshot.is_holding() && self.snapshots.is_damaged[index] {
-            self.log.put(Id::SnapshotDamaged, Extent::NONE, Problem::MISMATCH);
+        if snapshot.is_holding() && self.snapshots.is_corrupt[index] {
+            self.log.put(Id::SnapshotCorrupt, Extent::NONE, Problem::MISMATCH);
         } else if snapshot.is_holding() && stored != expected {
             self.log.put(Id::SnapshotCount, at, Problem::Count { stored, expected });
         }
@@ -176,7 +174,7 @@ impl Check<'_> {
     fn step_listed(&mut self, index: usize, run: &Run) -> Result<(), Stop> {
         let (id, extent) = (run.entry.run(), run.entry.extent());
         if self.run.is_some() {
-            self.snapshots.is_damaged[index] |= self.step_run(id)? == Some(false);
+            self.snapshots.is_corrupt[index] |= self.step_run(id)? == Some(false);
         } else {
             let live = self.runs.find(id).filter(|live| live.entry == run.entry);
             let (snapshot, order) = (&self.snapshots.all[index], live.map(|it| it.key.order.get()));
@@ -191,7 +189,7 @@ impl Check<'_> {
                 self.counts.runs += 1;
                 self.run = Some(RunCheck::new(run, &mut self.cache));
             }
-            self.snapshots.is_damaged[index] |= self.snapshots.damaged_runs.contains(&id);
+            self.snapshots.is_corrupt[index] |= self.snapshots.corrupt_runs.contains(&id);
         }
         self.snapshots.listed.take_if(|_| self.run.is_none());
         Ok(())
@@ -203,7 +201,8 @@ impl Check<'_> {
         let is_known = self.records.has_all_counts()
             && !self.records.is_partial(TreeName::Manifest)
             && !self.runs.is_full();
-        let (Ok(table), true) = (Tree::open(SHARED, &self.fields().shared), is_known) else {
+        let (Ok(table), true) = (Tree::open(TreeKind(SHARED), &self.fields().shared), is_known)
+        else {
             return Ok(true);
         };
         let from = BlockKey::at(run.start());

@@ -115,6 +115,7 @@ fn finding(id: Id, blkno: BlockNo, blocks: u64, what: Corruption) -> Finding {
         wrong: Problem::Corrupt(what),
         run: None,
         snapshot: None,
+        snapshot: None,
     }
 }
 

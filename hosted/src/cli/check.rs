@@ -249,7 +249,7 @@ pub(super) fn advice(device: &Path, checked: &Checked) -> String {
     };
     match [Remedy::Repair, Remedy::Rewrite, Remedy::Unneeded].map(|remedy| checked.count(remedy)) {
         [0, ..] if checked.count(Remedy::DeleteSnapshot) > 0 => {
-            "no live file is affected. Copy what you need from the damaged snapshots, and remove \
+            "no live file is affected. Copy what you need from the corrupt snapshots, and remove \
              them with outrider snapshot delete\n"
                 .to_owned()
         }

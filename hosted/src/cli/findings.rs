@@ -55,7 +55,7 @@ pub(super) const fn meaning(id: Id) -> &'static str {
         Id::HeldBlocks => "the root's count of the blocks that snapshots hold is wrong",
         Id::SnapshotCount => "a number in the root or in a record does not match the snapshots",
         Id::SnapshotBlocks => "these blocks of a snapshot can be overwritten or freed",
-        Id::SnapshotDamaged => "some files of a snapshot cannot be read",
+        Id::SnapshotCorrupt => "some files of a snapshot cannot be read",
         Id::Feature => "this needs the feature clones or snapshots, which the volume lacks",
         Id::RootDirectory => "there is no root directory",
         Id::InodeNone => "items belong to a missing inode",

@@ -502,14 +502,14 @@ fn snapshots() -> Vec<Case> {
 
 /// Lost blocks, with the findings of each and the era that those name. No repair restores them.
 const LOST_IN_SNAPSHOTS: [(u64, &[(Id, u32)]); 3] = [
-    (HELD_RUN, &[(Id::RunItems, 1), (Id::SnapshotDamaged, 1)]),
+    (HELD_RUN, &[(Id::RunItems, 1), (Id::SnapshotCorrupt, 1)]),
     // The first live run, and the manifest of the newer snapshot.
-    (512, &[(Id::RunItems, 0), (Id::SnapshotDamaged, 1), (Id::SnapshotDamaged, 2)]),
-    (269, &[(Id::Node, 2), (Id::SnapshotDamaged, 2)]),
+    (512, &[(Id::RunItems, 0), (Id::SnapshotCorrupt, 1), (Id::SnapshotCorrupt, 2)]),
+    (269, &[(Id::Node, 2), (Id::SnapshotCorrupt, 2)]),
 ];
 
 #[test]
-fn runs_are_verified_once_and_each_damaged_snapshot_is_named() {
+fn runs_are_verified_once_and_each_corrupt_snapshot_is_named() {
     let (layout, whole) = with_defect(&Defect::Snapshots(|_| {}));
     let mut checks = CheckRunner::new(&layout.volume);
     let Report { findings, counts, .. } = checks.check(&whole);
