@@ -708,6 +708,14 @@ mutants! {
     StaleCloneTrusted,
     /// Repair trusts a cloned extent on blocks that another file owns alone.
     ReusedCloneTrusted,
+    /// Repair takes a run that only snapshots list for a lost live one.
+    RepairAdoptsHeldRun,
+    /// Repair drops a snapshot without consent.
+    SnapshotDroppedUnasked,
+    /// Repair frees the blocks that the lost items of a snapshot may map.
+    CorruptSnapshotHoldsNothing,
+    /// Repair leaves a snapshot public whose blocks another file may have written.
+    ReusedSnapshotStaysPublic,
     /// Repair publishes its root before the mark of a closed volume.
     ClosedAfterRoot,
     /// Commits are forgotten before the mark of a closed volume is durable.

@@ -4,10 +4,11 @@
 //!
 //! * A rewritten run keeps its level and its place in the order. Corrections are newer than all.
 //! * The new root has no clients, loans, open transactions, queued references, freed or
-//!   quarantined extents. Every block that no run, node, file or reserve has is free.
+//!   quarantined extents. Every block that no run, node, file, snapshot or reserve has is free.
 //! * A volume that gains redundancy gets no parity yet, and its mirrors look like unused blocks to
 //!   a reader of the old super block. It therefore opens with either super block.
 
+use crate::block_map::BlockMap;
 use crate::context::Context;
 use crate::device::{read_each, requests};
 use crate::error::Error;
@@ -17,20 +18,22 @@ use crate::lost_roots::COMMITS_SKIPPED;
 use crate::options::Phase;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
-use crate::run::{Item, Run};
+use crate::run::{Item, Record, Run};
+use crate::snapshots::Ready;
 use crate::space::{RESERVE_PIECES, Space, shortfall};
 use crate::state::State;
 use crate::tree::{Builder, Shape};
 use crate::walk::Tree;
 use crate::writer::Writer;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::features::INCOMPAT_CLONES;
+use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_SNAPSHOTS};
 use outrider_core::format::layout::RING_BLOCKS;
 use outrider_core::format::records::{BlockKey, Length, LengthKey, ManifestEntry, ManifestKey};
-use outrider_core::format::references::{SharedExtent, SharedRecord};
+use outrider_core::format::references::{HoldRecord, SharedExtent, SharedRecord};
 use outrider_core::format::root::{RootBlock, TAKEOVER_ROUNDS};
 use outrider_core::format::run::SEGMENT_BLOCKS;
 use outrider_core::format::settings::{Settings, SettingsRecord};
+use outrider_core::format::snapshots::{Era, Snapshot, SnapshotKey, SnapshotRecord};
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::format::wire::message::{LoanPurpose, RUNS_MAX};
 use outrider_core::format::{Block, BlockNo, CommitNo};
@@ -72,9 +75,15 @@ pub(crate) struct Built {
     pub(crate) runs_converted: u64,
     /// The number of free blocks that will be missing for deletes once the goal is reached.
     pub(crate) missing_blocks: u64,
+    pub(crate) drops_snapshots: bool,
 }
 
-type Record = (ManifestKey, ManifestEntry);
+/// The records of the new trees, other than the free ones.
+struct Trees {
+    manifest: Vec<Record>,
+    shared: Vec<SharedExtent>,
+    snapshots: Vec<Ready>,
+}
 
 impl Build<'_> {
     pub(crate) fn run(
@@ -86,21 +95,23 @@ impl Build<'_> {
     ) -> Result<Built, Error> {
         let next = state.next;
         let numbers = [next.client, next.run, next.job, plan.next_ino, plan.next_seq];
-        if numbers.into_iter().chain([state.commit_max]).any(|number| number > NUMBER_MAX) {
+        if numbers.into_iter().chain([state.commit_max]).any(|number| number > NUMBER_MAX)
+            || state.snapshots.era >= Era::NEVER
+        {
             return Err(Error::NoNumbers);
         }
         let commit = self.fixed.commit_max.max(state.commit_max).min(NUMBER_MAX);
         let commit = CommitNo(commit + COMMITS_SKIPPED);
-        let (mut owned, mut blocked) = (plan.data, state.in_use);
+        let (mut owned, mut shared) = (plan.data, plan.shared);
         owned.union_with(&state.metadata);
+        state.snapshots.may_be_reused |= plan.has_exposed_snapshots;
+        shared.extend(keep_snapshots(cx, &mut state, &mut owned));
+        let (mut blocked, mut snapshots) = (state.in_use, state.snapshots);
         plan.released.iter().for_each(|extent| blocked.insert(*extent));
         let mut space = Space::new(cx.area(), owned, blocked, state.not_data.as_ref());
         let voters = self.fixed.voters(&cx.volume);
         let is_closed = state.has_reused_blocks.then_some(true);
-        let features = if plan.needs_clones { INCOMPAT_CLONES } else { 0 };
-        if plan.needs_clones && !cx.volume.has_clones() {
-            cx.note(NoteKind::SuperBlock, None, "files use the feature clones; it is enabled");
-        }
+        let features = missing_feature(cx, plan.needs_clones, snapshots.era);
         let changes = Changes { voters, features, is_closed, ..Changes::default() };
         let volume = cx.volume.changed(&changes, self.cluster_key);
         let mut volume = volume.map_err(|_| Error::NoNumbers)?;
@@ -128,8 +139,13 @@ impl Build<'_> {
             Writer { overlay, space: &mut space, volume: cx.volume, next_run: next.run };
         let records =
             write_runs(cx, &mut writer, &state.runs, plan.corrections.into_iter().collect())?;
+        snapshots.write_runs(cx, &mut writer)?;
+        shared.extend(snapshots.hold_runs(&records));
+        shared.iter().for_each(|record| writer.space.keep(record.extent));
+        shared.sort_by_key(|record| record.extent.start());
 
         let mut root = RootBlock::empty();
+        snapshots.describe(&mut root);
         // The new super block has the size and the features, but not the other settings.
         let (generation, voters) = (volume.generation(), volume.settings().voters);
         let settings = Settings { generation, voters, ..*cx.volume.settings() };
@@ -143,10 +159,15 @@ impl Build<'_> {
         let bad = state.bad.iter().chain(self.unwritable).chain(cx.device.unreadable());
         let bad: Vec<Extent> = bad.map(|blkno| Extent::new(*blkno, 1)).collect();
         let floor = self.floor(&volume, &records);
-        let free =
-            write_trees(overlay, space, (&volume, commit), records, &plan.shared, &bad, &mut root)?;
+        let trees = Trees { manifest: records, shared, snapshots: snapshots.ready };
+        let free = write_trees(overlay, space, (&volume, commit), trees, &bad, &mut root)?;
         self.fixed.write(overlay, &volume, (&root, commit), state.has_reused_blocks)?;
-        Ok(Built { volume, runs_converted, missing_blocks: shortfall(&free, floor) })
+        Ok(Built {
+            volume,
+            runs_converted,
+            missing_blocks: shortfall(&free, floor),
+            drops_snapshots: snapshots.has_dropped,
+        })
     }
 
     /// The number of blocks that must be free under the new root, so that files can be deleted once
@@ -164,6 +185,33 @@ impl Build<'_> {
             }
         }
     }
+}
+
+/// The feature that the items need and the volume lacks, or 0.
+fn missing_feature(cx: &mut Context<'_, '_>, needs_clones: bool, era: Era) -> u64 {
+    let (bit, name) = if era > Era(0) && !cx.volume.has_snapshots() {
+        (INCOMPAT_SNAPSHOTS, "snapshots")
+    } else if needs_clones && !cx.volume.has_clones() {
+        (INCOMPAT_CLONES, "clones")
+    } else {
+        return 0;
+    };
+    cx.note(NoteKind::SuperBlock, None, format!("files use the feature {name}; it is enabled"));
+    bit
+}
+
+/// Decides which snapshots stay. Returns the holds of their file data, which becomes `owned`.
+fn keep_snapshots(
+    cx: &mut Context<'_, '_>,
+    state: &mut State,
+    owned: &mut BlockMap,
+) -> Vec<SharedExtent> {
+    let not_data = state.not_data.as_ref().filter(|_| state.has_all_unused);
+    // The blocks of lost items cannot be held then, and those items may become readable again.
+    state.snapshots.may_be_reused |=
+        not_data.is_none() && state.snapshots.has_corrupt() && !cx.device.unreadable().is_empty();
+    state.snapshots.settle(cx, &state.runs, owned);
+    state.snapshots.hold_data(cx.area(), owned, not_data)
 }
 
 /// Marks as many runs without parity for rewriting as half of the space takes, and at least one.
@@ -242,27 +290,31 @@ fn write_runs(
     Ok(records)
 }
 
-/// Writes the manifest, the table of shared blocks and the free trees, and enters them and the
-/// reserves in `root`. Returns the free extents.
+/// Writes all trees, and enters them and the reserves in `root`. Returns the free extents.
 fn write_trees(
     overlay: &mut Overlay<'_>,
     mut space: Space,
     (volume, commit): (&Super, CommitNo),
-    records: Vec<Record>,
-    shared: &[SharedExtent],
+    Trees { manifest: records, shared, snapshots }: Trees,
     bad: &[Extent],
     root: &mut RootBlock,
 ) -> Result<Vec<Extent>, Error> {
     let volume = volume.volume();
-    let manifest = Shape::of::<ManifestKey, ManifestEntry>(records.len());
-    let table = Shape::of::<BlockKey, SharedRecord>(shared.len());
+    let shape = |records: &[Record]| Shape::of::<ManifestKey, ManifestEntry>(records.len());
+    let table = match snapshots.is_empty() {
+        true => Shape::of::<BlockKey, SharedRecord>(shared.len()),
+        false => Shape::of::<BlockKey, (SharedRecord, HoldRecord)>(shared.len()),
+    };
+    let list = Shape::of::<SnapshotKey, SnapshotRecord>(snapshots.len());
+    let manifests = snapshots.iter().map(|it| &it.manifest).chain([&records]);
+    let fixed = manifests.map(|it| shape(it).nodes()).sum::<usize>() + table.nodes() + list.nodes();
     // Each node and each reserve may split a free extent, and so enlarge the free trees.
     let (mut places, mut extents) = (Vec::new(), 0);
     let (by_block, by_length) = loop {
         extents = extents.max(space.free().count() + RESERVE_PIECES + TAKEOVER_ROUNDS);
         let by_block = Shape::of::<BlockKey, Length>(extents);
         let by_length = Shape::of::<LengthKey, ()>(extents);
-        let nodes = manifest.nodes() + table.nodes() + by_block.nodes() + by_length.nodes();
+        let nodes = fixed + by_block.nodes() + by_length.nodes();
         if places.len() == nodes {
             break (by_block, by_length);
         }
@@ -273,16 +325,27 @@ fn write_trees(
     let mut free = space.finish(&volume, bad, root)?;
     root.free_blocks = free.iter().map(Extent::len).sum::<u64>().into();
     let mut builder = Builder { overlay, volume, commit, places: places.into_iter() };
-    root.manifest = builder.build(Tree::Manifest, &manifest, records.into_iter())?;
-    let records =
-        shared.iter().map(|it| (it.key(), <[u8; 12]>::try_from(&it.emit()[..]).expect("no hold")));
+    let mut build = |tree, records: &[Record]| {
+        builder.build(tree, &shape(records), records.iter().map(|(key, it)| (*key, it.as_bytes())))
+    };
+    root.manifest = build(Tree::Manifest, &records)?;
+    let mut records = Vec::new();
+    for Ready { record, manifest, .. } in snapshots {
+        let record = Snapshot { manifest: build(Tree::SnapshotManifest, &manifest)?, ..record };
+        records.push((record.era.key(), record.emit().as_bytes().to_vec()));
+    }
+    root.snapshots = builder.build(Tree::Snapshots, &list, records.into_iter())?;
+    root.held_blocks = shared.iter().map(SharedExtent::held_blocks).sum::<u64>().into();
+    let records = shared.iter().map(|it| (it.key(), it.emit()));
     root.shared = builder.build(Tree::Shared, &table, records)?;
     root.saved_blocks =
         shared.iter().map(SharedExtent::saved_blocks).fold(0, u64::wrapping_add).into();
-    let records = free.iter().map(|extent| (BlockKey::of(extent), Length::new(extent.len())));
+    let records = free
+        .iter()
+        .map(|extent| (BlockKey::of(extent), Length::new(extent.len()).as_bytes().to_vec()));
     root.free_by_block = builder.build(Tree::FreeByBlock, &by_block, records)?;
     free.sort_by_key(Extent::len);
-    let records = free.iter().map(|extent| (LengthKey::of(extent), ()));
+    let records = free.iter().map(|extent| (LengthKey::of(extent), []));
     root.free_by_length = builder.build(Tree::FreeByLength, &by_length, records)?;
     Ok(free)
 }

@@ -26,6 +26,10 @@ pub enum Error {
         /// The runs that the manifest lacks.
         expected: u64,
     },
+    /// Snapshots cannot be kept, and the caller has not agreed to drop them.
+    LostSnapshots,
+    /// Redundancy cannot be added while the volume has snapshots.
+    HasSnapshots,
     /// The caller declined the plan.
     Cancelled,
     /// More inodes or entries are affected than repair's table holds.
@@ -129,6 +133,8 @@ impl fmt::Display for Error {
                 "the manifest lacks {expected} runs, and with the other trees corrupt too, they \
                  cannot be told from the dead ones among the {found} that were found"
             ),
+            Error::LostSnapshots => f.write_str("some snapshots are too corrupt to be kept"),
+            Error::HasSnapshots => f.write_str("the runs of snapshots cannot be given parity"),
             Error::Cancelled => f.write_str("the repair was cancelled"),
             Error::TooCorrupt { limit } => {
                 write!(f, "more than {limit} inodes or entries are affected")

@@ -17,6 +17,7 @@ use outrider_core::format::records::{
 use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::{Root, TAKEOVER_ROUNDS};
 use outrider_core::format::{BlockNo, ClientId};
+use outrider_core::mutant;
 use std::collections::BTreeMap;
 use zerocopy::FromBytes;
 
@@ -37,7 +38,8 @@ pub(crate) fn raise(next: &mut u64, used: u64) {
 
 /// The readable records of the trees other than the manifest.
 pub(crate) struct Holdings {
-    /// The blocks that are free, freed, lent, quarantined, or in a reserve.
+    /// The blocks that are free, freed, lent, quarantined, or in a reserve, and the runs that have
+    /// left the manifest and are queued or held.
     pub(crate) unused: BlockMap,
     /// The first blocks of the trees' nodes.
     pub(crate) nodes: Vec<BlockNo>,
@@ -51,6 +53,8 @@ pub(crate) struct Holdings {
     /// The references to each block beyond its first, by the table and the queue.
     pub(crate) further_references: Counts,
     pub(crate) has_all_references: bool,
+    /// The blocks that are held for snapshots, or that they may get from the queue.
+    pub(crate) held: Vec<Extent>,
     pub(crate) next: Counters,
 }
 
@@ -93,6 +97,7 @@ impl Holdings {
             has_all_unused: true,
             further_references: Counts::default(),
             has_all_references: true,
+            held: Vec::new(),
             next: Counters { client: 1, ino: 2, seq: 1, run: 1, job: 1 },
         };
         if let Some(root) = root {
@@ -132,6 +137,8 @@ impl Holdings {
             [Tree::Loans, Tree::Freed, Tree::Quarantine].into_iter().all(is_whole)
                 && [Tree::FreeByBlock, Tree::FreeByLength].into_iter().any(is_whole);
         holdings.has_all_references = is_whole(Tree::References) && is_whole(Tree::Shared);
+        let has_had_snapshots = root.is_some_and(|root| root.fields().era.get() > 0);
+        holdings.has_all_unused &= holdings.has_all_references || !has_had_snapshots;
         holdings
     }
 
@@ -166,15 +173,27 @@ impl Holdings {
             }
             Tree::Freed | Tree::Quarantine => self.take_list(records::list(value).ok()?, blocks)?,
             Tree::References => {
-                queued(value, blocks).ok()?.iter().for_each(|it| self.further_references.apply(it));
+                for part in queued(value, blocks).ok()?.iter() {
+                    self.further_references.apply(part);
+                    self.take_held(part.extent(), part.pool == Pool::DropRun);
+                }
             }
             Tree::Shared => {
                 let record = SharedExtent::parse(key, value, blocks).ok()?;
                 self.further_references.add(record.extent, i64::from(record.count) - 1);
+                record.hold.into_iter().for_each(|it| self.take_held(record.extent, it.is_run));
             }
-            Tree::Manifest | Tree::Clients => {}
+            Tree::Manifest | Tree::Clients | Tree::Snapshots | Tree::SnapshotManifest => {}
         }
         Some(())
+    }
+
+    fn take_held(&mut self, extent: Extent, is_run: bool) {
+        mutant!(RepairAdoptsHeldRun => let is_run = false);
+        self.held.push(extent);
+        if is_run {
+            self.unused.insert(extent);
+        }
     }
 
     fn take_list(&mut self, list: &[Extent], blocks: u64) -> Option<()> {

@@ -18,7 +18,8 @@
 //!   closed volume. An interrupted repair can be run again.
 //! * No root is written before the new blocks that it refers to have been read back.
 //! * A read error never costs data without the caller's consent.
-//! * After a repair the checker finds nothing, and a second repair writes nothing.
+//! * After a repair the checker finds nothing but the lost items of snapshots that were kept, and
+//!   a second repair writes nothing.
 //! * A file that no bad block describes keeps its path, number, attributes and contents.
 //! * No number is assigned twice.
 
@@ -50,6 +51,8 @@ mod run;
 pub mod run_reader;
 mod scan;
 mod shared;
+mod snapshot_data;
+mod snapshots;
 mod space;
 mod state;
 mod tree;

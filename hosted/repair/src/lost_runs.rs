@@ -1,7 +1,8 @@
 //! Finds the runs that the lost nodes of the manifest listed.
 //!
-//! They are among the blocks that nothing else under the root claims: dead runs are free or freed,
-//! and uncommitted ones are lent. The remaining dead ones lie in a file's unwritten blocks.
+//! They are among the blocks that nothing else under the root claims: dead runs are free, freed,
+//! or queued or held for snapshots, and uncommitted ones are lent. The remaining dead ones lie in a
+//! file's unwritten blocks.
 //!
 //! # Invariants
 //!

@@ -5,6 +5,7 @@
 //! * A plan that loses data while blocks are unreadable is written only with
 //!   [`Options::accepts_unreadable`], because those blocks may still hold the data.
 //! * A plan after which no file can be deleted is written only with [`Options::accepts_full`].
+//! * A plan that drops a snapshot is written only with [`Options::drops_corrupt_snapshots`].
 
 use crate::build::Goal;
 use crate::context::{Context, Disk};
@@ -16,7 +17,7 @@ use crate::options::{Meter, Options, Progress};
 use crate::overlay::{Overlay, Stage};
 use crate::plan::{Planned, Request, unreadable};
 use crate::publish::{Applied, Undo, apply, restore};
-use crate::report::Report;
+use crate::report::{NoteKind, Report};
 use crate::retry::{Kept, Retrying};
 use outrider_core::error::Corruption;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
@@ -135,6 +136,11 @@ fn plan_to_write<'m>(
     if let Some(error) = unreadable(device).filter(|_| needs_consent && !accepts_unreadable) {
         return Err(error);
     }
+    let may_drop = request.options.drops_corrupt_snapshots;
+    mutant!(SnapshotDroppedUnasked => let may_drop = true);
+    if planned.report.drops_snapshots && !may_drop {
+        return Err(Error::LostSnapshots);
+    }
     match planned.report.missing_blocks {
         missing @ 1.. if !accepts_full => Err(Error::TooFull { missing }),
         _ => Ok(planned),
@@ -170,8 +176,12 @@ fn plan_and_apply<'m>(
             restore(device, overlay, &Stage::UNPUBLISHED, &|_| true, meter)?;
         }
         let again = plan_to_write(device, overlay, request, meter).map_err(Error::after_writes)?;
+        let of_snapshots =
+            |it: &Report| it.notes.iter().filter(|note| note.kind == NoteKind::Snapshot).count();
         let (old, new) = (&planned.report, &again.report);
-        if (&old.files, &old.gaps, old.has_loss()) != (&new.files, &new.gaps, new.has_loss()) {
+        if (&old.files, &old.gaps, old.has_loss()) != (&new.files, &new.gaps, new.has_loss())
+            || of_snapshots(old) != of_snapshots(new)
+        {
             undo = confirm(new, overlay.len()).map_err(Error::after_writes)?;
         }
         planned = again;

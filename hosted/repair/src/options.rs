@@ -13,6 +13,8 @@ pub struct Options {
     pub accepts_unreadable: bool,
     /// Whether a repair may be written although no file can be deleted afterwards.
     pub accepts_full: bool,
+    /// Whether to drop the snapshots that have lost items, or cannot be kept.
+    pub drops_corrupt_snapshots: bool,
 }
 
 /// A part of the work. Phases may be skipped or repeated.

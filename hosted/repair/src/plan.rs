@@ -121,12 +121,23 @@ impl Request<'_> {
             cx.notes.truncate(notes);
             let Some(mut state) = search.load(cx, nth)? else { continue };
             let run_blocks = state.runs.iter().map(|run| run.entry.blocks()).sum();
+            if self.options.drops_corrupt_snapshots {
+                state.snapshots.drop_corrupt(cx);
+            }
+            let has_corrupt = state.snapshots.has_corrupt();
             let may_be_done = self.may_be_done(cx, &state);
-            let checked = may_be_done.then(|| check(cx.device, &cx.volume, cx.meter, run_blocks));
+            let checked = may_be_done
+                .then(|| check(cx.device, &cx.volume, cx.meter, run_blocks, has_corrupt));
             if let Some(Ok(inodes)) = checked {
+                cx.notes.clear();
+                state.snapshots.note_corrupt(cx);
+                let notes = std::mem::take(&mut cx.notes);
                 let report =
-                    Report { inodes, is_closed: cx.volume.is_closed(), ..Report::default() };
+                    Report { notes, inodes, is_closed: cx.volume.is_closed(), ..Report::default() };
                 return Ok(Planned { report, ..Planned::default() });
+            }
+            if self.goal == Goal::Redundancy && !state.snapshots.ready.is_empty() {
+                return Err(Error::HasSnapshots);
             }
             self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
             let Some(mut plan) = self.correct(cx, &mut state, run_blocks)? else { continue };
@@ -149,7 +160,13 @@ impl Request<'_> {
             let build =
                 Build { fixed: &fixed, goal: self.goal, cluster_key, unwritable: &self.unwritable };
             let built = build.run(cx, overlay, state, plan)?;
-            let checked = check(&mut overlay.over(cx.device), &built.volume, cx.meter, run_blocks);
+            let checked = check(
+                &mut overlay.over(cx.device),
+                &built.volume,
+                cx.meter,
+                run_blocks,
+                has_corrupt,
+            );
             checked.map_err(|findings| rejection(findings, overlay))?;
             let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();
             overlay.seal(Origin { fsid: cx.volume.fsid(), rank })?;
@@ -160,6 +177,7 @@ impl Request<'_> {
                 inodes,
                 is_closed: built.volume.is_closed(),
                 missing_blocks: built.missing_blocks,
+                drops_snapshots: built.drops_snapshots,
                 ..Report::default()
             };
             return Ok(Planned { report, runs_converted: built.runs_converted, still_bad: None });
@@ -192,6 +210,8 @@ impl Request<'_> {
         state: &mut State,
         run_blocks: u64,
     ) -> Result<Option<Plan>, Error> {
+        state.snapshots.map_data(cx, &state.metadata, state.not_data.as_ref())?;
+        state.snapshots.data.iter().for_each(|data| state.in_use.union_with(&data.all));
         let mut sources: Vec<_> = state.runs.iter().map(reader::source).collect();
         let plan = self.decide(cx, state, &sources, run_blocks);
         let mut changes = plan.iter().flat_map(|plan| &plan.files).flat_map(|file| &file.changes);
@@ -233,6 +253,7 @@ impl Request<'_> {
             metadata: &state.metadata,
             not_data: state.not_data.as_ref(),
             further_references: state.further_references.as_ref(),
+            snapshots: state.snapshots.data.as_ref(),
             in_use: &state.in_use,
             blocks_kept_free: Floors::of(&cx.volume).data() + reserve_blocks(&cx.volume.volume()),
             has_quotas: cx.volume.has_feature(INCOMPAT_QUOTAS),
@@ -288,6 +309,7 @@ fn note_finding(cx: &mut Context<'_, '_>, finding: &Finding) {
         | Id::SharedFlag => NoteKind::Space,
         Id::Root | Id::Ring | Id::RootCopy | Id::Next => NoteKind::Root,
         Id::Levels | Id::LevelOrder | Id::Manifest => NoteKind::Manifest,
+        _ if finding.snapshot.is_some() => NoteKind::Snapshot,
         _ if finding.key.is_some() => NoteKind::Run,
         _ => NoteKind::Tree,
     };

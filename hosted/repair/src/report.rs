@@ -28,6 +28,8 @@ pub struct Report {
     pub is_closed: bool,
     /// The number of free blocks that the repaired volume lacks for deleting files.
     pub missing_blocks: u64,
+    /// Whether snapshots are dropped. The notes name them.
+    pub drops_snapshots: bool,
     /// The blocks that could not be read, in ascending order.
     pub unreadable: Vec<BlockNo>,
     /// The blocks that failed when the repair wrote them, and that it then did without.
@@ -86,6 +88,8 @@ pub enum NoteKind {
     Index,
     /// The usage counters and limits of quotas.
     Quota,
+    /// A snapshot.
+    Snapshot,
 }
 
 impl NoteKind {
@@ -103,6 +107,7 @@ impl NoteKind {
             NoteKind::Space => "space",
             NoteKind::Index => "index",
             NoteKind::Quota => "quota",
+            NoteKind::Snapshot => "snapshot",
         }
     }
 }

@@ -14,6 +14,7 @@ use crate::error::Error;
 use crate::report::NoteKind;
 use crate::run_reader::{ItemBlock, RunReader};
 use outrider_core::format::block::Volume;
+use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{ItemKey, Key, KeyBytes, KeyRange};
 use outrider_core::format::parity;
 use outrider_core::format::records::{ManifestEntry, ManifestKey, ZoneRange};
@@ -21,12 +22,16 @@ use outrider_core::format::root::LEVELS;
 use outrider_core::format::run::{
     Filter, FilterKey, INDEX_KEYS, Index, Items, RunBlock, Value, filter_block, parse_item,
 };
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::{Block, BlockNo};
 use std::convert::Infallible;
 use zerocopy::FromBytes;
 
 /// A key with its value, or with `None` for a tombstone.
 pub(crate) type Item = (Key, Option<Vec<u8>>);
+
+/// A record of a manifest.
+pub(crate) type Record = (ManifestKey, ManifestEntry);
 
 fn owned(value: Value<'_>) -> Option<Vec<u8>> {
     match value {
@@ -83,6 +88,8 @@ pub(crate) struct Run {
     /// The highest inode number and sequence number in its keys.
     pub(crate) ino_max: u64,
     pub(crate) seq_max: u64,
+    /// The latest birth of its extents.
+    pub(crate) birth_max: Era,
 }
 
 impl Run {
@@ -112,6 +119,7 @@ impl Run {
             needs_rewrite: false,
             ino_max: 0,
             seq_max: 0,
+            birth_max: Era(0),
         };
         let volume = cx.volume.volume();
         let ranges = run.verify_item_blocks(&blocks, &volume);
@@ -262,6 +270,14 @@ impl Run {
                 match parsed {
                     ItemKey::MetaSeq { seq, .. } => self.seq_max = self.seq_max.max(seq.0),
                     ItemKey::Inode(ino) => self.ino_max = self.ino_max.max(ino.0),
+                    ItemKey::Extent { last, .. } => {
+                        if let Value::Bytes(value) = value
+                            && let Ok(Mapping::Data(data)) =
+                                FileExtent::parse(last, value).map(|it| it.mapping)
+                        {
+                            self.birth_max = self.birth_max.max(data.birth);
+                        }
+                    }
                     _ => {}
                 }
                 let part = FilterKey::of(key);

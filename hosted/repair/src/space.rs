@@ -93,6 +93,11 @@ impl Space {
         self.writable.iter().flatten().map(Extent::len)
     }
 
+    /// Keeps blocks from being free. They must not be writable.
+    pub(crate) fn keep(&mut self, extent: Extent) {
+        self.owned.insert(extent);
+    }
+
     /// Frees blocks of the old state. They cannot be written.
     pub(crate) fn release(&mut self, extent: Extent) {
         self.owned.remove(extent);

@@ -27,6 +27,7 @@ use crate::report::NoteKind;
 use crate::run::{self, Run, seq_max};
 use crate::scan::Found;
 use crate::shared::Counts;
+use crate::snapshots::Snapshots;
 use crate::tree::{self, Walked};
 use crate::walk::Tree;
 use outrider_core::format::BlockNo;
@@ -62,10 +63,13 @@ pub(crate) struct Search {
 pub(crate) struct State {
     /// Newest first.
     pub(crate) runs: Vec<Run>,
+    pub(crate) snapshots: Snapshots,
     /// The runs that stay in place, and the mirror ring.
     pub(crate) metadata: BlockMap,
     /// The blocks that hold no file data, if the trees that tell it are current.
     pub(crate) not_data: Option<BlockMap>,
+    /// Whether that has all of them.
+    pub(crate) has_all_unused: bool,
     /// The references to each block beyond its first, if the trees that count them are current.
     pub(crate) further_references: Option<Counts>,
     /// The metadata that must stay as it is until the new root is durable.
@@ -114,9 +118,10 @@ impl Search {
         Search { root, lost_roots, found, confirmed: confirmed.1.0, is_outdated, manifests }
     }
 
-    /// The newest version of a tree that lists clients or journals; the root's of any other.
+    /// The newest version of a tree that lists clients, journals or snapshots; the root's of any
+    /// other.
     fn root_of(&self, tree: Tree) -> TreeRoot {
-        let is_searched = matches!(tree, Tree::Clients | Tree::Loans);
+        let is_searched = matches!(tree, Tree::Clients | Tree::Loans | Tree::Snapshots);
         let newer = self.found.tops(tree).first().copied().filter(|_| is_searched);
         let own = self.root.filter(|_| is_searched || self.is_root_intact());
         newer.or(own.map(|root| tree.root(root.fields()))).unwrap_or(TreeRoot::EMPTY)
@@ -199,6 +204,9 @@ impl Search {
         }
         cx.volume.mirror_ring().into_iter().for_each(|ring| in_use.insert(ring));
         runs.iter().for_each(|run| in_use.insert(run.entry.extent()));
+        let fields = self.root.as_ref().map(Root::fields);
+        let mut snapshots =
+            Snapshots::read(cx, fields, &self.root_of(Tree::Snapshots), &mut in_use);
         let mut claimed = holdings.unused.clone();
         claimed.union_with(&in_use);
         let mut recovered = Recovered::default();
@@ -225,6 +233,9 @@ impl Search {
         replayed.evidence.iter().chain(&replayed.freed).for_each(|extent| in_use.insert(*extent));
         replayed.used.iter().for_each(|extent| claimed.remove(*extent));
         replayed.freed.iter().for_each(|extent| claimed.insert(*extent));
+        snapshots.read_runs(cx, &mut runs, &mut in_use);
+        snapshots.old_runs().for_each(|extent| claimed.insert(extent));
+        holdings.held.iter().for_each(|extent| in_use.insert(*extent));
         let mut references = holdings.further_references;
         for part in replayed.references {
             in_use.insert(part.extent());
@@ -233,19 +244,25 @@ impl Search {
         let are_counts_known = holdings.has_all_references && !self.is_outdated;
         let mut next = holdings.next;
         raise(&mut next.client, replayed.client_max);
+        snapshots.raise(&mut next, self.is_outdated && cx.volume.has_snapshots());
         let next = self.counters(next, &runs);
-        let has_reused_blocks = self.note_root(cx, manifest, is_scanned, &runs, next.seq)
-            | self.note_unreadable(cx)
-            | recovered.is_incomplete;
+        let has_reused_blocks =
+            self.note_root(cx, manifest, is_scanned, &runs, next.seq) | self.note_unreadable(cx);
+        snapshots.may_be_reused = has_reused_blocks || !self.is_root_intact();
+        if !self.is_root_intact() && cx.volume.has_snapshots() {
+            cx.note_loss(NoteKind::Snapshot, None, "snapshots may be missing or undeleted");
+        }
         Ok(Some(State {
             metadata: keep_in_place(cx, &mut runs),
             not_data: (!self.is_outdated).then_some(claimed),
             further_references: are_counts_known.then_some(references),
+            has_all_unused: holdings.has_all_unused && !self.is_outdated,
+            snapshots,
             in_use,
             bad,
             next,
             commit_max: self.commit_max(),
-            has_reused_blocks,
+            has_reused_blocks: has_reused_blocks || recovered.is_incomplete,
             is_scanned,
             has_sibling: is_scanned && self.has_sibling(cx, nth, &records),
             is_low: self.manifests[nth..].iter().any(|older| older.height > manifest.height),

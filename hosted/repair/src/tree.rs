@@ -119,7 +119,7 @@ pub(crate) struct Builder<'a, 's> {
 
 impl Builder<'_, '_> {
     /// Spreads the sorted records evenly over a tree of this shape.
-    pub(crate) fn build<K: IntoBytes + Immutable, V: IntoBytes + Immutable>(
+    pub(crate) fn build<K: IntoBytes + Immutable, V: AsRef<[u8]>>(
         &mut self,
         tree: Tree,
         shape: &Shape,
@@ -131,7 +131,7 @@ impl Builder<'_, '_> {
         for left in (1..=*leaves).rev() {
             let count = records.len().div_ceil(left);
             let part: Vec<(K, V)> = records.by_ref().take(count).collect();
-            let items = part.iter().map(|(key, value)| (key.as_bytes(), value.as_bytes()));
+            let items = part.iter().map(|(key, value)| (key.as_bytes(), value.as_ref()));
             let low = part.first().map_or(Vec::new(), |(key, _)| key.as_bytes().to_vec());
             below.push((low, self.write(tree, 0, items)?));
         }

@@ -10,7 +10,8 @@ use outrider_core::format::btree::{self, BlockRef, Node, TreeRoot};
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::{Block, BlockNo};
 use outrider_core::store::trees::{
-    CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE, REFERENCES, SHARED,
+    CLIENTS, FREED, LOANS, MANIFEST, OPEN_SEQS, QUARANTINE, REFERENCES, SHARED, SNAPSHOT_MANIFEST,
+    SNAPSHOTS,
 };
 
 /// The trees, by the kind number in their nodes.
@@ -37,6 +38,10 @@ pub enum Tree {
     References = REFERENCES.0,
     /// The counts of shared blocks.
     Shared = SHARED.0,
+    /// The records of the snapshots.
+    Snapshots = SNAPSHOTS.0,
+    /// The runs of a snapshot. The root has the one that is being copied or removed.
+    SnapshotManifest = SNAPSHOT_MANIFEST.0,
 }
 
 impl Tree {
@@ -54,6 +59,8 @@ impl Tree {
             Tree::Quarantine => root.quarantine,
             Tree::References => root.references,
             Tree::Shared => root.shared,
+            Tree::Snapshots => root.snapshots,
+            Tree::SnapshotManifest => root.working,
         }
     }
 
@@ -69,6 +76,8 @@ impl Tree {
             Tree::Quarantine => "the tree of quarantined extents",
             Tree::References => "the queue of references",
             Tree::Shared => "the table of shared blocks",
+            Tree::Snapshots => "the tree of snapshots",
+            Tree::SnapshotManifest => "a snapshot's manifest",
         }
     }
 }

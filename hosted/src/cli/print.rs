@@ -27,9 +27,10 @@ use outrider_core::format::records::{
     BlockKey, ClientKey, ClientPart, ClientRecord, FreedKey, Length, LoanKey, OpenSeq, OpenSeqKey,
     OwnerKind, QuarantineKey, extent, list,
 };
-use outrider_core::format::references::{SharedExtent, queued};
+use outrider_core::format::references::{Hold, SharedExtent, queued};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_repair::walk::Tree;
 use serde_json::{Map, Value, json};
 use std::path::PathBuf;
@@ -66,7 +67,7 @@ pub(crate) enum Section {
     Items,
     /// The run number NR, with all its items.
     Segment,
-    /// Free, freed, quarantined, reserved and shared space.
+    /// Free, freed, quarantined, reserved and shared space, and the snapshots that hold some.
     Alloc,
     /// Clients and their preallocated space.
     Clients,
@@ -314,6 +315,7 @@ impl Volume {
             "takeover": takeover,
             "references": self.references(&root)?,
             "shared": self.shared(&root)?,
+            "snapshots": self.snapshots(&root)?.iter().map(show_snapshot).collect::<Value>(),
         }))
     }
 
@@ -331,9 +333,13 @@ impl Volume {
     fn shared(&self, root: &Root) -> Result<Value, Failure> {
         let (mut records, blocks) = (Vec::new(), self.super_block.blocks());
         self.each(root, Tree::Shared, &mut |key, value| {
-            let SharedExtent { extent, count, .. } = SharedExtent::parse(key, value, blocks)?;
+            let SharedExtent { extent, count, hold } = SharedExtent::parse(key, value, blocks)?;
             let blkno = extent.start().0;
-            records.push(json!({ "blkno": blkno, "blocks": extent.len(), "count": count }));
+            let mut record = json!({ "blkno": blkno, "blocks": extent.len(), "count": count });
+            if let Some(Hold { birth, death, is_run }) = hold {
+                record["held"] = json!({ "birth": birth.0, "death": death.0, "run": is_run });
+            }
+            records.push(record);
             Ok(())
         })?;
         Ok(records.into())
@@ -432,6 +438,8 @@ fn show_root(root: &Root) -> Value {
         ("quarantine", &fields.quarantine),
         ("references", &fields.references),
         ("shared", &fields.shared),
+        ("snapshots", &fields.snapshots),
+        ("working", &fields.working),
     ];
     let trees: Map<String, Value> = trees
         .iter()
@@ -450,6 +458,11 @@ fn show_root(root: &Root) -> Value {
         "free_blocks": fields.free_blocks.get(),
         "queued_references": fields.queued_references.get(),
         "saved_blocks": fields.saved_blocks.get(),
+        "held_blocks": fields.held_blocks.get(),
+        "snapshot_run_blocks": fields.snapshot_run_blocks.get(),
+        "era": fields.era.get(),
+        "horizon": fields.horizon.get(),
+        "next_view_ino": fields.next_view_ino.get(),
         "next_client": next_client.get(),
         "next_ino": next_ino.get(),
         "next_seq": next_seq.get(),
@@ -457,6 +470,25 @@ fn show_root(root: &Root) -> Value {
         "next_job": next_job.get(),
         "level_runs": fields.level_runs.map(|runs| runs.get()),
         "trees": trees,
+    })
+}
+
+fn show_snapshot(snapshot: &Snapshot) -> Value {
+    let Snapshot { spec, manifest, .. } = snapshot;
+    json!({
+        "era": snapshot.era.0,
+        "name": spec.name.as_str(),
+        "state": format!("{:?}", snapshot.state).to_lowercase(),
+        "private": spec.is_private,
+        "time_s": spec.time_s,
+        "views": spec.views().iter().map(|dir| dir.0).collect::<Value>(),
+        "first_ino": snapshot.first_ino.0,
+        "view_inos": snapshot.view_inos,
+        "next_seq": snapshot.next_seq.0,
+        "next_run": snapshot.next_run.0,
+        "seq_stable": snapshot.seq_stable.0,
+        "run_blocks": snapshot.run_blocks,
+        "manifest": { "blkno": manifest.node.blkno().0, "height": manifest.height },
     })
 }
 

@@ -70,6 +70,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     #[arg(conflicts_with_all = ["dry_run", "undo", "restore_list", "json", "force"])]
     #[arg(conflicts_with_all = ["no_undo", "accept_unreadable", "accept_full"])]
+    #[arg(conflicts_with = "drop_corrupt_snapshots")]
     revert: Option<PathBuf>,
     /// Write the paths to restore from a backup to this new file, each terminated by NUL: for
     /// rsync --from0 --files-from, or tar --no-recursion --null -T.
@@ -90,6 +91,9 @@ pub(crate) struct Options {
     /// Repair although the volume will be too full to delete a file. It must then be enlarged.
     #[arg(long)]
     accept_full: bool,
+    /// Delete the snapshots that have lost metadata. Otherwise none is deleted.
+    #[arg(long)]
+    drop_corrupt_snapshots: bool,
     /// Confirm that the server with this ID is fenced. May be repeated.
     ///
     /// Required for a server that was not shut down cleanly, unless it is known to have run on this
@@ -147,6 +151,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
     let inputs = outrider_repair::Options {
         accepts_unreadable: options.accept_unreadable,
         accepts_full: options.accept_full,
+        drops_corrupt_snapshots: options.drop_corrupt_snapshots,
         ..repair::options()?
     };
     let (bar, mut published) = (RefCell::new(Progress::new()), Ok(()));
@@ -183,7 +188,7 @@ fn repair(options: &Options) -> Result<u8, Failure> {
     })?;
     if overlay.is_empty() || options.dry_run {
         publish(options, &mut outputs, &report, overlay.len())?;
-        return Ok(if overlay.is_empty() { CLEAN } else { ERRORS_LEFT });
+        return Ok(if overlay.is_empty() && report.is_empty() { CLEAN } else { ERRORS_LEFT });
     }
     repair::warn_of_avoided(path, &report.avoided);
     let repaired = format!("{} is repaired", plain(path.display()));
@@ -219,6 +224,7 @@ fn failure(options: &Options, error: &Error) -> Failure {
         Error::NoManifest
             | Error::DeadRuns { .. }
             | Error::TooCorrupt { .. }
+            | Error::LostSnapshots
             | Error::NoSpace
             | Error::TooFull { .. }
             | Error::NoNumbers

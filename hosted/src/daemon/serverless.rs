@@ -36,5 +36,10 @@ pub(crate) fn read(
     let journals = journals::read_verified(&volume, &root)?;
     journals.iter().flat_map(Journal::losses).for_each(|loss| log::warn(&loss.to_string()));
     let logged: Vec<_> = journals.iter().flat_map(Journal::runs).collect();
-    Ok(ServerlessVolume::new(&root, found.blocks(), open, lent, logged.leak()))
+    let snapshots = volume.snapshots(&root).unwrap_or_else(|failure| {
+        log::warn(&format!("no snapshots are shown: {}", failure.what));
+        Vec::new()
+    });
+    let live = ServerlessVolume::new(&root, found.blocks(), open, lent, logged.leak());
+    Ok(live.with_snapshots(snapshots.leak()))
 }

@@ -17,6 +17,7 @@ use outrider_core::format::records::{
     Pool, list,
 };
 use outrider_core::format::root::Root;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
 use outrider_repair::walk::{Place, Tree, Walk};
@@ -151,6 +152,15 @@ impl Volume {
             Ok(())
         })?;
         Ok(runs)
+    }
+
+    /// The records of the snapshots, oldest first.
+    pub(crate) fn snapshots(&self, root: &Root) -> Result<Vec<Snapshot>, Failure> {
+        let mut all = Vec::new();
+        self.each(root, Tree::Snapshots, &mut |key, value| {
+            Snapshot::parse_item(key, value).map(|it| all.push(it))
+        })?;
+        Ok(all)
     }
 
     /// The ID and state of each recorded client.

@@ -93,7 +93,13 @@ pub(crate) fn in_scratch_dir<T>(create: impl Fn(&Path) -> io::Result<T>) -> Resu
 pub(crate) fn options() -> Result<Options, Failure> {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     let now = Time { sec: since.as_secs().cast_signed(), nsec: since.subsec_nanos() };
-    Ok(Options { cluster_key: random()?, now, accepts_unreadable: false, accepts_full: false })
+    Ok(Options {
+        cluster_key: random()?,
+        now,
+        accepts_unreadable: false,
+        accepts_full: false,
+        drops_corrupt_snapshots: false,
+    })
 }
 
 /// The message for an error on the device at `path`: its cause, the device's state, and the remedy.
@@ -132,6 +138,11 @@ fn remedy(error: &Error) -> &'static str {
         | Error::DeadRuns { .. }
         | Error::TooCorrupt { .. }
         | Error::NoNumbers => "Keep an image of the device, and restore a backup",
+        Error::LostSnapshots => {
+            "Run outrider repair -n to see which, copy what you need with -o snapshot, and run \
+             outrider repair --drop-corrupt-snapshots"
+        }
+        Error::HasSnapshots => "Delete all snapshots first",
         Error::NoSpace => "Delete files if the volume can be mounted, or restore a backup",
         Error::TooFull { .. } => {
             "Mount it and delete that much first, or enlarge it with outrider resize"

@@ -241,6 +241,7 @@ impl Visitor {
                     }
                     ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
                     ServerRequest::LimitsChanged(_) => ClientAnswer::LimitsChanged,
+                    ServerRequest::SnapshotsChanged(_) => ClientAnswer::SnapshotsChanged,
                     // It never accesses the device.
                     ServerRequest::SettingsNotify(_) => ClientAnswer::SettingsNotify(Readiness {
                         device_blocks: u64::MAX,

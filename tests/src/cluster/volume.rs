@@ -9,6 +9,8 @@ use outrider_core::client::mount::ServerlessVolume;
 use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY};
 use outrider_core::format::item::Time as FileTime;
 use outrider_core::format::layout::SUPER_BLKNO;
+use outrider_core::format::root::Root;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::{ClusterLimits, Identity as Volume, Super, Unverified};
 use outrider_core::mkfs::{Mkfs, MkfsParams};
 use outrider_core::node::{Action, Event, More, Node};
@@ -129,5 +131,14 @@ pub fn volume(image: &DiskImage) -> Option<Super> {
 pub fn serverless_volume(image: &DiskImage, volume: &Super) -> Option<ServerlessVolume<'static>> {
     let root = journals::newest_root(image, volume)?;
     let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
-    Some(ServerlessVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak()))
+    let live =
+        ServerlessVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak());
+    Some(live.with_snapshots(snapshots(image, volume, &root).leak()))
+}
+
+/// The readable records of a root's snapshots, oldest first.
+#[must_use]
+pub fn snapshots(image: &DiskImage, volume: &Super, root: &Root) -> Vec<Snapshot> {
+    let items = journals::items(image, volume, &root.fields().snapshots).into_iter();
+    items.filter_map(|(key, value)| Snapshot::parse_item(key, value).ok()).collect()
 }

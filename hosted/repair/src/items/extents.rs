@@ -9,6 +9,8 @@
 //!   missing offline extent is missing data too.
 //! * Copies go to blocks that nothing in the old state refers to.
 //! * The blocks of a cloned extent are never copied. Every extent that keeps them becomes cloned.
+//! * So does an extent on the blocks of a snapshot, which may have them in another file. Its birth
+//!   is before that snapshot.
 
 use super::holes::of_kind;
 use super::input::{Input, check_limit};
@@ -17,6 +19,7 @@ use super::work::{Case, Work};
 use crate::block_map::BlockMap;
 use crate::error::Error;
 use crate::report::Change;
+use crate::snapshot_data::SnapshotData;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FILE_BYTES_MAX, FileExtent, FileKind, Mapping, Written};
 use outrider_core::format::key::{FileBlock, FsKind, Key};
@@ -213,6 +216,15 @@ impl File {
         }
     }
 
+    /// Gives the earliest birth to the kept extents that are too young for their snapshots.
+    fn protect(&mut self, snapshots: &SnapshotData) {
+        for extent in self.kept.values_mut().filter(|it| snapshots.is_exposed_by(it)) {
+            if let Mapping::Data(written) = extent.mapping {
+                extent.mapping = Mapping::Data(Written::cloned(written.at));
+            }
+        }
+    }
+
     /// Whether the inode counts blocks that no kept extent has.
     fn is_short(&self, case: &Case) -> bool {
         let sums = self.sums();
@@ -254,6 +266,7 @@ pub(super) fn decide(
             others.push(file);
         }
     }
+    input.snapshots.iter().for_each(|snapshots| sharing.cloned.union_with(&snapshots.all));
     // The clones that are not examined keep their blocks.
     sharing.counts.at_least(1).for_each(|(blocks, _)| data.insert(blocks));
     files.iter_mut().for_each(|file| file.keep_certain(input, &sharing, &mut data));
@@ -267,6 +280,7 @@ pub(super) fn decide(
             let end = sized.map_or(u64::MAX, |inode| inode.size.div_ceil(BLOCK_BYTES as u64));
             file.keep_uncertain(end, input, &sharing.cloned, &mut data);
         }
+        input.snapshots.iter().for_each(|snapshots| file.protect(snapshots));
     }
     let old = files.iter().chain(&others).flat_map(File::old_blocks);
     let released: Vec<Extent> = old.flat_map(|blocks| data.clear_extents(blocks)).collect();

@@ -4,6 +4,7 @@ use crate::block_map::BlockMap;
 use crate::error::Error;
 use crate::report::{AffectedFile, Gap, Note};
 use crate::shared::Counts;
+use crate::snapshot_data::SnapshotData;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Time;
 use outrider_core::format::key::{Key, KeyRange};
@@ -66,6 +67,8 @@ pub(crate) struct Input<'a> {
     pub(crate) not_data: Option<&'a BlockMap>,
     /// The references to each block beyond its first, if the trees that count them are current.
     pub(crate) further_references: Option<&'a Counts>,
+    /// The blocks of the files of snapshots, if there are any.
+    pub(crate) snapshots: Option<&'a SnapshotData>,
     /// The blocks that must not be written before the new root is durable.
     pub(crate) in_use: &'a BlockMap,
     /// The number of unused blocks that copies of file data must leave.
@@ -93,6 +96,8 @@ pub(crate) struct Plan {
     pub(crate) released: Vec<Extent>,
     /// Whether an item has a flag of the feature `clones`.
     pub(crate) needs_clones: bool,
+    /// Whether a file could write to the blocks of a snapshot.
+    pub(crate) has_exposed_snapshots: bool,
     /// The records of the table of shared blocks.
     pub(crate) shared: Vec<SharedExtent>,
     /// The counter for the new root.

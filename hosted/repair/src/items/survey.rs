@@ -55,6 +55,8 @@ pub(super) struct Survey {
     pub(super) counts_note: Option<Note>,
     /// Whether an inode has the flag `allocated`.
     pub(super) has_allocated: bool,
+    /// Whether a certain extent could write to the blocks of a snapshot.
+    pub(super) has_exposed_snapshots: bool,
     pub(super) highest_ino: u64,
     pub(super) highest_seq: u64,
     /// The number of valid inode items.
@@ -200,6 +202,7 @@ impl<'a> Pass<'a> {
             sharing: Sharing::new(input.volume_blocks),
             counts_note: None,
             has_allocated: false,
+            has_exposed_snapshots: false,
             highest_ino: ROOT.0,
             highest_seq: 0,
             inodes: 0,
@@ -377,6 +380,9 @@ impl<'a> Pass<'a> {
         }
         current.is_suspect |=
             self.input.metadata.overlaps(blocks) || has_foreign_data(extent, self.input.not_data);
+        if self.input.snapshots.is_some_and(|it| it.is_exposed_by(extent)) {
+            (current.is_suspect, self.survey.has_exposed_snapshots) = (true, true);
+        }
         self.survey.sharing.take(extent, blocks, &self.survey.data);
         self.survey.data.insert(blocks);
     }

@@ -281,6 +281,7 @@ fn describe(item: &ItemKey, bytes: &[u8]) -> Result<Value, Corruption> {
                 "ino": ino.0, "first": file.first().0, "blocks": file.len,
                 "mapping": kind, "blkno": at,
                 "cloned": matches!(file.mapping, Mapping::Data(written) if written.is_cloned),
+                "birth": if let Mapping::Data(it) = file.mapping { Some(it.birth.0) } else { None },
             })
         }
     })

@@ -30,7 +30,9 @@ pub(super) fn details(journal: &Journal) -> Value {
 pub(super) fn references(parts: PoolParts<'_>) -> Value {
     let show = |part: PoolPart| {
         let verb = if part.pool == Pool::Add { "add" } else { "drop" };
-        format!("{verb} {}+{}", part.start, part.count)
+        let run = if part.pool == Pool::DropRun { " run" } else { "" };
+        let birth = if part.birth.0 > 0 { format!(" birth {}", part.birth) } else { String::new() };
+        format!("{verb}{run} {}+{}{birth}", part.start, part.count)
     };
     parts.iter().filter(|part| part.pool.is_reference()).map(show).collect()
 }

@@ -57,7 +57,8 @@ impl Plan<'_> {
         }
         lines.extend(report.is_closed.then(|| closed::notice(&name)));
         if self.blocks == 0 {
-            lines.push(format!("{name} is clean: {}", plural(report.inodes, "inode")));
+            let except = if report.is_empty() { "" } else { " except for these snapshots" };
+            lines.push(format!("{name} is clean{except}: {}", plural(report.inodes, "inode")));
             return lines.join("\n") + "\n";
         }
         if report.missing_blocks > 0 {
@@ -88,11 +89,12 @@ impl Plan<'_> {
                 let is_risky = report.has_loss() && !report.unreadable.is_empty();
                 let unreadable = if is_risky { " --accept-unreadable" } else { "" };
                 let full = if report.missing_blocks > 0 { " --accept-full" } else { "" };
+                let drop = if report.drops_snapshots { " --drop-corrupt-snapshots" } else { "" };
                 let first =
                     if is_risky { "copy it with ddrescue if it is failing, or " } else { "" };
                 format!(
-                    "{name} has errors, and is unchanged; {first}outrider repair{unreadable}{full} \
-                     repairs it"
+                    "{name} has errors, and is unchanged; {first}outrider repair{unreadable}{full}\
+                     {drop} repairs it"
                 )
             }
             Some(UndoFile { path, is_in_memory }) => format!(
@@ -110,7 +112,7 @@ impl Plan<'_> {
         let report = self.report;
         json!({
             "device": self.device.display().to_string(),
-            "clean": self.blocks == 0,
+            "clean": self.blocks == 0 && report.is_empty(),
             "dry_run": self.is_dry_run,
             "may_lose_data": report.has_loss(),
             "inodes": report.inodes,

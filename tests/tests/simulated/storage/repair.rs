@@ -12,6 +12,7 @@ mod journals;
 mod mutants;
 mod power_cuts;
 mod several_blocks;
+mod snapshots;
 mod stale_undo;
 mod structures;
 mod zeroed_ranges;

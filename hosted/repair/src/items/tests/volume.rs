@@ -270,6 +270,7 @@ impl Volume {
             metadata: &metadata,
             not_data: Some(&free),
             further_references: None,
+            snapshots: None,
             in_use: &metadata,
             blocks_kept_free: self.blocks_kept_free,
             has_quotas: self.has_quotas,

@@ -1,6 +1,6 @@
 //! A disk image as repair's device, and a view of its contents that does not depend on repair.
 
-use outrider_core::format::btree::{BlockRef, Node};
+use outrider_core::format::btree::{BlockRef, Node, TreeRoot};
 use outrider_core::format::item::{FileExtent, Mapping, Time, Written};
 use outrider_core::format::key::{ItemKey, Key};
 use outrider_core::format::layout::FIRST_BLKNO;
@@ -29,6 +29,7 @@ pub(crate) const OPTIONS: Options = Options {
     now: Time { sec: 3_000_000, nsec: 0 },
     accepts_unreadable: false,
     accepts_full: false,
+    drops_corrupt_snapshots: false,
 };
 
 /// A kind of request.
@@ -277,8 +278,12 @@ pub(crate) fn root(image: &DiskImage) -> Root {
 
 /// The records of the newest manifest, newest first.
 pub(crate) fn runs(image: &DiskImage) -> Vec<(ManifestKey, ManifestEntry)> {
+    runs_of(image, &root(image).fields().manifest)
+}
+
+fn runs_of(image: &DiskImage, manifest: &TreeRoot) -> Vec<(ManifestKey, ManifestEntry)> {
     let (mut pending, mut runs): (Vec<BlockRef>, Vec<(ManifestKey, _)>) =
-        (vec![root(image).fields().manifest.node], Vec::new());
+        (vec![manifest.node], Vec::new());
     while let Some(at) = pending.pop() {
         let node = Node::new(image.block(at.blkno().0));
         for slot in 0..node.count() {
@@ -298,8 +303,13 @@ pub(crate) fn runs(image: &DiskImage) -> Vec<(ManifestKey, ManifestEntry)> {
 
 /// The live items of a consistent volume. An extent's value is followed by the file's data.
 pub(crate) fn contents(image: &DiskImage) -> BTreeMap<Key, Vec<u8>> {
+    contents_of(image, &root(image).fields().manifest)
+}
+
+/// The same for any manifest.
+pub(crate) fn contents_of(image: &DiskImage, manifest: &TreeRoot) -> BTreeMap<Key, Vec<u8>> {
     let mut live = BTreeMap::new();
-    for (_, run) in runs(image).iter().rev() {
+    for (_, run) in runs_of(image, manifest).iter().rev() {
         for blkno in (run.blkno.get()..).take(run.item_blocks.get().into()) {
             let items = Items::opened(image.block(blkno));
             for (key, value) in (0..items.count()).map(|nth| items.get(nth)) {
