@@ -9,7 +9,7 @@ use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
     block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
-    run, settings, super_block, tags,
+    run, settings, snapshots, super_block, tags,
 };
 use std::path::{Path, PathBuf};
 
@@ -53,6 +53,10 @@ const DISK: &[(&str, &[Structure])] = &[
             records::FreedKey,
             records::QuarantineKey,
             references::SharedRecord,
+            references::HoldRecord,
+            snapshots::SnapshotKey,
+            snapshots::SnapshotRecord,
+            snapshots::SnapshotSpecRecord,
         ],
     ),
     (
@@ -93,7 +97,7 @@ const CONNECTION: &[(&str, &[Structure])] = &[
     ),
 ];
 
-/// The sections of the page of messages. Each has the header and the records of one module.
+/// The sections of the page of payloads. Each has the header and the records of one module.
 const PAYLOADS: &[(&str, &str)] = &[
     ("Locks", "wire/message/lock.rs"),
     ("File locks", "wire/message/file_lock.rs"),
@@ -109,6 +113,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Reservations", "wire/message/reservation.rs"),
     ("Fencing", "wire/message/fenced.rs"),
     ("Freezing", "wire/message/freeze.rs"),
+    ("Snapshots", "wire/message/snapshots.rs"),
     ("Status", "wire/message/status.rs"),
     ("Health", "wire/message/health.rs"),
     ("Activity", "wire/message/activity.rs"),
@@ -135,10 +140,14 @@ fn wire_records_page_is_current() {
 fn wire_messages_page_is_current() {
     let intro = "[The protocol](wire.md) covers framing, sessions and feature bits. The numbers of \
                  errors are listed\nwith [the records](wire-records.md#errors). A payload that is \
-                 a single number has 8 bytes.";
-    let mut body = kinds();
-    body.extend(payloads());
-    check("wire-messages.md", "Wire protocol: messages", intro, &body);
+                 a single number has 8 bytes. The others\nhave [their own page](wire-payloads.md).";
+    check("wire-messages.md", "Wire protocol: messages", intro, &kinds());
+}
+
+#[test]
+fn wire_payloads_page_is_current() {
+    let intro = "The layout of the records in [the messages](wire-messages.md).";
+    check("wire-payloads.md", "Wire protocol: payloads", intro, &payloads());
 }
 
 /// Compares a page with its expected paragraphs, or rewrites it when blessing.

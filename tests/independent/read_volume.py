@@ -7,13 +7,15 @@ first error it prints one line on stderr and exits with status 1.
 
     read_volume.py [--tree] IMAGE
 
-With --tree it also prints every path and its contents.
+With --tree it also prints every path and its contents, also in snapshots.
 """
 
-import functools
 import json
 import struct
 import sys
+
+sys.dont_write_bytecode = True
+from hashes import MASK, crc32c, siphash
 
 BLOCK = 4096
 FIRST = 256
@@ -26,76 +28,6 @@ class Wrong(Exception):
 def demand(condition, what):
     if not condition:
         raise Wrong(what)
-
-
-# Checksums.
-
-def crc_table():
-    table = []
-    for byte in range(256):
-        crc = byte
-        for _ in range(8):
-            crc = crc >> 1 ^ (0x82F63B78 if crc & 1 else 0)
-        table.append(crc)
-    return table
-
-
-TABLE = crc_table()
-
-
-def advance(register, data):
-    for byte in data:
-        register = TABLE[(register ^ byte) & 0xFF] ^ register >> 8
-    return register
-
-
-advance_cached = functools.lru_cache(1 << 14)(advance)
-
-
-def crc32c(data, seed):
-    """A CRC is linear, so a block that recurs is summed once, as is each bit of the register."""
-    register, whole, zeros = ~seed & 0xFFFFFFFF, len(data) // BLOCK * BLOCK, bytes(BLOCK)
-    for at in range(0, whole, BLOCK):
-        before, register = register, advance_cached(0, data[at:at + BLOCK])
-        for bit in range(32):
-            register ^= advance_cached(before & 1 << bit, zeros)
-    return ~advance(register, data[whole:]) & 0xFFFFFFFF
-
-
-# SipHash (Aumasson and Bernstein), with c rounds for each word and d at the end.
-
-MASK = (1 << 64) - 1
-
-
-def siphash(c, d, key, data):
-    k0, k1 = struct.unpack("<QQ", key)
-    v = [k0 ^ 0x736F6D6570736575, k1 ^ 0x646F72616E646F6D,
-         k0 ^ 0x6C7967656E657261, k1 ^ 0x7465646279746573]
-
-    def rotate(x, bits):
-        return (x << bits | x >> 64 - bits) & MASK
-
-    def rounds(count):
-        for _ in range(count):
-            v[0] = v[0] + v[1] & MASK
-            v[1] = rotate(v[1], 13) ^ v[0]
-            v[0] = rotate(v[0], 32)
-            v[2] = v[2] + v[3] & MASK
-            v[3] = rotate(v[3], 16) ^ v[2]
-            v[0] = v[0] + v[3] & MASK
-            v[3] = rotate(v[3], 21) ^ v[0]
-            v[2] = v[2] + v[1] & MASK
-            v[1] = rotate(v[1], 17) ^ v[2]
-            v[2] = rotate(v[2], 32)
-
-    tail = bytes(data) + bytes(7 - len(data) % 8) + bytes([len(data) & 0xFF])
-    for (word,) in struct.iter_unpack("<Q", tail):
-        v[3] ^= word
-        rounds(c)
-        v[0] ^= word
-    v[2] ^= 0xFF
-    rounds(d)
-    return v[0] ^ v[1] ^ v[2] ^ v[3]
 
 
 class Volume:
@@ -142,8 +74,8 @@ class Volume:
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
-        # Bit 7: quotas. Bit 14: clones.
-        demand(incompat & ~0x36bf1 == 0, f"unknown features {incompat:#x}")
+        # Bit 7: quotas. Bit 14: clones. Bit 15: snapshots.
+        demand(incompat & ~0x3ebf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")
@@ -245,13 +177,15 @@ class Volume:
             commit, data = self.open(ring + at, b"ORrt")
             term, _, _, _, _, _, free_blocks, cursor = struct.unpack_from("<8Q", data, 32)
             demand(at == 2 * ((term >> 8) % 32) + commit % 2, "root: in another's place")
-            demand(not any(data[1744:]), "root: reserved bytes")
+            demand(not any(data[1824:]), "root: reserved bytes")
             size = self.settings(data, 1640)
             demand(free_blocks <= size and cursor <= size, "root: a count")
             names = ["free_by_block", "free_by_length", "manifest", "clients", "loans",
                      "open_seqs", "freed", "quarantine"]
             trees = {name: self.tree(data, 96 + 24 * i, size) for i, name in enumerate(names)}
             trees.update(references=self.tree(data, 1680, size), shared=self.tree(data, 1704, size))
+            trees["snapshots"] = self.tree(data, 1744, size)
+            trees["working"] = self.tree(data, 1768, size)
             levels = list(struct.unpack_from("<10Q", data, 288))
             takeover = [start for start in struct.unpack_from("<31Q", data, 368) if start]
             takeover = [(start, 48 * self.node_blocks) for start in takeover]
@@ -268,7 +202,8 @@ class Volume:
         return {"term": term, "commit": commit, "free_blocks": free_blocks, "trees": trees,
                 "levels": levels, "takeover": takeover, "reserve": reserve, "blocks": size,
                 "features": struct.unpack_from("<Q", data, 1664)[0],
-                "sharing": struct.unpack_from("<QQ", data, 1728)}
+                "sharing": struct.unpack_from("<QQ64xQ", data, 1728),
+                "eras": struct.unpack_from("<IIQ8xQ", data, 1792)}
 
     # Btrees.
 
@@ -369,23 +304,35 @@ class Volume:
             self.references[blkno] = self.references.get(blkno, 1) + times
 
     def read_shared(self, root):
-        self.has_clones = (self.features | root["features"]) & 1 << 14
-        queued = saved = end = 0
+        self.has_clones = (self.features | root["features"]) & 3 << 14
+        # The birth and the death of each block.
+        self.lifetimes, self.era = {}, root["eras"][0]
+        queued = saved = held = end = 0
         for key, value in self.items(root["trees"]["shared"], 10):
-            (last,), (blocks, count) = struct.unpack(">Q", key), struct.unpack("<QI", value)
-            demand(count and last + 1 - blocks >= end, f"the shared blocks up to {last}")
-            end, saved = last + 1, saved + blocks * (count - 1)
+            (last,), (blocks, count) = struct.unpack(">Q", key), struct.unpack_from("<QI", value)
+            demand(len(value) == (12 if count else 19), f"the record of block {last}")
+            demand(last + 1 - blocks >= end, f"the shared blocks up to {last}")
+            end, saved = last + 1, saved + blocks * max(count - 1, 0)
+            if not count:
+                birth, death = (int.from_bytes(value[at:at + 3], "little") for at in (12, 15))
+                demand(birth < death <= self.era and value[18] <= 1, f"the hold of block {last}")
+                self.protect(end - blocks, blocks, birth, death)
+                held += blocks
             self.refer(end - blocks, blocks, count - 1)
             self.saturated.update(range(end - blocks, end) if count == ALL_ONES else ())
         for key, value in self.items(root["trees"]["references"], 9):
             demand(len(key) == 12 and value, "a list of references")
             for start, blocks, pool in struct.iter_unpack("<QII", value):
-                demand(pool in (8, 9), "a reference's pool")
+                birth, pool = divmod(pool, 256)
+                demand(pool in (9, 10) or (pool, birth) == (8, 0), "a reference's pool")
+                is_revival = pool == 8 and self.era
                 for blkno in range(start, min(start + blocks, self.blocks)):
-                    demand(self.references.get(blkno, 1), f"block {blkno}: used after count 0")
+                    demand(self.references.get(blkno, 1) or is_revival, f"block {blkno}: count 0")
+                if pool != 8:
+                    self.protect(start, blocks, birth, self.era)
                 self.refer(start, blocks, 1 if pool == 8 else -1)
                 queued += 1
-        demand((queued, saved & MASK) == root["sharing"], "the root's totals of shared blocks")
+        demand((queued, saved & MASK, held) == root["sharing"], "the root's totals of sharing")
 
     def claim_cloned(self, start, blocks, owner):
         demand(self.has_clones, f"{owner}: cloned without the feature")
@@ -399,11 +346,62 @@ class Volume:
         for blkno, rest in self.references.items():
             demand(not rest or blkno in self.saturated, f"block {blkno}: count is off by {rest}")
 
+    # Snapshots.
+
+    def protect(self, start, blocks, birth, death):
+        if birth < death:
+            end = min(start + blocks, self.blocks)
+            self.lifetimes.update(dict.fromkeys(range(start, end), (birth, death)))
+
+    def demand_protected(self, start, blocks, era):
+        for blkno in range(start, start + blocks):
+            birth, death = self.lifetimes.get(blkno, (0, 0))
+            demand(birth < era <= death, f"block {blkno} is not kept for snapshot {era}")
+
+    def read_snapshots(self, root, live_runs):
+        """The paths of each ready snapshot. Comes after the live files."""
+        demand(not self.era or (self.features | root["features"]) & 1 << 15, "root: an era")
+        self.read_manifest(root["trees"]["working"], 12)
+        orders = {(run["run"], run["blkno"]): run["order"] for run in live_runs}
+        trees, horizon, newest_blocks, end = {}, 0, 0, 1 << 49
+        for key, value in self.items(root["trees"]["snapshots"], 11):
+            era, state, next_seq, next_run, first, inos, blocks, name, *views = \
+                struct.unpack("<II24xQQ8xQQQ24x64s32Q", value)
+            demand(key == struct.pack(">I", era) and 0 < era <= self.era, "a snapshot's era")
+            demand(1 <= state <= 4 and views[0] == 1 and first >= end, f"snapshot {era}")
+            end = first + inos * sum(map(bool, views))
+            demand(end <= root["eras"][2], f"snapshot {era}: its inode numbers")
+            runs = self.read_manifest(self.tree(value, 8, self.blocks), 12)
+            horizon = horizon if state == 4 else era
+            if state in (1, 4):
+                continue
+            newest_blocks = sum(run["length"] for run in runs)
+            demand(newest_blocks == blocks, f"snapshot {era}: the blocks of its runs")
+            for run in runs:
+                order = orders.get((run["run"], run["blkno"]))
+                if order is None:
+                    self.demand_protected(run["blkno"], run["length"], era)
+                else:
+                    demand(run["run"] < next_run and order < 8 * next_seq, f"snapshot {era}: a run")
+            files = Files(self, self.merge(runs), era)
+            files.verify()
+            if state == 2:
+                trees[name.rstrip(b"\0").decode("utf-8", "replace")] = files.walk()
+        demand((horizon, newest_blocks) == root["eras"][1::2], "root: the newest snapshot")
+        return trees
+
     # Runs.
 
-    def read_manifest(self, root):
-        runs, levels = [], [0] * 10
-        for key, value in self.items(root["trees"]["manifest"], 3):
+    def merge(self, runs):
+        items = {}
+        # From oldest to newest, so that the newest version wins.
+        for run in sorted(runs, key=lambda run: (-run["level"], run["order"])):
+            items.update(self.read_run(run))
+        return items
+
+    def read_manifest(self, tree, kind):
+        runs = []
+        for key, value in self.items(tree, kind):
             demand(len(key) == 36 and len(value) == 248, "manifest: sizes")
             level, (order,) = key[0], struct.unpack(">Q", key[28:])
             run, blkno, items, tombstones, item_blocks, index_blocks, filter_blocks, parity = \
@@ -416,16 +414,16 @@ class Volume:
             is_unindexed = parity and item_blocks <= 8 and not index_blocks
             demand(is_unindexed or index_blocks == -(-item_blocks // 150), "manifest: index blocks")
             demand(used[0][0] == key[1:28], "manifest: a run's least key")
-            levels[level] += 1
             if level and runs and runs[-1]["level"] == level:
                 demand(runs[-1]["last"] < used[0][0], "manifest: runs overlap")
-            self.claim(blkno, item_blocks + index_blocks + filter_blocks + parity, f"run {run}")
+            length = item_blocks + index_blocks + filter_blocks + parity
+            if kind == 3:
+                self.claim(blkno, length, f"run {run}")
             runs.append({
                 "level": level, "order": order, "run": run, "blkno": blkno, "items": items,
                 "tombstones": tombstones, "blocks": (item_blocks, index_blocks, filter_blocks),
-                "parity": parity, "zones": zones, "last": used[-1][1],
+                "parity": parity, "zones": zones, "last": used[-1][1], "length": length,
             })
-        demand(levels == root["levels"], "the root's runs in each level")
         return runs
 
     def run_block(self, run, index, magic):
@@ -540,8 +538,8 @@ class Inode:
 class Files:
     """All inodes with their items. Every item must have an owner."""
 
-    def __init__(self, volume, items):
-        self.volume = volume
+    def __init__(self, volume, items, snapshot=None):
+        self.volume, self.snapshot = volume, snapshot
         keys = [(struct.unpack(">BQBQQB", key), value) for key, value in sorted(items.items())
                 if value is not None]
         self.inodes = {key[1]: Inode(key[1], value) for key, value in keys
@@ -674,9 +672,16 @@ class Files:
             demand(sums[-1] != ALL_ONES, f"inode {ino}: the end of {key}")
             inode.checksums.update(it for it in enumerate(sums, second * 128) if it[1] != ALL_ONES)
         else:
-            demand(kind == 7 and third == 0 and len(value) == 17, f"inode {ino}: {key}")
+            demand(kind == 7 and third == 0 and len(value) in (17, 20), f"inode {ino}: {key}")
             demand(inode.kind == REGULAR, f"inode {ino}: an extent of no file")
-            inode.extents.append((second,) + struct.unpack("<QQB", value))
+            start, count, flags = struct.unpack_from("<QQB", value)
+            birth, is_written = int.from_bytes(value[17:], "little"), not flags & ~CLONED
+            demand(len(value) == 17 or is_written and 0 < birth <= self.volume.era, f"{key}: birth")
+            if is_written and self.snapshot:
+                self.volume.demand_protected(start, count, self.snapshot)
+            elif is_written:
+                self.volume.protect(start, count, birth, self.volume.era)
+            inode.extents.append((second, start, count, flags))
 
     def verify(self):
         seqs, data_seqs = set(), set()
@@ -713,6 +718,8 @@ class Files:
             offline += count if flags & OFFLINE else 0
             reserved = flags & UNWRITTEN and not flags & OFFLINE
             demand(end <= blocks or reserved or inode.flags & 1, f"{what} lies behind the end")
+            if self.snapshot:
+                continue
             if flags == CLONED:
                 self.volume.claim_cloned(start, count, f"inode {inode.ino}")
             elif start:
@@ -833,17 +840,17 @@ def summary(path, with_tree):
         volume.claim(start, blocks, "a reserve")
     counts = volume.read_trees(root)
     volume.read_shared(root)
-    runs = volume.read_manifest(root)
+    runs = volume.read_manifest(root["trees"]["manifest"], 3)
+    levels = [sum(run["level"] == level for run in runs) for level in range(10)]
+    demand(levels == root["levels"], "the root's runs in each level")
     counts["manifest"] = len(runs)
-    items = {}
-    # From oldest to newest, so that the newest version wins.
-    for run in sorted(runs, key=lambda run: (-run["level"], run["order"])):
-        items.update(volume.read_run(run))
+    items = volume.merge(runs)
     files = Files(volume, items)
     demand(1 in files.inodes, "no root directory")
     files.verify()
     volume.verify_counts()
     tree = files.walk()
+    snapshots = volume.read_snapshots(root, runs)
     leaked = volume.blocks - 1 - FIRST - len(volume.owners)
     demand(leaked == 0, f"{leaked} blocks are nowhere")
     told = {
@@ -855,7 +862,7 @@ def summary(path, with_tree):
         "inodes": len(files.inodes), "orphans": len(files.orphans), "paths": len(tree),
         "root": files.describe_root_directory(),
     }
-    return told | ({"tree": tree} if with_tree else {})
+    return told | ({"tree": tree, "snapshots": snapshots} if with_tree else {})
 
 
 def main():

@@ -31,8 +31,10 @@ use outrider_core::format::records::{
     BlockKey, ClientPart, ClientState, Length, LengthKey, ManifestEntry, OwnerKind, Pool, extent,
     list,
 };
+use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::Root;
 use outrider_core::format::run::{Filter, Index, Items, RunBlock};
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::{Super, Unverified};
 use outrider_core::format::wire::greeting::{Challenge, Hello, Proof, Welcome};
 use outrider_core::format::wire::message::{
@@ -43,14 +45,14 @@ use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
 use outrider_hosted::mount::disks::request::{Command, DiskRequest};
-use outrider_repair::{Device, Memory};
+use outrider_repair::{Device, Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::recovery::tree;
 use outrider_tests::crash::volume::LIVELOCK;
 use outrider_tests::crash::workload::BaseVolume;
-use outrider_tests::fixtures::volumes::Draft;
+use outrider_tests::fixtures::volumes::{Draft, HELD_RUN, Tree};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use std::collections::BTreeMap;
@@ -655,4 +657,60 @@ fn disk_requests() {
     };
     assert!(seeds.iter().all(|seed| run(seed)));
     fuzz_bytes("disk_requests", 20_000, &seeds, run);
+}
+
+/// The records of snapshots, of held blocks and of queued references, each after its key.
+#[test]
+fn snapshot_records() {
+    let mut draft = Draft::consistent();
+    draft.add_clones();
+    let layout = draft.lay_out_with_snapshots();
+    let trees = [Tree::Snapshots, Tree::Shared, Tree::References].map(|it| &layout.records[&it]);
+    let seeds: Vec<_> =
+        trees.into_iter().flatten().map(|(key, value)| [&key[..], value].concat()).collect();
+    let blocks = layout.volume.blocks();
+    fuzz_bytes("snapshot_records", 50_000, &seeds, |bytes| {
+        let Some(list) = bytes.get(12..) else { return false };
+        let snapshot = Snapshot::parse_item(&bytes[..4], &bytes[4..]).inspect(|it| {
+            assert_eq!(it.emit().as_bytes(), &bytes[4..]);
+            assert!(it.view_with(it.first_ino).is_some() && it.view_with(it.end_ino()).is_none());
+        });
+        let shared = SharedExtent::parse(&bytes[..8], &bytes[8..], blocks)
+            .inspect(|it| assert!(it.emit()[..] == bytes[8..] && it.extent.is_inside(blocks)));
+        snapshot.is_ok() | shared.is_ok() | queued(list, blocks).is_ok()
+    });
+}
+
+/// The check and the repair of a volume with snapshots and forged blocks.
+#[test]
+fn snapshot_volumes() {
+    let layout = Draft::consistent().lay_out_with_snapshots();
+    let (image, old) = (layout.image(), layout.volume);
+    let node = |kind, nth| Place { part: Part::Node(kind), blkno: Tree::Shared.leaf().plus(nth) };
+    let run = Place { part: Part::Items, blkno: BlockNo(HELD_RUN) };
+    let (own, all) =
+        ([node(10, 0), node(11, 1), node(12, 2), node(12, 3), run], parts(&image, &old));
+    let make = |rng: &mut Rng| {
+        ([&own[..], &all].map(|it| forge(rng, &image, &old, it)), rng.below(2) == 0)
+    };
+    let show = |(forged, drops): &([Forged; 2], bool)| {
+        format!("{drops} {:?}", forged.each_ref().map(|it| (it.place, hex(&it.block.0))))
+    };
+    fuzz("snapshot_volumes", 200, make, show, |(forged, drops)| {
+        let mut image = image.clone();
+        forged.iter().for_each(|it| image.write(it.place.blkno.0, Rc::new(Block(it.block.0))));
+        let is_clean = check(&image, &old).is_empty();
+        let mut disk = Disk::new(&image);
+        disk.options.drops_corrupt_snapshots = *drops;
+        match disk.repair() {
+            Ok(_) => {
+                let left = check(&disk.image, &volume(&disk.image).unwrap());
+                assert!(left.iter().all(|it| !drops && it.is_confined_to_snapshots()), "{left:?}");
+            }
+            Err(error) => {
+                assert!(!disk.is_written() && !matches!(error, Error::NotClean(_)), "{error}");
+            }
+        }
+        is_clean
+    });
 }

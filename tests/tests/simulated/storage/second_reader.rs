@@ -2,10 +2,12 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_cluster::needs::Need;
+use outrider_core::format::BlockNo;
+use outrider_core::format::extent::Extent;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree, read};
-use outrider_tests::fixtures::volumes::Draft;
+use outrider_tests::fixtures::volumes::{Draft, HELD_DATA};
 use outrider_tests::scenario::mount;
 
 #[test]
@@ -35,4 +37,17 @@ fn independent_reader_verifies_the_counts_of_shared_blocks() {
     read(&draft.lay_out().image()).unwrap();
     draft.shared[0].count += 1;
     assert!(read(&draft.lay_out().image()).unwrap_err().contains("count"));
+}
+
+#[test]
+fn independent_reader_reads_snapshots_and_verifies_their_holds() {
+    if !Need::Python.is_met() {
+        return;
+    }
+    let mut layout = Draft::consistent().lay_out_with_snapshots();
+    let seen = read(&layout.image()).unwrap();
+    assert_eq!(seen["snapshots"]["new"], seen["tree"]);
+    assert!(seen["snapshots"]["old"].as_array().unwrap().iter().any(|it| it["path"] == "/40"));
+    layout.put_hold(Extent::new(BlockNo(HELD_DATA), 10), 1, 2);
+    assert!(read(&layout.image()).unwrap_err().contains("not kept for snapshot 1"));
 }
