@@ -80,9 +80,10 @@ fn snapshots_survive_the_loss_of_what_can_be_derived() {
 fn is_held_run_ignored() -> bool {
     let [mut with, mut without] = [good(), draft().lay_out().image()]
         .map(|it| Disk::new(&spoiled(&it, [Tree::Manifest.leaf().0])));
-    without.repair_cleanly().unwrap();
-    with.repair_cleanly().is_ok()
-        && contents(&with.image) == contents(&without.image)
+    let (found, expected) = (with.repair_cleanly(), without.repair_cleanly().unwrap());
+    // The values may differ, because the extents of examined files become cloned.
+    found.is_ok_and(|it| it.files == expected.files)
+        && contents(&with.image).keys().eq(contents(&without.image).keys())
         && has_snapshots_of(&with.image, &good())
 }
 
