@@ -19,6 +19,7 @@ pub mod leaders;
 pub mod readers;
 pub mod settings;
 pub mod shared_blocks;
+pub mod snapshots;
 pub mod volume;
 
 pub use crate::sim::world::checker::{Checker, Violation};

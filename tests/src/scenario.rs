@@ -26,6 +26,7 @@ pub mod scale;
 pub mod scripted;
 pub mod scrub;
 pub mod server;
+mod snapshots;
 
 use crate::check::Violation;
 use crate::sim::faults::{Coverage, Fault, FaultSet};

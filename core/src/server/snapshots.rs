@@ -20,7 +20,7 @@
 mod creation;
 mod deletion;
 mod job;
-mod manifests;
+pub(super) mod manifests;
 mod notices;
 
 pub(super) use notices::on_notice_answered;

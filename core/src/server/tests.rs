@@ -7,6 +7,7 @@ mod answers;
 mod corrupt;
 mod full;
 mod readers;
+mod snapshots;
 
 use super::clients::members::Members;
 use super::compaction::local::{LocalCompaction, Outcome};
@@ -58,6 +59,7 @@ fn limits() -> ServerLimits {
 }
 
 struct Rig {
+    holds_compactions: bool,
     store: Store<'static>,
     planner: Planner<'static>,
     local_compaction: LocalCompaction<'static>,
@@ -101,6 +103,7 @@ impl Rig {
         let mut store = carve(|arena| Store::carve(arena, &limits.cache, &volume(), JOB));
         store.format();
         let mut rig = Rig {
+            holds_compactions: false,
             store,
             planner: carve(|arena| Planner::carve(arena, &limits)),
             local_compaction: carve(|arena| LocalCompaction::carve(arena, &limits, &volume())),
@@ -182,6 +185,9 @@ impl Rig {
     }
 
     fn step_compaction(&mut self) {
+        if self.holds_compactions {
+            return;
+        }
         self.now = Instant(self.now.0 + 20_000_000);
         let due = self.planner.due(self.now, &self.store, self.local_compaction.inputs());
         if let Ok(aim) = due

@@ -44,6 +44,7 @@ pub fn check(image: &DiskImage, volume: &Super) -> Vec<Finding> {
     let (memory, lease) = region.lend();
     let mut arena = Arena::new(memory).expect("regions are aligned");
     let mut check = Check::carve(&mut arena, volume).expect("measured");
+    check.include_snapshot_data();
     let mut findings = Vec::new();
     let now = Instant(1);
     for _ in 0..STEPS_MAX {

@@ -3,12 +3,14 @@
 //! # Invariants
 //!
 //! * In every state that a crash can leave, the table, the queue and the journals give each block
-//!   as many references as extents map it. No count passes through 0.
+//!   as many references as extents map it. Only a clone out of a snapshot raises a count
+//!   of 0, and only with snapshots may a cloned extent lack a record.
 //! * The blocks of an extent that is not cloned have no count.
 //! * No write or discard is in flight to a block of a durable cloned extent.
 
 use super::Checker;
 use super::image::amended;
+use super::snapshots::SnapshotChecker;
 use crate::fixtures::journals::{self, items, newest_root, recovered_items};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::HostId;
@@ -17,6 +19,8 @@ use outrider_core::format::CommitNo;
 use outrider_core::format::item::FileExtent;
 use outrider_core::format::key::ItemKey;
 use outrider_core::format::references::{SharedExtent, queued};
+use outrider_core::format::root::Root;
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{Pool, PoolPart};
 use outrider_core::server::Server;
@@ -29,9 +33,15 @@ const ITEMS_PER_COMMIT: u64 = 1000;
 
 /// The number of references to each block of a table and its queue.
 #[derive(Debug, Default)]
-pub struct Counts(pub BTreeMap<u64, u32>);
+pub struct Counts(pub BTreeMap<u64, u32>, Era);
 
 impl Counts {
+    /// No counts, under the horizon of this root.
+    #[must_use]
+    pub fn under(root: &Root) -> Counts {
+        Counts(BTreeMap::new(), Era(root.fields().horizon.get()))
+    }
+
     /// Takes an item of the table.
     pub fn take_record(&mut self, key: &[u8], value: &[u8], blocks: u64) -> Result<(), String> {
         let record = SharedExtent::parse(key, value, blocks).map_err(|it| format!("{it:?}"))?;
@@ -51,6 +61,7 @@ impl Counts {
     fn apply(&mut self, entry: PoolPart) -> Result<(), String> {
         for block in entry.start..entry.extent().end().0 {
             match self.0.entry(block).or_insert(1) {
+                count @ 0 if entry.pool == Pool::Add && self.1 > Era(0) => *count = 1,
                 0 => return Err(format!("{entry:?} follows the last drop of block {block}")),
                 count if entry.pool == Pool::Add => *count += 1,
                 count => *count -= 1,
@@ -63,11 +74,12 @@ impl Counts {
 /// Verifies the counts that a recovery of the image would find. Returns those of the blocks that
 /// cloned extents map, and the number of items.
 pub fn census(image: &DiskImage, volume: &Super) -> Result<(Counts, u64), String> {
-    let (volume, mut counts) = (amended(image, volume), Counts::default());
+    let volume = amended(image, volume);
     if !volume.has_clones() {
-        return Ok((counts, 0));
+        return Ok((Counts::default(), 0));
     }
     let root = newest_root(image, &volume).ok_or("there is no root")?;
+    let mut counts = Counts::under(&root);
     for (key, value) in items(image, &volume, &root.fields().shared) {
         counts.take_record(key, value, image.blocks())?;
     }
@@ -84,11 +96,14 @@ pub fn census(image: &DiskImage, volume: &Super) -> Result<(Counts, u64), String
         let Some(blocks) = extent.mapping.blkno().map(|at| at.0..at.0 + extent.len) else {
             continue;
         };
-        if extent.mapping.is_shared(Default::default()) {
+        if extent.mapping.is_shared(Era(0)) {
             blocks.for_each(|block| *mapped.entry(block).or_insert(0) += 1);
         } else if let Some((block, _)) = counts.0.range(blocks).next() {
             return Err(format!("block {block} is counted, but {key} is not cloned"));
         }
+    }
+    if root.fields().era != 0 {
+        mapped.keys().for_each(|block| _ = counts.0.entry(*block).or_insert(1));
     }
     counts.0.retain(|_, count| *count > 0);
     if counts.0 == mapped {
@@ -111,12 +126,13 @@ pub struct SharedBlockChecker {
 }
 
 impl SharedBlockChecker {
-    /// Checks this volume, if it has the feature `clones`.
+    /// Checks this volume, if it has the feature `clones`, and also its snapshots.
     pub fn add_to(world: &mut World, volume: Super) {
         if volume.has_clones() {
             let (due, last, counted) = Default::default();
             world.add_checker(SharedBlockChecker { volume, due, last, counted });
         }
+        SnapshotChecker::add_to(world, volume);
     }
 
     fn check_writes(&self, world: &World) -> Result<(), String> {

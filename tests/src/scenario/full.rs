@@ -26,6 +26,7 @@ use crate::cluster::Builder;
 use crate::cluster::volume::formatted_as;
 use crate::fixtures::journals;
 use crate::scenario::features;
+use crate::scenario::snapshots::{Duty, Snapshotter};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::Rng;
@@ -165,11 +166,19 @@ pub fn world(seed: u64, plan: Plan) -> World {
     let rng = Rng::new(seed).fork("script");
     let floor = Floors::of(&volume).data();
     let reserve_min = RESERVE_MIN * volume.volume().node_blocks();
-    let run =
-        Run { plan, port: port.clone(), rng, removed: Rc::clone(&removed), floor, reserve_min };
+    let snapshots = Snapshotter::add_to(&mut world, volume, seed, Duty::Wait);
+    let run = Run {
+        plan,
+        port: port.clone(),
+        rng,
+        removed: Rc::clone(&removed),
+        floor,
+        reserve_min,
+        snapshots,
+    };
     world.add_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
     world.add_checker(Emptied { plan, outcome, removed, fresh });
-    if clones {
+    if clones || volume.has_snapshots() {
         SharedBlockChecker::add_to(&mut world, volume);
     }
     world.add_checker(VolumeChecker::new(volume));
@@ -187,6 +196,10 @@ fn spare_blocks(world: &World) -> Option<u64> {
     Some(root.fields().free_blocks.get() + blocks(root.reserve()))
 }
 
+fn has_snapshot(world: &World) -> bool {
+    world.guest::<Server<'static>>(SERVER).is_some_and(|it| !it.store().trees.snapshots.is_empty())
+}
+
 /// The script of one run.
 struct Run {
     plan: Plan,
@@ -197,6 +210,8 @@ struct Run {
     floor: u64,
     /// The blocks of the smallest commit reserve.
     reserve_min: u64,
+    /// With that feature, snapshots are taken while the volume fills. They stay into the deletes.
+    snapshots: Rc<Cell<Duty>>,
 }
 
 impl Run {
@@ -216,8 +231,11 @@ impl Run {
         let mut owner = self.user(0);
         let room = self.prepare(&mut owner).await?;
         let mut users: Vec<User> = (0..self.plan.mounts).map(|mount| self.user(mount)).collect();
+        self.snapshots.set(Duty::Create);
         self.fill(&mut users, room).await?;
+        self.snapshots.set(Duty::Wait);
         self.empty(&mut users).await?;
+        self.snapshots.set(Duty::DeleteAll);
         let tree = take(&mut owner.tree);
         owner.remove(tree).await?;
         for user in &users {
@@ -324,6 +342,13 @@ impl Run {
                 user.chmod(&tree.files[..tree.files.len() / 4]).await?;
                 user.remove(tree).await?;
                 removing.set(removing.get() - 1);
+                Ok(())
+            }));
+        }
+        if self.port.until(|world| Some(has_snapshot(world))).await {
+            scripts.push(Box::pin(async {
+                self.port.sleep(crash_after * 15).await;
+                self.snapshots.set(Duty::DeleteAll);
                 Ok(())
             }));
         }

@@ -3,8 +3,8 @@
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, busy_loops, checksums, clones, courtesy, freezes, handovers,
-    journals, offline, orphans, quotas, reloads, reservations, retained, settings, sharing, tags,
-    trims, waiters, write_errors,
+    journals, offline, orphans, quotas, reloads, reservations, retained, settings, sharing,
+    snapshots, tags, trims, waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -127,30 +127,23 @@ pub fn detector(mutant: Mutant) -> Detector {
         SwapBeforeData => Script(clones::failures::BAD_BLOCKS),
         CloneThroughLostHandle => Script(clones::failures::LOCK_LOST),
         RetainedFileCloned => Script(clones::failures::RETAINED),
-        HeldBlocksFreed
-        | SharedRunFreed
-        | SweepIgnoresOthers
-        | FloorNotRaised
-        | RetainedFileInSnapshot
-        | UnconfirmedSnapshotKept
-        | ThawBeforeEra
-        | CompactionDuringCopy
-        | LaterRunCopied
-        | ClosedWithoutAnswers
-        | SweepBeforeAdds
-        | HorizonFallsAtClosing
-        | DeletionNotResumed
-        | NoticeAnsweredBeforeCommit
-        | NoticeAnsweredDuringRead
-        | SnapshotListCached
-        | SnapshotFillRenewed
-        | EntryNotRelocated
-        | SnapshotWritable
-        | PrivateSnapshotShown
-        | OldPrivilegesGranted
-        | TwinNotFlagged
-        | MoveNotFlagged
-        | MoveResetsBirth => Script(clones::RANDOM), //TMP
+        HeldBlocksFreed | SharedRunFreed | SweepIgnoresOthers | SnapshotListCached
+        | EntryNotRelocated => Script(snapshots::RANDOM),
+        TwinNotFlagged | MoveNotFlagged | MoveResetsBirth => Script(snapshots::RESTORED),
+        LaterRunCopied | CompactionDuringCopy => Core("copy_of_a_manifest_skips_later_runs"),
+        ThawBeforeEra => Script(snapshots::ONE_INSTANT),
+        FloorNotRaised => Script(snapshots::FULL),
+        SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
+            Script(snapshots::access::RULES)
+        }
+        DeletionNotResumed => Script(snapshots::failures::LEADER_DIES),
+        UnconfirmedSnapshotKept => Script(snapshots::failures::PARTITIONED),
+        RetainedFileInSnapshot => Script(snapshots::failures::HOST_DIES),
+        ClosedWithoutAnswers | NoticeAnsweredBeforeCommit | NoticeAnsweredDuringRead => {
+            Script(snapshots::failures::IN_USE)
+        }
+        SweepBeforeAdds | HorizonFallsAtClosing => Script(snapshots::failures::QUEUE_STOPPED),
+        SnapshotFillRenewed => Script(snapshots::failures::MANIFEST_LOST),
         CopyLosesChecksums => Script(clones::features::COPIED_CHECKSUMS),
         RedirectUsesReserve => Script(clones::features::FULL),
         StagedTailSummed => Script(checksums::STAGED),
@@ -364,6 +357,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         ForgetBeforeClosed => Core("volume_is_closed_before_commits_are_forgotten"),
         HeadIgnored => Core("voters_do_not_write_to_device_with_foreign_label"),
         StaleCloneTrusted | ReusedCloneTrusted => Test("trusted_stale_clones_are_caught"),
+        RepairAdoptsHeldRun
+        | SnapshotDroppedUnasked
+        | CorruptSnapshotHoldsNothing
+        | ReusedSnapshotStaysPublic => Test("careless_repairs_of_snapshots_are_caught"),
         RepairAdoptsDeadRun => Test("adopted_dead_run_is_caught"),
         DuplicateMachineIdFences => Test("duplicate_machine_id_mutant_is_caught"),
         FreeingIgnored => Test("early_enospc_mutant_is_caught"),

@@ -6,11 +6,11 @@ use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
-    ClientRequest, FreezeReport, Outcome, ServerAnswer, Verdict,
+    ClientRequest, FreezeReport, Outcome, Payload, ServerAnswer, Verdict,
 };
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::net::Incoming;
 use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{Instant, StreamId};
@@ -33,15 +33,17 @@ pub(super) struct Operator {
     pub(super) is_accepted: bool,
     /// The answer, if the request was the report of a bad block.
     pub(super) verdict: Option<Verdict>,
-    /// The answer to a freeze or a thaw.
+    /// The answer to a freeze, a thaw or the creation of a snapshot.
     pub(super) report: Option<(Kind, FreezeReport)>,
+    /// The refusal of a request about a snapshot, which is not repeated.
+    pub(super) refusal: Option<ErrorCode>,
 }
 
 impl Operator {
     /// Makes another request, once the last has been accepted.
     pub(super) fn ask(&mut self, request: ClientRequest<'static>) {
         (self.request, self.verdict) = (request, None);
-        self.report = None;
+        (self.report, self.refusal) = (None, None);
         (self.has_asked, self.is_accepted) = (false, false);
     }
 }
@@ -77,6 +79,7 @@ impl Program for AdminRequest {
             request,
             verdict: None,
             report: None,
+            refusal: None,
             has_asked: false,
             is_accepted: false,
         })
@@ -100,9 +103,20 @@ impl Node<'static> for Operator {
             match outcome {
                 Outcome::Done(ServerAnswer::Freeze(it)) => self.report = Some((Kind::Freeze, it)),
                 Outcome::Done(ServerAnswer::Thaw(it)) => self.report = Some((Kind::Thaw, it)),
+                Outcome::Done(ServerAnswer::CreateSnapshot(it)) => {
+                    self.report = Some((Kind::CreateSnapshot, it));
+                }
+                Outcome::Failed(error, _)
+                    if matches!(
+                        self.request.kind(),
+                        Kind::CreateSnapshot | Kind::DeleteSnapshot
+                    ) =>
+                {
+                    self.refusal = Some(error);
+                }
                 _ => {}
             }
-            self.has_asked = self.is_accepted;
+            self.has_asked = self.is_accepted || self.refusal.is_some();
             let ticket = session.take(now).expect("it is at the head");
             session.recorded(ticket);
         }

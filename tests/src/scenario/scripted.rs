@@ -35,6 +35,7 @@ pub mod reverts;
 pub mod servers;
 pub mod settings;
 pub mod sharing;
+pub mod snapshots;
 pub mod tags;
 pub mod trims;
 pub mod waiters;
@@ -186,6 +187,24 @@ pub const ALL: &[Script] = &[
     clones::features::COPY_STOPPED,
     clones::features::PART_MOVED,
     clones::features::FULL,
+    snapshots::RANDOM,
+    snapshots::RESTORED,
+    snapshots::ONE_INSTANT,
+    snapshots::LONG_TRUNCATION,
+    snapshots::FULL,
+    snapshots::LIMITS,
+    snapshots::access::RULES,
+    snapshots::access::VIEWS,
+    snapshots::access::OFFLINE,
+    snapshots::failures::LEADER_DIES,
+    snapshots::failures::POWER_CUTS,
+    snapshots::failures::PARTITIONED,
+    snapshots::failures::HOST_DIES,
+    snapshots::failures::IN_USE,
+    snapshots::failures::QUEUE_STOPPED,
+    snapshots::failures::RECORDS_LOST,
+    snapshots::failures::MANIFEST_LOST,
+    snapshots::failures::FROZEN,
     quotas::offline::NO_ROOM,
     quotas::metadata::LIMITED,
     reloads::KEEPS_CHANGES,

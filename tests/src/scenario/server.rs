@@ -25,6 +25,7 @@ use crate::check::leaders::LeaderChecker;
 use crate::check::shared_blocks::SharedBlockChecker;
 use crate::cluster::programs::MountProgram;
 use crate::cluster::{Builder, Cluster};
+use crate::scenario::snapshots::{Duty, Snapshotter};
 use crate::scenario::{Scenario, features};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::net::Net;
@@ -232,6 +233,9 @@ pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<Re
     world.add_checker(CompactionChecker::default());
     world.add_checker(LeaderChecker::new(volume));
     SharedBlockChecker::add_to(&mut world, volume);
+    // Few succeed among the faults of `chaos`, so they go on beyond those.
+    let until = world.now().plus(2 * SCENARIO.faulty + SECOND * 20);
+    Snapshotter::add_to(&mut world, volume, seed, Duty::Alternate(until));
     (world, log)
 }
 

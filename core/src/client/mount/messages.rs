@@ -282,8 +282,6 @@ impl<'m> Mount<'m> {
             Received::SnapshotsChanged(root) => {
                 self.note_root(root)?;
                 self.snapshots.on_notice(ticket, &mut self.commit, &mut self.engine);
-                // Only its answer acknowledges it.
-                return Ok(());
             }
             Received::Quiesce(ms) => self.freeze.on_quiesce(now, ticket, *ms, mount, engine, link),
             Received::Unfreeze => self.freeze.on_unfreeze(ticket, engine, link),

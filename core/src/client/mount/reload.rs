@@ -77,6 +77,7 @@ impl Mount<'_> {
             && !self.is_trimming()
             && self.engine.fs.declared.request().is_none()
             && !self.notices.wants_device_size()
+            && !self.snapshots.has_notice()
             && !self.is_freezing()
             && !self.engine.locks.is_releasing_after_pause()
             && self.engine.file_locks.is_at_rest()

@@ -64,6 +64,11 @@ impl Snapshots {
         }
     }
 
+    /// Whether a notice is unanswered.
+    pub(super) fn has_notice(&self) -> bool {
+        self.notice.is_some()
+    }
+
     /// Takes a part of the list.
     pub(super) fn on_list(
         &mut self,

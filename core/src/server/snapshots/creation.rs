@@ -177,8 +177,10 @@ impl Snapshots<'_> {
 
     /// Whether compactions must not change the manifest.
     pub(in crate::server) fn holds_manifest(&self) -> bool {
-        mutant!(CompactionDuringCopy => return false);
-        self.creation.as_ref().and_then(|it| it.copy.as_ref()).is_some_and(|it| !it.is_complete())
+        self.creation
+            .as_ref()
+            .and_then(|it| it.copy.as_ref())
+            .is_some_and(ManifestCopy::holds_manifest)
     }
 
     pub(super) fn step_creation(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {

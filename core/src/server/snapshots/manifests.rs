@@ -17,7 +17,7 @@ const ENTRIES_MAX: usize = 14;
 
 /// The progress of a copy.
 #[derive(Debug)]
-pub(super) struct ManifestCopy {
+pub(in crate::server) struct ManifestCopy {
     /// The record, with the blocks of the runs so far.
     pub(super) snapshot: Snapshot,
     /// The key from which it continues.
@@ -25,16 +25,22 @@ pub(super) struct ManifestCopy {
 }
 
 impl ManifestCopy {
-    pub(super) fn new(snapshot: &Snapshot) -> ManifestCopy {
+    pub(in crate::server) fn new(snapshot: &Snapshot) -> ManifestCopy {
         ManifestCopy { snapshot: *snapshot, from: Some(ManifestKey::new_zeroed()) }
     }
 
-    pub(super) fn is_complete(&self) -> bool {
+    pub(in crate::server) fn is_complete(&self) -> bool {
         self.from.is_none()
     }
 
+    /// Whether compactions must wait. One could merge a run that is still to be copied.
+    pub(in crate::server) fn holds_manifest(&self) -> bool {
+        mutant!(CompactionDuringCopy => return false);
+        !self.is_complete()
+    }
+
     /// Copies the next entries.
-    pub(super) fn step(&mut self, cx: &mut Context<'_, '_>) -> Result<(), Stop> {
+    pub(in crate::server) fn step(&mut self, cx: &mut Context<'_, '_>) -> Result<(), Stop> {
         let Some(from) = self.from else { return Ok(()) };
         let manifest = Manifest::new(cx.store.trees.manifest, cx.volume_blocks);
         let leaf = manifest.leaf_from(&from, &mut cx.store.cache, cx.pins)?;
@@ -54,7 +60,7 @@ impl ManifestCopy {
 }
 
 /// Removes the first entry of the tree `working`. A plan with one deletion leaves no empty node.
-pub(super) fn remove_entry(cx: &mut Context<'_, '_>) -> Result<(), Stop> {
+pub(in crate::server) fn remove_entry(cx: &mut Context<'_, '_>) -> Result<(), Stop> {
     let (mut edits, working) = (cx.store.edits(), cx.store.trees.working);
     let corrupt = Error::Corrupt { blkno: working.root().node.blkno(), what: Corruption::Bounds };
     let first = working.first(&mut cx.store.cache, cx.pins)?;

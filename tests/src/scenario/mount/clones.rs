@@ -5,11 +5,16 @@
 //! # Invariants
 //!
 //! * A clone changes only by the calls on it, unless its fsync reports a lost write.
+//! * A file of a snapshot, and its clone, read as the device had it, or the call fails.
 
 use super::checksums::files_with_blocks;
 use super::session::{Process, Session};
 use crate::check::Checker;
+use crate::check::image::amended;
 use crate::check::shared_blocks::SharedBlockChecker;
+use crate::check::snapshots::records;
+use crate::fixtures::journals::{content, merged_items};
+use crate::scenario::snapshots::{Duty, Snapshotter};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -17,8 +22,11 @@ use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
-    FallocateMode, Handle, NewMode, Op, OpError, Reply, SetAttr, WriteAt,
+    FallocateMode, Handle, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };
+use outrider_core::format::item::Inode;
+use outrider_core::format::key::ItemKey;
+use outrider_core::format::snapshots::SnapshotState;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::cell::RefCell;
@@ -27,6 +35,8 @@ use std::time::Duration;
 
 /// The name of the count of clones with data that were compared with their model.
 pub const COMPARED: &str = "clones compared";
+/// The name of the count of files that were read in a snapshot, and cloned out of it.
+pub const RESTORED: &str = "files restored";
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// The most bytes that are cloned at a time.
 const BYTES_MAX: u64 = 20 * BLOCK;
@@ -38,6 +48,9 @@ const QUICK_TURNS: u32 = 40;
 #[derive(Default)]
 struct Log {
     sources: Vec<Ino>,
+    /// Files of a snapshot, with their first bytes.
+    old_files: Vec<(Ino, Vec<u8>)>,
+    restored: u64,
     compared: u64,
     violation: Option<String>,
     is_done: bool,
@@ -59,7 +72,7 @@ impl Checker for Judge {
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {
-        vec![(COMPARED, self.0.borrow().compared)]
+        vec![(COMPARED, self.0.borrow().compared), (RESTORED, self.0.borrow().restored)]
     }
 }
 
@@ -82,7 +95,26 @@ impl Cloners {
             SharedBlockChecker::add_to(world, volume);
             world.add_checker(Judge(Rc::clone(&log)));
             world.add_workload(Cloners { volume, hosts, log, list_at: Time(0), rng });
+            Snapshotter::add_to(world, volume, seed, Duty::Alternate(end_time(&volume)));
         }
+    }
+
+    /// The files of a random snapshot.
+    fn old_files(&mut self, world: &World) -> Option<Vec<(Ino, Vec<u8>)>> {
+        let image = world.disk().durable();
+        let volume = amended(image, &self.volume);
+        let all = records(image, &volume);
+        let snapshot = self.rng.pick(&all).filter(|it| it.state == SnapshotState::Ready)?;
+        let items = merged_items(image, &volume, &snapshot.manifest, []).expect("it is intact");
+        let file = |(key, value): (_, &&[u8])| {
+            let Ok(ItemKey::Inode(ino)) = ItemKey::parse(key) else { return None };
+            let is_plain = |it: &Inode| it.online_blocks > 0 && it.nlink > 0 && !it.is_offline();
+            Inode::parse(value).ok().filter(|it| is_plain(it) && it.size < 1 << 23)?;
+            let mut bytes = content(image, &items, ino)?;
+            bytes.truncate(BYTES_MAX as usize);
+            Some((snapshot.view_of(ROOT)?.shown(ino)?, bytes))
+        };
+        Some(items.iter().filter_map(file).collect())
     }
 }
 
@@ -93,6 +125,9 @@ impl Workload for Cloners {
             let mut sources = files_with_blocks(world, &self.volume);
             sources.dedup();
             self.log.borrow_mut().sources = sources;
+            if self.volume.has_snapshots() {
+                self.log.borrow_mut().old_files = self.old_files(world).unwrap_or_default();
+            }
         }
         let mut is_done = true;
         for (host, process) in &mut self.hosts {
@@ -102,7 +137,12 @@ impl Workload for Cloners {
                 let (session, log) = (Rc::<Session>::default(), Rc::clone(&self.log));
                 let rng = Rng::new(self.rng.number());
                 let program = Program { session: Rc::clone(&session), log, rng, kept: Vec::new() };
-                Process { boots, session, call: None, program: Some(Box::pin(program.run())) }
+                Process {
+                    boots,
+                    session,
+                    call: None,
+                    program: Some(Box::pin(program.run(end_time(&self.volume)))),
+                }
             });
             process.poll(world, *host);
             is_done &= process.program.is_none();
@@ -110,6 +150,11 @@ impl Workload for Cloners {
         self.log.borrow_mut().is_done = is_done;
         (!is_done).then_some(MILLI * 5)
     }
+}
+
+/// The time at which the programs end. Few snapshots succeed among the faults of some seeds.
+fn end_time(volume: &Super) -> Time {
+    Time(0).plus(super::SCENARIO.faulty + SECOND * 30 * volume.has_snapshots().into())
 }
 
 /// An open clone, and its content.
@@ -127,9 +172,9 @@ struct Program {
 }
 
 impl Program {
-    async fn run(mut self) {
+    async fn run(mut self, end: Time) {
         // Some seeds leave a mount only moments between their faults.
-        let (end, mut turns) = (Time(0).plus(super::SCENARIO.faulty), 0);
+        let mut turns = 0;
         while self.session.now.get() < end || turns < QUICK_TURNS {
             let is_quick = turns < QUICK_TURNS && !self.log.borrow().sources.is_empty();
             turns += u32::from(is_quick || self.session.now.get() >= end);
@@ -170,12 +215,33 @@ impl Program {
     }
 
     async fn fill(&mut self, file: &mut Kept) -> Result<(), OpError> {
+        if !self.log.borrow().old_files.is_empty() && self.rng.one_in(2) {
+            return self.restore(file).await;
+        }
         let source = *self.rng.pick(&self.log.borrow().sources).ok_or(OpError::NotFound)?;
         let (ino, handle) = (file.ino, file.handle);
         let mode = self.rng.one_of(&[CloneMode::Step, CloneMode::Whole]);
         let op = CloneOp { source, from: 0, ino, handle, to: 0, len: BYTES_MAX, mode };
         self.session.call(Op::Clone(op), &[]).await?;
         file.content = self.read(file).await?;
+        Ok(())
+    }
+
+    async fn restore(&mut self, file: &mut Kept) -> Result<(), OpError> {
+        let (source, content) = self.rng.pick(&self.log.borrow().old_files).expect("one").clone();
+        let op = Op::Open { ino: source, how: OpenHow::new(OpenAccess::Read) };
+        let Reply::Opened(handle) = self.session.call(op, &[]).await?.reply else { panic!() };
+        let old = Kept { ino: source, handle, content };
+        let found = self.read(&old).await;
+        _ = self.session.call(Op::Release { ino: source, handle }, &[]).await;
+        if !found?.starts_with(&old.content) {
+            self.log.borrow_mut().violation = Some(format!("file {source} of a snapshot differs"));
+        }
+        let (ino, handle, mode) = (file.ino, file.handle, CloneMode::Whole);
+        let op = CloneOp { source, from: 0, ino, handle, to: 0, len: BYTES_MAX, mode };
+        self.session.call(Op::Clone(op), &[]).await?;
+        file.content = old.content;
+        self.log.borrow_mut().restored += 1;
         Ok(())
     }
 

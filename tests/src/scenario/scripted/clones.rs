@@ -22,9 +22,9 @@ use outrider_core::format::features::{INCOMPAT_CLONES, INCOMPAT_DEFAULT};
 use outrider_core::store::trees::Trees;
 
 const UNITS: [Unit; 2] = [Unit::Small, Unit::Large];
-const LARGE: u64 = Unit::Large.bytes();
+pub(super) const LARGE: u64 = Unit::Large.bytes();
 /// The size with which most files begin: 17 blocks and 904 bytes.
-const SIZE: u64 = LARGE + 5000;
+pub(super) const SIZE: u64 = LARGE + 5000;
 const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES;
 const SHARE_ALL: Step = Share(0, u64::MAX, 0);
 
@@ -32,7 +32,7 @@ fn plan<'c>() -> Builder<'c> {
     pair(15).features(FEATURES).clients_max(8)
 }
 
-fn start(plan: Builder<'_>) -> Result<Cluster, Violation> {
+pub(super) fn start(plan: Builder<'_>) -> Result<Cluster, Violation> {
     let mut stage = plan.start()?;
     SharedBlockChecker::add_to(&mut stage.world, stage.volume);
     Ok(stage)
@@ -44,20 +44,20 @@ fn cloned(plan: Builder<'_>, unit: Unit) -> Result<Pair, Violation> {
     pair.run(&[Write(0, SIZE), Swap, SHARE_ALL, Commit]).map(|()| pair)
 }
 
-fn clone_op(source: File, File { ino, handle, .. }: File, mode: CloneMode) -> Op {
+pub(super) fn clone_op(source: File, File { ino, handle, .. }: File, mode: CloneMode) -> Op {
     Op::Clone(CloneOp { source: source.ino, from: 0, ino, handle, to: 0, len: u64::MAX, mode })
 }
 
-fn trees(stage: &Cluster) -> &Trees {
+pub(super) fn trees(stage: &Cluster) -> &Trees {
     &stage.server(stage.leader()).store().trees
 }
 
-fn set_fault(stage: &mut Cluster, fault: Option<WriteFault>) {
+pub(super) fn set_fault(stage: &mut Cluster, fault: Option<WriteFault>) {
     stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = fault);
 }
 
 /// Compares and empties both files. No block may stay behind.
-fn finish(mut pair: Pair) -> Result<(), Violation> {
+pub(super) fn finish(mut pair: Pair) -> Result<(), Violation> {
     pair.compare()?;
     pair.run(&[Resize(0), Swap, Resize(0), Commit, Commit])?;
     let Trees { shared, references, saved_blocks, .. } = trees(&pair.stage);

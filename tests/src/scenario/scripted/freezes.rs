@@ -28,17 +28,17 @@ use std::time::Duration;
 const TOKEN: u64 = 7;
 
 /// Starts an operator with a request.
-fn ask(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId {
+pub(super) fn ask(stage: &mut Cluster, request: ClientRequest<'static>) -> HostId {
     stage.world.add_host("operator", AdminRequest { volume: stage.volume, request })
 }
 
-fn ask_freeze(stage: &mut Cluster, timeout: Duration) -> HostId {
+pub(super) fn ask_freeze(stage: &mut Cluster, timeout: Duration) -> HostId {
     let timeout_ms = timeout.as_millis() as u32;
     ask(stage, ClientRequest::Freeze(FreezeRequest { token: TOKEN, timeout_ms }))
 }
 
 /// Waits for an operator's report, which must have this result and name these clients.
-fn expect(
+pub(super) fn expect(
     stage: &mut Cluster,
     operator: HostId,
     result: FreezeResult,
@@ -52,17 +52,24 @@ fn expect(
     stage.require(&format!("the result is {result:?}, not {report:?}"), report == expected)
 }
 
-fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
+pub(super) fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
     let operator = ask_freeze(stage, timeout);
     expect(stage, operator, FreezeResult::Done, &[])
 }
 
-fn thaw(stage: &mut Cluster, result: FreezeResult, clients: &[ClientId]) -> Result<(), Violation> {
+pub(super) fn thaw(
+    stage: &mut Cluster,
+    result: FreezeResult,
+    clients: &[ClientId],
+) -> Result<(), Violation> {
     let operator = ask(stage, ClientRequest::Thaw(TOKEN));
     expect(stage, operator, result, clients)
 }
 
-fn thaw_without_token(stage: &mut Cluster, result: FreezeResult) -> Result<(), Violation> {
+pub(super) fn thaw_without_token(
+    stage: &mut Cluster,
+    result: FreezeResult,
+) -> Result<(), Violation> {
     let operator = ask(stage, ClientRequest::Thaw(0));
     expect(stage, operator, result, &[])
 }

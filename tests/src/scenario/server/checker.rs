@@ -33,6 +33,7 @@ use outrider_core::format::records::{
     ManifestEntry, ManifestKey, OwnerKind, Pool, QuarantineKey, extent, list,
 };
 use outrider_core::format::root::{LEVELS, Root, takeover_blocks};
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{Payload, ServerAnswer};
@@ -399,6 +400,12 @@ impl<'w> BlockAccounting<'w> {
             }
             extents.iter().try_for_each(|extent| accounting.add(*extent, "the quarantine"))
         })?;
+        self.tree(&fields.working, &mut |_, _, _| Ok(()))?;
+        self.tree(&fields.snapshots, &mut |accounting, key, value| {
+            let snapshot = Snapshot::parse_item(key, value).map_err(|what| format!("{what:?}"))?;
+            accounting.tree(&snapshot.manifest, &mut |_, _, _| Ok(()))
+        })?;
+        self.shared = Counts::under(root);
         self.tree(&fields.shared, &mut |it, key, value| it.shared.take_record(key, value, BLOCKS))?;
         self.tree(&fields.references, &mut |it, _, value| it.shared.take_list(value, BLOCKS))?;
         self.tree(&fields.manifest, &mut |accounting, key, value| {

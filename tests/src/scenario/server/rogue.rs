@@ -133,6 +133,9 @@ impl Rogue {
                 ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet::default()),
                 ServerRequest::Recall => ClientAnswer::Recall(0),
                 ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
+                ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
+                ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
+                ServerRequest::SnapshotsChanged(_) => ClientAnswer::SnapshotsChanged,
                 request => panic!("unexpected request: {request:?}"),
             }),
             Some(Incoming::Answer(_, Outcome::Done(ServerAnswer::Loan(loan)))) => {
