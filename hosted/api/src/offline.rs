@@ -33,7 +33,7 @@ impl Volume {
         number(&self.call(&Call::Release { ino, range, version })?)
     }
 
-    /// The same, also for data that snapshots hold. Its space returns only when those are deleted, so
+    /// The same, also for data that snapshots hold. Its space returns only with their deletion, so
     /// an agent that keeps a watermark must count [`bytes_held`](Self::bytes_held) as free.
     pub fn release_held(&self, ino: Ino, range: ByteRange, version: u64) -> Result<u64> {
         match self.part(self.fd()?, 0, |token| Ok(emit_release_held(ino, range, version, token))) {

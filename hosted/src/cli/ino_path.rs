@@ -5,6 +5,7 @@ use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Value, json};
 use std::io::IsTerminal;
@@ -33,7 +34,12 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (volume, ino) = (volume_of(&options.path)?, options.ino);
-    let paths = volume.paths(Ino(ino)).map_err(query_failure(volume.path()))?;
+    let paths = volume.paths(Ino(ino)).map_err(|error| match (error, InoKind::of(Ino(ino))) {
+        (outrider_api::Error::NotOutrider, InoKind::InView) => {
+            Failure::new(format!("inode {ino} is in a snapshot; search there with find -inum"))
+        }
+        _ => query_failure(volume.path())(error),
+    })?;
     if paths.is_empty() && !options.ignore_missing {
         let at = volume.path().display();
         return Err(Failure::new(format!(

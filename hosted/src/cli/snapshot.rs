@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * Only a creation looks into a mount. So snapshots can be deleted while all mounts wait for space.
+//! * Only a creation looks into a mount. So snapshots can be deleted while mounts wait for space.
 //! * All names are checked before the first deletion.
 
 mod auto;
@@ -29,9 +29,8 @@ const TIME_MAX_S: i64 = 253_402_300_799;
 
 /// Keep the whole volume as it is at one instant.
 ///
-/// Every mount shows a snapshot as the read-only directory .snapshots/NAME in the volume's root. It
-/// takes space as files are changed or deleted. The volume needs the feature snapshots, and a
-/// running server.
+/// Every mount shows a snapshot as the read-only directory .snapshots/NAME in the volume's root.
+/// The volume needs the feature snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -97,8 +96,7 @@ enum Action {
     /// Create this hour's snapshot, and delete those that have expired.
     ///
     /// Its name is auto-YYYY-MM-DD-HH, in UTC. Snapshots with other names are left alone. Run the
-    /// command at least daily, on any number of hosts; outrider-snapshot@.timer does so every five
-    /// minutes.
+    /// command at least daily, on any number of hosts, as outrider-snapshot@.timer does.
     Auto {
         #[command(flatten)]
         place: Place,

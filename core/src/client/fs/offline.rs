@@ -184,8 +184,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Reply::Bytes)
     }
 
-    /// Fails if any of these bytes are older than a snapshot. The search continues after a wait, and
-    /// is not repeated.
+    /// Fails if any of these bytes are older than a snapshot. The search continues after a wait,
+    /// and is not repeated.
     fn require_unheld(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
         let (first, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
         self.task.online_below = self.task.online_below.max(first);

@@ -222,8 +222,8 @@ pub enum ArchiveOp {
         /// The version that the archive holds.
         version: u64,
     },
-    /// The same, but `Busy` if a snapshot may hold any of the blocks. This is for agents that know no
-    /// snapshots: they would see no space return, and go on to release every file.
+    /// The same, but `Busy` if a snapshot may hold any of the blocks. This is for agents that know
+    /// no snapshots: they would see no space return, and go on to release every file.
     ReleaseUnheld {
         /// The file.
         ino: Ino,

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * Every call goes through a descriptor, and none follows a symlink. So a user who renames things
-//!   meanwhile cannot lead the walk out of its tree.
+//! * Every call goes through a descriptor, and none follows a symlink. So another user's
+//!   renames cannot lead the walk out of its tree.
 //! * A copy has set-ID bits only if it has the owner and the group of its source.
 
 use super::explain;

@@ -11,6 +11,7 @@ use outrider_api::plural::plural;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
+use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::mountinfo::{containing_mount, mounts};
 use std::collections::HashSet;
@@ -58,6 +59,11 @@ impl Directory {
         if !metadata.is_dir() || Quotas::of(&path)?.at != quotas.at {
             let at = plain(quotas.at.display());
             return Err(Failure::new(format!("{shown} is not a directory in {at}; specify one")));
+        }
+        if InoKind::of(Ino(metadata.ino())) != InoKind::Live {
+            return Err(Failure::new(format!(
+                "{shown} is in a snapshot; specify a live directory"
+            )));
         }
         let found = quotas.project(&path)?;
         let (project, parent_project) = (found.project.get(), found.parent_project.get());

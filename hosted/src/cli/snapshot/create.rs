@@ -44,8 +44,7 @@ pub(super) struct Options {
     /// Only the hosts' administrators may read it: no other user, container or NFS client.
     #[arg(long)]
     private: bool,
-    /// The longest pause of the writers in each attempt: seconds, or a number with the suffix s or
-    /// m.
+    /// The longest pause of the writers in each attempt: seconds, or a number with a unit.
     #[arg(long, value_name = "TIME", default_value = "2", value_parser = parse_timeout)]
     timeout: u32,
 }

@@ -85,7 +85,7 @@ impl Snapshots {
         self.ask(|connection| connection.space().map(Ok))?.map_err(|error| self.rejected(error))
     }
 
-    /// Deletes these snapshots, unless they are gone. With `wait`, returns when their space is free.
+    /// Deletes these snapshots, unless they are gone. With `wait`, also awaits their space.
     pub(super) fn delete(&mut self, old: &[Snapshot], wait: bool) -> Result<(), Failure> {
         let _waiting = Waiting::on("the deletion; see outrider status");
         let take = |it: &ServerAnswer<'_>| matches!(it, ServerAnswer::DeleteSnapshot).then_some(());

@@ -27,7 +27,7 @@
 //!   before its lock is released. A reply that is appended later completes nothing.
 //! * Nor is it known when a handle has begun to list pages that another has completed. So its next
 //!   request counts as a rewind, and the client omits no entry that is older than that.
-//! * The listing of a `.snapshots` is never cached: no lock covers it, and it depends on the caller.
+//! * The listing of a `.snapshots` is never cached: no lock covers it, and it varies by caller.
 //! * The crash state has every caching handle before the kernel does.
 //!
 //! # Attributes
