@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
 /// The program, run by an ordinary user.
-const AS_USER: &str = "setpriv --reuid 9 --regid 9 --clear-groups /proc/self/fd/3 3<$O";
+pub(crate) const AS_USER: &str = "setpriv --reuid 9 --regid 9 --clear-groups /proc/self/fd/3 3<$O";
 
 /// A volume with clones, whose file `a` is a copy of `good`.
 fn site() -> Option<Site> {
@@ -28,7 +28,7 @@ fn site() -> Option<Site> {
 }
 
 /// Whether two files have the same block at an offset.
-fn shares(site: &Site, [one, other]: [&str; 2], at: u64) -> bool {
+pub(crate) fn shares(site: &Site, [one, other]: [&str; 2], at: u64) -> bool {
     locate(&site.volume, one, at) == locate(&site.volume, other, at)
 }
 

@@ -18,5 +18,6 @@ mod failure;
 mod fuse;
 mod harness;
 mod posix;
+mod snapshots;
 
 use outrider_cluster::{loop_device, namespace, needs, process, teardown, volume};

@@ -20,13 +20,13 @@ use std::process::Command;
 
 const REMEDY: &str = "outrider tune --reopen";
 /// Prefixes of commands: a user, a container's root, and root of another user namespace.
-const OTHERS: [&str; 3] = [
+pub(crate) const OTHERS: [&str; 3] = [
     "setpriv --reuid 1000 --regid 1000 --clear-groups",
     "setpriv --bounding-set -sys_admin",
     "unshare --user --map-root-user",
 ];
 /// Opens a file by its handle with another file system user ID, as nfsd does.
-const AS_NFSD: &str = r#"python3 -c 'import ctypes, os, sys
+pub(crate) const AS_NFSD: &str = r#"python3 -c 'import ctypes, os, sys
 libc, path = ctypes.CDLL(None, use_errno=True), sys.argv[1].encode()
 handle, at = ctypes.create_string_buffer(b"\x80", 136), os.open(os.path.dirname(path), 0)
 assert libc.name_to_handle_at(-100, path, handle, ctypes.byref(ctypes.c_int()), 0) == 0

@@ -39,6 +39,26 @@ fn clones_of_a_running_disk_keep_their_contents_and_lack_its_mark() {
 }
 
 #[test]
+fn snapshots_of_a_running_disk_can_be_exported_and_replace_it_once_it_is_unused() {
+    let Some(site) = site() else { return };
+    site.volume.succeeds(&["enable", "snapshots", "one"]);
+    let mut guest = Guest::on(&site.export("one", &[]));
+    guest.run(WRITE, 0, &[1; 512]).unwrap();
+    site.volume.succeeds(&["snapshot", "create", "two", "s"]);
+    guest.run(WRITE, 0, &[2; 512]).unwrap();
+    let old = "two/.snapshots/s/image";
+    site.volume.fails(&["export", "add", old, "two.sock"], "ead-only");
+    site.volume.succeeds(&["export", "add", "--read-only", old, "two.sock"]);
+    assert_eq!(Guest::on(&site.path("two.sock")).run(READ, 0, &[0; 512]), Ok(vec![1; 512]));
+    drop(guest);
+    site.volume.fails(&["clone", "--replace", old, "two/image"], "locked or exported");
+    site.volume.succeeds(&["export", "remove", "one.sock"]);
+    site.volume.succeeds(&["clone", "--replace", old, "two/image"]);
+    assert_eq!(Guest::on(&site.export("one", &[])).run(READ, 0, &[0; 512]), Ok(vec![1; 512]));
+    site.finish();
+}
+
+#[test]
 fn clone_is_a_thin_image_whose_writes_need_space() {
     let Some(site) = site() else { return };
     let (socket, old) = (site.export("one", &[]), site.sh("head -c 4096 one/template"));

@@ -204,6 +204,22 @@ fn clone_after_a_rejoin_needs_two_usable_descriptors() {
 }
 
 #[test]
+fn files_of_snapshots_outlast_a_rejoin_unless_those_are_deleted() {
+    let Some(mut rig) = Need::Python.is_met().then(|| Rig::start("rw")).flatten() else { return };
+    rig.volume.succeeds(&["enable", "snapshots", "at"]);
+    let mut user = Program::start(&rig.at);
+    user.ok("put('a', b'old')");
+    ["1", "2"].into_iter().for_each(|it| rig.volume.succeeds(&["snapshot", "create", "at", it]));
+    user.ok("all, kept, gone = (os.open('.snapshots/' + it, 0) for it in ['', '1/a', '2/a'])");
+    rig.evict(|| (), |volume| volume.succeeds(&["snapshot", "delete", "volume", "2"]));
+    user.ok("os.pwrite(os.open('a', O_WRONLY), b'new', 0); sync('a')");
+    user.expect("os.pread(kept, 9, 0), os.listdir(all)", "(b'old', ['1'])");
+    user.expect("os.pread(gone, 9, 0)", "ESTALE");
+    drop(user);
+    rig.finish();
+}
+
+#[test]
 fn writable_files_fail_until_closed_and_lost_changes_are_reported() {
     if !Need::Python.is_met() {
         return;

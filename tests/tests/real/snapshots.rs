@@ -1,0 +1,98 @@
+//! Snapshots of a volume: the commands, and the space that they report.
+//!
+//! Needs root and /dev/fuse. Exports and rejoins have their cases with their other tests.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod access;
+mod archiver;
+mod offline;
+mod rollback;
+
+use crate::checksums::Site;
+use crate::cli::json::compare;
+use crate::clones::fill;
+use crate::process::until;
+use rustix::process::Signal;
+
+const MIB: u64 = 1 << 20;
+
+/// A volume with snapshots, whose file `dir/a` is a copy of `good`.
+fn site() -> Option<Site> {
+    let site = Site::new(&["-O", "snapshots,quotas"]);
+    site.inspect(|site| _ = site.sh("mkdir -m 777 one/dir; cp good one/dir/a"))
+}
+
+fn await_held(site: &Site, path: &str, mib: u64) {
+    until(&format!("{mib} MiB are held"), || {
+        let held = compare(&["df"], &site.path(path), &[])["bytes_held"].as_u64();
+        (held.unwrap() / MIB == mib).then_some(())
+    });
+}
+
+#[test]
+fn commands_work_once_the_feature_is_enabled_and_explain_their_failures() {
+    let Some(site) = Site::new(&[]) else { return };
+    site.fails("$O snapshot create one s", "outrider enable snapshots");
+    site.sh("$O enable --json snapshots one | grep clones; mkdir -p one/dir/.snapshots
+        cp good one/a; $O snapshot create one s; cp good two/b; $O snapshot create volume t");
+    for name in ["a/b", "..", "a\nb", "", &"x".repeat(65)] {
+        assert_eq!(
+            site.volume.outrider(&["snapshot", "create", "one", name]).status.code(),
+            Some(2)
+        );
+    }
+    for (arguments, message) in [
+        ("create one s", "exists already"),
+        ("create one u --at one/dir", "would hide the snapshot"),
+        ("create one u --at one/a", "cannot show snapshots"),
+        ("create one u --at .", "cannot show snapshots"),
+        ("create one u --at one/.snapshots/s", "cannot show snapshots"),
+        ("delete one s u", "no snapshot \"u\""),
+    ] {
+        site.fails(&format!("$O snapshot {arguments}"), message);
+    }
+    site.fails("$O freeze one -- $O snapshot create one u", "already frozen");
+    site.sh("rm one/a two/b; sync one two; cmp good two/.snapshots/s/a");
+    ["one", "volume"].into_iter().for_each(|path| await_held(&site, path, 4));
+    let list = compare(&["snapshot", "list"], &site.path("two"), &[]);
+    let frees = |at: usize| list["snapshots"][at]["bytes_exclusive"].as_u64().unwrap() / MIB;
+    assert_eq!([0, 1].map(frees), [0, 2]);
+    site.sh(
+        "$O df one | grep 'held by snapshots'; $O metrics one | grep '^outrider_snapshots.* 2$'
+        $O snapshot list one | grep '^t .* ready'; $O snapshot delete --wait volume t s",
+    );
+    assert_eq!(site.sh("[ ! -e two/.snapshots ]; $O snapshot list one"), "no snapshots\n");
+    assert_eq!(compare(&["df"], &site.path("volume"), &[])["bytes_held"], 0);
+    site.finish();
+}
+
+#[test]
+fn creation_names_a_paused_mount_and_leaves_the_others_writable() {
+    let Some(site) = site() else { return };
+    let (paused, _) = site.volume.mount("paused");
+    site.volume.await_paths();
+    paused.process.signal(Signal::STOP);
+    site.fails("$O snapshot create --timeout 1 volume s", "/paused");
+    paused.process.signal(Signal::CONT);
+    site.sh("cp good one/b; sync one; [ ! -e two/.snapshots ]");
+    paused.stop();
+    site.finish();
+}
+
+#[test]
+fn auto_and_prune_delete_only_their_own_and_make_room_on_a_full_volume() {
+    let Some(site) = site() else { return };
+    site.sh("for name in z auto-2020-01-01-00 y2 auto-2020-01-01-01 y1; do
+        $O snapshot create one $name; done");
+    assert_eq!(site.sh("$O snapshot prune one --prefix y --keep 1"), "deleted y2\n");
+    site.sh("cp good one/b; head -c 30M /dev/zero >one/large");
+    let said = site.sh("$O snapshot auto one --hourly 1 --daily 0 | sed 's/created auto.*/new/'");
+    assert_eq!(said, "new\ndeleted auto-2020-01-01-00\n");
+    site.sh("rm one/large; sync one");
+    await_held(&site, "volume", 30);
+    fill(&site.volume);
+    site.sh("$O status one | grep 'snapshots hold 30'; $O snapshot auto volume | grep created");
+    site.fails("rm one/b; sync one; $O snapshot auto volume --min-free 99%", "less than 99%");
+    assert_eq!(site.sh("ls two/.snapshots | grep -v auto"), "y1\nz\n");
+    site.finish();
+}

@@ -1,0 +1,102 @@
+//! What programs see of snapshots, and which users may see it.
+
+use super::site;
+use crate::cli::closed::{AS_NFSD, OTHERS};
+use crate::clones::shares;
+use crate::needs::Need;
+use outrider_api::{self as api, Error};
+use rustix::fs::Dir;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::os::unix::fs::FileExt;
+
+const USER: &str = OTHERS[0];
+
+#[test]
+fn snapshot_is_read_only_and_a_user_restores_from_it_by_cloning() {
+    let Some(site) = site() else { return };
+    let (sub, _) = site.volume.mount_with("sub", "subdir=dir");
+    site.sh("echo old >one/dir/small; install -m 600 good one/secret; install /bin/true one/plain
+        install -m 4755 /bin/true one/setid; $O snapshot create one s --at sub
+        echo new 1<>two/dir/small; chmod 644 two/secret; ln -s two/.snapshots/s s");
+    assert_eq!(site.sh("ls -A sub; cat sub/.snapshots/s/small"), "a\nsmall\nold\n");
+    site.sh(&format!(
+        "{USER} cp s/dir/small two/dir/back; {USER} s/plain; cmp s/dir/small sub/back"
+    ));
+    assert!(shares(&site, ["s/dir/small", "two/dir/back"], 0));
+    site.fails(&format!("{USER} cat s/secret"), "Permission denied");
+    site.fails("s/setid || exit 1", "Permission denied");
+    for change in [
+        "touch s/plain",
+        "rm s/plain",
+        "mkdir s/new",
+        "cp good s/plain",
+        "chmod 0 s/dir",
+        "ln s/plain two/link",
+        "mv two/plain s/new",
+        "mkdir two/.snapshots/new",
+        "rmdir two/.snapshots/s",
+    ] {
+        site.fails(change, "Read-only");
+    }
+    site.sh("$O stat s/plain; $O checksums show s/dir/a; df s/ two/.snapshots; flock s/plain true
+        ls -laR two/.snapshots; tar -C s --xattrs -cf /dev/zero .");
+    site.fails("$O quota set s/dir --bytes 1M", "in a snapshot");
+    site.fails("$O ino-path $(stat -c %i s/dir) two", "in a snapshot");
+    let volume = api::Volume::open(site.path("s")).unwrap();
+    assert_eq!(volume.seal(volume.ino_at(site.path("s/plain")).unwrap()), Err(Error::ReadOnly));
+    drop(volume);
+    sub.stop();
+    site.finish();
+}
+
+#[test]
+fn open_listing_and_file_outlast_a_reload_and_follow_a_deletion() {
+    let Some(site) = site() else { return };
+    site.sh("[ ! -e two/.snapshots ]; $O snapshot create one s; ls two/.snapshots two/.snapshots");
+    let mut dir = Dir::new(File::open(site.path("two/.snapshots")).unwrap()).unwrap();
+    let mut count = move || {
+        dir.rewind();
+        dir.by_ref().map(Result::unwrap).count() - 2
+    };
+    let file = File::open(site.path("two/.snapshots/s/dir/a")).unwrap();
+    assert_eq!([count(), count()], [1, 1]);
+    site.sh("$O snapshot create one t");
+    assert_eq!(count(), 2);
+    site.sh("$O reload two; echo new 1<>two/dir/a; cmp good two/.snapshots/s/dir/a");
+    file.read_exact_at(&mut [0], 0).unwrap();
+    site.sh("$O snapshot delete one s; [ ! -e two/.snapshots/s ]");
+    assert_eq!(count(), 1);
+    assert_eq!(site.sh("$O snapshot create one s; head -1 two/.snapshots/s/dir/a"), "new\n");
+    assert_eq!(file.read_at(&mut [0], 0).unwrap_err().kind(), ErrorKind::StaleNetworkFileHandle);
+    drop((file, count));
+    site.finish();
+}
+
+#[test]
+fn private_snapshot_refuses_others_whatever_the_kernel_has_cached() {
+    let Some(site) = Need::Python.is_met().then(site).flatten() else { return };
+    site.sh("$O snapshot create one open; $O snapshot create one --private own
+        ls -lR one/.snapshots one/.snapshots; cmp good one/.snapshots/own/dir/a");
+    for other in OTHERS {
+        assert_eq!(site.sh(&format!("{other} ls one/.snapshots")), "open\n");
+        site.fails(&format!("{other} cat one/.snapshots/own/dir/a"), "Permission denied");
+        site.fails(&format!("cd one/.snapshots/own/dir; {other} cat a"), "Permission denied");
+    }
+    site.sh(&format!("{AS_NFSD} one/.snapshots/open/dir/a"));
+    site.fails(&format!("{AS_NFSD} one/.snapshots/own/dir/a"), "Permission denied");
+    site.finish();
+}
+
+#[test]
+fn file_handle_works_on_another_mount_until_its_snapshot_is_deleted() {
+    let Some(site) = Need::Python.is_met().then(site).flatten() else { return };
+    site.sh(r#"$O snapshot create one s; rm one/dir/a; python3 -c 'import ctypes, errno, os
+libc, handle = ctypes.CDLL(None, use_errno=True), ctypes.create_string_buffer(b"\x80", 136)
+path, two = b"one/.snapshots/s/dir/a", os.open("two", 0)
+assert libc.name_to_handle_at(-100, path, handle, ctypes.byref(ctypes.c_int()), 0) == 0
+assert open(libc.open_by_handle_at(two, handle, 0), "rb").read() == open("good", "rb").read()
+assert os.system("$O snapshot delete one s") == 0
+assert (libc.open_by_handle_at(two, handle, 0), ctypes.get_errno()) == (-1, errno.ESTALE)'"#);
+    site.finish();
+}

@@ -1,0 +1,48 @@
+//! Releases of data that snapshots hold.
+
+use super::{MIB, await_held, site};
+use crate::process::{Process, build, until};
+use outrider_api::{self as api, ByteRange, Error};
+use std::time::Duration;
+
+#[test]
+fn agent_that_knows_no_snapshots_releases_only_newer_data() {
+    let Some(site) = site() else { return };
+    site.sh("$O snapshot create one s; head -c 1M good 1<>one/dir/a");
+    let volume = api::Volume::open(site.path("two")).unwrap();
+    let ino = volume.ino_at(site.path("two/dir/a")).unwrap();
+    let version = volume.seal(ino).unwrap();
+    assert_eq!(volume.release(ino, ByteRange::ALL, version), Err(Error::Busy));
+    assert_eq!(volume.release(ino, ByteRange { at: 0, len: MIB }, version), Ok(256));
+    assert_eq!(volume.release_held(ino, ByteRange::ALL, version), Ok(256));
+    drop(volume);
+    site.sh("$O snapshot create one t; cmp good one/.snapshots/s/dir/a");
+    site.fails("cat one/.snapshots/t/dir/a", "No data available");
+    site.fails("$O clone -r one/.snapshots/t/dir one/new", "dir/a: the source has offline data");
+    assert_eq!(site.sh("ls -A one"), "dir\n");
+    site.finish();
+}
+
+#[test]
+fn agent_counts_held_space_as_free() {
+    build("outrider-archive");
+    let Some(site) = site() else { return };
+    site.sh("mkdir store; rm one/dir/a; for n in $(seq 16); do cp good one/$n; done; sync one
+        $O snapshot create one s");
+    let space = api::Volume::open(site.path("two")).unwrap().space().unwrap();
+    let used = 100 - 100 * space.bytes_free / space.bytes;
+    let (high, low) = (used - 2, used - 4);
+    let words =
+        format!("archive run --settle=0s --poll-interval=20ms --high={high} --low={low} two");
+    let words: Vec<&str> = words.split(' ').collect();
+    let mut agent = Process::start(site.volume.command(&words).arg(site.path("store")));
+    let online = |nth| api::versions(site.path(&format!("one/{nth}"))).unwrap().online_blocks;
+    let released = || (1..=16).filter(|nth| online(*nth) == 0).count() as u64;
+    until("some are released", || (released() >= 3).then_some(()));
+    // Time for many more passes.
+    std::thread::sleep(Duration::from_secs(2));
+    agent.kill();
+    assert!(released() <= 7, "{} files", released());
+    await_held(&site, "volume", 2 * released());
+    site.finish();
+}
