@@ -42,19 +42,18 @@ mod survey;
 mod tags;
 mod totals;
 mod tree;
+mod twins;
 mod usage;
 mod view;
 mod work;
 mod xattrs;
 
 pub(crate) use input::{Input, ItemBlocks, Plan, Source};
+pub(crate) use twins::each_written;
 
 use crate::error::Error;
 use crate::report::{Note, NoteKind};
 use outrider_core::format::Seq;
-use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FileExtent, Mapping};
-use outrider_core::format::key::{ItemKey, KeyRange};
 use view::View;
 use work::Work;
 
@@ -115,27 +114,6 @@ pub(crate) fn plan(blocks: &mut dyn ItemBlocks, input: &Input<'_>) -> Result<Pla
             .collect(),
         inodes: survey.inodes + settled.inodes_added - settled.inodes_removed,
     })
-}
-
-/// Visits the blocks of each written extent that no hole may hide.
-pub(crate) fn each_written(
-    blocks: &mut dyn ItemBlocks,
-    sources: &[Source],
-    name_key: [u8; 16],
-    mut visit: impl FnMut(Extent),
-) -> Result<(), Error> {
-    let mut view = View::new(blocks, sources, name_key);
-    let mut scan = view.scan(KeyRange::ALL)?;
-    while let Some(item) = scan.next(&mut view)? {
-        if let ItemKey::Extent { last, .. } = item.parsed
-            && let Some(value) = item.version.bytes().filter(|_| item.version.is_certain)
-            && let Ok(FileExtent { mapping: Mapping::Data(data), len, .. }) =
-                FileExtent::parse(last, value)
-        {
-            visit(Extent::new(data.at, len));
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

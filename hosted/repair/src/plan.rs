@@ -210,7 +210,7 @@ impl Request<'_> {
         state: &mut State,
         run_blocks: u64,
     ) -> Result<Option<Plan>, Error> {
-        state.snapshots.map_data(cx, &state.metadata, state.not_data.as_ref())?;
+        state.snapshots.map_data(cx, &state.runs, &state.metadata, state.not_data.as_ref())?;
         state.snapshots.data.iter().for_each(|data| state.in_use.union_with(&data.all));
         let mut sources: Vec<_> = state.runs.iter().map(reader::source).collect();
         let plan = self.decide(cx, state, &sources, run_blocks);

@@ -15,6 +15,8 @@ use std::collections::BTreeMap;
 /// The written blocks of snapshots.
 pub(crate) struct SnapshotData {
     pub(crate) all: BlockMap,
+    /// Those on which a live extent must be cloned.
+    pub(crate) cloned: BlockMap,
     area: Extent,
     /// The same blocks by their last one, each with the era before its oldest snapshot.
     births: BTreeMap<BlockNo, (Extent, Era)>,
@@ -27,6 +29,7 @@ impl SnapshotData {
     pub(crate) fn new(volume_blocks: u64) -> SnapshotData {
         SnapshotData {
             all: BlockMap::new(volume_blocks),
+            cloned: BlockMap::new(volume_blocks),
             area: Extent::new(BlockNo(0), volume_blocks),
             births: BTreeMap::new(),
             deaths: Vec::new(),
@@ -58,6 +61,12 @@ impl SnapshotData {
         let Some(at) = extent.mapping.blkno() else { return false };
         let is_safe = |latest| matches!(extent.mapping, Mapping::Data(it) if it.birth <= latest);
         self.births(Extent::new(at, extent.len)).any(|(_, latest)| !is_safe(latest))
+    }
+
+    /// Whether this live extent must be cloned, and is not.
+    pub(crate) fn lacks_flag(&self, extent: &FileExtent) -> bool {
+        let Mapping::Data(data) = extent.mapping else { return false };
+        !data.is_cloned && self.cloned.overlaps(Extent::new(data.at, extent.len))
     }
 
     /// All blocks with their holds. A block may come again, with an earlier death.

@@ -194,10 +194,12 @@ impl Snapshots {
     pub(crate) fn map_data(
         &mut self,
         cx: &mut Context<'_, '_>,
+        live: &[Run],
         metadata: &BlockMap,
         not_data: Option<&BlockMap>,
     ) -> Result<(), Error> {
         let (blocks, name_key) = (cx.volume.blocks(), cx.volume.fields().name_key);
+        let live_blocks: u64 = live.iter().map(|run| run.entry.blocks()).sum();
         for snapshot in &mut self.ready {
             let placed = |(key, entry): &Record| {
                 let run = self.runs[&key_of(entry)].clone();
@@ -205,11 +207,17 @@ impl Snapshots {
             };
             let mut runs: Vec<Run> = snapshot.manifest.iter().map(placed).collect();
             runs.sort_by_key(Run::age);
+            runs.extend_from_slice(live);
             let sources: Vec<_> = runs.iter().map(reader::source).collect();
-            cx.meter.begin(Phase::Items, snapshot.record.run_blocks);
-            let mut mapped = BlockMap::new(blocks);
-            items::each_written(&mut Reader::new(cx, &runs), &sources, name_key, |extent| {
+            let (own, twins) = sources.split_at(snapshot.manifest.len());
+            cx.meter.begin(Phase::Items, snapshot.record.run_blocks + live_blocks);
+            let (mut mapped, mut cloned) = (BlockMap::new(blocks), BlockMap::new(blocks));
+            let reader = Reader::new(cx, &runs);
+            items::each_written(reader, own, twins, name_key, |extent, needs_flag| {
                 mapped.insert(extent);
+                if needs_flag {
+                    cloned.insert(extent);
+                }
                 snapshot.is_overwritten |= metadata.overlaps(extent);
                 self.may_be_reused |= not_data.is_some_and(|it| it.overlaps(extent));
             })?;
@@ -218,6 +226,7 @@ impl Snapshots {
             if !snapshot.is_overwritten {
                 let data = self.data.get_or_insert_with(|| SnapshotData::new(blocks));
                 data.add(snapshot.record.era, mapped);
+                data.cloned.union_with(&cloned);
             }
         }
         Ok(())

@@ -383,6 +383,7 @@ impl<'a> Pass<'a> {
         if self.input.snapshots.is_some_and(|it| it.is_exposed_by(extent)) {
             (current.is_suspect, self.survey.has_exposed_snapshots) = (true, true);
         }
+        current.is_suspect |= self.input.snapshots.is_some_and(|it| it.lacks_flag(extent));
         self.survey.sharing.take(extent, blocks, &self.survey.data);
         self.survey.data.insert(blocks);
     }

@@ -3,9 +3,10 @@
 use super::disk::{Disk, contents, contents_of, restores, root, runs, spoiled};
 use super::power_cuts::repair_resumes;
 use outrider_core::check::Id;
-use outrider_core::format::BlockNo;
-use outrider_core::format::item::{Mapping, Written};
+use outrider_core::format::item::{FileExtent, Mapping, Written};
+use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
+use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
 use outrider_repair::Error;
 use outrider_tests::cluster::volume::{snapshots, volume};
 use outrider_tests::fixtures::volumes::{
@@ -185,6 +186,24 @@ fn are_exposed_snapshots_private() -> bool {
 #[test]
 fn file_that_could_overwrite_a_snapshot_becomes_shared() {
     assert!(are_exposed_snapshots_private());
+}
+
+#[test]
+fn extent_that_a_snapshot_has_elsewhere_becomes_cloned() {
+    // The older snapshot has these blocks in file 40, from its first block on.
+    for (ino, at) in [(20, HELD_DATA), (40, HELD_DATA + 1)] {
+        let mut draft = draft();
+        draft.file(ino, at, 10, false);
+        let mut disk = Disk::new(&spoiled(&draft.lay_out_with_snapshots().image(), [root_at().0]));
+        disk.repair_cleanly().unwrap();
+        let items = contents(&disk.image);
+        let is_cloned = |ino, last| {
+            let with_data = &items[&Key::extent(Ino(ino), last)];
+            let extent = FileExtent::parse(last, &with_data[..with_data.len() % BLOCK_BYTES]);
+            matches!(extent.unwrap().mapping, Mapping::Data(it) if it.is_cloned)
+        };
+        assert!(is_cloned(ino, FileBlock(9)) && !is_cloned(41, FileBlock(0)), "file {ino}");
+    }
 }
 
 #[test]
