@@ -115,12 +115,12 @@ fn finding(id: Id, blkno: BlockNo, blocks: u64, what: Corruption) -> Finding {
         wrong: Problem::Corrupt(what),
         run: None,
         snapshot: None,
-        snapshot: None,
     }
 }
 
 fn miscount(id: Id, blkno: BlockNo, stored: u64, expected: u64) -> Finding {
     Finding {
+        snapshot: None,
         id,
         blkno,
         blocks: 1,

@@ -11,7 +11,7 @@
 //!
 //! The freeze for a [snapshot](super::snapshots) goes from `Draining` through `Recording`, in which
 //! the leader keeps writing, to `Thawing`. Commands neither see nor end it, and their own freeze
-//! waits for it.
+//! waits until the snapshot is finished.
 //!
 //! # Invariants
 //!
@@ -81,7 +81,9 @@ pub(super) struct Freeze {
     is_for_snapshot: bool,
     /// How the last such freeze ended.
     snapshot_report: Option<FreezeReport>,
-    /// A command's request that waits for such a freeze.
+    /// That snapshot is not finished. A command's freeze would stop its job.
+    is_creating: bool,
+    /// A command's request that waits for it.
     queued: Option<(Asked, FreezeRequest)>,
 }
 
@@ -97,6 +99,7 @@ impl Freeze {
             is_for_snapshot: false,
             snapshot_report: None,
             queued: None,
+            is_creating: false,
         }
     }
 
@@ -114,7 +117,7 @@ impl Freeze {
     pub(super) fn begin_for_snapshot(&mut self, until: Instant) {
         assert!(self.phase == Phase::Idle);
         (self.phase, self.until) = (Phase::Draining, until);
-        (self.is_for_snapshot, self.snapshot_report) = (true, None);
+        (self.is_for_snapshot, self.is_creating, self.snapshot_report) = (true, true, None);
     }
 
     /// Whether all clients are quiet for a snapshot.
@@ -127,8 +130,9 @@ impl Freeze {
         self.snapshot_report
     }
 
-    /// Ends the freeze of a snapshot whose creation has failed.
-    pub(super) fn cancel_for_snapshot(&mut self, clients: &mut Clients<'_>, log: &mut Log<'_>) {
+    /// Called when the creation of a snapshot has ended. After a failure its freeze may still hold.
+    pub(super) fn on_creation_ended(&mut self, clients: &mut Clients<'_>, log: &mut Log<'_>) {
+        self.is_creating = false;
         if self.is_for_snapshot {
             self.end(FreezeResult::Interrupted.into(), clients, log);
         }
@@ -192,7 +196,7 @@ impl Freeze {
         if self.is_commanded() {
             return send_report(clients, asked, FreezeResult::AlreadyFrozen.into());
         }
-        if self.is_for_snapshot {
+        if self.is_creating {
             self.queued = Some((asked, *request));
             return;
         }
@@ -201,7 +205,6 @@ impl Freeze {
             token: request.token,
             until: now.plus(Duration::from_millis(request.timeout_ms.into())),
             waiter: Some(asked),
-            snapshot_report: self.snapshot_report,
             ..Freeze::new()
         };
     }
@@ -291,7 +294,7 @@ impl Freeze {
         if let Some(report) = self.ending(now, claims, clients) {
             self.end(report, clients, log);
         }
-        if let Some((asked, request)) = self.queued.take_if(|_| self.phase == Phase::Idle) {
+        if let Some((asked, request)) = self.queued.take_if(|_| !self.is_creating) {
             self.on_freeze(now, asked, &request, clients);
         }
         if self.phase == Phase::Draining {

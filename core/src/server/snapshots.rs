@@ -107,9 +107,7 @@ impl<'m> Snapshots<'m> {
             return Next::Idle;
         }
         self.version.send(cx.commits.root(), cx.clients);
-        let next = self.step_creation(now, cx);
-        self.deletions.step(cx);
-        next | self.step_job(now, cx)
+        self.step_creation(now, cx) | self.deletions.step(now, cx) | self.step_job(now, cx)
     }
 
     fn in_state(&self, state: SnapshotState) -> impl Iterator<Item = &Snapshot> {

@@ -123,6 +123,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         if extent
             .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first().0 * BLOCK < at)
         {
+            mutant!(RedirectUsesReserve if at.is_multiple_of(BLOCK) => return Ok(()));
             self.await_admission(Effect::Converts)?;
             if zeroes && !at.is_multiple_of(BLOCK) {
                 self.peek_blocks(1, false)?;

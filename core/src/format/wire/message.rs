@@ -348,7 +348,8 @@ messages! {
         /// Deletes a snapshot. It is listed until its blocks are freed.
         ///
         /// * Request: its era.
-        /// * Reply: nothing, once that is durable and no connected mount shows it.
+        /// * Reply: nothing, once that is durable and no connected mount shows it. The leader
+        ///   waits at most 5 s for those.
         /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later.
         DeleteSnapshot = 46,
             ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),

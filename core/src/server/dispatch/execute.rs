@@ -444,7 +444,7 @@ impl Server<'_> {
                 return;
             }
             Work::Snapshots => {
-                if self.snapshots.on_done() {
+                if self.snapshots.on_done(now) {
                     compactions.planner.on_space_gained();
                 }
                 return;

@@ -8,7 +8,7 @@
 //! * A failure ends the freeze, and leaves at most a record that the job deletes.
 
 use super::manifests::ManifestCopy;
-use super::notices::Version;
+use super::notices::{PUBLISH_TIMEOUT, Version};
 use super::{Borrowed, Snapshots};
 use crate::format::btree::TreeRoot;
 use crate::format::snapshots::{
@@ -44,8 +44,8 @@ pub(super) enum Stage {
     Thawing,
     /// The job makes it ready.
     Finishing,
-    /// The mounts learn that.
-    Publishing(Version),
+    /// The mounts learn that, at most until this time.
+    Publishing(Instant, Version),
     Ended(Result<FreezeReport, ErrorCode>),
 }
 
@@ -100,13 +100,15 @@ impl Creation {
                 })
             }
             Stage::Finishing | Stage::Ended(_) => None,
-            Stage::Publishing(version) => version.is_known_to_connected(cx.clients).then(|| {
-                // The reserve for the snapshot may still be on loan.
-                if trees.free.free_blocks() < cx.store.floors().data() {
-                    recall(now, Default::default(), cx.clients, cx.log);
-                }
-                Stage::Ended(Ok(FreezeResult::Done.into()))
-            }),
+            Stage::Publishing(until, version) => {
+                (until <= now || version.is_known_to_connected(cx.clients)).then(|| {
+                    // The reserve for the snapshot may still be on loan.
+                    if trees.free.free_blocks() < cx.store.floors().data() {
+                        recall(now, Default::default(), cx.clients, cx.log);
+                    }
+                    Stage::Ended(Ok(FreezeResult::Done.into()))
+                })
+            }
             _ if report.is_some_and(|it| it.result != FreezeResult::Done) => {
                 report.map(|report| Stage::Ended(Ok(report)))
             }
@@ -152,7 +154,7 @@ impl Snapshots<'_> {
             return clients.answer(asked, Err(ErrorCode::Invalid));
         };
         let stage = match self.is_repeated(&spec) {
-            Ok(true) => Stage::Publishing(self.version),
+            Ok(true) => Stage::Publishing(now.plus(PUBLISH_TIMEOUT), self.version),
             Ok(false) => Stage::Waiting(now.plus(QUEUE_WAIT), store.current_commit()),
             Err(error) => return clients.answer(asked, Err(error)),
         };
@@ -188,11 +190,13 @@ impl Snapshots<'_> {
         match (creation.advance(now, cx), creation.stage) {
             (Some(stage), _) => creation.stage = stage,
             (None, Stage::Ended(result)) => {
-                cx.freeze.cancel_for_snapshot(cx.clients, cx.log);
+                cx.freeze.on_creation_ended(cx.clients, cx.log);
                 cx.clients.answer(creation.asked, result.map(ServerAnswer::CreateSnapshot));
                 self.creation = None;
             }
-            (None, Stage::Waiting(until, _)) if now < until => return Next::At(until),
+            (None, Stage::Waiting(until, _) | Stage::Publishing(until, _)) if now < until => {
+                return Next::At(until);
+            }
             (None, _) => return Next::Idle,
         }
         Next::Again

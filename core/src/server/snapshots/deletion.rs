@@ -3,7 +3,7 @@
 //!
 //! All closing snapshots wait together, and one sweep serves all that were deleting at its start.
 
-use super::notices::Version;
+use super::notices::{PUBLISH_TIMEOUT, Version};
 use super::{Borrowed, Snapshots};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
@@ -14,12 +14,14 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ServerAnswer;
 use crate::format::{BlockNo, CommitNo};
 use crate::mutant;
+use crate::node::Next;
 use crate::server::clients::{Asked, Clients};
 use crate::server::request::Context;
 use crate::server::request::references::count_records;
 use crate::server::request::references::runs::{RECORDS_MAX, apply_and_free};
 use crate::store::edits::TreeKey;
 use heapless::Vec;
+use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
 /// What the closing snapshots wait for.
@@ -43,6 +45,8 @@ enum Request {
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
     request: Option<(Asked, Request)>,
+    /// The time at which an executed request is answered at the latest.
+    answer_at: Option<Instant>,
     closing: Option<Closing>,
     /// The block at which the sweep continues.
     sweep: Option<BlockNo>,
@@ -78,12 +82,13 @@ impl Deletions {
         self.is_sweep_due || self.sweep.is_some()
     }
 
-    pub(super) fn step(&mut self, cx: &mut Borrowed<'_, '_>) {
+    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
         if let Some((asked, Request::Executed(result))) = self.request
-            && result.ok().is_none_or(|version| version.is_known_to_connected(cx.clients))
+            && (*self.answer_at.get_or_insert(now.plus(PUBLISH_TIMEOUT)) <= now
+                || result.ok().is_none_or(|version| version.is_known_to_connected(cx.clients)))
         {
             cx.clients.answer(asked, result.map(|_| ServerAnswer::DeleteSnapshot));
-            self.request = None;
+            (self.request, self.answer_at) = (None, None);
         }
         if let Some(Closing::Answers(version)) = self.closing {
             mutant!(ClosedWithoutAnswers => let version = Version::default());
@@ -95,6 +100,7 @@ impl Deletions {
             mutant!(SweepBeforeAdds => self.closing = None);
             self.closing.take_if(|_| cx.requests.references.has_applied(commit, &cx.store.trees));
         }
+        self.answer_at.into()
     }
 
     /// Sweeps the next records.

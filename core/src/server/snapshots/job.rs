@@ -5,6 +5,7 @@
 
 use super::creation::{Creation, Stage};
 use super::manifests::{ManifestCopy, remove_entry};
+use super::notices::PUBLISH_TIMEOUT;
 use super::{Borrowed, Snapshots};
 use crate::btree::Tree;
 use crate::error::{Corruption, Error, Stop};
@@ -95,7 +96,7 @@ impl Snapshots<'_> {
         match &self.creation {
             _ if self.load_error.is_some() => return Some(Task::Load),
             Some(Creation { stage: Stage::Waiting(..), .. }) => return clear,
-            None | Some(Creation { stage: Stage::Publishing(_), .. }) => {}
+            None | Some(Creation { stage: Stage::Publishing(..), .. }) => {}
             // The tree `working` is taken, and further commits would lengthen the pause.
             Some(_) => return None,
         }
@@ -228,7 +229,7 @@ impl Snapshots<'_> {
 
     /// Called when the job's request has ended, and its record is confirmed. Returns whether a
     /// snapshot is gone.
-    pub(in crate::server) fn on_done(&mut self) -> bool {
+    pub(in crate::server) fn on_done(&mut self, now: Instant) -> bool {
         self.job.steps = None;
         let Some((era, new)) = self.job.stored.take() else { return false };
         self.table.update(era, new.as_ref());
@@ -240,7 +241,9 @@ impl Snapshots<'_> {
                 });
                 *stage = Stage::Announcing(self.version.advance());
             }
-            (Some(Task::Finish), Some(it)) => it.stage = Stage::Publishing(self.version.advance()),
+            (Some(Task::Finish), Some(it)) => {
+                it.stage = Stage::Publishing(now.plus(PUBLISH_TIMEOUT), self.version.advance());
+            }
             (Some(Task::Close(_)), _) => self.deletions.on_closed(Ok(self.version.advance())),
             (Some(Task::Release(_)), _) => {
                 self.version.advance();

@@ -7,6 +7,11 @@ use crate::format::ClientId;
 use crate::format::wire::message::{ManifestRoot, ServerRequest};
 use crate::server::clients::Clients;
 use crate::server::clients::members::{Member, Members};
+use core::time::Duration;
+
+/// The longest that a command waits for the mounts to learn of its change. One may be stuck in a
+/// read.
+pub(super) const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The number of confirmed changes in this term.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -52,7 +52,7 @@ pub(super) fn expect(
     stage.require(&format!("the result is {result:?}, not {report:?}"), report == expected)
 }
 
-pub(super) fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
+fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
     let operator = ask_freeze(stage, timeout);
     expect(stage, operator, FreezeResult::Done, &[])
 }

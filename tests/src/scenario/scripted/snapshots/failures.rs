@@ -4,7 +4,7 @@ use super::super::Script;
 use super::super::calls::{begin, call, fsync, open, outcome, write};
 use super::super::checksums::pair::Step::{Commit, Resize, Swap, Write};
 use super::super::clones::{LARGE, SIZE, set_fault, trees};
-use super::super::freezes::{ask_freeze, expect, freeze, thaw, thaw_without_token};
+use super::super::freezes::{ask_freeze, expect, thaw, thaw_without_token};
 use super::super::journals::stage::{OTHER, WRITER};
 use super::super::offline::agent::{blocks, read_op};
 use super::{
@@ -160,8 +160,9 @@ fn in_use() -> Result<(), Violation> {
             restore(&mut pair, "s/one", &content)?;
         }
         let stage = &mut pair.stage;
-        begin_deletion(stage, &snapshot);
-        stage.wait(SECOND)?;
+        let operator = begin_deletion(stage, &snapshot);
+        let result = await_answer(stage, operator)?;
+        stage.require("the command does not wait for that mount", result.is_ok())?;
         require_states(stage, &[Closing])?;
         stage
             .world
@@ -242,10 +243,8 @@ fn frozen() -> Result<(), Violation> {
     thaw_without_token(stage, FreezeResult::NotFrozen)?;
     let freezer = ask_freeze(stage, SECOND * 20);
     expect(stage, freezer, FreezeResult::Done, &[])?;
-    thaw(stage, FreezeResult::Done, &[])?;
     let result = await_answer(stage, operator)?;
     stage.require(&format!("{result:?} is a success"), result == Ok(FreezeResult::Done))?;
-    freeze(stage, SECOND * 20)?;
     expect_creation(stage, &spec("u"), Ok(FreezeResult::AlreadyFrozen))?;
     compare_old(stage, "t/one", &pair.contents[0])?;
     thaw(stage, FreezeResult::Done, &[])
