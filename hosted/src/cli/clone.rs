@@ -109,6 +109,8 @@ fn explain(error: Error) -> String {
         Error::Os(Errno::DQUOT) => "a clone counts in full against quotas; see outrider quota list",
         Error::Offline => "the source has offline data; run outrider archive recall first",
         Error::NotSupported => "the mount cannot share this file's blocks; use cp",
+        Error::Stale => "the source or its snapshot was deleted meanwhile; choose another",
+        Error::NoSpace => "the volume is full; delete files or snapshots",
         Error::ReadOnly => "the target is in a snapshot or a read-only mount; choose another",
         Error::Again => {
             "the source keeps changing; stop its writer, or run the command as root in a mount of \

@@ -86,7 +86,10 @@ fn auto_and_prune_delete_only_their_own_and_make_room_on_a_full_volume() {
         $O snapshot create one $name; done");
     assert_eq!(site.sh("$O snapshot prune one --prefix y --keep 1"), "deleted y2\n");
     site.sh("cp good one/b; head -c 30M /dev/zero >one/large");
-    let said = site.sh("$O snapshot auto one --hourly 1 --daily 0 | sed 's/created auto.*/new/'");
+    let said = site.sh("mkdir -p one/d/.snapshots
+        $O snapshot auto one --hourly 1 --daily 0 --at one/d --at one/gone 2>warnings |
+            sed 's/created auto.*/new/'
+        grep -q 'would hide' warnings; grep -q one/gone warnings");
     assert_eq!(said, "new\ndeleted auto-2020-01-01-00\n");
     site.sh("rm one/large; sync one");
     await_held(&site, "volume", 30);

@@ -72,7 +72,8 @@ impl Schedule {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
             return Err(Failure { status: USAGE, what });
         }
-        let created = self.make_room(snapshots).and_then(|()| self.create(snapshots, how));
+        let created =
+            self.make_room(snapshots).and_then(|()| self.create(snapshots, &how.scheduled()));
         // This is due after a failure too, which may be for their number.
         let (own, hours) = automatic(&snapshots.list()?);
         let old: Vec<_> = self.expired(&hours).into_iter().map(|at| own[at]).collect();

@@ -20,6 +20,7 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{
     ClientRequest, CreateSnapshotRecord, FreezeResult, ServerAnswer,
 };
+use outrider_hosted::sys::log;
 use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
 use std::fs::Metadata;
@@ -47,9 +48,21 @@ pub(super) struct Options {
     /// The longest pause of the writers in each attempt: seconds, or a number with a unit.
     #[arg(long, value_name = "TIME", default_value = "2", value_parser = parse_timeout)]
     timeout: u32,
+    /// A directory that cannot show the snapshot is only reported.
+    #[arg(skip)]
+    skips_bad_views: bool,
 }
 
 impl Options {
+    /// The same for a schedule, which no user must be able to stop by changing a directory.
+    pub(super) fn scheduled(&self) -> Options {
+        Options { at: self.at.clone(), skips_bad_views: true, ..*self }
+    }
+
+    fn on_bad_view(&self, failure: Failure) -> Result<(), Failure> {
+        self.skips_bad_views.then(|| log::warn(&failure.what)).ok_or(failure)
+    }
+
     /// Creates a snapshot. Returns false if its name is taken.
     pub(super) fn create(
         &self,
@@ -88,9 +101,14 @@ impl Options {
         let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
         spec.is_private = self.private;
         for dir in &self.at {
-            spec = spec.with_view(live_directory(snapshots, dir)?).ok_or_else(|| {
-                Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
-            })?;
+            match live_directory(snapshots, dir) {
+                Ok(dir) => {
+                    spec = spec.with_view(dir).ok_or_else(|| {
+                        Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
+                    })?;
+                }
+                Err(failure) => self.on_bad_view(failure)?,
+            }
         }
         for dir in self.at.iter().chain(&snapshots.mounted) {
             let entry = dir.join(DIRECTORY_NAME);
@@ -98,7 +116,7 @@ impl Options {
                 format!("{} exists, and would hide the snapshot; rename it", entry.display());
             let is_taken = move || entry.symlink_metadata().is_ok_and(|it| is_live(&it));
             if with_timeout(LOOKUP_TIMEOUT, is_taken).unwrap_or(false) {
-                return Err(Failure::new(what));
+                self.on_bad_view(Failure::new(what))?;
             }
         }
         Ok(spec)
