@@ -34,7 +34,7 @@ s/"unmount it"/"unmount the file system"/
 # upgrade.md: start the servers with `--courtesy-ms 0`
 s/"--slot", "0"\(\], more\|\]).arg(self.device\)/"--courtesy-ms", "0", &/
 
-# upgrade.md: A new volume has all features except `quotas`, `metadata-quotas`, `clones` and
+# upgrade.md: A new volume has all features except `quotas`, `metadata-quotas`, `clones`, `snapshots` and
 s/"mkfs", \("-s", size, "-L"\|"-s", "64M", "-L", "archive"\|"-s", "64M", "-Q", zero\)/"mkfs", "--compat=0.1", \1/
 
 # upgrade.md: growth and other changes in use

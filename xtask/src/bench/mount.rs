@@ -63,6 +63,9 @@ struct Options {
     /// Also measure the same program on a volume without this feature; may be repeated.
     #[arg(long, value_name = "FEATURE")]
     beside_without: Vec<String>,
+    /// Also measure the same program on a volume with this many snapshots.
+    #[arg(long, value_name = "COUNT")]
+    beside_snapshots: Option<u8>,
     /// Measure this `outrider` program, instead of building one.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "dev")]
     program: Option<PathBuf>,
@@ -154,6 +157,17 @@ fn start(
     for (number, feature) in options.beside_without.iter().enumerate() {
         let (name, dir) = (format!("^{feature}"), dir.join(format!("without{number}")));
         systems.push(System::outrider(&name, outrider, &["-O", &name], "rw", speed, &dir)?);
+    }
+    if let Some(count) = options.beside_snapshots {
+        let (name, dir) = (format!("{count} snapshots"), dir.join("snapshots"));
+        let system = System::outrider(&name, outrider, &["-O", "snapshots"], "rw", speed, &dir)?;
+        // Each snapshot holds a version of a file, and the runs that map it.
+        let script =
+            r#"for n in $(seq $2); do echo $n > "$1/f"; "$0" snapshot create "$1" $n; done"#;
+        let mut shell = std::process::Command::new("sh");
+        shell.args(["-ec", script]).arg(outrider).arg(&system.dirs[0]).arg(count.to_string());
+        tools::output("outrider snapshot", &mut shell)?;
+        systems.push(system);
     }
     if let Some(program) = passthrough {
         systems.push(System::passthrough("passthrough_hp", program, speed, &dir.join("passed"))?);

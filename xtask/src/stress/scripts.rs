@@ -14,6 +14,9 @@ const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
 const CURL: Tool = Tool { program: "curl", package: "curl" };
 const QEMU_IMG: Tool = Tool { program: "qemu-img", package: "qemu-utils" };
 const ZIP: Tool = Tool { program: "zip", package: "zip" };
+const RESTIC: Tool = Tool { program: "restic", package: "restic" };
+const SMBD: Tool = Tool { program: "smbd", package: "samba" };
+const SMBCLIENT: Tool = Tool { program: "smbclient", package: "smbclient" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 
 #[derive(Debug, clap::Args)]
@@ -55,6 +58,8 @@ enum Script {
     Checksums,
     /// Check clones under random copies, on a full volume, and of a running guest's disk.
     Clones,
+    /// Restore PostgreSQL from snapshots, back one up with restic, and read one through Samba.
+    Snapshots,
 }
 
 impl Script {
@@ -71,6 +76,7 @@ impl Script {
             Script::VirtualMachine => "virtual_machine.py",
             Script::Checksums => "checksums.py",
             Script::Clones => "clones.py",
+            Script::Snapshots => "snapshots.py",
         })
     }
 
@@ -85,6 +91,7 @@ impl Script {
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
             Script::VirtualMachine | Script::Clones => &guests::TOOLS,
+            Script::Snapshots => &[IP, POSTGRES, RESTIC, SMBD, SMBCLIENT],
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }
@@ -141,6 +148,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         }
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
+        Script::Snapshots => standalone(&["postgres", "restic", "samba"].map(str::to_owned)),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Offline => {

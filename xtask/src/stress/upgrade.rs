@@ -177,7 +177,7 @@ fn refused(command: &mut Command, reason: &str) -> Result<(), Failure> {
 }
 
 /// The features that the last step enables. A volume of version 0.1 needs `settings` first.
-const NEW_FEATURES: [&str; 4] = ["settings", ENCRYPTION, "clones", "checksums"];
+const NEW_FEATURES: [&str; 5] = ["settings", ENCRYPTION, "clones", "snapshots", "checksums"];
 
 /// What a step changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -14,6 +14,7 @@ mod hosts;
 mod oracle;
 mod processes;
 mod schedule;
+mod snapshots;
 mod usage;
 mod workload;
 
@@ -136,6 +137,7 @@ struct Soak<'a> {
     mib: u64,
     counts: &'a mut BTreeMap<String, u64>,
     usage: usage::Usage,
+    copies: snapshots::Copies,
     rng: Rng,
     interrupt: Interrupt,
     begun: Instant,
@@ -199,6 +201,7 @@ impl<'a> Soak<'a> {
             mib: VOLUME_MIB,
             counts,
             usage,
+            copies: snapshots::Copies::default(),
             rng,
             interrupt,
             begun,
@@ -229,10 +232,13 @@ impl<'a> Soak<'a> {
             // The workers overwrite their files, which would otherwise stay without checksums.
             let host = rng.below(self.clients.len() as u64) as usize;
             self.run(host, "outrider checksums add -r --idle 0 $MOUNT/load")?;
+            self.renew_copies(host, &mut rng)?;
             if self.begun.elapsed().as_secs_f64() >= options.minutes * 60.0 {
                 break;
             }
         }
+        self.run(0, "outrider check --snapshots $DEVICE")?;
+        self.delete_snapshots(0)?;
         let _held = work.hold();
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;

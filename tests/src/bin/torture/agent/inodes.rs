@@ -149,7 +149,7 @@ fn replace(request: &Request) -> io::Result<()> {
     fs::rename(new, name)?;
     if request.kind() == Kind::Offline {
         let volume = Volume::open(".")?;
-        volume.release(ino, ByteRange::ALL, volume.seal(ino)?)?;
+        volume.release_held(ino, ByteRange::ALL, volume.seal(ino)?)?;
     }
     Ok(())
 }

@@ -163,7 +163,7 @@ impl Soak<'_> {
     }
 
     /// Overwrites a block of a run, which has to be healed or replaced.
-    fn corrupt_metadata(&self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
+    fn corrupt_metadata(&mut self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
         // Otherwise the block could be file data by the time that it is written.
         self.frozen(host, |soak| {
             let printed = soak.hosts.ask(host, "print $DEVICE manifest")?;
@@ -176,6 +176,8 @@ impl Soak<'_> {
                 _ => Err(Failure::new("check has not found the corrupt block")),
             }
         })?;
+        // A snapshot's reads recover the block, but its runs are never rewritten.
+        self.delete_snapshots(host)?;
         self.wait("the block is healed", "scrub $MOUNT", |it| (it["clean"] == true).then_some(()))
     }
 
@@ -185,6 +187,7 @@ impl Soak<'_> {
         meanwhile: Option<Event>,
         rng: &mut Rng,
     ) -> Result<(), Failure> {
+        self.work.unshare(host)?;
         self.work.full.set(true);
         self.run(host, FILL)?;
         self.sleep(SHORT_MAX)?;

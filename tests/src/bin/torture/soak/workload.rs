@@ -156,6 +156,21 @@ impl Workload {
         self.put(0, &request, &mut lock(&self.objects[0]).0).map(|()| request.name())
     }
 
+    /// Overwrites the mapped files and the disks, so that they need no new blocks on a full volume.
+    /// A store cannot report ENOSPC, and a disk reports it as any other error.
+    pub(super) fn unshare(&self, host: usize) -> Result<(), Failure> {
+        for (object, model) in (0..).zip(&self.objects) {
+            let put =
+                Request { value: self.next_value(), ..Request::new(Verb::PutAndSync, object, 0) };
+            if matches!(put.kind(), Kind::Mapping | Kind::Disk) {
+                let model = &mut *lock(model);
+                self.get(host, &Request::new(Verb::Get, object, 0), model)?;
+                self.put(host, &Request { count: put.kind().cells(), ..put }, &mut model.0)?;
+            }
+        }
+        Ok(())
+    }
+
     /// The numbers of requests, and the time of the longest.
     pub(super) fn summary(&self) -> String {
         let longest_ms = self.longest_ms.load(SeqCst);

@@ -1,0 +1,94 @@
+//! The soak's snapshots and clones, which are made between its events.
+//!
+//! # Invariants
+//!
+//! * A snapshot of the held workload is the same as the live tree, which the oracle has just
+//!   judged.
+//! * A snapshot and a clone read the same on every host, for as long as they exist.
+
+use super::Soak;
+use outrider_cluster::Failure;
+use outrider_tests::sim::rng::Rng;
+use std::sync::Arc;
+
+const KEPT_MAX: usize = 3;
+/// Describes the current directory. A snapshot cannot stage the data of an offline file.
+const DIGEST: &str = "find . -printf '%p %y %U %m %s %T@ %l\\n' | sort
+    find . -type f ! -path '*Offline*' -exec cksum {} + | sort";
+
+/// The directories that must not change, oldest first, with their digests.
+#[derive(Default)]
+pub(super) struct Copies {
+    snapshots: Vec<(String, String)>,
+    clones: Vec<(String, String)>,
+    made: u64,
+}
+
+impl Soak<'_> {
+    /// Verifies all snapshots and clones, and replaces one of each.
+    pub(super) fn renew_copies(&mut self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
+        if rng.one_in(8) {
+            // The next event meets overwrites in place.
+            return self.delete_snapshots(host);
+        }
+        self.verify_copies()?;
+        if self.copies.snapshots.len() == KEPT_MAX {
+            self.delete_snapshot(host, rng.below(KEPT_MAX as u64) as usize)?;
+        }
+        if self.copies.clones.len() == 2 * KEPT_MAX {
+            let (dir, _) = self.copies.clones.remove(0);
+            self.run(host, &format!("rm -r $MOUNT/{dir}"))?;
+        }
+        self.copies.made += 1;
+        let (name, work) = (self.copies.made, Arc::clone(&self.work));
+        let (old, clones) = (format!(".snapshots/{name}/load"), format!("clones/{name}"));
+        let held = rng.one_in(2).then(|| work.hold());
+        held.iter().try_for_each(|_| work.audit(rng))?;
+        // The files of a failed host may still be retained.
+        let create = format!("outrider snapshot create $MOUNT {name}");
+        self.run(
+            host,
+            &format!("for try in $(seq 90); do {create} && exit; sleep 1; done; false"),
+        )?;
+        let digest = self.digest(host, if held.is_some() { "load" } else { &old })?;
+        drop(held);
+        let clone = format!(
+            "cd $MOUNT; mkdir -p {clones}; outrider clone {old}/Data0 {clones}/old
+            outrider clone load/Data0 {clones}/live; cmp {old}/Data0 {clones}/old"
+        );
+        self.run(host, &clone)?;
+        self.copies.snapshots.push((old, digest));
+        self.copies.clones.push((clones.clone(), self.digest(host, &clones)?));
+        self.count("(snapshots)");
+        Ok(())
+    }
+
+    /// Verifies all snapshots and clones, and deletes the snapshots.
+    pub(super) fn delete_snapshots(&mut self, host: usize) -> Result<(), Failure> {
+        self.verify_copies()?;
+        (0..self.copies.snapshots.len()).try_for_each(|_| self.delete_snapshot(host, 0))
+    }
+
+    fn delete_snapshot(&mut self, host: usize, index: usize) -> Result<(), Failure> {
+        let (dir, _) = self.copies.snapshots.remove(index);
+        let name = dir.split('/').nth(1).expect("it is in .snapshots");
+        self.run(host, &format!("outrider snapshot delete --wait $MOUNT {name}"))
+    }
+
+    fn verify_copies(&self) -> Result<(), Failure> {
+        let all = self.copies.snapshots.iter().chain(&self.copies.clones);
+        for (turn, (dir, wanted)) in (2 * self.copies.made as usize..).zip(all) {
+            let host = turn % self.clients.len();
+            let found = self.digest(host, dir)?;
+            if found != *wanted {
+                let line = found.lines().zip(wanted.lines()).find(|(one, other)| one != other);
+                return Err(Failure(format!("host {host}: {dir} has changed: {line:?}")));
+            }
+        }
+        Ok(())
+    }
+
+    fn digest(&self, host: usize, dir: &str) -> Result<String, Failure> {
+        self.hosts.sh(host, &format!("cd $MOUNT/{dir}; {DIGEST}"))
+    }
+}
