@@ -7,7 +7,7 @@ first error it prints one line on stderr and exits with status 1.
 
     read_volume.py [--tree] IMAGE
 
-With --tree it also prints every path and its contents, also in snapshots.
+--tree also prints every path and its contents, also in snapshots.
 """
 
 import json
@@ -15,7 +15,7 @@ import struct
 import sys
 
 sys.dont_write_bytecode = True
-from hashes import MASK, crc32c, siphash
+from hashes import MASK, crc32c, siphash  # noqa: E402
 
 BLOCK = 4096
 FIRST = 256
