@@ -6,7 +6,7 @@ use crate::machine::clock::MachineClock;
 use crate::machine::entropy::Source;
 use crate::machine::exit::refuse;
 use crate::machine::log::{info, warning};
-use crate::virtio::{Device, Devices, NetworkCard};
+use crate::virtio::{Device, Devices, NetworkCard, QueueSizes};
 use core::mem::MaybeUninit;
 use outrider_core::arena::Arena;
 use outrider_hal::{Clock, Entropy};
@@ -25,14 +25,18 @@ pub(crate) struct Platform {
 }
 
 /// Initialises the first network card, or the one that the options name.
-pub(crate) fn open_card(platform: &mut Platform, arena: &mut Arena<'static>) -> NetworkCard {
+pub(crate) fn open_card(
+    platform: &mut Platform,
+    queues: QueueSizes,
+    arena: &mut Arena<'static>,
+) -> NetworkCard {
     let (wanted, mut chosen) = (platform.options.mac, None);
     for place in &platform.devices.cards {
         let opened = Device::open(*place)
             .and_then(|mut device| Ok((NetworkCard::mac_of(&mut device)?, device)));
         match opened {
             Ok((mac, device)) if chosen.is_none() && wanted.is_none_or(|it| it == mac) => {
-                chosen = Some(NetworkCard::new(device, mac, arena));
+                chosen = Some(NetworkCard::new(device, mac, queues, arena));
             }
             Ok((mac, _)) => info!("net: not using the card {place}; mac={mac} would choose it"),
             Err(why) => warning!("net: skipping {place}: {why}"),

@@ -7,6 +7,7 @@ use crate::machine::exit::{self, refuse};
 use crate::machine::log::info;
 use crate::machine::serial::say;
 use crate::platform::{Platform, open_card, open_network, settle_clock, take_arena};
+use crate::virtio::QueueSizes;
 use core::time::Duration;
 use outrider_core::pump::{Pump, PumpLimits, Wake};
 use outrider_hal::{BlockDevice, Clock, Entropy};
@@ -22,7 +23,7 @@ pub(crate) fn run(mut platform: Platform) -> ! {
         search.refuse();
     }
     let disk = search.finish(&mut platform);
-    let card = open_card(&mut platform, &mut arena);
+    let card = open_card(&mut platform, QueueSizes::LARGE, &mut arena);
     let network = open_network(&mut platform, card, NetLimits::DEFAULT, &mut arena);
     let mut seed = [0; 8];
     platform.entropy.fill(&mut seed);

@@ -7,6 +7,7 @@ use crate::event_loop::MachinePump;
 use crate::machine::exit::refuse;
 use crate::machine::log::info;
 use crate::platform::{Platform, open_card, open_network, settle_clock, take_arena};
+use crate::virtio::QueueSizes;
 use core::net::Ipv6Addr;
 use core::time::Duration;
 use outrider_core::arena::{Arena, REGION_ALIGN};
@@ -34,9 +35,14 @@ pub(super) fn build(
     const MEASURED: &str = "the memory was measured";
     let mut arena = take_arena(&mut platform);
     let (mut disk, volume, addresses) = volume::open(&mut platform, slot, &mut arena);
-    let card = open_card(&mut platform, &mut arena);
     let config = configure(&mut platform, volume);
-    let sizes = fit(&config, platform.options.metrics.is_some(), arena.bytes_free());
+    let has_metrics = platform.options.metrics.is_some();
+    let rest = arena.bytes_free().saturating_sub(QueueSizes::LARGE.bytes());
+    let queues = fit(&config, has_metrics, rest).map_or(QueueSizes::SMALL, |_| QueueSizes::LARGE);
+    let card = open_card(&mut platform, queues, &mut arena);
+    let free = arena.bytes_free();
+    let sizes =
+        fit(&config, has_metrics, free).unwrap_or_else(|least| refuse_memory(&volume, least, free));
     let mut network = open_network(&mut platform, card, sizes.net, &mut arena);
     let (options, mut clock) = (&platform.options, settle_clock(platform.clock));
     let ask_dhcp = || address::ask_dhcp(options, &mut network, &mut clock);
@@ -62,8 +68,8 @@ fn pump_limits(sizes: &Sizes) -> PumpLimits {
     PumpLimits { streams: sizes.net.slots(), ..PumpLimits::DEFAULT }
 }
 
-/// The largest limits that fit into `free` bytes.
-fn fit(config: &ServerConfig, has_metrics: bool, free: usize) -> Sizes {
+/// The largest limits that fit into `free` bytes, or the bytes that the least limits take.
+fn fit(config: &ServerConfig, has_metrics: bool, free: usize) -> Result<Sizes, usize> {
     // The pools are padded differently, because the arena is not empty.
     let fixed = 2 * REGION_ALIGN
         + TRACE_RECORDS as usize * size_of::<Option<Record>>()
@@ -75,16 +81,17 @@ fn fit(config: &ServerConfig, has_metrics: bool, free: usize) -> Sizes {
         let pump = MachinePump::<Server<'static>>::measure(&pump_limits(sizes), &mut arena);
         network.and(pump).map_or(usize::MAX, |()| arena.bytes_used() + fixed)
     };
-    let cluster = &config.volume.fields().limits;
-    Sizes::fit(cluster, free, &measure).unwrap_or_else(|least| {
-        refuse!(
-            "not enough memory: the server alone takes {} KiB for the volume's {} mounts; give the \
-             machine {} MiB more",
-            least / 1024,
-            cluster.clients.get(),
-            (least - free).div_ceil(1 << 20)
-        )
-    })
+    Sizes::fit(&config.volume.fields().limits, free, &measure)
+}
+
+fn refuse_memory(volume: &Super, least: usize, free: usize) -> ! {
+    refuse!(
+        "not enough memory: the server alone takes {} KiB for the volume's {} mounts; give the \
+         machine {} MiB more",
+        least / 1024,
+        volume.fields().limits.clients.get(),
+        (least - free).div_ceil(1 << 20)
+    )
 }
 
 fn carve(arena: &mut Arena<'static>, sizes: &Sizes, config: &ServerConfig) -> Server<'static> {

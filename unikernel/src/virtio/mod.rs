@@ -10,7 +10,7 @@ mod pci;
 mod requests;
 
 pub(crate) use device::{Device, Place};
-pub(crate) use net::NetworkCard;
+pub(crate) use net::{NetworkCard, QueueSizes};
 pub(crate) use requests::{Disk, open as open_disk};
 
 use crate::machine::exit::refuse;

@@ -22,10 +22,23 @@ use smoltcp::time::Instant;
 use smoltcp::wire::ETHERNET_HEADER_LEN;
 use virtio_drivers::transport::Transport as _;
 
-/// The most receive frames.
-const RECEIVE_FRAMES: usize = 128;
-/// Frames that may wait to be sent.
-const SEND_FRAMES: usize = 64;
+/// The most frames in a card's queues.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct QueueSizes {
+    receive: usize,
+    send: usize,
+}
+
+impl QueueSizes {
+    pub(crate) const LARGE: QueueSizes = QueueSizes { receive: 128, send: 64 };
+    /// For a machine that has hardly enough memory, and so has small TCP windows.
+    pub(crate) const SMALL: QueueSizes = QueueSizes { receive: 64, send: 16 };
+
+    /// An upper bound of the memory for the frames and their records.
+    pub(crate) fn bytes(self) -> usize {
+        (self.receive + self.send) * FRAME_BYTES.next_power_of_two()
+    }
+}
 
 const FRAME_BYTES: usize = 1536;
 
@@ -84,7 +97,7 @@ struct Receiver {
 
 impl Receiver {
     fn give(&mut self, number: u8) {
-        // SAFETY: the frame is not with the device, and numbers are below RECEIVE_FRAMES. Its bytes
+        // SAFETY: the frame is not with the device, and numbers are below the ring size. Its bytes
         // are not touched until the ring returns it.
         unsafe {
             self.ring.add(number, &[self.frames.bytes(number.into()).as_mut_slice().into()], 0);
@@ -95,7 +108,7 @@ impl Receiver {
 struct Sender {
     ring: Ring<Dma>,
     frames: Frames,
-    free: Vec<u8, SEND_FRAMES>,
+    free: Vec<u8, { QueueSizes::LARGE.send }>,
     header_bytes: usize,
 }
 
@@ -160,6 +173,7 @@ impl NetworkCard {
     pub(crate) fn new(
         mut device: super::Device,
         mac: Mac,
+        queues: QueueSizes,
         arena: &mut Arena<'static>,
     ) -> Result<NetworkCard, &'static str> {
         let offered = device.reset();
@@ -173,10 +187,10 @@ impl NetworkCard {
         let header_bytes =
             if features & VERSION_1 != 0 { HEADER_BYTES } else { HEADER_BYTES_LEGACY };
         let memory = |_| NO_MEMORY;
-        let ring = device.ring(QUEUE_RECEIVE, RECEIVE_FRAMES, arena)?;
+        let ring = device.ring(QUEUE_RECEIVE, queues.receive, arena)?;
         let frames = Frames::carve(arena, ring.size()).map_err(memory)?;
         let mut receiver = Receiver { ring, frames, header_bytes };
-        let mut ring = device.ring(QUEUE_SEND, SEND_FRAMES, arena)?;
+        let mut ring = device.ring(QUEUE_SEND, queues.send, arena)?;
         // Sent frames are reclaimed before the next send, so they need no interrupt.
         ring.disable_interrupts();
         let frames = Frames::carve(arena, ring.size()).map_err(memory)?;
