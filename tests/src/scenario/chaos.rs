@@ -22,7 +22,7 @@ use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::node::ScheduledFault;
 use crate::sim::platform::Platform;
 use crate::sim::rng::{Chance, Rng};
-use crate::sim::time::{MILLI, MINUTE, Time};
+use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use fences::{FAILED, Fences, LATE, SUCCEEDED};
@@ -68,6 +68,8 @@ fn world(seed: u64) -> World {
         ..FaultBudget::nothing()
     };
     let setting = Setting {
+        // Few succeed among the faults, so they go on beyond those.
+        snapshots_for: SCENARIO.faulty + SECOND * 20,
         mounts: rng.within(2..=4) as u16,
         clients: rng.within(10..=48) as u16,
         recovery: MILLI * rng.within(1_500..=6_000) as u32,

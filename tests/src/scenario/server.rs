@@ -150,12 +150,15 @@ pub(super) struct Setting {
     pub(super) rest: Duration,
     /// Data blocks of a file at the most.
     pub(super) data_blocks: u64,
+    /// How long snapshots are created, if the volume has the feature. No run ends before that.
+    pub(super) snapshots_for: Duration,
 }
 
 impl Setting {
     pub(super) fn new(seed: u64, compactors: Compactors) -> Setting {
         Setting {
             seed,
+            snapshots_for: SCENARIO.faulty,
             compactors,
 
             mounts: MOUNTS,
@@ -233,8 +236,7 @@ pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<Re
     world.add_checker(CompactionChecker::default());
     world.add_checker(LeaderChecker::new(volume));
     SharedBlockChecker::add_to(&mut world, volume);
-    // Few succeed among the faults of `chaos`, so they go on beyond those.
-    let until = world.now().plus(2 * SCENARIO.faulty + SECOND * 20);
+    let until = world.now().plus(setting.snapshots_for);
     Snapshotter::add_to(&mut world, volume, seed, Duty::Alternate(until));
     (world, log)
 }
