@@ -210,7 +210,7 @@ impl Tree {
 /// The text of a unit. A service must run the [program](PROGRAM).
 pub(super) fn unit(name: &str) -> Result<String, Failure> {
     let unit = read(&root().join("xtask/packaging").join(name))?;
-    match name == TIMER || unit.contains(PROGRAM) {
+    match name.ends_with(".timer") || unit.contains(PROGRAM) {
         true => Ok(unit),
         false => Err(Failure(format!("{name} doesn't run {PROGRAM}"))),
     }
