@@ -38,6 +38,12 @@ fn find(words: &[u64], mut at: u64, end: u64, set: bool) -> u64 {
     end
 }
 
+/// The first range in `at..end` whose bits equal `set`.
+fn find_range(words: &[u64], at: u64, end: u64, set: bool) -> Option<Extent> {
+    let start = find(words, at, end, set);
+    (start < end).then(|| Extent::between(BlockNo(start), BlockNo(find(words, start, end, !set))))
+}
+
 /// Sets the bits of an extent inside the volume.
 fn mark(words: &mut [u64], extent: Extent) {
     let (mut at, end) = (extent.start().0, extent.end().0);
@@ -90,9 +96,7 @@ impl<'m> Map<'m> {
 
     /// The first range of counted blocks in an extent inside the volume.
     pub(super) fn counted(&self, within: Extent) -> Option<Extent> {
-        let start = find(self.edges, within.start().0, within.end().0, true);
-        let upto = find(self.edges, start, within.end().0, false);
-        (start < upto).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
+        find_range(self.edges, within.start().0, within.end().0, true)
     }
 
     /// Marks an extent inside the volume as protected.
@@ -102,9 +106,7 @@ impl<'m> Map<'m> {
 
     /// The first range of an extent inside the volume that is not protected.
     pub(super) fn unprotected(&self, within: Extent) -> Option<Extent> {
-        let start = find(self.owned, within.start().0, within.end().0, false);
-        let upto = find(self.owned, start, within.end().0, true);
-        (start < upto).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
+        find_range(self.owned, within.start().0, within.end().0, false)
     }
 
     /// Marks a node, or the start of a held run, as visited. Returns whether it was not before.
@@ -130,9 +132,7 @@ impl<'m> Map<'m> {
     /// The next range at or after `from` that has no owner.
     pub(super) fn leak(&self, from: BlockNo) -> Option<Extent> {
         let (at, end) = self.range(from);
-        let start = find(self.owned, at, end, false);
-        let upto = find(self.owned, start, end, true);
-        (start < end).then(|| Extent::between(BlockNo(start), BlockNo(upto)))
+        find_range(self.owned, at, end, false)
     }
 
     /// The next range at or after `from` that is free in only one tree.
