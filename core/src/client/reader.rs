@@ -80,6 +80,7 @@ use crate::format::wire::message::ManifestRoot;
 use crate::lsm::KeyRange;
 use crate::lsm::manifest::Manifest;
 use crate::lsm::read::Reach;
+use crate::mutant;
 use crate::node::More;
 use crate::store::trees::MANIFEST;
 use ahead::Prefetch;
@@ -317,6 +318,9 @@ impl<'m> Reader<'m> {
         if root.blkno.0 >= self.volume_blocks {
             return Err(Corruption::Bounds);
         }
+        mutant!(OlderHorizonAdopted => {
+            self.newest = self.newest.map(|newest| Root { horizon: root.horizon, ..newest });
+        });
         if self.newest.is_none_or(|newest| newest.commit < root.commit) {
             let manifest = Manifest::new(tree, self.volume_blocks);
             if self.newest.is_none() {

@@ -107,7 +107,8 @@ fn examine(path: &Path) -> Result<(&'static str, Checksums), Failure> {
     let attempt = || {
         let stat = Some(path.metadata()?).filter(|it| it.is_file() || it.is_dir());
         let is_dir = stat.ok_or(Error::Invalid)?.is_dir();
-        let found = volume.checksums_of(rustix::fs::open(path, OFlags::RDONLY, Mode::empty())?)?;
+        let found =
+            volume.checksums_of(rustix::fs::open(path, OFlags::NONBLOCK, Mode::empty())?)?;
         let states = [(found.is_excluded, "off"), (found.is_on, "on"), (is_dir, "default")];
         Ok((states.iter().find(|(is, _)| *is).map_or("none", |(_, name)| name), found))
     };

@@ -128,7 +128,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         CloneThroughLostHandle => Script(clones::failures::LOCK_LOST),
         RetainedFileCloned => Script(clones::failures::RETAINED),
         HeldBlocksFreed | SharedRunFreed | SweepIgnoresOthers | SnapshotListCached
-        | EntryNotRelocated => Script(snapshots::RANDOM),
+        | EntryNotRelocated | BirthsJoined | DeathAtFirstSnapshot => Script(snapshots::RANDOM),
         TwinNotFlagged | MoveNotFlagged | MoveResetsBirth => Script(snapshots::RESTORED),
         LaterRunCopied | CompactionDuringCopy => Core("copy_of_a_manifest_skips_later_runs"),
         ThawBeforeEra => Script(snapshots::ONE_INSTANT),
@@ -136,7 +136,12 @@ pub fn detector(mutant: Mutant) -> Detector {
         SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
             Script(snapshots::access::RULES)
         }
-        DeletionNotResumed => Script(snapshots::failures::LEADER_DIES),
+        OldOfflineFileOpened => Script(snapshots::access::OFFLINE),
+        AbandonedCreationFreezes => Script(snapshots::failures::ABANDONED),
+        HeldDataReleased => Script(snapshots::access::HELD),
+        OlderHorizonAdopted => Core("older_root_does_not_change_the_horizon"),
+        DrainBeforeLoad => Script(snapshots::failures::RECORDS_LOST),
+        DeletionNotResumed | RecordRemovedEarly => Script(snapshots::failures::LEADER_DIES),
         UnconfirmedSnapshotKept => Script(snapshots::failures::PARTITIONED),
         RetainedFileInSnapshot => Script(snapshots::failures::HOST_DIES),
         ClosedWithoutAnswers | NoticeAnsweredBeforeCommit | NoticeAnsweredDuringRead => {

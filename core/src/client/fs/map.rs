@@ -219,6 +219,14 @@ impl Patch {
 
     /// Appends an extent, merging it with the last one if they are contiguous.
     fn push(&mut self, extent: FileExtent) {
+        mutant!(BirthsJoined => {
+            if let [.., FileExtent { mapping: Mapping::Data(before), len, .. }] = &mut *self.new
+                && let Mapping::Data(data) = extent.mapping
+                && before.at.plus(*len) == data.at
+            {
+                before.birth = data.birth;
+            }
+        });
         if let Some(before) = self.new.last_mut()
             && before.last.0 + 1 == extent.first().0
             && advance(before.mapping, before.len) == extent.mapping

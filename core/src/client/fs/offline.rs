@@ -187,6 +187,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Fails if any of these bytes are older than a snapshot. The search continues after a wait,
     /// and is not repeated.
     fn require_unheld(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
+        mutant!(HeldDataReleased => return Ok(()));
         let (first, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
         self.task.online_below = self.task.online_below.max(first);
         while self.cx.horizon.0 > 0

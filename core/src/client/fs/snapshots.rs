@@ -97,6 +97,12 @@ impl OpAttempt<'_, '_, '_, '_> {
                     false => Ok(()),
                 }
             }
+            // A copy would truncate its target before its first read fails.
+            Op::Open { how, .. } if !how.nonblocking => {
+                mutant!(OldOfflineFileOpened => return Ok(()));
+                self.lock_inodes(&[(ino, Mode::Read)])?;
+                if self.inode(ino)?.is_offline() { Err(OpError::NoData.into()) } else { Ok(()) }
+            }
             _ => Ok(()),
         }
     }

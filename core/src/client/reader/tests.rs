@@ -13,11 +13,13 @@ use crate::format::CommitNo;
 use crate::format::Ino;
 use crate::format::block::{Magic, header};
 use crate::format::key::{Key as Fields, KeyBytes};
+use crate::format::snapshots::Era;
 use crate::format::super_block::{Identity, Super, tests::identity};
 use crate::format::wire::message::ManifestRoot;
 use crate::lsm::manifest::CHANGE_MAX;
 use crate::lsm::tests::{FILTER_KEY, Fixture, Items, VOLUME_BLOCKS};
 use crate::lsm::window::{WindowLimits, WindowLimitsError};
+use crate::mutant::{Mutant, activate};
 use crate::node::More;
 use crate::rng::Rng;
 use outrider_hal::{BlockNo, BlockOp, BlockRequest, Completion, IoError};
@@ -504,6 +506,20 @@ fn a_root_older_than_the_newest_known_confirms_nothing() {
     assert_eq!(bench.run(), [ReaderEvent::RootWanted]);
     bench.reader.answer_root(&root).unwrap();
     assert!(matches!(bench.run()[..], [ReaderEvent::Failed { .. }]));
+}
+
+#[test]
+fn older_root_does_not_change_the_horizon() {
+    let horizons = [Some(Mutant::OlderHorizonAdopted), None].map(|mutant| {
+        activate(mutant);
+        let mut bench = Bench::with(1, [inodes([1], "x")]);
+        let old = bench.root();
+        let new = ManifestRoot { commit: CommitNo(old.commit.0 + 1), horizon: Era(1), ..old };
+        bench.reader.set_root(&new).unwrap();
+        bench.reader.set_root(&old).unwrap();
+        bench.reader.horizon()
+    });
+    assert_eq!(horizons, [Era(0), Era(1)]);
 }
 
 #[test]

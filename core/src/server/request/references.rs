@@ -21,6 +21,7 @@ use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::records::{BlockKey, FreedKey, LIST_MAX};
 use crate::format::references::{Hold, SharedExtent, SharedValue, queued};
+use crate::format::snapshots::Era;
 use crate::format::wire::message::{Pool, PoolPart, PoolPartRecord};
 use crate::format::{BlockNo, CommitNo};
 use crate::mutant;
@@ -136,6 +137,7 @@ impl ReferenceDrain {
 fn hold_for(PoolPart { pool, birth, .. }: PoolPart, trees: &Trees) -> Option<Hold> {
     mutant!(HeldBlocksFreed if pool == Pool::Drop => return None);
     let hold = Hold { birth, death: trees.era, is_run: pool == Pool::DropRun };
+    mutant!(DeathAtFirstSnapshot => let hold = Hold { death: Era(birth.0 + 1), ..hold });
     (birth < trees.horizon).then_some(hold)
 }
 

@@ -85,7 +85,12 @@ impl Creation {
         mutant!(UnconfirmedSnapshotKept if self.stage == Stage::Thawing =>
             let report = report.map(|_| FreezeResult::Done.into())
         );
+        let is_abandoned = !cx.clients.sessions.is_up(self.asked.0);
+        mutant!(AbandonedCreationFreezes => let is_abandoned = false);
         match self.stage {
+            Stage::Waiting(..) | Stage::Freezing if is_abandoned => {
+                Some(Stage::Ended(Ok(FreezeResult::Interrupted.into())))
+            }
             Stage::Waiting(..) if cx.freeze.is_commanded() => {
                 Some(Stage::Ended(Ok(FreezeResult::AlreadyFrozen.into())))
             }

@@ -104,7 +104,9 @@ impl Snapshots<'_> {
         if let Some(snapshot) = self.in_state(Creating).chain(unused).next() {
             return Some(Task::Release(snapshot.era));
         }
-        if self.deletions.needs_sweep() {
+        let sweeps = self.deletions.needs_sweep();
+        mutant!(RecordRemovedEarly if self.in_state(Deleting).count() > 0 => let sweeps = false);
+        if sweeps {
             return (!self.job.is_drain_behind).then_some(Task::Sweep);
         }
         clear.or(self.in_state(Deleting).next().map(|it| match it.manifest == TreeRoot::EMPTY {

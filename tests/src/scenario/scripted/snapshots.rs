@@ -118,7 +118,7 @@ fn walk(stage: &mut Cluster, host: HostId, path: &str) -> Result<Ino, Violation>
 /// Opens a file below the root's `.snapshots`.
 fn open_old(stage: &mut Cluster, host: HostId, path: &str) -> Result<File, Violation> {
     let ino = walk(stage, host, &format!(".snapshots/{path}"))?;
-    let op = Op::Open { ino, how: OpenHow::new(OpenAccess::Read) };
+    let op = Op::Open { ino, how: OpenHow { nonblocking: true, ..OpenHow::new(OpenAccess::Read) } };
     let Reply::Opened(handle) = call(&mut stage.world, host, op)?.reply else { panic!() };
     Ok(File { host, ino, handle })
 }

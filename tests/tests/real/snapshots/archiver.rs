@@ -17,7 +17,9 @@ fn agent_that_knows_no_snapshots_releases_only_newer_data() {
     assert_eq!(volume.release_held(ino, ByteRange::ALL, version), Ok(256));
     drop(volume);
     site.sh("$O snapshot create one t; cmp good one/.snapshots/s/dir/a");
-    site.fails("cat one/.snapshots/t/dir/a", "No data available");
+    site.sh("echo new >one/dir/a; $O checksums show one/.snapshots/t/dir/a");
+    site.fails("cp one/.snapshots/t/dir/a one/dir/a", "No data available");
+    assert_eq!(site.sh("cat two/dir/a"), "new\n");
     site.fails("$O clone -r one/.snapshots/t/dir one/new", "dir/a: the source has offline data");
     assert_eq!(site.sh("ls -A one"), "dir\n");
     site.finish();

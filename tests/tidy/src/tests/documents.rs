@@ -18,7 +18,7 @@ const DOCUMENTS: &[&str] = &[
 ];
 
 /// The file that lists all mutants.
-const MUTANTS: &str = "core/src/mutant.rs";
+const MUTANTS: &str = "core/src/mutant/list.rs";
 
 fn read(document: &str) -> String {
     std::fs::read_to_string(root().join(document)).unwrap()

@@ -27,6 +27,7 @@ pub(in crate::server) fn drops(
     cx: &Context<'_, '_>,
 ) -> Option<List> {
     mutant!(SharedRunFreed => return None);
+    mutant!(DrainBeforeLoad if cx.snapshots.is_none() => return None);
     let birth = |run: &Run| {
         // While the records are unknown, any snapshot may list it.
         let Some(all) = cx.snapshots else { return Era(0) };

@@ -425,7 +425,8 @@ impl<'m> Rejoin<'m> {
         handle: Handle,
         file: &OpenFile,
     ) -> bool {
-        let how = OpenHow::new(OpenAccess::Read);
+        // It may be an offline file of a snapshot.
+        let how = OpenHow { nonblocking: true, ..OpenHow::new(OpenAccess::Read) };
         let op = match Usage::of(handle) {
             Usage::List => Op::Opendir { ino: file.ino },
             Usage::Read | Usage::Write | Usage::ReadWrite => Op::Open { ino: file.ino, how },

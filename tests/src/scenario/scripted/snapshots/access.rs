@@ -4,7 +4,7 @@ use super::super::Script;
 use super::super::calls::{call, create_named, outcome};
 use super::super::clones::start;
 use super::super::journals::stage::{OTHER, WRITER};
-use super::super::offline::agent::{blocks, content, read_op};
+use super::super::offline::agent::{Sealed, blocks, content, read_op};
 use super::super::offline::resize;
 use super::{
     compare_old, create, delete, expect_creation, found, lookup, open_old, plan, walk,
@@ -17,7 +17,7 @@ use crate::scenario::snapshots::spec;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::op::archive::ByteRange;
+use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::{NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr};
 use outrider_core::format::Ino;
 use outrider_core::format::wire::message::FreezeResult;
@@ -115,6 +115,24 @@ fn offline() -> Result<(), Violation> {
     create(stage, "t")?;
     let old = open_old(stage, OTHER, "s/one")?;
     stage.answers(OTHER, &read_op(old, blocks(2, 1)), Err(OpError::NoData))?;
+    let open = Op::Open { ino: old.ino, how: OpenHow::new(OpenAccess::Read) };
+    stage.answers(OTHER, &open, Err(OpError::NoData))?;
     compare_old(stage, "t/one", &data)?;
+    stage.audit_volume()
+}
+
+/// The release of an older archiver is refused while it would free nothing.
+pub const HELD: Script = Script { name: "an old archiver releases held data", run: held };
+
+fn held() -> Result<(), Violation> {
+    let stage = &mut start(plan())?;
+    let file = stage.file_with(WRITER, "one", &content(1))?;
+    let Sealed { ino, version } = stage.seal(WRITER, file.ino)?;
+    stage.close_file(file)?;
+    let snapshot = create(stage, "s")?;
+    let release = Op::Archive(ArchiveOp::ReleaseUnheld { ino, range: blocks(2, 2), version });
+    stage.answers(WRITER, &release, Err(OpError::Busy))?;
+    delete(stage, &snapshot)?;
+    stage.changes(WRITER, &release, 2)?;
     stage.audit_volume()
 }

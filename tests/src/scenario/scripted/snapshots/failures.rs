@@ -249,3 +249,21 @@ fn frozen() -> Result<(), Violation> {
     compare_old(stage, "t/one", &pair.contents[0])?;
     thaw(stage, FreezeResult::Done, &[])
 }
+
+/// The writers continue at once if the command is killed while it waits for a mount.
+pub const ABANDONED: Script = Script { name: "a snapshot's command is killed", run: abandoned };
+
+fn abandoned() -> Result<(), Violation> {
+    let (mut pair, _) = with_snapshot(plan())?;
+    let stage = &mut pair.stage;
+    stage.world.pause(OTHER, SECOND * 3);
+    let operator = begin_request(stage, creation(&spec("t"), MINUTE));
+    stage.wait(SECOND)?;
+    stage.require("the writer is frozen", stage.mount(WRITER).is_freezing())?;
+    stage.world.crash(operator);
+    stage.wait(SECOND / 2)?;
+    stage.require("the writer continues", !stage.mount(WRITER).is_freezing())?;
+    stage.wait(SECOND * 5)?;
+    require_states(stage, &[Ready])?;
+    stage.audit_volume()
+}
