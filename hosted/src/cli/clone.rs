@@ -15,9 +15,10 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
 use outrider_api::owner::{path_of, versions};
-use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume};
+use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Ino, Volume};
+use outrider_core::format::snapshots::InoKind;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -54,6 +55,9 @@ pub(crate) struct Options {
     /// exported.
     #[arg(long)]
     replace: bool,
+    /// Also replace a directory that has another name than the source.
+    #[arg(long, requires = "replace")]
+    force: bool,
     /// A regular file, or with -r a directory.
     source: PathBuf,
     /// The name of the clone, in the same mount. Without --replace, it must not exist.
@@ -66,18 +70,22 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         Failure::new(format!("cannot clone {} to {}: {why}", from.display(), to.display()))
     };
     let failed = |error: Error| refused(&explain(error));
+    if from.symlink_metadata().is_ok_and(|it| it.is_symlink() && kind_of(&it) == InoKind::InView) {
+        return Err(refused("a symlink in a snapshot may lead to live files; copy it with cp -a"));
+    }
     // Opening a FIFO or a device could block.
     let found = from.metadata().map_err(|error| system_error(from, "open", &error))?;
     if !(found.is_file() || found.is_dir() && options.recursive) {
         return Err(refused("the source is not a regular file; for a directory, add -r"));
     }
     if options.recursive || options.replace {
-        return tree::clone(from, to, options.replace).map_err(|why| refused(&why));
+        return tree::clone(options).map_err(|why| refused(&why));
     }
     if to.symlink_metadata().is_ok() {
         return Err(failed(Errno::EXIST.into()));
     }
-    let source = File::open(from).map_err(|error| system_error(from, "open", &error))?;
+    let source = rustix::fs::open(from, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+    let source = source.map_err(|errno| system_error(from, "open", &errno.into()))?.into();
     let dir = parent(to);
     let volume = &open_volume(dir, &source).map_err(|why| refused(&why))?;
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
@@ -86,6 +94,10 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let cloning = Cloning { volume, source, target };
     cloning.fill().map_err(failed)?;
     cloning.link(to).map_err(|error| failed(error.into()))
+}
+
+fn kind_of(stat: &Metadata) -> InoKind {
+    InoKind::of(Ino(stat.ino()))
 }
 
 fn parent(path: &Path) -> &Path {
@@ -107,7 +119,10 @@ fn explain(error: Error) -> String {
         Error::NotOutrider => "they are not in one mount of an Outrider volume; use cp",
         Error::Os(Errno::EXIST) => "the target exists already; specify a new name, or --replace",
         Error::Os(Errno::DQUOT) => "a clone counts in full against quotas; see outrider quota list",
-        Error::Offline => "the source has offline data; run outrider archive recall first",
+        Error::Offline => {
+            "the source has offline data; run outrider archive recall first, or for a file in a \
+             snapshot use outrider archive restore --at"
+        }
         Error::NotSupported => "the mount cannot share this file's blocks; use cp",
         Error::Stale => "the source or its snapshot was deleted meanwhile; choose another",
         Error::NoSpace => "the volume is full; delete files or snapshots",

@@ -83,7 +83,7 @@ pub(crate) struct Options {
     features: Vec<Choice>,
     /// Start from the default features that every build of this version supports.
     /// outrider enable and outrider tune add the others later.
-    #[arg(long, value_name = "VERSION", value_parser = ["0.1", "0.2", "0.3"])]
+    #[arg(long, value_name = "VERSION", value_parser = ["0.1", "0.2", "0.3", "0.4"])]
     compat: Option<String>,
     /// The block device (path, LABEL=... or UUID=...) or image file.
     pub(crate) device: PathBuf,
@@ -139,7 +139,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     // A file that cannot be examined is new, or fails when it is opened.
     let size = options.size.map(|size| size.applied_to(path.metadata().map_or(0, |it| it.len())));
     let features = match options.compat.as_deref() {
-        None => INCOMPAT_DEFAULT,
+        None | Some("0.4") => INCOMPAT_DEFAULT,
         // The first builds of version 0.1 support no feature.
         Some("0.1") => 0,
         Some(_) => SET_0_2.bit | INCOMPAT_REDUNDANCY,

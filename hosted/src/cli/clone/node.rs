@@ -110,6 +110,17 @@ impl Node {
         self.stat.uid() == geteuid().as_raw()
     }
 
+    /// Makes a change for which the caller needs to write this directory, if it is the owner.
+    pub(super) fn while_writable(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+        let mode = Mode::from_raw_mode(self.check(self.fd.metadata())?.mode());
+        if geteuid().is_root() || !self.stat.is_dir() || !self.is_own() || mode.contains(Mode::WUSR)
+        {
+            return change();
+        }
+        self.check(fs::chmod(self.path(), mode | Mode::WUSR))?;
+        change().and(self.check(fs::chmod(self.path(), mode)))
+    }
+
     /// Removes an entry, if it exists, with all that is below it in this mount.
     pub(super) fn remove(&self, name: impl AsRef<OsStr>) -> Result<()> {
         let dir = match fs::unlinkat(&self.fd, name.as_ref(), AtFlags::empty()) {
@@ -168,6 +179,12 @@ impl Node {
             let mode = stat.mode() & if has_owner { 0o7777 } else { 0o1777 };
             self.check(fs::chmod(&path, Mode::from_raw_mode(mode)))?;
         }
+        self.copy_times(to)
+    }
+
+    /// Gives another inode this one's times.
+    pub(super) fn copy_times(&self, to: &Node) -> Result<()> {
+        let (stat, path) = (&self.stat, to.path());
         let times = Timestamps {
             last_access: Timespec { tv_sec: stat.atime(), tv_nsec: stat.atime_nsec() },
             last_modification: Timespec { tv_sec: stat.mtime(), tv_nsec: stat.mtime_nsec() },

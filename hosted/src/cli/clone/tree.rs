@@ -11,8 +11,8 @@
 //!   So a repeated command removes what a killed one has left.
 
 use super::node::{Node, Result};
-use super::{Cloning, explain, open_volume, parent, replaced};
-use outrider_api::{Errno, Error, Ino, Volume};
+use super::{Cloning, Options, explain, kind_of, open_volume, parent, replaced};
+use outrider_api::{Errno, Error, Volume};
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::platform::clock::Polling;
@@ -22,7 +22,7 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// In the staging directory: the clone, and later what it has replaced.
@@ -36,16 +36,17 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIVATE_FILE: Mode = Mode::RUSR.union(Mode::WUSR);
 
 /// Clones a file or a tree with its attributes.
-pub(super) fn clone(from: &Path, to: &Path, replaces: bool) -> Result<()> {
+pub(super) fn clone(options: &Options) -> Result<()> {
+    let (from, to) = (&options.source, &options.target);
     let name = to.file_name().ok_or("the target must end in a name")?;
     let (source, dir) = (Node::at(from)?, Node::at(parent(to))?);
     let target = dir.child(name)?;
     let mut kept = None;
     if let Some(target) = &target {
-        if !replaces {
+        if !options.replace {
             return Err(explain(Errno::EXIST.into()));
         }
-        check_pair(&source, target)?;
+        check_pair(&source, target, options.force)?;
         kept = replaced::keeps_inode(target)?.then_some(target);
     }
     let home = kept.unwrap_or(&dir);
@@ -58,30 +59,54 @@ pub(super) fn clone(from: &Path, to: &Path, replaces: bool) -> Result<()> {
         Some(target) => staging.replace_entries(target),
         None => rename(&staging.dir, TREE.as_ref(), &dir, name, target.is_some()),
     });
-    let removed = staging.remove(home);
+    let removed = home.while_writable(|| staging.remove(home));
     published?;
-    if let Some(target) = kept {
-        target.clear_xattrs()?;
-        source.copy_attributes(target)?;
-    }
+    kept.map_or(Ok(()), |target| source.copy_times(target))?;
     staging.sync()?;
     removed.map_err(|why| format!("the clone is in place, but old files are left: {why}"))
 }
 
-fn check_pair(source: &Node, target: &Node) -> Result<()> {
+fn check_pair(source: &Node, target: &Node, is_forced: bool) -> Result<()> {
     if source.stat.file_type() != target.stat.file_type() {
         return target.refuse("it is not of the source's type; give the clone's own name");
     }
     let [from, to] = [source, target].map(|it| it.check(it.shown.canonicalize()));
-    match InoKind::of(Ino(source.stat.ino())) != InoKind::InView && from?.starts_with(to?) {
-        true => target.refuse("replacing it would delete the source; choose another target"),
-        false => Ok(()),
+    let (from, to) = (from?, to?);
+    if kind_of(&source.stat) != InoKind::InView && from.starts_with(&to) {
+        return target.refuse("replacing it would delete the source; choose another target");
     }
+    // With cp, the target could be the directory that is to contain the copy.
+    let live = live_path(&from);
+    let is_same = live == to || live.file_name() == to.file_name() && !live.starts_with(&to);
+    if is_same || is_forced || target.names()?.is_empty() {
+        return Ok(());
+    }
+    target.refuse(&format!(
+        "all in it would be deleted, and replaced by what {} has; give the clone's own name, or \
+         add --force",
+        live.display()
+    ))
+}
+
+/// A canonical path without its `.snapshots/NAME`.
+fn live_path(path: &Path) -> PathBuf {
+    let is_views =
+        |dir: &&Path| dir.metadata().is_ok_and(|it| matches!(kind_of(&it), InoKind::Views(_)));
+    let Some(views) = path.ancestors().find(is_views) else { return path.to_owned() };
+    parent(views).iter().chain(path.iter().skip(views.iter().count() + 1)).collect()
 }
 
 fn rename(dir: &Node, name: &OsStr, to: &Node, new_name: &OsStr, exchanges: bool) -> Result<()> {
     let flags = if exchanges { RenameFlags::EXCHANGE } else { RenameFlags::NOREPLACE };
-    to.check(fs::renameat_with(&dir.fd, name, &to.fd, new_name, flags))
+    let attempt = || fs::renameat_with(&dir.fd, name, &to.fd, new_name, flags);
+    match attempt() {
+        // Only a writable directory can get another parent.
+        Err(Errno::ACCESS) => dir.existing(name)?.while_writable(|| match exchanges {
+            true => to.existing(new_name)?.while_writable(|| to.check(attempt())),
+            false => to.check(attempt()),
+        }),
+        result => to.check(result),
+    }
 }
 
 /// A locked staging directory.
@@ -147,14 +172,20 @@ impl Staging {
         self.sync()
     }
 
-    /// Exchanges the entries of the clone and of the target.
+    /// Exchanges the entries of the clone and of the target, which gets the clone's attributes.
     fn replace_entries(&self, target: &Node) -> Result<()> {
         let clone = self.dir.existing(TREE)?;
         let (new, mut old) = (clone.names()?, BTreeSet::from_iter(target.names()?));
         old.remove(OsStr::new(&self.name));
-        new.iter()
-            .try_for_each(|name| rename(&clone, name, target, name, old.remove(name)))
-            .and_then(|()| old.iter().try_for_each(|it| rename(target, it, &clone, it, false)))
+        // The permissions of each state may protect entries that those of the other would expose.
+        target.check(fs::chmod(target.path(), Mode::RWXU))?;
+        let exchanged = clone.while_writable(|| {
+            new.iter().try_for_each(|it| rename(&clone, it, target, it, old.remove(it)))?;
+            old.iter().try_for_each(|it| rename(target, it, &clone, it, false))
+        });
+        exchanged
+            .and_then(|()| target.clear_xattrs())
+            .and_then(|()| clone.copy_attributes(target))
             .map_err(|why| format!("{why}; some entries may be replaced, so repeat the command"))
     }
 }

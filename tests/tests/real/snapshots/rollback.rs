@@ -75,6 +75,37 @@ fn refused_replacement_changes_nothing() {
 }
 
 #[test]
+fn directory_that_cp_would_copy_into_is_replaced_only_by_force() {
+    let Some(site) = site() else { return };
+    site.sh("cd one/dir; mkdir ann dir; touch ann/b; ln -s $PWD/a link; $O snapshot create . s
+        rm -r ann");
+    let old = digest(&site, "two/dir");
+    for source in [".snapshots/s/dir/ann", ".snapshots/s/dir/dir", ".snapshots/s"] {
+        site.fails(&format!("$O clone -r --replace one/{source} one/dir/"), "add --force");
+    }
+    site.fails("$O clone --replace one/.snapshots/s/dir/link one/dir/a", "lead to live files");
+    assert_eq!(digest(&site, "two/dir"), old);
+    site.sh("$O clone -r --replace --force one/.snapshots/s/dir/ann one/dir");
+    assert_eq!(site.sh("ls -A two/dir"), "b\n");
+    site.finish();
+}
+
+#[test]
+fn user_clones_and_replaces_read_only_directories() {
+    let Some(site) = site() else { return };
+    site.sh(&format!(
+        "mkdir -p one/dir/own/sub; chown -R 9:9 one/dir/own; chmod -R 555 one/dir/own
+        {AS_USER} clone -r one/dir/own one/dir/copy; $O snapshot create one s --at one/dir/own
+        chmod 755 one/dir/own
+        for it in own copy; do
+            {AS_USER} clone -r --replace one/.snapshots/s/dir/$it one/dir/$it
+        done"
+    ));
+    assert_eq!(site.sh("find two/dir/ -mindepth 1 -type d -printf %m,"), "555,".repeat(4));
+    site.finish();
+}
+
+#[test]
 fn user_rolls_back_without_gaining_set_id_files() {
     let Some(site) = site() else { return };
     site.sh(
@@ -108,6 +139,9 @@ fn replacement_that_is_killed_at_each_stage_leaves_whole_files_and_can_be_repeat
                 let allowed = ["new new new", "old old", "old new new", "old old new"];
                 let allowed = &allowed[..if is_project { 4 } else { 2 }];
                 assert!(allowed.contains(&found.trim()), "{call} {nth}: {found}");
+                if !allowed[..2].contains(&found.trim()) {
+                    assert_eq!(site.sh("stat -c %a one/dir"), "700\n");
+                }
                 assert_eq!(site.sh(&format!("{ROLL_BACK}; ls -A one")), "dir\n");
                 assert_eq!(digest(&site, "one/dir"), old, "{call} {nth}");
             }
