@@ -2,8 +2,10 @@
 
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_api::{Error, Volume, xattr};
+use outrider_api::{Error, Ino, Volume, xattr};
+use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::sys::mountinfo::{containing_mount, mounts, status_xattr_name};
+use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::path::{Path, PathBuf};
 
 pub(crate) use outrider_api::xattr::try_value;
@@ -21,6 +23,25 @@ pub(crate) fn mount_of(path: &Path) -> Result<PathBuf, Failure> {
 /// The Outrider mount that contains `path`.
 pub(crate) fn volume_of(path: &Path) -> Result<Volume, Failure> {
     Volume::open(mount_of(path)?).map_err(query_failure(path))
+}
+
+/// Like [`mount_of`], for a query that only the live volume can answer.
+pub(crate) fn live_mount_of(path: &Path) -> Result<PathBuf, Failure> {
+    let at = mount_of(path)?;
+    let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
+    let found = found.map_err(|errno| system_error(path, "access", &errno.into()))?;
+    if InoKind::of(Ino(found.stx_ino)) == InoKind::Live {
+        return Ok(at);
+    }
+    Err(Failure::new(format!(
+        "{} is in a snapshot, but this command describes the live volume; give a live path",
+        path.display()
+    )))
+}
+
+/// Like [`volume_of`], for such a query.
+pub(crate) fn live_volume_of(path: &Path) -> Result<Volume, Failure> {
+    Volume::open(live_mount_of(path)?).map_err(query_failure(path))
 }
 
 /// Turns the error of a query about `path` into the command's.

@@ -9,7 +9,7 @@
 use super::ino_path::with_paths;
 use super::output;
 use super::walk_inodes::parse_last;
-use crate::admin::virtual_xattr::{query_failure, volume_of};
+use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_api::{Feed, Position, ROOT, Volume};
@@ -44,7 +44,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let volume = volume_of(&options.path)?;
+    let volume = live_volume_of(&options.path)?;
     let feed = if options.data { Feed::Data } else { Feed::Meta };
     let mut after = options.after.unwrap_or(Position::FIRST);
     while let Some(first) = after.next() {

@@ -1,7 +1,7 @@
 //! `outrider ino-path`: the paths of an inode.
 
 use super::output;
-use crate::admin::virtual_xattr::{query_failure, volume_of};
+use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_core::format::Ino;
@@ -33,7 +33,7 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let (volume, ino) = (volume_of(&options.path)?, options.ino);
+    let (volume, ino) = (live_volume_of(&options.path)?, options.ino);
     let paths = volume.paths(Ino(ino)).map_err(|error| match (error, InoKind::of(Ino(ino))) {
         (outrider_api::Error::NotOutrider, InoKind::InView) => {
             Failure::new(format!("inode {ino} is in a snapshot; search there with find -inum"))

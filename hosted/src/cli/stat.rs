@@ -2,7 +2,7 @@
 
 use super::offline::cannot;
 use super::output;
-use crate::admin::virtual_xattr::{malformed_reply, mount_of, query_failure, text};
+use crate::admin::virtual_xattr::{live_mount_of, malformed_reply, query_failure, text};
 use crate::failure::Failure;
 use clap::Args;
 use outrider_api::{Extent, ExtentKind, FileKind, Versions, Volume, versions};
@@ -136,7 +136,7 @@ fn numbers(path: &Path) -> Result<[u64; 5], Failure> {
 }
 
 pub(crate) fn statfs(options: &StatfsOptions) -> Result<(), Failure> {
-    let at = mount_of(&options.path)?;
+    let at = live_mount_of(&options.path)?;
     let lines = text(&at, STATFS_XATTR)?;
     let (blocks, free) = super::df::query_mount(&at)?;
     let mut value = Map::new();

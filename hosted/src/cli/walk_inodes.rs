@@ -5,7 +5,7 @@
 //! * The index is read one page at a time, so a long walk does not block other requests.
 
 use super::output;
-use crate::admin::virtual_xattr::{query_failure, volume_of};
+use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use clap::{Args, ValueEnum};
 use outrider_api::xattr::feed_name;
@@ -90,7 +90,7 @@ fn parse_position(text: &str, default_ino: u64) -> Result<Position, String> {
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
-    let (volume, feed) = (volume_of(&options.path)?, options.index.into());
+    let (volume, feed) = (live_volume_of(&options.path)?, options.index.into());
     let mut inodes = Vec::new();
     let mut first = options.first;
     let stable = loop {

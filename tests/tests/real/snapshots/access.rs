@@ -43,6 +43,9 @@ fn snapshot_is_read_only_and_a_user_restores_from_it_by_cloning() {
         ls -laR two/.snapshots; tar -C s --xattrs -cf /dev/zero .");
     site.fails("$O quota set s/dir --bytes 1M", "in a snapshot");
     site.fails("$O ino-path $(stat -c %i s/dir) two", "in a snapshot");
+    for query in ["changes", "statfs", "walk-inodes meta_seq 0 -1", "ino-path 1"] {
+        site.fails(&format!("$O {query} s"), "describes the live volume");
+    }
     let volume = api::Volume::open(site.path("s")).unwrap();
     assert_eq!(volume.seal(volume.ino_at(site.path("s/plain")).unwrap()), Err(Error::ReadOnly));
     drop(volume);
