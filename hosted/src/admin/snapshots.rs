@@ -4,7 +4,7 @@ use super::connection::{AdminConnection, LEADER_TIMEOUT};
 use super::pin::RootPin;
 use crate::failure::Failure;
 use crate::volume::reader::Volume;
-use outrider_core::format::references::SharedExtent;
+use outrider_core::format::references::{Hold, SharedExtent};
 use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
@@ -49,16 +49,38 @@ pub(crate) fn blocks_held_alone(
     volume: &Volume,
     all: &[Snapshot],
 ) -> Result<BTreeMap<Era, u64>, Failure> {
-    let _pin = RootPin::begin(&volume.device, &volume.super_block);
-    let mut blocks: BTreeMap<_, _> = all.iter().map(|it| (it.era, 0)).collect();
-    volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
-        let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
-        let mut holders = record.hold.into_iter().flat_map(|hold| hold.holders(all));
+    let mut blocks: BTreeMap<_, u64> = all.iter().map(|it| (it.era, 0)).collect();
+    each_hold(volume, |hold, len| {
+        let mut holders = hold.holders(all);
         if let (Some(only), None) = (holders.next(), holders.next()) {
             let sum = blocks.entry(only.era).or_default();
-            *sum = record.held_blocks().saturating_add(*sum);
+            *sum = sum.saturating_add(len);
         }
-        Ok(())
     })?;
     Ok(blocks)
+}
+
+/// The blocks that the deletion of `some` of the snapshots would free. Both lists are in order.
+pub(crate) fn blocks_held_only_by(
+    volume: &Volume,
+    all: &[Snapshot],
+    some: &[Snapshot],
+) -> Result<u64, Failure> {
+    let mut sum = 0_u64;
+    each_hold(volume, |hold, len| {
+        if hold.holders(all).count() == hold.holders(some).count() {
+            sum = sum.saturating_add(len);
+        }
+    })?;
+    Ok(sum)
+}
+
+/// Visits each held extent, with its number of blocks.
+fn each_hold(volume: &Volume, mut visit: impl FnMut(Hold, u64)) -> Result<(), Failure> {
+    let _pin = RootPin::begin(&volume.device, &volume.super_block);
+    volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
+        let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
+        record.hold.into_iter().for_each(|hold| visit(hold, record.held_blocks()));
+        Ok(())
+    })
 }

@@ -104,7 +104,7 @@ pub(super) fn parse_timeout(text: &str) -> Result<u32, String> {
 
 /// A volume and its leader.
 pub(super) struct Served {
-    device: PathBuf,
+    pub(super) device: PathBuf,
     pub(super) reader: DeviceReader,
     pub(super) volume: Super,
     /// The last leader that was found.

@@ -13,7 +13,6 @@ use super::output;
 use crate::admin::snapshots::{blocks_held_alone, is_ready};
 use crate::failure::Failure;
 use crate::size;
-use crate::volume::reader::Volume;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use outrider_core::format::BLOCK_BYTES;
@@ -183,7 +182,7 @@ fn state_name(state: SnapshotState) -> &'static str {
 fn list(mut snapshots: Snapshots, json: bool) -> Result<(), Failure> {
     let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
     let (all, held) = (snapshots.list()?, bytes(snapshots.space()?.blocks_held));
-    let volume = Volume { device: snapshots.served.reader, super_block: snapshots.served.volume };
+    let volume = snapshots.volume()?;
     let alone = blocks_held_alone(&volume, &all).inspect_err(|it| log::warn(&it.what)).ok();
     let frees = |it: &Snapshot| alone.as_ref()?.get(&it.era).copied().map(bytes);
     if json {

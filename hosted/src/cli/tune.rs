@@ -154,6 +154,9 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let mut changes = changes(options, addresses.as_ref(), &super_block)?;
     let overrides = Overrides { fenced: &options.fenced, forget_commits: options.forget_commits };
     let mut unused = Unused::prove(path, Volume { device, super_block }, &overrides)?;
+    if options.reopen {
+        unused.check_snapshots_private()?;
+    }
     let closes = options.forget_commits && unused.root_may_be_reused()?;
     if closes {
         changes.is_closed = Some(true);

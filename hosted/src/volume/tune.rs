@@ -23,6 +23,7 @@ use crate::volume::reservation::refused_write;
 use crate::volume::slot_writer::record_names;
 use outrider_core::format::address::Address;
 use outrider_core::format::quorum::{SLOTS, SlotRecord};
+use outrider_core::format::snapshots::SnapshotState;
 use outrider_core::format::super_block::{Changes, Super};
 use outrider_core::node::OnDevice;
 use outrider_core::quorum::{ManualFence, folded_voters};
@@ -74,6 +75,23 @@ impl<'a> Unused<'a> {
         volume.device.check_up()?;
         clients?;
         Ok(Unused { path, volume, overrides, offline, device, slots })
+    }
+
+    /// Fails if users could read a snapshot. That of a closed volume may have the data of others,
+    /// which no restore removes.
+    pub(crate) fn check_snapshots_private(&self) -> Result<(), Failure> {
+        if !self.volume.super_block.has_snapshots() {
+            return Ok(());
+        }
+        let all = self.volume.snapshots(&self.volume.newest_root()?)?;
+        match all.iter().find(|it| it.state == SnapshotState::Ready && !it.spec.is_private) {
+            None => Ok(()),
+            Some(public) => Err(Failure::new(format!(
+                "the snapshot {:?} may show users the data of others; start a server, and remove \
+                 all that are not private with outrider snapshot delete",
+                public.spec.name
+            ))),
+        }
     }
 
     /// The current configuration generation.

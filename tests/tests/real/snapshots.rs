@@ -99,3 +99,15 @@ fn auto_and_prune_delete_only_their_own_and_make_room_on_a_full_volume() {
     assert_eq!(site.sh("ls two/.snapshots | grep -v auto"), "y1\nz\n");
     site.finish();
 }
+
+#[test]
+fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
+    let Some(site) = site() else { return };
+    site.sh("head -c 30M /dev/zero >one/large; $O snapshot create one manual; echo 1 >one/small
+        $O snapshot create one auto-2020-01-01-00; rm one/large one/small; sync one");
+    await_held(&site, "volume", 30);
+    fill(&site.volume);
+    site.fails("$O snapshot auto volume", "less than 5%");
+    assert_eq!(site.sh("ls two/.snapshots"), "auto-2020-01-01-00\nmanual\n");
+    site.finish();
+}

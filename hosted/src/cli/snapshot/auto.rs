@@ -9,9 +9,10 @@
 
 use super::requests::Snapshots;
 use super::{create, expire, show_time};
-use crate::admin::snapshots::{is_ready, now_s};
+use crate::admin::snapshots::{blocks_held_only_by, is_ready, now_s};
 use crate::cli::output;
 use crate::failure::{Failure, USAGE};
+use crate::volume::closed;
 use clap::Args;
 use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState};
 use std::time::UNIX_EPOCH;
@@ -72,6 +73,11 @@ impl Schedule {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
             return Err(Failure { status: USAGE, what });
         }
+        if snapshots.served.volume.is_closed() {
+            // The restore may need the old ones, and new ones would displace them.
+            let notice = closed::notice(snapshots.served.reader.name());
+            return Err(Failure::new(format!("no snapshot is created or deleted: {notice}")));
+        }
         let created =
             self.make_room(snapshots).and_then(|()| self.create(snapshots, &how.scheduled()));
         // This is due after a failure too, which may be for their number.
@@ -89,18 +95,22 @@ impl Schedule {
         Ok(())
     }
 
-    /// Deletes the oldest automatic snapshots until enough is free, or none holds anything.
+    /// Deletes the oldest automatic snapshots until enough is free, while they hold at least half
+    /// of what is missing. Otherwise any user could have them all deleted, by filling the volume.
     fn make_room(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
         use SnapshotState::{Closing, Deleting};
         loop {
             let (all, space) = (snapshots.list()?, snapshots.space()?);
-            if space.blocks_free >= space.blocks / 100 * u64::from(self.min_free) {
+            let wanted = space.blocks / 100 * u64::from(self.min_free);
+            let (missing, (own, _)) = (wanted.saturating_sub(space.blocks_free), automatic(&all));
+            if missing == 0 {
                 return Ok(());
             }
             // The deletion that another host has begun may suffice.
             if let Some(begun) = all.iter().find(|it| matches!(it.state, Closing | Deleting)) {
                 snapshots.delete(&[*begun], true)?;
-            } else if let Some(oldest) = automatic(&all).0.first().filter(|_| space.blocks_held > 0)
+            } else if let Some(oldest) = own.first()
+                && blocks_held_only_by(&snapshots.volume()?, &all, &own)? >= missing.div_ceil(2)
             {
                 expire(snapshots, &[*oldest], true)?;
             } else {

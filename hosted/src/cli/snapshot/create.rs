@@ -99,7 +99,8 @@ impl Options {
 
     fn spec(&self, snapshots: &Snapshots, name: SnapshotName) -> Result<SnapshotSpec, Failure> {
         let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
-        spec.is_private = self.private;
+        // The files of a closed volume may have the data of other users.
+        spec.is_private = self.private || snapshots.served.volume.is_closed();
         for dir in &self.at {
             match live_directory(snapshots, dir) {
                 Ok(dir) => {

@@ -5,6 +5,8 @@ use crate::admin::retries::{Retries, Setback};
 use crate::admin::snapshots;
 use crate::cli::freeze::{ANSWER_MARGIN, Served};
 use crate::failure::Failure;
+use crate::volume::device::DeviceReader;
+use crate::volume::reader::Volume;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer, Statfs};
@@ -79,6 +81,12 @@ impl Snapshots {
     /// All snapshots, oldest first.
     pub(super) fn list(&mut self) -> Result<Vec<Snapshot>, Failure> {
         self.ask(snapshots::list)?.map_err(|error| self.rejected(error))
+    }
+
+    /// A reader of the volume's trees.
+    pub(super) fn volume(&self) -> Result<Volume, Failure> {
+        let device = DeviceReader::open(&self.served.device)?;
+        Ok(Volume { super_block: device.volume()?, device })
     }
 
     pub(super) fn space(&mut self) -> Result<Statfs, Failure> {

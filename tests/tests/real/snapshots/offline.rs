@@ -1,6 +1,7 @@
 //! The commands that read or repair the device of a volume with snapshots.
 
 use super::site;
+use crate::cli::closed::close;
 use crate::cli::offline_data::sh;
 use crate::needs::Need;
 use outrider_core::format::Ino;
@@ -89,4 +90,22 @@ fn snapshot_with_lost_items_stays_partly_readable_until_it_is_deleted() {
     mount.stop();
     server.stop();
     volume.check();
+}
+
+#[test]
+fn closed_volume_is_reopened_only_with_private_snapshots() {
+    let Some(site) = site() else { return };
+    site.sh("$O snapshot create one before");
+    let volume = site.finish();
+    close(&volume);
+    volume.fails(&["tune", "--reopen", "volume"], "\"before\" may show users the data of others");
+    let mut server = volume.serve();
+    let (mount, _) = volume.mount("after");
+    volume.fails(&["snapshot", "auto", "volume"], "no snapshot is created or deleted");
+    volume.succeeds(&["snapshot", "create", "volume", "during"]);
+    volume.succeeds(&["snapshot", "delete", "volume", "before"]);
+    sh(volume.dir(), "$O snapshot list volume | grep '^during .*private'");
+    mount.stop();
+    server.stop();
+    volume.succeeds(&["tune", "--reopen", "volume"]);
 }
