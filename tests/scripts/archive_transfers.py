@@ -115,9 +115,7 @@ def objects():
         site.s3.fault = lambda *_: (403, "ExpiredToken")
         assert "unavailable" in site.archive("verify", mount.at, site.target, codes=(1,))
         fail([], None)
-        assert not verify(code=0)["bad"]
-        site.sync(mount)
-        assert site.status(mount)["failing_files"] == 0
+        assert not verify(code=0)["bad"] and site.status(mount)["failing_files"] == 0
 
         odd.unlink()
         site.sync(mount, "--sweep")

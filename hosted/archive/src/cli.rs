@@ -282,6 +282,12 @@ fn run_verify(place: &Place, pass: &Pass) -> Result<u8> {
         found.bad.len() - left
     ));
     show(pass.json, &found, &lines)?;
+    if left == 0
+        && !pass.dry_run
+        && let Err(error) = requests::await_recheck(&volume)
+    {
+        log(&format!("cannot wait for the agent: {error}"));
+    }
     if left == 0 && !volume.index(BAD, (0, 0))?.is_empty() {
         log(
             "some files count as failing until the agent has compared them with their copies; run \

@@ -4,6 +4,7 @@ use super::run::parse_interval;
 use crate::doubt;
 use crate::error::{Error, Result};
 use crate::mounted::Mounted;
+use crate::record::BAD;
 use crate::report::{Report, log};
 use crate::state::{self, STATUS, SWEEP_REQUEST, SYNC_REQUEST, State};
 use crate::status::{Status, failing_files};
@@ -16,6 +17,8 @@ use std::time::{Duration, Instant};
 const PAUSE: Duration = Duration::from_millis(50);
 /// How often a waiting command looks for a reason to tell.
 const EXPLAIN_INTERVAL: Duration = Duration::from_secs(3);
+/// How long `verify` waits for the agent, which may be paused or unable to reach its target.
+const RECHECK_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 #[group(id = "request")]
@@ -59,6 +62,30 @@ fn until(
         }
         std::thread::sleep(PAUSE);
     }
+}
+
+/// Has an active agent read the copies that `verify` has found good again, and waits for that, so
+/// that a following `status` no longer counts their files as failing.
+pub(super) fn await_recheck(volume: &Mounted) -> Result<()> {
+    let is_expected = || -> Result<bool> {
+        Ok(!volume.index(BAD, (0, 0))?.is_empty()
+            && volume.is_locked()?
+            && state::read::<Report>(volume, STATUS)?.is_some_and(|report| !report.stage_only))
+    };
+    if !is_expected()? {
+        return Ok(());
+    }
+    let (start, barrier) = (Instant::now(), state::barrier(volume)?);
+    while start.elapsed() < RECHECK_TIMEOUT
+        && is_expected()?
+        && State::read(volume)?.synced < barrier
+    {
+        if state::read::<u64>(volume, SYNC_REQUEST)? < Some(barrier) {
+            state::write(volume, SYNC_REQUEST, &barrier)?;
+        }
+        std::thread::sleep(PAUSE);
+    }
+    Ok(())
 }
 
 pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
