@@ -1,11 +1,3 @@
-# upgrade.md: JSON reports have more fields
-/let mut there = named(section(args\[0\]));/a \
-let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
-assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
-there = today;
-s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
-/let page = include_str/s,docs/reference/json,today/reference/json,
-
 # upgrade.md: Messages about a device without a readable volume recommend `repair -n` first.
 /^ *expect(/s/"Outrider volume; -f"/"Outrider volume; ", "-f overwrites"/
 /XFS/s/"outrider repair --force"/"outrider repair -n"/
@@ -22,7 +14,7 @@ s/\["man", "absent"\]/["man", "outrider.1"]/
 s/" {} {features} ", .*/" {} all ", version.split([' ', '-', '\\n']).nth(1).unwrap());/
 
 # upgrade.md: `--version` lists `wire-encryption`
-s/archive, inode-locks";/archive, inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas";/
+s/archive, inode-locks";/archive, inode-locks, wire-encryption";/
 
 # upgrade.md: gives its limit back at once, even while a deleted file in it is open
 s/("t", \[8, 6\], 2)/("t", [8, 6], 4)/
@@ -36,3 +28,8 @@ s/^\( *\)until(.*/&\n\1fail(["GET"], (403, "InvalidObjectState"))/
 # upgrade.md: connections are encrypted without it too
 # A relay then knows a report by its record's header: the magic, and 160 bytes of body.
 s/let zeros = \[0; size_of::<FreezeReportRecord>()\];/let zeros = *b"ORnw\\xa0\\0\\0\\0";/
+
+# upgrade.md: older releases refuse it unless `mkfs` gets `--compat`
+# The function gets its signature of 0.3, with which 0.3.sed passes that option.
+s/^    fn with(size: &str, voters: u8, option: \[&str; 2\])/    pub(crate) fn with(size: \&str, voters: u8, option: \&[\&str])/
+s/\(Volume::with(size, [a-z0-9]*, \)\[/\1\&[/

@@ -44,7 +44,7 @@ udevadm() {
     (. <(outrider probe --udev /dev/sdb) && ln -sf /dev/sdb "/dev/disk/by-label/$ID_FS_LABEL_ENC")
 }
 
-# Starts or stops the command of a packaged unit.
+# Starts, stops or restarts the command of a packaged unit.
 systemctl() {
     local unit=${!#}
     case $1 in
@@ -58,6 +58,7 @@ systemctl() {
         [[ $unit != *archive* ]] || eventually outrider archive status /data
         ;;
     stop | disable) kill "$(<"/run/$unit")" && wait "$(<"/run/$unit")" ;;
+    restart) systemctl stop "$unit" && systemctl start "$unit" && has_leader ;;
     *) [ "$1" = daemon-reload ] ;;
     esac
 }
@@ -93,6 +94,11 @@ has_file() { [ "$(<"$1/file")" = precious ]; }
 in_tar() { [ "$(tar -xOf "$1" ./file)" = precious ]; }
 in_copy() { outrider mount -o snapshot "$1" /snap && has_file /snap; }
 has_leader() { eventually outrider df /dev/sdb; }
+
+has_feature() {
+    outrider status --json /data |
+        python3 -c 'import json, sys; assert sys.argv[1] in json.load(sys.stdin)["features"]' "$1"
+}
 
 with_quotas() {
     mounted /mnt/shared -O quotas
@@ -145,6 +151,29 @@ for root in sorted(json.load(sys.stdin)["roots"], key=lambda root: root["commit"
     outrider mount /dev/sdb /data
 }
 
+# Leaves slot 1 to a dead server of another host. Sets `id` to what a successor must confirm.
+lost_server() {
+    formatted
+    printf '%032d\n' 1 >/etc/machine-id
+    systemctl start outrider-server@1
+    has_leader
+    kill -KILL $!
+    wait $! || :
+    printf '%032d\n' 2 >/etc/machine-id
+    timeout 50 outrider server --slot 1 /dev/sdb 2>/tmp/printed || [ $? = 1 ]
+    id=$(printed 'with --fenced ' | sed -En '$s/.*--fenced ([0-9a-f-]+).*/\1/p')
+}
+
+# Mounts the volume as client 1. Client 2 has died with its watchdog, so its exit is not reported.
+lost_client() {
+    mounted /data
+    unshare --mount-proc --pid --fork sh -c 'outrider mount /dev/sdb /mnt && touch /mnt/lost'
+}
+
+has_clients() {
+    [ "$(outrider print --json /dev/sdb clients | grep -o '"boot"' | wc -l)" = "$1" ]
+}
+
 configure_archive() {
     mkdir -p /etc/outrider-archive TARGET
     echo "MOUNT=/data TARGET=$PWD/TARGET OPTIONS=--settle=0s" >/etc/outrider-archive/data.conf
@@ -161,11 +190,13 @@ archived() {
 
 case $EXAMPLE in
 NFS_CORE_PARAM* | MOUNT=* | VOLUME=* | E-DIRENT* | ' '*'host A'*) skip "not a command" ;;
+'# /etc/'*) skip "configures another project's server" ;;
+'helm install'*) skip "needs Kubernetes" ;;
 'apt update'*) skip "needs the release's package" ;;
 udevadm*) skip "needs udev" ;;
 pjdfstest*) skip "other projects' test suites" ;;
 journalctl* | *outrider-trace*) skip "needs the journal, or the trace of a guest" ;;
-qemu-system* | 'qm set'*) skip "needs a hypervisor" ;;
+qemu-system* | 'qm set'* | *'qm create'* | -drive*) skip "needs a hypervisor" ;;
 'outrider reserve on'*) skip "needs a SCSI or NVMe disk" ;;
 esac
 
@@ -174,7 +205,7 @@ cp --remove-destination "$PROGRAMS"/outrider{,-archive} /usr/bin
 helpers=$(sed -n 's,^usr/sbin/,/&,p' "$packaging/contents")
 for helper in $helpers; do ln -sf /usr/bin/outrider "$helper"; done
 [ ! -f "$RCLONE" ] || PATH=${RCLONE%/*}:$PATH
-for host in 1 2 4; do ip address add 10.0.0.$host/32 dev lo; done
+for host in 1 2 3 4; do ip address add 10.0.0.$host/32 dev lo; done
 echo 10.0.0.4 meta3.example.org >>/etc/hosts
 for dir in /images /backup /snap /mnt /srv; do
     mount --bind -o X-mount.mkdir "$(mktemp -d)" $dir
@@ -194,17 +225,39 @@ case $EXAMPLE in
 'cargo xtask'*) example ;;
 'cargo install'*) example; mountpoint /mnt ;;
 'outrider mkfs -L'*) example; outrider check /dev/sdb ;;
+'outrider mkfs -s 1G'*'status one'?) example; echo precious >one/file; has_file two ;;
 'echo VOLUME='*) formatted; example; has_leader ;;
 'mkdir /data'*) served; example; mountpoint /data ;;
 'LABEL=data /data'*) formatted; echo "$EXAMPLE" >/etc/fstab; mkdir -p /data; mount /data
     has_leader ;;
-'outrider server'*) formatted; example & has_leader ;;
+'outrider server --slot 0'*) formatted; example & has_leader ;;
 *'ln -s'*) rm $helpers; example; mkfs -t outrider /dev/sdb; fsck -t outrider /dev/sdb
     mount -t outrider -o quorum_slot_nr=0 /dev/sdb /mnt; umount /mnt ;;
 *'probe --rule'*) formatted; mkdir -p /etc/udev/rules.d; example
     grep outrider /etc/udev/rules.d/61-outrider.rules ;;
 *'completions bash'*) example; complete -p outrider ;;
 *'(deleted)'*) served; has_leader; rm /usr/bin/outrider; set +o pipefail; example ;;
+
+# Upgrade
+*'systemctl restart'*) mounted /data; example; has_file /data ;;
+'outrider enable quotas'*) mounted /data --compat 0.1 -O settings; example; has_feature quotas
+    has_feature archive ;;
+'outrider enable 0.2'*) mounted /data --compat 0.1; example; has_feature archive ;;
+'outrider enable wire-encryption'*) mounted /data --compat 0.3; example
+    has_feature wire-encryption ;;
+'outrider tune -O 0.2,'*) mounted /data --compat 0.1; stop; example
+    systemctl start outrider-server@0; outrider mount /dev/sdb /data; has_feature acls
+    has_feature redundancy; has_file /data ;;
+
+# Failures
+*'--fenced ID'*) lost_server; EXAMPLE=${EXAMPLE/ID/$id} example & has_leader
+    ss --listening --tcp --numeric >/tmp/printed; printed 10.0.0.3:7000 ;;
+'outrider fenced'*) lost_client; has_clients 2; EXAMPLE=${EXAMPLE/ N / 2 } example; has_clients 1 ;;
+
+# Exports
+*'export add'*) mounted /data; example >/tmp/printed; printed web.raw; [ -S /run/web.sock ] ;;
+*'export remove'*) mounted /data; truncate -s 1M /data/web.raw
+    outrider export add /data/web.raw /run/web.sock; example; [ ! -e /run/web.sock ] ;;
 
 # Administration
 'outrider status /data'*) mounted /data; example ;;
@@ -220,6 +273,9 @@ case $EXAMPLE in
     printed 'removed slot 0'; printed '^3 .*meta3.example.org:12345' ;;
 'outrider quota set /'*) with_quotas; example ;;
 'outrider quota set --user'*) with_quotas; example >/tmp/printed; printed '(alice|4711).* 50 ?G' ;;
+'outrider quota set --separate'*) with_quotas; cd /mnt/*; mkdir -p red/alice blue
+    for dir in red red/alice blue; do outrider quota set $dir --bytes 10M; done
+    ino=$(stat -c %i red/alice); example; [ "$(stat -c %i blue/alice)" = "$ino" ] ;;
 '# kind'*) with_quotas; outrider quota set /mnt/shared/builds
     outrider quota set --from <(echo "$EXAMPLE") /mnt/shared ;;
 'outrider walk-inodes'*) mounted /mnt/a; example >/tmp/printed
@@ -249,6 +305,9 @@ token=*) mounted /data; example; timeout 20 rm /data/file ;;
 'outrider repair -n'*) corrupt; example 4 1; grep -z file /root/sdb.lost ;;
 *'repair --revert'*) repaired; example; EXAMPLE='outrider check /dev/sdb; :' example 4 ;;
 *'-T /root/sdb.lost'*) repaired; example; has_file /data ;;
+*'--sizelimit BYTES'*) mounted /data; stop; truncate -s 1G /images/volume
+    EXAMPLE=${EXAMPLE/BYTES DEVICE/256M /images/volume} example >/tmp/printed
+    in_copy "$(</tmp/printed)" ;;
 *'tune --reopen'*) closed; echo precious >/backup/file; example; in_copy /dev/sdb ;;
 
 # Offline data, and the archiver
@@ -262,6 +321,16 @@ token=*) mounted /data; example; timeout 20 rm /data/file ;;
     sleep 1
     rm -r /data/projects/x; EXAMPLE=${EXAMPLE/2026-03-01 14:30/$at} example
     has_file /data/projects/x ;;
+'outrider archive run'*) mounted /data; mkdir /srv/archive; example &
+    eventually outrider archive sync /data; outrider archive verify /data /srv/archive ;;
+*'archive versions'*) archived alice/thesis; sleep 1; at=$(date -u +%FT%T.%3NZ); sleep 1
+    rm /data/alice/thesis; outrider archive sync /data
+    EXAMPLE=${EXAMPLE//2026-03-01T13:28:41.007Z/$at} transcript; printed 'Z .* file$'
+    cmp /data/{file,alice/thesis} ;;
+'outrider archive rebuild'*) archived; systemctl stop outrider-archive@data || [ $? = 143 ]
+    stop; served -f; outrider mount /dev/sdb /data; example; systemctl start outrider-archive@data
+    has_file /data ;;
+'outrider archive prune'*) archived; example; outrider archive verify /data TARGET ;;
 *'archive adopt'*) archived; example ;;
 *) echo "$0 has no case for this example"; exit 1 ;;
 esac

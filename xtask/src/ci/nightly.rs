@@ -66,7 +66,7 @@ fn tasks(minutes: u32, seed: u64) -> Vec<String> {
         upgrade(RELEASES[1]),
         upgrade(RELEASES[2]),
         upgrade(RELEASES[3]),
-        upgrade("8372550c"),
+        upgrade(RELEASES[4]),
         "releases".to_owned(),
         format!("soak --minutes {minutes} --seed {seed}"),
         format!("scripts --minutes {minutes} --seed {seed}"),

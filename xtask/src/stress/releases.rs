@@ -3,8 +3,8 @@
 //!
 //! * Both run under `tests/releases/confined.sh`, so they change nothing on this machine.
 //! * `tests/releases/example.sh` has the setting and the check of each example.
-//! * `tests/releases/VERSION.sed` adapts old tests to the intended differences. Each of its
-//!   paragraphs quotes the words of `docs/upgrade.md` that announce one.
+//! * `tests/releases/VERSION.sed` adapts the tests of that and earlier versions to the intended
+//!   differences. Each of its paragraphs quotes the words of `docs/upgrade.md` that announce one.
 //! * `tests/releases/races.sed` narrows races in old tests, which still expect the same results.
 
 use crate::stress::upgrade::RELEASES;
@@ -38,19 +38,20 @@ struct Suite {
 /// One for each of [`RELEASES`].
 const SUITES: [Suite; RELEASES.len()] = [
     Suite {
-        edits: "0.1.sed 0.2.sed",
+        edits: "0.1.sed 0.2.sed 0.3.sed",
         targets: "outrider_program outrider_server tune check_live",
         filters: "",
     },
     Suite {
-        edits: "0.1.sed 0.2.sed",
+        edits: "0.1.sed 0.2.sed 0.3.sed",
         targets: "real",
         filters: "outrider_program:: outrider_server:: tune:: check_live:: changes:: fencing:: \
                   health:: json:: metrics:: mistakes:: named_volume:: odd_names:: remount:: \
-                  device_copies::",
+                  snapshots::",
     },
-    Suite { edits: "0.2.sed", targets: "real", filters: "cli::" },
-    Suite { edits: "0.2.sed races.sed", targets: "real", filters: "cli::" },
+    Suite { edits: "0.2.sed 0.3.sed", targets: "real", filters: "cli::" },
+    Suite { edits: "0.2.sed 0.3.sed races.sed", targets: "real", filters: "cli::" },
+    Suite { edits: "0.3.sed races.sed", targets: "real", filters: "cli:: exports::" },
 ];
 
 #[derive(Debug, clap::Args)]
@@ -186,9 +187,15 @@ impl Release {
     /// Builds a test program without optimisation. All releases share their dependencies.
     fn build_tests(&self, program: &str) -> Result<PathBuf, Failure> {
         let mut build = cargo();
-        build.current_dir(self.dir.join("tests")).args(["test", "--no-run", "--locked", "--quiet"]);
+        build.current_dir(self.dir.join("tests")).args(["build", "--locked", "--quiet"]);
         build.args(["--message-format=json-render-diagnostics", "--test", program]);
-        build.arg("--target-dir").arg(self.dir.with_file_name("build"));
+        let build_dir = self.dir.with_file_name("build");
+        build.arg("--target-dir").arg(&build_dir);
+        // From 0.3 on, scripts start their nodes through the release's own helper.
+        let has_helper = self.dir.join("tests/cluster").exists();
+        if has_helper {
+            build.args(["--package=outrider-tests", "--package=outrider-cluster", "--bin=hosts"]);
+        }
         // The wrapper's path keeps apart the crates of two releases with one version number.
         build.env("RUSTC_WORKSPACE_WRAPPER", self.dir.join("env")).env("CARGO_INCREMENTAL", "0");
         for (key, value) in [("OPT_LEVEL", "0"), ("DEBUG", "false"), ("PANIC", "unwind")] {
@@ -199,7 +206,11 @@ impl Release {
         let built = messages.find(|message| message["profile"]["test"] == true).unwrap_or_default();
         let built =
             built["executable"].as_str().ok_or_else(|| Failure::new("no test was built"))?;
-        // It looks for the programs in the directory above its own.
+        if has_helper {
+            let (from, to) = (build_dir.join("debug/hosts"), self.dir.join("target/debug/hosts"));
+            fs::copy(from, &to).map_err(|error| Failure::at(&to, error))?;
+        }
+        // Before 0.3, it looks for the programs in the directory above its own.
         let copy = self.dir.join("target/debug/deps").join(program);
         fs::copy(built, &copy).map_err(|error| Failure::at(&copy, error))?;
         Ok(copy)
@@ -215,6 +226,7 @@ impl Release {
             echo "${1:-no test matches} ... FAILED"; cat $log; exit 1' "$0""#;
         let (mut tests, _scratch) = confined(TESTS_TIMEOUT_S)?;
         tests.current_dir(self.dir.join("tests")).args(["sh", "-c", SCRIPT]);
+        tests.env("OUTRIDER_PROGRAMS", self.dir.join("target/debug"));
         tests.arg(self.build_tests(program)?).args(names);
         if names.is_empty() {
             tests.args(self.suite.filters.split_whitespace());

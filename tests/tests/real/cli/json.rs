@@ -146,7 +146,7 @@ fn typed_paths(path: &str, value: &Value) -> Vec<String> {
     vec![format!("{path} {kind}")]
 }
 
-/// The list has what 8b8c065 and 5c2bacd8 print for such a volume.
+/// The list has what 8b8c065, 5c2bacd8 and 8372550c print for such a volume.
 #[test]
 fn reports_keep_their_released_fields() {
     let Some(volume) = Volume::make("64M") else { return };

@@ -1,0 +1,40 @@
+# upgrade.md: JSON reports have more fields
+/let mut there = named(section(args\[0\]));/a \
+let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
+assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
+there = today;
+s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
+/let page = include_str/s,docs/reference/json,today/reference/json,
+
+# upgrade.md: `--version` lists more features
+s/inode-locks, wire-encryption";/inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas";/
+
+# upgrade.md: A new volume has `checksums`, so older releases refuse it unless `mkfs` gets `--compat`
+# The release's independent reader refuses it too. The tests keep the default, with today's reader.
+s,"/independent/read_volume.py","/../today/../tests/independent/read_volume.py",
+# These tests change the super block with the release's library.
+/^fn filled() -> Option<(Volume\|^fn copy_of_a_reserved_volume_works/,/Volume::/{
+s/Volume::make("64M")/Volume::with("64M", 1, \&["--compat=0.3", "--lease-ms=3000"])/
+}
+
+# upgrade.md: `print` lists their items
+s/kinds.is_subset(/(\&kinds - \&BTreeSet::from(["checksums"])).is_subset(/
+
+# upgrade.md: `archive adopt` on a closed volume recommends a rebuild
+/archive adopt/s/REMEDY/"run outrider archive rebuild"/
+
+# upgrade.md: must enable its queues, as the protocol requires
+/front.set_vring_kick(/a front.set_vring_enable(queue, true).unwrap();
+
+# upgrade.md: An export and its connection outlast a reload and a crash
+/^ *\(guest\|second\).connect(&\(socket\|sockets\[host\]\|site.path("two.sock")\));/d
+s,// The first guest never comes back.*,drop(first);,
+s/first.connect(&socket);/let mut first = Guest::on(\&socket);/
+s/assert!(\(guest.is_disconnected()\) && \(site.listed("one").is_null()\));/assert!(!\1 \&\& !\2); drop(guest);/
+
+# upgrade.md: An export [locks its image]
+# That lock is on byte 301.
+s/fcntl.lockf(3, 6)' 3>>two/fcntl.lockf(3, 6, 300)' 3>>two/
+
+# upgrade.md: `export add` succeeds if the export exists
+s,"export add one/image one.sock","export add two/image one.sock",
