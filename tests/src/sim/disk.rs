@@ -275,6 +275,23 @@ impl Disk {
         &self.medium
     }
 
+    /// The durable content, with the cached writes that their hosts cannot flush: those that have
+    /// never completed, and those of nodes that have crashed.
+    #[must_use]
+    pub fn durable_and_unflushable(&self) -> DiskImage {
+        let is_unflushable = |version: &&Version| match self.completed.get(&version.write) {
+            Some(done) => done.owner != self.owner(done.owner.host),
+            None => !self.requests.contains_key(&version.write),
+        };
+        let mut image = self.medium.clone();
+        for (blkno, versions) in &self.cache {
+            if let Some(version) = versions.iter().rfind(is_unflushable) {
+                image.write(*blkno, version.data.clone());
+            }
+        }
+        image
+    }
+
     /// The current content, including cached writes.
     #[must_use]
     pub fn image(&self) -> DiskImage {

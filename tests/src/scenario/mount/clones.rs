@@ -106,11 +106,13 @@ impl Cloners {
         let all = records(image, &volume);
         let snapshot = self.rng.pick(&all).filter(|it| it.state == SnapshotState::Ready)?;
         let items = merged_items(image, &volume, &snapshot.manifest, []).expect("it is intact");
+        // An overwrite that a crash has torn before the snapshot can stay in the device's cache.
+        let data = world.disk().durable_and_unflushable();
         let file = |(key, value): (_, &&[u8])| {
             let Ok(ItemKey::Inode(ino)) = ItemKey::parse(key) else { return None };
             let is_plain = |it: &Inode| it.online_blocks > 0 && it.nlink > 0 && !it.is_offline();
             Inode::parse(value).ok().filter(|it| is_plain(it) && it.size < 1 << 23)?;
-            let mut bytes = content(image, &items, ino)?;
+            let mut bytes = content(&data, &items, ino)?;
             bytes.truncate(BYTES_MAX as usize);
             Some((snapshot.view_of(ROOT)?.shown(ino)?, bytes))
         };
