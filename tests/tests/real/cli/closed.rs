@@ -248,7 +248,7 @@ fn closed_volume_cannot_write_to_its_archive() {
     build("outrider-archive");
     namespace.sh("$OUTRIDER tune -O archive $D/volume");
     let agent = "$OUTRIDER archive run --settle=0s --catalog-interval=200ms $D/at $D/target \
-                 > $D/log 2>&1 & trap \"kill $!\" EXIT";
+                 > $D/log 2>&1 & trap \"kill $!; wait\" EXIT";
     let mut server = volume.serve();
     namespace.sh(&format!(
         "mkdir $D/target; $OUTRIDER mount $D/volume $D/at; {agent}
