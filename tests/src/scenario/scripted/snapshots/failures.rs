@@ -163,6 +163,8 @@ fn in_use() -> Result<(), Violation> {
         let operator = begin_deletion(stage, &snapshot);
         let result = await_answer(stage, operator)?;
         stage.require("the command does not wait for that mount", result.is_ok())?;
+        // The command is answered before the deletion goes on.
+        stage.wait(SECOND / 2)?;
         require_states(stage, &[Closing])?;
         stage
             .world
