@@ -537,7 +537,8 @@ mod tests {
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
     use crate::platform::write_behind::WriteBehind;
-    use outrider_core::client::op::{Direction, IoRange, Place, RequestId, Transfer};
+    use outrider_core::client::op::{BlockCopy, Direction, IoRange, Place, RequestId, Transfer};
+    use outrider_core::format::extent::Extent;
     use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BLOCK_BYTES, BlockNo};
     use proptest::bool::weighted;
@@ -570,6 +571,41 @@ mod tests {
             file_bytes: 0,
             sums: None,
             copy: None,
+        }
+    }
+
+    /// No worker runs, so the first write stays pending.
+    #[test]
+    fn redirect_copies_pending_bytes_and_waits_for_its_new_blocks() {
+        let volume = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&volume, [0; BLOCKS * BLOCK_BYTES]).unwrap();
+        let device = DataDevice::open(volume.path(), Access::ReadWrite, 1 << 20).unwrap();
+        let pool = IoPool::new(device.with_write_behind(Arc::default()));
+        let write = |block, copy| Transfer {
+            epochs: None,
+            copy,
+            ..transfer(Direction::Write, &[false; BLOCKS], block * BLOCK_BYTES, BLOCK_BYTES)
+        };
+        let redirect = |from, to| {
+            let copy = BlockCopy { from: BlockNo(from), to: Extent::new(BlockNo(to), 2) };
+            let (transfer, base) =
+                (write(to as usize + 1, Some(copy)), (to + 1) * BLOCK_BYTES as u64);
+            Job {
+                id: RequestId(0),
+                transfer,
+                base,
+                data: Data::Write(Buffer::copy(&[2; BLOCK_BYTES])),
+            }
+        };
+        assert!(pool.write_behind(&write(0, None), Buffer::copy(&[1; BLOCK_BYTES]), 0).is_ok());
+
+        assert_eq!(pool.execute(redirect(0, 2)).2, Ok(()));
+        let expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
+        assert!(std::fs::read(&volume).unwrap().starts_with(expected.as_flattened()));
+
+        for (to, is_runnable) in [(0, false), (4, true)] {
+            pool.start(redirect(2, to));
+            assert_eq!(pool.jobs().next(&pool.device, true).is_some(), is_runnable, "to {to}");
         }
     }
 
