@@ -11,8 +11,11 @@
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::block::{ExpectedHeader, Magic, Volume, open, seal};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo};
+use outrider_tests::check::Violation;
 use outrider_tests::scenario::scale::{RecoveryTimes, Scale};
-use outrider_tests::scenario::scripted::costs::{Cost, Latency, Work, measure};
+use outrider_tests::scenario::scripted::costs::{
+    Cost, Latency, Work, measure, measure_after_snapshot,
+};
 use std::hint::black_box;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
@@ -104,6 +107,12 @@ fn block_open() {
 
 /// Device requests, messages and serial waits per operation, in a simulated cluster.
 fn costs() {
+    print_costs(measure);
+    println!("  after the deletion of the only snapshot:");
+    print_costs(measure_after_snapshot);
+}
+
+fn print_costs(measure: fn(Work, Latency, u32) -> Result<Cost, Violation>) {
     const COUNT: u32 = 100;
     println!(
         "  {:<22} reads writes flushes messages sends device waits network trips other ms",

@@ -5,6 +5,7 @@
 //! serial network trips. The counts are those of all nodes, with compaction and heartbeats.
 
 use super::calls::{File, begin_with, call, create_named, end, fsync, open, outcome, write};
+use super::snapshots;
 use crate::check::Violation;
 use crate::cluster::{Builder, Cluster};
 use crate::model::name;
@@ -98,7 +99,15 @@ pub(super) fn append(File { ino, handle, .. }: File, len: usize) -> Op {
 impl Cluster {
     /// Starts the hosts, and waits until all have mounted and are idle.
     pub(super) fn with_latency(mounts: u16, latency: Latency) -> Result<Cluster, Violation> {
-        let mut cluster = Builder::new(1).mounts(mounts).clients_max(mounts.max(8)).build();
+        Cluster::start_with_latency(Builder::new(1), mounts, latency)
+    }
+
+    fn start_with_latency(
+        plan: Builder<'_>,
+        mounts: u16,
+        latency: Latency,
+    ) -> Result<Cluster, Violation> {
+        let mut cluster = plan.mounts(mounts).clients_max(mounts.max(8)).build();
         cluster.world.disk_mut().fix_latency(latency.device);
         cluster.world.net_mut().fix_latency(latency.network);
         cluster.await_mounts()?;
@@ -181,6 +190,30 @@ impl Cluster {
 pub fn measure(work: Work, latency: Latency, count: u32) -> Result<Cost, Violation> {
     let mut cluster = Cluster::with_latency(2, latency)?;
     let files = cluster.shared_file()?;
+    measure_on(cluster, files, work, count)
+}
+
+/// The same on a volume whose only snapshot has been deleted.
+///
+/// # Errors
+///
+/// If an operation has a wrong result.
+pub fn measure_after_snapshot(work: Work, latency: Latency, count: u32) -> Result<Cost, Violation> {
+    let plan = Builder::new(1).features(snapshots::FEATURES);
+    let mut cluster = Cluster::start_with_latency(plan, 2, latency)?;
+    let files = cluster.shared_file()?;
+    cluster.pass(files[0], files[1], 0)?;
+    let snapshot = snapshots::create(&mut cluster, "s")?;
+    snapshots::delete(&mut cluster, &snapshot)?;
+    measure_on(cluster, files, work, count)
+}
+
+fn measure_on(
+    mut cluster: Cluster,
+    files: [File; 2],
+    work: Work,
+    count: u32,
+) -> Result<Cost, Violation> {
     let first = if work == Work::ColdStat { 0 } else { WARM_UP };
     if work == Work::ColdStat {
         (0..count).try_for_each(|number| cluster.perform(Work::Create, files, number))?;

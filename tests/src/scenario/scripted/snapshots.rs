@@ -34,7 +34,7 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, FreezeResult};
 use outrider_core::store::reserves::Floors;
 
-const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS;
+pub(super) const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS;
 
 type Answer = Result<FreezeResult, ErrorCode>;
 
