@@ -210,8 +210,8 @@ fn features_are_selected_by_name() {
     assert_eq!(mkfs(&["-O", "^settings,^acls"]), mkfs(&[]) & !0x21);
     assert_eq!(mkfs(&["-O", "none,acls", "-O", "journals"]), 0x11);
     assert_eq!(["0.2", "0.3"].map(|version| mkfs(&["--compat", version])), [0xb71; 2]);
-    assert_eq!(mkfs(&["--compat", "0.1"]), 0);
     assert_eq!(mkfs(&["--compat", "0.4"]), mkfs(&["--compat", "0.3", "-O", "checksums"]));
+    assert_eq!(mkfs(&["--compat", "0.1"]), 0);
     let unknown = outrider(&device, &["mkfs", "-f", "-O", "acl", "PATH"], 2);
     assert!(unknown.contains("acls, journals, settings"), "{unknown}");
     assert!(outrider(&device, &["enable", "settings", "PATH"], 1).contains("no server is running"));
