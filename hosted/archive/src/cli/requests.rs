@@ -32,7 +32,7 @@ pub(super) struct Options {
 
 /// Polls until a condition holds, and logs each obstacle once.
 fn until(
-    options: &Options,
+    timeout: Option<Duration>,
     volume: &Mounted,
     mut holds: impl FnMut() -> Result<bool>,
 ) -> Result<()> {
@@ -43,7 +43,7 @@ fn until(
             Err(error) if !error.is_transient() => return Err(error),
             Ok(false) | Err(_) => {}
         }
-        let is_late = options.timeout.is_some_and(|timeout| start.elapsed() > timeout);
+        let is_late = timeout.is_some_and(|timeout| start.elapsed() > timeout);
         if is_late || explained.elapsed() > EXPLAIN_INTERVAL {
             let reason = Status::read(volume)?.reasons.into_iter().next();
             if is_late {
@@ -76,14 +76,19 @@ pub(super) fn await_recheck(volume: &Mounted) -> Result<()> {
         return Ok(());
     }
     let (start, barrier) = (Instant::now(), state::barrier(volume)?);
-    while start.elapsed() < RECHECK_TIMEOUT
-        && is_expected()?
-        && State::read(volume)?.synced < barrier
-    {
-        if state::read::<u64>(volume, SYNC_REQUEST)? < Some(barrier) {
-            state::write(volume, SYNC_REQUEST, &barrier)?;
+    until(None, volume, || {
+        if start.elapsed() > RECHECK_TIMEOUT || !is_expected()? {
+            return Ok(true);
         }
-        std::thread::sleep(PAUSE);
+        request(volume, SYNC_REQUEST, barrier)?;
+        Ok(State::read(volume)?.synced >= barrier)
+    })
+}
+
+/// Raises a request to a barrier. Another command may have replaced it by a lower one.
+fn request(volume: &Mounted, name: &str, barrier: u64) -> Result<()> {
+    if state::read::<u64>(volume, name)? < Some(barrier) {
+        state::write(volume, name, &barrier)?;
     }
     Ok(())
 }
@@ -92,17 +97,15 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
     // The agent may be starting at this moment.
     let volume = &Mounted::open(&options.path, true)?;
     let mut known = None;
-    until(options, volume, || {
+    until(options.timeout, volume, || {
         let barrier = match known {
             Some(barrier) => barrier,
             None => *known.insert(state::barrier(volume)?),
         };
-        // Another command may have replaced the request by a lower one.
-        for request in [SWEEP_REQUEST, SYNC_REQUEST].into_iter().skip((!sweep).into()) {
-            if state::read::<u64>(volume, request)? < Some(barrier) {
-                state::write(volume, request, &barrier)?;
-            }
+        if sweep {
+            request(volume, SWEEP_REQUEST, barrier)?;
         }
+        request(volume, SYNC_REQUEST, barrier)?;
         let state = State::read(volume)?;
         let is_intact = doubt::bad_catalog(volume, &state)?.is_none();
         Ok(is_intact && state.synced >= barrier && (!sweep || state.swept >= barrier))
@@ -123,7 +126,7 @@ pub(super) fn sync(options: &Options, sweep: bool) -> Result<()> {
 
 pub(super) fn wait(options: &Options) -> Result<()> {
     let volume = &Mounted::open(&options.path, true)?;
-    until(options, volume, || {
+    until(options.timeout, volume, || {
         let Some(report) = state::read::<Report>(volume, STATUS)? else { return Ok(false) };
         let space = volume.space()?;
         // Metadata is never released, so a watermark of 0 cannot be reached.
