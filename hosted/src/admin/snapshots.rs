@@ -4,17 +4,25 @@ use super::connection::{AdminConnection, LEADER_TIMEOUT};
 use super::pin::RootPin;
 use crate::failure::Failure;
 use crate::volume::reader::Volume;
+use outrider_core::format::Ino;
 use outrider_core::format::references::{Hold, SharedExtent};
-use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX, Snapshot, SnapshotState};
+use outrider_core::format::snapshots::{Era, InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_repair::walk::Tree;
 use std::collections::BTreeMap;
+use std::fs::Metadata;
+use std::os::unix::fs::MetadataExt;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// Whether mounts show it.
 pub(crate) fn is_ready(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Ready
+}
+
+/// Whether a file of a mount is live, in a snapshot, or a `.snapshots`.
+pub(crate) fn kind_of(file: &Metadata) -> InoKind {
+    InoKind::of(Ino(file.ino()))
 }
 
 /// This host's time, as a snapshot records it.

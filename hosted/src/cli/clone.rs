@@ -11,14 +11,15 @@ mod node;
 mod replaced;
 mod tree;
 
+use crate::admin::snapshots::kind_of;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
 use outrider_api::owner::{path_of, versions};
-use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Ino, Volume};
+use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume};
 use outrider_core::format::snapshots::InoKind;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
-use std::fs::{File, Metadata};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -94,10 +95,6 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let cloning = Cloning { volume, source, target };
     cloning.fill().map_err(failed)?;
     cloning.link(to).map_err(|error| failed(error.into()))
-}
-
-fn kind_of(stat: &Metadata) -> InoKind {
-    InoKind::of(Ino(stat.ino()))
 }
 
 fn parent(path: &Path) -> &Path {

@@ -1,8 +1,9 @@
 //! The checks of a file or a tree that a clone is to replace.
 
 use super::node::{Node, Result};
+use crate::admin::snapshots::kind_of;
 use outrider_api::quota::PROJECT_XATTR;
-use outrider_api::{Errno, Ino, ROOT};
+use outrider_api::{Errno, ROOT};
 use outrider_core::client::op::quota::ProjectRecord;
 use outrider_core::format::snapshots::{DIRECTORY_NAME, InoKind};
 use rustix::fs::{self, Access, FlockOperation, IFlags};
@@ -28,7 +29,7 @@ fn attachment(node: &Node) -> Result<Option<&'static str>> {
         return Ok(Some("it is the top of a project, whose limits would be lost"));
     }
     let views = node.child(DIRECTORY_NAME)?;
-    let has_views = views.is_some_and(|it| InoKind::of(Ino(it.stat.ino())) != InoKind::Live);
+    let has_views = views.is_some_and(|it| kind_of(&it.stat) != InoKind::Live);
     Ok(has_views.then_some("it has a .snapshots, which would be lost"))
 }
 

@@ -11,7 +11,8 @@
 //!   So a repeated command removes what a killed one has left.
 
 use super::node::{Node, Result};
-use super::{Cloning, Options, explain, kind_of, open_volume, parent, replaced};
+use super::{Cloning, Options, explain, open_volume, parent, replaced};
+use crate::admin::snapshots::kind_of;
 use outrider_api::{Errno, Error, Volume};
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::snapshots::InoKind;

@@ -3,6 +3,7 @@
 use super::nesting::{Projects, Refusal};
 use crate::admin::quotas::Quotas;
 use crate::admin::quotas::tree::{Nested, Tree};
+use crate::admin::snapshots::kind_of;
 use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::cli::progress::Progress;
 use crate::failure::Failure;
@@ -60,7 +61,7 @@ impl Directory {
             let at = plain(quotas.at.display());
             return Err(Failure::new(format!("{shown} is not a directory in {at}; specify one")));
         }
-        if InoKind::of(Ino(metadata.ino())) != InoKind::Live {
+        if kind_of(&metadata) != InoKind::Live {
             return Err(Failure::new(format!(
                 "{shown} is in a snapshot; specify a live directory"
             )));

@@ -6,7 +6,7 @@
 
 use super::requests::Snapshots;
 use crate::admin::connection::Target;
-use crate::admin::snapshots::now_s;
+use crate::admin::snapshots::{kind_of, now_s};
 use crate::cli::freeze::{ANSWER_MARGIN, parse_timeout};
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
@@ -125,7 +125,7 @@ impl Options {
 }
 
 fn is_live(file: &Metadata) -> bool {
-    InoKind::of(Ino(file.ino())) == InoKind::Live
+    kind_of(file) == InoKind::Live
 }
 
 /// The inode of a directory of this volume.
