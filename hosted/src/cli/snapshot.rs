@@ -8,6 +8,7 @@
 mod auto;
 mod create;
 mod requests;
+mod retention;
 
 use super::output;
 use crate::admin::snapshots::{blocks_held_alone, is_ready};

@@ -101,6 +101,17 @@ fn auto_and_prune_delete_only_their_own_and_make_room_on_a_full_volume() {
 }
 
 #[test]
+fn auto_warns_of_a_clock_that_is_a_day_ahead_and_keeps_the_daily_snapshots() {
+    let Some(site) = site() else { return };
+    let said = site.sh("for hour in 01-00 02-00 02-01 03-01 02-02 03-02 02-03 03-03; do
+            $O snapshot create one auto-2200-01-$hour; done
+        $O snapshot auto one --hourly 4 --daily 2 2>&1");
+    assert!(said.contains("auto-2200-01-03-03, is ahead of this host's time"), "{said}");
+    assert!(said.contains("created") && !said.contains("deleted"), "{said}");
+    site.finish();
+}
+
+#[test]
 fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
     let Some(site) = site() else { return };
     site.sh("head -c 30M /dev/zero >one/large; $O snapshot create one manual; echo 1 >one/small

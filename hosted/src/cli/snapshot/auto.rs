@@ -1,13 +1,7 @@
 //! `outrider snapshot auto`: hourly and daily snapshots.
-//!
-//! # Invariants
-//!
-//! * Expiry reads no clock: only newer snapshots displace one, in the order of their creation. So
-//!   all hosts agree, and an outage expires nothing.
-//! * A snapshot whose hour is before that of its predecessor, or more than [`STEP_HOURS_MAX`] after
-//!   it, displaces none: its creator's clock may have been wrong.
 
 use super::requests::Snapshots;
+use super::retention::{DAY_HOURS, expired};
 use super::{create, expire, show_time};
 use crate::admin::snapshots::{blocks_held_only_by, is_ready, now_s};
 use crate::cli::output;
@@ -15,13 +9,13 @@ use crate::failure::{Failure, USAGE};
 use crate::volume::closed;
 use clap::Args;
 use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState};
+use outrider_hosted::sys::log;
 use std::time::UNIX_EPOCH;
 
 const PREFIX: &str = "auto-";
 const HOUR_S: i64 = 3600;
-const DAY_HOURS: i64 = 24;
-/// The most hours between snapshots of two consecutive days.
-const STEP_HOURS_MAX: i64 = 2 * DAY_HOURS - 1;
+/// The difference between the clocks of hosts that gives no warning.
+const SKEW_MAX_S: i64 = 300;
 
 #[derive(Debug, Args)]
 pub(super) struct Schedule {
@@ -31,7 +25,7 @@ pub(super) struct Schedule {
     /// Keep the first snapshot of this many days that have one.
     #[arg(long, value_name = "COUNT", default_value = "14")]
     daily: u8,
-    /// While less of the volume is free, create none, and delete the oldest.
+    /// While less of the volume is free, create none, and delete the oldest if that helps.
     #[arg(long, value_name = "PERCENT", default_value = "5%", value_parser = parse_percent)]
     min_free: u8,
 }
@@ -82,13 +76,20 @@ impl Schedule {
             self.make_room(snapshots).and_then(|()| self.create(snapshots, &how.scheduled()));
         // This is due after a failure too, which may be for their number.
         let (own, hours) = automatic(&snapshots.list()?);
-        let old: Vec<_> = self.expired(&hours).into_iter().map(|at| own[at]).collect();
+        let old: Vec<_> =
+            expired(&hours, self.hourly, self.daily).into_iter().map(|at| own[at]).collect();
         created.and(expire(snapshots, &old, false))
     }
 
     fn create(&self, snapshots: &mut Snapshots, how: &create::Options) -> Result<(), Failure> {
         let (now, period) = (now_s() / HOUR_S, if self.hourly == 0 { DAY_HOURS } else { 1 });
         let (name, (_, hours)) = (name_of(now), automatic(&snapshots.list()?));
+        if let Some(newest) = hours.last().filter(|hour| **hour * HOUR_S > now_s() + SKEW_MAX_S) {
+            log::warn(&format!(
+                "the newest snapshot, {}, is ahead of this host's time; check all hosts' clocks",
+                name_of(*newest).as_str()
+            ));
+        }
         if hours.iter().all(|hour| hour / period != now / period) && how.create(snapshots, name)? {
             output::put(format!("created {}\n", name.as_str()).as_bytes())?;
         }
@@ -123,51 +124,11 @@ impl Schedule {
             }
         }
     }
-
-    /// The positions of the expired ones among snapshots of these hours.
-    fn expired(&self, hours: &[i64]) -> Vec<usize> {
-        let mut is_kept = vec![false; hours.len()];
-        for (mut left, period) in [(self.hourly, 1), (self.daily, DAY_HOURS)] {
-            for (at, hour) in hours.iter().enumerate().rev() {
-                let before = hours[..at].last();
-                if left > 0 && before.is_none_or(|before| before / period != hour / period) {
-                    is_kept[at] = true;
-                    let step = before.map_or(0, |before| hour - before);
-                    left -= u8::from((1..=STEP_HOURS_MAX).contains(&step));
-                }
-            }
-        }
-        (0..hours.len()).filter(|at| !is_kept[*at]).collect()
-    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Schedule, SnapshotName, hour_of, name_of};
-
-    /// The snapshots that are left after runs in these hours.
-    fn kept(runs: impl Iterator<Item = i64>) -> Vec<i64> {
-        let (schedule, mut hours) = (Schedule { hourly: 3, daily: 2, min_free: 0 }, Vec::new());
-        for hour in runs {
-            hours.push(hour);
-            schedule.expired(&hours).into_iter().rev().for_each(|at| _ = hours.remove(at));
-            assert!(schedule.expired(&hours).is_empty(), "a second run expires more: {hours:?}");
-        }
-        hours
-    }
-
-    #[test]
-    fn newest_hours_and_first_of_newest_days_stay() {
-        assert_eq!(kept(0..80), [48, 72, 77, 78, 79]);
-        assert_eq!(kept((1..80).step_by(6)), [49, 67, 73, 79]);
-    }
-
-    #[test]
-    fn wrong_clock_expires_nothing_and_its_snapshots_expire_in_turn() {
-        let wrong = [9000, 5, 20_000, 30_000];
-        assert_eq!(kept((0..80).chain(wrong)), [kept(0..80), wrong.to_vec()].concat());
-        assert_eq!(kept((0..80).chain(wrong).chain(80..130)), kept(0..130));
-    }
+    use super::{SnapshotName, hour_of, name_of};
 
     #[test]
     fn only_exact_names_are_automatic() {

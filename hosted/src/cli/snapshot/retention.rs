@@ -1,0 +1,151 @@
+//! Which automatic snapshots are kept.
+//!
+//! The only input is the hours in their names, in the order of their creation. Each is a reading of
+//! some host's clock, which may have been wrong.
+//!
+//! # Invariants
+//!
+//! * Only newer snapshots displace one. So all hosts agree, and an outage expires nothing.
+//! * An hour has passed if a later snapshot is of the next hour, and a day if the next day's first
+//!   is at most 24 hours later. The pairs that are counted do not overlap, so the same time is
+//!   counted once, however many clocks show it.
+//! * A jump is no elapsed time, and the day that it reaches is not counted while an hourly snapshot
+//!   from before it is kept. After that, nothing tells the jump from an outage.
+
+/// The hours of a day.
+pub(super) const DAY_HOURS: i64 = 24;
+/// The hours between the runs of a schedule that skips hours, but no day.
+const GAP_HOURS: std::ops::Range<i64> = 2..2 * DAY_HOURS;
+
+/// The positions of the expired ones among snapshots of these hours.
+pub(super) fn expired(hours: &[i64], hourly: u8, daily: u8) -> Vec<usize> {
+    let (first_hourly, now) = kept_hours(hours, hourly);
+    let days = kept_days(hours, daily, now);
+    (0..first_hourly).filter(|at| !days.contains(at)).collect()
+}
+
+/// The position from which all are kept, and the earliest hour that it can be by their clocks.
+fn kept_hours(hours: &[i64], mut left: u8) -> (usize, i64) {
+    // One gap may be a jump, but gaps in a row are the schedule.
+    let is_regular_gap = |at: usize| {
+        let around = &hours[at.saturating_sub(1)..hours.len().min(at + 3)];
+        around.len() > 2 && around.windows(2).all(|it| GAP_HOURS.contains(&(it[1] - it[0])))
+    };
+    let (mut end, mut elapsed, mut now) = (hours.len(), 0, i64::MAX);
+    for (at, hour) in hours.iter().enumerate().rev() {
+        let step = if hours[at..end].contains(&(hour + 1)) {
+            Some(1)
+        } else {
+            hours.get(at + 1).filter(|_| is_regular_gap(at)).map(|next| next - hour)
+        };
+        if let Some(step) = step {
+            (left, end, elapsed) = (left - 1, at + 1, elapsed + step);
+        }
+        if left == 0 {
+            return (at + 1, now);
+        }
+        now = now.min(hour + elapsed);
+    }
+    (0, now)
+}
+
+/// The positions of those that are kept as the first of a day. None after `now` displaces another.
+fn kept_days(hours: &[i64], mut left: u8, now: i64) -> Vec<usize> {
+    let (mut kept, mut later) = (Vec::new(), Vec::new());
+    for (at, hour) in hours.iter().enumerate().rev() {
+        let midnight = hour - hour % DAY_HOURS;
+        if hours[..at].iter().any(|older| (midnight..*hour).contains(older)) {
+            continue;
+        }
+        if later.iter().any(|next| (midnight..=*hour).contains(&(next - DAY_HOURS))) {
+            left -= 1;
+            later.clear();
+        }
+        if left == 0 {
+            break;
+        }
+        kept.push(at);
+        later.extend((*hour <= now).then_some(*hour));
+    }
+    kept
+}
+
+#[cfg(test)]
+mod tests {
+    use super::expired;
+
+    /// What is left of these snapshots after runs whose clocks show these hours.
+    fn run(hours: &mut Vec<i64>, keep: (u8, u8), runs: impl IntoIterator<Item = i64>) {
+        for hour in runs {
+            hours.extend((!hours.contains(&hour)).then_some(hour));
+            // The timer runs several times in an hour.
+            for _ in 0..2 {
+                expired(hours, keep.0, keep.1)
+                    .into_iter()
+                    .rev()
+                    .for_each(|at| _ = hours.remove(at));
+            }
+        }
+    }
+
+    fn kept(keep: (u8, u8), runs: impl IntoIterator<Item = i64>) -> Vec<i64> {
+        let mut hours = Vec::new();
+        run(&mut hours, keep, runs);
+        hours
+    }
+
+    #[test]
+    fn newest_hours_and_first_of_newest_days_stay() {
+        assert_eq!(kept((3, 2), 0..80), [48, 72, 77, 78, 79]);
+        assert_eq!(kept((3, 2), (1..80).step_by(6)), [49, 67, 73, 79]);
+        assert_eq!(kept((2, 0), 0..80), [78, 79]);
+        assert_eq!(kept((0, 2), [3, 24, 48, 72]), [48, 72]);
+    }
+
+    #[test]
+    fn hosts_that_are_off_at_night_expire_snapshots() {
+        let office_hours = (0..2400).filter(|hour| (8..18).contains(&(hour % 24)));
+        let hours = kept((24, 14), office_hours.filter(|hour| hour / 24 % 7 < 5));
+        assert!((35..48).contains(&hours.len()), "{hours:?}");
+    }
+
+    #[test]
+    fn wrong_clock_expires_nothing_and_its_snapshots_expire_in_turn() {
+        let (keep, wrong) = ((3, 2), [9000, 5, 20_000, 30_000]);
+        assert_eq!(kept(keep, (0..80).chain(wrong)), [kept(keep, 0..80), wrong.to_vec()].concat());
+        assert_eq!(kept(keep, (0..80).chain(wrong).chain(80..150)), kept(keep, 0..150));
+    }
+
+    /// Runs a clock that is wrong for `duration` hours, by various offsets and from various hours:
+    /// alone, and before or after a right one. No older snapshot may go over `early` hours sooner.
+    fn check_wrong_clocks(duration: i64, early: i64) {
+        let keep = (24, 4);
+        for start in [24_000, 24_002, 24_012, 24_023] {
+            let before = kept(keep, start - 120..=start);
+            for offset in [-9000, -30, -1, 2, 5, 23, 24, 25, 47, 9000] {
+                for clocks in [&[offset][..], &[0, offset], &[offset, 0]] {
+                    let (mut right, mut hours) = (before.clone(), before.clone());
+                    run(&mut right, keep, start..start + early);
+                    for now in start..start + 100 {
+                        let used = if now < start + duration { clocks } else { &[0] };
+                        run(&mut right, keep, [now + early]);
+                        run(&mut hours, keep, used.iter().map(|it| now + it));
+                        let lost = right.iter().find(|it| **it <= start && !hours.contains(it));
+                        assert_eq!(lost, None, "{clocks:?} from {start}, at {now}: {hours:?}");
+                        assert!(hours.len() <= 3 * before.len(), "{clocks:?}: {hours:?}");
+                    }
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn clock_that_is_corrected_within_a_day_expires_nothing() {
+        [1, 5, 23].into_iter().for_each(|duration| check_wrong_clocks(duration, 0));
+    }
+
+    #[test]
+    fn clock_that_stays_wrong_gains_at_most_a_day() {
+        check_wrong_clocks(100, 24);
+    }
+}
