@@ -71,6 +71,7 @@ mod client;
 pub mod coherence;
 pub mod continuity;
 mod control;
+mod data_log;
 pub mod disks;
 mod dispatch;
 mod inbox;
@@ -92,6 +93,7 @@ pub use control::status::{
     PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR, SYNC_POLICY_XATTR,
     VolumeStatus,
 };
+pub use data_log::DataLog;
 pub use dispatch::{Busy, Dispatcher};
 pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;

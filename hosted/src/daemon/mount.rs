@@ -30,7 +30,6 @@ pub(crate) mod existing;
 pub(crate) mod follow;
 pub(crate) mod inheritance;
 mod messages;
-mod mismatch_log;
 mod phases;
 mod predecessors;
 mod program;

@@ -29,7 +29,9 @@ use listings::{Listing, Listings};
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneOp;
-use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
+use outrider_core::client::op::{
+    Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId, WriteAt,
+};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
@@ -168,6 +170,14 @@ pub struct Tracked {
     changed_dirs: [Option<Ino>; 2],
     changed_file: Option<Ino>,
     resize: Option<resizes::Step>,
+    is_mapped: bool,
+}
+
+impl Tracked {
+    /// The file whose mapped pages the request writes back.
+    pub(super) fn mapped_file(&self) -> Option<Ino> {
+        self.changed_file.filter(|_| self.is_mapped)
+    }
 }
 
 /// What a reply must [wait for](Coherence::await_delay) before it is written.
@@ -250,7 +260,8 @@ impl Coherence {
             _ => Listing::None,
         };
         let changed_dirs = op.changed_dirs();
-        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize }
+        let is_mapped = matches!(op, Op::Write { at: WriteAt::Mapped(_), .. });
+        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize, is_mapped }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or

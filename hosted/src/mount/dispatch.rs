@@ -25,6 +25,7 @@
 //!
 //! The [parent module](super) has the invariants and the lock order.
 
+use super::DataLog;
 use super::atime::AtimeQueue;
 use super::blocking_pool::BlockingPool;
 use super::buffers::{BufferPool, PoolBuf};
@@ -121,6 +122,7 @@ pub struct Dispatcher<H: ClientHandle> {
     filler: Filler,
     own_listing: OwnListing,
     failed_writes: FailedWrites,
+    data_log: Mutex<DataLog>,
     lock_holders: LockHolders,
     disks: DiskExports,
     coherence: Coherence,
@@ -165,6 +167,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             filler,
             own_listing: OwnListing::default(),
             failed_writes: FailedWrites::default(),
+            data_log: Mutex::default(),
             lock_holders: LockHolders::default(),
             disks: DiskExports::default(),
             coherence: Coherence::default(),

@@ -10,7 +10,6 @@
 //!   `io_deadline` under that lease.
 
 use super::Requests;
-use super::mismatch_log::MismatchLog;
 use super::status::{Shared, Status};
 use super::watchdog_feed::WatchdogFeed;
 use crate::daemon::syncfs::SyncQueue;
@@ -20,7 +19,7 @@ use outrider_core::format::bad_block::BadBlock;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::rejoin::Task;
-use outrider_hosted::mount::{IoDeadline, LimitLog, MountNode, PoolBuf};
+use outrider_hosted::mount::{DataLog, IoDeadline, LimitLog, MountNode, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::platform::reservation::Keeper;
@@ -52,7 +51,7 @@ pub(super) struct MountDriver {
     /// That timeout has expired.
     is_failing: bool,
     limits: LimitLog,
-    mismatches: MismatchLog,
+    mismatches: DataLog,
     /// Lines about limits, to be logged outside the node's lock.
     warnings: Vec<String>,
     syncs: SyncQueue,
@@ -81,7 +80,7 @@ impl MountDriver {
             no_server_since: None,
             is_failing: false,
             limits: LimitLog::default(),
-            mismatches: MismatchLog::default(),
+            mismatches: DataLog::default(),
             warnings: Vec::new(),
             keeper: None,
             syncs,
@@ -108,7 +107,7 @@ impl Owner<MountNode> for MountDriver {
         self.warnings.extend(reached.filter_map(|reached| self.limits.line(now, reached)));
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
         let corrupt = std::iter::from_fn(|| node.poll_mismatch());
-        self.warnings.extend(corrupt.filter_map(|mismatch| self.mismatches.line(now, mismatch)));
+        self.warnings.extend(corrupt.filter_map(|it| self.mismatches.mismatch(now, it)));
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),

@@ -86,6 +86,7 @@ impl Dispatcher<Handle<MountNode>> {
             threads: _,
             failing: _,
             stats: _,
+            data_log: _,
         } = self;
         let (Some(replies), Some(kernel)) = (replies.get(), kernel.get()) else {
             return Err(Busy::Client(Obstacle::Ended));

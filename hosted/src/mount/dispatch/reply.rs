@@ -3,10 +3,13 @@
 use super::pending::{Pending, RequestKind, Signal};
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Replies;
+use crate::fuse::errno;
 use crate::mount::buffers::PoolBuf;
+use crate::mount::coherence::Kernel;
 use crate::mount::coherence::{Outcome, block_on};
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
+use crate::sys::log;
 use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
 use std::io::IoSlice;
 
@@ -80,6 +83,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let result = result.map_err(|error| self.kernel_error(error, &pending));
             let tracked = std::mem::take(&mut pending.tracked);
+            if let (Some(ino), Err(error)) = (tracked.mapped_file(), result) {
+                let line = locked(&self.data_log).lost_stores(kernel.now(), ino, errno(error));
+                line.inspect(|line| log::warn(line));
+            }
             let bytes =
                 op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let outcome = Outcome { result: &result, listing: bytes, ttl };

@@ -1,0 +1,55 @@
+//! Log lines for corrupt or lost file data, at most [`LINES_MAX`] a minute.
+
+use outrider_core::client::op::checksums::Mismatch;
+use outrider_core::format::Ino;
+use outrider_hal::Instant;
+use rustix::io::Errno;
+use std::time::Duration;
+
+const LINES_MAX: u64 = 10;
+
+/// The end of the current minute, and the events in it.
+#[derive(Debug, Default)]
+pub struct DataLog {
+    until: Instant,
+    count: u64,
+}
+
+impl DataLog {
+    /// The line for a read of corrupt data, unless there were too many.
+    pub fn mismatch(&mut self, now: Instant, mismatch: Mismatch) -> Option<String> {
+        let (ino, Mismatch { at, blkno, .. }) = (mismatch.ino.0, mismatch);
+        self.admit(now).map(|rest| {
+            format!(
+                "checksum mismatch in inode {ino} at offset {at} (device block {blkno}); reads \
+                 there fail with EIO. outrider ino-path {ino} MOUNT names the file, and outrider \
+                 scrub --data MOUNT finds all corrupt files{rest}"
+            )
+        })
+    }
+
+    /// Likewise for a failed write-back, of which a program that has closed the file never learns.
+    pub(super) fn lost_stores(
+        &mut self,
+        now: Instant,
+        Ino(ino): Ino,
+        why: Errno,
+    ) -> Option<String> {
+        self.admit(now).map(|rest| {
+            format!(
+                "stores through a mapping of inode {ino} are lost: {why}. outrider ino-path {ino} \
+                 MOUNT names the file{rest}"
+            )
+        })
+    }
+
+    /// Counts an event. Returns the end of its line, if it gets one.
+    fn admit(&mut self, now: Instant) -> Option<&'static str> {
+        if self.until <= now {
+            *self = DataLog { until: now.plus(Duration::from_secs(60)), count: 0 };
+        }
+        self.count += 1;
+        let rest = if self.count == LINES_MAX { ". No more are logged in this minute" } else { "" };
+        (self.count <= LINES_MAX).then_some(rest)
+    }
+}
