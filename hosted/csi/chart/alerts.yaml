@@ -20,7 +20,8 @@ groups:
         expr: outrider_free_bytes / outrider_volume_bytes < 0.05
         for: 10m
       - alert: OutriderSnapshotOverdue
-        expr: time() - (outrider_snapshot_timestamp_seconds > 0) > 26 * 3600
+        expr: time() - (max_over_time(outrider_snapshot_timestamp_seconds[7d]) > 0) > 26 * 3600
+          and outrider_snapshot_timestamp_seconds
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
       - alert: OutriderBadBlockNotHealed
