@@ -185,6 +185,17 @@ fn undefer() -> io::Result<()> {
     Ok(SigSet::from_iter(SHUTDOWN).thread_unblock()?)
 }
 
+/// Runs `act` with the signals blocked. One that arrives meanwhile takes effect afterwards.
+///
+/// # Errors
+///
+/// If the system refuses.
+pub fn deferred<T>(act: impl FnOnce() -> T) -> io::Result<T> {
+    defer()?;
+    let result = act();
+    undefer().map(|()| result)
+}
+
 /// Runs `act` with the signals unblocked, on a thread that [defers](defer) them.
 ///
 /// # Errors

@@ -17,6 +17,7 @@ use outrider_api::{Errno, Error, Volume};
 use outrider_core::crc32c::crc32c;
 use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::platform::clock::Polling;
+use outrider_hosted::sys::signals;
 use rustix::fs::{self, AtFlags, FileType, FlockOperation, Mode, OFlags, RenameFlags};
 use std::collections::BTreeSet;
 use std::ffi::OsStr;
@@ -57,7 +58,8 @@ pub(super) fn clone(options: &Options) -> Result<()> {
     // A program may have begun to use the target during the build.
     let built = check().and_then(|()| staging.build(&volume, &source)).and_then(|()| check());
     let published = built.and_then(|()| match kept {
-        Some(target) => staging.replace_entries(target),
+        Some(target) => signals::deferred(|| staging.replace_entries(target))
+            .map_err(|error| error.to_string())?,
         None => rename(&staging.dir, TREE.as_ref(), &dir, name, target.is_some()),
     });
     let removed = home.while_writable(|| staging.remove(home));

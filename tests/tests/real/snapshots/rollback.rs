@@ -148,5 +148,8 @@ fn replacement_that_is_killed_at_each_stage_leaves_whole_files_and_can_be_repeat
         }
         site.sh("$O quota set one/dir --bytes 10M");
     }
+    let script = format!("strace --inject=renameat2:signal=TERM:when=1 {ROLL_BACK}");
+    site.sh(&format!("echo new | tee one/dir/a one/dir/b; {script} 2>&1 | grep 'by SIGTERM'"));
+    assert_eq!(site.sh("cat one/dir/*; stat -c %a one/dir"), "old\nold\n777\n");
     site.finish();
 }
