@@ -152,6 +152,9 @@ pub(crate) fn run(mut options: Options) -> Result<(), Failure> {
         Action::Prune { prefix, keep, wait, .. } => {
             let mut all = snapshots.list()?;
             all.retain(|it| is_ready(it) && it.spec.name.as_str().starts_with(&prefix));
+            if all.is_empty() {
+                log::warn(&format!("no snapshot's name begins with {prefix:?}"));
+            }
             expire(&mut snapshots, &all[..all.len().saturating_sub(keep)], wait)
         }
         Action::Auto { schedule, how, .. } => schedule.run(&mut snapshots, &how),
