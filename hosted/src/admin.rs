@@ -15,6 +15,7 @@ pub(crate) mod reachability;
 pub(crate) mod remount;
 pub(crate) mod retries;
 pub(crate) mod settings;
+pub(crate) mod snapshot_files;
 pub(crate) mod snapshots;
 mod throttle;
 pub(crate) mod unmount;

@@ -101,6 +101,21 @@ impl Files {
         })
     }
 
+    pub(crate) fn verify_range(
+        &self,
+        ino: Ino,
+        bytes: Range<u64>,
+        found: &mut Found,
+    ) -> Result<()> {
+        self.walk(ino, bytes, Verify, found)
+    }
+
+    /// The bytes of data in a range that have checksums.
+    pub(crate) fn protected(&self, ino: Ino, bytes: Range<u64>) -> Result<u64> {
+        let mut found = Found::default();
+        self.walk(ino, bytes, Show, &mut found).map(|()| found.protected)
+    }
+
     /// With `idle_s`, this skips an inode that is excluded, is locked, or has changed in that time.
     pub(crate) fn add(
         &self,

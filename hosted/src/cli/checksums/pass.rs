@@ -6,6 +6,7 @@
 //! * As text, a problem is printed when it is found, so an interrupted pass loses none.
 
 use crate::admin::checksums::{Files, Found};
+use crate::admin::snapshot_files::PathFinder;
 use crate::cli::check::ERRORS;
 use crate::cli::ino_path::with_paths;
 use crate::cli::output;
@@ -29,12 +30,16 @@ use std::time::Duration;
 const THREADS: usize = 4;
 
 /// A set of inodes, as a sparse bitmap.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(in crate::cli) struct Inodes(BTreeMap<u64, u64>);
 
 impl Inodes {
     pub(in crate::cli) fn insert(&mut self, ino: Ino) {
         *self.0.entry(ino.0 / 64).or_default() |= 1 << (ino.0 % 64);
+    }
+
+    pub(in crate::cli) fn contains(&self, ino: Ino) -> bool {
+        self.0.get(&(ino.0 / 64)).is_some_and(|word| word >> (ino.0 % 64) & 1 == 1)
     }
 
     fn iter(&self) -> impl Iterator<Item = Ino> {
@@ -69,12 +74,29 @@ pub(in crate::cli) struct Pass {
     bad: u64,
     failed: u64,
     problems: Vec<Value>,
+    reported: Inodes,
+    finder: PathFinder,
 }
 
 impl Pass {
     pub(in crate::cli) fn new(is_json: bool) -> Pass {
-        let (files, totals, bad, failed, problems) = Default::default();
-        Pass { is_json, progress: Progress::new(), files, totals, bad, failed, problems }
+        let (files, totals, bad, failed, problems, reported, finder) = Default::default();
+        Pass {
+            is_json,
+            progress: Progress::new(),
+            files,
+            totals,
+            bad,
+            failed,
+            problems,
+            reported,
+            finder,
+        }
+    }
+
+    /// The inodes with bad data or an error.
+    pub(in crate::cli) fn reported(&self) -> &Inodes {
+        &self.reported
     }
 
     /// Does `work` on each file, in the order of their numbers. `on_progress` gets the lowest
@@ -123,7 +145,7 @@ impl Pass {
     }
 
     /// Records the result for one inode.
-    pub(super) fn note(
+    pub(in crate::cli) fn note(
         &mut self,
         files: &Files,
         ino: Ino,
@@ -146,8 +168,9 @@ impl Pass {
         if found.is_sound() && error.is_none() {
             return Ok(());
         }
+        self.reported.insert(ino);
         // If its paths cannot be read, its number still names it.
-        let paths = volume.paths(ino).unwrap_or_default();
+        let paths = self.finder.paths(volume, ino).unwrap_or_default();
         let mut value = with_paths(json!({ "ino": ino.0, "error": error }), &paths);
         let mut text = format!("inode {}\n", ino.0);
         text.extend(paths.iter().map(|path| format!("  path: {}\n", plain(path.display()))));

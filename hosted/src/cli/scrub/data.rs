@@ -7,7 +7,7 @@
 //! * Such a scrub can take weeks, so it records its position. Other hosts leave the data to it
 //!   meanwhile, and the next one continues there after an interruption.
 
-use super::Options;
+use super::{Options, held};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
@@ -88,12 +88,14 @@ pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Fai
             Some(result) => result,
         }
     };
-    pass.run(files, &inodes, work, |at| {
+    let mut on_progress = |at| {
         if recorded_at.elapsed() >= RECORD_INTERVAL {
             record(format!("{} {at}", clock_ms()));
             recorded_at = Instant::now();
         }
-    })?;
+    };
+    pass.run(files, &inodes, work, &mut on_progress)?;
+    held::scrub(files, &mut pass, from, on_progress)?;
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
     pass.finish(OPERATIONAL_ERROR)

@@ -1,0 +1,125 @@
+//! The part of a scrub that verifies the data that only snapshots have.
+//!
+//! # Invariants
+//!
+//! * It follows the live files, and takes the snapshots from the oldest on. That is the order of
+//!   their inode numbers, so one number is the position of the whole scrub.
+//! * A range is left out only if a version of its file that came earlier in that order has the same
+//!   blocks there, and as many checksums, and was sound. So each corrupt version is reported.
+
+use crate::admin::checksums::{Files, Found};
+use crate::admin::snapshot_files;
+use crate::cli::checksums::pass::{Inodes, Pass, failure};
+use crate::failure::Failure;
+use outrider_api::checksums::Unit;
+use outrider_api::{BLOCK_BYTES, Error, Extent, ExtentKind, FileKind, Ino, ROOT};
+use std::ops::Range;
+
+const UNIT_BYTES: u64 = Unit::Large.bytes();
+
+/// Adds the snapshots' files from this inode on to a pass.
+pub(super) fn scrub(
+    files: &Files,
+    pass: &mut Pass,
+    from: u64,
+    mut on_progress: impl FnMut(u64),
+) -> Result<(), Failure> {
+    let tops = snapshot_files::tops(&files.volume).map_err(failure(files.volume.path()))?;
+    let mut earlier = (ROOT, Inodes::default());
+    for (top, _) in &tops[tops.partition_point(|(top, _)| top.0 <= from).saturating_sub(1)..] {
+        let mut inodes = Inodes::default();
+        for (dir, listed) in snapshot_files::walk(&files.volume, *top) {
+            on_progress(top.0.max(from));
+            for (ino, _, kind) in listed.iter().flatten() {
+                if *kind == FileKind::Regular && ino.0 >= from {
+                    inodes.insert(*ino);
+                }
+            }
+            pass.note(files, dir, listed.map(drop), &Found::default())?;
+        }
+        let reported = pass.reported().clone();
+        let work = |ino: Ino, found: &mut Found| {
+            let [live, older] = [ROOT, earlier.0].map(|it| Ino(it.0 + (ino.0 - top.0)));
+            let versions = [Some(live), earlier.1.contains(older).then_some(older)];
+            verify(
+                files,
+                ino,
+                versions.into_iter().flatten().filter(|it| !reported.contains(*it)),
+                found,
+            )
+        };
+        pass.run(files, &inodes, work, &mut on_progress)?;
+        earlier = (*top, inodes);
+    }
+    Ok(())
+}
+
+/// Verifies the data of a file that none of these other versions covers.
+fn verify(
+    files: &Files,
+    ino: Ino,
+    versions: impl Iterator<Item = Ino>,
+    found: &mut Found,
+) -> Result<(), Error> {
+    let mut left = files.volume.extents(ino)?;
+    left.retain(|it| it.kind == ExtentKind::Online);
+    for version in versions {
+        // After an error, which includes a deleted version, this file's own data is read.
+        let covers = |blocks: Range<u64>| {
+            let protected =
+                |it| files.protected(it, blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES);
+            matches!([ino, version].map(protected), [Ok(own), Ok(other)] if other >= own)
+        };
+        if !left.is_empty()
+            && let Ok(known) = files.volume.extents(version)
+        {
+            left = subtract(&left, &known, covers);
+        }
+    }
+    ranges(&left).into_iter().try_for_each(|bytes| files.verify_range(ino, bytes, found))
+}
+
+fn end(extent: &Extent) -> u64 {
+    extent.block + extent.blocks
+}
+
+/// The parts of `extents` that `known` does not map to the same blocks, or that `covers` rejects.
+fn subtract(
+    extents: &[Extent],
+    known: &[Extent],
+    covers: impl Fn(Range<u64>) -> bool,
+) -> Vec<Extent> {
+    let shift = |it: &Extent| (it.kind, it.device_block.map(|at| at.wrapping_sub(it.block)));
+    let mut left = Vec::new();
+    for extent in extents {
+        let part = |block: u64, end: u64| {
+            let device_block = extent.device_block.map(|at| at + (block - extent.block));
+            (block < end).then(|| Extent { block, blocks: end - block, device_block, ..*extent })
+        };
+        let mut next = extent.block;
+        let later = known[known.partition_point(|it| end(it) <= next)..].iter();
+        for other in later.take_while(|it| it.block < end(extent)) {
+            let both = other.block.max(next)..end(other).min(end(extent));
+            if shift(other) == shift(extent) && covers(both.clone()) {
+                left.extend(part(next, both.start));
+                next = both.end;
+            }
+        }
+        left.extend(part(next, end(extent)));
+    }
+    left
+}
+
+/// The bytes of these extents, widened to the largest unit of a checksum and merged.
+fn ranges(extents: &[Extent]) -> Vec<Range<u64>> {
+    let mut ranges: Vec<Range<u64>> = Vec::new();
+    for extent in extents {
+        let start = extent.block * BLOCK_BYTES / UNIT_BYTES * UNIT_BYTES;
+        let end = (end(extent) * BLOCK_BYTES).next_multiple_of(UNIT_BYTES);
+        match ranges.last_mut().filter(|last| last.end >= start) {
+            Some(last) => last.end = end,
+            None => ranges.push(start..end),
+        }
+    }
+    ranges
+}
