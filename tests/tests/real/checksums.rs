@@ -41,7 +41,7 @@ pub(crate) fn corrupt(volume: &Volume, name: &str, at: u64, change: impl FnOnce(
 
 /// The mounts `one` and `two`, and outside them the file `good` of 2 MiB.
 pub(crate) struct Site {
-    one: Mount,
+    pub(crate) one: Mount,
     two: Mount,
     server: Process,
     pub(crate) volume: Volume,
@@ -75,7 +75,7 @@ impl Site {
         json!([file["state"], file["unit_bytes"], file["unprotected_bytes"]])
     }
 
-    fn scrub(&self, name: &str, options: &[&str]) -> Value {
+    pub(crate) fn scrub(&self, name: &str, options: &[&str]) -> Value {
         let report = self
             .volume
             .outrider(&[&["scrub", "--data", "--json", "--rate=1T", name], options].concat());

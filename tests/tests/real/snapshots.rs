@@ -7,10 +7,12 @@ mod access;
 mod archiver;
 mod offline;
 mod rollback;
+mod scrub;
 
 use crate::checksums::Site;
 use crate::cli::json::compare;
 use crate::clones::fill;
+use crate::needs::Need;
 use crate::process::until;
 use rustix::process::Signal;
 
@@ -85,6 +87,7 @@ fn auto_and_prune_delete_only_their_own_and_make_room_on_a_full_volume() {
     site.sh("for name in z auto-2020-01-01-00 y2 auto-2020-01-01-01 y1; do
         $O snapshot create one $name; done");
     assert_eq!(site.sh("$O snapshot prune one --prefix y --keep 1"), "deleted y2\n");
+    site.sh("$O snapshot prune one --prefix 'y*' --keep 1 2>&1 | grep 'no snapshot'");
     site.sh("cp good one/b; head -c 30M /dev/zero >one/large");
     let said = site.sh("mkdir -p one/d/.snapshots
         $O snapshot auto one --hourly 1 --daily 0 --at one/d --at one/gone 2>warnings |
@@ -120,5 +123,35 @@ fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
     fill(&site.volume);
     site.fails("$O snapshot auto volume", "less than 5%");
     assert_eq!(site.sh("ls two/.snapshots"), "auto-2020-01-01-00\nmanual\n");
+    site.finish();
+}
+
+#[test]
+fn backup_of_the_manual_reports_failures_and_deletes_only_its_own_snapshot() {
+    let Some(site) = site() else { return };
+    let script = include_str!("../../../docs/backup.md").split("```").nth(1).unwrap();
+    let script = script.split_once('\n').unwrap().1.replace("/data", "one");
+    std::fs::write(site.path("script"), script.replace("outrider", "$O")).unwrap();
+    site.sh("sh script; tar -xOf backup.tar ./dir/a | cmp good; ln -sf /dev/full backup.tar");
+    assert_eq!(site.sh("sh script || echo $?"), "2\n");
+    site.sh("$O snapshot create one backup");
+    site.fails("sh script", "exists already");
+    assert_eq!(site.sh("ls two/.snapshots"), "backup\n");
+    site.finish();
+}
+
+#[test]
+fn mapped_stores_that_find_no_space_are_logged() {
+    let Some(mut site) = site().filter(|_| Need::Python.is_met()) else { return };
+    let ino = site.sh("$O snapshot create one s; stat -c %i one/dir/a");
+    fill(&site.volume);
+    let script = r#"python3 -c 'import mmap, os
+pages = mmap.mmap(os.open("one/dir/a", os.O_RDWR), 0)
+pages[:] = bytes(len(pages)); pages.flush()'"#;
+    site.sh(&format!("{script} 2>&1 | grep 'No space left'"));
+    site.one
+        .process
+        .expect_line(&format!("mapping of inode {} are lost: No space left", ino.trim()));
+    site.sh("cmp good two/.snapshots/s/dir/a");
     site.finish();
 }

@@ -1,0 +1,46 @@
+//! `outrider scrub --data` on a volume with snapshots.
+
+use super::{MIB, site};
+use crate::checksums::{Site, corrupt};
+use serde_json::json;
+
+/// The first path of each file that a scrub reports.
+fn reported(site: &Site, options: &[&str]) -> Vec<String> {
+    let data = site.scrub("two", options);
+    let problems = data["problems"].as_array().unwrap().iter();
+    problems.map(|it| it["paths"][0].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn held_data_is_read_once_and_each_corrupt_version_is_named() {
+    let Some(site) = site() else { return };
+    site.sh(
+        "cp good one/b; $O snapshot create one s --at one/dir; $O snapshot create one t --private
+        dd if=/dev/zero of=one/dir/a bs=512K seek=1 count=1 conv=notrunc; rm one/b
+        $O checksums add one/dir/a; $O snapshot create one u",
+    );
+    assert_eq!(site.scrub("two", &[])["protected_bytes"], 4 * MIB + MIB / 2);
+
+    let flip = |name, at| corrupt(&site.volume, name, at, |block| block[9] ^= 1);
+    for (name, at, paths) in [
+        ("one/.snapshots/s/b", 0, &["s/b", "t/b"][..]),
+        ("one/.snapshots/s/dir/a", MIB - 4096, &["s/dir/a", "t/dir/a"]),
+    ] {
+        flip(name, at);
+        assert_eq!(
+            reported(&site, &[]),
+            Vec::from_iter(paths.iter().map(|it| format!(".snapshots/{it}")))
+        );
+        let from = format!("--from={}", site.sh("stat -c %i one/.snapshots/t").trim());
+        let problems = site.scrub("two", &[&from])["problems"].take();
+        assert_eq!(problems[0]["paths"], json!([format!(".snapshots/{}", paths[1])]));
+        assert_eq!(problems[0]["corrupt"], json!([{ "offset": at, "bytes": 4096 }]));
+        flip(name, at);
+    }
+    flip("one/dir/a", MIB);
+    let all = ["dir/a", ".snapshots/s/dir/a", ".snapshots/t/dir/a", ".snapshots/u/dir/a"];
+    assert_eq!(reported(&site, &[]), all);
+    site.sh("$O checksums off one/dir/a");
+    assert_eq!(reported(&site, &[]), all[1..]);
+    site.finish();
+}
