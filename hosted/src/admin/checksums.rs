@@ -110,10 +110,11 @@ impl Files {
         self.walk(ino, bytes, Verify, found)
     }
 
-    /// The bytes of data in a range that have checksums.
-    pub(crate) fn protected(&self, ino: Ino, bytes: Range<u64>) -> Result<u64> {
+    /// Whether a range has data, and all of it has checksums.
+    pub(crate) fn is_protected(&self, ino: Ino, bytes: Range<u64>) -> Result<bool> {
         let mut found = Found::default();
-        self.walk(ino, bytes, Show, &mut found).map(|()| found.protected)
+        self.walk(ino, bytes, Show, &mut found)
+            .map(|()| found.protected > 0 && found.unprotected == 0)
     }
 
     /// With `idle_s`, this skips an inode that is excluded, is locked, or has changed in that time.

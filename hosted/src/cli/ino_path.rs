@@ -1,6 +1,7 @@
 //! `outrider ino-path`: the paths of an inode.
 
 use super::output;
+use crate::admin::snapshot_files::PathFinder;
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use clap::Args;
@@ -34,8 +35,9 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (volume, ino) = (live_volume_of(&options.path)?, options.ino);
-    let paths = volume.paths(Ino(ino)).map_err(|error| match (error, InoKind::of(Ino(ino))) {
-        (outrider_api::Error::NotOutrider, InoKind::InView) => {
+    let found = PathFinder::default().paths(&volume, Ino(ino));
+    let paths = found.map_err(|error| match (error, InoKind::of(Ino(ino))) {
+        (outrider_api::Error::Stale, InoKind::InView) => {
             Failure::new(format!("inode {ino} is in a snapshot; search there with find -inum"))
         }
         _ => query_failure(volume.path())(error),

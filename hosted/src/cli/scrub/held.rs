@@ -1,11 +1,13 @@
-//! The part of a scrub that verifies the data that only snapshots have.
+//! The part of a scrub that verifies the files of snapshots.
 //!
 //! # Invariants
 //!
 //! * It follows the live files, and takes the snapshots from the oldest on. That is the order of
 //!   their inode numbers, so one number is the position of the whole scrub.
-//! * A range is left out only if a version of its file that came earlier in that order has the same
-//!   blocks there, and as many checksums, and was sound. So each corrupt version is reported.
+//! * A range is left out only if the file's version in the previous snapshot was found sound, and
+//!   has the same blocks there, all with checksums. So each corrupt version is reported.
+//! * A later version proves nothing, nor does the live file: its checksums may have been added
+//!   after the data went bad.
 
 use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files;
@@ -25,7 +27,7 @@ pub(super) fn scrub(
     mut on_progress: impl FnMut(u64),
 ) -> Result<(), Failure> {
     let tops = snapshot_files::tops(&files.volume).map_err(failure(files.volume.path()))?;
-    let mut earlier = (ROOT, Inodes::default());
+    let (mut older_top, mut verified) = (ROOT, Inodes::default());
     for (top, _) in &tops[tops.partition_point(|(top, _)| top.0 <= from).saturating_sub(1)..] {
         let mut inodes = Inodes::default();
         for (dir, listed) in snapshot_files::walk(&files.volume, *top) {
@@ -39,42 +41,27 @@ pub(super) fn scrub(
         }
         let reported = pass.reported().clone();
         let work = |ino: Ino, found: &mut Found| {
-            let [live, older] = [ROOT, earlier.0].map(|it| Ino(it.0 + (ino.0 - top.0)));
-            let versions = [Some(live), earlier.1.contains(older).then_some(older)];
-            verify(
-                files,
-                ino,
-                versions.into_iter().flatten().filter(|it| !reported.contains(*it)),
-                found,
-            )
+            let older = Ino(older_top.0 + (ino.0 - top.0));
+            let is_sound = verified.contains(older) && !reported.contains(older);
+            verify(files, ino, is_sound.then_some(older), found)
         };
         pass.run(files, &inodes, work, &mut on_progress)?;
-        earlier = (*top, inodes);
+        (older_top, verified) = (*top, inodes);
     }
     Ok(())
 }
 
-/// Verifies the data of a file that none of these other versions covers.
-fn verify(
-    files: &Files,
-    ino: Ino,
-    versions: impl Iterator<Item = Ino>,
-    found: &mut Found,
-) -> Result<(), Error> {
+/// Verifies the data of a file that a sound older version does not cover.
+fn verify(files: &Files, ino: Ino, older: Option<Ino>, found: &mut Found) -> Result<(), Error> {
     let mut left = files.volume.extents(ino)?;
     left.retain(|it| it.kind == ExtentKind::Online);
-    for version in versions {
-        // After an error, which includes a deleted version, this file's own data is read.
-        let covers = |blocks: Range<u64>| {
-            let protected =
-                |it| files.protected(it, blocks.start * BLOCK_BYTES..blocks.end * BLOCK_BYTES);
-            matches!([ino, version].map(protected), [Ok(own), Ok(other)] if other >= own)
-        };
-        if !left.is_empty()
-            && let Ok(known) = files.volume.extents(version)
-        {
-            left = subtract(&left, &known, covers);
-        }
+    // After an error, as for a deleted snapshot, this file's own data is read.
+    if let Some(older) = older
+        && let Ok(known) = files.volume.extents(older)
+    {
+        left = subtract(&left, &known, |Range { start, end }| {
+            files.is_protected(older, start * BLOCK_BYTES..end * BLOCK_BYTES) == Ok(true)
+        });
     }
     ranges(&left).into_iter().try_for_each(|bytes| files.verify_range(ino, bytes, found))
 }

@@ -42,7 +42,7 @@ fn snapshot_is_read_only_and_a_user_restores_from_it_by_cloning() {
     site.sh("$O stat s/plain; $O checksums show s/dir/a; df s/ two/.snapshots; flock s/plain true
         ls -laR two/.snapshots; tar -C s --xattrs -cf /dev/zero .");
     site.fails("$O quota set s/dir --bytes 1M", "in a snapshot");
-    site.fails("$O ino-path $(stat -c %i s/dir) two", "in a snapshot");
+    assert_eq!(site.sh("$O ino-path $(stat -c %i s/dir) two"), ".snapshots/s/dir\n");
     for query in ["changes", "statfs", "walk-inodes meta_seq 0 -1", "ino-path 1"] {
         site.fails(&format!("$O {query} s"), "describes the live volume");
     }

@@ -19,7 +19,8 @@ fn held_data_is_read_once_and_each_corrupt_version_is_named() {
         dd if=/dev/zero of=one/dir/a bs=512K seek=1 count=1 conv=notrunc; rm one/b
         $O checksums add one/dir/a; $O snapshot create one u",
     );
-    assert_eq!(site.scrub("two", &[])["protected_bytes"], 4 * MIB + MIB / 2);
+    // The live file, both files of the first snapshot, and the change in the last.
+    assert_eq!(site.scrub("two", &[])["protected_bytes"], 6 * MIB + MIB / 2);
 
     let flip = |name, at| corrupt(&site.volume, name, at, |block| block[9] ^= 1);
     for (name, at, paths) in [
@@ -40,7 +41,8 @@ fn held_data_is_read_once_and_each_corrupt_version_is_named() {
     flip("one/dir/a", MIB);
     let all = ["dir/a", ".snapshots/s/dir/a", ".snapshots/t/dir/a", ".snapshots/u/dir/a"];
     assert_eq!(reported(&site, &[]), all);
-    site.sh("$O checksums off one/dir/a");
+    site.sh("$O checksums off one/dir/a; $O checksums add one/dir/a; $O snapshot create one v");
     assert_eq!(reported(&site, &[]), all[1..]);
+    site.fails("$O ino-path $(stat -c %i one/dir/.snapshots/s/a) two", "find -inum");
     site.finish();
 }
