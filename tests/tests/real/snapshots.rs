@@ -115,6 +115,16 @@ fn auto_warns_of_a_clock_that_is_a_day_ahead_and_keeps_the_daily_snapshots() {
 }
 
 #[test]
+fn snapshots_from_the_future_displace_only_each_other() {
+    let Some(site) = site() else { return };
+    let said = site.sh("for hour in 2020-01-01-00 2200-01-01-00 2200-01-01-01; do
+            $O snapshot create one auto-$hour; done
+        $O snapshot auto one --hourly 1 --daily 0 | grep deleted");
+    assert_eq!(said, "deleted auto-2200-01-01-00\n");
+    site.finish();
+}
+
+#[test]
 fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
     let Some(site) = site() else { return };
     site.sh("head -c 30M /dev/zero >one/large; $O snapshot create one manual; echo 1 >one/small

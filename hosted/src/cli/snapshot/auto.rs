@@ -76,8 +76,9 @@ impl Schedule {
             self.make_room(snapshots).and_then(|()| self.create(snapshots, &how.scheduled()));
         // This is due after a failure too, which may be for their number.
         let (own, hours) = automatic(&snapshots.list()?);
+        let now = snapshots.median_time_s()? / HOUR_S;
         let old: Vec<_> =
-            expired(&hours, self.hourly, self.daily).into_iter().map(|at| own[at]).collect();
+            expired(&hours, now, self.hourly, self.daily).into_iter().map(|at| own[at]).collect();
         created.and(expire(snapshots, &old, false))
     }
 

@@ -1,6 +1,7 @@
 //! The requests about snapshots, which are repeated while the leader is busy or changes.
 
 use crate::admin::connection::{AdminConnection, Target};
+use crate::admin::leader_status::client_infos;
 use crate::admin::retries::{Retries, Setback};
 use crate::admin::snapshots;
 use crate::cli::freeze::{ANSWER_MARGIN, Served};
@@ -12,6 +13,7 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer, Statfs};
 use outrider_hosted::platform::memory::ScratchRegion;
 use outrider_hosted::sys::waiting::Waiting;
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -91,6 +93,18 @@ impl Snapshots {
 
     pub(super) fn space(&mut self) -> Result<Statfs, Failure> {
         self.ask(|connection| connection.space().map(Ok))?.map_err(|error| self.rejected(error))
+    }
+
+    /// The lower median of the times of all hosts with a mount, or else this host's time.
+    pub(super) fn median_time_s(&mut self) -> Result<i64, Failure> {
+        // The first answer tells what the leader supports.
+        let infos = self.ask(|it| it.space().and_then(|_| client_infos(it)).map(Ok))?;
+        let infos = infos.map_err(|error| self.rejected(error))?;
+        let clocks = infos.iter().map(|it| (it.host, it.clock_ms.get())).filter(|(_, ms)| *ms > 0);
+        let mut clocks: Vec<_> = clocks.collect::<BTreeMap<_, _>>().into_values().collect();
+        clocks.sort_unstable();
+        let median = clocks.get(clocks.len().saturating_sub(1) / 2);
+        Ok(median.map_or_else(snapshots::now_s, |ms| (ms / 1000).cast_signed()))
     }
 
     /// Deletes these snapshots, unless they are gone. With `wait`, also awaits their space.

@@ -1,24 +1,36 @@
 //! Which automatic snapshots are kept.
 //!
-//! The only input is the hours in their names, in the order of their creation. Each is a reading of
-//! some host's clock, which may have been wrong.
+//! The hours in their names come in the order of their creation. Each is a reading of some host's
+//! clock, which may have been wrong.
 //!
 //! # Invariants
 //!
-//! * Only newer snapshots displace one. So all hosts agree, and an outage expires nothing.
+//! * Only newer snapshots displace one. So an outage expires nothing.
 //! * An hour has passed if a later snapshot is of the next hour, and a day if the next day's first
 //!   is at most 24 hours later. The pairs that are counted do not overlap, so the same time is
 //!   counted once, however many clocks show it.
 //! * A jump is no elapsed time, and the day that it reaches is not counted while an hourly snapshot
-//!   from before it is kept. After that, nothing tells the jump from an outage.
+//!   from before it is kept.
+//! * A snapshot that is in the future for most hosts displaces none that is in their past. Their
+//!   clocks can only keep more.
 
 /// The hours of a day.
 pub(super) const DAY_HOURS: i64 = 24;
 /// The hours between the runs of a schedule that skips hours, but no day.
 const GAP_HOURS: std::ops::Range<i64> = 2..2 * DAY_HOURS;
 
-/// The positions of the expired ones among snapshots of these hours.
-pub(super) fn expired(hours: &[i64], hourly: u8, daily: u8) -> Vec<usize> {
+/// The positions of the expired ones among snapshots of these hours. For most hosts, the hour is
+/// `now`.
+pub(super) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usize> {
+    let past: Vec<_> = hours.iter().copied().filter(|hour| *hour <= now).collect();
+    let due: Vec<_> = displaced(&past, hourly, daily).into_iter().map(|at| past[at]).collect();
+    let mut expired = displaced(hours, hourly, daily);
+    expired.retain(|at| hours[*at] > now || due.contains(&hours[*at]));
+    expired
+}
+
+/// The positions of those that the later ones displace.
+fn displaced(hours: &[i64], hourly: u8, daily: u8) -> Vec<usize> {
     let (first_hourly, now) = kept_hours(hours, hourly);
     let days = kept_days(hours, daily, now);
     (0..first_hourly).filter(|at| !days.contains(at)).collect()
@@ -76,11 +88,21 @@ mod tests {
 
     /// What is left of these snapshots after runs whose clocks show these hours.
     fn run(hours: &mut Vec<i64>, keep: (u8, u8), runs: impl IntoIterator<Item = i64>) {
+        run_at(hours, keep, None, runs);
+    }
+
+    /// The same while most hosts know the hour `now`.
+    fn run_at(
+        hours: &mut Vec<i64>,
+        keep: (u8, u8),
+        now: Option<i64>,
+        runs: impl IntoIterator<Item = i64>,
+    ) {
         for hour in runs {
             hours.extend((!hours.contains(&hour)).then_some(hour));
             // The timer runs several times in an hour.
             for _ in 0..2 {
-                expired(hours, keep.0, keep.1)
+                expired(hours, now.unwrap_or(hour), keep.0, keep.1)
                     .into_iter()
                     .rev()
                     .for_each(|at| _ = hours.remove(at));
@@ -118,18 +140,24 @@ mod tests {
 
     /// Runs a clock that is wrong for `duration` hours, by various offsets and from various hours:
     /// alone, and before or after a right one. No older snapshot may go over `early` hours sooner.
-    fn check_wrong_clocks(duration: i64, early: i64) {
+    fn check_wrong_clocks(duration: i64, early: i64, is_outvoted: bool) {
         let keep = (24, 4);
         for start in [24_000, 24_002, 24_012, 24_023] {
             let before = kept(keep, start - 120..=start);
-            for offset in [-9000, -30, -1, 2, 5, 23, 24, 25, 47, 9000] {
+            let least = if is_outvoted { 1 } else { 2 };
+            for offset in [-9000, -30, -1, least, 5, 23, 24, 25, 47, 9000] {
                 for clocks in [&[offset][..], &[0, offset], &[offset, 0]] {
                     let (mut right, mut hours) = (before.clone(), before.clone());
                     run(&mut right, keep, start..start + early);
                     for now in start..start + 100 {
                         let used = if now < start + duration { clocks } else { &[0] };
                         run(&mut right, keep, [now + early]);
-                        run(&mut hours, keep, used.iter().map(|it| now + it));
+                        run_at(
+                            &mut hours,
+                            keep,
+                            is_outvoted.then_some(now),
+                            used.iter().map(|it| now + it),
+                        );
                         let lost = right.iter().find(|it| **it <= start && !hours.contains(it));
                         assert_eq!(lost, None, "{clocks:?} from {start}, at {now}: {hours:?}");
                         assert!(hours.len() <= 3 * before.len(), "{clocks:?}: {hours:?}");
@@ -141,11 +169,16 @@ mod tests {
 
     #[test]
     fn clock_that_is_corrected_within_a_day_expires_nothing() {
-        [1, 5, 23].into_iter().for_each(|duration| check_wrong_clocks(duration, 0));
+        [1, 5, 23].into_iter().for_each(|duration| check_wrong_clocks(duration, 0, false));
     }
 
     #[test]
-    fn clock_that_stays_wrong_gains_at_most_a_day() {
-        check_wrong_clocks(100, 24);
+    fn clock_that_stays_wrong_on_most_hosts_gains_at_most_a_day() {
+        check_wrong_clocks(100, 24, false);
+    }
+
+    #[test]
+    fn clock_that_most_hosts_contradict_expires_nothing() {
+        check_wrong_clocks(100, 0, true);
     }
 }
