@@ -100,19 +100,22 @@ mod tests {
     ) {
         for hour in runs {
             hours.extend((!hours.contains(&hour)).then_some(hour));
-            // The timer runs several times in an hour.
-            for _ in 0..2 {
-                expired(hours, now.unwrap_or(hour), keep.0, keep.1)
-                    .into_iter()
-                    .rev()
-                    .for_each(|at| _ = hours.remove(at));
+            let due = |hours: &[i64]| expired(hours, now.unwrap_or(hour), keep.0, keep.1);
+            // After a wrong clock, the timer's next run in the same hour can expire more.
+            while let old @ [_, ..] = &due(hours)[..] {
+                old.iter().rev().for_each(|at| _ = hours.remove(*at));
             }
         }
     }
 
     fn kept(keep: (u8, u8), runs: impl IntoIterator<Item = i64>) -> Vec<i64> {
         let mut hours = Vec::new();
-        run(&mut hours, keep, runs);
+        for hour in runs {
+            hours.push(hour);
+            let due = |hours: &[i64]| expired(hours, hour, keep.0, keep.1);
+            due(&hours).into_iter().rev().for_each(|at| _ = hours.remove(at));
+            assert!(due(&hours).is_empty(), "a second run expires more: {hours:?}");
+        }
         hours
     }
 
