@@ -7,7 +7,7 @@
 //! * With `--all`, a failure on one volume does not keep the others from being scrubbed.
 
 mod data;
-mod held;
+mod snapshots;
 
 use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
 use super::status::names::duration;

@@ -7,7 +7,7 @@
 //! * Such a scrub can take weeks, so it records its position. Other hosts leave the data to it
 //!   meanwhile, and the next one continues there after an interruption.
 
-use super::{Options, held};
+use super::{Options, snapshots};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
@@ -95,7 +95,7 @@ pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Fai
         }
     };
     pass.run(files, &inodes, work, &mut on_progress)?;
-    held::scrub(files, &mut pass, from, on_progress)?;
+    snapshots::scrub(files, &mut pass, from, on_progress)?;
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
     pass.finish(OPERATIONAL_ERROR)

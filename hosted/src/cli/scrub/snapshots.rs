@@ -53,16 +53,14 @@ pub(super) fn scrub(
 
 /// Verifies the data of a file that a sound older version does not cover.
 fn verify(files: &Files, ino: Ino, older: Option<Ino>, found: &mut Found) -> Result<(), Error> {
-    let mut left = files.volume.extents(ino)?;
-    left.retain(|it| it.kind == ExtentKind::Online);
+    let mut own = files.volume.extents(ino)?;
+    own.retain(|it| it.kind == ExtentKind::Online);
     // After an error, as for a deleted snapshot, this file's own data is read.
-    if let Some(older) = older
-        && let Ok(known) = files.volume.extents(older)
-    {
-        left = subtract(&left, &known, |Range { start, end }| {
-            files.is_protected(older, start * BLOCK_BYTES..end * BLOCK_BYTES) == Ok(true)
-        });
-    }
+    let known = older.and_then(|it| files.volume.extents(it).ok()).unwrap_or_default();
+    let left = subtract(&own, &known, |Range { start, end }| {
+        let bytes = start * BLOCK_BYTES..end * BLOCK_BYTES;
+        older.is_some_and(|it| files.is_protected(it, bytes) == Ok(true))
+    });
     ranges(&left).into_iter().try_for_each(|bytes| files.verify_range(ino, bytes, found))
 }
 
@@ -75,34 +73,30 @@ fn subtract(
     extents: &[Extent],
     known: &[Extent],
     covers: impl Fn(Range<u64>) -> bool,
-) -> Vec<Extent> {
+) -> Vec<Range<u64>> {
     let shift = |it: &Extent| (it.kind, it.device_block.map(|at| at.wrapping_sub(it.block)));
     let mut left = Vec::new();
     for extent in extents {
-        let part = |block: u64, end: u64| {
-            let device_block = extent.device_block.map(|at| at + (block - extent.block));
-            (block < end).then(|| Extent { block, blocks: end - block, device_block, ..*extent })
-        };
         let mut next = extent.block;
         let later = known[known.partition_point(|it| end(it) <= next)..].iter();
         for other in later.take_while(|it| it.block < end(extent)) {
             let both = other.block.max(next)..end(other).min(end(extent));
             if shift(other) == shift(extent) && covers(both.clone()) {
-                left.extend(part(next, both.start));
+                left.push(next..both.start);
                 next = both.end;
             }
         }
-        left.extend(part(next, end(extent)));
+        left.push(next..end(extent));
     }
     left
 }
 
-/// The bytes of these extents, widened to the largest unit of a checksum and merged.
-fn ranges(extents: &[Extent]) -> Vec<Range<u64>> {
+/// The bytes of these blocks, widened to the largest unit of a checksum and merged.
+fn ranges(parts: &[Range<u64>]) -> Vec<Range<u64>> {
     let mut ranges: Vec<Range<u64>> = Vec::new();
-    for extent in extents {
-        let start = extent.block * BLOCK_BYTES / UNIT_BYTES * UNIT_BYTES;
-        let end = (end(extent) * BLOCK_BYTES).next_multiple_of(UNIT_BYTES);
+    for blocks in parts.iter().filter(|it| !it.is_empty()) {
+        let start = blocks.start * BLOCK_BYTES / UNIT_BYTES * UNIT_BYTES;
+        let end = (blocks.end * BLOCK_BYTES).next_multiple_of(UNIT_BYTES);
         match ranges.last_mut().filter(|last| last.end >= start) {
             Some(last) => last.end = end,
             None => ranges.push(start..end),
