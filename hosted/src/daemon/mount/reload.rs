@@ -55,6 +55,9 @@ const SYNC_TIMEOUT: Duration = Duration::from_secs(15);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of pauses. Requests are served for [`PAUSE`] after each.
 const ATTEMPTS: u32 = 4;
+/// A pause that ends with waiting requests is repeated, up to this number of pauses in all. On a
+/// full volume, a request can wait 10 s for space, and others wait for its locks.
+const ATTEMPTS_WITH_REQUESTS: u32 = 12;
 /// The limit on the first pause. If only a commit is missing, later ones are multiples of it.
 const PAUSE: Duration = Duration::from_secs(1);
 /// How long an invalidation may run before requests are let through. It doubles each time.
@@ -161,8 +164,9 @@ impl Attempt<'_> {
         let client = self.identify(Purpose::Trial).map_err(system_error)?;
         let bundle = Bundle::of(&client).map_err(system_error)?;
         let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
-        let mut busy = Busy::Client(Obstacle::NoLeader);
-        for attempt in 1..=ATTEMPTS {
+        let (mut attempt, mut attempts) = (0, ATTEMPTS);
+        loop {
+            attempt += 1;
             // The queue does not outlast execve(2).
             log::flush();
             self.sync()?;
@@ -180,12 +184,17 @@ impl Attempt<'_> {
                 let executed = this.execute(&program, check, &trial);
                 executed.map_err(|error| refused(error.to_string()))
             };
-            busy = self.pause(paused_at, attempt, take_over)?;
+            let busy = self.pause(paused_at, attempt.min(ATTEMPTS), take_over)?;
             drop(reservation_commands);
             self.resume();
-            self.sleep(if attempt < ATTEMPTS { PAUSE } else { Duration::ZERO })?;
+            if matches!(busy, Busy::Client(Obstacle::Requests) | Busy::Invalidating | Busy::Disks) {
+                attempts = ATTEMPTS_WITH_REQUESTS.min(attempts + 1);
+            }
+            if attempt == attempts {
+                return self.sleep(Duration::ZERO).map(|()| explain(busy));
+            }
+            self.sleep(PAUSE)?;
         }
-        Ok(explain(busy))
     }
 
     /// Waits for a leader, and makes most changes durable while requests are still served.
@@ -342,8 +351,8 @@ fn explain(busy: Busy) -> String {
         Busy::Client(Obstacle::Ended) => "it is unmounting, or its client has failed; see its log",
         Busy::Client(Obstacle::NoLeader) => "it reaches no server; see outrider status",
         Busy::Client(Obstacle::Requests) | Busy::Invalidating => {
-            "its requests keep waiting, for another host or for the device; see outrider locks, \
-             and try again"
+            "its requests keep waiting, for another host, the device or free space; see outrider \
+             locks and outrider df, and try again"
         }
         Busy::Disks => "an export keeps waiting; see outrider locks and outrider data-waiting",
         Busy::Offline => "a write or truncation waits for offline data; see outrider data-waiting",

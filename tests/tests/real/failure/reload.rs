@@ -173,6 +173,31 @@ fn reloads_under_contended_changes_cause_no_error() {
     volume.check();
 }
 
+/// A paused holder of a lock stands in for a full volume, whose delays vary.
+#[test]
+fn reload_outlasts_a_request_that_waits_for_some_seconds() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let ((one, here), (two, there)) = (volume.mount("one"), volume.mount("two"));
+    fs::write(here.join("file"), "old").unwrap();
+    let (file, mut read) = (File::open(here.join("file")).unwrap(), [0; 3]);
+    let held = File::create(there.join("file")).unwrap();
+    held.write_all_at(b"new", 0).and_then(|()| held.sync_all()).unwrap();
+    drop(held);
+    two.process.signal(Signal::STOP);
+    std::thread::scope(|scope| {
+        scope.spawn(|| file.read_exact_at(&mut read, 0).unwrap());
+        scope.spawn(|| assert_reloads(&here));
+        std::thread::sleep(std::time::Duration::from_secs(9));
+        two.process.signal(Signal::CONT);
+    });
+    assert_eq!(&read, b"new");
+    drop(file);
+    one.stop();
+    two.stop();
+    server.stop();
+}
+
 #[test]
 fn signal_during_a_reload_ends_the_mount() {
     let Some(volume) = Volume::make("64M") else { return };
