@@ -26,6 +26,12 @@ pub(crate) fn tops(volume: &Volume) -> Result<Vec<(Ino, PathBuf)>> {
     Ok(tops)
 }
 
+/// Whether a real entry in the root directory takes the place of the snapshots' directory.
+pub(crate) fn are_hidden(volume: &Volume) -> bool {
+    let entry = volume.path().join(DIRECTORY_NAME).symlink_metadata();
+    entry.is_ok_and(|it| kind_of(&it) == InoKind::Live)
+}
+
 /// Each directory of a tree, with its entries.
 pub(crate) fn walk(volume: &Volume, top: Ino) -> impl Iterator<Item = (Ino, Result<Vec<Entry>>)> {
     // Corrupt metadata could have a cycle.

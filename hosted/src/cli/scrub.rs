@@ -125,7 +125,8 @@ fn scrub(options: &Options, target: &Target) -> Result<u8, Failure> {
 /// Does what `--data` asks for, like [`scrub_metadata`].
 fn scrub_data(options: &Options, target: &Target, value: &mut Value) -> u8 {
     let files = if options.data { data::open(options, target) } else { Ok(None) };
-    match files.and_then(|files| files.map(|files| data::scrub(options, &files)).transpose()) {
+    let scrub = |files| data::scrub(options, &target.device, &files);
+    match files.and_then(|files| files.map(scrub).transpose()) {
         Ok(Some((code, data))) => {
             value["data"] = data;
             code

@@ -10,6 +10,7 @@
 use super::{Options, snapshots};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
+use crate::admin::snapshot_files;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
 use crate::cli::checksums::pass::{Inodes, Pass, failure};
 use crate::cli::{checksums, output};
@@ -56,7 +57,11 @@ pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, 
 }
 
 /// Returns the exit code and the JSON.
-pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Failure> {
+pub(super) fn scrub(
+    options: &Options,
+    device: &Path,
+    files: &Files,
+) -> Result<(u8, Value), Failure> {
     let (volume, failure) = (&files.volume, failure(files.volume.path()));
     let name = format!("the data of {}", plain(volume.path().display()));
     let stored = options.min_age.and_then(|_| volume.getxattr(ROOT, RECORD_XATTR).ok()?);
@@ -66,6 +71,14 @@ pub(super) fn scrub(options: &Options, files: &Files) -> Result<(u8, Value), Fai
     let last_ms = last_ms.filter(|ms| position.is_none() || began_ms.abs_diff(*ms) < RUNNING_MS);
     if options.skips(&name, || last_ms)? {
         return Ok((CLEAN, Value::Null));
+    }
+    if snapshot_files::are_hidden(volume)
+        && DeviceReader::open_with_retries(device)?.volume()?.has_snapshots()
+    {
+        log::warn(&format!(
+            "no snapshot is verified, because a real entry .snapshots in {} hides them; rename it",
+            plain(volume.path().display())
+        ));
     }
     let mut records = options.min_age.is_some();
     let mut record = |text: String| {

@@ -46,3 +46,14 @@ fn held_data_is_read_once_and_each_corrupt_version_is_named() {
     site.fails("$O ino-path $(stat -c %i one/dir/.snapshots/s/a) two", "find -inum");
     site.finish();
 }
+
+#[test]
+fn scrub_warns_of_hidden_snapshots() {
+    let Some(site) = site() else { return };
+    let warns = || site.sh("$O scrub --data one 2>&1").contains("no snapshot is verified");
+    site.sh("mkdir one/.snapshots; $O snapshot create volume s");
+    assert!(warns());
+    site.sh("mv one/.snapshots one/other");
+    assert!(!warns());
+    site.finish();
+}
