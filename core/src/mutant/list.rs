@@ -464,6 +464,8 @@ mutants! {
     DirtyPagesKept,
     /// A local write leaves the cached pages that it bypasses.
     WriteKeepsPages,
+    /// A mapping reads the older data of a page whose write-back found no space.
+    LostPageReadAgain,
     /// A page invalidation waits for a read that waits for the invalidation.
     InvalidationAwaitsBlockedRead,
     /// The kernel keeps a renamed entry after the lock of its new directory was released.

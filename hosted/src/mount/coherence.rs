@@ -26,12 +26,11 @@ use crate::sync::locked;
 use late_drops::LateDrops;
 use listers::Listers;
 use listings::{Listing, Listings};
+use lost_pages::Replaced;
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneOp;
-use outrider_core::client::op::{
-    Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId, WriteAt,
-};
+use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
@@ -44,11 +43,13 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 mod barrier;
+mod byte_ranges;
 pub(super) mod failed_writes;
 mod late_drops;
 mod linux;
 mod listers;
 mod listings;
+mod lost_pages;
 mod metadata;
 mod pages;
 mod records;
@@ -170,13 +171,13 @@ pub struct Tracked {
     changed_dirs: [Option<Ino>; 2],
     changed_file: Option<Ino>,
     resize: Option<resizes::Step>,
-    is_mapped: bool,
+    replaced: Option<Replaced>,
 }
 
 impl Tracked {
     /// The file whose mapped pages the request writes back.
     pub(super) fn mapped_file(&self) -> Option<Ino> {
-        self.changed_file.filter(|_| self.is_mapped)
+        self.changed_file.filter(|_| matches!(self.replaced, Some(Replaced::WrittenBack(_))))
     }
 }
 
@@ -260,8 +261,8 @@ impl Coherence {
             _ => Listing::None,
         };
         let changed_dirs = op.changed_dirs();
-        let is_mapped = matches!(op, Op::Write { at: WriteAt::Mapped(_), .. });
-        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize, is_mapped }
+        let replaced = Replaced::by(op);
+        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize, replaced }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
@@ -318,6 +319,12 @@ impl Coherence {
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
             Role::None | Role::Opens(..) | Role::Queued(_) => {}
         }
+    }
+
+    /// Whether a request must fail, because it would replace lost stores with older data.
+    pub fn reads_lost_page(&self, op: &Op) -> bool {
+        let Op::ReadPages { ino, at, len, .. } = *op else { return false };
+        locked(&self.pages).lost(ino).is_some_and(|lost| lost.has_any(at, len))
     }
 
     /// Whether the kernel may have pages of a file.
@@ -377,6 +384,11 @@ impl Coherence {
             };
             Some(locked(&self.pages).open((ino, handle), access, most))
         };
+        if let Some((ino, replaced)) = tracked.changed_file.zip(tracked.replaced.clone())
+            && let Some(lost) = locked(&self.pages).lost(ino)
+        {
+            lost.note(replaced, outcome.result);
+        }
         let (mut caching, mut actions) = (None, Vec::new());
         match (tracked.role, outcome.result) {
             (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {

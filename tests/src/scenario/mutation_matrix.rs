@@ -387,6 +387,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | MergedWriteIsOverwrite
         | TwoWritesOfBlockInFlight
         | PatchInFlightDropped => Test("write_behind_mutants_are_caught"),
+        LostPageReadAgain => Test("lost_page_read_again_caught"),
         LateListingDropIgnored => Test("late_listing_drop_mutant_caught"),
         TransactionBeforeFlush => Test("missing_flush_mutants_are_caught"),
         ReparentLeftToKernel

@@ -5,6 +5,7 @@
 
 mod access;
 mod archiver;
+mod mappings;
 mod offline;
 mod rollback;
 mod scrub;
@@ -12,7 +13,6 @@ mod scrub;
 use crate::checksums::Site;
 use crate::cli::json::compare;
 use crate::clones::fill;
-use crate::needs::Need;
 use crate::process::until;
 use rustix::process::Signal;
 
@@ -147,21 +147,5 @@ fn backup_of_the_manual_reports_failures_and_deletes_only_its_own_snapshot() {
     site.sh("$O snapshot create one backup");
     site.fails("sh script", "exists already");
     assert_eq!(site.sh("ls two/.snapshots"), "backup\n");
-    site.finish();
-}
-
-#[test]
-fn mapped_stores_that_find_no_space_are_logged() {
-    let Some(mut site) = site().filter(|_| Need::Python.is_met()) else { return };
-    let ino = site.sh("$O snapshot create one s; stat -c %i one/dir/a");
-    fill(&site.volume);
-    let script = r#"python3 -c 'import mmap, os
-pages = mmap.mmap(os.open("one/dir/a", os.O_RDWR), 0)
-pages[:] = bytes(len(pages)); pages.flush()'"#;
-    site.sh(&format!("{script} 2>&1 | grep 'No space left'"));
-    site.one
-        .process
-        .expect_line(&format!("mapping of inode {} are lost: No space left", ino.trim()));
-    site.sh("cmp good two/.snapshots/s/dir/a");
     site.finish();
 }

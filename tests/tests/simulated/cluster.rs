@@ -10,6 +10,8 @@ pub(crate) mod full_volume;
 pub(crate) mod growth;
 pub(crate) mod leaving;
 pub(crate) mod listings;
+mod lost_pages;
+mod manual_host;
 pub(crate) mod mount;
 pub(crate) mod mount_ops;
 mod offline;

@@ -20,6 +20,8 @@
 //!   invalidation skips the reads that wait for it. When another read arrives, a new attempt
 //!   starts, and the first attempt to finish counts.
 
+use super::byte_ranges::{ALL, overlap, whole_pages, without};
+use super::lost_pages::LostPages;
 use super::{Action, Work};
 use crate::fuse::{Buffer, Caching};
 use crate::mount::coherence::records::{WORD, inodes};
@@ -37,9 +39,6 @@ use std::ops::Range;
 mod cached_inodes;
 #[cfg(test)]
 mod tests;
-
-/// All bytes that a file can have.
-const ALL: Range<u64> = 0..u64::MAX;
 
 /// A request's effect on the page cache.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -139,6 +138,7 @@ struct File {
     /// the file was opened.
     padding: Option<Range<u64>>,
     queue: Vec<Entry>,
+    lost: LostPages,
 }
 
 impl File {
@@ -194,6 +194,9 @@ impl Pages {
         let file = self.files.get_mut(&ino)?;
         let access = file.handles.remove(&handle)?;
         file.counts(access).for_each(|count| *count -= 1);
+        if file.storing == 0 {
+            file.lost = LostPages::default();
+        }
         self.remove_if_unused(ino);
         Some(access)
     }
@@ -228,6 +231,8 @@ impl Pages {
         for (&ino, file) in files {
             let user = |(&handle, &access)| Record::PageUser { ino, handle, access };
             records.extend(file.handles.iter().map(user));
+            let lost = |Range { start, end }| Record::LostPages { ino, start, end };
+            records.extend(file.lost.ranges().map(lost));
         }
     }
 
@@ -242,6 +247,7 @@ impl Pages {
                 self.open((ino, handle), access, Caching::Bypass);
                 self.note_write(ino);
             }
+            Record::LostPages { ino, start, end } => self.file(ino).lost.add(start..end),
             _ => {}
         }
     }
@@ -441,6 +447,11 @@ impl Pages {
         self.unwritten.extend(failed.filter(|ino| self.cached.has(*ino)));
     }
 
+    /// The lost pages of a file, if it can be mapped writable.
+    pub(super) fn lost(&mut self, ino: Ino) -> Option<&mut LostPages> {
+        self.files.get_mut(&ino).filter(|file| file.storing > 0).map(|file| &mut file.lost)
+    }
+
     /// A writer has closed this file. Drops its pages if some differ from the volume.
     pub(super) fn drop_unwritten(&mut self, ino: Ino) -> Option<Action> {
         self.unwritten.remove(&ino).then(|| self.begin(vec![ino], ALL, None))
@@ -528,28 +539,4 @@ impl Pages {
 /// Whether a handle with this access can be mapped writable.
 fn may_store(access: OpenAccess) -> bool {
     matches!(access, OpenAccess::ReadWrite | OpenAccess::ReadAppend)
-}
-
-fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
-    one.start < other.end && other.start < one.end
-}
-
-/// The pages that these bytes are in.
-fn whole_pages(at: u64, len: u32) -> Range<u64> {
-    let page = rustix::param::page_size() as u64;
-    let end = at.saturating_add(len.into()).checked_next_multiple_of(page);
-    at - at % page..end.unwrap_or(ALL.end)
-}
-
-/// The parts of a range that are in no hole.
-fn without(range: &Range<u64>, mut holes: Vec<Range<u64>>) -> Vec<Range<u64>> {
-    holes.sort_unstable_by_key(|hole| hole.start);
-    let (mut left, mut from) = (Vec::new(), range.start);
-    for hole in holes {
-        left.push(from..hole.start.min(range.end));
-        from = from.max(hole.end);
-    }
-    left.push(from..range.end);
-    left.retain(|range| !range.is_empty());
-    left
 }

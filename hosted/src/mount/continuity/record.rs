@@ -57,6 +57,8 @@ outrider_core::reload_records! {
         /// Version 0.3 closes their connections and drops their settings, and refuses it unless
         /// `at_risk`, the number of guests that this could harm, is 0.
         85 => DiskExports { count: u64, at_risk: u64 }
+        /// Bytes of an open file whose stores through a mapping are lost.
+        86 => LostPages { ino: Ino, start: u64, end: u64 }
     }
 }
 

@@ -58,6 +58,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             // The kernel never repeats these, so a rejection would leak the handle.
             Op::Release { .. } | Op::Releasedir { .. } => None,
             Op::Lookup { .. } => self.is_failing().then_some(OpError::Interrupted),
+            _ if self.coherence.reads_lost_page(&request.op) => Some(OpError::Io),
             _ => self.is_failing().then_some(OpError::Io),
         }
     }

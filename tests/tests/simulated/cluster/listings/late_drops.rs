@@ -1,69 +1,22 @@
 //! A lock is released while the kernel still has the listing of an open directory.
 
+use crate::cluster::manual_host::Host;
 use outrider_core::client::op::{Caller, Handle, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::Exclusions;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_hal::Instant;
-use outrider_hosted::fuse::{Caching, Notified};
-use outrider_hosted::mount::coherence::{
-    Action, Coherence, Kernel, Observed, Outcome, PagePolicy, Tracked,
-};
+use outrider_hosted::fuse::Caching;
+use outrider_hosted::mount::coherence::{Action, Outcome, PagePolicy, Tracked};
 use outrider_hosted::mount::continuity::Record;
-use std::cell::{Cell, RefCell};
-use std::io;
-use std::ops::Range;
+use std::cell::RefCell;
 use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 const DIR: Ino = Ino(5);
 const TTL: Duration = Duration::from_secs(3);
-
-/// A mount whose tasks run only when the test says so, and whose kernel never blocks.
-#[derive(Default)]
-struct Host {
-    coherence: Coherence,
-    now: Cell<Instant>,
-}
-
-impl Kernel for Host {
-    fn now(&self) -> Instant {
-        self.now.get()
-    }
-
-    async fn sleep(&self, duration: Duration) {
-        self.now.set(self.now().plus(duration));
-    }
-
-    fn can_expire_entries(&self) -> bool {
-        true
-    }
-
-    async fn expire_entry(&self, _: Ino, _: &[u8]) -> io::Result<Notified> {
-        Ok(Notified::Invalidated)
-    }
-
-    fn invalidate_attributes(&self, _: Ino) -> io::Result<Notified> {
-        Ok(Notified::Invalidated)
-    }
-
-    async fn invalidate_pages(&self, _: Ino, _: Range<u64>) -> io::Result<Notified> {
-        Ok(Notified::Invalidated)
-    }
-
-    fn writes_back_copies(&self) -> bool {
-        false
-    }
-
-    async fn drain_requests(&self) {}
-
-    async fn observe(&self, _: u32) -> Observed {
-        Observed::LeftCall
-    }
-}
 
 impl Host {
     /// A host with a complete listing of [`DIR`] open.

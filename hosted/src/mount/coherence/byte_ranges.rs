@@ -1,0 +1,30 @@
+//! Ranges of the bytes of a file.
+
+use std::ops::Range;
+
+/// All bytes that a file can have.
+pub(super) const ALL: Range<u64> = 0..u64::MAX;
+
+pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
+    one.start < other.end && other.start < one.end
+}
+
+/// The pages that these bytes are in.
+pub(super) fn whole_pages(at: u64, len: u32) -> Range<u64> {
+    let page = rustix::param::page_size() as u64;
+    let end = at.saturating_add(len.into()).checked_next_multiple_of(page);
+    at - at % page..end.unwrap_or(ALL.end)
+}
+
+/// The parts of a range that are in no hole.
+pub(super) fn without(range: &Range<u64>, mut holes: Vec<Range<u64>>) -> Vec<Range<u64>> {
+    holes.sort_unstable_by_key(|hole| hole.start);
+    let (mut left, mut from) = (Vec::new(), range.start);
+    for hole in holes {
+        left.push(from..hole.start.min(range.end));
+        from = from.max(hole.end);
+    }
+    left.push(from..range.end);
+    left.retain(|range| !range.is_empty());
+    left
+}

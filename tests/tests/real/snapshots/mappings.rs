@@ -1,0 +1,82 @@
+//! Stores through a mapping for which there is no space.
+
+use super::site;
+use crate::clones::fill;
+use crate::needs::Need;
+
+/// `meanwhile` has the shell run a command. A child of the program would flush its descriptors.
+const PRELUDE: &str = "import mmap, os, sqlite3, sys
+def meanwhile(command): print(command, flush=True); input()";
+
+/// A script that runs a Python program, and prints its exit status.
+fn python(program: &str) -> String {
+    format!(
+        r#"ulimit -c 0; rm -f done; mkfifo done
+        {{ python3 -c '{PRELUDE}
+{program}' <done && echo echo 0 || echo echo $?; }} | while read -r command; do
+            eval "$command"; (echo >&4) || :
+        done 4>done"#
+    )
+}
+
+#[test]
+fn mapped_stores_that_find_no_space_are_logged() {
+    let Some(mut site) = site().filter(|_| Need::Python.is_met()) else { return };
+    let ino = site.sh("$O snapshot create one s; stat -c %i one/dir/a");
+    fill(&site.volume);
+    let script = r#"python3 -c 'import mmap, os
+pages = mmap.mmap(os.open("one/dir/a", os.O_RDWR), 0)
+pages[:] = bytes(len(pages)); pages.flush()'"#;
+    site.sh(&format!("{script} 2>&1 | grep 'No space left'"));
+    site.one
+        .process
+        .expect_line(&format!("mapping of inode {} are lost: No space left", ino.trim()));
+    site.sh("cmp good two/.snapshots/s/dir/a");
+    site.finish();
+}
+
+#[test]
+fn sqlite_gets_sigbus_and_keeps_its_transactions_if_its_index_is_lost() {
+    let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
+    let open = r#"run = sqlite3.connect("one/dir/db", isolation_level=None).execute"#;
+    let program = format!(
+        r#"{open}
+run("pragma journal_mode=wal"); run("create table t(x)")
+meanwhile("$O snapshot create one s >&2")
+for _ in range(10): run("insert into t values(1)")
+meanwhile("for _ in 1 2 3; do dd if=/dev/zero bs=64K >>one/filler || sync one; done")
+meanwhile("cat two/dir/db-shm >/dev/null; rm one/filler; sync one; $O reload one >&2")
+run("insert into t values(0)")"#
+    );
+    let status = site.sh(&python(&program));
+    let sum =
+        format!(r#"python3 -c 'import sqlite3; {open}; print(*run("select sum(x) from t"))'"#);
+    assert_eq!(site.sh(&sum), "(10,)\n");
+    // The kernel may have written the index back before the volume was full.
+    assert!(["135\n", "0\n"].contains(&&*status), "{status}");
+    site.finish();
+}
+
+#[test]
+fn only_lost_pages_fail_and_only_until_they_are_replaced() {
+    let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
+    site.sh("cp good one/dir/b; cp good one/dir/c; $O snapshot create one s");
+    fill(&site.volume);
+    for (name, then, status) in [
+        ("a", "pages[0]", "135\n"),
+        ("b", r#"meanwhile("$O reload one >&2"); pages[0]"#, "135\n"),
+        ("c", "os.ftruncate(file, 0); os.ftruncate(file, 9); assert pages[0] == 0", "0\n"),
+    ] {
+        let program = format!(
+            r#"file, good = os.open("one/dir/{name}", os.O_RDWR), open("good", "rb").read()
+pages = mmap.mmap(file, 0); pages[:1 << 20] = bytes(1 << 20)
+try: pages.flush(); sys.exit(3)
+except OSError: meanwhile("cat two/dir/{name} >/dev/null")
+assert pages[1 << 20:] == good[1 << 20:] and os.pread(file, 9, 0) == good[:9]
+meanwhile("echo read")
+{then}"#
+        );
+        assert_eq!(site.sh(&python(&program)), format!("read\n{status}"), "{then}");
+    }
+    site.finish();
+}
