@@ -177,7 +177,7 @@ pub struct Tracked {
 impl Tracked {
     /// The file whose mapped pages the request writes back.
     pub(super) fn mapped_file(&self) -> Option<Ino> {
-        self.changed_file.filter(|_| matches!(self.replaced, Some(Replaced::WrittenBack(_))))
+        self.changed_file.filter(|_| matches!(self.replaced, Some(Replaced::WrittenBack { .. })))
     }
 }
 
@@ -293,7 +293,9 @@ impl Coherence {
             {
                 vec![Work::WatchLateWriteBack(id, ino).into(), Action::Submit(id, request)]
             }
-            Role::None | Role::Opens(..) | Role::WritesBack(_) => vec![Action::Submit(id, request)],
+            Role::None | Role::Opens(..) | Role::Flushes(..) | Role::WritesBack(_) => {
+                vec![Action::Submit(id, request)]
+            }
         }
     }
 
@@ -317,7 +319,7 @@ impl Coherence {
         match tracked.role {
             Role::WritesBack(_) if is_paused => locked(&self.pages).end_write_back(id, true),
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
-            Role::None | Role::Opens(..) | Role::Queued(_) => {}
+            Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Queued(_) => {}
         }
     }
 
@@ -325,6 +327,12 @@ impl Coherence {
     pub fn reads_lost_page(&self, op: &Op) -> bool {
         let Op::ReadPages { ino, at, len, .. } = *op else { return false };
         locked(&self.pages).lost(ino).is_some_and(|lost| lost.has_any(at, len))
+    }
+
+    /// Whether a request must report lost stores, although the client has carried it out.
+    pub fn closes_with_lost_stores(&self, tracked: &Tracked) -> bool {
+        let Role::Flushes(ino, handle) = tracked.role else { return false };
+        locked(&self.pages).may_have_lost_stores(ino, handle)
     }
 
     /// Whether the kernel may have pages of a file.
@@ -402,7 +410,7 @@ impl Coherence {
             }
             (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
             (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
-            (Role::None | Role::Opens(..), _) => {}
+            (Role::None | Role::Opens(..) | Role::Flushes(..), _) => {}
         }
         // Only then does the kernel check a directory's attributes before it lists cached pages, so
         // that it stops when the mount does.

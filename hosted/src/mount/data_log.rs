@@ -37,8 +37,8 @@ impl DataLog {
     ) -> Option<String> {
         self.admit(now).map(|rest| {
             format!(
-                "stores through a mapping of inode {ino} are lost: {why}. outrider ino-path {ino} \
-                 MOUNT names the file{rest}"
+                "stores through a mapping of inode {ino} are lost: {why}. Close the file in all \
+                 programs on this host; outrider ino-path {ino} MOUNT names it{rest}"
             )
         })
     }

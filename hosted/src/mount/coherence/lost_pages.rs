@@ -9,7 +9,10 @@
 //!
 //! * A lost page is not read into the page cache, through any handle: all mappings share it. So an
 //!   access sees the stores or gets SIGBUS.
-//! * It stays lost until this host replaces all of it, or has no handle left that can store.
+//! * It stays lost until this host replaces all of it, or has no handle left. A reader may have
+//!   seen the stores, and it keeps SQLite from rebuilding the index.
+//! * Meanwhile each close of a descriptor that can store fails. The kernel reports the error only
+//!   to the first close or read, which can be another program's.
 
 use super::byte_ranges::{ALL, whole_pages};
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
@@ -23,8 +26,8 @@ const RANGES_MAX: usize = 1024;
 /// The bytes of a file that a request replaces.
 #[derive(Debug, Clone)]
 pub(super) enum Replaced {
-    /// It writes back these pages.
-    WrittenBack(Range<u64>),
+    /// It writes back pages, the last of which may end with the file.
+    WrittenBack { at: u64, len: u32 },
     /// It writes from this offset, as many bytes as its reply says.
     Written(u64),
     /// It removes or zeroes these bytes.
@@ -35,10 +38,9 @@ impl Replaced {
     pub(super) fn by(op: &Op) -> Option<Replaced> {
         use FallocateMode::{PunchHole, Zero, ZeroKeepSize};
         Some(match *op {
-            Op::Write { at: WriteAt::Mapped(at), len, .. } => {
-                Replaced::WrittenBack(whole_pages(at, len))
-            }
+            Op::Write { at: WriteAt::Mapped(at), len, .. } => Replaced::WrittenBack { at, len },
             Op::Write { at: WriteAt::Offset(at) | WriteAt::Disk(at), .. } => Replaced::Written(at),
+            Op::Clone(clone) => Replaced::Written(clone.to),
             Op::Open { how, .. } if how.truncate => Replaced::Discarded(ALL),
             Op::Setattr { ref set, .. } => Replaced::Discarded(set.size?..ALL.end),
             Op::Fallocate { at, len, mode: PunchHole | Zero | ZeroKeepSize, .. } => {
@@ -57,11 +59,13 @@ impl LostPages {
     /// Records the result of a request.
     pub(super) fn note(&mut self, replaced: Replaced, result: &Result<Reply, OpError>) {
         match (replaced, result) {
-            (Replaced::WrittenBack(bytes), Err(OpError::NoSpace | OpError::Quota)) => {
-                self.add(bytes);
+            (Replaced::WrittenBack { at, len }, Err(OpError::NoSpace | OpError::Quota)) => {
+                self.add(at..at.saturating_add(len.into()));
             }
-            (Replaced::WrittenBack(bytes) | Replaced::Discarded(bytes), Ok(_)) => {
-                self.remove(bytes);
+            (Replaced::WrittenBack { at, len }, Ok(_)) => self.remove(whole_pages(at, len)),
+            (Replaced::Discarded(bytes), Ok(_)) => self.remove(bytes),
+            (Replaced::Written(at), Ok(Reply::Offset(len))) => {
+                self.remove(at..at.saturating_add(*len));
             }
             (Replaced::Written(at), Ok(Reply::Count(len))) => {
                 self.remove(at..at.saturating_add((*len).into()));

@@ -51,6 +51,8 @@ pub(super) enum Role {
     Queued(Ino),
     /// It writes back pages of this file, or the kernel holds write-back until it ends.
     WritesBack(Ino),
+    /// It closes one descriptor of this open file.
+    Flushes(Ino, Handle),
 }
 
 impl Role {
@@ -58,6 +60,7 @@ impl Role {
         match op {
             Op::Open { ino, how } => Role::Opens(Some(*ino), how.access),
             Op::Create { how, .. } => Role::Opens(None, how.access),
+            Op::Flush { ino, handle } => Role::Flushes(*ino, *handle),
             Op::Tmpfile { .. } => Role::Opens(None, OpenAccess::ReadWrite),
             Op::Write { ino, at: WriteAt::Mapped(_), .. } => Role::WritesBack(*ino),
             Op::Setattr { ino, set, .. } if set.size.is_some() => Role::WritesBack(*ino),
@@ -194,9 +197,6 @@ impl Pages {
         let file = self.files.get_mut(&ino)?;
         let access = file.handles.remove(&handle)?;
         file.counts(access).for_each(|count| *count -= 1);
-        if file.storing == 0 {
-            file.lost = LostPages::default();
-        }
         self.remove_if_unused(ino);
         Some(access)
     }
@@ -447,9 +447,15 @@ impl Pages {
         self.unwritten.extend(failed.filter(|ino| self.cached.has(*ino)));
     }
 
-    /// The lost pages of a file, if it can be mapped writable.
+    /// The lost pages of a file, if it is open.
     pub(super) fn lost(&mut self, ino: Ino) -> Option<&mut LostPages> {
-        self.files.get_mut(&ino).filter(|file| file.storing > 0).map(|file| &mut file.lost)
+        self.files.get_mut(&ino).map(|file| &mut file.lost)
+    }
+
+    /// Whether stores through this handle may be among the file's lost pages.
+    pub(super) fn may_have_lost_stores(&self, ino: Ino, handle: Handle) -> bool {
+        let file = self.files.get(&ino).filter(|file| file.lost.ranges().next().is_some());
+        file.and_then(|file| file.handles.get(&handle).copied()).is_some_and(may_store)
     }
 
     /// A writer has closed this file. Drops its pages if some differ from the volume.

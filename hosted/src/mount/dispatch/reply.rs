@@ -81,8 +81,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             self.stats.note_reply(timer, &result);
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
-            let result = result.map_err(|error| self.kernel_error(error, &pending));
+            let mut result = result.map_err(|error| self.kernel_error(error, &pending));
             let tracked = std::mem::take(&mut pending.tracked);
+            if self.coherence.closes_with_lost_stores(&tracked) {
+                result = result.and(Err(OpError::Io));
+            }
             if let (Some(ino), Err(error)) = (tracked.mapped_file(), result) {
                 let line = locked(&self.data_log).lost_stores(kernel.now(), ino, errno(error));
                 line.inspect(|line| log::warn(line));

@@ -8,14 +8,14 @@ use crate::needs::Need;
 const PRELUDE: &str = "import mmap, os, sqlite3, sys
 def meanwhile(command): print(command, flush=True); input()";
 
-/// A script that runs a Python program, and prints its exit status.
+/// A script that runs a Python program, and prints its exit status and its errors.
 fn python(program: &str) -> String {
     format!(
         r#"ulimit -c 0; rm -f done; mkfifo done
         {{ python3 -c '{PRELUDE}
-{program}' <done && echo echo 0 || echo echo $?; }} | while read -r command; do
+{program}' <done 2>errors && echo echo 0 || echo echo $?; }} | while read -r command; do
             eval "$command"; (echo >&4) || :
-        done 4>done"#
+        done 4>done; grep -v "Bus error" errors || :"#
     )
 }
 
@@ -60,19 +60,34 @@ run("insert into t values(0)")"#
 #[test]
 fn only_lost_pages_fail_and_only_until_they_are_replaced() {
     let Some(site) = site().filter(|_| Need::Python.is_met()) else { return };
-    site.sh("cp good one/dir/b; cp good one/dir/c; $O snapshot create one s");
+    site.sh("for name in b c d e; do cp good one/dir/$name; done; $O snapshot create one s");
     fill(&site.volume);
     for (name, then, status) in [
-        ("a", "pages[0]", "135\n"),
-        ("b", r#"meanwhile("$O reload one >&2"); pages[0]"#, "135\n"),
-        ("c", "os.ftruncate(file, 0); os.ftruncate(file, 9); assert pages[0] == 0", "0\n"),
+        ("a", "pages[lost]", "135\n"),
+        ("b", r#"meanwhile("$O reload one >&2"); pages[lost]"#, "135\n"),
+        ("c", "os.ftruncate(file, 0); os.ftruncate(file, 1 << 20); assert pages[lost] == 0", "0\n"),
+        (
+            "d",
+            "pages.close()\ntry: os.close(file)\nexcept OSError as it: sys.exit(it.errno)",
+            "5\n",
+        ),
+        (
+            "e",
+            r#"meanwhile("rm one/filler; sync one")
+assert os.copy_file_range(os.open("one/.snapshots/s/dir/e", 0), file, 1 << 20) == 1 << 20
+assert pages[:] == good; pages.close(); os.close(file)"#,
+            "0\n",
+        ),
     ] {
         let program = format!(
             r#"file, good = os.open("one/dir/{name}", os.O_RDWR), open("good", "rb").read()
 pages = mmap.mmap(file, 0); pages[:1 << 20] = bytes(1 << 20)
 try: pages.flush(); sys.exit(3)
 except OSError: meanwhile("cat two/dir/{name} >/dev/null")
-assert pages[1 << 20:] == good[1 << 20:] and os.pread(file, 9, 0) == good[:9]
+assert pages[1 << 20:] == good[1 << 20:]
+# A compaction may have made room for some of the pages.
+lost = next(at for at in range(0, 1 << 20, 4096) if os.pread(file, 9, at) != bytes(9))
+assert os.pread(file, 9, lost) == good[lost:lost + 9]
 meanwhile("echo read")
 {then}"#
         );

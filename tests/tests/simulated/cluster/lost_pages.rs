@@ -48,12 +48,12 @@ fn refused(host: &Host) -> Vec<u64> {
 }
 
 #[test]
-fn pages_stay_lost_through_a_reload_until_the_last_writer_closes() {
+fn pages_stay_lost_through_a_reload_until_the_last_close() {
     for error in [OpError::NoSpace, OpError::Quota] {
         let (old, new, mut records) = (after_failure(error), Host::default(), Vec::new());
         old.coherence.save(old.now(), &mut records);
         records.iter().for_each(|record| new.coherence.restore(record));
-        for handle in WRITERS {
+        for handle in WRITERS.into_iter().chain([READER]) {
             assert_eq!(refused(&new), [1, 2, 3, 4]);
             call(&new, Op::Release { ino: FILE, handle }, Ok(Reply::Empty));
         }
@@ -76,6 +76,8 @@ fn page_is_readable_once_all_of_it_is_replaced() {
         (write(WriteAt::Offset(2 * CHUNK - 1), 1), count(1), &[2, 3, 4]),
         // The file ends within the page.
         (write(WriteAt::Mapped(4 * CHUNK), CHUNK - 1), count(CHUNK - 1), &[2, 3]),
+        (write(WriteAt::Mapped(6 * CHUNK), 9), Err(OpError::NoSpace), &[2, 3, 6]),
+        (write(WriteAt::Offset(6 * CHUNK), 9), count(9), &[2, 3]),
         (fallocate(FallocateMode::Allocate), Ok(Reply::Empty), &[2, 3]),
         (fallocate(FallocateMode::PunchHole), Ok(Reply::Empty), &[]),
     ] {
