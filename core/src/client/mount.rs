@@ -133,6 +133,7 @@ mod write_errors;
 
 pub use config::{MountConfig, MountTiming, StartError};
 pub use counters::Counters;
+pub use device::WRITES_IN_FLIGHT_MAX;
 pub use limits::{LimitsError, MountLimits};
 pub use membership::Refusal;
 pub use reload::Obstacle;

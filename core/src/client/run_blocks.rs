@@ -13,7 +13,7 @@ use zerocopy::transmute;
 /// The tag of the first block's write. The others follow.
 pub(super) const TAG_WRITES: u64 = 1;
 /// Maximum writes in flight.
-const WRITES_MAX: u32 = 32;
+pub(super) const WRITES_MAX: u32 = 32;
 
 /// The write state of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -23,6 +23,7 @@ use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
 use neighbours::Requests;
+use outrider_core::client::mount::WRITES_IN_FLIGHT_MAX;
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use outrider_repair::SharedOverlay;
 use rustix::fs::OFlags;
@@ -41,9 +42,10 @@ mod threads;
 
 pub use geometry::{count_blocks, discard_unit};
 
-/// Most requests queued or in flight.
+/// Most requests queued or in flight. The writes that the barrier holds never fill the queue.
 const QUEUE_DEPTH: usize = 256;
 const _: () = assert!(QUEUE_DEPTH >= outrider_core::server::TRANSFERS_MAX as usize + 32);
+const _: () = assert!(QUEUE_DEPTH >= WRITES_IN_FLIGHT_MAX as usize + 32);
 
 /// The access mode of a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -316,6 +316,7 @@ pub const ALL: &[Script] = &[
     reservations::KEY_REMOVED,
     reservations::PREEMPTED_TWICE,
     reservations::REGISTRATION_LOST,
+    reservations::MANY_WRITES_HELD,
 ];
 
 /// No faults.

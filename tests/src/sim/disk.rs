@@ -386,6 +386,11 @@ impl Disk {
         self.requests.len()
     }
 
+    /// Sets the depth of each host's queue, which the seed draws otherwise.
+    pub fn limit_queues(&mut self, requests: usize) {
+        self.queue_max = requests;
+    }
+
     /// Accepts a request, or returns it if the host's queue is full.
     pub fn submit(
         &mut self,
@@ -396,7 +401,10 @@ impl Disk {
         trace: &mut Trace,
     ) -> Result<RequestId, Command> {
         let owner = self.owner(host);
-        let queued = self.requests.values().filter(|f| f.owner == owner && !f.orphan).count();
+        // A real queue has room beyond all the writes that its node's barrier can hold.
+        let is_held = |id: &RequestId| self.reservations.borrow().is_held(id.0);
+        let own = self.requests.iter().filter(|(_, f)| f.owner == owner && !f.orphan);
+        let queued = own.filter(|(id, _)| !is_held(id)).count();
         if queued >= self.queue_max || (queued > 0 && injector.inject(Fault::DiskQueueFull)) {
             return Err(command);
         }

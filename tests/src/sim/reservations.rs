@@ -195,6 +195,12 @@ impl Reservations {
         self.set_stage(id, stage);
     }
 
+    /// Whether the request waits at its process's write barrier.
+    #[must_use]
+    pub fn is_held(&self, id: u64) -> bool {
+        self.writes.get(&id).is_some_and(|write| write.stage == Stage::Held)
+    }
+
     /// Whether the request would take effect now.
     #[must_use]
     pub fn may_land(&self, id: u64) -> bool {

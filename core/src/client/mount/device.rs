@@ -11,6 +11,7 @@ use super::link::device_check::DeviceCheck;
 use crate::client::journal::Journal;
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
+use crate::client::{compact, run_blocks};
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
 use crate::format::wire::message::AT_ONCE_MAX;
@@ -30,6 +31,14 @@ const TAG_COMPACT: u64 = TAG_DEVICE_CHECK + DeviceCheck::TAGS;
 
 /// Maximum concurrent flushes: the transaction's, the journal's, and one per compaction.
 const FLUSHES_MAX: usize = 2 + AT_ONCE_MAX as usize;
+
+/// The most writes, flushes and discards that a mount has in flight. A write barrier may hold them
+/// all until the leader has answered, so the platform's queue needs room for reads beyond them.
+pub const WRITES_IN_FLIGHT_MAX: u32 = {
+    let (transaction, journal) = (run_blocks::WRITES_MAX, run_blocks::WRITES_MAX + 1);
+    let discard = 1;
+    transaction + journal + compact::IN_FLIGHT_MAX + FLUSHES_MAX as u32 + discard
+};
 
 /// Concurrent flushes.
 #[derive(Debug, Default)]

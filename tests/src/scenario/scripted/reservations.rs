@@ -379,3 +379,16 @@ fn registration_lost() -> Result<(), Violation> {
     stage.require("no term was lost", counted(&stage.world, |it| it.terms_lost) == 0)?;
     stage.crash_and_audit()
 }
+
+/// The barrier holds more writes than the device takes at once. The mount must still reach the
+/// leader, which has to confirm its registration before they can pass.
+pub const MANY_WRITES_HELD: Script =
+    Script { name: "the barrier holds many writes", run: many_writes_held };
+
+fn many_writes_held() -> Result<(), Violation> {
+    let mut stage = start(OTHER_SERVER, false)?;
+    stage.world.disk_mut().limit_queues(1);
+    device(&stage.world, |it| assert!(it.remove(key(0), true)));
+    stage.sync("file")?;
+    stage.require("writes were refused", device(&stage.world, |it| it.conflicts) > 0)
+}
