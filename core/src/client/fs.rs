@@ -360,6 +360,8 @@ impl<'m> Fs<'m> {
             Ok(reply) => Ok(reply),
             Err(Stop::Fail(error)) => Err(error),
             Err(Stop::Wait(wait)) => {
+                let has_lock = !task.held.is_empty() && task.waits.is_none();
+                debug_assert!(has_lock || !task.must_keep_lock(op), "a page read keeps its lock");
                 self.walks.on_wait(task, op, &wait);
                 return Step::Wait(wait);
             }

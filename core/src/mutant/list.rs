@@ -195,6 +195,8 @@ mutants! {
     FrozenLeaderWrites,
     /// A mount freezes without the write-back of mapped pages.
     FreezeIgnoresPages,
+    /// A freeze restarts a page read whose transfer has begun.
+    BegunPageReadRestarted,
     /// A thaw succeeds without the confirmation of the mounts.
     ThawIgnoresMounts,
     /// A thaw without a token succeeds although an earlier one has ended the freeze.

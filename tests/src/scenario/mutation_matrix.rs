@@ -270,6 +270,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         AclNotRecorded => Seed(&coherence::SCENARIO, 2),
         AclOutlivesLock => Seed(&coherence::SCENARIO, 2),
         BarrierSkipped => Seed(&coherence::SCENARIO, 16),
+        BegunPageReadRestarted => Seed(&coherence::SCENARIO, 3),
         DirtyPagesKept => Seed(&coherence::SCENARIO, 3),
         EntriesNotExpired => Seed(&coherence::SCENARIO, 0),
         InvalidationAwaitsBlockedRead => Seed(&coherence::SCENARIO, 3),

@@ -221,6 +221,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
+        self.task.has_transferred = true;
         let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
         let copy = self.fs.redirects.copy(self.cx.op);
         self.task.transfer =

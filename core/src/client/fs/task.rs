@@ -14,6 +14,7 @@ use crate::client::op::{BlockSums, FileState, Handle, Op, OpError, Reply, Transf
 use crate::format::Ino;
 use crate::format::key::Key;
 use crate::lock::LockName;
+use crate::mutant;
 use heapless::Vec;
 
 /// The kind of a task.
@@ -198,6 +199,8 @@ pub struct Task {
     /// The inode that the directory entry named in an earlier attempt.
     pub(super) last_found: Option<Ino>,
     pub(super) transfer_state: TransferState,
+    /// It has requested a transfer, in this attempt or an earlier one.
+    pub(super) has_transferred: bool,
     /// The transfer to request.
     pub(super) transfer: Option<Transfer>,
     /// Bytes read, written or listed so far. For a deletion or a truncation, 1 if it is long.
@@ -389,11 +392,20 @@ impl Task {
     /// be in flight.
     #[must_use]
     pub fn can_restart(&self, op: &Op) -> bool {
+        let must_keep_lock = self.must_keep_lock(op);
+        mutant!(BegunPageReadRestarted => let must_keep_lock = false);
         match op {
+            _ if must_keep_lock => false,
             // Ending the task would close the handle.
             Op::Release { .. } => self.opened.is_none(),
             _ => self.abort_result(op, false) == Some(Err(OpError::Interrupted)),
         }
+    }
+
+    /// Whether the task is a page read whose first transfer has begun. An invalidation waits for
+    /// the pages of such a read, so the read would deadlock if it had to get its lock again.
+    pub(super) fn must_keep_lock(&self, op: &Op) -> bool {
+        self.has_transferred && matches!(op, Op::ReadPages { .. })
     }
 
     /// Whether the task has transferred and listed nothing.

@@ -17,6 +17,7 @@
 //! * An operation that is held back has changed nothing, and holds no lock or claim. So it delays
 //!   no reader on any host, and a signal can end it. An operation that has begun to change
 //!   something runs to its end, except that a long deletion or truncation pauses.
+//! * A page read whose transfer has begun runs to its end too: an invalidation waits for it.
 //! * The mount confirms a freeze only if it is still quiet when the leader ends it.
 //! * The freeze ends at its timeout, with or without a leader.
 
@@ -226,16 +227,13 @@ impl Freeze {
             engine.slots.set_stage(at, Stage::Parked(Park::Frozen));
             return true;
         }
-        if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
-            return false;
-        }
-        if matches!(body.request.op, Op::UpdateAtime { .. }) {
+        let op = &body.request.op;
+        if matches!(op, Op::UpdateAtime { .. }) && body.task.can_restart(op) {
             engine.end_task(now, at);
             engine.slots.finish(at, Ok(Reply::Empty));
-        } else {
-            aborts::restart(now, at, Stage::Parked(Park::Frozen), engine);
+            return true;
         }
-        true
+        aborts::try_restart(now, at, Stage::Parked(Park::Frozen), engine)
     }
 }
 

@@ -65,13 +65,18 @@ pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &m
     }
 }
 
-/// Makes a request that has changed nothing start again, from this stage.
-pub(in crate::client::mount) fn restart(
+/// Makes a request release its locks and start again from this stage, if it
+/// [can](crate::client::fs::Task::can_restart). Returns whether it did.
+pub(in crate::client::mount) fn try_restart(
     now: Instant,
     at: usize,
     stage: Stage,
     engine: &mut Engine<'_>,
-) {
+) -> bool {
+    let body = engine.slots.body(at);
+    if body.deletes.is_some() || !body.task.can_restart(&body.request.op) {
+        return false;
+    }
     engine.end_task(now, at);
     engine.slots.wake_busy(at, None);
     let body = engine.slots.body(at);
@@ -79,6 +84,7 @@ pub(in crate::client::mount) fn restart(
     // Like a wait for a lock, this may outlast an invalidation of the kernel's caches.
     body.has_awaited_lock = true;
     engine.slots.set_stage(at, stage);
+    true
 }
 
 /// Restarts the requests that can give up a lock from before a pause.
@@ -93,10 +99,8 @@ pub(crate) fn restart_after_pause(now: Instant, engine: &mut Engine<'_>) {
             continue;
         }
         let body = engine.slots.body(at);
-        // The invalidation of pages waits for a page read whose transfer has begun.
-        let is_repeatable = matches!(body.request.op, Op::Read { .. }) || body.task.is_at_start();
-        if body.deletes.is_none() && is_repeatable && body.task.can_restart(&body.request.op) {
-            restart(now, at, Stage::Ready, engine);
+        if matches!(body.request.op, Op::Read { .. }) || body.task.is_at_start() {
+            try_restart(now, at, Stage::Ready, engine);
         }
     }
 }
