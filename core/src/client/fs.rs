@@ -396,7 +396,7 @@ impl<'m> Fs<'m> {
     /// and the task may fail before it changes an item.
     fn end_zeroing(cx: &mut Context<'_, 'm>, task: &mut Task) {
         mutant!(ZeroingLeavesLockClean => return);
-        if let TransferState::Done(..) = task.transfer_state
+        if task.transfer_state.has_ended()
             && let Some(ino) = task.zeroing.take()
         {
             cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
@@ -410,7 +410,8 @@ impl<'m> Fs<'m> {
         // may be in write-behind. The commit that a dirty lock awaits also waits for that.
         let claim = task.claim;
         mutant!(AbortedWriteLeavesLockClean => let claim = None);
-        if let (Some((ino, exclusive)), TransferState::Done(..)) = (claim, task.transfer_state)
+        if let Some((ino, exclusive)) = claim
+            && task.transfer_state.has_ended()
             && (exclusive || self.last_transfers.is_write(cx.op))
         {
             cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
@@ -427,7 +428,7 @@ impl<'m> Fs<'m> {
     }
 
     fn release_claims(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
-        self.redirects.end(cx.op, cx.blocks, false);
+        self.redirects.cancel(cx.op, cx.blocks);
         let other = task.other_claim.take().map(|ino| (ino, true));
         for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);

@@ -247,7 +247,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Does what precedes a write at the target's offset.
     fn prepare_target(&mut self, op: &CloneOp, out: &Inode, into: &mut Inode) -> Result<(), Stop> {
         self.drop_capabilities(op.ino)?;
-        self.unseal(op.ino, into)?;
+        self.await_writable(op.ino, into)?;
         self.free_skipped(op.ino, into.size, op.to)?;
         self.fs.table.note_moved(op.source, op.ino);
         self.clear_tail(op.ino, into.size, op.to)?;

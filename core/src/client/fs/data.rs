@@ -8,6 +8,23 @@
 //!
 //! The inode changes only in the last step, which updates size, times, block counts and extents
 //! atomically. Existing data is overwritten in place, unless it is [shared](super::redirects).
+//!
+//! # The order of preparations
+//!
+//! A write, a resize, a fallocate, a move and a clone take these steps before they change bytes of
+//! a file on the device. Each leaves out those that it does not need.
+//!
+//! 1. Claim and lock the file, wait until it is not retained, and finish its truncation.
+//! 2. Refuse what cannot succeed, while nothing has changed: for the file's flags, its offline
+//!    data, its quotas, or the space to redirect a shared block.
+//! 3. Remove the checksums in which the bytes count. That can make the file *pending*.
+//! 4. Pass the barrier, [`await_writable`](OpAttempt::await_writable), which clears a seal and
+//!    waits until the file is not pending.
+//! 5. Zero the bytes past EOF that become part of the file, and transfer the data.
+//!
+//! Step 3 may follow the barrier only if the operation writes none of those bytes, as in a
+//! truncation. [`start_transfer`](OpAttempt::start_transfer) asserts that no write goes to a
+//! pending file.
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
@@ -36,6 +53,18 @@ pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 const ALLOCATE_MAX: u64 = 2048;
 
 pub(super) type IoRanges = Vec<IoRange, IO_RANGES_MAX>;
+
+/// A write whose place in its file is known.
+struct Write {
+    ino: Ino,
+    handle: Handle,
+    bytes: Range<u64>,
+    /// It comes from the guest of a virtual disk.
+    is_disk: bool,
+    /// It may report fewer bytes in place of an error. The kernel ignores that for write-back.
+    may_be_short: bool,
+    clear_setid: bool,
+}
 
 /// The device block of file block `block`, in an extent that starts at device block `at`.
 fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
@@ -73,12 +102,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.task.transfer_state {
             TransferState::Idle => {}
             TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
-            TransferState::Done(bytes, true) => {
+            TransferState::Succeeded(bytes) => {
                 if self.verify_read(ino, &inode)? {
                     self.task.progress += bytes;
                 }
             }
-            TransferState::Done(_, false) => return Err(OpError::Io.into()),
+            TransferState::Failed(_) => return Err(OpError::Io.into()),
         }
         self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
@@ -218,6 +247,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         ranges: IoRanges,
         bytes: u64,
     ) -> Stop {
+        assert!(
+            direction == Direction::Read || !self.is_pending(ino) || mutant::is_any_active(),
+            "no task writes to a pending file"
+        );
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
@@ -242,6 +275,25 @@ impl OpAttempt<'_, '_, '_, '_> {
         if len > IO_BYTES_MAX {
             return Err(OpError::Invalid.into());
         }
+        let mut inode = self.lock_for_write(ino, at, len)?;
+        let write = Write {
+            ino,
+            handle,
+            bytes: self.bytes_to_write(&inode, at, len)?,
+            is_disk: matches!(at, WriteAt::Disk(_)),
+            may_be_short: !matches!(at, WriteAt::Mapped(_)),
+            clear_setid,
+        };
+        self.require_online(ino, &inode, WaitKind::Write)?;
+        if !write.may_be_short && write.bytes.is_empty() {
+            return Ok(());
+        }
+        self.prepare_write(&write, &mut inode)?;
+        self.transfer_write(&write, &inode)
+    }
+
+    /// Claims and locks a file for a write, and returns its inode.
+    fn lock_for_write(&mut self, ino: Ino, at: WriteAt, len: u32) -> Result<Inode, Stop> {
         match at {
             WriteAt::Offset(at) => {
                 self.claim_past(ino, true, self.fs.last_transfers.count_disjoint(ino, at, len))?;
@@ -257,11 +309,15 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.await_fence(ino)?;
         }
         self.finish_truncation(ino)?;
-        let mut inode = self.file(ino)?;
+        self.file(ino)
+    }
+
+    /// The bytes that a write covers, if the file permits it. Write-back ends at EOF.
+    fn bytes_to_write(&mut self, inode: &Inode, at: WriteAt, len: u32) -> Result<Range<u64>, Stop> {
         if at == WriteAt::End {
-            may_add(&inode)?;
+            may_add(inode)?;
         } else {
-            may_alter(&inode)?;
+            may_alter(inode)?;
         }
         let (wanted, end_max) = match at {
             WriteAt::Offset(at) => (at, u64::MAX),
@@ -271,90 +327,101 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             WriteAt::Mapped(at) | WriteAt::Disk(at) => (at, inode.size),
         };
-        let is_disk = matches!(at, WriteAt::Disk(_));
-        let may_be_short = !matches!(at, WriteAt::Mapped(_));
         // The offset of an append is chosen once.
         let at = *self.task.at.get_or_insert(wanted);
         let end = at.checked_add(len.into()).filter(|end| *end <= FILE_BYTES_MAX);
-        let end = end.ok_or(OpError::FileTooBig)?.min(end_max);
-        self.require_online(ino, &inode, WaitKind::Write)?;
-        if !may_be_short && at >= end {
+        Ok(at..end.ok_or(OpError::FileTooBig)?.min(end_max))
+    }
+
+    /// Does all that precedes the transfers of a write. Each attempt repeats it.
+    fn prepare_write(&mut self, write: &Write, inode: &mut Inode) -> Result<(), Stop> {
+        let Write { ino, bytes: Range { start, end }, is_disk, .. } = *write;
+        self.recheck_write((ino, inode), start, end)?;
+        if start == end {
+            // An empty write does not extend the file.
+            self.fs.table.note_written(ino);
             return Ok(());
         }
-        self.recheck_write((ino, &inode), at, end)?;
-        if len > 0 {
-            self.declare(ino)?;
-            if inode.next_xattr_id > 0 {
-                self.drop_capabilities(ino)?;
-                inode = self.file(ino)?;
-            }
-            // The bytes that it has already written keep their checksums.
-            let rest = at + u64::from(self.task.progress)..end;
-            self.await_redirect_space((ino, &inode), &rest)?;
-            self.prepare_checksums(ino, &mut inode, rest, is_disk)?;
-            self.unseal(ino, &inode)?;
-            self.free_skipped(ino, inode.size, at)?;
+        self.declare(ino)?;
+        if inode.next_xattr_id > 0 {
+            self.drop_capabilities(ino)?;
+            *inode = self.file(ino)?;
         }
+        // The bytes that it has already written keep their checksums.
+        let rest = start + u64::from(self.task.progress)..end;
+        self.await_redirect_space((ino, inode), &rest)?;
+        self.prepare_checksums(ino, inode, rest, is_disk)?;
+        self.await_writable(ino, inode)?;
+        self.free_skipped(ino, inode.size, start)?;
         self.fs.table.note_written(ino);
-        // An empty write does not extend the file, and has not unsealed it.
-        self.clear_tail(ino, inode.size, if len > 0 { at } else { 0 })?;
+        self.clear_tail(ino, inode.size, start)
+    }
+
+    /// Records the transfer of a write that has ended, if any, and requests the next.
+    fn transfer_write(&mut self, write: &Write, inode: &Inode) -> Result<(), Stop> {
+        let Write { ino, bytes: Range { start, end }, .. } = *write;
         let mut may_widen = end <= inode.size;
         loop {
-            let from = at + u64::from(self.task.progress);
+            let from = start + u64::from(self.task.progress);
+            let can_end_short = write.may_be_short && from > start;
             mutant!(SwapBeforeData if self.fs.redirects.copy(self.cx.op).is_some() => {
-                if let TransferState::Done(_, is_ok) = &mut self.task.transfer_state {
-                    *is_ok = true;
+                if let TransferState::Failed(bytes) = self.task.transfer_state {
+                    self.task.transfer_state = TransferState::Succeeded(bytes);
                 }
             });
             match self.task.transfer_state {
                 TransferState::Idle if from >= end => return Ok(()),
                 TransferState::Idle => {
-                    match self.allocate(ino, handle, (from, end), is_disk, may_widen) {
-                        Ok((ranges, to)) => {
-                            if is_disk && to == end {
-                                self.share_claim(ino, inode.size, (at, len));
-                            }
-                            let file = (ino, inode.size);
-                            let stop =
-                                self.start_transfer(file, Direction::Write, ranges, to - from);
-                            if let Some(unit) = inode.checksums.active_unit()
-                                && self
-                                    .task
-                                    .transfer
-                                    .as_ref()
-                                    .is_some_and(Transfer::is_initializing)
-                            {
-                                self.request_sums(unit, from..to);
-                            }
-                            return Err(stop);
-                        }
-                        Err(Stop::Fail(_)) if may_be_short && self.task.progress > 0 => {
-                            return Ok(());
-                        }
-                        Err(stop) => return Err(stop),
-                    }
+                    // The last transfer may have cost the file a checksum.
+                    self.await_not_pending(ino)?;
+                    return match self.allocate(write, from, may_widen) {
+                        Ok((ranges, to)) => Err(self.start_write(write, inode, ranges, from..to)),
+                        Err(Stop::Fail(_)) if can_end_short => Ok(()),
+                        Err(stop) => Err(stop),
+                    };
                 }
                 TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
-                TransferState::Done(bytes, true) => {
-                    match self.finish_write(ino, from, from + u64::from(bytes), clear_setid) {
-                        Err(Stop::Fail(OpError::NoSpace))
-                            if may_be_short && self.task.progress > 0 =>
-                        {
-                            return Ok(());
-                        }
+                TransferState::Succeeded(bytes) => {
+                    match self.finish_write(ino, from, from + u64::from(bytes), write.clear_setid) {
+                        Err(Stop::Fail(OpError::NoSpace)) if can_end_short => return Ok(()),
                         result => result?,
                     }
                     self.task.progress += bytes;
                 }
-                TransferState::Done(_, false) => match self.end_redirect(false) {
+                TransferState::Failed(_) => {
+                    let was_widened = self.fs.redirects.is_widened(self.cx.op);
+                    self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
+                    if !was_widened {
+                        return if can_end_short { Ok(()) } else { Err(OpError::Io.into()) };
+                    }
                     // An unreadable neighbour must not fail the write.
-                    true => may_widen = false,
-                    false if may_be_short && self.task.progress > 0 => return Ok(()),
-                    false => return Err(OpError::Io.into()),
-                },
+                    may_widen = false;
+                }
             }
             self.task.transfer_state = TransferState::Idle;
         }
+    }
+
+    /// Requests the transfer of this part of a write.
+    fn start_write(
+        &mut self,
+        write: &Write,
+        inode: &Inode,
+        ranges: IoRanges,
+        part: Range<u64>,
+    ) -> Stop {
+        let Write { ino, bytes: Range { start, end }, .. } = *write;
+        if write.is_disk && part.end == end {
+            self.share_claim(ino, inode.size, (start, (end - start) as u32));
+        }
+        let len = part.end - part.start;
+        let stop = self.start_transfer((ino, inode.size), Direction::Write, ranges, len);
+        if let Some(unit) = inode.checksums.active_unit()
+            && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
+        {
+            self.request_sums(unit, part);
+        }
+        stop
     }
 
     /// Replies with the byte count. A synchronous write first releases the file and waits for
@@ -374,15 +441,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Reply::Count(self.task.progress))
     }
 
-    /// Maps as many of these bytes as fit in one transfer, allocating blocks for holes.
+    /// Maps as much of a write, from this offset on, as fits in one transfer. Holes get blocks.
     fn allocate(
         &mut self,
-        ino: Ino,
-        handle: Handle,
-        (from, end): (u64, u64),
-        is_disk: bool,
+        write: &Write,
+        from: u64,
         may_widen: bool,
     ) -> Result<(IoRanges, u64), Stop> {
+        let Write { ino, handle, bytes: Range { end, .. }, is_disk, .. } = *write;
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
         let mut ranges = IoRanges::new();
@@ -465,7 +531,8 @@ impl OpAttempt<'_, '_, '_, '_> {
             Some(replaced) => most.min(replaced),
             None => most,
         };
-        let run = self.peek_blocks(most, writes.is_none() && self.task.changed)?;
+        let frees_on_failure = writes.is_none() && self.task.changed;
+        let run = self.peek_blocks_for(most, frees_on_failure)?;
         self.reserve_run((ino, &inode), first, run, writes.is_none())?;
         if writes.is_none() {
             let shared = &mut self.task.fallocate().shared;
@@ -483,11 +550,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Up to `most` free blocks in a row. The task `holds` others, which it frees if it fails.
-    pub(super) fn peek_blocks(&mut self, most: u64, holds: bool) -> Result<Extent, Stop> {
+    /// Up to `most` free blocks in a row.
+    pub(super) fn peek_blocks(&mut self, most: u64) -> Result<Extent, Stop> {
+        let frees_on_failure = false;
+        self.peek_blocks_for(most, frees_on_failure)
+    }
+
+    /// The same for a task that may hold other blocks, which it frees if it fails.
+    fn peek_blocks_for(&mut self, most: u64, frees_on_failure: bool) -> Result<Extent, Stop> {
         match self.cx.blocks.peek(most) {
             Some(run) => Ok(run),
-            None if self.cx.blocks.want(&mut self.task.needs_since, holds) => {
+            None if self.cx.blocks.want(&mut self.task.needs_since, frees_on_failure) => {
                 Err(OpError::NoSpace.into())
             }
             None => Err(Wait::Blocks.into()),
@@ -541,7 +614,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         new.data_version += 1;
         self.touch(&mut new);
         self.apply_write(ino, &inode, new, (&(from..to), &patch))?;
-        self.end_redirect(true);
+        self.fs.redirects.finish(self.cx.op, self.cx.blocks);
         Ok(())
     }
 
@@ -706,7 +779,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(TruncatedBeforeUnseal if size == 0 => let is_resized = false);
         // Offline blocks need the seal until the size is 0.
         if is_resized && !inode.is_offline() {
-            self.unseal(ino, &inode)?;
+            self.await_writable(ino, &inode)?;
         }
         self.free_skipped(ino, inode.size, size.next_multiple_of(BLOCK))?;
         self.drop_capabilities(ino)?;
@@ -771,7 +844,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.task.transfer_state {
             TransferState::Idle => {}
             TransferState::InFlight(_) => return Err(Wait::Busy(ino).into()),
-            TransferState::Done(_, ok) => {
+            TransferState::Succeeded(_) | TransferState::Failed(_) => {
+                let ok = matches!(self.task.transfer_state, TransferState::Succeeded(_));
                 if ok {
                     self.finish_zeroing(ino)?;
                 }

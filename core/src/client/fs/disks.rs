@@ -83,7 +83,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             start = extent.last.0 + 1;
         }
-        let run = self.peek_blocks(end - start, false)?;
+        let run = self.peek_blocks(end - start)?;
         self.reserve_run((ino, &inode), FileBlock(start), run, has_pieces)
     }
 }

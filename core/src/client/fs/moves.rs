@@ -67,7 +67,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let route = Route { source, target, from, to, blocks, end: None };
         self.check_route(&route)?;
         if self.task.archive().has_pieces {
-            self.unseal(source, &out)?;
+            self.await_writable(source, &out)?;
             self.sync_source(handle)?;
             self.follow_route(&route)?;
         }
@@ -107,7 +107,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if !self.task.archive().is_moving {
                 for (ino, inode) in [(source, &out), (target, &into)] {
                     self.drop_capabilities(ino)?;
-                    self.unseal(ino, inode)?;
+                    self.await_writable(ino, inode)?;
                 }
                 self.fs.table.note_moved(source, target);
                 let old_size = into.size;

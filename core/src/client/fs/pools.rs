@@ -501,15 +501,19 @@ impl<'m> BlockPool<'m> {
         self.aside += 1;
     }
 
-    /// Allocates such an extent, or returns it. If the pool has no room, it stays lent and unused
-    /// until the farewell.
-    pub(in crate::client) fn end_aside(&mut self, run: Extent, is_used: bool) {
-        self.is_returned |= !is_used || self.aside >= ASIDE_MAX.min(self.used.room());
+    /// Allocates an extent that was set aside.
+    pub(in crate::client) fn use_aside(&mut self, run: Extent) {
+        self.is_returned |= self.aside >= ASIDE_MAX.min(self.used.room());
         self.aside -= 1;
-        match is_used {
-            true => self.used.note(run),
-            false => _ = self.free.add(run),
-        }
+        self.used.note(run);
+    }
+
+    /// Returns an extent that was set aside. If the pool has no room, it stays lent and unused
+    /// until the farewell.
+    pub(in crate::client) fn return_aside(&mut self, run: Extent) {
+        self.is_returned = true;
+        self.aside -= 1;
+        _ = self.free.add(run);
     }
 
     /// Frees and drops the extents of a patch; the caller has checked `has_room`.

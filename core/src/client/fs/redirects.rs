@@ -62,12 +62,28 @@ impl Redirects {
         (start, ((first.0 + to.len()) * BLOCK - start) as u32)
     }
 
-    /// Ends the task's redirect, if it has one. Returns whether that was widened.
-    pub(super) fn end(&mut self, op: OpId, pool: &mut BlockPool<'_>, is_mapped: bool) -> bool {
-        let Some(at) = self.0.iter().position(|it| it.op == op) else { return false };
-        let ended = self.0.swap_remove(at);
-        pool.end_aside(ended.to, is_mapped);
-        ended.is_widened
+    /// Whether the task has a redirect that covers more blocks than its write.
+    pub(super) fn is_widened(&self, op: OpId) -> bool {
+        self.of(op).is_some_and(|it| it.is_widened)
+    }
+
+    /// Ends the task's redirect, if it has one, after the file has mapped its new blocks.
+    pub(super) fn finish(&mut self, op: OpId, pool: &mut BlockPool<'_>) {
+        if let Some(redirect) = self.remove(op) {
+            pool.use_aside(redirect.to);
+        }
+    }
+
+    /// Ends the task's redirect, if it has one, and returns its new blocks to the pool.
+    pub(super) fn cancel(&mut self, op: OpId, pool: &mut BlockPool<'_>) {
+        if let Some(redirect) = self.remove(op) {
+            pool.return_aside(redirect.to);
+        }
+    }
+
+    fn remove(&mut self, op: OpId) -> Option<Redirect> {
+        let at = self.0.iter().position(|it| it.op == op)?;
+        Some(self.0.swap_remove(at))
     }
 }
 
@@ -107,7 +123,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 .extent(ino, block)?
                 .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first() <= block)
         {
-            self.peek_blocks(1, false)?;
+            self.peek_blocks(1)?;
         }
         Ok(())
     }
@@ -126,7 +142,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             mutant!(RedirectUsesReserve if at.is_multiple_of(BLOCK) => return Ok(()));
             self.await_admission(Effect::Converts)?;
             if zeroes && !at.is_multiple_of(BLOCK) {
-                self.peek_blocks(1, false)?;
+                self.peek_blocks(1)?;
             }
         }
         Ok(())
@@ -145,7 +161,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let narrow = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
         let wide = (narrow.start - narrow.start % WIDENED_BLOCKS).max(extent.first().0)
             ..narrow.end.next_multiple_of(WIDENED_BLOCKS).min(extent.last.0 + 1);
-        let run = self.peek_blocks(wide.end - wide.start, false)?;
+        let run = self.peek_blocks(wide.end - wide.start)?;
         let is_idle = !self.fs.last_transfers.overlaps(ino, &wide);
         mutant!(RedirectWidensOverRead => let is_idle = true);
         let is_widened = may_widen
@@ -184,11 +200,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         .map(Some)
     }
 
-    /// See [`Redirects::end`].
-    pub(super) fn end_redirect(&mut self, is_mapped: bool) -> bool {
-        self.fs.redirects.end(self.cx.op, self.cx.blocks, is_mapped)
-    }
-
     /// Maps the new block of a zeroing, if that was redirected. As in place, the inode stays.
     pub(super) fn finish_zeroing(&mut self, ino: Ino) -> Result<(), Stop> {
         let Some(patch) = self.redirect_patch(ino)? else { return Ok(()) };
@@ -198,7 +209,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.changes.clear();
         self.put_patch(ino, &patch);
         self.apply_planned(&patch)?;
-        self.end_redirect(true);
+        self.fs.redirects.finish(self.cx.op, self.cx.blocks);
         Ok(())
     }
 }

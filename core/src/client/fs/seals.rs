@@ -14,7 +14,7 @@
 //! # Invariants
 //!
 //! * No byte of a file changes on the device while its durable inode is sealed. Whatever changes
-//!   data calls [`unseal`](OpAttempt::unseal) first.
+//!   data calls [`await_writable`](OpAttempt::await_writable) first.
 //! * Nor can other content be read meanwhile, although a truncation to 0 and later writes overwrite
 //!   nothing: an eviction would bring the version back, and an agent would keep its wrong copy. A
 //!   file with offline blocks needs its seal until it is empty, and then stays so until the sync.
@@ -70,10 +70,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(Reply::Offset(self.task.archive().answer))
     }
 
-    /// Waits until the file's data may change on the device. If the file is sealed, the task must
-    /// have its exclusive claim and its write lock. `seen` is its inode as read in this attempt,
-    /// and has no offline data.
-    pub(super) fn unseal(&mut self, ino: Ino, seen: &Inode) -> Result<(), Stop> {
+    /// The barrier before a change of a file's data on the device. It clears the file's seal, and
+    /// waits until that and every removal of a checksum are durable.
+    ///
+    /// If the file is sealed, the task must have its exclusive claim and its write lock. `seen` is
+    /// its inode as read in this attempt, and has no offline data.
+    pub(super) fn await_writable(&mut self, ino: Ino, seen: &Inode) -> Result<(), Stop> {
         if seen.sealed {
             let inode = self.archived_file(ino)?;
             let mut new = Inode { sealed: false, data_version: inode.data_version + 1, ..inode };
@@ -85,6 +87,11 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Err(SYNC.into());
             });
         }
+        self.await_not_pending(ino)
+    }
+
+    /// The same barrier for a file that is known not to be sealed.
+    pub(super) fn await_not_pending(&mut self, ino: Ino) -> Result<(), Stop> {
         let is_pending = self.is_pending(ino);
         mutant!(WriteBeforeUnseal => let is_pending = false);
         if is_pending { Err(SYNC.into()) } else { Ok(()) }

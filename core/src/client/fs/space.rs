@@ -64,7 +64,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 mutant!(UnwriteNotPending => self.fs.pending.forget(ino));
             }
         }
-        self.unseal(ino, &inode)?;
+        self.await_writable(ino, &inode)?;
         let is_filling = self.task.fallocate().filled > 0;
         if !is_filling && self.counts_unwritten(&inode) && inode.unwritten_blocks == 0 {
             // Speculative preallocation is not counted as unwritten, so free it before it can take

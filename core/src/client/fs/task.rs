@@ -53,8 +53,16 @@ pub(super) enum TransferState {
     Idle,
     /// A transfer of this many bytes is in flight.
     InFlight(u32),
-    /// The transfer has ended: its length, and whether it succeeded.
-    Done(u32, bool),
+    /// A transfer of this many bytes has succeeded.
+    Succeeded(u32),
+    /// A transfer of this many bytes has failed, perhaps after it had written some.
+    Failed(u32),
+}
+
+impl TransferState {
+    pub(super) fn has_ended(self) -> bool {
+        matches!(self, TransferState::Succeeded(_) | TransferState::Failed(_))
+    }
 }
 
 /// The partial blocks that a task zeroes on the device, in order.
@@ -196,6 +204,8 @@ pub struct Task {
     pub(super) changed: bool,
     /// The new size is set; extents past it may still have to be removed.
     pub(super) resized: bool,
+    /// It deletes or truncates a file whose items do not fit in one change.
+    removes_in_steps: bool,
     /// The inode that the directory entry named in an earlier attempt.
     pub(super) last_found: Option<Ino>,
     pub(super) transfer_state: TransferState,
@@ -203,7 +213,7 @@ pub struct Task {
     pub(super) has_transferred: bool,
     /// The transfer to request.
     pub(super) transfer: Option<Transfer>,
-    /// Bytes read, written or listed so far. For a deletion or a truncation, 1 if it is long.
+    /// Bytes read, written or listed so far.
     pub(super) progress: u32,
     /// The offset of an append, or the position of a search.
     pub(super) at: Option<u64>,
@@ -264,16 +274,12 @@ impl Task {
     /// later.
     #[must_use]
     pub fn is_long_removal(&self) -> bool {
-        self.is_removal() && self.progress > 0 && !self.has_held_reply()
+        self.removes_in_steps && !self.has_held_reply()
     }
 
     /// Called when a change has left further items of a file to remove.
     pub(super) fn note_long_removal(&mut self) {
-        self.progress |= u32::from(self.is_removal());
-    }
-
-    fn is_removal(&self) -> bool {
-        self.resized || matches!(self.purpose, Purpose::Delete(_))
+        self.removes_in_steps |= self.resized || matches!(self.purpose, Purpose::Delete(_));
     }
 
     pub(super) fn new(purpose: Purpose) -> Task {
@@ -302,7 +308,8 @@ impl Task {
     /// Records the end of the transfer.
     pub fn transferred(&mut self, ok: bool) {
         if let TransferState::InFlight(bytes) = self.transfer_state {
-            self.transfer_state = TransferState::Done(bytes, ok);
+            self.transfer_state =
+                if ok { TransferState::Succeeded(bytes) } else { TransferState::Failed(bytes) };
         }
     }
 
@@ -333,7 +340,7 @@ impl Task {
             return stalled.then_some(Err(OpError::Io));
         }
         let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. } | Op::Checksums(_));
-        let moved = matches!(self.transfer_state, TransferState::Done(_, _)) || self.wiped;
+        let moved = self.transfer_state.has_ended() || self.wiped;
         if moved && !reads && !stalled {
             return None;
         }

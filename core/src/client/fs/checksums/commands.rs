@@ -223,11 +223,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         let state = self.task.transfer_state;
         match state {
             TransferState::InFlight(_) => Err(Wait::Busy(ino).into()),
-            TransferState::Done(_, false) => Err(OpError::Io.into()),
-            TransferState::Done(_, true) if self.summed_bytes()?.as_ref() == Some(&piece.bytes) => {
+            TransferState::Failed(_) => Err(OpError::Io.into()),
+            TransferState::Succeeded(_) if self.summed_bytes()?.as_ref() == Some(&piece.bytes) => {
                 Ok(())
             }
-            TransferState::Idle | TransferState::Done(_, true) => {
+            TransferState::Idle | TransferState::Succeeded(_) => {
                 let stop = self.start_transfer(
                     (ino, inode.size),
                     Direction::Read,

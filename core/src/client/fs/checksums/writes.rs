@@ -38,7 +38,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.remove_checksums(ino, inode, bytes)?;
         mutant!(OverwriteBeforeRemoval => self.fs.pending.forget(ino));
         mutant!(RemovalAwaitedOnce => {
-            let awaited = self.unseal(ino, inode);
+            let awaited = self.await_writable(ino, inode);
             self.fs.pending.forget(ino);
             return awaited;
         });
@@ -46,7 +46,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Removes the checksums in which any of these bytes count. The bytes may change on the device
-    /// after [`unseal`](Self::unseal), which waits until that is durable.
+    /// after [`await_writable`](Self::await_writable), which waits until that is durable.
     pub(in crate::client::fs) fn remove_checksums(
         &mut self,
         ino: Ino,
@@ -76,7 +76,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
-    /// Has the current change make the file pending, and counts the sync that this costs.
+    /// Makes the file pending when the current change is applied. Counts the sync that this costs,
+    /// and turns the checksums of the file off after too many.
     fn count_removal(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
         self.fs.changes.make_pending(ino);
         // A write to such a file waits for a sync anyway.
