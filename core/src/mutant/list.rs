@@ -472,6 +472,8 @@ mutants! {
     InvalidationAwaitsBlockedRead,
     /// The kernel keeps a renamed entry after the lock of its new directory was released.
     MovedNameKept,
+    /// The same, after a rename between two names of one file.
+    SameFileRenameMovesNoTtl,
     /// A directory change waits for a lock, instead of failing with ESTALE, while that directory's
     /// entries are being invalidated.
     StaleNotAnswered,

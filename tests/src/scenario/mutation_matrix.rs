@@ -54,6 +54,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | RequestKeepsLockAfterPause
         | WritersAdmittedAfterPause
         | MappingReleasedWithoutCommit => Script(scripted::reverts::MOUNT_RELEASES),
+        SameFileRenameMovesNoTtl => Script(scripted::RENAME_ONTO_LINK),
         MetadataUnlimited => Script(scripted::quotas::metadata::LIMITED),
         LeaseWithJournalUnread => Script(scripted::reverts::MOUNT_JOURNAL),
         LeaseBeforeVerification | DoubtEndsVerification => {
@@ -270,7 +271,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         AclNotRecorded => Seed(&coherence::SCENARIO, 2),
         AclOutlivesLock => Seed(&coherence::SCENARIO, 2),
         BarrierSkipped => Seed(&coherence::SCENARIO, 16),
-        BegunPageReadRestarted => Seed(&coherence::SCENARIO, 3),
+        BegunPageReadRestarted => Seed(&coherence::SCENARIO, 19),
         DirtyPagesKept => Seed(&coherence::SCENARIO, 3),
         EntriesNotExpired => Seed(&coherence::SCENARIO, 0),
         InvalidationAwaitsBlockedRead => Seed(&coherence::SCENARIO, 3),

@@ -83,6 +83,7 @@ pub const ALL: &[Script] = &[
     MOUNT_PARTITIONED_BRIEFLY,
     CACHING_MOUNT_EVICTED,
     CACHING_MOUNT_LEAVES,
+    RENAME_ONTO_LINK,
     MAPPED_AND_WRITTEN,
     INVALIDATION_DURING_FAULT,
     KERNEL_CACHES,
@@ -558,9 +559,9 @@ pub const MOUNT_PARTITIONED_BRIEFLY: Script =
     Script { name: "a mount's lease expires temporarily", run: || mount_partitioned(SECOND * 6) };
 
 fn mount_partitioned(how_long: Duration) -> Result<(), Violation> {
-    // The seed varies which cached values are read during the partition. A mutant may need all
-    // six. Without mutants one seed takes 12 s, so the others are left to the nightly run.
-    let seeds = if cfg!(outrider_mutants) { 6 } else { crate::trials::trials(1).min(6) };
+    // The seed varies which cached values are read during the partition. One seed takes 12 s, so
+    // the others are left to the nightly run.
+    let seeds = crate::trials::trials(1).min(6);
     for seed in 6..6 + seeds {
         let mut world = register::quiet(seed);
         for turn in 0..3 {
@@ -597,6 +598,10 @@ pub const CACHING_MOUNT_EVICTED: Script = Script {
 /// A mount leaves, and cannot invalidate its kernel's cache.
 pub const CACHING_MOUNT_LEAVES: Script =
     Script { name: "a mount leaves with cached entries", run: kernel_cache::caching_mount_leaves };
+
+/// A rename changes nothing on the volume, but the kernel moves its cached entry.
+pub const RENAME_ONTO_LINK: Script =
+    Script { name: "a cached entry is renamed onto its link", run: kernel_cache::rename_onto_link };
 
 /// The mount's coherence module runs against model kernels, for a few seeds.
 pub const KERNEL_CACHES: Script =

@@ -15,6 +15,7 @@ use crate::format::Ino;
 use crate::format::item::{FileKind, Inode, LINKS_MAX, Name};
 use crate::format::key::Key;
 use crate::lock::{LockName, Mode};
+use crate::mutant;
 
 /// The pseudo-inode that renames claim to exclude each other.
 const RENAMES: Ino = Ino(0);
@@ -80,6 +81,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             let inodes: heapless::Vec<_, 5> = inodes.map(|ino| (ino, Mode::Write)).collect();
             self.lock_only(&inodes)?;
             let Some((found, replaced)) = self.find_both(names)? else {
+                mutant!(SameFileRenameMovesNoTtl => return Ok(Reply::Empty));
+                // Another host has made both names lead to one file since the kernel's lookups.
+                self.move_ttls(names);
                 return Ok(Reply::Empty);
             };
             let pair = RenamePair { ino: found.ino, other: replaced.map(|found| found.ino) };
@@ -292,15 +296,19 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.cx.inos.take(names.dir, false);
             self.task.needs_since = None;
         }
-        // The kernel moves its cached dentry along with the name.
-        let [from, to] = [names.dir, names.to_dir].map(|dir| self.cx.locks.lock_of(dir));
-        self.cx.locks.move_ttl(self.cx.now, &from, &to);
-        if exchange {
-            self.cx.locks.move_ttl(self.cx.now, &to, &from);
-        }
+        self.move_ttls(names);
         if let Some(last) = last {
             self.fs.table.note_unlinked(last);
         }
         Ok(Reply::Empty)
+    }
+
+    /// The kernel moves its cached dentries after every rename that succeeds.
+    fn move_ttls(&mut self, names: &RenameArgs<'_>) {
+        let [from, to] = [names.dir, names.to_dir].map(|dir| self.cx.locks.lock_of(dir));
+        self.cx.locks.move_ttl(self.cx.now, &from, &to);
+        if names.mode == RenameMode::Exchange {
+            self.cx.locks.move_ttl(self.cx.now, &to, &from);
+        }
     }
 }

@@ -5,17 +5,18 @@
 //!
 //! * The entry has a nonzero TTL. Otherwise the script would test nothing.
 
-use super::calls::{File, begin, change, create, end};
+use super::calls::{File, begin, call, change, create, end};
 use super::{partition, run};
 use crate::check::Violation;
 use crate::cluster::fault_free;
+use crate::model::name;
 use crate::sim::platform::{self, Platform};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{MountLimits, MountState};
-use outrider_core::client::op::{NameBuf, Op};
+use outrider_core::client::op::{NameBuf, NewMode, Op, RenameMode, Reply};
 use outrider_hal::Instant;
 
 pub(super) const CACHING: HostId = HostId(1);
@@ -33,6 +34,21 @@ pub(super) fn caching_mount_leaves() -> Result<(), Violation> {
     let (mut world, file, until) = world_with_cached_entry(22)?;
     world.with(CACHING, |at: &mut Platform, now| at.mount.leave(now)).expect("it runs");
     changes_unseen(&mut world, file, until)
+}
+
+/// The entry is renamed onto another name of its file, whose directory then changes.
+pub(super) fn rename_onto_link() -> Result<(), Violation> {
+    let (mut world, file, _) = world_with_cached_entry(23)?;
+    let mode = NewMode { permissions: 0o755, umask: 0 };
+    let made = call(&mut world, CACHING, Op::Mkdir { dir: ROOT, name: name("dir"), mode })?;
+    let Reply::Entry(dir) = made.reply else { panic!("{made:?}") };
+    call(&mut world, CACHING, Op::Link { ino: file.ino, dir: dir.ino, name: name("link") })?;
+    run(&mut world, 2 * SECOND)?;
+    let until = lookup(&mut world)?;
+    let (from, mode) = (name(&format!("of {CHANGER}")), RenameMode::Replace);
+    let op = Op::Rename { dir: ROOT, name: from, to_dir: dir.ino, to_name: name("link"), mode };
+    call(&mut world, CACHING, op)?;
+    changes_unseen(&mut world, File { ino: dir.ino, ..file }, until)
 }
 
 /// The limits of a mount whose kernel caches entries.
