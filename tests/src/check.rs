@@ -23,3 +23,13 @@ pub mod snapshots;
 pub mod volume;
 
 pub use crate::sim::world::checker::{Checker, Violation};
+
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::format::root::Root;
+use outrider_core::server::Server;
+
+/// The newest root of a host's server, unless that serves a copy of the device.
+fn root_of(world: &World, host: HostId) -> Option<&Root> {
+    world.guest::<Server<'static>>(host).filter(|_| !world.is_on_copy(host))?.store().root()
+}

@@ -11,6 +11,7 @@ pub mod coherence;
 mod configurer;
 pub mod copies;
 pub mod counter;
+pub mod events;
 pub mod features;
 pub mod full;
 mod leader_link;
@@ -26,7 +27,7 @@ pub mod scale;
 pub mod scripted;
 pub mod scrub;
 pub mod server;
-mod snapshots;
+mod session;
 
 use crate::check::Violation;
 use crate::sim::faults::{Coverage, Fault, FaultSet};
@@ -45,6 +46,8 @@ pub struct Scenario {
     pub goals: &'static [(&'static str, u64)],
     /// The target count of each required fault in a long run, if there is one.
     pub fault_goal: Option<u64>,
+    /// The features and the operator's events that its seeds draw, if it has mounts.
+    pub events: Option<events::Rules>,
     /// Builds the world for a seed.
     pub world: fn(u64) -> World,
     /// Duration of the fault injection phase.

@@ -6,13 +6,14 @@
 //!   quarantine.
 
 use super::Checker;
+use super::image::amended;
+use super::root_of;
 use crate::fixtures::journals::{items, newest_root};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::format::records::{LoanKey, Pool, list};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{CommitNo, Term};
-use outrider_core::server::Server;
 use std::ops::Range;
 use zerocopy::FromBytes;
 
@@ -30,7 +31,7 @@ pub struct DiscardChecker {
 }
 
 impl DiscardChecker {
-    /// Checks a volume that does not grow.
+    /// Checks this volume.
     #[must_use]
     pub fn new(volume: Super) -> DiscardChecker {
         DiscardChecker { volume, pending: Vec::new(), rank: Default::default(), checked: 0 }
@@ -43,7 +44,7 @@ impl Checker for DiscardChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let root = world.guest::<Server<'static>>(host).and_then(|server| server.store().root());
+        let root = root_of(world, host);
         let rank = root.map_or(self.rank, |root| root.rank().max(self.rank));
         let pending: Vec<_> = world.disk().discards().collect();
         let is_known = rank == self.rank && pending == self.pending;
@@ -52,12 +53,13 @@ impl Checker for DiscardChecker {
             return Ok(());
         }
         let image = world.disk().durable();
-        let root = newest_root(image, &self.volume).ok_or("there is no root")?;
-        let mut lists = items(image, &self.volume, &root.fields().loans);
+        let volume = amended(image, &self.volume);
+        let root = newest_root(image, &volume).ok_or("there is no root")?;
+        let mut lists = items(image, &volume, &root.fields().loans);
         lists.retain(|key, _| {
             LoanKey::ref_from_bytes(key).is_ok_and(|it| it.pool == Pool::Trim as u8)
         });
-        let quarantine = items(image, &self.volume, &root.fields().quarantine);
+        let quarantine = items(image, &volume, &root.fields().quarantine);
         let lists = lists.into_values().chain(quarantine.into_values());
         let kept: Vec<_> = lists.flat_map(|value| list(value).unwrap_or_default()).collect();
         for (host, blocks) in &self.pending {

@@ -21,6 +21,9 @@ use outrider_core::server::Server;
 use std::collections::BTreeSet;
 use zerocopy::FromBytes;
 
+/// The name of the count of confirmed sizes after the first.
+pub const GROWS: &str = "grows";
+
 /// See the module.
 #[derive(Debug)]
 pub struct SettingsChecker {
@@ -57,7 +60,8 @@ impl Checker for SettingsChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let Some(server) = world.guest::<Server<'static>>(host) else {
+        let server = world.guest::<Server<'static>>(host).filter(|_| !world.is_on_copy(host));
+        let Some(server) = server else {
             if self.running.remove(&host) {
                 let root = newest_root(world.disk().durable(), &self.volume);
                 let blocks = root.and_then(|root| root.settings()).map_or(0, |it| it.blocks);
@@ -105,7 +109,7 @@ impl Checker for SettingsChecker {
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {
-        vec![("grows", self.confirmed.len() as u64 - 1)]
+        vec![(GROWS, self.confirmed.len() as u64 - 1)]
     }
 }
 

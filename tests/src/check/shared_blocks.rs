@@ -10,6 +10,7 @@
 
 use super::Checker;
 use super::image::amended;
+use super::root_of;
 use super::snapshots::SnapshotChecker;
 use crate::fixtures::journals::{self, items, newest_root, recovered_items};
 use crate::sim::disk_image::DiskImage;
@@ -23,7 +24,6 @@ use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Era;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{Pool, PoolPart};
-use outrider_core::server::Server;
 use std::collections::BTreeMap;
 
 /// The name of the count of verified blocks that several extents map.
@@ -126,12 +126,10 @@ pub struct SharedBlockChecker {
 }
 
 impl SharedBlockChecker {
-    /// Checks this volume, if it has the feature `clones`, and also its snapshots.
+    /// Checks this volume and its snapshots, from the moment at which it has their features.
     pub fn add_to(world: &mut World, volume: Super) {
-        if volume.has_clones() {
-            let (due, last, counted) = Default::default();
-            world.add_checker(SharedBlockChecker { volume, due, last, counted });
-        }
+        let (due, last, counted) = Default::default();
+        world.add_checker(SharedBlockChecker { volume, due, last, counted });
         SnapshotChecker::add_to(world, volume);
     }
 
@@ -152,7 +150,7 @@ impl Checker for SharedBlockChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let root = world.guest::<Server<'static>>(host).and_then(|server| server.store().root());
+        let root = root_of(world, host);
         if let Some(commit) = root.map(|root| root.commit()).filter(|commit| *commit >= self.due) {
             self.due = CommitNo(commit.0 + 1 + self.last.1 / ITEMS_PER_COMMIT);
             return self.at_rest(world);

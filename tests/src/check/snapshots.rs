@@ -9,6 +9,7 @@
 
 use super::Checker;
 use super::image::amended;
+use super::root_of;
 use crate::fixtures::journals::{items, merged_items, newest_root, recovered_items};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::HostId;
@@ -21,7 +22,6 @@ use outrider_core::format::records::{BlockKey, Length, ManifestEntry, extent, li
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::super_block::Super;
-use outrider_core::server::Server;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use zerocopy::FromBytes;
@@ -86,10 +86,8 @@ pub struct SnapshotChecker {
 
 impl SnapshotChecker {
     pub(super) fn add_to(world: &mut World, volume: Super) {
-        if volume.has_snapshots() {
-            let (seen, instants, blocks, verified) = Default::default();
-            world.add_checker(SnapshotChecker { volume, seen, instants, blocks, verified });
-        }
+        let (seen, instants, blocks, verified) = Default::default();
+        world.add_checker(SnapshotChecker { volume, seen, instants, blocks, verified });
     }
 
     fn require_unused(&self, blocks: &Range<u64>, what: &str) -> Result<(), String> {
@@ -148,7 +146,7 @@ impl Checker for SnapshotChecker {
     }
 
     fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
-        let root = world.guest::<Server<'static>>(host).and_then(|server| server.store().root());
+        let root = root_of(world, host);
         if let Some(root) = root.filter(|root| root.commit() > self.seen && root.fields().era != 0)
         {
             self.seen = root.commit();

@@ -17,12 +17,13 @@ use super::server::{self, Compactors, SERVERS, Setting};
 use crate::check::Checker;
 use crate::check::compaction::{BEGUN, COMPLETED, DROPPED, EVICTED, INTERRUPTED, LOST};
 use crate::cluster::{Builder, leader};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::Rules;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::node::ScheduledFault;
 use crate::sim::platform::Platform;
 use crate::sim::rng::{Chance, Rng};
-use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
+use crate::sim::time::{MILLI, MINUTE, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use fences::{FAILED, Fences, LATE, SUCCEEDED};
@@ -32,6 +33,12 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::rc::Rc;
 use std::time::Duration;
+
+const EVENTS: Rules = Rules {
+    duration: MINUTE.saturating_mul(2),
+    more_for_snapshots: Duration::from_secs(20),
+    ..server::EVENTS
+};
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
@@ -50,6 +57,7 @@ pub const SCENARIO: Scenario = Scenario {
         (LATE, 1_000),
     ],
     fault_goal: Some(1_000),
+    events: Some(EVENTS),
     world,
     faulty: MINUTE.saturating_mul(2),
     settles_within: MINUTE.saturating_mul(4),
@@ -68,8 +76,7 @@ fn world(seed: u64) -> World {
         ..FaultBudget::nothing()
     };
     let setting = Setting {
-        // Few succeed among the faults, so they go on beyond those.
-        snapshots_for: SCENARIO.faulty + SECOND * 20,
+        events: Some(EVENTS),
         mounts: rng.within(2..=4) as u16,
         clients: rng.within(10..=48) as u16,
         recovery: MILLI * rng.within(1_500..=6_000) as u32,
@@ -81,7 +88,7 @@ fn world(seed: u64) -> World {
     };
     // Writes in flight at a pause should land after the node resumes.
     let injector = FaultInjector::swarm(&root, promise).with(Fault::DiskHeldWrite, Chance(900_000));
-    let cluster = Builder::new(seed).features(features::draw(seed)).injector(|_| injector);
+    let cluster = Builder::new(seed).injector(|_| injector);
     let (mut world, log) = server::populate(cluster, &setting);
     let seen = Rc::new(RefCell::new(FaultCounts::default()));
     world.add_checker(FaultReport(Rc::clone(&seen)));

@@ -9,11 +9,12 @@
 //!   that holds between the events that can lose a change.
 //! * Without faults no call fails. Every call and every invalidation ends.
 
-use super::mount::reloads::{self, Reloads};
-use super::{Scenario, features};
+use super::Scenario;
+use super::events::{Rules, Schedule};
 use crate::check::Violation;
 use crate::check::checksums::ChecksumChecker;
 use crate::check::volume::VolumeChecker;
+use crate::cluster::Cluster;
 use crate::model::kernel::host::{CACHE_HITS, INVALIDATIONS, STALLS};
 use crate::sim::faults::FaultSet;
 use crate::sim::rng::{Chance, Rng};
@@ -22,7 +23,6 @@ use crate::sim::world::World;
 use calls::Plan;
 use files::Files;
 use hosts::{CHECKED, Hosts};
-use outrider_core::client::mount::MountLimits;
 use outrider_hosted::mount::rejoin::RejoinPolicy;
 use std::time::Duration;
 
@@ -41,6 +41,10 @@ const BUSY: Duration = Duration::from_secs(8);
 /// The seeds of [`first_seeds`].
 const FIRST_SEEDS: u64 = 8;
 
+/// The hosts take about two seconds to mount.
+const EVENTS: Rules = Rules::lasting(Duration::from_secs(BUSY.as_secs() + 2));
+const EVENTS_UNDER_FAULTS: Rules = Rules::lasting(Duration::from_secs(35));
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "coherence",
@@ -48,15 +52,17 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[CACHE_HITS, STALLS, INVALIDATIONS, CHECKED],
     goals: &[(STALLS, 100_000), (INVALIDATIONS, 100_000)],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: SECOND,
     settles_within: MINUTE,
 };
 
-/// The same threads and those of `listings`, under faults, and with reloads or rejoins.
+/// The same threads and those of `listings`, under faults, and with rejoins in half of the seeds.
 pub const UNDER_FAULTS: Scenario = Scenario {
     name: "caches",
     required_faults: FaultSet::harmless,
+    events: Some(EVENTS_UNDER_FAULTS),
     world: world_with_faults,
     faulty: SECOND.saturating_mul(30),
     settles_within: MINUTE.saturating_mul(4),
@@ -71,26 +77,20 @@ pub(super) fn first_seeds() -> Result<(), Violation> {
 
 fn world(seed: u64) -> World {
     let plan = Plan::draw(seed);
-    let (cluster, files) = Files::make(seed, 1, features::draw(seed) | plan.features());
+    let schedule = EVENTS.draw(seed).needing(plan.features());
+    let (cluster, files) = Files::make(seed, 1, schedule.features());
     let mut hosts = Hosts::new(seed, BUSY, plan.programs(files));
     hosts.behaviour.is_mount_slow = plan.is_mount_slow;
-    hosts.run_on(cluster.mounts(HOSTS).build())
+    hosts.run_on(with_events(cluster.mounts(HOSTS).build(), &schedule))
 }
 
 fn world_with_faults(seed: u64) -> World {
     let (plan, mut rng) = (Plan::draw(seed), Rng::new(seed).fork("caches"));
-    let (cluster, files) = Files::make(seed, 2, features::draw(seed) | plan.features());
+    let schedule = EVENTS_UNDER_FAULTS.draw(seed).needing(plan.features());
+    let (cluster, files) = Files::make(seed, 2, schedule.features());
     let rejoins = rng.chance(Chance::EVEN).then_some((RejoinPolicy::Auto, 2));
-    let mut limits = MountLimits::small();
-    let cluster = cluster.each_mount(|it| (it.rejoins, limits) = (rejoins, it.limits));
-    let mut cluster = cluster.mounts(HOSTS).random_faults(FaultSet::harmless()).build();
-    if rejoins.is_none() {
-        let count = reloads::Count::default();
-        cluster.world.add_checker(count.clone());
-        cluster.world.add_workload(Reloads::new(&cluster.mounts, limits, rng, count));
-    }
-    cluster.world.add_checker(VolumeChecker::new(cluster.volume));
-    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
+    let cluster = cluster.each_mount(|it| it.rejoins = rejoins);
+    let cluster = cluster.mounts(HOSTS).random_faults(FaultSet::harmless()).build();
     let (calls, listings) = (plan.programs(files.clone()), listings::programs(seed, &files));
     let mut hosts = Hosts::new(seed, 2 * SECOND, move |boot| {
         calls(boot);
@@ -98,5 +98,12 @@ fn world_with_faults(seed: u64) -> World {
     });
     (hosts.has_faults, hosts.tick, hosts.behaviour.is_mount_slow) =
         (true, MILLI, plan.is_mount_slow);
-    hosts.run_on(cluster)
+    hosts.run_on(with_events(cluster, &schedule))
+}
+
+/// Adds the events, and the checkers of the volume.
+fn with_events(mut cluster: Cluster, schedule: &Schedule) -> Cluster {
+    cluster.world.add_checker(VolumeChecker::new(cluster.volume));
+    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
+    schedule.start_on(cluster)
 }

@@ -13,7 +13,8 @@ use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::programs::{MountProgram, ServerProgram};
 use crate::cluster::{Builder, Cluster};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::{Event, Rules};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
@@ -32,6 +33,11 @@ const COPY_MOUNT: HostId = HostId(SERVERS + 2);
 /// Counter label: mounts that detected a copy.
 const DETECTED: &str = "copies found out";
 
+const EVENTS: Rules = Rules {
+    omitted: &[(Event::Growth, "the copy follows the volume on the simulated disk")],
+    ..Rules::lasting(MINUTE)
+};
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "copies",
@@ -39,6 +45,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[DETECTED],
     goals: &[(DETECTED, 10_000)],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: MINUTE,
     settles_within: MINUTE.saturating_mul(6),
@@ -60,11 +67,12 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
+    let schedule = EVENTS.draw(seed);
     let Cluster { mut world, volume, .. } = Builder::new(seed)
         .blocks(BLOCKS)
         .servers(SERVERS)
         .mounts(MOUNTS.len() as u16)
-        .features(features::draw(seed))
+        .features(schedule.features())
         .random_faults(required_faults())
         .build();
     let copy = world.copy_device(BLOCKS);
@@ -73,6 +81,7 @@ fn world(seed: u64) -> World {
     let serving = ServerProgram { is_elsewhere: true, ..ServerProgram::new(0, volume) };
     let server = world.add_host("server of the copy", serving);
     [stray, server].into_iter().for_each(|host| world.attach(host, copy));
+    schedule.start(&mut world, volume, &MOUNTS);
     world.add_workload(Operator);
     world.add_checker(Copies::default());
     world.add_checker(VolumeChecker::new(volume));

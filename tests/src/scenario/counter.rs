@@ -56,6 +56,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
+    events: None,
     world,
     faulty: MINUTE,
     settles_within: MINUTE,

@@ -2,14 +2,33 @@
 
 use crate::sim::rng::Rng;
 use outrider_core::format::features::{
-    INCOMPAT_ACLS, INCOMPAT_DEFAULT, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_QUOTAS,
+    INCOMPAT_ACLS, INCOMPAT_ARCHIVE, INCOMPAT_CHECKSUMS, INCOMPAT_DECLARATIONS,
+    INCOMPAT_INODE_LOCKS, INCOMPAT_JOURNALS, INCOMPAT_KNOWN, INCOMPAT_METADATA_QUOTAS,
+    INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY, INCOMPAT_SETTINGS,
 };
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// What `mkfs` of each release makes: the base format, that with journals, and the default without
-/// and with quotas.
-const RELEASED: [u64; 4] =
-    [0, INCOMPAT_ACLS | INCOMPAT_JOURNALS, INCOMPAT_DEFAULT, INCOMPAT_DEFAULT | INCOMPAT_QUOTAS];
+const OF_0_1: u64 = INCOMPAT_ACLS | INCOMPAT_JOURNALS;
+/// Also the default of 0.2.
+const OF_0_3: u64 = OF_0_1
+    | INCOMPAT_SETTINGS
+    | INCOMPAT_REDUNDANCY
+    | INCOMPAT_DECLARATIONS
+    | INCOMPAT_ARCHIVE
+    | INCOMPAT_INODE_LOCKS;
+const OF_0_4: u64 = OF_0_3 | INCOMPAT_CHECKSUMS;
+
+/// What `mkfs` of each release makes by default, and with quotas (`+q`). A set that was released
+/// stays in this list when the default changes.
+pub const RELEASED: [(&str, u64); 7] = [
+    ("base", 0),
+    ("0.1", OF_0_1),
+    ("0.2+q", OF_0_3 | INCOMPAT_QUOTAS),
+    ("0.3", OF_0_3),
+    ("0.3+q", OF_0_3 | INCOMPAT_QUOTAS | INCOMPAT_METADATA_QUOTAS),
+    ("0.4", OF_0_4),
+    ("0.4+q", OF_0_4 | INCOMPAT_QUOTAS),
+];
 
 static ADDED: AtomicU64 = AtomicU64::new(0);
 
@@ -24,7 +43,7 @@ pub fn draw(seed: u64) -> u64 {
     // Scenarios choose by the remainders of the seed, so the features must not follow those.
     let mut rng = Rng::new(seed).fork("features");
     let drawn = match rng.below(2) {
-        0 => RELEASED[rng.below(RELEASED.len() as u64) as usize],
+        0 => RELEASED[rng.below(RELEASED.len() as u64) as usize].1,
         _ => rng.number() & INCOMPAT_KNOWN,
     };
     drawn | ADDED.load(Ordering::Relaxed)
@@ -33,13 +52,18 @@ pub fn draw(seed: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::{RELEASED, draw};
-    use outrider_core::format::features::FEATURES;
+    use outrider_core::format::features::{FEATURES, INCOMPAT_DEFAULT};
     use std::collections::BTreeSet;
+
+    #[test]
+    fn default_features_are_listed() {
+        assert!(RELEASED.iter().any(|(_, features)| *features == INCOMPAT_DEFAULT));
+    }
 
     #[test]
     fn seeds_draw_every_release_and_every_set() {
         let drawn = |seeds| (0..seeds).map(draw).collect::<BTreeSet<u64>>();
-        assert!(RELEASED.iter().all(|features| drawn(32).contains(features)));
+        assert!(RELEASED.iter().all(|(_, features)| drawn(64).contains(features)));
         assert_eq!(drawn(32 << FEATURES.len()).len(), 1 << FEATURES.len());
     }
 }

@@ -20,13 +20,13 @@ pub use user::Filler;
 use super::Scenario;
 use crate::check::Checker;
 use crate::check::checksums::ChecksumChecker;
-use crate::check::shared_blocks::SharedBlockChecker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::Builder;
 use crate::cluster::volume::formatted_as;
 use crate::fixtures::journals;
+use crate::scenario::events::snapshots::{Duty, Snapshotter};
+use crate::scenario::events::{Event, GROWTH_STEPS, Rules, Schedule};
 use crate::scenario::features;
-use crate::scenario::snapshots::{Duty, Snapshotter};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::Rng;
@@ -39,6 +39,7 @@ use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::INCOMPAT_CLONES;
 use outrider_core::format::layout::BLOCKS_MIN;
+use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 use outrider_core::store::finalize::RESERVE_MIN;
 use outrider_core::store::reserves::Floors;
@@ -59,6 +60,12 @@ const RESERVE_SLACK: u64 = 128;
 /// Blocks of each file that fragments the volume.
 const FRAGMENT_BLOCKS: u64 = 8;
 
+/// Snapshots and clones are part of the plan, because they decide when space comes back.
+const EVENTS: Rules =
+    Rules { own: &[Event::Snapshot, Event::Clone], ..Rules::lasting(Duration::from_secs(12)) };
+/// The events that change the reserves or the size. They begin when the volume is full.
+const WHEN_FULL: [Event; 2] = [Event::Growth, Event::Enable];
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "full",
@@ -66,6 +73,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[ENTRIES],
     goals: &[(ENTRIES, 1_000_000)],
     fault_goal: None,
+    events: Some(EVENTS),
     world: |seed| world(seed, Plan::draw(seed)),
     faulty: Duration::ZERO,
     settles_within: MINUTE.saturating_mul(30),
@@ -94,6 +102,8 @@ pub struct Plan {
     pub server_crashes: bool,
     /// The first mount crashes with open, growing files before the volume is filled.
     pub mount_crashes: bool,
+    /// The seed's other events occur too, besides snapshots and clones.
+    pub has_events: bool,
 }
 
 impl Plan {
@@ -110,6 +120,7 @@ impl Plan {
             refills: false,
             server_crashes: false,
             mount_crashes: false,
+            has_events: false,
         }
     }
 
@@ -138,6 +149,7 @@ impl Plan {
             refills: rng.below(3) == 0,
             server_crashes: rng.below(5) == 0,
             mount_crashes: filler == Logs && rng.below(2) == 0,
+            has_events: true,
         }
     }
 }
@@ -150,8 +162,9 @@ impl Plan {
 #[must_use]
 pub fn world(seed: u64, plan: Plan) -> World {
     let clones = matches!(plan.filler, Filler::Clones | Filler::Pieces);
-    let features = features::draw(seed) | if clones { INCOMPAT_CLONES } else { 0 };
-    let (image, volume) = formatted_as(1, BLOCKS_MIN, features);
+    let schedule = EVENTS.draw(seed).needing(if clones { INCOMPAT_CLONES } else { 0 });
+    let schedule = if plan.has_events { schedule } else { schedule.only(EVENTS.own) };
+    let (image, volume) = formatted_as(1, BLOCKS_MIN, schedule.features());
     let root = journals::newest_root(&image, &volume).expect("mkfs wrote a root");
     let fresh = root.fields().free_blocks.get() + blocks(root.reserve());
     let mut limits = MountLimits::small();
@@ -166,9 +179,14 @@ pub fn world(seed: u64, plan: Plan) -> World {
     let rng = Rng::new(seed).fork("script");
     let floor = Floors::of(&volume).data();
     let reserve_min = RESERVE_MIN * volume.volume().node_blocks();
-    let snapshots = Snapshotter::add_to(&mut world, volume, seed, Duty::Wait);
+    let snapshots = match volume.has_snapshots() {
+        true => Snapshotter::add_to(&mut world, volume, seed, Duty::Wait),
+        false => Rc::new(Cell::new(Duty::Wait)),
+    };
     let run = Run {
         plan,
+        schedule,
+        volume,
         port: port.clone(),
         rng,
         removed: Rc::clone(&removed),
@@ -177,10 +195,7 @@ pub fn world(seed: u64, plan: Plan) -> World {
         snapshots,
     };
     world.add_workload(Driver::new(port, Box::pin(run.all()), Rc::clone(&outcome)));
-    world.add_checker(Emptied { plan, outcome, removed, fresh });
-    if clones || volume.has_snapshots() {
-        SharedBlockChecker::add_to(&mut world, volume);
-    }
+    world.add_checker(Emptied { plan, volume, outcome, removed, fresh, stalls: 0 });
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume));
     world
@@ -203,6 +218,8 @@ fn has_snapshot(world: &World) -> bool {
 /// The script of one run.
 struct Run {
     plan: Plan,
+    schedule: Schedule,
+    volume: Super,
     port: Port,
     rng: Rng,
     removed: Rc<Cell<u64>>,
@@ -232,17 +249,29 @@ impl Run {
         let room = self.prepare(&mut owner).await?;
         let mut users: Vec<User> = (0..self.plan.mounts).map(|mount| self.user(mount)).collect();
         self.snapshots.set(Duty::Create);
+        self.start_events(|event| !WHEN_FULL.contains(event)).await;
         self.fill(&mut users, room).await?;
+        self.start_events(|event| WHEN_FULL.contains(event)).await;
         self.snapshots.set(Duty::Wait);
         self.empty(&mut users).await?;
         self.snapshots.set(Duty::DeleteAll);
         let tree = take(&mut owner.tree);
         owner.remove(tree).await?;
         for user in &users {
-            self.check_stalls(user.host).await?;
             self.unmount(user.host).await;
         }
         Ok(())
+    }
+
+    async fn start_events(&self, is_due: impl Fn(&Event) -> bool) {
+        let events: Vec<Event> = Event::ALL.into_iter().filter(is_due).collect();
+        let (schedule, volume) = (self.schedule.clone().only(&events), self.volume);
+        let mounts: Vec<HostId> = (1..=self.plan.mounts).map(HostId).collect();
+        let start = move |world: &mut World| {
+            schedule.start(world, volume, &mounts);
+            Some(())
+        };
+        self.port.until(start).await;
     }
 
     /// Takes all but the plan's free blocks. Returns how many blocks the users can fill.
@@ -376,17 +405,6 @@ impl Run {
         Ok(rival.remove(tree).await?)
     }
 
-    /// A transaction that lacks blocks keeps its mount from releasing locks.
-    async fn check_stalls(&self, host: HostId) -> Result<(), String> {
-        let stalls = move |world: &mut World| {
-            Some(world.guest::<Platform>(host)?.mount.loan_counters().stalls)
-        };
-        match self.port.until(stalls).await {
-            0 => Ok(()),
-            stalls => Err(format!("{stalls} times a transaction lacked blocks for its runs")),
-        }
-    }
-
     async fn unmount(&self, host: HostId) {
         // Unlinked inodes are deleted in the background, and a mount that leaves abandons them. The
         // search for orphans must have found no more.
@@ -421,16 +439,26 @@ async fn restart(port: &Port, host: HostId) {
 /// Checks that the script ends without a violation, and that all space comes back.
 struct Emptied {
     plan: Plan,
+    volume: Super,
     outcome: Rc<RefCell<Option<Result<(), String>>>>,
     removed: Rc<Cell<u64>>,
     /// Blocks of the new volume that were free, or reserved for the next commit.
     fresh: u64,
+    /// The most transactions of one process that have lacked blocks. Such a transaction keeps its
+    /// mount from releasing locks.
+    stalls: u64,
 }
 
 impl Emptied {
     /// How many of the new volume's free blocks are not free now.
     fn missing(&self, world: &World) -> Option<u64> {
-        Some(self.fresh.saturating_sub(spare_blocks(world)?))
+        let root = world.guest::<Server<'static>>(SERVER)?.store().root()?;
+        let fresh = match root.settings().map_or(0, |it| it.blocks - self.volume.blocks()) {
+            0 => self.fresh,
+            // Each former spare super block stays in the quarantine, whose tree takes a node.
+            added => self.fresh + added - GROWTH_STEPS - self.volume.volume().node_blocks(),
+        };
+        Some(fresh.saturating_sub(spare_blocks(world)?))
     }
 }
 
@@ -439,8 +467,18 @@ impl Checker for Emptied {
         "emptied"
     }
 
+    fn after_step(&mut self, world: &World, host: HostId) -> Result<(), String> {
+        let stalls = world.guest(host).map_or(0, |at: &Platform| at.mount.loan_counters().stalls);
+        self.stalls = self.stalls.max(stalls);
+        Ok(())
+    }
+
     fn at_rest(&mut self, _: &World) -> Result<(), String> {
         let outcome = self.outcome.borrow().clone().expect("the world has settled");
+        let outcome = outcome.and(match self.stalls {
+            0 => Ok(()),
+            stalls => Err(format!("{stalls} times a transaction lacked blocks for its runs")),
+        });
         outcome.map_err(|what| format!("{what}; {:?}", self.plan))
     }
 
@@ -452,6 +490,7 @@ impl Checker for Emptied {
     fn is_settled(&self, world: &World) -> bool {
         match *self.outcome.borrow() {
             None => false,
+            Some(Ok(())) if self.stalls > 0 => true,
             Some(Ok(())) => self.missing(world).is_some_and(|missing| missing <= RESIDUE_MAX),
             Some(Err(_)) => true,
         }

@@ -9,24 +9,24 @@ use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, E
 use crate::check::feed::{self, FeedChecker};
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
+use crate::cluster::Builder;
 use crate::cluster::volume::{BLOCKS, formatted_as};
-use crate::cluster::{Builder, Cluster};
+use crate::scenario::Scenario;
+use crate::scenario::events::reloads::RELOADS;
+use crate::scenario::events::{Event, Rules, Schedule};
 use crate::scenario::reservations::{Keepers, host_id, reserved};
-use crate::scenario::{Scenario, features};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use crate::sim::world::World;
 use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
-use freezes::Freezes;
 use links::Links;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::features::INCOMPAT_SETTINGS;
 use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use outrider_core::reservation::Mode;
 use readers::Readers;
-use reloads::{RELOADS, Reloads};
 use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -35,21 +35,19 @@ use vanishing::CompactionCrashes;
 
 pub mod applications;
 pub mod archive;
-mod checksums;
-pub mod clones;
 pub mod export;
-pub mod freezes;
 pub mod growth;
 mod links;
 pub mod readers;
-pub mod reloads;
-mod session;
 pub mod trims;
 pub mod users;
 mod vanishing;
 
 const SERVERS: u16 = 2;
 const MOUNTS: u16 = 3;
+
+const EVENTS: Rules =
+    Rules { more_for_snapshots: Duration::from_secs(30), ..Rules::lasting(MINUTE) };
 
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
@@ -64,6 +62,7 @@ pub const SCENARIO: Scenario = Scenario {
         ("mounts asked for spare blocks", 10_000),
     ],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: MINUTE,
     settles_within: MINUTE.saturating_mul(6),
@@ -74,34 +73,36 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let cluster = Builder::new(seed).random_faults(required_faults());
-    let cluster = match seed % 5 {
-        4 => cluster.on(reserved(formatted_as(
-            SERVERS,
-            BLOCKS,
-            features::draw(seed) | INCOMPAT_SETTINGS,
-        ))),
-        _ => cluster.features(features::draw(seed)),
-    };
-    populate(cluster, seed, false).world
+    if seed % 5 != 4 {
+        return with_faults(EVENTS, seed);
+    }
+    let schedule = EVENTS.draw(seed).needing(INCOMPAT_SETTINGS);
+    let device = reserved(formatted_as(SERVERS, BLOCKS, schedule.features()));
+    populate(Builder::new(seed).on(device).random_faults(required_faults()), seed, &schedule, false)
 }
 
-/// The same hosts without faults.
+/// The hosts and their faults, on a device without reservations.
+fn with_faults(events: Rules, seed: u64) -> World {
+    let schedule = events.draw(seed);
+    let cluster = Builder::new(seed).features(schedule.features());
+    populate(cluster.random_faults(required_faults()), seed, &schedule, false)
+}
+
+/// The same hosts without faults, on a default volume. The only event is the reload.
 #[must_use]
 pub fn without_faults(seed: u64) -> World {
-    populate(Builder::new(seed), seed, true).world
+    populate(Builder::new(seed), seed, &EVENTS.draw(seed).only(&[Event::Reload]), true)
 }
 
-/// The same hosts without faults, with freezes at random times.
+/// The same, with freezes at random times.
 #[must_use]
 pub fn with_freezes(seed: u64) -> World {
-    let Cluster { mut world, volume, .. } = populate(Builder::new(seed), seed, true);
-    world.add_workload(Freezes::new(volume, Rng::new(seed).fork("freeze times")));
-    world
+    let schedule = Rules { always: &[Event::Freeze], ..EVENTS }.draw(seed);
+    populate(Builder::new(seed), seed, &schedule.only(&[Event::Reload, Event::Freeze]), true)
 }
 
 /// Adds the hosts, the checkers and the workloads.
-fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
+fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) -> World {
     let recalls = !strict && Rng::new(seed).fork("space").below(2) == 0;
     let courtesy = [0, 25, 120][Rng::new(seed).fork("courtesy").below(3) as usize];
     let courtesy = Duration::from_secs(courtesy);
@@ -146,19 +147,11 @@ fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
     let seen = Rc::new(RefCell::new(ApplicationLog::default()));
     let rng = Rng::new(seed).fork("applications");
     let disruptions = if strict { Disruptions::SIGNALS } else { Disruptions::SOME };
-    let reloaded = reloads::Count::default();
-    world.add_checker(reloaded.clone());
-    let reloading = if Rng::new(seed).fork("reloads").below(2) == 0 { &mounts[..] } else { &[] };
-    let reloads = Reloads::new(reloading, limits, Rng::new(seed).fork("reload times"), reloaded);
     let applications =
         Applications::new(world, &volume, mounts.into_iter(), rng, disruptions, Rc::clone(&seen));
     world.add_checker(Linearizable::new(seen, strict));
     world.add_workload(applications);
-    world.add_workload(reloads);
-    if !strict && !is_reserved && Rng::new(seed).fork("freezes").below(3) == 0 {
-        let freezes = Freezes::new(volume, Rng::new(seed).fork("freeze times"));
-        world.add_workload(freezes);
-    }
+    schedule.start(world, volume, &cluster.mounts);
     if !strict && Rng::new(seed).fork("links").below(3) == 0 {
         let links = Links { servers: SERVERS, rng: Rng::new(seed).fork("link reports") };
         world.add_workload(links);
@@ -169,9 +162,7 @@ fn populate(cluster: Builder<'_>, seed: u64, strict: bool) -> Cluster {
         world.add_workload(keepers);
     }
     if !strict {
-        checksums::ChecksumCalls::add_to(world, volume, &cluster.mounts, seed);
-        clones::Cloners::add_to(world, volume, &cluster.mounts, seed);
         world.add_workload(CompactionCrashes::new(Rng::new(seed).fork("vanishing")));
     }
-    cluster
+    cluster.world
 }

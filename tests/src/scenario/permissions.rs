@@ -7,15 +7,16 @@
 //! * In half of the seeds some mounts cannot see their callers' credentials. Such a mount leaves
 //!   access to the parent directory to its kernel, so these seeds change no modes or owners.
 //!
-//! Only signals disturb the calls. The scenario `mount` has the faults.
+//! Only signals and the operator's events disturb the calls. The scenario `mount` has the faults.
 
 use crate::check::checksums::ChecksumChecker;
 use crate::cluster::programs::MountProgram;
 use crate::cluster::{Builder, Cluster};
+use crate::scenario::Scenario;
+use crate::scenario::events::Rules;
 use crate::scenario::mount::applications::{
     ApplicationLog, Applications, Disruptions, Linearizable,
 };
-use crate::scenario::{Scenario, features};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::Visibility;
 use crate::sim::rng::Rng;
@@ -25,6 +26,8 @@ use std::cell::RefCell;
 use std::rc::Rc;
 use std::time::Duration;
 
+const EVENTS: Rules = Rules::lasting(Duration::from_secs(10));
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "permissions",
@@ -32,17 +35,20 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[],
     goals: &[],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: Duration::from_secs(10),
     settles_within: MINUTE.saturating_mul(6),
 };
 
 fn world(seed: u64) -> World {
-    let mut cluster = Builder::new(seed).mounts(3).features(features::draw(seed));
+    let schedule = EVENTS.draw(seed);
+    let mut cluster = Builder::new(seed).mounts(3).features(schedule.features());
     if seed & 2 != 0 {
         cluster = cluster.each_mount(MountProgram::cache_metadata);
     }
     let Cluster { mut world, volume, mounts: hosts, .. } = cluster.build();
+    schedule.start(&mut world, volume, &hosts);
     let visibilities = match seed & 1 {
         0 => [Visibility::Full; 3],
         _ => [Visibility::Full, Visibility::NoThread, Visibility::Mapped],

@@ -25,6 +25,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[COMPLETE, LOST],
     goals: &[],
     fault_goal: None,
+    events: Some(server::EVENTS),
     world,
     faulty: MINUTE,
     settles_within: MINUTE.saturating_mul(4),

@@ -19,7 +19,8 @@ use crate::check::checksums::ChecksumChecker;
 use crate::check::leaders::LeaderChecker;
 use crate::cluster::{Builder, Cluster};
 use crate::model::{OpOutput, User as Name};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::Rules;
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};
@@ -47,6 +48,8 @@ const FILES: u64 = 2;
 /// Numbers that each machine must have looked up after faults have stopped.
 const GOAL: u64 = 60;
 
+const EVENTS: Rules = Rules::lasting(MINUTE.saturating_mul(2));
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "register",
@@ -54,6 +57,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[],
     goals: &[],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: MINUTE.saturating_mul(2),
     settles_within: MINUTE.saturating_mul(6),
@@ -64,20 +68,20 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    populate(
-        Builder::new(seed).features(features::draw(seed)).random_faults(required_faults()),
-        seed,
-    )
+    let schedule = EVENTS.draw(seed);
+    let cluster = Builder::new(seed).features(schedule.features()).random_faults(required_faults());
+    schedule.start_on(populate(cluster, seed)).world
 }
 
 /// The same hosts without random faults.
 #[must_use]
 pub fn quiet(seed: u64) -> World {
-    populate(Builder::new(seed), seed)
+    populate(Builder::new(seed), seed).world
 }
 
-fn populate(cluster: Builder<'_>, seed: u64) -> World {
-    let Cluster { mut world, volume, mounts, .. } = cluster.servers(SERVERS).mounts(MOUNTS).build();
+fn populate(cluster: Builder<'_>, seed: u64) -> Cluster {
+    let mut cluster = cluster.servers(SERVERS).mounts(MOUNTS).build();
+    let (world, volume, mounts) = (&mut cluster.world, cluster.volume, &cluster.mounts);
     let log = Rc::new(RefCell::new(Log::default()));
     let users = mounts.iter().flat_map(|host| {
         let watching = mounts.iter().map(|watched| User::new(*host, Some(*watched)));
@@ -92,7 +96,7 @@ fn populate(cluster: Builder<'_>, seed: u64) -> World {
     });
     world.add_checker(ChecksumChecker::new(volume));
     world.add_checker(LeaderChecker::new(volume));
-    world
+    cluster
 }
 
 /// A file: its machine, and which of its files it is.
@@ -335,6 +339,21 @@ struct Registers {
     reads_when_faults_stopped: RefCell<Option<BTreeMap<HostId, u64>>>,
 }
 
+impl Registers {
+    /// A mount that has read too few numbers since faults stopped, and how many.
+    fn lagging<'w>(&self, world: &'w World) -> Option<(HostId, &'w Platform, u64)> {
+        let log = self.log.borrow();
+        let mut baseline = self.reads_when_faults_stopped.borrow_mut();
+        let baseline = baseline.get_or_insert_with(|| log.reads.clone());
+        world.hosts().find_map(|host| {
+            let platform = world.guest::<Platform>(host)?;
+            let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
+            let done = count(&log.reads) - count(baseline);
+            (done < GOAL).then_some((host, platform, done))
+        })
+    }
+}
+
 impl Checker for Registers {
     fn name(&self) -> &'static str {
         "registers"
@@ -361,15 +380,12 @@ impl Checker for Registers {
     }
 
     fn unsettled(&self, world: &World) -> Option<String> {
-        let log = self.log.borrow();
-        let mut baseline = self.reads_when_faults_stopped.borrow_mut();
-        let baseline = baseline.get_or_insert_with(|| log.reads.clone());
-        world.hosts().find_map(|host| {
-            let platform = world.guest::<Platform>(host)?;
-            let count = |of: &BTreeMap<HostId, u64>| of.get(&host).copied().unwrap_or(0);
-            let done = count(&log.reads) - count(baseline);
-            (done < GOAL).then(|| format!("{host}: {done} looked up, {}", platform.describe()))
-        })
+        let (host, platform, done) = self.lagging(world)?;
+        Some(format!("{host}: {done} looked up, {}", platform.describe()))
+    }
+
+    fn is_settled(&self, world: &World) -> bool {
+        self.lagging(world).is_none()
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {

@@ -293,6 +293,7 @@ pub const ALL: &[Script] = &[
     freezes::HOLDS,
     freezes::LONG_DELETION,
     freezes::DIRTY_PAGES,
+    freezes::PAGE_READ,
     freezes::BROKEN,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,

@@ -40,6 +40,7 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[],
     goals: &[],
     fault_goal: Some(1_000),
+    events: None,
     world,
     faulty: Duration::from_secs(2),
     settles_within: MINUTE,

@@ -22,11 +22,10 @@ use crate::check::compaction::{
     BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
 use crate::check::leaders::LeaderChecker;
-use crate::check::shared_blocks::SharedBlockChecker;
 use crate::cluster::programs::MountProgram;
 use crate::cluster::{Builder, Cluster};
-use crate::scenario::snapshots::{Duty, Snapshotter};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::{Event, Rules};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::net::Net;
 use crate::sim::platform::Platform;
@@ -36,6 +35,7 @@ use crate::sim::world::World;
 use checker::ServerChecker;
 use log::Log;
 use outrider_core::client::mount::{MountLimits, MountTiming};
+use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::quorum::HostId as MachineId;
 use outrider_core::format::super_block::Super;
 use outrider_core::lsm::picker::Policy;
@@ -66,6 +66,15 @@ const LINK: ClientSessionLimits = ClientSessionLimits {
     buffers: BufferLimits::MIN,
 };
 
+pub(super) const EVENTS: Rules = Rules {
+    own: &[Event::Clone],
+    omitted: &[
+        (Event::Checksums, "no file data reaches the disk"),
+        (Event::Growth, "its checker accounts for a fixed set of blocks"),
+    ],
+    ..Rules::lasting(MINUTE)
+};
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "server",
@@ -78,6 +87,7 @@ pub const SCENARIO: Scenario = Scenario {
         ("wake-ups with queued I/O", 1_000),
     ],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: MINUTE,
     settles_within: MINUTE.saturating_mul(4),
@@ -88,8 +98,8 @@ fn required_faults() -> FaultSet {
 }
 
 fn world(seed: u64) -> World {
-    let cluster = Builder::new(seed).features(features::draw(seed));
-    populate(cluster.random_faults(required_faults()), &Setting::new(seed, Compactors::Mixed)).0
+    let setting = Setting { events: Some(EVENTS), ..Setting::new(seed, Compactors::Mixed) };
+    populate(Builder::new(seed).random_faults(required_faults()), &setting).0
 }
 
 /// The same hosts without random faults. The given faults occur at every opportunity, and no client
@@ -150,17 +160,16 @@ pub(super) struct Setting {
     pub(super) rest: Duration,
     /// Data blocks of a file at the most.
     pub(super) data_blocks: u64,
-    /// How long snapshots are created, if the volume has the feature. No run ends before that.
-    pub(super) snapshots_for: Duration,
+    /// Without these, the volume has the default features, and no event occurs.
+    pub(super) events: Option<Rules>,
 }
 
 impl Setting {
     pub(super) fn new(seed: u64, compactors: Compactors) -> Setting {
         Setting {
             seed,
-            snapshots_for: SCENARIO.faulty,
+            events: None,
             compactors,
-
             mounts: MOUNTS,
             clients: CLIENTS,
             recovery: SECOND * 12,
@@ -221,9 +230,12 @@ pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<Re
     let cluster = cluster.blocks(BLOCKS).servers(SERVERS).each_server(move |it| {
         (it.limits, it.timing, it.recalls) = (limits, timing, seed % 2 == 1);
     });
-    let Cluster { mut world, volume, .. } = cluster.build();
+    let schedule = setting.events.map(|events| events.draw(seed));
+    let features = schedule.as_ref().map_or(INCOMPAT_DEFAULT, |it| it.features());
+    let Cluster { mut world, volume, .. } = cluster.features(features).build();
     let mut hosts = (SERVERS..).map(HostId);
-    for host in hosts.by_ref().take(setting.mounts.into()) {
+    let mounts: Vec<HostId> = hosts.by_ref().take(setting.mounts.into()).collect();
+    for &host in &mounts {
         world.add_host("mount", setting.mount(volume, host));
         world.add_workload(Users::new(host, *setting, Rc::clone(&log)));
     }
@@ -235,9 +247,9 @@ pub(super) fn populate(cluster: Builder<'_>, setting: &Setting) -> (World, Rc<Re
     world.add_checker(checker);
     world.add_checker(CompactionChecker::default());
     world.add_checker(LeaderChecker::new(volume));
-    SharedBlockChecker::add_to(&mut world, volume);
-    let until = world.now().plus(setting.snapshots_for);
-    Snapshotter::add_to(&mut world, volume, seed, Duty::Alternate(until));
+    if let Some(schedule) = schedule {
+        schedule.start(&mut world, volume, &mounts);
+    }
     (world, log)
 }
 

@@ -191,6 +191,7 @@ pub struct Disk {
     /// Resumes whose tracked writes have landed.
     late_landings: BTreeSet<u64>,
     queue_max: usize,
+    flushes_failed_writes: bool,
     requests_ever: u64,
     stats: DiskStats,
     recording: Option<Recording>,
@@ -222,6 +223,7 @@ impl Disk {
             full_until: Time(0),
             late_landings: BTreeSet::new(),
             queue_max,
+            flushes_failed_writes: false,
             requests_ever: 0,
             stats: DiskStats::default(),
             recording: None,
@@ -309,10 +311,15 @@ impl Disk {
     /// the copy's first block.
     pub fn copy(&mut self, blocks: u64) -> BlockNo {
         let start = BlockNo(self.blocks());
-        self.medium.grow(blocks);
-        self.changes.resize(self.blocks().div_ceil(REGION_BLOCKS) as usize, 0);
+        self.grow(blocks);
         self.copy_to(start, blocks);
         start
+    }
+
+    /// Enlarges the device by this many blocks.
+    pub fn grow(&mut self, blocks: u64) {
+        self.medium.grow(blocks);
+        self.changes.resize(self.blocks().div_ceil(REGION_BLOCKS) as usize, 0);
     }
 
     /// Refreshes the copy that begins at `start`.
@@ -384,6 +391,12 @@ impl Disk {
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.requests.len()
+    }
+
+    /// Lets a flush also cover what a failed write has left in the cache. Otherwise reads show
+    /// those bytes until a power loss, however many flushes precede it.
+    pub fn flush_failed_writes(&mut self) {
+        self.flushes_failed_writes = true;
     }
 
     /// Sets the depth of each host's queue, which the seed draws otherwise.
@@ -1013,6 +1026,10 @@ impl Disk {
                     }
                 }
             }
+        } else if let Command::Write(blkno, _) = &flying.command
+            && self.flushes_failed_writes
+        {
+            self.completed.insert(id, Completed { owner: flying.owner, blkno: blkno.0 });
         }
         let digest = flying.data.as_ref().map(|data| Digest::of(&data.0));
         trace.note(now, Some(host), &Note::Finished(id, flying.result.is_ok(), digest));

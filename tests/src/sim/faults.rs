@@ -266,6 +266,7 @@ pub struct FaultInjector {
     promise: FaultBudget,
     chances: [Chance; FAULTS],
     stopped: bool,
+    is_suspended: bool,
     coverage: Coverage,
     corrupt: BTreeSet<u64>,
     impaired: BTreeSet<HostId>,
@@ -301,6 +302,7 @@ impl FaultInjector {
             promise,
             chances,
             stopped: false,
+            is_suspended: false,
             coverage: Coverage::new(),
             corrupt: BTreeSet::new(),
             impaired: BTreeSet::new(),
@@ -319,6 +321,11 @@ impl FaultInjector {
     /// Injects nothing from now on.
     pub fn stop(&mut self) {
         self.stopped = true;
+    }
+
+    /// Sets whether nothing is injected for now, and no further host may be impaired.
+    pub fn set_suspended(&mut self, is_suspended: bool) {
+        self.is_suspended = is_suspended;
     }
 
     /// Whether faults have stopped.
@@ -343,7 +350,7 @@ impl FaultInjector {
     /// [`record`](Self::record).
     #[must_use]
     pub fn draw(&mut self, fault: Fault) -> bool {
-        self.is_on(fault) && self.rng.chance(self.chances[fault as usize])
+        !self.is_suspended && self.is_on(fault) && self.rng.chance(self.chances[fault as usize])
     }
 
     /// Counts a fault that has taken effect.
@@ -395,7 +402,7 @@ impl FaultInjector {
     #[must_use]
     pub fn may_impair(&self, host: HostId) -> bool {
         self.impaired.contains(&host)
-            || (self.impaired.len() as u32) < self.promise.hosts_impaired_max
+            || !self.is_suspended && (self.impaired.len() as u32) < self.promise.hosts_impaired_max
     }
 
     /// Records that the host is down, paused, partitioned or without a disk.

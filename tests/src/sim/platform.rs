@@ -32,7 +32,7 @@ use outrider_core::node::{Action, Event, More, Node};
 use outrider_hal::{
     BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
 };
-use outrider_hosted::mount::rejoin::{Rejoin, Task};
+use outrider_hosted::mount::rejoin::{Rejoin, RejoinCounters, RejoinPolicy, Task};
 use outrider_hosted::platform::write_behind::RETRY_LIMIT;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -143,9 +143,25 @@ struct Running {
     transfer_result: Option<Result<(), IoError>>,
     /// The request has block I/O in flight.
     io_in_flight: bool,
+    /// It is a page read, and the front end has yet to learn that a transfer has begun.
+    has_begun_page_read: bool,
 }
 
 impl Running {
+    fn new(call: Call) -> Running {
+        Running {
+            call,
+            moved: 0,
+            read: Vec::new(),
+            read_from: 0,
+            transfer: None,
+            block_ios: VecDeque::new(),
+            transfer_result: None,
+            io_in_flight: false,
+            has_begun_page_read: false,
+        }
+    }
+
     fn begin_transfer(&mut self, transfer: &Transfer) {
         let first = transfer.ranges[0].at;
         if !matches!(self.call.op, Op::Read { at, .. } | Op::ReadPages { at, .. } if at < first) {
@@ -153,6 +169,7 @@ impl Running {
         }
         // The core may repeat a part of the read.
         self.read.truncate((first - self.read_from) as usize);
+        self.has_begun_page_read = matches!(self.call.op, Op::ReadPages { .. });
         self.transfer = Some((transfer.clone(), self.moved));
         (self.block_ios, self.transfer_result) = (pieces(transfer), Some(Ok(())));
     }
@@ -189,6 +206,8 @@ impl Running {
 pub struct Platform {
     /// The mount.
     pub mount: Mount<'static>,
+    /// Its size.
+    pub limits: MountLimits,
     request_buffers: Vec<&'static mut [u8]>,
     buffers: Vec<&'static mut Block>,
     waiting: VecDeque<(u64, Call)>,
@@ -226,6 +245,9 @@ pub struct Platform {
     /// Pending tasks of a rejoin.
     pub rejoin_tasks: VecDeque<Task>,
     next_mounts: Vec<Mount<'static>>,
+    rejoin_policy: RejoinPolicy,
+    /// The counters of the processes before the last reload.
+    earlier_rejoins: RejoinCounters,
     /// Number of block requests in flight.
     block_requests: u32,
     /// Number of upcoming flushes that fail.
@@ -258,6 +280,7 @@ impl Platform {
         let buffers = arena.slice(BUFFERS, |_| Block::ZERO)?.iter_mut().collect();
         Ok(Platform {
             mount,
+            limits: *limits,
             request_buffers,
             buffers,
             waiting: VecDeque::new(),
@@ -281,6 +304,8 @@ impl Platform {
             rejoin: None,
             rejoin_tasks: VecDeque::new(),
             next_mounts: Vec::new(),
+            rejoin_policy: RejoinPolicy::Never,
+            earlier_rejoins: RejoinCounters::default(),
             block_requests: 0,
             flushes_to_fail: 0,
             threads: BTreeMap::new(),
@@ -370,6 +395,19 @@ impl Platform {
         self.done.contains_key(&id)
     }
 
+    /// Whether [`take_begun_page_reads`](Self::take_begun_page_reads) would return any.
+    #[must_use]
+    pub fn has_begun_page_reads(&self) -> bool {
+        self.running.values().any(|running| running.has_begun_page_read)
+    }
+
+    /// The page reads in progress that have begun a transfer since the last call.
+    pub fn take_begun_page_reads(&mut self) -> Vec<u64> {
+        let all = self.running.iter_mut();
+        all.filter_map(|(id, it)| std::mem::take(&mut it.has_begun_page_read).then_some(*id))
+            .collect()
+    }
+
     /// Removes and returns the result of a completed call.
     pub fn take(&mut self, id: u64) -> Option<Result<OpOutput, OpError>> {
         self.reply_ttl.remove(&id);
@@ -454,17 +492,7 @@ impl Platform {
                 self.done.insert(id, Ok(Reply::Empty.into()));
                 continue;
             }
-            let running = Running {
-                call,
-                moved: 0,
-                read: Vec::new(),
-                read_from: 0,
-                transfer: None,
-                block_ios: VecDeque::new(),
-                transfer_result: None,
-                io_in_flight: false,
-            };
-            self.running.insert(id, running);
+            self.running.insert(id, Running::new(call));
         }
     }
 

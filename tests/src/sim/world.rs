@@ -55,6 +55,7 @@ enum WorldEvent {
     Repair { host: HostId, boots: u32 },
     Reconnect { host: HostId },
     FaultTick,
+    FaultsBegin,
     Workload(usize),
 }
 
@@ -177,6 +178,12 @@ impl World {
     pub fn add_workload(&mut self, workload: impl Workload + 'static) {
         self.agenda.push(self.now, WorldEvent::Workload(self.workloads.len()));
         self.workloads.push(Some(Box::new(workload)));
+    }
+
+    /// Injects no fault for this long.
+    pub fn delay_faults(&mut self, how_long: Duration) {
+        self.injector.set_suspended(true);
+        self.agenda.push(self.now.plus(how_long), WorldEvent::FaultsBegin);
     }
 
     /// Sets how many turns the world may take to settle.
@@ -510,6 +517,12 @@ impl World {
         self.machines[usize::from(host.0)].device = device;
     }
 
+    /// Whether a machine is attached to a copy of the device.
+    #[must_use]
+    pub fn is_on_copy(&self, host: HostId) -> bool {
+        self.machines[usize::from(host.0)].device != BlockNo(0)
+    }
+
     /// Fences a machine from the device. Its submitted requests, from any incarnation, never land,
     /// and new requests fail until it reboots.
     pub fn fence(&mut self, host: HostId) {
@@ -589,6 +602,7 @@ impl World {
                 }
             }
             WorldEvent::Reconnect { host } => self.update_impaired(host),
+            WorldEvent::FaultsBegin => self.injector.set_suspended(false),
             WorldEvent::FaultTick => self.on_fault_tick(),
             WorldEvent::Workload(at) => {
                 if let Some(mut workload) = self.workloads[at].take() {

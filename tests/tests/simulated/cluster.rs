@@ -16,6 +16,7 @@ pub(crate) mod mount;
 pub(crate) mod mount_ops;
 mod offline;
 mod outage;
+mod pairs;
 pub(crate) mod permission_races;
 pub(crate) mod pitfalls;
 mod rejoin;

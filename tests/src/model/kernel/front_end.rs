@@ -87,6 +87,7 @@ impl FrontEnd {
             || !platform.rejoin_tasks.is_empty()
             || platform.has_stale_pages
             || platform.is_reloaded
+            || platform.has_begun_page_reads()
             || platform.mount.state() != self.state
             || !self.actions.borrow().is_empty()
             || self.in_flight.values().any(|request| request.is_due(kernel.now))
@@ -116,7 +117,11 @@ impl FrontEnd {
 
     fn collect_replies(&mut self, platform: &mut Platform, now: Instant) {
         self.forgets.retain(|call| platform.take(*call).is_none());
+        let begun = platform.take_begun_page_reads();
         for (id, request) in &mut self.in_flight {
+            if request.submitted.is_some_and(|call| begun.contains(&call)) {
+                self.coherence.begin_transfer(RequestId(*id), &request.tracked);
+            }
             let Some(call) = request.submitted.take_if(|call| platform.has_ended(*call)) else {
                 continue;
             };
@@ -126,8 +131,7 @@ impl FrontEnd {
                 self.kernel.0.borrow_mut().prove_lease();
             }
             if result.is_ok() {
-                // The real front end registers the transfer earlier, but also before any
-                // invalidation.
+                // The transfer may have begun and ended since the last exchange.
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
                 if let Some(delay) = self.coherence.delay(&self.kernel, &request.tracked, &ttl) {
                     let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());

@@ -24,6 +24,8 @@ use std::rc::Rc;
 const THREADS_PER_HOST: u32 = 3;
 /// Pages of the mapped file.
 const PAGES: u64 = 2;
+/// How often in a row a thread maps a page again. Linux drops the page at each mmap(2).
+const REMAPS: u32 = 30;
 /// Two directories, and the names that come and go in each.
 const DIRS: [&str; 2] = ["one", "two"];
 const NAMES: [&str; 2] = ["a", "b"];
@@ -290,7 +292,12 @@ impl Caller {
     async fn use_pages(&mut self, changes: bool, mapping: &File, writer: &File) -> Called {
         let (at, own) = (self.below(PAGES) * page_bytes(), 4 * u64::from(self.id));
         let (stores, _file) = (self.stores && self.below(3) > 0, self.walk("mapped").await?);
+        let remaps = if self.below(16) == 0 { REMAPS } else { 0 };
         let Thread { kernel, process, .. } = &self.thread;
+        for _ in 0..remaps {
+            kernel.drop_pages(process.pid(), mapping.page(at).0, at..at + page_bytes()).await;
+            kernel.touch_page(process.pid(), mapping.page(at), None).await?;
+        }
         if changes {
             let write = async |value: u32| {
                 let bytes = &value.to_le_bytes()[..];

@@ -8,10 +8,12 @@
 
 use super::files::Files;
 use super::hosts::{Boot, CHECKED, Hosts, Thread};
+use super::with_events;
 use crate::model::kernel::calls::{OpenDir, path};
 use crate::model::kernel::host::{INVALIDATIONS, LISTING_HITS, STALLS};
 use crate::model::kernel::{Failure, Pin};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::Rules;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::world::World;
 use outrider_core::client::op::OpError;
@@ -30,10 +32,13 @@ const BUFFER_ENTRIES: usize = 3;
 /// The id of the thread that changes the directory. Those that list it follow.
 const CHANGER: u32 = 101;
 
+const EVENTS: Rules = Rules::lasting(Duration::from_secs(BUSY.as_secs() + 2));
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "listings",
     required_work: &[LISTING_HITS, STALLS, INVALIDATIONS, CHECKED],
+    events: Some(EVENTS),
     world,
     ..super::SCENARIO
 };
@@ -48,11 +53,12 @@ struct Names {
 }
 
 fn world(seed: u64) -> World {
-    let (cluster, files) = Files::make(seed, 1, features::draw(seed));
+    let schedule = EVENTS.draw(seed);
+    let (cluster, files) = Files::make(seed, 1, schedule.features());
     let mut hosts = Hosts::new(seed, BUSY, programs(seed, &files));
     hosts.behaviour.is_mount_slow = seed % 4 == 3;
     hosts.behaviour.opendir_keeps_pages = seed % 8 >= 4;
-    hosts.run_on(cluster.mounts(2).build())
+    hosts.run_on(with_events(cluster.mounts(2).build(), &schedule))
 }
 
 /// What starts the threads. The first host lists. In a third of the seeds it makes the changes.

@@ -14,11 +14,11 @@
 
 use super::files::Files;
 use super::hosts::Hosts;
+use super::with_events;
 use crate::check::Checker;
-use crate::check::checksums::ChecksumChecker;
-use crate::check::volume::VolumeChecker;
 use crate::model::kernel::threads::until;
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::Rules;
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
@@ -48,6 +48,8 @@ const LOCKS_LOST: &str = "locked files lost";
 const INODES_LOST: &str = "inodes with lost changes";
 const CHANGES_REFUSED: &str = "changes refused after a lost lock";
 
+const EVENTS: Rules = Rules::lasting(BUSY);
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "rejoin",
@@ -55,13 +57,15 @@ pub const SCENARIO: Scenario = Scenario {
     required_work: &[REJOINS, FILES_LOST, LOCKS_LOST, INODES_LOST, CHANGES_REFUSED],
     goals: &[(REJOINS, 1_000)],
     fault_goal: None,
+    events: Some(EVENTS),
     world,
     faulty: BUSY,
     settles_within: MINUTE,
 };
 
 fn world(seed: u64) -> World {
-    let (cluster, files) = Files::make(seed, 1, features::draw(seed));
+    let schedule = EVENTS.draw(seed);
+    let (cluster, files) = Files::make(seed, 1, schedule.features());
     let policy = if seed % 5 == 4 { RejoinPolicy::Strict } else { RejoinPolicy::Auto };
     let cluster = cluster.each_mount(|it| {
         it.limits.journal_blocks = [256, 0][seed as usize / 2 % 2];
@@ -73,12 +77,10 @@ fn world(seed: u64) -> World {
     (hosts.has_faults, hosts.tick, hosts.behaviour.ignores_lease) =
         (true, TICK, seed.is_multiple_of(2));
     cluster.world.add_checker(Losses { machines: machines.clone() });
-    cluster.world.add_checker(VolumeChecker::new(cluster.volume));
-    cluster.world.add_checker(ChecksumChecker::new(cluster.volume));
     let mut rng = Rng::new(seed).fork("rejoin");
     let next_outage = Time(0).plus(rng.span(3 * SECOND, 4 * SECOND));
     cluster.world.add_workload(Outages { machines, rng, outages: 0, next_outage });
-    hosts.run_on(cluster)
+    hosts.run_on(with_events(cluster, &schedule))
 }
 
 /// A host's one file lock call.
@@ -123,7 +125,7 @@ impl Machine {
     /// Follows the mount's state, and passes it the file lock call.
     fn drive(&self, world: &mut World) {
         let Some(platform) = world.guest::<Platform>(self.host) else { return };
-        self.counters.set(platform.rejoin.as_ref().expect("it rejoins").counters());
+        self.counters.set(platform.rejoin_counters());
         self.state.set(platform.mount.state());
         if self.state.get() == MountState::Mounted {
             self.served.set(self.evictions());

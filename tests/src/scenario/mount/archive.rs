@@ -8,23 +8,22 @@
 //! * A read returns what was last synced, or something written later: releases and stages are
 //!   invisible. When the faults have stopped, every file can be read.
 //!
-//! The faults leave out what a seal cannot cover: writes that land after the I/O lifetime, and
-//! flushes that leave a dead host's writes in the device's cache.
+//! The faults leave out what a seal and an added checksum cannot cover: writes that land after the
+//! I/O lifetime, and flushes that leave a failed write, or a dead host's, in the device's cache.
 
 mod programs;
 
 pub use programs::{RELEASED, STAGED, WAITED};
 
-use super::freezes::Freezes;
-use super::reloads::{self, Reloads};
-use super::session::{Process, Session};
 use super::{MOUNTS, SERVERS};
 use crate::check::Checker;
 use crate::check::checksums::ChecksumChecker;
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
 use crate::cluster::{Builder, Cluster};
-use crate::scenario::{Scenario, features};
+use crate::scenario::Scenario;
+use crate::scenario::events::{Event, Rules};
+use crate::scenario::session::{Process, Session};
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
@@ -39,18 +38,22 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+const EVENTS: Rules =
+    Rules { features: INCOMPAT_ARCHIVE, always: &[Event::Reload], ..super::EVENTS };
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "archive",
     required_faults: || FaultSet::of(&[Fault::NodeCrash, Fault::NetDrop, Fault::NetReset]),
     required_work: &[RELEASED, STAGED, WAITED],
     goals: &[(RELEASED, 100_000), (STAGED, 100_000)],
+    events: Some(EVENTS),
     world,
     ..super::SCENARIO
 };
 
-/// The hosts with their faults, reloads and freezes, and the checkers of the volume.
-pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
+/// The hosts with their faults and events, and the checkers of the volume.
+pub(super) fn cluster(events: Rules, seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
     let survives = FaultSet::harmless().without(FaultSet::of(&[
         Fault::DiskNarrowFlush,
         Fault::DiskSlow,
@@ -74,25 +77,19 @@ pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
         if seed.is_multiple_of(2) { (survives.without(outages), 1) } else { (survives, 3) };
     let survives = if has_faults { survives } else { FaultSet::of(&[]) };
     let promise = FaultBudget { survives, hosts_impaired_max, ..FaultBudget::nothing() };
-    let rng = Rng::new(seed);
+    let (rng, schedule) = (Rng::new(seed), events.draw(seed));
     let mut limits = MountLimits::small();
     limits.journal_blocks = [0, 64, 256, 256][rng.fork("journals").below(4) as usize];
     let evicts_at_random = rng.fork("memory").below(2) == 0;
     let Cluster { mut world, volume, mounts: hosts, .. } = Builder::new(seed)
         .servers(SERVERS)
         .mounts(MOUNTS)
-        .features(features::draw(seed) | INCOMPAT_ARCHIVE)
+        .features(schedule.features())
         .injector(|root| FaultInjector::swarm(root, promise))
         .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
         .build();
-    let reloaded = reloads::Count::default();
-    world.add_workload(Reloads::new(&hosts, limits, rng.fork("reloads"), reloaded.clone()));
-    if rng.fork("freezes").below(3) == 0 {
-        world.add_workload(Freezes::new(volume, rng.fork("freeze times")));
-    }
-    super::checksums::ChecksumCalls::add_to(&mut world, volume, &hosts, seed);
-    super::clones::Cloners::add_to(&mut world, volume, &hosts, seed);
-    world.add_checker(reloaded);
+    world.disk_mut().flush_failed_writes();
+    schedule.start(&mut world, volume, &hosts);
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume));
@@ -100,7 +97,7 @@ pub(super) fn cluster(seed: u64, has_faults: bool) -> (World, Vec<HostId>) {
 }
 
 fn world(seed: u64) -> World {
-    let ((mut world, hosts), judge) = (cluster(seed, true), Judge::default());
+    let ((mut world, hosts), judge) = (cluster(EVENTS, seed, true), Judge::default());
     let (model, processes) = (Rc::clone(&judge.0), BTreeMap::new());
     world.add_workload(Hosts { hosts, processes, model, rng: Rng::new(seed).fork("programs") });
     world.add_checker(judge);

@@ -8,10 +8,11 @@
 //!   one had ended was flushed before the read began. Without faults, none had even ended.
 //! * When the faults have stopped, each mount can read both images.
 
-use super::session::{Process, Session};
 use crate::check::Checker;
 use crate::model::{OpOutput, name};
 use crate::scenario::Scenario;
+use crate::scenario::events::{Event, Rules};
+use crate::scenario::session::{Process, Session};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -35,18 +36,21 @@ const COMPARED: &str = "sectors compared";
 const FLUSHED: &str = "writes flushed";
 const NEVER: u64 = u64::MAX;
 
+const EVENTS: Rules = Rules { always: &[Event::Reload], ..super::EVENTS };
+
 /// The scenario.
 pub const SCENARIO: Scenario = Scenario {
     name: "export",
     required_work: &[COMPARED, FLUSHED],
     goals: &[(COMPARED, 10_000_000)],
+    events: Some(EVENTS),
     world,
     ..super::archive::SCENARIO
 };
 
 fn world(seed: u64) -> World {
     let has_faults = !seed.is_multiple_of(3);
-    let (mut world, hosts) = super::archive::cluster(seed, has_faults);
+    let (mut world, hosts) = super::archive::cluster(EVENTS, seed, has_faults);
     let model = Shared(Rc::new(RefCell::new(Model { has_faults, ..Model::default() })));
     let guests = hosts.into_iter().map(|host| (host, Vec::new())).collect();
     world.add_workload(Guests { guests, model: model.clone(), rng: Rng::new(seed).fork("guests") });

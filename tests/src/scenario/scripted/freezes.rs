@@ -10,7 +10,7 @@ use crate::cluster::{Builder, Cluster};
 use crate::fixtures::journals::recovered_items;
 use crate::model::name;
 use crate::scenario::operator::{AdminRequest, Operator};
-use crate::sim::platform::Platform;
+use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
@@ -250,4 +250,22 @@ fn long_deletion() -> Result<(), Violation> {
     thaw(&mut stage, FreezeResult::Done, &[])?;
     stage.until("the file is deleted", is_deleted)?;
     stage.audit_volume()
+}
+
+/// A freeze begins during the transfer of a page read, for which the invalidation waits.
+pub const PAGE_READ: Script = Script { name: "a freeze meets a page read", run: page_read };
+
+fn page_read() -> Result<(), Violation> {
+    let mut stage = start_for(8)?;
+    let File { ino, handle, .. } = stage.put("mapped")?;
+    stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = Some(WriteFault::Unanswered));
+    let fault = Op::ReadPages { ino, handle, at: 0, len: 4096, stores: true };
+    let read = begin(&mut stage.world, WRITER, fault);
+    stage.until("it reads", |world| {
+        world.guest(WRITER).is_some_and(Platform::has_begun_page_reads)
+    })?;
+    ask_freeze(&mut stage, MINUTE);
+    stage.until("the mount freezes", |world| writer(world).is_freezing())?;
+    stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = None);
+    ends(&mut stage, WRITER, read, SECOND)
 }

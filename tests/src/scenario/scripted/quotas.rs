@@ -12,7 +12,7 @@ use crate::cluster::Cluster;
 use crate::cluster::volume::BLOCKS;
 use crate::model::name;
 use crate::scenario::configurer::Configurer;
-use crate::scenario::mount::reloads::try_reload;
+use crate::scenario::events::reloads::try_reload;
 use crate::sim::platform::{Platform, TIMING, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::world::World;

@@ -7,7 +7,7 @@ use super::{Script, run};
 use crate::check::Violation;
 use crate::cluster::{Cluster, require};
 use crate::model::name;
-use crate::scenario::mount::reloads::try_reload;
+use crate::scenario::events::reloads::try_reload;
 use crate::sim::platform::{self, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -7,7 +7,7 @@ use super::{Script, partition, run};
 use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::model::name;
-use crate::scenario::mount::reloads::try_reload;
+use crate::scenario::events::reloads::try_reload;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;

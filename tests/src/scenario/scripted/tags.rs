@@ -9,7 +9,7 @@ use crate::cluster::Cluster;
 use crate::cluster::volume::BLOCKS;
 use crate::model::{User, name};
 use crate::scenario::configurer::Configurer;
-use crate::scenario::mount::reloads::try_reload;
+use crate::scenario::events::reloads::try_reload;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

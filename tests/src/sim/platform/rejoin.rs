@@ -13,7 +13,7 @@ use outrider_core::client::op::{Answer, Request, RequestId};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use outrider_hosted::mount::rejoin::handles::Handles;
-use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy, Task};
+use outrider_hosted::mount::rejoin::{Rejoin, RejoinCounters, RejoinPolicy, Task};
 
 type Buffer = &'static mut [u8];
 
@@ -35,7 +35,24 @@ impl Platform {
             self.next_mounts.push(Mount::carve(arena, limits, &config)?);
         }
         self.rejoin = Some(Rejoin::new(policy, Handles::default()));
+        self.rejoin_policy = policy;
         Ok(())
+    }
+
+    /// The statistics of rejoins since the boot, across reloads.
+    #[must_use]
+    pub fn rejoin_counters(&self) -> RejoinCounters {
+        let own = self.rejoin.as_ref().map(Rejoin::counters).unwrap_or_default();
+        let earlier = self.earlier_rejoins;
+        RejoinCounters {
+            evictions: earlier.evictions + own.evictions,
+            rejoins: earlier.rejoins + own.rejoins,
+            inodes_lost: earlier.inodes_lost + own.inodes_lost,
+            files_lost: earlier.files_lost + own.files_lost,
+            locks_lost: earlier.locks_lost + own.locks_lost,
+            changes_refused: earlier.changes_refused + own.changes_refused,
+            lost_files_open: own.lost_files_open,
+        }
     }
 
     /// Whether the mount rejoins after its next eviction.

@@ -5,7 +5,7 @@
 //! * The new mount gets nothing from the old one but the saved records. Calls, results and
 //!   invalidations stay, because they stand for the kernel.
 
-use super::{Call, Platform, Running, Visibility};
+use super::{Call, Platform, Running, Visibility, WriteFault};
 use crate::model::{OpOutput, User};
 use crate::sim::node::{Boot, Guest, Program};
 use outrider_core::arena::Arena;
@@ -17,11 +17,14 @@ use outrider_core::format::item::Time;
 use outrider_core::format::reload::Record;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
+use outrider_hosted::mount::continuity;
+use outrider_hosted::mount::rejoin::{Rejoin, RejoinCounters, RejoinPolicy};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::take;
+use std::time::Duration;
 
-/// What the kernel keeps while the mount's process is replaced.
+/// What the kernel and the test keep while the mount's process is replaced.
 struct Kept {
     waiting: VecDeque<(u64, Call)>,
     running: BTreeMap<u64, Running>,
@@ -32,6 +35,18 @@ struct Kept {
     ids: u64,
     visibility: Visibility,
     protected_regular: u8,
+    has_stale_pages: bool,
+    has_lost_overwrite: bool,
+    write_fault: Option<WriteFault>,
+    retry_limit: Duration,
+}
+
+/// The saved state of a mount that rejoins.
+struct SavedRejoin {
+    policy: RejoinPolicy,
+    times_left: usize,
+    counters: RejoinCounters,
+    records: Vec<continuity::Record>,
 }
 
 /// The program that takes over from a saved mount.
@@ -39,6 +54,7 @@ pub struct Successor {
     config: MountConfig,
     limits: MountLimits,
     records: Vec<(u64, Vec<u64>)>,
+    rejoin: Option<SavedRejoin>,
     kept: RefCell<Option<Kept>>,
 }
 
@@ -51,17 +67,8 @@ impl Platform {
     pub fn lock_file(&mut self, want: LockCommand, lock: &FileLock) -> u64 {
         self.ids += 1;
         let op = Op::Getattr { ino: lock.file.ino };
-        let running = Running {
-            call: Call { user: User::ROOT, now: Time::default(), op, data: Vec::new() },
-            moved: 0,
-            read: Vec::new(),
-            read_from: 0,
-            transfer: None,
-            block_ios: VecDeque::new(),
-            transfer_result: None,
-            io_in_flight: false,
-        };
-        self.running.insert(self.ids, running);
+        let call = Call { user: User::ROOT, now: Time::default(), op, data: Vec::new() };
+        self.running.insert(self.ids, Running::new(call));
         let id = RequestId(self.ids);
         match &mut self.rejoin {
             // The time is used only to submit an open, which waits for no timer.
@@ -75,7 +82,10 @@ impl Platform {
     /// [replaced](crate::sim::world::World::replace_process) at once.
     pub fn save(&mut self, limits: MountLimits) -> Option<Successor> {
         let mut records = Vec::new();
-        if self.running.len() != self.mount.file_lock_calls() {
+        let is_busy = |it: &Rejoin<'_>| !it.is_at_rest() || it.tracks_holders();
+        if self.running.len() != self.mount.file_lock_calls()
+            || self.rejoin.as_ref().is_some_and(is_busy)
+        {
             return None;
         }
         let mut sink = |record: Record| {
@@ -93,8 +103,19 @@ impl Platform {
             ids: self.ids,
             visibility: self.visibility,
             protected_regular: self.protected_regular,
+            has_stale_pages: self.has_stale_pages,
+            has_lost_overwrite: self.has_lost_overwrite,
+            write_fault: self.write_fault,
+            retry_limit: self.retry_limit,
         };
-        Some(Successor { config: *self.mount.config(), limits, records, kept: Some(kept).into() })
+        let rejoin = self.rejoin.as_ref().map(|rejoin| {
+            let mut records = Vec::new();
+            rejoin.save(&mut records);
+            let (policy, times_left) = (self.rejoin_policy, self.next_mounts.len());
+            SavedRejoin { policy, times_left, counters: self.rejoin_counters(), records }
+        });
+        let config = *self.mount.config();
+        Some(Successor { config, limits, records, rejoin, kept: Some(kept).into() })
     }
 }
 
@@ -114,11 +135,22 @@ impl Program for Successor {
             let restored = new.mount.restore(boot.now, &record);
             restored.unwrap_or_else(|error| panic!("{record:?} {error}"));
         }
+        if let Some(saved) = &self.rejoin {
+            let rejoins = (saved.policy, saved.times_left);
+            new.allow_rejoins(&mut arena, &self.limits, rejoins, &mut boot.entropy)
+                .expect("the same limits");
+            let rejoin = new.rejoin.as_mut().expect("it rejoins");
+            saved.records.iter().for_each(|record| rejoin.restore(record));
+            new.earlier_rejoins = saved.counters;
+        }
         let kept = self.kept.take().expect("it starts once");
         (new.waiting, new.running, new.done) = (kept.waiting, kept.running, kept.done);
         (new.reply_ttl, new.invalidations) = (kept.reply_ttl, kept.invalidations);
         (new.threads, new.ids) = (kept.threads, kept.ids);
         (new.visibility, new.protected_regular) = (kept.visibility, kept.protected_regular);
+        (new.has_stale_pages, new.has_lost_overwrite) =
+            (kept.has_stale_pages, kept.has_lost_overwrite);
+        (new.write_fault, new.retry_limit) = (kept.write_fault, kept.retry_limit);
         new.is_reloaded = true;
         Box::new(new)
     }

@@ -1,7 +1,8 @@
 //! Freezes beside the workloads of the mount scenario.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use outrider_tests::scenario::mount::{self, freezes::HELD};
+use outrider_tests::scenario::events::freezes::HELD;
+use outrider_tests::scenario::mount;
 use std::time::Duration;
 
 #[test]

@@ -3,7 +3,7 @@
 //! Each write fills whole blocks with a number of its own. The model knows nothing of releases and
 //! stages: it keeps for each block the numbers that were written, and which was last synced.
 
-use crate::scenario::mount::session::Session;
+use crate::scenario::session::Session;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use outrider_core::client::fs::ROOT;

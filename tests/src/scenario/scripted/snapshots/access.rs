@@ -13,7 +13,7 @@ use super::{
 use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::model::{User, name};
-use crate::scenario::snapshots::spec;
+use crate::scenario::events::snapshots::spec;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;

@@ -16,7 +16,7 @@ use crate::check::shared_blocks::census;
 use crate::check::snapshots::{compare, records};
 use crate::cluster::Cluster;
 use crate::crash::{Bounds, explore};
-use crate::scenario::snapshots::{creation, spec};
+use crate::scenario::events::snapshots::{creation, spec};
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_core::client::fs::ROOT;

@@ -1,22 +1,18 @@
 //! Reloads of mounts at random times, beside the other workloads and the faults. No checker makes
 //! allowance for them: a reload must be invisible.
 
-use crate::check::Checker;
+use super::{Counter, Setup};
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
-use crate::sim::time::{MILLI, SECOND, Time};
+use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::mount::MountLimits;
-use std::cell::Cell;
-use std::rc::Rc;
 use std::time::Duration;
 
 /// Counter of completed reloads.
 pub const RELOADS: &str = "mounts reloaded";
 
-/// No reload starts after this time: the fault phase is about to end.
-const UNTIL: Duration = SECOND.saturating_mul(55);
 /// Ticks for which new calls are held back at a time, and after which a reload is given up.
 const HOLD_TICKS: u32 = 100;
 const TICKS_MAX: u32 = 1000;
@@ -32,36 +28,27 @@ pub fn try_reload(world: &mut World, host: HostId, limits: MountLimits, holds_ca
 }
 
 /// The workload.
-pub(in crate::scenario) struct Reloads {
-    hosts: Vec<HostId>,
-    limits: MountLimits,
+pub(super) struct Reloads {
+    setup: Setup,
     rng: Rng,
     /// The mount that is being reloaded, and for how many ticks.
     attempt: Option<(HostId, u32)>,
-    done: Count,
+    done: Counter,
 }
 
-/// The number of reloads, for the statistics.
-#[derive(Clone, Default)]
-pub(in crate::scenario) struct Count(Rc<Cell<u64>>);
-
 impl Reloads {
-    pub(in crate::scenario) fn new(
-        hosts: &[HostId],
-        limits: MountLimits,
-        rng: Rng,
-        done: Count,
-    ) -> Reloads {
-        Reloads { hosts: hosts.to_vec(), limits, rng, attempt: None, done }
+    pub(super) fn add_to(world: &mut World, setup: Setup) {
+        let (rng, done) = (setup.rng("reload times"), Counter::add_to(world, RELOADS));
+        world.add_workload(Reloads { setup, rng, attempt: None, done });
     }
 }
 
 impl Workload for Reloads {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         let Some((host, ticks)) = self.attempt.take() else {
-            self.attempt = Some((*self.rng.pick(&self.hosts)?, 0));
-            let pause = self.rng.span(MILLI, 3 * SECOND);
-            return (world.now().plus(pause) < Time(0).plus(UNTIL)).then_some(pause);
+            self.attempt = Some((*self.rng.pick(&self.setup.mounts)?, 0));
+            let pause = self.setup.pause(&mut self.rng, MILLI, 3 * SECOND);
+            return (world.now().plus(pause) < self.setup.end).then_some(pause);
         };
         let give_up = |platform: &mut Platform, _| {
             platform.holds_calls = false;
@@ -71,21 +58,13 @@ impl Workload for Reloads {
             // A paused mount cannot be told yet.
             let is_over = world.with(host, give_up).is_some();
             self.attempt = (!is_over).then_some((host, ticks));
-        } else if try_reload(world, host, self.limits, (ticks + 1) % HOLD_TICKS != 0) {
-            self.done.0.set(self.done.0.get() + 1);
+        } else if let Some(limits) = world.guest(host).map(|at: &Platform| at.limits)
+            && try_reload(world, host, limits, (ticks + 1) % HOLD_TICKS != 0)
+        {
+            self.done.add(1);
         } else {
             self.attempt = Some((host, ticks + 1));
         }
         Some(MILLI)
-    }
-}
-
-impl Checker for Count {
-    fn name(&self) -> &'static str {
-        "reloads"
-    }
-
-    fn stats(&self) -> Vec<(&'static str, u64)> {
-        vec![(RELOADS, self.0.get())]
     }
 }

@@ -1,20 +1,20 @@
 //! A workload that clones random files in use, so that the other workloads write shared data.
 //!
-//! Each host keeps a few unnamed clones. It changes them, and clones them into each other.
+//! Each host keeps a few unnamed clones. It changes them, and clones them into each other. While
+//! the volume has no file with data, it writes one.
 //!
 //! # Invariants
 //!
 //! * A clone changes only by the calls on it, unless its fsync reports a lost write.
 //! * A file of a snapshot, and its clone, read as the device had it, or the call fails.
 
+use super::Setup;
 use super::checksums::files_with_blocks;
-use super::session::{Process, Session};
 use crate::check::Checker;
 use crate::check::image::amended;
-use crate::check::shared_blocks::SharedBlockChecker;
 use crate::check::snapshots::records;
 use crate::fixtures::journals::{content, merged_items};
-use crate::scenario::snapshots::{Duty, Snapshotter};
+use crate::scenario::session::{Process, Session};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -83,20 +83,17 @@ pub(super) struct Cloners {
     log: Rc<RefCell<Log>>,
     /// The time at which the sources are listed again.
     list_at: Time,
+    /// The time at which the programs end.
+    end: Time,
     rng: Rng,
 }
 
 impl Cloners {
-    /// Adds it with its checkers, if the volume has the feature.
-    pub(super) fn add_to(world: &mut World, volume: Super, hosts: &[HostId], seed: u64) {
-        if volume.has_clones() {
-            let (log, rng) = (Rc::default(), Rng::new(seed).fork("clones"));
-            let hosts = hosts.iter().map(|host| (*host, None)).collect();
-            SharedBlockChecker::add_to(world, volume);
-            world.add_checker(Judge(Rc::clone(&log)));
-            world.add_workload(Cloners { volume, hosts, log, list_at: Time(0), rng });
-            Snapshotter::add_to(world, volume, seed, Duty::Alternate(end_time(&volume)));
-        }
+    pub(super) fn add_to(world: &mut World, setup: &Setup, end: Time) {
+        let (volume, log, rng) = (setup.volume, Rc::default(), setup.rng("clones"));
+        let hosts = setup.mounts.iter().map(|host| (*host, None)).collect();
+        world.add_checker(Judge(Rc::clone(&log)));
+        world.add_workload(Cloners { volume, hosts, log, list_at: Time(0), end, rng });
     }
 
     /// The files of a random snapshot.
@@ -127,9 +124,7 @@ impl Workload for Cloners {
             let mut sources = files_with_blocks(world, &self.volume);
             sources.dedup();
             self.log.borrow_mut().sources = sources;
-            if self.volume.has_snapshots() {
-                self.log.borrow_mut().old_files = self.old_files(world).unwrap_or_default();
-            }
+            self.log.borrow_mut().old_files = self.old_files(world).unwrap_or_default();
         }
         let mut is_done = true;
         for (host, process) in &mut self.hosts {
@@ -143,7 +138,7 @@ impl Workload for Cloners {
                     boots,
                     session,
                     call: None,
-                    program: Some(Box::pin(program.run(end_time(&self.volume)))),
+                    program: Some(Box::pin(program.run(self.end))),
                 }
             });
             process.poll(world, *host);
@@ -152,11 +147,6 @@ impl Workload for Cloners {
         self.log.borrow_mut().is_done = is_done;
         (!is_done).then_some(MILLI * 5)
     }
-}
-
-/// The time at which the programs end. Few snapshots succeed among the faults of some seeds.
-fn end_time(volume: &Super) -> Time {
-    Time(0).plus(super::SCENARIO.faulty + SECOND * 30 * volume.has_snapshots().into())
 }
 
 /// An open clone, and its content.
@@ -220,13 +210,22 @@ impl Program {
         if !self.log.borrow().old_files.is_empty() && self.rng.one_in(2) {
             return self.restore(file).await;
         }
-        let source = *self.rng.pick(&self.log.borrow().sources).ok_or(OpError::NotFound)?;
+        let source = self.rng.pick(&self.log.borrow().sources).copied();
+        let Some(source) = source else { return self.write_source(file).await };
         let (ino, handle) = (file.ino, file.handle);
         let mode = self.rng.one_of(&[CloneMode::Step, CloneMode::Whole]);
         let op = CloneOp { source, from: 0, ino, handle, to: 0, len: BYTES_MAX, mode };
         self.session.call(Op::Clone(op), &[]).await?;
         file.content = self.read(file).await?;
         Ok(())
+    }
+
+    async fn write_source(&mut self, file: &mut Kept) -> Result<(), OpError> {
+        let (ino, handle, at, len) = (file.ino, file.handle, WriteAt::Offset(0), BLOCK as u32);
+        let op = Op::Write { ino, handle, at, len, clear_setid: false, sync: None };
+        file.content = vec![self.rng.number() as u8; BLOCK_BYTES];
+        self.session.call(op, &file.content).await?;
+        self.sync(file).await
     }
 
     async fn restore(&mut self, file: &mut Kept) -> Result<(), OpError> {

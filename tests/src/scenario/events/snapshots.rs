@@ -2,10 +2,10 @@
 //!
 //! It deletes them all in the end, and the world has not settled until they are gone.
 
-use super::operator::{AdminRequest, Operator};
 use crate::check::Checker;
 use crate::check::image::amended;
 use crate::check::snapshots::records;
+use crate::scenario::operator::{AdminRequest, Operator};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
@@ -21,19 +21,22 @@ use std::time::Duration;
 const KEPT_MAX: usize = 4;
 
 /// A public snapshot of this name.
-pub(super) fn spec(name: &str) -> SnapshotSpec {
+pub(in crate::scenario) fn spec(name: &str) -> SnapshotSpec {
     SnapshotSpec::new(SnapshotName::new(name).expect("a valid name"), 1, 0)
 }
 
 /// The request to create a snapshot.
-pub(super) fn creation(spec: &SnapshotSpec, timeout: Duration) -> ClientRequest<'static> {
+pub(in crate::scenario) fn creation(
+    spec: &SnapshotSpec,
+    timeout: Duration,
+) -> ClientRequest<'static> {
     let record = CreateSnapshotRecord::new(spec, timeout.as_millis() as u32);
     ClientRequest::CreateSnapshot(Box::leak(Box::new(record)))
 }
 
 /// What the operator does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Duty {
+pub(in crate::scenario) enum Duty {
     Wait,
     Create,
     /// Creates and deletes until this time, and then deletes all.
@@ -59,7 +62,7 @@ impl Checker for Unfinished {
 }
 
 /// The workload.
-pub(super) struct Snapshotter {
+pub(in crate::scenario) struct Snapshotter {
     volume: Super,
     duty: Rc<Cell<Duty>>,
     operator: Option<HostId>,
@@ -67,18 +70,16 @@ pub(super) struct Snapshotter {
 }
 
 impl Snapshotter {
-    /// Adds it, if the volume has the feature. Its duty can be changed through the result.
-    pub(super) fn add_to(
+    /// Adds it. Its duty can be changed through the result.
+    pub(in crate::scenario) fn add_to(
         world: &mut World,
         volume: Super,
         seed: u64,
         duty: Duty,
     ) -> Rc<Cell<Duty>> {
         let (duty, rng) = (Rc::new(Cell::new(duty)), Rng::new(seed).fork("snapshots"));
-        if volume.has_snapshots() {
-            world.add_checker(Unfinished(Rc::clone(&duty)));
-            world.add_workload(Snapshotter { volume, duty: Rc::clone(&duty), operator: None, rng });
-        }
+        world.add_checker(Unfinished(Rc::clone(&duty)));
+        world.add_workload(Snapshotter { volume, duty: Rc::clone(&duty), operator: None, rng });
         duty
     }
 }

@@ -6,6 +6,7 @@
 //!   to its freeze until the thaw was requested. A write that an earlier leader had left in flight
 //!   is exempt: it lands in blocks that no root refers to.
 
+use super::Setup;
 use crate::check::Checker;
 use crate::scenario::operator::{AdminRequest, Operator};
 use crate::sim::platform::Platform;
@@ -15,7 +16,6 @@ use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::format::BlockNo;
 use outrider_core::format::layout::EVICTION_EPOCH_BLKNO;
-use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::Kind;
 use outrider_core::format::wire::message::{ClientRequest, FreezeRequest, FreezeResult};
 use std::cell::RefCell;
@@ -25,8 +25,6 @@ use std::time::Duration;
 /// Counter of freezes whose thaw has succeeded.
 pub const HELD: &str = "freezes that held";
 
-/// No freeze starts after this time: the fault phase is about to end.
-const UNTIL: Duration = SECOND.saturating_mul(50);
 /// The operator gives up on an answer after this time.
 const ANSWER_TIMEOUT: Duration = SECOND.saturating_mul(4);
 
@@ -54,7 +52,7 @@ enum Stage {
 
 /// The workload. It adds its operator and its checker to the world.
 pub(super) struct Freezes {
-    volume: Super,
+    setup: Setup,
     rng: Rng,
     operator: Option<HostId>,
     stage: Stage,
@@ -64,13 +62,21 @@ pub(super) struct Freezes {
 
 fn writes(world: &World) -> impl Iterator<Item = (HostId, BlockNo)> + '_ {
     let discards = world.disk().discards().map(|(host, blocks)| (host, BlockNo(blocks.start)));
-    world.disk().writes().chain(discards).filter(|(_, blkno)| *blkno >= EVICTION_EPOCH_BLKNO)
+    let all = world.disk().writes().chain(discards);
+    all.filter(|(host, blkno)| *blkno >= EVICTION_EPOCH_BLKNO && !world.is_on_copy(*host))
 }
 
 impl Freezes {
-    pub(super) fn new(volume: Super, rng: Rng) -> Freezes {
-        let watch = Shared::default();
-        Freezes { volume, rng, operator: None, stage: Stage::Idle, token: 0, watch }
+    pub(super) fn add_to(world: &mut World, setup: Setup) {
+        let (rng, watch) = (setup.rng("freeze times"), Shared::default());
+        world.add_workload(Freezes {
+            setup,
+            rng,
+            operator: None,
+            stage: Stage::Idle,
+            token: 0,
+            watch,
+        });
     }
 
     fn ask(&mut self, world: &mut World, operator: HostId, request: ClientRequest<'static>) {
@@ -89,26 +95,27 @@ impl Freezes {
             let by_server = |(host, _): &(HostId, _)| world.guest::<Platform>(*host).is_none();
             (watch.exempt, watch.written) = (Some(writes(world).filter(by_server).collect()), None);
             self.stage = Stage::Frozen;
-            return self.rng.span(MILLI, 2 * SECOND);
+            return self.setup.pause(&mut self.rng, MILLI, 2 * SECOND);
         }
         watch.held += 1;
         if let Some((host, blkno)) = watch.written {
             watch.violation = Some(format!("{host} wrote block {blkno} in a freeze that held"));
         }
-        self.rng.span(MILLI, 6 * SECOND)
+        self.setup.pause(&mut self.rng, MILLI, 6 * SECOND)
     }
 }
 
 impl Workload for Freezes {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         let Some(operator) = self.operator else {
-            let program = AdminRequest { volume: self.volume, request: ClientRequest::Status };
+            let program =
+                AdminRequest { volume: self.setup.volume, request: ClientRequest::Status };
             self.operator = Some(world.add_host("operator", program));
             world.add_checker(self.watch.clone());
             return Some(self.rng.span(2 * SECOND, 3 * SECOND));
         };
         match self.stage {
-            Stage::Idle if world.now() >= Time(0).plus(UNTIL) => return None,
+            Stage::Idle if self.setup.is_over(world) => return None,
             Stage::Idle => {
                 self.token += 1;
                 let timeout_ms = self.rng.span(100 * MILLI, 5 * SECOND).as_millis() as u32;
