@@ -291,7 +291,7 @@ impl RootBlock {
         // An unknown feature may have taken reserved bytes.
         let is_newer = settings.is_some_and(|settings| settings.features & !INCOMPAT_KNOWN != 0);
         mutant!(UnknownRootIsTorn => let is_newer = false);
-        if !is_newer && self.reserved_end.iter().any(|byte| *byte != 0) {
+        if !is_newer && !Block::ZERO.0.starts_with(&self.reserved_end) {
             return Err(Corruption::Reserved);
         }
         let bounded = [self.free_blocks, self.cursor, self.snapshot_run_blocks];
