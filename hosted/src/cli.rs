@@ -79,7 +79,7 @@ static LONG_VERSION: LazyLock<String> = LazyLock::new(|| {
 /// A block device can also be given as LABEL=... or UUID=...; an ambiguous label is an error. A
 /// size is a number of bytes, or a number with the binary suffix K, M, G, T or P, such as 1.5G.
 /// 100MB is refused as ambiguous. A time in MS, SECONDS or DAYS, also in a mount option, can have a
-/// unit instead, as in 500ms, 30s, 5m, 2h or 7d.
+/// unit instead, as in 500ms, 30s, 5m, 2h, 7d or 1w.
 ///
 /// On a terminal, a command that has waited for 3 s says what it waits for.
 #[derive(Debug, Parser)]

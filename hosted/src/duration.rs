@@ -1,9 +1,12 @@
 //! Parsing of times: a number in the option's own unit, or with a unit as in `500ms` and `5m`.
+//!
+//! The units are those of the crate humantime, as in the archiver and the CSI driver.
+
+use std::time::Duration;
 
 const DAY_MS: u64 = 86_400_000;
-/// The suffixes, each with its length in milliseconds.
-const UNITS: [(&str, u64); 6] =
-    [("ms", 1), ("s", 1000), ("m", 60_000), ("min", 60_000), ("h", 3_600_000), ("d", DAY_MS)];
+/// Enough for `u32::MAX` days in milliseconds. With more, a sum can make humantime panic.
+const DIGITS_MAX: usize = 18;
 
 /// Parses a time in milliseconds.
 pub fn milliseconds(text: &str) -> Result<u32, String> {
@@ -21,13 +24,25 @@ pub fn days(text: &str) -> Result<u32, String> {
 }
 
 fn parse(text: &str, unit_ms: u64, units: &str) -> Result<u32, String> {
-    let with_unit = |(suffix, ms): &(&str, u64)| {
-        let time_ms = text.strip_suffix(suffix)?.parse::<u64>().ok()?.checked_mul(*ms)?;
-        u32::try_from(time_ms / unit_ms).ok().filter(|_| time_ms.is_multiple_of(unit_ms))
+    let in_units = || {
+        let (time_ns, unit_ns) = (with_unit(text)?.as_nanos(), u128::from(unit_ms) * 1_000_000);
+        u32::try_from(time_ns / unit_ns).ok().filter(|_| time_ns.is_multiple_of(unit_ns))
     };
-    text.parse().ok().or_else(|| UNITS.iter().find_map(with_unit)).ok_or_else(|| {
-        format!("expected whole {units}: an integer, alone or with the unit ms, s, m, h or d")
+    text.parse().ok().or_else(in_units).ok_or_else(|| {
+        format!("expected whole {units}: an integer, alone or with the unit ms, s, m, h, d or w")
     })
+}
+
+fn with_unit(text: &str) -> Option<Duration> {
+    let text = text.strip_prefix('+').unwrap_or(text);
+    let digits = text.trim_start_matches('0').bytes().filter(u8::is_ascii_digit).count();
+    // `5M` would be months, but is more likely meant as minutes or as a size.
+    if digits > DIGITS_MAX || text.contains('M') {
+        return None;
+    }
+    // humantime refuses more than 584 years in milliseconds.
+    let long = || text.strip_suffix("ms")?.parse().ok().map(Duration::from_millis);
+    humantime::parse_duration(text).ok().or_else(long)
 }
 
 #[cfg(test)]
@@ -38,6 +53,9 @@ mod tests {
     fn times_are_converted_exactly_or_refused() {
         assert_eq!(["60", "60s", "1m", "1min", "60000ms"].map(|it| seconds(it).unwrap()), [60; 5]);
         assert_eq!((milliseconds("2s"), days("336h")), (Ok(2000), Ok(14)));
+        assert_eq!((days("1w"), seconds("1h30m"), seconds("+05s")), (Ok(7), Ok(5400), Ok(5)));
+        assert_eq!(days("371085174288000000ms"), Ok(u32::MAX));
+        assert!(milliseconds("1us").is_err() && days("18446744073709551615s1000ms").is_err());
         for wrong in ["", "s", "-1", "1.5", "1500ms", "5M", "4294967296", "50000d"] {
             assert!(seconds(wrong).is_err(), "{wrong}");
         }
