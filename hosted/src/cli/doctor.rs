@@ -12,6 +12,7 @@ mod host;
 mod limitations;
 mod queries;
 mod remark;
+mod reports;
 #[cfg(test)]
 mod tests;
 mod volume;

@@ -5,7 +5,7 @@ use super::host::{self, Kernel};
 use super::remark::Remark;
 use super::{limitations, volume};
 use outrider_hosted::platform::io_timeout::WriteDelay;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::time::Duration;
@@ -16,12 +16,26 @@ fn levels(remarks: &[Remark], check: &str) -> String {
     values.map(|it| it["level"].as_str().unwrap().to_owned()).collect::<Vec<_>>().join(" ")
 }
 
+fn status(leader: &Value) -> Value {
+    json!({
+        "state": "healthy", "reasons": [], "features": [], "io_lifetime_ms": 180_000,
+        "voters": [], "slots_running": [0, 1], "slots_unreachable": [], "leader": leader,
+    })
+}
+
+fn reservations(setting: &str, problem: Option<&str>, registered: bool) -> Value {
+    json!({
+        "setting": setting, "supported": true, "problem": problem, "registered": registered,
+        "persists": null,
+    })
+}
+
 fn facts() -> Facts {
     Facts {
         device: "/dev/sdb".to_owned(),
-        status: Ok(json!({ "io_lifetime_ms": 180_000, "slots_running": [0, 1] })),
+        status: Ok(status(&Value::Null)),
         super_block: Ok(json!({ "super": { "limits": { "io_lifetime_ms": 60_000 } } })),
-        reservations: Ok(json!({ "setting": "off" })),
+        reservations: Ok(reservations("off", None, false)),
         is_denied: false,
         is_partial: false,
         write_delay: None,
@@ -79,9 +93,28 @@ fn fencing_is_sound_only_if_it_was_seen() {
     for (problem, registered, expected) in
         [(None, true, "ok"), (None, false, "warning"), (Some("the paths disagree"), true, "error")]
     {
-        let reservations =
-            Ok(json!({ "setting": "on", "problem": problem, "registered": registered }));
+        let reservations = Ok(reservations("on", problem, registered));
         assert_eq!(level(Facts { reservations, ..facts() }), expected);
+    }
+}
+
+#[test]
+fn report_with_a_missing_field_is_not_sound() {
+    let without_each_field = |report: Value| {
+        let fields = report.as_object().unwrap();
+        let without = |name| fields.clone().into_iter().filter(|(it, _)| it != name).collect();
+        fields.keys().map(without).collect::<Vec<Value>>()
+    };
+    for report in without_each_field(reservations("on", None, true)) {
+        let remarks = volume::check(&Facts { reservations: Ok(report), ..facts() });
+        assert_eq!(levels(&remarks, "fencing"), "unknown");
+    }
+    let state = |report| levels(&volume::check(&Facts { status: Ok(report), ..facts() }), "state");
+    let leader = json!({ "answers": true, "version": "0.1", "features": null, "mounts": [] });
+    assert_eq!([&leader, &json!({ "answers": false })].map(status).map(state), ["ok"; 2]);
+    let reports = without_each_field(status(&leader));
+    for report in without_each_field(leader).iter().map(status).chain(reports) {
+        assert_eq!(state(report), "error");
     }
 }
 
@@ -102,8 +135,14 @@ fn device_without_a_timeout_is_a_warning_without_fencing() {
 
 #[test]
 fn old_leader_and_cloned_hosts_are_found() {
-    let mounts = ["1", "2"].map(|boot| json!({ "connected": true, "host": "a", "boot": boot }));
-    let status = Ok(json!({ "leader": { "answers": true, "version": "0.2.0", "mounts": mounts } }));
+    let mounts = ["1", "2"].map(|boot| {
+        json!({
+            "connected": true, "host": "a", "boot": boot, "host_name": null, "version": null,
+            "features": null,
+        })
+    });
+    let leader = json!({ "answers": true, "version": "0.2.0", "features": [], "mounts": mounts });
+    let status = Ok(status(&leader));
     let remarks = volume::check(&Facts { status, ..facts() });
     assert_eq!(["versions", "machine-id"].map(|it| levels(&remarks, it)), ["warning", "error"]);
 }

@@ -2,18 +2,10 @@
 
 use super::facts::{Facts, FencingProgram};
 use super::remark::{Level, Remark};
+use super::reports::{Printed, Program, Reservations, Status, parse};
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
-use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-
-fn list(value: &Value) -> &[Value] {
-    value.as_array().map_or(&[], Vec::as_slice)
-}
-
-fn text(value: &Value) -> &str {
-    value.as_str().unwrap_or("unknown")
-}
 
 /// The remarks on one volume.
 pub(super) fn check(facts: &Facts) -> Vec<Remark> {
@@ -21,7 +13,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     if !facts.mounts.is_empty() && options.all(|it| it.is_some_and(|it| it.serverless)) {
         return vec![Remark::ok("state", "It is mounted as a snapshot, which needs no server.")];
     }
-    let status = match &facts.status {
+    let status = &match parse::<Status>(&facts.status) {
         Ok(status) => status,
         Err(why) => {
             let finding = format!("The volume cannot be examined: {why}.");
@@ -44,30 +36,28 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     remarks
 }
 
-fn state(facts: &Facts, status: &Value) -> Remark {
-    let reasons: Vec<&str> = list(&status["reasons"]).iter().map(text).collect();
-    let finding = format!("It is {}: {}.", text(&status["state"]), reasons.join("; "));
+fn state(facts: &Facts, status: &Status) -> Remark {
+    let finding = format!("It is {}: {}.", status.state, status.reasons.join("; "));
     let remedy = format!("`outrider status {}` has the details.", facts.device);
-    match text(&status["state"]) {
+    match status.state.as_str() {
         "healthy" => Remark::ok("state", &finding),
         "degraded" => Level::Warning.remark("state", &finding, &remedy),
         _ => Level::Error.remark("state", &finding, &remedy),
     }
 }
 
-fn fencing(facts: &Facts, status: &Value) -> Remark {
+fn fencing(facts: &Facts, status: &Status) -> Remark {
     let (device, programs) = (&facts.device, &facts.fencing_programs);
     let details = format!("`outrider reserve status {device}` has the details.");
-    let reservations = match &facts.reservations {
+    let reservations = match parse::<Reservations>(&facts.reservations) {
         Ok(reservations) => reservations,
         Err(why) => {
             let finding = format!("The reservations cannot be read: {why}.");
             return Level::Unknown.remark("fencing", &finding, &details);
         }
     };
-    if let Some(problem) = reservations["problem"].as_str() {
-        let finding =
-            format!("Reservations are {}, but {problem}.", text(&reservations["setting"]));
+    if let Some(problem) = &reservations.problem {
+        let finding = format!("Reservations are {}, but {problem}.", reservations.setting);
         return Level::Error.remark("fencing", &finding, &details);
     }
     for program in programs {
@@ -78,12 +68,12 @@ fn fencing(facts: &Facts, status: &Value) -> Remark {
     }
     let elsewhere = "Run this command as root on each host with a server. The server image has \
              no fencing program, and needs reservations.";
-    if reservations["setting"] == "on" {
-        reservations_on(device, reservations)
+    if reservations.setting == "on" {
+        reservations_on(device, &reservations)
     } else if programs.contains(&FencingProgram::None) {
         let finding = "Reservations are off, and a server on this host has no fencing program. A \
              late write of an evicted host can overwrite newer data.";
-        let remedy = match reservations["supported"] == true {
+        let remedy = match reservations.supported {
             true => format!("Run `outrider reserve on {device}`."),
             false => "Start each server with `--fence PROGRAM`, since this device has no \
              reservations. A volume that only one host uses needs neither."
@@ -94,7 +84,7 @@ fn fencing(facts: &Facts, status: &Value) -> Remark {
         let finding = "Reservations are off, and no server was found on this host. Unless each \
              server has a fencing program, an evicted host is not fenced.";
         Level::Unknown.remark("fencing", finding, elsewhere)
-    } else if programs.len() < list(&status["slots_running"]).len() {
+    } else if programs.len() < status.slots_running.len() {
         let finding = "This host has a fencing program. The other servers need one too.";
         Level::Note.remark("fencing", finding, elsewhere)
     } else {
@@ -102,13 +92,13 @@ fn fencing(facts: &Facts, status: &Value) -> Remark {
     }
 }
 
-fn reservations_on(device: &str, reservations: &Value) -> Remark {
-    if reservations["registered"] != true {
+fn reservations_on(device: &str, reservations: &Reservations) -> Remark {
+    if reservations.registered != Some(true) {
         let finding = "Reservations are on, but this host is not registered, so it can neither \
              write nor preempt.";
         let remedy = format!("Mount the volume as root, and run `outrider reserve test {device}`.");
         Level::Warning.remark("fencing", finding, &remedy)
-    } else if reservations["persists"] == false {
+    } else if reservations.persists == Some(false) {
         let finding = "Reservations are on, but the device forgets them when it loses power. A \
              preempted host can then write for 10 s.";
         Level::Note.remark("fencing", finding, "Enable persistence (APTPL) on the storage.")
@@ -117,15 +107,12 @@ fn reservations_on(device: &str, reservations: &Value) -> Remark {
     }
 }
 
-fn has_feature(status: &Value, name: &str) -> bool {
-    list(&status["features"]).iter().any(|feature| feature == name)
-}
-
-fn io_timeout(facts: &Facts, status: &Value, fencing: Level) -> Remark {
-    let lifetime = status["io_lifetime_ms"].as_u64().unwrap_or(u64::MAX);
+fn io_timeout(facts: &Facts, status: &Status, fencing: Level) -> Remark {
+    let lifetime = status.io_lifetime_ms;
     let (is_finite, seconds) = (lifetime < u32::MAX.into(), lifetime / 1000);
-    let setting = facts.super_block.as_ref().map(|it| &it["super"]["limits"]["io_lifetime_ms"]);
-    let is_set = setting.is_ok_and(|it| *it != ClusterLimits::standard().io_lifetime_ms.get());
+    let setting =
+        parse::<Printed>(&facts.super_block).map(|it| it.super_block.limits.io_lifetime_ms);
+    let is_set = setting.is_ok_and(|it| it != ClusterLimits::standard().io_lifetime_ms.get());
     let finding = match facts.write_delay {
         None => return Remark::ok("io-timeout", "The volume is a file, which has no I/O timeout."),
         Some(WriteDelay { is_bounded: true, .. }) if is_finite => {
@@ -136,7 +123,7 @@ fn io_timeout(facts: &Facts, status: &Value, fencing: Level) -> Remark {
             return Remark::ok("io-timeout", &finding);
         }
         Some(WriteDelay { timeouts: Some(_), .. })
-            if !is_set && has_feature(status, "declarations") || !is_finite =>
+            if !is_set && status.has_feature("declarations") || !is_finite =>
         {
             "The device can hold a write for ever, so the files of a dead host wait \
              until it is fenced."
@@ -154,10 +141,10 @@ fn io_timeout(facts: &Facts, status: &Value, fencing: Level) -> Remark {
     level.remark("io-timeout", &finding, remedy)
 }
 
-fn standby(facts: &Facts, status: &Value) -> Remark {
-    let (device, running) = (&facts.device, list(&status["slots_running"]));
-    let servers = list(&status["voters"]).iter().filter(|it| running.contains(&it["slot"]));
-    let hosts: BTreeSet<&str> = servers.map(|it| text(&it["host"])).collect();
+fn standby(facts: &Facts, status: &Status) -> Remark {
+    let (device, running) = (&facts.device, &status.slots_running);
+    let servers = status.voters.iter().filter(|it| running.contains(&it.slot));
+    let hosts: BTreeSet<&str> = servers.filter_map(|it| it.host.as_deref()).collect();
     let remedy = format!(
         "On another host, run `outrider server --slot NR --address ADDR:PORT \
              {device}`. If the slot is new, then run `outrider servers add NR {device}`."
@@ -167,11 +154,11 @@ fn standby(facts: &Facts, status: &Value) -> Remark {
             let finding = "No standby is running, so all mounts wait when the leader fails.";
             Level::Warning.remark("standby", finding, &remedy)
         }
-        _ if !list(&status["slots_unreachable"]).is_empty() => {
+        _ if !status.slots_unreachable.is_empty() => {
             let finding = "This host cannot reach a standby, and would wait if that one took over.";
             Level::Warning.remark("standby", finding, "Open its port in the firewalls.")
         }
-        (count, 1) => {
+        (count, 0 | 1) => {
             let finding = format!("All {count} servers run on one host, and fail with it.");
             Level::Note.remark("standby", &finding, &remedy)
         }
@@ -179,8 +166,8 @@ fn standby(facts: &Facts, status: &Value) -> Remark {
     }
 }
 
-fn redundancy(facts: &Facts, status: &Value) -> Remark {
-    if has_feature(status, "redundancy") {
+fn redundancy(facts: &Facts, status: &Status) -> Remark {
+    if status.has_feature("redundancy") {
         return Remark::ok("redundancy", "One bad metadata block loses nothing.");
     }
     let finding = "The volume lacks the feature redundancy, so one bad metadata block loses \
@@ -192,8 +179,8 @@ fn redundancy(facts: &Facts, status: &Value) -> Remark {
     Level::Warning.remark("redundancy", finding, &remedy)
 }
 
-fn checksums(status: &Value) -> Remark {
-    if has_feature(status, "checksums") {
+fn checksums(status: &Status) -> Remark {
+    if status.has_feature("checksums") {
         return Remark::ok(
             "checksums",
             "File data gets checksums, unless it keeps being overwritten.",
@@ -205,24 +192,25 @@ fn checksums(status: &Value) -> Remark {
     Level::Note.remark("checksums", finding, remedy)
 }
 
-fn connected_mounts(status: &Value) -> impl Iterator<Item = &Value> {
-    list(&status["leader"]["mounts"]).iter().filter(|mount| mount["connected"] == true)
-}
-
-fn versions(status: &Value) -> Remark {
-    let leader = &status["leader"];
-    if leader["answers"] != true {
+fn versions(status: &Status) -> Remark {
+    let Some(leader) = &status.leader else {
         let finding = "Only a leader knows the versions of the nodes.";
         return Level::Unknown.remark("versions", finding, "Start a server.");
-    }
+    };
     // Two builds with one number can differ in their features.
     let build = |version: &str, features| format!("{version} ({features} volume features)");
-    let of = |node: &Value| build(text(&node["version"]), list(&node["features"]).len());
+    let of = |node: &Program| {
+        build(
+            node.version.as_deref().unwrap_or("unknown"),
+            node.features.as_ref().map_or(0, Vec::len),
+        )
+    };
     let own = env!("CARGO_PKG_VERSION").split('-').next().unwrap_or_default();
     let own = build(own, INCOMPAT_KNOWN.count_ones() as usize);
-    let mounts = connected_mounts(status).filter(|mount| !mount["version"].is_null());
-    let mounts = mounts.map(|it| (of(it), format!("a mount on {}", text(&it["host_name"]))));
-    let others = [(of(leader), "the leader".to_owned()), (own.clone(), "this command".to_owned())];
+    let mounts = status.connected_mounts().filter(|mount| mount.program.version.is_some());
+    let mounts = mounts.map(|it| (of(&it.program), format!("a mount on {}", it.host_name())));
+    let others =
+        [(of(&leader.program), "the leader".to_owned()), (own.clone(), "this command".to_owned())];
     let mut nodes = BTreeMap::<String, BTreeSet<String>>::new();
     for (build, node) in mounts.chain(others) {
         nodes.entry(build).or_default().insert(node);
@@ -241,12 +229,11 @@ fn versions(status: &Value) -> Remark {
 }
 
 /// One host cannot run two boots at once.
-fn duplicate_machine_id(status: &Value) -> Option<Remark> {
+fn duplicate_machine_id(status: &Status) -> Option<Remark> {
     let mut hosts = BTreeMap::new();
-    let (one, other) = connected_mounts(status).find_map(|mount| {
-        let other = hosts.insert(text(&mount["host"]), mount)?;
-        (other["boot"] != mount["boot"])
-            .then(|| (text(&other["host_name"]), text(&mount["host_name"])))
+    let (one, other) = status.connected_mounts().find_map(|mount| {
+        let other = hosts.insert(&mount.host, mount)?;
+        (other.boot != mount.boot).then(|| (other.host_name(), mount.host_name()))
     })?;
     let finding = format!(
         "The hosts {one} and {other} have the same machine id, so each can be \
