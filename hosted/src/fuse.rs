@@ -98,6 +98,7 @@ mod mounting;
 mod notify;
 mod reader_token;
 mod spinning;
+mod stranded;
 mod trim;
 mod wire;
 
@@ -116,6 +117,7 @@ pub use mounting::{
 };
 pub use notify::{Notified, Notifier};
 pub use reader_token::holds_reader_token;
+pub use stranded::abort_if_stranded;
 
 /// The receiver of decoded requests. No method may block.
 pub trait Filesystem: Send + Sync + 'static {

@@ -10,6 +10,7 @@
 use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
 use crate::volume::device::{capability_hint, system_error};
+use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
 use outrider_hosted::mount::disks::Call;
 use outrider_hosted::sys::control::reload::Requester;
@@ -19,6 +20,7 @@ use outrider_hosted::sys::mountinfo::{
     status_xattr_name,
 };
 use outrider_hosted::sys::procfs::is_own_namespace;
+use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
@@ -30,12 +32,15 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 /// Poll interval for other users of a mount whose daemon does not exit.
 const POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 /// Consecutive polls that must find other users before they are reported. A service or container
 /// that is starting has a copy of every mount for a moment.
 const POLLS: u32 = 5;
+/// How long a forced unmount waits for a daemon without a marker to tell its pid.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many of those users are named.
 const NAMED_MAX: usize = 4;
 
@@ -57,7 +62,10 @@ pub(crate) fn run(path: &Path, options: &Options) -> Result<(), Failure> {
         "{} to sync and leave the volume, which needs a server",
         dir.display()
     ));
-    let daemon = Daemon::find(mount)?;
+    let daemon = match abort_if_stranded(mount).map_err(failed)? {
+        true => Daemon::Dead,
+        false => Daemon::find(mount, options)?,
+    };
     let waits = !options.lazy && !options.force;
     let (daemon_table, synced) = match &daemon {
         Daemon::Running(process) => (mounts_of(process.pid).unwrap_or_default(), Ok(())),
@@ -196,9 +204,14 @@ enum Daemon {
 }
 
 impl Daemon {
-    fn find(mount: &MountEntry) -> Result<Daemon, Failure> {
+    fn find(mount: &MountEntry, options: &Options) -> Result<Daemon, Failure> {
         let marker = FoundMarker::find(mount);
-        let pid = match marker.as_ref().map_or_else(|| ask_pid(&mount.path), |it| Ok(it.pid)) {
+        let at = mount.path.clone();
+        let ask = move || match options.force {
+            true => with_timeout(ASK_TIMEOUT, move || ask_pid(&at)).unwrap_or(Err(Errno::TIMEDOUT)),
+            false => ask_pid(&at),
+        };
+        let pid = match marker.as_ref().map_or_else(ask, |it| Ok(it.pid)) {
             Ok(pid) => pid,
             Err(Errno::NOTCONN | Errno::CONNABORTED) => return Ok(Daemon::Dead),
             Err(_) => return Ok(Daemon::Hidden),

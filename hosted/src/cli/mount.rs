@@ -3,7 +3,7 @@
 use super::log_options::LogOptions;
 use crate::admin::remount::remount;
 use crate::daemon::mount::existing::Existing;
-use crate::daemon::mount::follow::follow;
+use crate::daemon::mount::follow::{follow, topmost};
 use crate::daemon::mount::inheritance::{self, Inheritance};
 use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
@@ -119,6 +119,12 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     };
     let volume = open(&DeviceReader::open(device)?)?;
     let failed = |error| system_error(dir, "mount at", &error);
+    if !options.fake
+        && let Some(old) = topmost(device, dir)
+        && fuse::abort_if_stranded(&old).map_err(failed)?
+    {
+        log::warn(&format!("aborted the connection of the killed mount at {}", dir.display()));
+    }
     let arguments = successor_arguments(options).map_err(failed)?;
     // A service manager restarts the process without unmounting first.
     if options.foreground && !options.fake {

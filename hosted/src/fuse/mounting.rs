@@ -445,7 +445,7 @@ fn id_at(path: &Path, device: &str) -> Option<u32> {
     Some(mounts().ok()?.iter().rfind(|it| it.path == path && it.device == device)?.id)
 }
 
-fn connection_number(device: &str) -> u32 {
+pub(super) fn connection_number(device: &str) -> u32 {
     let (major, minor) = device.split_once(':').unwrap_or_default();
     major.parse::<u32>().unwrap_or(0) << 20 | minor.parse().unwrap_or(0)
 }

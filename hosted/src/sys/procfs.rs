@@ -24,7 +24,7 @@ const INITIAL_USER_NAMESPACE: u64 = 0xefff_fffd;
 const READ_BYTES: usize = 4096;
 
 /// Descriptors searched for a memfd. A daemon has a few dozen; other programs have millions.
-pub(super) const DESCRIPTORS_MAX: usize = 1024;
+pub(crate) const DESCRIPTORS_MAX: usize = 1024;
 
 /// Signals that do not end a process by default: CHLD, CONT, STOP, TSTP, TTIN, TTOU, URG (17 to
 /// 23) and WINCH (28). Signal `n` is bit `n - 1`.

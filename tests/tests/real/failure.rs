@@ -17,5 +17,6 @@ pub(crate) mod restart;
 mod retained;
 pub(crate) mod shutdown;
 mod stalled_log;
+mod stranded;
 mod watchdog_exit;
 mod write_errors;

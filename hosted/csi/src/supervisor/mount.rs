@@ -6,6 +6,7 @@ use crate::error::{Context, Result};
 use crate::process::{output, outrider, outrider_path, terminate};
 use crate::state::{INSTALL_LOCK, State};
 use crate::volume::device;
+use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::sys::host::CLIENTS_VARIABLE;
 use outrider_hosted::sys::log;
 use rustix::fs::FlockOperation;
@@ -77,6 +78,10 @@ impl Mount {
     /// Whether the mount point has a live mount. A dead one is detached.
     fn probe(&mut self) -> Result<bool> {
         let Some(mount) = self.state.mount()? else { return Ok(false) };
+        if self.connection.is_none() {
+            // The previous container's mount would never answer.
+            abort_if_stranded(&mount).cannot("end the killed mount")?;
+        }
         let known = std::mem::replace(&mut self.connection, Connection::find(&mount)?);
         if self.connection.is_none() {
             log::error(&format!(

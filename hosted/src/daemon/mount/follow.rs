@@ -75,7 +75,7 @@ pub(crate) fn follow(device: &Path, dir: &Path, arguments: &[OsString]) -> Resul
 }
 
 /// The topmost mount at `dir`, if it is one of `device`. Sends it no request.
-pub(super) fn topmost(device: &Path, dir: &Path) -> Option<MountEntry> {
+pub(crate) fn topmost(device: &Path, dir: &Path) -> Option<MountEntry> {
     let found = || -> io::Result<_> {
         let table = mounts()?;
         let path = resolve(&table, dir)?;

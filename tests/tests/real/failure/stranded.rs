@@ -1,0 +1,107 @@
+//! A mount that is killed together with its watchdog, while a thread waits in a notification.
+//!
+//! Needs root, /dev/fuse and Python.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use crate::faulty_device::{Fault, FaultyDevice};
+use crate::needs::Need;
+use crate::process::{Process, is_linux_at_least, program, until};
+use crate::volume::{Mount, Volume, await_restartable};
+use outrider_hosted::fuse::abort_if_stranded;
+use outrider_hosted::sys::mountinfo::mounts;
+use outrider_hosted::sys::procfs;
+use rustix::mount::{UnmountFlags, unmount};
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// Dirties mapped pages, and keeps them until its input ends.
+const STORES: &str = "import mmap, os, sys
+file = os.open(sys.argv[1], os.O_RDWR | os.O_CREAT)
+os.write(file, bytes(65536)); os.fsync(file)
+pages = mmap.mmap(file, 0); pages[:] = b'x' * len(pages)
+print('stored', file=sys.stderr, flush=True); sys.stdin.read()";
+
+/// Frees the mount at this path if the test fails.
+struct Rescue<'a>(&'a Path);
+
+impl Drop for Rescue<'_> {
+    fn drop(&mut self) {
+        // This fails if the test has unmounted it.
+        let _ = unmount(self.0, UnmountFlags::FORCE | UnmountFlags::DETACH);
+    }
+}
+
+/// The name and the state of each thread that has not exited.
+fn threads(process: &Process) -> Vec<(String, char)> {
+    let all = procfs::Process::all(&procfs::Process::listed(process.id()).path("task"));
+    all.filter_map(|(_, it)| it.name().zip(it.state())).filter(|it| it.1 != 'Z').collect()
+}
+
+/// Strands a mount. After `remedy`, which gets the device and the mount point, it must exit.
+fn ends_after(remedy: impl FnOnce(&Path, &Path)) {
+    // On earlier kernels, a notification need not wait for the write-back.
+    let can_run = is_linux_at_least([6, 16]) && Need::Python.is_met();
+    let Some(volume) = Volume::make("64M").filter(|_| can_run) else { return };
+    let (_server, (_other, there)) = (volume.serve(), volume.mount("other"));
+    let (device, at) = (FaultyDevice::over(&volume.device(), &Fault::None), volume.at("at"));
+    let mut mount = start_mount(&device.path(), &at);
+    let _rescue = Rescue(&at);
+    let pid = Pid::from_raw(mount.process.id().cast_signed()).unwrap();
+    await_restartable(pid);
+    let entry = mounts().unwrap().into_iter().rfind(|it| it.path == at).unwrap();
+    assert!(!abort_if_stranded(&entry).unwrap(), "the mount is alive");
+
+    let (held, mut python) = (device.hold_write_of(&[b'x'; 4096]), Command::new("python3"));
+    let mut user =
+        Process::start(python.args(["-c", STORES]).arg(at.join("file")).stdin(Stdio::piped()));
+    user.expect_line("stored");
+    let mut cat = Command::new("cat");
+    let _reader = Process::start(cat.arg(there.join("file")).stdout(Stdio::null()));
+    let write = until("the device has the write-back", || held.try_recv().ok());
+    let blocked = ("inval".to_owned(), 'D');
+    until("the notification waits", || threads(&mount.process).contains(&blocked).then_some(()));
+
+    let watchdog = mount.process.watchdog().unwrap();
+    kill_process(watchdog, Signal::STOP).unwrap();
+    kill_process(pid, Signal::KILL).unwrap();
+    drop(write);
+    until("only that thread is left", || {
+        threads(&mount.process).iter().all(|it| *it == blocked).then_some(())
+    });
+    let is_aborted = abort_if_stranded(&entry);
+    kill_process(watchdog, Signal::KILL).unwrap();
+    assert!(!is_aborted.unwrap(), "its watchdog could have restarted it");
+    assert!(mount.process.is_running());
+
+    remedy(&device.path(), &at);
+    mount.process.wait();
+    user.close_stdin();
+    user.wait();
+}
+
+fn start_mount(device: &Path, at: &Path) -> Mount {
+    Mount::start(Command::new(program()).args(["mount", "-f"]).args([device, at]), at)
+}
+
+#[test]
+fn umount_ends_a_killed_mount_that_cannot_exit() {
+    ends_after(|_, at| {
+        let mut umount = Process::start(Command::new(program()).args(["umount", "-l"]).arg(at));
+        assert!(umount.wait().success());
+    });
+}
+
+#[test]
+fn forced_umount_ends_it_from_another_pid_namespace() {
+    ends_after(|_, at| {
+        let mut unshare = Command::new("unshare");
+        unshare.args(["--pid", "--kill-child", "--mount-proc"]).arg(program());
+        assert!(Process::start(unshare.args(["umount", "-f"]).arg(at)).wait().success());
+    });
+}
+
+#[test]
+fn new_mount_replaces_it() {
+    ends_after(|device, at| start_mount(device, at).kill());
+}
