@@ -17,7 +17,7 @@ from pathlib import Path
 
 from hosts import Cluster, family, run, send, until
 
-BIN = max(Path("/usr/lib/postgresql").glob("*/bin"))
+BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), default=Path("/usr/bin"))
 AS_POSTGRES = {"user": "postgres", "group": "postgres", "cwd": "/"}
 ROWS = 100_000
 SQLITE = f"""

@@ -6,25 +6,38 @@ samba     fetches previous versions with smbclient; needs Samba's module shadow_
 pause     measures how long 16 busy mounts wait at a creation, with 10^5 and 10^6 files
 read      compares reading a tree in a snapshot with reading the live one
 
+mapped COUNT MOUNT MOUNT
+          runs the crate fsx ($FSX) and SQLite with mmap_size on two mounts of a volume that has
+          the feature, through COUNT snapshots
+
 $SHRINK divides the counts.
 """
 
 import contextlib
 import itertools
+import multiprocessing
 import os
+import shutil
+import sqlite3
 import subprocess
 import sys
+import tempfile
 import threading
 import time
+import zlib
 from concurrent.futures import ThreadPoolExecutor
+from ctypes import c_long
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Callable, Iterator
 
+from checksums import FSX_CONFIG
 from databases import Postgres
 from hosts import OUTRIDER, Cluster, Host, run, until
 
 SHRINK, ROUNDS = int(os.environ.get("SHRINK", 1)), 9
+BLOBS, SNAPSHOTS_KEPT = 256, 8
 MKFS = (OUTRIDER, "-O", "snapshots")
 BALANCES = """select (select sum(abalance) from pgbench_accounts),
     (select sum(tbalance) from pgbench_tellers), (select sum(bbalance) from pgbench_branches),
@@ -233,7 +246,112 @@ def read() -> None:
         empty(cluster)
 
 
+def keep_committing(path: Path, commits: c_long) -> None:
+    """Replaces the oldest row and reads all, for ever. The file's name is its journal mode."""
+    base = sqlite3.connect(path)
+    assert base.execute("pragma mmap_size = 268435456").fetchone()[0] > 0
+    base.executescript(f"""pragma auto_vacuum = full; pragma journal_mode = {path.name};
+        pragma wal_autocheckpoint = 50; create table blobs(id integer primary key, crc, data)""")
+    for number in itertools.count(1):
+        data = os.urandom(number * 7919 % 16384)
+        with base:
+            base.execute("insert into blobs values (?, ?, ?)", (number, zlib.crc32(data), data))
+            base.execute("delete from blobs where id = ?", (number - BLOBS,))
+        assert last_commit(base) == number
+        commits.value = number
+
+
+def last_commit(base: sqlite3.Connection) -> int:
+    """Verifies the rows of `keep_committing`, and returns the number of the last."""
+    rows = base.execute("select * from blobs order by id").fetchall()
+    assert all(crc == zlib.crc32(data) for _, crc, data in rows)
+    assert [row[0] for row in rows] == list(range(1, rows[-1][0] + 1)[-BLOBS:])
+    return int(rows[-1][0])
+
+
+def verify_database(path: Path, commits: int) -> None:
+    """The database must be sound, and have at least these commits."""
+    with contextlib.closing(sqlite3.connect(path)) as base:
+        assert base.execute("pragma integrity_check").fetchall() == [("ok",)], path
+        assert last_commit(base) >= commits, path
+
+
+def start_sqlite(running: contextlib.ExitStack, path: Path) -> Callable[[], int]:
+    """Starts SQLite, and returns the counter of its commits."""
+    commits = multiprocessing.RawValue(c_long)
+    process = multiprocessing.Process(target=keep_committing, args=(path, commits))
+    process.start()
+    running.callback(process.join, 10)
+    running.callback(process.kill)
+
+    def progress() -> int:
+        assert process.is_alive(), f"SQLite has failed on {path}"
+        return int(commits.value)
+    return progress
+
+
+def start_fsx(running: contextlib.ExitStack, path: Path) -> Callable[[], int]:
+    """Starts fsx, which exits if it reads wrong data, and returns the counter of its writes."""
+    scratch = Path(running.enter_context(tempfile.TemporaryDirectory()))
+    (scratch / "fsx.toml").write_text(FSX_CONFIG)
+    process = subprocess.Popen(
+        [os.environ.get("FSX", "fsx"), "-f", scratch / "fsx.toml", "-P", scratch, path])
+    running.callback(process.wait, 10)
+    running.callback(process.kill)
+
+    def progress() -> int:
+        assert process.poll() is None, f"fsx has failed on {path}"
+        return int(Path(f"/proc/{process.pid}/io").read_text().split("syscw:")[1].split()[0])
+    return progress
+
+
+def mapped(count: int, mounts: list[Path]) -> None:
+    """Each program goes on after each snapshot, which has the commits from before its creation."""
+    starts = {"fsx": start_fsx, "delete": start_sqlite, "wal": start_sqlite}
+    counters: dict[tuple[int, str], Callable[[], int]] = {}
+    snapshot = partial(run, OUTRIDER, "snapshot")
+
+    def await_progress(when: str) -> dict[tuple[int, str], int]:
+        # The first step may have been complete, but not yet counted.
+        goals = {key: counter() + 2 for key, counter in counters.items()}
+        for (host, name), goal in goals.items():
+            until(f"{name} on mount {host} goes on {when}", lambda: counters[host, name]() >= goal)
+        return {key: counter() for key, counter in counters.items()}
+
+    with contextlib.ExitStack() as running:
+        for host, mount in enumerate(mounts):
+            (mount / f"mapped{host}").mkdir()
+            for name, start in starts.items():
+                counters[host, name] = start(running, mount / f"mapped{host}" / name)
+        done = await_progress("at first")
+        for number in range(count):
+            host = number % 2
+            snapshot("create", mounts[host], f"mapped{number}")
+            before, done = done, await_progress(f"after snapshot {number + 1}")
+            with tempfile.TemporaryDirectory() as copy:
+                run("cp", "-rT", mounts[1 - host] / f".snapshots/mapped{number}/mapped{host}", copy)
+                for name in "delete", "wal":
+                    verify_database(Path(copy, name), before[host, name])
+            if number >= SNAPSHOTS_KEPT:
+                snapshot("delete", mounts[host], f"mapped{number - SNAPSHOTS_KEPT}")
+        done = await_progress("at the end")
+    for host, mount in enumerate(mounts):
+        run("cmp", *(it / f"mapped{host}/fsx" for it in mounts))
+        for name in "delete", "wal":
+            verify_database(mounts[1 - host] / f"mapped{host}" / name, done[host, name])
+        print(f"mount {host}: {done[host, 'fsx']} writes of fsx, {done[host, 'delete']} commits "
+              f"with a rollback journal, {done[host, 'wal']} with a write-ahead log")
+        shutil.rmtree(mount / f"mapped{host}")
+    print(run(OUTRIDER, "check", "--snapshots", mounts[0]))
+    for number in range(count)[-SNAPSHOTS_KEPT:]:
+        snapshot("delete", "--wait", mounts[0], f"mapped{number}")
+    print(f"all programs went on after each of {count} snapshots, and the databases are sound")
+
+
 if __name__ == "__main__":
+    if len(sys.argv) == 5 and sys.argv[1] == "mapped":
+        mapped(int(sys.argv[2]), [Path(word) for word in sys.argv[3:]])
+        sys.exit()
     commands = {it.__name__: it for it in (postgres, restic, samba, pause, read)}
     if not sys.argv[1:] or not commands.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
