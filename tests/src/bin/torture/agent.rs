@@ -9,6 +9,7 @@
 mod blocks;
 mod disk;
 mod inodes;
+mod programs;
 
 use crate::request::{GARBAGE, Kind, QUOTA_BLOCKS, Reply, Request, Verb};
 use blocks::{BLOCK, Blocks};
@@ -41,6 +42,9 @@ pub(crate) fn run(dir: &Path, sockets: &Path) -> io::Result<()> {
 fn execute(blocks: &mut Blocks, request: &Request) -> io::Result<Vec<u64>> {
     let name = request.name();
     match (request.kind(), request.verb) {
+        (Kind::Fsx, Verb::Create | Verb::Get) => Ok(Vec::new()),
+        (Kind::Fsx, _) => programs::fsx(request).map(|()| Vec::new()),
+        (Kind::Sqlite, _) => programs::sqlite(request),
         (_, Verb::Create) => create(request).map(|()| Vec::new()),
         (Kind::Data | Kind::Mapping | Kind::Disk, Verb::Get) => blocks.get(request),
         (Kind::Data | Kind::Mapping | Kind::Disk, _) => blocks.put(request).map(|()| Vec::new()),
@@ -82,8 +86,7 @@ fn fill_quota(dir: &str) -> io::Result<u64> {
 /// Without `O_APPEND`, so that only the lock keeps two writers from taking one index.
 fn append(request: &Request) -> io::Result<u64> {
     let file = File::options().write(true).open(request.name())?;
-    let uses_flock = (request.object / Kind::ALL.len() as u64).is_multiple_of(2);
-    let lock = if uses_flock { flock } else { fcntl_lock };
+    let lock = if request.is_first_of_kind() { flock } else { fcntl_lock };
     lock(&file, FlockOperation::LockExclusive)?;
     let end = file.metadata()?.len();
     file.write_all_at(&request.value.to_le_bytes(), end)?;

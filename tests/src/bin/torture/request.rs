@@ -32,22 +32,31 @@ pub(crate) enum Kind {
     Quota,
     /// A put appends a cell under a file lock, and returns its index.
     Locked,
+    /// It has no value: a put runs `count` operations of fsx, which checks what it reads.
+    Fsx,
+    /// In a database that SQLite maps. A put commits `count` transactions, each with the value.
+    Sqlite,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 14] = {
+    pub(crate) const ALL: [Kind; 16] = {
         use Kind::*;
         [
             Data, Mapping, Disk, Replaced, Offline, Name, Symlink, Size, Xattr, Acl, Owner, Mtime,
-            Quota, Locked,
+            Quota, Locked, Fsx, Sqlite,
         ]
     };
+
+    /// Whether a program of another project carries out its requests.
+    pub(crate) fn is_program(self) -> bool {
+        matches!(self, Kind::Fsx | Kind::Sqlite)
+    }
 
     /// The cells of a new object.
     pub(crate) fn cells(self) -> u64 {
         match self {
             Kind::Data | Kind::Mapping | Kind::Disk => 16,
-            Kind::Quota | Kind::Locked => 0,
+            Kind::Quota | Kind::Locked | Kind::Fsx => 0,
             _ => 1,
         }
     }
@@ -83,6 +92,11 @@ impl Request {
 
     pub(crate) fn kind(&self) -> Kind {
         Kind::ALL[self.object as usize % Kind::ALL.len()]
+    }
+
+    /// Whether the object is the first of the two of its kind.
+    pub(crate) fn is_first_of_kind(&self) -> bool {
+        self.object < Kind::ALL.len() as u64
     }
 
     /// The object's name in the workload's directory.

@@ -80,6 +80,8 @@ pub(crate) struct Options {
     #[arg(long)]
     server_image: PathBuf,
     #[arg(long)]
+    fsx: Option<PathBuf>,
+    #[arg(long)]
     package: Option<PathBuf>,
     #[arg(long)]
     guest_image: Option<PathBuf>,
@@ -134,6 +136,10 @@ struct Soak<'a> {
     work: Arc<Workload>,
     /// The client id of each host's mount.
     clients: Vec<u64>,
+    /// The crashes of each host's mount since its last power cut.
+    restarts: Vec<u32>,
+    /// The event that is yet to overlap the current one, and the source of its choices.
+    meanwhile: Option<(Event, Rng)>,
     mib: u64,
     counts: &'a mut BTreeMap<String, u64>,
     usage: usage::Usage,
@@ -191,12 +197,19 @@ impl<'a> Soak<'a> {
             clients.push(client_of(hosts, host)?);
         }
         let longest = Duration::from_millis(options.longest_ms);
-        let work = Arc::new(Workload::new(clients.len(), hosts.connector(), longest)?);
+        let work = Arc::new(Workload::new(
+            clients.len(),
+            hosts.connector(),
+            longest,
+            options.fsx.is_some(),
+        )?);
         let (usage, rng, begun) = (usage::Usage::default(), Rng::new(options.seed), Instant::now());
         Ok(Soak {
             options,
             hosts,
             work,
+            restarts: vec![0; clients.len()],
+            meanwhile: None,
             clients,
             mib: VOLUME_MIB,
             counts,
@@ -210,6 +223,8 @@ impl<'a> Soak<'a> {
 
     fn complete(mut self) -> Result<(), Failure> {
         let outcome = self.follow_schedule();
+        // A request that hangs also makes later commands fail.
+        let outcome = self.work.verdict().and(outcome);
         self.work.end();
         let outcome = outcome.and_then(|()| self.finish());
         let findings = self.usage.report();

@@ -9,6 +9,7 @@ use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use vm_memory::{Bytes, FileOffset, MmapRegion, VolatileMemory};
 
@@ -28,7 +29,7 @@ pub(super) fn create(request: &Request) -> io::Result<()> {
     let file = File::create_new(request.name())?;
     match request.kind() {
         Kind::Data => file.set_len(size(request) as u64)?,
-        // These could not report ENOSPC.
+        // These need space only when their blocks are shared.
         _ => file.write_all_at(&vec![0; size(request)], 0)?,
     }
     file.sync_all()
@@ -58,7 +59,7 @@ impl Blocks {
                 let mapping = match self.mappings.entry(request.object) {
                     Entry::Occupied(entry) => entry.into_mut(),
                     Entry::Vacant(entry) => {
-                        entry.insert(map(request, File::open(name)?, ProtFlags::READ)?)
+                        entry.insert(map(request, File::open(name)?.into(), ProtFlags::READ)?)
                     }
                 };
                 mapping.as_volatile_slice().copy_to(&mut bytes);
@@ -83,6 +84,7 @@ impl Blocks {
         }
         let flags = if kind == Kind::Data && way % 3 == 1 { DIRECT } else { 0 };
         let file = File::options().read(true).write(true).custom_flags(flags).open(name)?;
+        let file = Arc::new(file);
         let words = super::words(&bytes).zip((at..).step_by(stride)).collect::<Vec<_>>();
         match (kind, way % 3) {
             (Kind::Mapping, 0) => {
@@ -91,7 +93,7 @@ impl Blocks {
                     .try_for_each(|(word, at)| file.write_all_at(&word.to_le_bytes(), at))?;
             }
             (Kind::Mapping, _) => {
-                let mapping = map(request, file.try_clone()?, ProtFlags::READ | ProtFlags::WRITE)?;
+                let mapping = map(request, Arc::clone(&file), ProtFlags::READ | ProtFlags::WRITE)?;
                 for (word, at) in words {
                     let stored =
                         mapping.as_volatile_slice().store(word, at as usize, Ordering::SeqCst);
@@ -104,15 +106,19 @@ impl Blocks {
             }
             _ => aligned(&mut bytes, |buffer| file.write_all_at(buffer, at))?,
         }
-        if verb == Verb::PutAndSync { file.sync_data() } else { Ok(()) }
+        if verb == Verb::PutAndSync {
+            file.sync_data()?;
+        }
+        // Without a sync, only this call reports the stores that have found no space.
+        Ok(nix::unistd::close(Arc::into_inner(file).expect("it is no longer mapped"))?)
     }
 }
 
 const DIRECT: i32 = OFlags::DIRECT.bits().cast_signed();
 
-fn map(request: &Request, file: File, access: ProtFlags) -> io::Result<MmapRegion> {
+fn map(request: &Request, file: Arc<File>, access: ProtFlags) -> io::Result<MmapRegion> {
     let (access, flags) = (access.bits().cast_signed(), MapFlags::SHARED.bits().cast_signed());
-    MmapRegion::build(Some(FileOffset::new(file, 0)), size(request), access, flags)
+    MmapRegion::build(Some(FileOffset::from_arc(file, 0)), size(request), access, flags)
         .map_err(io::Error::other)
 }
 

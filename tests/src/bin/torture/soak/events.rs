@@ -5,6 +5,7 @@
 //! * A host is marked as failing before an event that may cost it its unsynced changes.
 //! * After each event all servers run, all mounts are connected, no client is quarantined, and
 //!   only failing hosts have become new clients.
+//! * An event during the outage of a machine happens on another one.
 
 use super::hosts::{Outage, Writes};
 use super::schedule::Event;
@@ -12,16 +13,28 @@ use super::{HostKind, Soak, array, number, usage};
 use outrider_cluster::Failure;
 use outrider_tests::sim::rng::Rng;
 use serde_json::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const SHORT_MAX: Duration = Duration::from_secs(4);
 pub(super) const GROWTH_MIB: u64 = 4;
+/// The restarts of a mount after which its watchdog may give up.
+const RESTARTS_MAX: u32 = 5;
+/// Makes the next overwrites of the mapped files and the disks need space.
+const SHARE: &str = "cd $MOUNT/load; mkdir ../twins
+    for file in Mapping* Disk* Sqlite*[0-9]; do outrider clone $file ../twins/$file; done";
+/// Pages whose stores have found no space fail on their host until it overwrites them.
+const REWRITE_MAPPED: &str = "for file in $MOUNT/load/Mapping*; do
+        dd if=$file of=$file bs=1M conv=notrunc,fsync status=none
+    done";
 /// Takes all space, in ever smaller pieces.
 const FILL: &str = "cd $MOUNT; : > filler
     for piece in 64M 8M 1M 128K 16K; do
         while said=$(LC_ALL=C fallocate -o $(stat -c %s filler) -l $piece filler 2>&1); do :; done
         [[ $said == *'No space'* ]] || { echo $said >&2; false; }
     done; sync filler";
+/// A new leader or an eviction ends a freeze.
+const THAW_AFTER_FAULT: &str = "said=$(outrider thaw $DEVICE 2>&1) ||
+    [[ $said == *'did not hold'* ]] || { echo $said >&2; false; }";
 /// Removes a host's exports, and the sockets of those that a crash has ended.
 pub(super) const REMOVE_EXPORTS: &str = "mkdir -p $SOCKETS
     for socket in $(find $SOCKETS -type s); do
@@ -29,6 +42,8 @@ pub(super) const REMOVE_EXPORTS: &str = "mkdir -p $SOCKETS
     done";
 /// The next fsync of a file that has lost changes fails, however late that is.
 const COLLECT_ERRORS: &str = "find $MOUNT ! -type l -exec sync {} + 2> /dev/null || true";
+/// The same for the files that get stores through mappings.
+const COLLECT_MAPPED_ERRORS: &str = "sync $MOUNT/load/{Mapping,Fsx,Sqlite}* 2> /dev/null || true";
 
 impl Soak<'_> {
     /// Carries out an event, and waits for the recovery.
@@ -38,10 +53,40 @@ impl Soak<'_> {
         meanwhile: Option<Event>,
         rng: &mut Rng,
     ) -> Result<(), Failure> {
+        self.meanwhile = meanwhile.map(|it| (it, rng.fork("meanwhile")));
+        self.act(event, None, rng)?;
+        self.recover()?;
+        self.count(&event.to_string());
+        if let Some(inner) = meanwhile {
+            self.count(&format!("({inner} during {event})"));
+        }
+        if let Some(host) = self.restarts.iter().position(|count| *count == RESTARTS_MAX) {
+            self.say("a reboot, before the watchdog gives up");
+            self.fail(host).outage(host, Outage::Power, Duration::ZERO)?;
+            self.recover()?;
+        }
+        Ok(())
+    }
+
+    /// Lets an event last, and carries out the one that overlaps it. `busy` is its machine.
+    fn last(&mut self, length: Duration, busy: Option<usize>) -> Result<(), Failure> {
+        let end = Instant::now() + length;
+        if let Some((event, mut rng)) = self.meanwhile.take() {
+            self.sleep(rng.span(Duration::ZERO, length / 2))?;
+            self.say("  and meanwhile:");
+            self.act(event, busy, &mut rng)?;
+        }
+        self.sleep(end.saturating_duration_since(Instant::now()))
+    }
+
+    /// Carries out an event, on any machine but `busy`.
+    fn act(&mut self, event: Event, busy: Option<usize>, rng: &mut Rng) -> Result<(), Failure> {
         let (hosts, short) = (self.clients.len(), rng.span(SHORT_MAX / 20, SHORT_MAX));
         let long = self.options.recovery() + SHORT_MAX + short;
-        let (host, any) = (rng.below(hosts as u64) as usize, rng.below(self.slots() as u64));
-        let slot = if rng.one_in(2) { self.leader()? } else { any as usize };
+        let [host, any] = [hosts, self.slots()].map(|count| {
+            rng.one_of(&(0..count).filter(|it| Some(*it) != busy).collect::<Vec<_>>())
+        });
+        let slot = if busy.is_none() && rng.one_in(2) { self.leader()? } else { any };
         // The image has no mount to evict, so it passes most of those outages on to a host.
         let victim = if rng.one_in(4) || slot < hosts { slot } else { host };
         let either = rng.one_of(&[short, long]);
@@ -63,7 +108,7 @@ impl Soak<'_> {
                 self.disturb_writes(Writes::Failing, either)?;
             }
             Event::CorruptBlock => self.corrupt_metadata(host, rng)?,
-            Event::FullVolume => self.fill(host, meanwhile, rng)?,
+            Event::FullVolume => self.fill(host, rng)?,
             Event::Reload => {
                 self.work.reloading.set(true);
                 self.run(host, "outrider reload $MOUNT")?;
@@ -71,15 +116,15 @@ impl Soak<'_> {
             }
             Event::Freeze => self.frozen(host, |soak| {
                 soak.sleep(short)?;
-                soak.run(host, "outrider check $DEVICE")
+                soak.run(host, "outrider check $DEVICE")?;
+                soak.last(Duration::ZERO, None)
             })?,
+            Event::Snapshots => self.take_snapshots(host)?,
             Event::Trim => self.run(host, "outrider trim $MOUNT")?,
             Event::Resize => self.resize(host)?,
             Event::ServerChange => self.change_server(host, slot)?,
             Event::ImageLeads => self.hand_to_image()?,
         }
-        self.recover()?;
-        self.count(&event.to_string());
         Ok(())
     }
 
@@ -109,9 +154,10 @@ impl Soak<'_> {
             self.work.absent[slot].set(true);
         }
         self.hosts.set_outage(slot, outage, true)?;
-        let slept = self.sleep(length);
+        let slept = self.last(length, Some(slot));
         if is_host && outage == Outage::Power {
             self.work.hang_up(slot);
+            self.restarts[slot] = 0;
         }
         slept.and(self.hosts.set_outage(slot, outage, false))?;
         if is_host && outage == Outage::Power && self.options.hosts == HostKind::Processes {
@@ -141,7 +187,9 @@ impl Soak<'_> {
         Ok(())
     }
 
-    fn crash_mount(&self, host: usize) -> Result<(), Failure> {
+    fn crash_mount(&mut self, host: usize) -> Result<(), Failure> {
+        self.say(&format!("  of host {host}"));
+        self.restarts[host] += 1;
         let mount = usage::sample(&*self.hosts, host)?.remove("mount");
         let mount = mount.ok_or_else(|| Failure(format!("host {host} has no mount")))?;
         self.run(host, &format!("kill -KILL {}", mount.pid))
@@ -149,17 +197,19 @@ impl Soak<'_> {
 
     fn disturb_writes(&mut self, writes: Writes, length: Duration) -> Result<(), Failure> {
         self.hosts.set_writes(writes)?;
-        self.sleep(length).and(self.hosts.set_writes(Writes::Normal))
+        self.last(length, None).and(self.hosts.set_writes(Writes::Normal))
     }
 
     fn frozen<T>(
-        &self,
+        &mut self,
         host: usize,
-        act: impl FnOnce(&Self) -> Result<T, Failure>,
+        act: impl FnOnce(&mut Self) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         self.run(host, "outrider freeze --timeout 5m $DEVICE 2>&1")?;
+        let thaw =
+            if self.meanwhile.is_some() { THAW_AFTER_FAULT } else { "outrider thaw $DEVICE" };
         let result = act(self);
-        self.run(host, "outrider thaw $DEVICE").and(result)
+        self.run(host, thaw).and(result)
     }
 
     /// Overwrites a block of a run, which has to be healed or replaced.
@@ -181,21 +231,27 @@ impl Soak<'_> {
         self.wait("the block is healed", "scrub $MOUNT", |it| (it["clean"] == true).then_some(()))
     }
 
-    fn fill(
-        &mut self,
-        host: usize,
-        meanwhile: Option<Event>,
-        rng: &mut Rng,
-    ) -> Result<(), Failure> {
-        self.work.unshare(host)?;
+    fn fill(&mut self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
+        // Running workers unshare most blocks before the volume is full.
+        let held = (!rng.one_in(3)).then(|| self.work.hold());
+        self.run(host, SHARE)?;
         self.work.full.set(true);
         self.run(host, FILL)?;
+        self.work.change_mappings_and_disks(rng)?;
+        drop(held);
         self.sleep(SHORT_MAX)?;
-        meanwhile.into_iter().try_for_each(|event| self.happen(event, None, rng))?;
-        self.run(host, "rm $MOUNT/filler; sync $MOUNT")?;
+        if let Some((event, mut rng)) = self.meanwhile.take() {
+            self.happen(event, None, &mut rng)?;
+        }
+        self.run(host, "rm -r $MOUNT/filler $MOUNT/twins; sync $MOUNT")?;
         self.wait("the filler's space is free", "df $DEVICE", |df| {
             (df["bytes_free"].as_u64()? > df["bytes"].as_u64()? / 2).then_some(())
         })?;
+        let _held = self.work.hold();
+        self.work.verdict()?;
+        for host in 0..self.clients.len() {
+            self.run(host, &format!("{COLLECT_MAPPED_ERRORS}\n{REWRITE_MAPPED}"))?;
+        }
         self.work.full.set(false);
         Ok(())
     }
@@ -242,7 +298,7 @@ impl Soak<'_> {
         })
     }
 
-    /// Waits until the cluster is whole, and then reads everything on every host.
+    /// Waits until the cluster is whole, then reads everything and runs the programs on each host.
     pub(super) fn recover(&mut self) -> Result<(), Failure> {
         self.wait_whole()?;
         let work = self.work.clone();
@@ -264,6 +320,7 @@ impl Soak<'_> {
         }
         work.failing.iter().chain(&work.absent).for_each(|host| host.set(false));
         work.audit(&mut self.rng)?;
+        work.demand_progress()?;
         self.usage.record(&*self.hosts, self.clients.len())
     }
 }

@@ -40,6 +40,9 @@ impl Guests {
         cluster.reset()?;
         cluster.install()?;
         cluster.each(|host| host.put(Path::new("/proc/self/exe"), "/usr/local/bin/torture"))?;
+        if let Some(fsx) = &options.fsx {
+            cluster.each(|host| host.put(fsx, "/usr/local/bin/fsx"))?;
+        }
         cluster.each(|host| {
             let more = options.mount_options(usize::from(host.number) - 1);
             host.sh(&format!(

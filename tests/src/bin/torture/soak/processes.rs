@@ -15,6 +15,8 @@ use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::Log;
 use outrider_cluster::volume::{Volume, mkfs};
 use outrider_cluster::{Cluster, Failure, Node, output};
+use outrider_hosted::fuse::abort_connection;
+use outrider_hosted::sys::mountinfo::mounts;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::process::Signal;
 use serde_json::json;
@@ -58,6 +60,9 @@ impl Processes {
         // A build during the run does not change this copy.
         let program = dir.0.join("outrider");
         fs::copy(&options.program, &program).map_err(|it| Failure::at(&options.program, it))?;
+        if let Some(fsx) = &options.fsx {
+            fs::copy(fsx, dir.0.join("fsx")).map_err(|it| Failure::at(fsx, it))?;
+        }
         let (volume, hosts) = (Volume::new(&program, dir), options.mounts);
         let cluster = Cluster::new(volume, hosts + 1, hosts.into(), Interrupt::default());
         let mut this = Processes { cluster, paths: Vec::new(), search_path };
@@ -92,9 +97,15 @@ impl Processes {
         [&mut self.cluster.servers[slot]].into_iter().chain(self.cluster.mounts.get_mut(slot))
     }
 
-    fn lose_power(&mut self, slot: usize) {
+    fn lose_power(&mut self, slot: usize) -> Result<(), Failure> {
         self.cluster.servers[slot].host.iter().for_each(Host::lose_power);
+        // The kernel survives this power cut, and so would a thread in a notification.
+        let at = self.cluster.mounts.get(slot).map(|mount| &mount.at);
+        for mount in mounts().map_err(Failure::new)?.iter().filter(|it| Some(&it.path) == at) {
+            abort_connection(&mount.device).map_err(|error| Failure::at(&mount.path, error))?;
+        }
         self.nodes(slot).for_each(Node::kill);
+        Ok(())
     }
 }
 
@@ -126,7 +137,7 @@ impl Hosts for Processes {
     fn set_outage(&mut self, slot: usize, outage: Outage, begins: bool) -> Result<(), Failure> {
         let server = &mut self.cluster.servers[slot];
         match (outage, begins) {
-            (Outage::Power, true) => self.lose_power(slot),
+            (Outage::Power, true) => self.lose_power(slot)?,
             (Outage::Power, false) => {
                 self.nodes(slot).try_for_each(Node::start)?;
                 self.nodes(slot).skip(1).try_for_each(Node::wait_mounted)?;
@@ -189,6 +200,10 @@ impl Hosts for Processes {
 
 impl Drop for Processes {
     fn drop(&mut self) {
-        (0..self.paths.len()).for_each(|slot| self.lose_power(slot));
+        for slot in 0..self.paths.len() {
+            if let Err(failure) = self.lose_power(slot) {
+                eprintln!("torture: {failure}");
+            }
+        }
     }
 }

@@ -23,10 +23,11 @@ pub(super) enum Event {
     /// Only one host's writes fail, so that a leader goes on.
     HostWrites,
     CorruptBlock,
-    /// One of [`ON_FULL_VOLUME`] happens meanwhile.
     FullVolume,
     Reload,
     Freeze,
+    /// Several snapshots are taken and deleted while the workers run.
+    Snapshots,
     Trim,
     Resize,
     /// A server is stopped, removed, started and added.
@@ -38,10 +39,38 @@ pub(super) enum Event {
 use Event::*;
 
 /// The events that end no process.
-pub(super) const STEADY: [Event; 9] =
-    [Partition, LongPartition, OnePath, SlowWrites, CorruptBlock, FullVolume, Freeze, Trim, Resize];
-const ON_FULL_VOLUME: [Event; 8] =
-    [PowerCut, MountCrash, ServerCrash, LongPartition, Reload, Freeze, Trim, Resize];
+pub(super) const STEADY: [Event; 10] = [
+    Partition,
+    LongPartition,
+    OnePath,
+    SlowWrites,
+    CorruptBlock,
+    FullVolume,
+    Freeze,
+    Snapshots,
+    Trim,
+    Resize,
+];
+
+impl Event {
+    /// The events that can happen during this one. None of them has to wait for its end.
+    fn admits(self) -> &'static [Event] {
+        match self {
+            FullVolume => {
+                &[PowerCut, MountCrash, ServerCrash, LongPartition, Reload, Freeze, Trim, Resize]
+            }
+            SlowWrites => &[PowerCut, MountCrash, ServerCrash, Partition, Pause, Snapshots, Trim],
+            OnePath => &[MountCrash, ServerCrash, Partition, Reload, Freeze, Snapshots, Trim],
+            ServerCrash => &[MountCrash, ServerCrash, Partition, SlowWrites, Snapshots],
+            PowerCut | Partition | LongPartition | Pause | LongPause => {
+                &[MountCrash, ServerCrash, Partition, SlowWrites]
+            }
+            AllPaths | HostWrites | Freeze => &[MountCrash, ServerCrash, Partition],
+            MountCrash | FailedWrites | CorruptBlock | Reload | Snapshots | Trim | Resize
+            | ServerChange | ImageLeads => &[],
+        }
+    }
+}
 
 impl fmt::Display for Event {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -52,21 +81,23 @@ impl fmt::Display for Event {
 /// An event, and the source of its further choices.
 pub(super) struct Step {
     pub(super) event: Event,
-    /// What happens during [`FullVolume`].
+    /// What happens during it: always on a full volume, and otherwise half of the time.
     pub(super) meanwhile: Option<Event>,
     pub(super) rng: Rng,
 }
 
 /// The endless schedule of these events.
 pub(super) fn schedule(events: &[Event], mut rng: Rng) -> impl Iterator<Item = Step> {
-    let inner: Vec<Event> = ON_FULL_VOLUME.into_iter().filter(|it| events.contains(it)).collect();
     let mut round = Vec::new();
     std::iter::from_fn(move || {
         if round.is_empty() {
             round = events.to_vec();
             rng.shuffle(&mut round);
         }
-        let meanwhile = rng.pick(&inner).copied();
-        Some(Step { event: round.pop()?, meanwhile, rng: Rng::new(rng.number()) })
+        let event = round.pop()?;
+        let inner: Vec<_> =
+            event.admits().iter().copied().filter(|it| events.contains(it)).collect();
+        let meanwhile = rng.pick(&inner).copied().filter(|_| event == FullVolume || rng.one_in(2));
+        Some(Step { event, meanwhile, rng: Rng::new(rng.number()) })
     })
 }

@@ -1,4 +1,4 @@
-//! The soak's snapshots and clones, which are made between its events.
+//! The soak's snapshots and clones. Those that it verifies are made between its events.
 //!
 //! # Invariants
 //!
@@ -12,6 +12,8 @@ use outrider_tests::sim::rng::Rng;
 use std::sync::Arc;
 
 const KEPT_MAX: usize = 3;
+/// The snapshots of one event.
+const BURST: usize = 8;
 /// Describes the current directory. A snapshot cannot stage the data of an offline file.
 const DIGEST: &str = "find . -printf '%p %y %U %m %s %T@ %l\\n' | sort
     find . -type f ! -path '*Offline*' -exec cksum {} + | sort";
@@ -44,12 +46,7 @@ impl Soak<'_> {
         let (old, clones) = (format!(".snapshots/{name}/load"), format!("clones/{name}"));
         let held = rng.one_in(2).then(|| work.hold());
         held.iter().try_for_each(|_| work.audit(rng))?;
-        // The files of a failed host may still be retained.
-        let create = format!("outrider snapshot create $MOUNT {name}");
-        self.run(
-            host,
-            &format!("for try in $(seq 90); do {create} && exit; sleep 1; done; false"),
-        )?;
+        self.create_snapshot(host, &name.to_string())?;
         let digest = self.digest(host, if held.is_some() { "load" } else { &old })?;
         drop(held);
         let clone = format!(
@@ -61,6 +58,19 @@ impl Soak<'_> {
         self.copies.clones.push((clones.clone(), self.digest(host, &clones)?));
         self.count("(snapshots)");
         Ok(())
+    }
+
+    /// Takes snapshots in quick succession, and deletes them.
+    pub(super) fn take_snapshots(&self, host: usize) -> Result<(), Failure> {
+        let names: Vec<String> = (0..BURST).map(|number| format!("burst{number}")).collect();
+        names.iter().try_for_each(|name| self.create_snapshot(host, name))?;
+        self.run(host, &format!("outrider snapshot delete --wait $MOUNT {}", names.join(" ")))
+    }
+
+    fn create_snapshot(&self, host: usize, name: &str) -> Result<(), Failure> {
+        // The files of a failed host may still be retained.
+        let create = format!("outrider snapshot create $MOUNT {name}");
+        self.run(host, &format!("for try in $(seq 90); do {create} && exit; sleep 1; done; false"))
     }
 
     /// Verifies all snapshots and clones, and deletes the snapshots.

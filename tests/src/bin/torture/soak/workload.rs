@@ -6,6 +6,7 @@
 //! * An object has one request at a time, unless its file lock is the subject.
 //! * A get precedes each put, so that no loss is overwritten unseen.
 //! * A request that takes longer than `longest` fails the run, on any host.
+//! * Each object of a program has a worker of its own, so that events meet the programs at work.
 
 use super::hosts::Connector;
 use super::oracle::{Cell, Epoch, Log, Outcome};
@@ -25,6 +26,10 @@ use std::time::{Duration, Instant};
 
 const OBJECTS: u64 = 2 * Kind::ALL.len() as u64;
 const WORKERS_PER_HOST: usize = 2;
+/// The operations of fsx in a worker's run, at most, and in a run that shows progress.
+const FSX_OPERATIONS: [u64; 2] = [400, 20];
+/// The same for the transactions of SQLite.
+const SQLITE_TRANSACTIONS: [u64; 2] = [16, 1];
 /// The pause of a worker after a failed request.
 const BACKOFF: Duration = Duration::from_millis(300);
 
@@ -51,6 +56,8 @@ pub(super) struct Workload {
     connect: Connector,
     agents: Vec<Mutex<Agents>>,
     objects: Vec<Mutex<(Vec<Cell>, Log)>>,
+    /// The objects of the programs that run.
+    programs: Vec<u64>,
     /// Each worker shares it for one step.
     gate: RwLock<()>,
     last_value: AtomicU64,
@@ -67,10 +74,12 @@ impl Workload {
         hosts: usize,
         connect: Connector,
         longest: Duration,
+        has_fsx: bool,
     ) -> Result<Workload, Failure> {
         let requests = (0..OBJECTS).map(|object| Request::new(Verb::Create, object, 0));
         let model = |it: Request| (vec![Cell::new(); it.kind().cells() as usize], Log::default());
         let epochs = || (0..hosts).map(|_| Epoch::default()).collect();
+        let runs = |it: &Request| it.kind().is_program() && (has_fsx || it.kind() != Kind::Fsx);
         let workload = Workload {
             failing: epochs(),
             absent: epochs(),
@@ -79,6 +88,7 @@ impl Workload {
             connect,
             agents: (0..hosts).map(|_| Mutex::default()).collect(),
             objects: requests.clone().map(model).map(Mutex::new).collect(),
+            programs: requests.clone().filter(runs).map(|it| it.object).collect(),
             gate: RwLock::default(),
             last_value: AtomicU64::new(0),
             longest,
@@ -93,11 +103,13 @@ impl Workload {
         Ok(workload)
     }
 
-    /// Starts the workers, which together change at most `rate` objects a second.
+    /// Starts the workers, which together change at most `rate` objects a second. Those of
+    /// the programs come on top, with the same pauses.
     pub(super) fn start(self: &Arc<Self>, rng: &Rng, rate: u32) {
         let workers = WORKERS_PER_HOST * self.agents.len();
         let pause = Duration::from_secs(2 * workers as u64) / rate;
-        for worker in 0..workers {
+        let programs = self.programs.iter().copied().map(Some);
+        for (worker, program) in std::iter::repeat_n(None, workers).chain(programs).enumerate() {
             let (this, mut rng) = (Arc::clone(self), rng.fork(&format!("worker {worker}")));
             thread::spawn(move || {
                 loop {
@@ -106,7 +118,11 @@ impl Workload {
                     if this.has_ended.load(SeqCst) || this.verdict().is_err() {
                         return;
                     }
-                    if let Err(Failure(text)) = this.step(worker, &mut rng) {
+                    let request = match program {
+                        Some(object) => this.run_of(object, |[most, _]| rng.within(1..=most)),
+                        None => this.draw(&mut rng, |kind| !kind.is_program()),
+                    };
+                    if let Err(Failure(text)) = this.step(worker, request, &mut rng) {
                         this.failure.get_or_init(|| text);
                     }
                 }
@@ -156,16 +172,21 @@ impl Workload {
         self.put(0, &request, &mut lock(&self.objects[0]).0).map(|()| request.name())
     }
 
-    /// Overwrites the mapped files and the disks, so that they need no new blocks on a full volume.
-    /// A store cannot report ENOSPC, and a disk reports it as any other error.
-    pub(super) fn unshare(&self, host: usize) -> Result<(), Failure> {
-        for (object, model) in (0..).zip(&self.objects) {
-            let put =
-                Request { value: self.next_value(), ..Request::new(Verb::PutAndSync, object, 0) };
-            if matches!(put.kind(), Kind::Mapping | Kind::Disk) {
-                let model = &mut *lock(model);
-                self.get(host, &Request::new(Verb::Get, object, 0), model)?;
-                self.put(host, &Request { count: put.kind().cells(), ..put }, &mut model.0)?;
+    /// Makes a few random changes to the mapped files and the disks.
+    pub(super) fn change_mappings_and_disks(&self, rng: &mut Rng) -> Result<(), Failure> {
+        (0..WORKERS_PER_HOST * self.agents.len()).try_for_each(|worker| {
+            self.step(worker, self.draw(rng, |it| matches!(it, Kind::Mapping | Kind::Disk)), rng)
+        })
+    }
+
+    /// Has each program complete a run on each host. The workers must be held.
+    pub(super) fn demand_progress(&self) -> Result<(), Failure> {
+        for host in 0..self.agents.len() {
+            for &object in &self.programs {
+                let model = &mut *lock(&self.objects[object as usize]);
+                if self.get(host, &Request::new(Verb::Get, object, 0), model)? {
+                    self.put(host, &self.run_of(object, |[_, few]| few), &mut model.0)?;
+                }
             }
         }
         Ok(())
@@ -181,12 +202,11 @@ impl Workload {
         self.last_value.fetch_add(1, SeqCst) + 1
     }
 
-    fn step(&self, worker: usize, rng: &mut Rng) -> Result<(), Failure> {
+    fn step(&self, worker: usize, request: Request, rng: &mut Rng) -> Result<(), Failure> {
         // Half of the workers stay on one host, so that not all wait for one that is unreachable.
         let hosts = self.agents.len();
         let [reader, writer] = [(); 2]
             .map(|()| if worker < hosts { worker } else { rng.below(hosts as u64) as usize });
-        let request = self.draw(rng);
         let model = &self.objects[request.object as usize];
         if request.kind() == Kind::Locked {
             let index = self.call(writer, &request)?.map(|reply| reply[0]);
@@ -204,9 +224,20 @@ impl Workload {
         }
     }
 
-    fn draw(&self, rng: &mut Rng) -> Request {
+    /// A run of an object's program. `choose` gets the two lengths of its runs.
+    fn run_of(&self, object: u64, choose: impl FnOnce([u64; 2]) -> u64) -> Request {
+        let request = Request::new(Verb::PutAndSync, object, 0);
+        let lengths =
+            if request.kind() == Kind::Fsx { FSX_OPERATIONS } else { SQLITE_TRANSACTIONS };
+        Request { count: choose(lengths), value: self.next_value(), ..request }
+    }
+
+    fn draw(&self, rng: &mut Rng, is_wanted: impl Fn(Kind) -> bool) -> Request {
         let verb = rng.one_of(&[Verb::Put, Verb::PutAndSync]);
-        let request = Request::new(verb, rng.below(OBJECTS), rng.below(6));
+        let request =
+            std::iter::repeat_with(|| Request::new(verb, rng.below(OBJECTS), rng.below(6)))
+                .find(|it| is_wanted(it.kind()))
+                .expect("the draws never end");
         let cells = request.kind().cells().max(1);
         let first = rng.below(cells);
         let value = match request.kind() {
@@ -228,7 +259,10 @@ impl Workload {
         let epochs: Vec<u64> = self.failing.iter().map(Epoch::now).collect();
         let Some(values) = self.call(host, request)? else { return Ok(false) };
         let is_calm = !self.failing.iter().zip(&epochs).any(|(it, then)| it.has_held_since(*then));
-        let reader = is_calm.then_some(Outcome::Cached { host, epoch: epochs[host] });
+        // A mapping shows stores that have found no space, until the kernel drops their page.
+        let is_transient = request.kind() == Kind::Mapping && self.full.holds();
+        let reader =
+            (is_calm && !is_transient).then_some(Outcome::Cached { host, epoch: epochs[host] });
         let verdict = match request.kind() {
             Kind::Locked => log.observe(&values),
             _ if values.len() != cells.len() => Err(format!("it has {} cells", values.len())),
@@ -266,12 +300,13 @@ impl Workload {
         let reply = self.exchange(host, request);
         self.longest_ms.fetch_max(begun.elapsed().as_millis() as u64, SeqCst);
         let [failing, full, reloading] = conditions.map(|(it, then)| it.has_held_since(then));
+        let kind = format!("{:?}", request.kind()).to_lowercase();
         let counted = match &reply {
             _ if begun.elapsed() >= self.longest => {
                 return Err(violation(host, request, &format!("no reply in {:?}", self.longest)));
             }
-            Ok(_) => &format!("{:?}", request.kind()).to_lowercase(),
-            Err(text) if full && text.starts_with("StorageFull:") => "with ENOSPC",
+            Ok(_) => &kind,
+            Err(text) if full && lacks_space(request, text) => &format!("{kind} with ENOSPC"),
             Err(_) if failing => "with an error of a failing host",
             Err(text) if reloading && text.contains("VhostUserProtocol(") => "with a reconnect",
             Err(text) => return Err(violation(host, request, text)),
@@ -311,6 +346,16 @@ impl Workload {
             .map_err(|it| it.to_string())?;
         lock(&self.agents[host]).all.push(Arc::clone(&agent));
         Ok(agent)
+    }
+}
+
+/// Whether a lack of space explains an error. SIGBUS ends an agent, and a disk has only one status.
+fn lacks_space(request: &Request, error: &str) -> bool {
+    match request.kind() {
+        _ if error.starts_with("StorageFull:") => true,
+        Kind::Mapping => error.contains("Input/output error") || error.contains("end of file"),
+        Kind::Disk => request.verb != Verb::Get && error.contains("virtio-blk status"),
+        _ => false,
     }
 }
 
