@@ -359,8 +359,8 @@ pub fn parse(
     block::open(block, volume, &promise)?;
     let (record, rest) =
         QuorumBlock::ref_from_prefix(&block.0).expect("a block is larger than its record");
-    let reserved = record.reserved.iter().chain(&record.reserved_end);
-    if reserved.chain(rest).any(|byte| *byte != 0) {
+    let reserved: [&[u8]; 3] = [&record.reserved, &record.reserved_end, rest];
+    if reserved.iter().any(|bytes| !Block::ZERO.0.starts_with(bytes)) {
         return Err(Corruption::Reserved);
     }
     if record.slot != slot.0 {

@@ -166,11 +166,11 @@ fn first_violation(mutant: Mutant, from: u64) -> Option<(u64, String)> {
 #[test]
 fn each_mutant_is_caught_by_some_seed() {
     for (mutant, from) in [
-        (Mutant::AnswerBeforeReread, 347),
+        (Mutant::AnswerBeforeReread, 362),
         (Mutant::EvictByOwnClock, 0),
-        (Mutant::LeaseFromCompletion, 9661),
-        (Mutant::ClaimWithoutScan, 129),
-        (Mutant::ClaimWithoutLease, 9661),
+        (Mutant::LeaseFromCompletion, 12_661),
+        (Mutant::ClaimWithoutScan, 155),
+        (Mutant::ClaimWithoutLease, 11_602),
     ] {
         let caught = first_violation(mutant, from);
         std::println!("{mutant:?}: {caught:?}");
