@@ -226,7 +226,17 @@ impl Node {
             detach(&self.at);
             Failure::at(&self.at, "busy, and therefore detached")
         });
-        unmounted.and(self.wait_exit(UNMOUNT_TIMEOUT))
+        unmounted.and(self.detach_copies()).and(self.wait_exit(UNMOUNT_TIMEOUT))
+    }
+
+    /// Detaches the mount from all other mount namespaces, by replacing its mount point. Any
+    /// namespace that was created while it was mounted has a copy, which keeps its process running.
+    fn detach_copies(&self) -> Result<(), Failure> {
+        match fs::remove_dir(&self.at) {
+            Ok(()) => fs::create_dir(&self.at).map_err(|error| Failure::at(&self.at, error)),
+            // It is missing, has files, or is still mounted. The wait reports a process that stays.
+            Err(_) => Ok(()),
+        }
     }
 
     /// Waits for its process to exit cleanly. Kills it after the timeout, or at a second interrupt.
