@@ -100,7 +100,9 @@ fn copy_reads_its_callers_credentials_only_for_a_set_id_file() {
             assert_eq!(copy((&source, 0), (&target, 0), 1), Ok(1));
             rustix::io::ioctl_fionread(&events).unwrap() > 0
         };
-        assert_eq!([0o755, 0o4755].map(opens_status), [false, true]);
+        // Four times a second, the mount opens the same file to see whether a reader was killed.
+        let always_opens_status = |mode| (0..10).all(|_| opens_status(mode));
+        assert_eq!([0o755, 0o4755].map(always_opens_status), [false, true]);
     });
 }
 
