@@ -1,8 +1,8 @@
 //! Mutants: deliberate bugs that show that the tests would detect them.
 //!
 //! A mutant is a single wrong decision, placed where the right one is made. Mutants exist only in
-//! tests and in builds with `--cfg outrider_mutants` (the simulator's mutant runs). In all other
-//! builds, [`is_active`] is false at compile time.
+//! tests and in builds with debug assertions, where only a call of `activate` enables one. In all
+//! other builds, [`is_active`] is false at compile time.
 //!
 //! A rule has a mutant only if breaking it causes lost or stale data, wrong access, or a lack of
 //! progress. The test of a rule that only saves time asserts a counter instead.
@@ -47,7 +47,8 @@ mod list;
 
 pub use list::Mutant;
 
-#[cfg(any(test, outrider_mutants))]
+// The switch needs std, which a target without an operating system lacks.
+#[cfg(any(test, all(debug_assertions, unix)))]
 mod switch {
     extern crate std;
 
@@ -64,6 +65,7 @@ mod switch {
     }
 
     /// Whether the mutant is active on this thread.
+    #[inline]
     #[must_use]
     pub fn is_active(mutant: Mutant) -> bool {
         ACTIVE.get() == Some(mutant)
@@ -75,20 +77,20 @@ mod switch {
     }
 }
 
-#[cfg(any(test, outrider_mutants))]
+#[cfg(any(test, all(debug_assertions, unix)))]
 pub use switch::activate;
-#[cfg(any(test, outrider_mutants))]
+#[cfg(any(test, all(debug_assertions, unix)))]
 pub use switch::is_active;
-#[cfg(any(test, outrider_mutants))]
+#[cfg(any(test, all(debug_assertions, unix)))]
 pub(crate) use switch::is_any_active;
 
-#[cfg(not(any(test, outrider_mutants)))]
+#[cfg(not(any(test, all(debug_assertions, unix))))]
 pub(crate) const fn is_any_active() -> bool {
     false
 }
 
 /// Always false: this build has no mutants.
-#[cfg(not(any(test, outrider_mutants)))]
+#[cfg(not(any(test, all(debug_assertions, unix))))]
 #[must_use]
 pub const fn is_active(_: Mutant) -> bool {
     false

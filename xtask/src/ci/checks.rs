@@ -5,20 +5,20 @@ use crate::ci::timetable::Timetable;
 use crate::image::{self, PACKAGE};
 use crate::package;
 use crate::stress::fuzz;
-use crate::stress::simulate::MUTANTS;
 use crate::tools::{
     Failure, Tool, Tools, build_test_program, cargo, output, root, succeed, target,
 };
 use std::fs;
+use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
 /// Crates that must do without std and without an allocator, with everything they depend on.
 const BARE: [&str; 3] = ["outrider-hal", "outrider-core", PACKAGE];
 
-/// Scenarios and their numbers of seeds. The simulator's own tests run the first seeds of every
-/// scenario twice, and `cargo xtask nightly` runs hundreds.
-const SMOKE: [(&str, &str); 3] = [("server", "6"), ("mount", "4"), ("coherence", "4")];
+/// Scenarios and their seeds. The simulator's own tests run seeds 0 and 1 of these twice, and
+/// `cargo xtask nightly` runs hundreds.
+const SMOKE: [(&str, Range<u32>); 3] = [("server", 2..6), ("mount", 2..4), ("coherence", 2..4)];
 
 const FLAKE8: Tool = Tool { program: "flake8", package: "flake8" };
 const MYPY: Tool = Tool { program: "mypy", package: "mypy" };
@@ -47,7 +47,6 @@ pub(crate) fn tidy(times: &Timetable) -> Result<(), Failure> {
 pub(crate) fn check_sources(tools: &Tools, times: &Timetable) -> Result<(), Failure> {
     times.time("format", || succeed("cargo fmt", cargo().args(["fmt", "--all", "--check"])))?;
     times.time("lints", lint_workspace)?;
-    times.time("lints with mutants", lint_mutants)?;
     times.time("lints of the image", lint_image)?;
     times.time("Python lints", || lint_python(tools))?;
     times.time("documents", document)?;
@@ -69,13 +68,14 @@ pub(crate) fn check_programs(tools: &Tools, times: &Timetable) -> Result<(), Fai
     times.time("fuzzing", || fuzz::run(&fuzz::Options::short(FUZZ_SECONDS)))
 }
 
-/// Runs the first seeds of these scenarios.
-pub(crate) fn simulate(seeds: &[(&str, &str)], times: &Timetable) -> Result<(), Failure> {
+/// Runs these seeds of these scenarios.
+pub(crate) fn simulate(seeds: &[(&str, Range<u32>)], times: &Timetable) -> Result<(), Failure> {
     // The dev build that came with the tests is fast enough; a release build would take longer.
     let sim = build_test_program("sim")?;
     for (scenario, seeds) in seeds {
         let mut run = Command::new(&sim);
-        run.args(["--scenario", scenario, "--seeds", seeds, "--jobs", "2"]);
+        run.args(["--scenario", scenario, "--jobs", "2"]);
+        run.args([format!("--seed={}", seeds.start), format!("--seeds={}", seeds.len())]);
         let what = format!("simulation of {scenario}");
         let printed = times.time(&what, || output(&what, &mut run))?;
         println!("{}", printed.lines().next().unwrap_or_default());
@@ -90,28 +90,22 @@ fn lint_cargo() -> Command {
     command
 }
 
-/// Runs clippy on these targets, with further flags for the workspace's crates.
-fn clippy(what: &str, targets: &[&str], flags: &[&str]) -> Result<(), Failure> {
+/// Runs clippy on these targets.
+fn clippy(what: &str, targets: &[&str]) -> Result<(), Failure> {
     let mut clippy = lint_cargo();
-    clippy.args(["clippy", "--quiet"]).args(targets).args(["--", "-D", "warnings"]).args(flags);
+    clippy.args(["clippy", "--quiet"]).args(targets).args(["--", "-D", "warnings"]);
     succeed(what, &mut clippy)
 }
 
 /// Lints everything but the image's program.
 pub(crate) fn lint_workspace() -> Result<(), Failure> {
-    clippy("cargo clippy", &["--all-targets"], &[])
-}
-
-/// Lints the tests of mutants, which exist only with a flag.
-fn lint_mutants() -> Result<(), Failure> {
-    let flags: Vec<&str> = MUTANTS.split(' ').collect();
-    clippy("cargo clippy with mutants", &["--lib", "--bins", "--test", "simulated"], &flags)
+    clippy("cargo clippy", &["--all-targets"])
 }
 
 /// Lints the image's program, without the crates that [`lint_workspace`] covers.
 pub(crate) fn lint_image() -> Result<(), Failure> {
     let targets = [image::SELECTION.as_slice(), &["--no-deps", "--bins"]].concat();
-    clippy("cargo clippy of the image", &targets, &[])
+    clippy("cargo clippy of the image", &targets)
 }
 
 /// Lints all Python files, and checks the types of those that control guests and Kubernetes.

@@ -12,14 +12,15 @@ use crate::ci::{checks, test};
 use crate::tools::{Failure, Tools, cargo, output, root, succeed};
 use clap::Args;
 use std::collections::BTreeSet;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The crates whose code runs in the simulator.
 const SIMULATED: [&str; 4] = ["core", "hal", "hosted", "tests"];
 
-/// Scenarios and their numbers of seeds: the server, the client, and the kernel's caches.
-const SEEDS: [(&str, &str); 3] = [("server", "2"), ("mount", "2"), ("coherence", "2")];
+/// Scenarios and their seeds: the server, the client, and the kernel's caches.
+const SEEDS: [(&str, Range<u32>); 3] = [("server", 0..2), ("mount", 0..2), ("coherence", 0..2)];
 
 /// The step to check.
 #[derive(Debug, Args)]

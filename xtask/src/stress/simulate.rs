@@ -7,20 +7,15 @@ mod engine;
 #[path = "../../../tests/src/bin/sim/options.rs"]
 mod sim;
 
-use crate::tools::{Failure, Profile, cargo, output, succeed, target, wants_help};
+use crate::tools::{Failure, Profile, cargo, output, succeed, wants_help};
 use clap::CommandFactory;
 use std::process::Command;
-
-/// The compiler flag that builds the core with its mutants.
-pub(crate) const MUTANTS: &str = "--cfg outrider_mutants";
 
 /// The command that builds a program and runs it with these arguments.
 fn command(program: &str, profile: Profile, arguments: &[String]) -> Command {
     let mut command = cargo();
-    if arguments.iter().any(|argument| argument.starts_with("--mutant")) {
-        // A separate target directory, so that the two builds do not invalidate each other.
-        command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
-    }
+    // Only that build has the mutants.
+    let profile = profile.unless_dev(arguments.iter().any(|it| it.starts_with("--mutant")));
     command.args(["run", "--profile", profile.name(), "--bin", program]);
     command.arg("--").args(arguments);
     command
@@ -48,8 +43,7 @@ pub(crate) fn sim(arguments: &[String]) -> Result<(), Failure> {
     }
     if arguments.iter().any(|argument| argument == "--mutants") {
         let mut command = cargo();
-        command.env("RUSTFLAGS", MUTANTS).env("CARGO_TARGET_DIR", target().join("mutants"));
-        command.args(["test", "--release", "--test", "simulated", "--", "_caught"]);
+        command.args(["test", "--test", "simulated", "--", "_caught"]);
         succeed("mutant tests", command.arg("--nocapture"))?;
     }
     run("sim", Profile::Release, arguments)

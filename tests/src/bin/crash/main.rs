@@ -5,8 +5,7 @@
 //! crash --acts Append,Fsync     one workload
 //! ```
 //!
-//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`, which activates a mutant in all
-//! nodes.
+//! With debug assertions it takes `--mutant NAME`, which activates a mutant in all nodes.
 //!
 //! # Invariants
 //!
@@ -24,7 +23,7 @@ use std::process::ExitCode;
 fn main() -> ExitCode {
     outrider_api::panics::abort_on_panic();
     let options = Options::parse();
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     if let Some(name) = &options.mutant {
         use outrider_core::mutant::{Mutant, activate};
         let named = Mutant::ALL.iter().find(|mutant| format!("{mutant:?}") == *name);

@@ -12,7 +12,7 @@ pub(crate) struct Options {
     #[arg(long, value_delimiter = ',')]
     pub(crate) acts: Vec<String>,
     /// Activate this mutant in all nodes.
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     #[arg(long)]
     pub(crate) mutant: Option<String>,
 }

@@ -2,14 +2,14 @@
 //!
 //! ```text
 //! sim [--scenario NAME] [--seed FIRST] [--seeds COUNT] [--jobs COUNT] [--twice] [--demand]
-//!     [--hashes] [--trace]
+//!     [--minutes COUNT] [--hashes] [--pairs] [--trace]
 //! sim --scenario mount --read-back [--seed FIRST] [--seeds COUNT]
 //! sim --scenario NAME --goals
 //! sim --script NAME
-//! sim --mutants [--mutant NAME] [--jobs COUNT]
+//! sim --mutants [--mutant NAME] [--jobs COUNT] [--scripts-only]
 //! ```
 //!
-//! Built with `--cfg outrider_mutants` it takes `--mutant NAME`: a clean run then shows a gap in
+//! Built with debug assertions, it takes `--mutant NAME`: a clean run then shows a gap in
 //! the checkers. `--mutants` runs every mutant against its script or seed, and prints the
 //! violation.
 //!
@@ -28,6 +28,7 @@ use outrider_core::format::features::FEATURES;
 use outrider_tests::cluster::programs::CLIENTS;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree};
+use outrider_tests::scenario::events::pairs::Pairs;
 use outrider_tests::scenario::{ALL, Report, Scenario, scripted};
 use outrider_tests::sim::faults::Coverage;
 use outrider_tests::sim::world::World;
@@ -35,12 +36,16 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
 /// Prefix of the line that reports the work done before a failure.
 const WORK_BEFORE: &str = "work: ";
 
 /// Work counters, summed over the seeds run so far.
 static WORK: Mutex<BTreeMap<&str, u64>> = Mutex::new(BTreeMap::new());
+
+/// The pairs of the seeds run so far.
+static PAIRS: Mutex<Pairs> = Mutex::new(Pairs::new());
 
 /// Stack size of a worker thread.
 const STACK_BYTES: usize = 32 << 20;
@@ -79,12 +84,12 @@ fn main() -> ExitCode {
             }
         },
     };
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     if let Err(what) = activate_mutant(&options) {
         eprintln!("{what}");
         return ExitCode::FAILURE;
     }
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     if options.mutants {
         return matrix::run(&options);
     }
@@ -106,17 +111,30 @@ fn main() -> ExitCode {
     if let Some(name) = &options.script {
         return run_script(name);
     }
+    let share = options.minutes.map(|all| Duration::from_mins(all.into()) / scenarios.len() as u32);
     for scenario in scenarios {
-        if let Err(what) = run_seeds(scenario, &options) {
+        if let Err(what) = run_seeds(scenario, &options, share) {
             eprintln!("{what}");
             return ExitCode::FAILURE;
         }
+    }
+    if options.pairs { print_pairs(&options) } else { ExitCode::SUCCESS }
+}
+
+/// Prints the table of pairs. Fails if a demanded pair has never occurred.
+fn print_pairs(options: &Options) -> ExitCode {
+    let pairs = PAIRS.lock().unwrap_or_else(PoisonError::into_inner);
+    println!("{pairs}");
+    let missing = pairs.missing();
+    if options.demand && options.scenario.is_none() && !missing.is_empty() {
+        eprintln!("these pairs never occurred: {missing:?}");
+        return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
 }
 
 /// Activates the requested mutant on this thread.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 fn activate_mutant(options: &Options) -> Result<(), String> {
     use outrider_core::mutant::{Mutant, activate};
     let Some(name) = &options.mutant else { return Ok(()) };
@@ -158,6 +176,7 @@ fn run_script(name: &str) -> ExitCode {
 struct Seeds {
     next: u64,
     end: u64,
+    deadline: Option<Instant>,
     coverage: Coverage,
     work: BTreeMap<&'static str, u64>,
     agreed: Agreed,
@@ -169,12 +188,16 @@ fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>
     fn lock(seeds: &Mutex<Seeds>) -> MutexGuard<'_, Seeds> {
         seeds.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     activate_mutant(options).expect("the main thread has checked the name");
     loop {
         let seed = {
             let mut seeds = lock(seeds);
-            if seeds.next == seeds.end || seeds.failure.is_some() {
+            let is_late = seeds.deadline.is_some_and(|deadline| deadline <= Instant::now());
+            if seeds.next == seeds.end
+                || is_late && seeds.next > options.seed
+                || seeds.failure.is_some()
+            {
                 return;
             }
             seeds.next += 1;
@@ -199,10 +222,15 @@ fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>
 }
 
 /// Runs a scenario's seeds, and prints the work and fault counters.
-fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), String> {
+fn run_seeds(
+    scenario: &'static Scenario,
+    options: &Options,
+    time_limit: Option<Duration>,
+) -> Result<(), String> {
     let seeds = Mutex::new(Seeds {
         next: options.seed,
         end: options.seed.saturating_add(options.seeds),
+        deadline: time_limit.map(|limit| Instant::now() + limit),
         coverage: Coverage::new(),
         work: BTreeMap::new(),
         agreed: Agreed::default(),
@@ -218,12 +246,12 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
         }
         Ok(())
     })?;
-    let Seeds { coverage, work, agreed, failure, .. } =
+    let Seeds { next, end, coverage, work, agreed, failure, .. } =
         seeds.into_inner().unwrap_or_else(PoisonError::into_inner);
     if let Some(failure) = failure {
         return Err(failure);
     }
-    println!("{}: {} seeds from {}, all clean", scenario.name, options.seeds, options.seed);
+    println!("{}: {} seeds from {}, all clean", scenario.name, next - options.seed, options.seed);
     for (what, count) in &work {
         println!("  {what:<30}{count:>12}");
     }
@@ -232,6 +260,9 @@ fn run_seeds(scenario: &'static Scenario, options: &Options) -> Result<(), Strin
         println!("both readers agree: {paths} paths, {items} items in {runs} runs");
     }
     println!("faults that happened:\n{}", coverage.report());
+    if next < end {
+        return Ok(());
+    }
     let undone = |what: &&&str| work.get(**what).is_none_or(|count| *count == 0);
     let undone: Vec<_> = scenario.required_work.iter().filter(undone).collect();
     if options.demand && !undone.is_empty() {
@@ -269,6 +300,7 @@ fn run_seed(
     }
     let report = scenario.run(&mut world);
     add_work(&report);
+    PAIRS.lock().unwrap_or_else(PoisonError::into_inner).add(scenario, seed, &report);
     if let Some(violation) = &report.violation {
         eprintln!("{}", work_so_far());
         return Err(format!("{} seed {seed}: {violation}\n{replay}", scenario.name));
@@ -308,7 +340,7 @@ fn first_difference(scenario: &Scenario, seed: u64) -> String {
 }
 
 /// Runs the mutation matrix. Each mutant gets its own processes, because some panic or hang.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 mod matrix {
     use super::{Options, WORK_BEFORE};
     use outrider_core::mutant::Mutant;
@@ -331,8 +363,10 @@ mod matrix {
         let work = || {
             while let Some(mutant) = Mutant::ALL.get(next.fetch_add(1, Ordering::Relaxed)) {
                 let name = format!("{mutant:?}");
-                if options.mutant.as_ref().is_none_or(|only| *only == name) {
-                    let caught = catch(&name, detector(*mutant));
+                let is_wanted =
+                    !options.scripts_only || matches!(detector(*mutant), Detector::Script(_));
+                if is_wanted && options.mutant.as_ref().is_none_or(|only| *only == name) {
+                    let caught = catch(&name, detector(*mutant), options);
                     missed.fetch_add(caught.is_none().into(), Ordering::Relaxed);
                     println!("{name:<30}{}", caught.as_deref().unwrap_or("NOT CAUGHT"));
                 }
@@ -349,7 +383,7 @@ mod matrix {
     }
 
     /// Runs a mutant's detector. Returns a description of the catch, if there is one.
-    fn catch(mutant: &str, detector: Detector) -> Option<String> {
+    fn catch(mutant: &str, detector: Detector, options: &Options) -> Option<String> {
         match detector {
             Detector::Core(test) => Some(format!("left to the core's test {test}")),
             Detector::Test(test) => Some(format!("left to the test {test}")),
@@ -357,7 +391,8 @@ mod matrix {
             Detector::Script(script) => {
                 let arguments = ["--script", script.name];
                 let found = found(mutant, &arguments, &format!("{}: ", script.name))?;
-                is_clean(&arguments).then(|| format!("{:?}: {}", script.name, found.output))
+                (options.scripts_only || is_clean(&arguments))
+                    .then(|| format!("{:?}: {}", script.name, found.output))
             }
         }
     }
@@ -411,6 +446,7 @@ mod matrix {
         let mut child = Command::new(std::env::current_exe().ok()?)
             .args(["--mutant", mutant])
             .args(arguments)
+            .env("RUST_BACKTRACE", "0")
             .stdout(Stdio::null())
             .stderr(Stdio::piped())
             .spawn()

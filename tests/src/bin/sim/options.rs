@@ -14,6 +14,10 @@ pub(crate) struct Options {
     /// How many seeds.
     #[arg(long, default_value_t = 1)]
     pub(crate) seeds: u64,
+    /// Stop after about this time. Each scenario gets an equal share, and at least one seed.
+    /// --demand then applies only to those that have run all their seeds.
+    #[arg(long)]
+    pub(crate) minutes: Option<u32>,
     /// How many seeds to run at a time.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub(crate) jobs: u16,
@@ -36,6 +40,10 @@ pub(crate) struct Options {
     /// Print each seed's trace hash. With one seed, that is the default.
     #[arg(long)]
     pub(crate) hashes: bool,
+    /// Print in how many runs each operator's event has met each scenario, each other event and
+    /// each released set of features. With --demand and all scenarios, require every pair.
+    #[arg(long)]
+    pub(crate) pairs: bool,
     /// Print every event.
     #[arg(long)]
     pub(crate) trace: bool,
@@ -43,11 +51,15 @@ pub(crate) struct Options {
     #[arg(long, alias = "story")]
     pub(crate) script: Option<String>,
     /// Activate this mutant in all nodes.
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     #[arg(long)]
     pub(crate) mutant: Option<String>,
     /// Run each mutant, or only that of --mutant, until it is caught.
-    #[cfg(outrider_mutants)]
+    #[cfg(debug_assertions)]
     #[arg(long)]
     pub(crate) mutants: bool,
+    /// Run only the mutants that scripts catch, and assume that the scripts pass without them.
+    #[cfg(debug_assertions)]
+    #[arg(long, requires = "mutants")]
+    pub(crate) scripts_only: bool,
 }

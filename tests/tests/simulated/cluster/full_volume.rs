@@ -269,8 +269,7 @@ fn write_waits_for_space_being_freed() {
     assert_eq!([0, 1].map(refused_after_a_deletion), [0, 0]);
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn early_enospc_mutant_is_caught() {
     use outrider_core::mutant::{Mutant, activate};
@@ -488,7 +487,7 @@ fn reload_keeps_the_delete_reserve_from_new_files() {
     assert_eq!(create_after_reload(), Err(OpError::NoSpace));
 }
 
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn reload_that_forgets_the_reserve_is_caught() {
     use outrider_core::mutant::{Mutant, activate};
@@ -498,8 +497,7 @@ fn reload_that_forgets_the_reserve_is_caught() {
     assert_eq!(created, Ok(()));
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn full_volume_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

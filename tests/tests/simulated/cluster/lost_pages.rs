@@ -97,8 +97,7 @@ fn many_scattered_pages_take_bounded_memory_and_stay_lost() {
     assert_eq!(refused(&host), [1, 2, 3, 4, 5, 6, 7]);
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn lost_page_read_again_caught() {
     use outrider_core::mutant::{Mutant, activate};

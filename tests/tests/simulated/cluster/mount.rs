@@ -178,7 +178,7 @@ fn duplicate_machine_id_does_not_confirm_fence() {
     assert_eq!(beside_a_copy(), [vec!["duplicate id"], vec!["evicted"]]);
 }
 
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn duplicate_machine_id_mutant_is_caught() {
     outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::DuplicateMachineIdFences));

@@ -262,7 +262,7 @@ fn unidentified_thread_opens_a_taken_name_only_by_its_own_ids() {
     assert_eq!(hosts.retried(&create(dir, "secret")), Err(Stale));
 }
 
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn permission_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

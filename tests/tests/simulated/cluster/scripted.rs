@@ -1,4 +1,4 @@
-//! Every scripted scenario passes on unmodified code.
+//! Every scripted scenario passes on unmodified code, and fails with its mutants.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::mutant::Mutant;
@@ -19,6 +19,31 @@ fn scripts_pass_without_mutants() {
     };
     let jobs = thread::available_parallelism().map_or(1, |jobs| jobs.get());
     thread::scope(|scope| (0..jobs).for_each(|_| drop(scope.spawn(work))));
+}
+
+/// The test above shows that the failures are due to the mutants. Those that only a seed catches
+/// are left to the nightly run, because any change of behaviour can shift the seed.
+#[cfg(debug_assertions)]
+#[test]
+fn scripts_fail_with_their_mutants() {
+    let jobs = thread::available_parallelism().map_or(1, |jobs| jobs.get().min(256));
+    let mut sim = std::process::Command::new(env!("CARGO_BIN_EXE_sim"));
+    let ended =
+        sim.args(["--mutants", "--scripts-only", &format!("--jobs={jobs}")]).output().unwrap();
+    let printed = String::from_utf8(ended.stdout).unwrap();
+    let missed: Vec<&str> = printed.lines().filter(|line| line.ends_with("NOT CAUGHT")).collect();
+    assert!(ended.status.success(), "{missed:#?} {}", String::from_utf8_lossy(&ended.stderr));
+    let (mut by_scripts, mut by_tests) = (0, 0);
+    for mutant in Mutant::ALL {
+        match detector(*mutant) {
+            Detector::Script(_) => by_scripts += 1,
+            Detector::Core(_) | Detector::Test(_) => by_tests += 1,
+            Detector::Seed(..) => {}
+        }
+    }
+    assert_eq!(printed.lines().count(), by_scripts);
+    let (tried, all) = (by_scripts + by_tests, Mutant::ALL.len());
+    println!("counted: {tried} of {all} mutants, {by_scripts} here and {by_tests} in other tests");
 }
 
 /// Concatenates the sources below a directory, without indentation.
@@ -51,7 +76,7 @@ fn mutation_matrix_names_existing_tests() {
 
 /// The random deaths leave writes in flight, and their checker sees another mount's write to the
 /// same block.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn late_write_mutants_are_caught() {
     for mutant in [Mutant::WriteUndeclared, Mutant::CreatedNotDeclared, Mutant::RetainedFileWritten]

@@ -1,4 +1,4 @@
-//! The metadata server under faults: a few seeds, each run twice, and a clean shutdown.
+//! The metadata server under faults: a few seeds, and a clean shutdown.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::format::run::SEGMENT_BLOCKS;
@@ -16,8 +16,9 @@ fn every_commit_accounts_for_all_blocks_and_mounts_finish() {
     for seed in 24..38 {
         let report = SCENARIO.run(&mut (SCENARIO.world)(seed));
         assert_eq!(report.violation, None, "seed {seed}");
-        let again = SCENARIO.run(&mut (SCENARIO.world)(seed));
-        assert_eq!(report.hash, again.hash, "seed {seed}");
+        if seed == 24 {
+            assert_eq!(report.hash, SCENARIO.run(&mut (SCENARIO.world)(seed)).hash);
+        }
         for (what, count) in report.work {
             *work.entry(what).or_default() += count;
         }

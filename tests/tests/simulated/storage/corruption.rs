@@ -560,8 +560,7 @@ fn survives<T>(context: &str, act: impl FnOnce() -> T) -> T {
     catch_unwind(AssertUnwindSafe(act)).unwrap_or_else(|_| panic!("{context}: a panic"))
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn skipped_checksum_is_caught() {
     use outrider_core::mutant::{Mutant, activate};

@@ -110,8 +110,7 @@ fn bad_block_costs_nothing_with_redundancy() {
     run_cases(true);
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn item_repair_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

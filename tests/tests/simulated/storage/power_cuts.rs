@@ -133,8 +133,7 @@ fn bytes_past_eof_are_never_exposed() {
     }
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn missing_flush_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
@@ -148,7 +147,7 @@ fn missing_flush_mutants_are_caught() {
     }
 }
 
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn journal_entry_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

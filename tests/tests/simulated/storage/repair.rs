@@ -8,7 +8,7 @@ pub(crate) mod disk;
 mod full;
 mod io_errors;
 mod journals;
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 mod mutants;
 mod power_cuts;
 mod several_blocks;

@@ -138,8 +138,7 @@ fn reads_flushes_and_losses_cover_every_accepted_write() {
     (0..500).for_each(|seed| assert_eq!(run(seed), Ok(()), "seed {seed}"));
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn write_behind_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

@@ -9,7 +9,7 @@ fn misplaced(code: &str) -> Vec<&str> {
     let is_misplaced = |at: &usize| {
         let line = lines[*at];
         let begins_statement = *at > 0 && lines[at - 1].ends_with([';', '{', '}']);
-        words(line).any(|word| word == "Mutant" || word == "outrider_mutants")
+        words(line).any(|word| word == "Mutant")
             || line.contains("mutant!") && !(begins_statement && line.starts_with("mutant!("))
     };
     (0..lines.len()).filter(is_misplaced).map(|at| lines[at]).collect()
@@ -35,7 +35,6 @@ fn other_forms_are_found() {
         "{\nif is_due && !is_active(Mutant::Name) {",
         "{\nNone => mutant!(Name => return),",
         "let unit =\n    mutant!(Name => return);",
-        "#[cfg(outrider_mutants)]\ndropped: bool,",
     ] {
         assert_eq!(misplaced(code).len(), 1, "{code}");
     }

@@ -85,8 +85,7 @@ fn no_listing_begins_until_late_pages_are_dropped() {
     }
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn late_listing_drop_mutant_caught() {
     use outrider_core::mutant::{Mutant, activate};

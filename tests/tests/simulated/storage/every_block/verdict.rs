@@ -22,7 +22,7 @@ fn lost_items<'s>(sample: &'s Sample, place: &Place) -> Vec<(ItemKey, Value<'s>)
 }
 
 /// Whether a block has a part of an access ACL of an inode whose own item is elsewhere.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 pub(super) fn has_acl_without_inode(sample: &Sample, place: &Place) -> bool {
     let items = lost_items(sample, place);
     items.iter().any(|(key, _)| {

@@ -104,8 +104,7 @@ fn files_that_outnumber_their_count_after_a_loss_are_moved() {
     assert!(is_surplus_file_noticed(true) && is_surplus_file_noticed(false));
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn trusted_stale_clones_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

@@ -96,8 +96,7 @@ fn bad_journal_run_costs_only_its_sync() {
     assert!(!report.has_loss() && files == second.files);
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn replayed_committed_entry_is_caught() {
     use outrider_core::mutant::{Mutant, activate};

@@ -1,5 +1,4 @@
-//! The rules that keep the rescue tools from destroying data. Needs
-//! `RUSTFLAGS="--cfg outrider_mutants"`.
+//! The rules that keep the rescue tools from destroying data.
 
 use super::{bad_sectors, full, io_errors, several_blocks, stale_undo, zeroed_ranges};
 use outrider_core::mutant::{Mutant, activate};

@@ -69,8 +69,7 @@ fn interrupted_repair_without_a_root_can_be_run_again() {
     repair_resumes(&corrupt(&[root_at().0])).unwrap();
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn repair_root_before_flush_is_caught() {
     use outrider_core::mutant::{Mutant, activate};

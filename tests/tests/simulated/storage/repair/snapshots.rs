@@ -217,8 +217,7 @@ fn interrupted_repair_of_snapshots_can_be_run_again() {
     repair_resumes(&spoiled(&good(), [Tree::Shared.leaf().0, HELD_RUN + 1])).unwrap();
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn careless_repairs_of_snapshots_are_caught() {
     use outrider_core::mutant::{Mutant, activate};

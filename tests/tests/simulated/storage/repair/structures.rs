@@ -189,8 +189,7 @@ fn dead_runs_are_not_adopted() {
     assert!(matches!(disk.repair(), Err(Error::DeadRuns { .. })) && !disk.is_written());
 }
 
-/// Needs `RUSTFLAGS="--cfg outrider_mutants"`.
-#[cfg(outrider_mutants)]
+#[cfg(debug_assertions)]
 #[test]
 fn adopted_dead_run_is_caught() {
     use outrider_core::mutant::{Mutant, activate};
