@@ -131,7 +131,11 @@ enum Task {
     /// image.
     Ci,
     /// Run `test` and `ci` in parallel.
-    Gate,
+    Gate {
+        /// Do not repeat the tests that `test --short` has just passed, with the same sources.
+        #[arg(long)]
+        after_short: bool,
+    },
     /// Run the tests that are too slow for the gate: many seeds, all power cuts and mutants, long
     /// runs of real clusters.
     Nightly(ci::nightly::Options),
@@ -159,7 +163,7 @@ fn main() -> ExitCode {
         Task::Image { iso: true } => image::run_with_iso(&tools),
         Task::Trace(options) => trace::run(&tools, options),
         Task::Package(options) => package::run(&tools, options),
-        Task::Test { short: true, .. } => ci::test::run_short(&tools),
+        Task::Test { short: true, .. } => ci::test::short::run(&tools),
         Task::Test { filter, .. } => ci::test::run(&tools, filter.as_deref()),
         Task::Quick(options) => ci::quick::run(&tools, options),
         Task::Hashes(options) => stress::hashes::run(options),
@@ -172,7 +176,7 @@ fn main() -> ExitCode {
         Task::Bench { arguments } => bench::run(&tools, arguments),
         Task::Fuzz(options) => stress::fuzz::run(options),
         Task::Ci => ci::checks::run(&tools),
-        Task::Gate => ci::gate::run(&tools),
+        Task::Gate { after_short } => ci::gate::run(&tools, *after_short),
         Task::Nightly(options) => ci::nightly::run(&tools, options),
     };
     end(done.map(|()| 0))

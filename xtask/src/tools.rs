@@ -3,8 +3,8 @@
 mod apt;
 
 pub(crate) use outrider_cluster::machine::{find, free_ports, mounted_below};
-use outrider_cluster::needs;
-pub(crate) use outrider_cluster::{Failure, output};
+pub(crate) use outrider_cluster::{Failure, output, output_or_log};
+use outrider_cluster::{cpu, needs};
 use std::collections::BTreeSet;
 use std::env;
 use std::fs::File;
@@ -103,7 +103,7 @@ pub(crate) fn wants_help(arguments: &[String]) -> bool {
 /// Runs the command, which must succeed. `what` names it in messages.
 pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> {
     eprintln!("xtask: {what}");
-    match command.status() {
+    match command.spawn().and_then(|mut child| cpu::wait(&mut child)) {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(Failure(format!("{what} failed: {status}"))),
         Err(error) => Err(Failure(format!("cannot run {what}: {error}"))),
@@ -150,6 +150,9 @@ pub(crate) const PGREP: Tool = Tool { program: "pgrep", package: "procps" };
 
 /// The database that tests move between hosts.
 pub(crate) const POSTGRES: Tool = Tool { program: "pg_ctlcluster", package: "postgresql" };
+
+/// The database of the soak and of a benchmark.
+pub(crate) const SQLITE: Tool = Tool { program: "sqlite3", package: "sqlite3" };
 
 /// The program that unmounts FUSE file systems.
 pub(crate) const FUSERMOUNT: Tool = Tool { program: "fusermount3", package: "fuse3" };

@@ -4,6 +4,7 @@
 //! * A guest has only its disks, and a tap device or QEMU's user-mode network, which forwards to
 //!   and from addresses of this machine.
 
+use crate::cpu;
 use crate::machine::Scratch;
 use crate::wait::until;
 use serde_json::Value;
@@ -421,7 +422,7 @@ impl Guest {
         }
         // The console is closed, so QEMU is about to exit.
         let left = self.deadline.saturating_duration_since(Instant::now());
-        match until(left, || self.child.try_wait().transpose()) {
+        match until(left, || cpu::try_wait(&mut self.child).transpose()) {
             Some(Ok(status)) => {
                 Ok(Ended { status: status.code(), lines: std::mem::take(&mut self.seen) })
             }
@@ -462,7 +463,7 @@ impl Drop for Guest {
     fn drop(&mut self) {
         // Both fail only if the process has already exited.
         let _ = self.child.kill();
-        let _ = self.child.wait();
+        let _ = cpu::wait(&mut self.child);
     }
 }
 

@@ -13,6 +13,7 @@
 compile_error!("Outrider's programs, tests and development tasks need Linux");
 
 mod cluster;
+pub mod cpu;
 pub mod fuse_disk;
 pub mod guest;
 pub mod host;
@@ -35,8 +36,9 @@ pub mod wait;
 pub use cluster::Cluster;
 pub use node::Node;
 use std::fmt::{self, Display};
+use std::io::Read;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
 /// The reason why a task failed, in one line, with the remedy if there is one.
 #[derive(Debug)]
@@ -66,15 +68,27 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Runs the command, which must succeed, and returns its output. `what` names it in messages.
+/// Runs the command without input, requires success, and returns its output. `what` names it.
 pub fn output(what: &str, command: &mut Command) -> Result<String, Failure> {
-    let output = command
-        .stderr(Stdio::inherit())
-        .output()
-        .map_err(|error| Failure(format!("cannot run {what}: {error}")))?;
-    if !output.status.success() {
-        return Err(Failure(format!("{what} failed: {}", output.status)));
+    let (status, printed) = capture(what, command)?;
+    status.success().then_some(printed).ok_or_else(|| Failure(format!("{what} failed: {status}")))
+}
+
+/// The same, and a failure includes the output. That is where a cluster prints its logs.
+pub fn output_or_log(what: &str, command: &mut Command) -> Result<String, Failure> {
+    match capture(what, command)? {
+        (status, printed) if status.success() => Ok(printed),
+        (status, printed) => Err(Failure(format!("{what} failed: {status}; output:\n{printed}"))),
     }
-    String::from_utf8(output.stdout)
+}
+
+fn capture(what: &str, command: &mut Command) -> Result<(ExitStatus, String), Failure> {
+    let fail = |error| Failure(format!("cannot run {what}: {error}"));
+    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
+    let (mut child, mut printed) = (command.spawn().map_err(fail)?, Vec::new());
+    let read = child.stdout.take().expect("it is piped").read_to_end(&mut printed);
+    let status = read.and(cpu::wait(&mut child)).map_err(fail)?;
+    String::from_utf8(printed)
+        .map(|printed| (status, printed))
         .map_err(|_| Failure(format!("the output of {what} is not UTF-8")))
 }

@@ -6,14 +6,16 @@
 //! * No other failed test keeps the remaining tests or the checks from running.
 //! * No lane compiles where another lane's cargo would wait for the build directory's lock.
 
+use crate::ci::test::short::Passed;
 use crate::ci::timetable::Timetable;
 use crate::ci::{checks, test};
 use crate::tools::{Failure, Tools};
 use std::panic::resume_unwind;
 use std::thread;
 
-/// Runs all tests and all checks.
-pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
+/// Runs all tests and all checks. With `after_short`, the results of `test --short` count.
+pub(crate) fn run(tools: &Tools, after_short: bool) -> Result<(), Failure> {
+    let passed = if after_short { Passed::take()? } else { Passed::default() };
     let times = Timetable::default();
     checks::tidy(&times)?;
     let mut programs = Ok(());
@@ -24,7 +26,7 @@ pub(crate) fn run(tools: &Tools) -> Result<(), Failure> {
             let _ = rustix::process::nice(test::CPU_LANE_NICE);
             checks::check_sources(tools, &times)
         });
-        let tests = test::run_beside(tools, None, &times, || {
+        let tests = test::run_beside(tools, None, &passed, &times, || {
             programs = checks::check_programs(tools, &times);
         });
         (tests, sources.join().unwrap_or_else(|panic| resume_unwind(panic)))

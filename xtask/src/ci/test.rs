@@ -7,8 +7,10 @@
 mod appliance;
 mod crates;
 mod devices;
+mod durations;
 mod restores;
 mod serving;
+pub(crate) mod short;
 mod tally;
 
 use crate::ci::timetable::Timetable;
@@ -16,13 +18,14 @@ use crate::guest::{FILE, Guest, Machine, Setup};
 use crate::image;
 use crate::stress::boots;
 use crate::tools::{
-    FORMATTERS, FUSERMOUNT, Failure, IP, NO_INSTALL, PGREP, PYTHON, QEMU, RSYNC, Tool, Tools,
-    build_test_program, check_fuse, free_ports, output, root,
+    FORMATTERS, FUSERMOUNT, Failure, IP, NO_INSTALL, PGREP, PYTHON, QEMU, RSYNC, SQLITE, Tool,
+    Tools, check_fuse, free_ports, output_or_log, root,
 };
 pub(crate) use crates::WITHOUT_CORE;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::needs::Need;
 use rustix::process::{Pid, Signal, kill_process};
+use short::Passed;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, TcpListener, TcpStream};
 use std::path::Path;
@@ -48,33 +51,18 @@ const ECHO_PORT: u16 = 7;
 /// The program with which tests kill the Kubernetes driver at a system call.
 const STRACE: Tool = Tool { program: "strace", package: "strace" };
 
+/// The tests that run before the lanes start. The first waits for a loop device to be removed,
+/// which the mounts and namespaces of other tests can prevent. The others let a guest run for 3 ms.
+const ALONE: [&str; 3] = [
+    "real::cli::mount_helpers::device_number_is_the_same_in_any_order_of_mounts",
+    "guest::microvm::stalled_boot",
+    "guest::q35::stalled_boot",
+];
+
 /// Runs the tests whose names contain the filter.
 pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
     let times = Timetable::default();
-    let tally = run_beside(tools, filter, &times, || {});
-    times.print();
-    tally.finish()
-}
-
-/// Runs a part of each kind of test. It builds neither the archiver nor the Kubernetes driver.
-pub(crate) fn run_short(tools: &Tools) -> Result<(), Failure> {
-    /// The omitted modules repeat their calls many thousands of times.
-    const MOUNTS: [&str; 4] =
-        ["posix::", "--skip=::limits::", "--skip=::file_locks::", "--skip=::permissions::"];
-    const GUESTS: [&str; 2] = ["guest::q35::server", "guest::microvm::server_mounted"];
-    let for_mounts = [FUSERMOUNT, PYTHON].iter().filter(|_| Need::Mounts.missing().is_none());
-    tools.provide(for_mounts.chain([&QEMU]));
-    let times = Timetable::default();
-    let mut tally = Tally::default();
-    for program in times.time("building the tests", crates::build_short)? {
-        let filter: &[&str] = if program.waits() { &MOUNTS } else { &[] };
-        tally.add(times.time(&format!("tests of {}", program.name), || program.run(filter)));
-    }
-    let mut sim = Command::new(build_test_program("sim")?);
-    eprintln!("xtask: simulating one seed of each scenario");
-    let simulated = times.time("simulations", || output("the simulator", &mut sim));
-    tally.add(Tally::of("sim::each_scenario", simulated.map(drop).map_err(String::from)));
-    tally.add(run_guest_tests(tools, |name| GUESTS.contains(&name), &times));
+    let tally = run_beside(tools, filter, &Passed::default(), &times, || {});
     times.print();
     tally.finish()
 }
@@ -82,19 +70,20 @@ pub(crate) fn run_short(tools: &Tools) -> Result<(), Failure> {
 /// Gets the tools of all tests that can run here, with one question before the long build. A test
 /// that still lacks one is skipped.
 fn provide_tools(tools: &Tools) {
-    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, PGREP, RSYNC, STRACE]);
+    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, PGREP, RSYNC, SQLITE, STRACE]);
     let for_mounts = for_mounts.chain(boots::needed_tools());
     tools.provide(for_mounts.filter(|_| Need::Mounts.missing().is_none()).chain(&[PYTHON, QEMU]));
 }
 
-/// Runs the tests, and `beside` in the CPU-bound lane after that lane's tests.
+/// Runs the tests that have not `passed` yet, and `beside` at the end of the CPU-bound lane.
 pub(crate) fn run_beside(
     tools: &Tools,
     filter: Option<&str>,
+    passed: &Passed,
     times: &Timetable,
     beside: impl FnOnce() + Send,
 ) -> Tally {
-    let tally = Mutex::new(Tally::default());
+    let tally = Mutex::new(Tally { passed: passed.0.len() as u64, ..Tally::default() });
     let add = |more: Tally| tally.lock().unwrap_or_else(PoisonError::into_inner).add(more);
     // No test of a crate has such a name, so the crates need not be built.
     let elsewhere = |filter: &str| filter.starts_with(GUEST) || filter.starts_with(CLUSTER);
@@ -109,10 +98,15 @@ pub(crate) fn run_beside(
             Vec::new()
         }),
     };
+    let matches = |name: &str| filter.is_none_or(|filter| name.contains(filter));
+    let is_alone = |name: &str| ALONE.contains(&name);
+    programs.iter().for_each(|program| add(program.run_wanted(filter, is_alone, times)));
+    // This also builds the image.
+    add(run_guest_tests(tools, |name| matches(name) && is_alone(name), times));
+    let remains = |name: &str| !is_alone(name) && !passed.contains(name);
     let run_programs = |waiting: bool| {
         for program in programs.iter().filter(|program| program.waits() == waiting) {
-            add(times
-                .time(&format!("tests of {}", program.name), || program.run(filter.as_slice())));
+            add(program.run_wanted(filter, remains, times));
         }
     };
     thread::scope(|scope| {
@@ -127,7 +121,16 @@ pub(crate) fn run_beside(
             add(run_cluster_test(tools, filter, times, TORTURE_HOSTED));
         });
         scope.spawn(|| {
-            add(run_guest_tests(tools, |name| filter.is_none_or(|it| name.contains(it)), times));
+            // These tests mostly wait for leases, so the machine types run at the same time.
+            thread::scope(|scope| {
+                for machine in Machine::ALL {
+                    let prefix = format!("{GUEST}{}::", machine.name());
+                    let is_wanted = move |name: &str| {
+                        name.starts_with(&prefix) && matches(name) && remains(name)
+                    };
+                    scope.spawn(|| add(run_guest_tests(tools, is_wanted, times)));
+                }
+            });
             add(run_cluster_test(tools, filter, times, TORTURE_QEMU));
             add(run_cluster_test(tools, filter, times, BOOTS));
             add(run_cluster_test(tools, filter, times, SOAK));
@@ -252,7 +255,7 @@ const TORTURE_QEMU: ClusterTest =
 const SOAK: ClusterTest = (
     "soak",
     &["torture", "--dev", "--hosts=processes", "--minutes=0.17", "--every=1", "--rate=20"],
-    &["--events=reload,resize,corrupt-block"],
+    &["--events=reload,resize,corrupt-block", "--no-fsx"],
 );
 /// The ISO file without any options, the networks and the launcher. The nightly run has the rest.
 const BOOTS: ClusterTest = ("boots", &["boots"], &["bios_scsi_dhcp", "net_", "launcher"]);
@@ -272,7 +275,9 @@ fn run_cluster_test(
     }
     let (needs, programs): (&[Need], Vec<&Tool>) = match task {
         _ if task == BOOTS.1 => (&[Need::Mounts, Need::Taps], boots::needed_tools().collect()),
-        _ if task == SOAK.1 => (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP]),
+        _ if task == SOAK.1 => {
+            (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP, &SQLITE])
+        }
         _ => (&[], options.contains(&"--qemu").then_some(&QEMU).into_iter().collect()),
     };
     let missing = needs.iter().find_map(|need| need.missing());
@@ -283,7 +288,7 @@ fn run_cluster_test(
     let result = env::current_exe().map_err(|error| format!("xtask: {error}")).and_then(|own| {
         let mut xtask = Command::new(own);
         xtask.current_dir(root()).arg(NO_INSTALL).args(task).args(options);
-        Ok(times.time(&name, || output(&format!("cargo xtask {}", task[0]), &mut xtask))?)
+        Ok(times.time(&name, || output_or_log(&format!("cargo xtask {}", task[0]), &mut xtask))?)
     });
     let lines = result.iter().flat_map(|printed| printed.lines());
     lines.filter(|line| line.starts_with("torture:")).for_each(|line| println!("{line}"));
@@ -488,14 +493,28 @@ fn entropy(bench: &Bench<'_>) -> Result<(), String> {
 /// real-time clock.
 fn pause(bench: &Bench<'_>) -> Result<(), String> {
     const PAUSE: Duration = Duration::from_secs(4);
-    let mut guest = bench.start(&bench.setup("selftest linger=8"))?;
-    guest.wait_for("INFO disk: up to")?;
-    // By then the guest has synchronized with its real-time clock.
-    thread::sleep(Duration::from_millis(2500));
+    // The self-test ends only after an echo, however long the steps before it take.
+    let port = free_port()?;
+    let mut setup = bench.setup(&format!("selftest {ADDRESSES} linger=3 echo={ECHO_PORT}"));
+    setup.forward_port(port, ECHO_PORT);
+    let mut guest = bench.start(&setup)?;
+    // The guest synchronizes with its real-time clock in the first three seconds of its own time.
+    guest.wait_for("INFO lingered")?;
     guest.control(&["stop"])?;
     thread::sleep(PAUSE);
     guest.control(&["cont"])?;
-    expect(guest, STATUS_SUCCESS, &["the machine was paused for", "selftest: passed"])
+    guest.wait_for("the machine was paused for")?;
+    // It finds the rest of the pause within a second of readings, which each echo causes.
+    let echoes = || -> std::io::Result<()> {
+        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+        stream.set_read_timeout(Some(GUEST_TIMEOUT))?;
+        (0..50).try_for_each(|_| {
+            thread::sleep(Duration::from_millis(20));
+            stream.write_all(&[0]).and_then(|()| stream.read_exact(&mut [0]))
+        })
+    };
+    echoes().map_err(|error| format!("echo: {error}"))?;
+    expect(guest, STATUS_SUCCESS, &["selftest: passed"])
 }
 
 /// The frequency of the TSC is measured correctly although the host stalls the guest meanwhile.

@@ -1,45 +1,40 @@
 //! The table of durations that ends a run of the gate, the checks or the nightly tasks.
 
-use std::fs;
+use outrider_cluster::cpu;
+use std::cmp::Reverse;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The duration of each step, in order of completion.
+/// The steps, in order of completion.
 #[derive(Debug, Default)]
-pub(crate) struct Timetable(Mutex<Vec<(String, Duration)>>);
+pub(crate) struct Timetable(Mutex<Vec<Step>>);
+
+#[derive(Debug, Clone)]
+struct Step {
+    what: String,
+    elapsed: Duration,
+    cpu: Duration,
+}
 
 impl Timetable {
-    /// Runs `work` and records its duration.
+    /// Runs `work`, and records its duration and the CPU time of its processes.
     pub(crate) fn time<R>(&self, what: &str, work: impl FnOnce() -> R) -> R {
-        let start = Instant::now();
+        let (start, cpu_before) = (Instant::now(), cpu::of_thread());
         let result = work();
-        let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        rows.push((what.to_owned(), start.elapsed()));
+        let (elapsed, cpu) = (start.elapsed(), cpu::of_thread() - cpu_before);
+        let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        steps.push(Step { what: what.to_owned(), elapsed, cpu });
         result
     }
 
-    /// Prints one line for each step, the longest first.
+    /// Prints one line for each step, the one with the most CPU time first.
     pub(crate) fn print(&self) {
-        let mut rows = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        rows.sort_by_key(|(_, took)| std::cmp::Reverse(*took));
-        println!("\n   seconds");
-        for (what, took) in rows {
-            println!("{:>10.1}  {what}", took.as_secs_f64());
+        let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        steps.sort_by_key(|step| Reverse(step.cpu));
+        println!("\n   seconds       CPU");
+        for Step { what, elapsed, cpu } in steps {
+            println!("{:>10.1}{:>10.1}  {what}", elapsed.as_secs_f64(), cpu.as_secs_f64());
         }
-        if let Some(seconds) = cpu_seconds() {
-            println!("{seconds:>10.1}  CPU time in total");
-        }
-        println!();
+        println!("{:>20.1}  CPU time in total\n", cpu::total().as_secs_f64());
     }
-}
-
-/// CPU time of all child processes that have exited.
-fn cpu_seconds() -> Option<f64> {
-    /// `USER_HZ`, the unit of times in `/proc`.
-    const TICKS: f64 = 100.0;
-    let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The command name may contain anything. Field 3 follows it.
-    let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let ticks = |at: usize| fields.get(at - 3)?.parse::<f64>().ok();
-    Some((ticks(16)? + ticks(17)?) / TICKS)
 }

@@ -4,21 +4,28 @@
 //! number in lines that begin with `counted: `.
 
 use super::Tally;
+use super::durations::{self, Growth};
+use crate::ci::timetable::Timetable;
 use crate::tools::{Failure, cargo, output, target};
 use crate::wait::until;
+use outrider_cluster::cpu;
 use outrider_cluster::needs::{RUNNER_REPORTS, SKIPPED};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Stdio};
-use std::time::Duration;
-use std::{env, fs, io};
+use std::time::{Duration, Instant};
+use std::{env, fs, io, thread};
 
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 4] = ["real", "driver", "outrider_hosted", "outrider"];
 
 /// The variable that sets a test program's number of threads, and its value for those that wait.
 const THREADS: &str = "RUST_TEST_THREADS";
-const WAITING_THREADS: &str = "8";
+const WAITING_THREADS: usize = 8;
+
+/// How many of a program's slowest tests are named, and from which duration on.
+const SLOW_TESTS_MAX: usize = 10;
+const SLOW: Duration = Duration::from_secs(5);
 
 /// The variable that tells tests where `outrider` and its archiver are, so that they call no cargo.
 const PROGRAMS: &str = "OUTRIDER_PROGRAMS";
@@ -100,6 +107,44 @@ impl Program {
         WAITING.contains(&self.name.as_str())
     }
 
+    /// The number of its tests that run at a time.
+    fn threads(&self) -> usize {
+        let cores = thread::available_parallelism().map_or(1, usize::from);
+        let given = env::var(THREADS).ok().and_then(|count| count.parse().ok());
+        given.unwrap_or(if self.waits() { WAITING_THREADS } else { cores })
+    }
+
+    /// The names of the tests that these arguments select.
+    pub(super) fn list(&self, filter: &[&str]) -> Result<Vec<String>, Failure> {
+        let listed = output(&self.name, Command::new(&self.path).arg("--list").args(filter))?;
+        Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(Into::into).collect())
+    }
+
+    /// The name of one of its tests among those of all programs.
+    pub(super) fn full_name(&self, test: &str) -> String {
+        format!("{}::{test}", self.name)
+    }
+
+    /// Runs the tests that match the filter, and whose full names `is_wanted` accepts.
+    pub(super) fn run_wanted(
+        &self,
+        filter: Option<&str>,
+        is_wanted: impl Fn(&str) -> bool,
+        times: &Timetable,
+    ) -> Tally {
+        let tests = match self.list(filter.as_slice()) {
+            Ok(tests) => tests,
+            Err(failure) => return Tally::of(&self.name, Err(failure.into())),
+        };
+        let wanted = tests.iter().filter(|test| is_wanted(&self.full_name(test)));
+        let mut arguments: Vec<&str> = wanted.map(String::as_str).collect();
+        if arguments.is_empty() {
+            return Tally::default();
+        }
+        arguments.push("--exact");
+        times.time(&format!("tests of {}", self.name), || self.run(&arguments))
+    }
+
     /// Runs the tests that these arguments select, and prints the results.
     pub(super) fn run(&self, filter: &[&str]) -> Tally {
         let mut command = Command::new(&self.path);
@@ -107,15 +152,13 @@ impl Program {
         if env::var_os(SEED).is_none() {
             command.env(SEED, "0");
         }
-        if self.waits() && env::var_os(THREADS).is_none() {
-            command.env(THREADS, WAITING_THREADS);
-        }
+        command.env(THREADS, self.threads().to_string());
         command.env(PROGRAMS, target().join("debug")).env(RUNNER_REPORTS, "1");
         eprintln!("xtask: running the tests of {}", self.name);
         // Without `--show-output`, passing tests cannot report skips and counts.
-        command.args(filter).args(["--quiet", "--show-output"]).stdin(Stdio::null());
+        command.args(filter).arg("--show-output").stdin(Stdio::null());
         let mut tally = Tally::default();
-        let (status, printed) = match run_within(&mut command, time_limit()) {
+        let Ended { status, printed, growth } = match run_within(&mut command, time_limit()) {
             Ok(ended) => ended,
             Err(error) => {
                 println!("cannot run {}: {error}", self.path.display());
@@ -124,7 +167,10 @@ impl Program {
         };
         let mut listing = Listing::default();
         let shown = printed.lines().filter_map(|line| listing.read(line, &mut tally));
-        let shown: Vec<String> = shown.collect();
+        let tests = durations::of_tests(&printed, &growth, self.threads());
+        let slow = tests.iter().take(SLOW_TESTS_MAX).filter(|(_, took)| *took >= SLOW);
+        let slow = slow.map(|(name, took)| format!("{:>8.1} s  {name}", took.as_secs_f64()));
+        let shown: Vec<String> = shown.chain(slow).collect();
         // One call, because other lanes print too.
         println!("\ntests of {}\n{}", self.name, shown.join("\n"));
         // A failure without a count of failed tests is a crash or a hang.
@@ -145,18 +191,34 @@ fn time_limit() -> Duration {
     TIME_LIMIT.saturating_mul(trials.unwrap_or(1).max(1))
 }
 
-/// Runs a program, and returns its exit status and standard output. The status is `None` if the
-/// program was killed at `limit`; the output then names the tests that were still running.
-fn run_within(command: &mut Command, limit: Duration) -> io::Result<(Option<ExitStatus>, String)> {
+/// The end of a test program.
+struct Ended {
+    /// `None` if it was killed. Its output then names the tests that were still running.
+    status: Option<ExitStatus>,
+    printed: String,
+    growth: Growth,
+}
+
+/// Runs a program, and kills it at `limit`.
+fn run_within(command: &mut Command, limit: Duration) -> io::Result<Ended> {
     // A pipe would stay open for as long as any process that a test has left behind.
     let output = tempfile::NamedTempFile::new()?;
     let mut child = command.stdout(output.reopen()?).spawn()?;
-    let status = until(limit, || child.try_wait().transpose()).transpose()?;
+    let (start, mut growth) = (Instant::now(), Growth::new());
+    let mut poll = || -> io::Result<_> {
+        let (status, length) = (cpu::try_wait(&mut child)?, output.as_file().metadata()?.len());
+        if growth.last().is_none_or(|(before, _)| *before < length) {
+            growth.push((length, start.elapsed()));
+        }
+        Ok(status)
+    };
+    let status = until(limit, || poll().transpose()).transpose()?;
     if status.is_none() {
         // Not waited for: a process that is blocked on a FUSE mount may never exit.
         child.kill()?;
     }
-    Ok((status, String::from_utf8_lossy(&fs::read(output.path())?).into_owned()))
+    let printed = String::from_utf8_lossy(&fs::read(output.path())?).into_owned();
+    Ok(Ended { status, printed, growth })
 }
 
 /// A parser for a test program's output: progress, output of passed tests, output of failed tests,
@@ -186,7 +248,8 @@ impl Listing {
             _ => {}
         }
         if !self.of_passed {
-            return Some(line.to_owned());
+            let has_passed = durations::result(line).is_some_and(|(_, result)| result == "ok");
+            return (!has_passed).then(|| line.to_owned());
         }
         let test = line.strip_prefix("---- ").and_then(|rest| rest.strip_suffix(" stdout ----"));
         if let Some(test) = test {
@@ -225,10 +288,10 @@ mod tests {
     #[test]
     fn hung_program_is_killed_at_the_limit() {
         let mut hangs = Command::new("sleep");
-        assert_eq!(run_within(hangs.arg("600"), Duration::ZERO).unwrap().0, None);
+        assert_eq!(run_within(hangs.arg("600"), Duration::ZERO).unwrap().status, None);
         let mut ends = Command::new("echo");
-        let (status, printed) = run_within(ends.arg("x"), Duration::from_secs(600)).unwrap();
-        assert!(status.unwrap().success() && printed == "x\n");
+        let ended = run_within(ends.arg("x"), Duration::from_secs(600)).unwrap();
+        assert!(ended.status.unwrap().success() && ended.printed == "x\n");
     }
 
     #[test]

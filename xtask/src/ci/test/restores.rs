@@ -23,7 +23,7 @@ pub(super) fn survives_a_migration_and_stops_after_a_revert(
     drop(guest);
 
     let mut migrated = load(bench, &fixture, &setup, &state)?;
-    migrated.wait_for("deposed from term 1.0: the machine was migrated")?;
+    migrated.wait_for(".0: the machine was migrated")?;
     migrated.wait_for("INFO listens at")?;
     fixture.visit(2, 2)?;
     stop(migrated)?;

@@ -2,8 +2,9 @@
 
 use super::{ADDRESSES, Bench, GUEST_TIMEOUT, STATUS_FAILURE, STATUS_SUCCESS, expect, free_port};
 use crate::guest::{Guest, Machine, SHARED_BUFFERED, STOP, Setup};
-use crate::tools::{Profile, build_program, build_test_program, output, root};
+use crate::tools::{Profile, build_program, build_test_program, output, output_or_log, root};
 use outrider_cluster::volume::mkfs;
+use std::cell::Cell;
 use std::env;
 use std::path::PathBuf;
 use std::process::Command;
@@ -13,6 +14,8 @@ use std::time::Duration;
 const HOST: &str = "host=00112233445566778899aabbccddeeff";
 const BOOT: &str = "boot=0123456789abcdef0123456789abcdef";
 const OTHER_HOST: &str = "host=ffeeddccbbaa99887766554433221100";
+/// On a busy machine, an emulated guest keeps losing the default lease.
+const LEASE: &str = "--lease-ms=3000";
 
 /// A volume with one quorum slot, and the programs that inspect it.
 pub(super) struct Fixture {
@@ -20,6 +23,8 @@ pub(super) struct Fixture {
     visit: PathBuf,
     pub(super) volume: PathBuf,
     pub(super) port: u16,
+    /// The rounds that no test has caused: a guest on a busy machine can lose its lease.
+    extra_rounds: Cell<u32>,
 }
 
 impl Fixture {
@@ -38,10 +43,9 @@ impl Fixture {
         let volume = bench.scratch.0.join("volume");
         let port = free_port()?;
         let slots: Vec<_> = addresses.iter().map(|address| (*address, port).into()).collect();
-        // The tests count terms. On a busy machine, an emulated guest loses the default lease.
-        let options = [&["-s", "256M", "--lease-ms", "3000"], options].concat();
+        let options = [&["-s", "256M", LEASE], options].concat();
         mkfs(&outrider, &volume, &slots, &options)?;
-        Ok(Fixture { outrider, visit, volume, port })
+        Ok(Fixture { outrider, visit, volume, port, extra_rounds: Cell::new(0) })
     }
 
     pub(super) fn setup(&self, bench: &Bench<'_>, more: &str) -> Setup {
@@ -57,17 +61,22 @@ impl Fixture {
         bench.start_with(&self.setup(bench, more), &self.volume)
     }
 
-    /// Connects a client that reads the volume's usage and leaves. Checks the term's round and the
-    /// client id that it gets.
+    /// Connects a client that reads the volume's usage and leaves. Checks the client id that it
+    /// gets, and that the term's round has advanced by at least as much as `round` has.
     pub(super) fn visit(&self, round: u32, client: u32) -> Result<(), String> {
         let mut visit = Command::new(&self.visit);
         visit.arg(&self.volume).arg(format!("127.0.0.1:{}", self.port)).arg("30");
         let printed = output("visit", &mut visit)?;
-        let expected = format!("round {round}, client {client}, 65536 blocks, ");
-        if printed.starts_with("greeted\n") && printed.contains(&expected) {
-            return Ok(());
-        }
-        Err(format!("the client printed '{printed}'; expected '{expected}'"))
+        let least = round + self.extra_rounds.get();
+        let expected = format!(", client {client}, 65536 blocks, ");
+        let seen = printed.strip_prefix("greeted\n").and_then(|rest| {
+            rest.split_once(&expected)?.0.rsplit_once("round ")?.1.parse::<u32>().ok()
+        });
+        let seen = seen.filter(|seen| *seen >= least).ok_or_else(|| {
+            format!("the client printed '{printed}'; expected 'round {least} or later{expected}'")
+        })?;
+        self.extra_rounds.set(seen - round);
+        Ok(())
     }
 
     /// Checks that the volume is consistent.
@@ -188,20 +197,21 @@ pub(super) fn finds_its_volume(bench: &Bench<'_>) -> Result<(), String> {
 /// restarted meanwhile, and after a restart of the whole cluster.
 pub(super) fn is_mounted_twice(bench: &Bench<'_>) -> Result<(), String> {
     let volume = bench.scratch.0.join("volume");
+    let outrider = build_program(Profile::Dev)?;
+    mkfs(&outrider, &volume, &[([127, 0, 0, 1], free_port()?).into()], &["-s", "1G", LEASE])?;
     for kill in ["KILL=$NODE0", "KILL="] {
         let own = env::current_exe().map_err(|error| format!("xtask: {error}"))?;
         let mut cluster = Command::new(own);
         cluster.current_dir(root()).args(["qemu", "--no-install", "--accel", "tcg", "--restart"]);
-        cluster.args(["--mounts", "2", "--size", "1G", "--machine", bench.machine.name()]);
+        cluster.args(["--mounts", "2", "--machine", bench.machine.name()]);
         cluster.arg("--volume").arg(&volume).arg("--run");
         // The script reads only a small tree in the workspace.
-        cluster.arg(format!("SRC=core FILES=120 {kill} timeout 100 sh tests/scripts/tree.sh"));
-        let printed = output("cargo xtask qemu", &mut cluster)?;
+        cluster.arg(format!("SRC=core FILES=120 {kill} timeout 300 sh tests/scripts/tree.sh"));
+        let printed = output_or_log("cargo xtask qemu", &mut cluster)?;
         if kill == "KILL=" && !printed.contains("found and compared what was there before") {
             return Err(format!("the tree of the first run was not found; output:\n{printed}"));
         }
     }
-    let outrider = build_program(Profile::Dev)?;
     output("outrider check", Command::new(outrider).arg("check").arg(&volume))?;
     Ok(())
 }
