@@ -52,6 +52,11 @@ const SUITES: [Suite; RELEASES.len()] = [
     Suite { edits: "0.2.sed 0.3.sed", targets: "real", filters: "cli::" },
     Suite { edits: "0.2.sed 0.3.sed races.sed", targets: "real", filters: "cli::" },
     Suite { edits: "0.3.sed races.sed", targets: "real", filters: "cli:: exports::" },
+    Suite {
+        edits: "",
+        targets: "real",
+        filters: "cli:: exports:: checksums:: clones:: snapshots::",
+    },
 ];
 
 #[derive(Debug, clap::Args)]
@@ -129,7 +134,7 @@ impl Release {
     ) -> Result<Release, Failure> {
         // The old tests would build their own programs, and expect their own version number.
         const SCRIPT: &str = r#"commit=$1 dir=$2
-            edits=$(cd tests/releases && cat $3 && echo 's/env!("CARGO")/"true"/
+            edits=$(cd tests/releases && cat /dev/null $3 && echo 's/env!("CARGO")/"true"/
                 s/env!("CARGO_PKG_VERSION")/"'$4'"/')
             shift 4
             mkdir -p "$dir/target/debug/deps"

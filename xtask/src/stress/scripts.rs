@@ -26,7 +26,7 @@ pub(crate) struct Options {
     /// Duration of `deaths` and of `one-directory`.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Seed for the faults of `deaths`.
+    /// Seed for the faults of `deaths`, and for `fsx-clones`.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Use the tests' quick build of the program.
@@ -60,6 +60,10 @@ enum Script {
     Clones,
     /// Restore PostgreSQL from snapshots, back one up with restic, and read one through Samba.
     Snapshots,
+    /// Run fsx on two mounts, each of which adds checksums to the other's file.
+    FsxChecksums,
+    /// Run fsx on a file that two mounts keep cloning.
+    FsxClones,
 }
 
 impl Script {
@@ -74,8 +78,8 @@ impl Script {
             Script::Offline => "offline.py",
             Script::Sizing => "sizing.sh",
             Script::VirtualMachine => "virtual_machine.py",
-            Script::Checksums => "checksums.py",
-            Script::Clones => "clones.py",
+            Script::Checksums | Script::FsxChecksums => "checksums.py",
+            Script::Clones | Script::FsxClones => "clones.py",
             Script::Snapshots => "snapshots.py",
         })
     }
@@ -83,7 +87,7 @@ impl Script {
     /// The tools that it needs in addition to Python.
     fn tools(self) -> &'static [Tool] {
         match self {
-            Script::Deaths | Script::Syncs => &[IP],
+            Script::Deaths | Script::Syncs | Script::FsxChecksums | Script::FsxClones => &[IP],
             Script::Databases => &[IP, POSTGRES, EXT4],
             Script::Online => &[IP, QEMU],
             Script::OneDirectory => &[],
@@ -132,6 +136,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         if matches!(script, Script::Online) {
             python.env("IMAGE", image::build()?);
         }
+        if matches!(script, Script::FsxChecksums | Script::FsxClones) {
+            python.env("FSX", super::torture::fsx(tools)?).env("SEED", seed.to_string());
+        }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         succeed(&name, &mut python).map(|()| 0)
     };
@@ -149,6 +156,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
         Script::Snapshots => standalone(&["postgres", "restic", "samba"].map(str::to_owned)),
+        Script::FsxChecksums | Script::FsxClones => standalone(&["fsx".to_owned()]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),
         Script::Offline => {

@@ -2,11 +2,14 @@
 
 use super::Options;
 use crate::tools::{
-    Failure, IP, PGREP, Profile, QEMU, Tools, build_program, build_test_program, target,
+    Failure, IP, PGREP, Profile, QEMU, SQLITE, Tools, build_program, build_test_program, cargo,
+    find, succeed, target,
 };
 use crate::{guests, image, package};
 use std::path::PathBuf;
 use std::process::Command;
+
+const FSX_CRATE: &str = "fsx@0.3.2";
 
 #[derive(Debug, clap::Args)]
 #[group(requires = "hosts", conflicts_with_all = ["voters", "qemu", "machine", "source"])]
@@ -24,6 +27,9 @@ pub(super) struct SoakOptions {
     /// Only events that end no process. Fail if descriptors, threads or memory keep growing.
     #[arg(long)]
     steady: bool,
+    /// Do not run fsx. Otherwise it is $FSX, or is found in PATH, or is built from its crate.
+    #[arg(long)]
+    no_fsx: bool,
     /// Corrupt a file on the disk before the last audit, which must fail the run.
     #[arg(long, value_parser = ["bit", "lost-write"])]
     corrupt: Option<String>,
@@ -46,6 +52,22 @@ fn file(
     given.map_or_else(build, |path| path.canonicalize().map_err(|error| Failure::at(path, error)))
 }
 
+/// The program of the crate fsx, which Debian does not package.
+pub(crate) fn fsx(tools: &Tools) -> Result<PathBuf, Failure> {
+    let given = std::env::var_os("FSX").map(PathBuf::from).or_else(|| find("fsx"));
+    file(given.as_ref(), || {
+        if tools.option().is_some() {
+            return Err(Failure(format!(
+                "fsx is missing: cargo install {FSX_CRATE}, or give --no-fsx"
+            )));
+        }
+        let (mut install, root) = (cargo(), target().join("tools"));
+        install.args(["install", "--locked", "--debug", FSX_CRATE, "--root"]).arg(&root);
+        succeed("building fsx", install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+        Ok(root.join("bin/fsx"))
+    })
+}
+
 /// Builds what the soak needs, and returns its command.
 pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<Command, Failure> {
     let Options { mounts, minutes, every, longest_ms, seed, dev, soak, .. } = options;
@@ -61,7 +83,10 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
         command.arg(file(soak.package.as_ref(), || package::uncompressed(tools, *dev))?);
     } else {
         tools.need_mounts()?;
-        tools.need_all(&[IP, QEMU, PGREP])?;
+        tools.need_all(&[IP, QEMU, PGREP, SQLITE])?;
+    }
+    if !soak.no_fsx {
+        command.arg("--fsx").arg(fsx(tools)?);
     }
     let rate = soak.rate.unwrap_or(if has_guests { 10 } else { 100 });
     let words = format!(
