@@ -1,7 +1,7 @@
 //! Whole programs. Their source tree is that of this workspace.
 
 use super::operations::{Result, Worker};
-use crate::tools::{Failure, Tool, Tools, root, succeed};
+use crate::tools::{Failure, SQLITE, Tool, Tools, root, succeed};
 use rustix::io::Errno;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -31,7 +31,6 @@ const WRITER_COUNT: u64 = 4;
 const WRITES: u64 = 500;
 
 const CC: Tool = Tool { program: "cc", package: "gcc" };
-const SQLITE: Tool = Tool { program: "sqlite3", package: "sqlite3" };
 const TREE_TOOLS: [Tool; 2] =
     [Tool { program: "git", package: "git" }, Tool { program: "rsync", package: "rsync" }];
 const DIRECTORIES: [&str; 6] = ["core", "docs", "hosted", "tests", "unikernel", "xtask"];
