@@ -159,7 +159,9 @@ pub(super) fn build_node(
     let bytes = measure.bytes_eager();
     let region = measured_region(&measure).map_err(|_| full(ArenaFull))?;
     // A commit must not wait for a page while the host is short of memory.
-    region[..bytes].fill(MaybeUninit::new(0));
+    for page in region[..bytes].chunks_mut(rustix::param::page_size()) {
+        page[0] = MaybeUninit::new(0);
+    }
     let mut arena = Arena::new(region).map_err(full)?;
     let server = Server::carve(&mut arena, &limits, config).map_err(refused)?;
     let pump = HostedPump::new(server, device, network, BootClock, pump, &mut arena);
