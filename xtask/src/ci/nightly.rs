@@ -91,7 +91,7 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
     let seconds = minutes * 60 / TARGETS.len() as u32;
     let soak = |hosts: &str| format!("torture --minutes {minutes} --seed {seed} --hosts {hosts}");
     let mut tasks = vec![
-        format!("{sim} --twice --demand{limit}"),
+        format!("{sim} --twice --demand --pairs{limit}"),
         "sim --mutants --jobs 2".to_owned(),
         "test".to_owned(),
         "boots".to_owned(),

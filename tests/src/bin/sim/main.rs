@@ -126,7 +126,8 @@ fn print_pairs(options: &Options) -> ExitCode {
     let pairs = PAIRS.lock().unwrap_or_else(PoisonError::into_inner);
     println!("{pairs}");
     let missing = pairs.missing();
-    if options.demand && options.scenario.is_none() && !missing.is_empty() {
+    let is_complete = options.scenario.is_none() && options.minutes.is_none();
+    if options.demand && is_complete && !missing.is_empty() {
         eprintln!("these pairs never occurred: {missing:?}");
         return ExitCode::FAILURE;
     }
