@@ -159,7 +159,7 @@ pub(super) enum Detach {
 ///
 /// If the path is not a directory, or a dead process's mount covers it.
 pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
-    let path = fs::canonicalize(at)?;
+    let path = canonical(at)?;
     // The kernel may still have cached attributes from a mount that has just died.
     let found = statx(CWD, &path, AtFlags::STATX_FORCE_SYNC, StatxFlags::TYPE);
     match found {
@@ -176,13 +176,18 @@ pub fn mount_point(at: &Path) -> io::Result<PathBuf> {
     }
 }
 
+/// Resolves a path without its trailing slash, for which the C library would ask a dead mount.
+fn canonical(at: &Path) -> io::Result<PathBuf> {
+    fs::canonicalize(at.components().as_path())
+}
+
 /// Unmounts a dead process's mount of `source` at this path, so that a restarted mount can take its
 /// place. Returns whether it did.
 #[must_use]
 pub fn remove_dead_mount(at: &Path, source: &str) -> bool {
     let is_dead = mount_point(at).is_err_and(|error| error.kind() == io::ErrorKind::NotConnected);
     let stale = || {
-        let path = fs::canonicalize(at).ok()?;
+        let path = canonical(at).ok()?;
         let topmost = mounts().ok()?.into_iter().rfind(|mount| mount.path == path)?;
         let by_helper = !rustix::process::geteuid().is_root();
         let is_ours = topmost.is_outrider() && topmost.source == Path::new(source);

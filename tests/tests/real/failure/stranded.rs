@@ -81,7 +81,8 @@ fn ends_after(remedy: impl FnOnce(&Path, &Path)) {
 }
 
 fn start_mount(device: &Path, at: &Path) -> Mount {
-    Mount::start(Command::new(program()).args(["mount", "-f"]).args([device, at]), at)
+    // With a trailing slash, as a shell completes it.
+    Mount::start(Command::new(program()).args(["mount", "-f"]).arg(device).arg(at.join("")), at)
 }
 
 #[test]
