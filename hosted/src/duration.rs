@@ -37,7 +37,8 @@ fn with_unit(text: &str) -> Option<Duration> {
     let text = text.strip_prefix('+').unwrap_or(text);
     let digits = text.trim_start_matches('0').bytes().filter(u8::is_ascii_digit).count();
     // `5M` would be months, but is more likely meant as minutes or as a size.
-    if digits > DIGITS_MAX || text.contains('M') {
+    // And `1 0s` would be ten seconds.
+    if digits > DIGITS_MAX || text.contains('M') || text.contains(char::is_whitespace) {
         return None;
     }
     // humantime refuses more than 584 years in milliseconds.
@@ -56,7 +57,7 @@ mod tests {
         assert_eq!((days("1w"), seconds("1h30m"), seconds("+05s")), (Ok(7), Ok(5400), Ok(5)));
         assert_eq!(days("371085174288000000ms"), Ok(u32::MAX));
         assert!(milliseconds("1us").is_err() && days("18446744073709551615s1000ms").is_err());
-        for wrong in ["", "s", "-1", "1.5", "1500ms", "5M", "4294967296", "50000d"] {
+        for wrong in ["", "s", "-1", "1.5", "1500ms", "5M", "1 0s", "4294967296", "50000d"] {
             assert!(seconds(wrong).is_err(), "{wrong}");
         }
     }
