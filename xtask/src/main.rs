@@ -132,7 +132,8 @@ enum Task {
     Ci,
     /// Run `test` and `ci` in parallel.
     Gate {
-        /// Do not repeat the tests that `test --short` has just passed, with the same sources.
+        /// Do not repeat the tests that `test --short` has just passed. The caller must ensure that
+        /// the sources have not changed since.
         #[arg(long)]
         after_short: bool,
     },

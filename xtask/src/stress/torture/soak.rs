@@ -55,10 +55,11 @@ fn file(
 /// The program of the crate fsx, which Debian does not package.
 pub(crate) fn fsx(tools: &Tools) -> Result<PathBuf, Failure> {
     let given = std::env::var_os("FSX").map(PathBuf::from).or_else(|| find("fsx"));
+    let given = given.or_else(|| Some(target().join("tools/bin/fsx")).filter(|it| it.exists()));
     file(given.as_ref(), || {
         if tools.option().is_some() {
             return Err(Failure(format!(
-                "fsx is missing: cargo install {FSX_CRATE}, or give --no-fsx"
+                "fsx is missing: cargo install {FSX_CRATE}, or omit --no-install"
             )));
         }
         let (mut install, root) = (cargo(), target().join("tools"));
@@ -85,8 +86,12 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
         tools.need_mounts()?;
         tools.need_all(&[IP, QEMU, PGREP, SQLITE])?;
     }
-    if !soak.no_fsx {
-        command.arg("--fsx").arg(fsx(tools)?);
+    match (!soak.no_fsx).then(|| fsx(tools)) {
+        None => {}
+        Some(Err(Failure(why))) if tools.option().is_some() => {
+            eprintln!("xtask: the soak runs without fsx: {why}");
+        }
+        Some(program) => _ = command.arg("--fsx").arg(program?),
     }
     let rate = soak.rate.unwrap_or(if has_guests { 10 } else { 100 });
     let words = format!(
