@@ -104,7 +104,7 @@ impl LeaderConnection {
             Event::Closed(stream) => {
                 self.session.closed(stream);
                 self.stream = self.stream.filter(|held| *held != stream);
-                self.dial_at = now.plus(200 * MILLI);
+                self.postpone_dial(now.plus(200 * MILLI));
             }
         }
     }
@@ -117,7 +117,7 @@ impl LeaderConnection {
             evicted |= matches!(end, End::Refused { error: ErrorCode::Evicted, proven: true });
             actions.push_back(Action::Close(stream));
             self.stream = self.stream.filter(|held| *held != stream);
-            self.dial_at = now.plus(200 * MILLI);
+            self.postpone_dial(now.plus(200 * MILLI));
         }
         evicted
     }

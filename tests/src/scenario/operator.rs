@@ -3,6 +3,7 @@
 use super::leader_link::LeaderConnection;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
+use crate::sim::time::MINUTE;
 use outrider_core::arena::Arena;
 use outrider_core::client::mount::MountLimits;
 use outrider_core::format::super_block::Super;
@@ -45,6 +46,12 @@ impl Operator {
         (self.request, self.verdict) = (request, None);
         (self.report, self.refusal) = (None, None);
         (self.has_asked, self.is_accepted) = (false, false);
+    }
+
+    /// Ends its session for a minute. A leader serves only a few commands at a time.
+    pub(super) fn hang_up(&mut self, now: Instant) {
+        self.caller.session.disconnect();
+        self.caller.postpone_dial(now.plus(MINUTE));
     }
 }
 

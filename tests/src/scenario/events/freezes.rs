@@ -115,7 +115,11 @@ impl Workload for Freezes {
             return Some(self.rng.span(2 * SECOND, 3 * SECOND));
         };
         match self.stage {
-            Stage::Idle if self.setup.is_over(world) => return None,
+            Stage::Idle if self.setup.is_over(world) => {
+                // Its host may reboot, and then connects again.
+                world.with(operator, Operator::hang_up);
+                return Some(SECOND);
+            }
             Stage::Idle => {
                 self.token += 1;
                 let timeout_ms = self.rng.span(100 * MILLI, 5 * SECOND).as_millis() as u32;
