@@ -69,6 +69,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(scripted::disks::IN_FLIGHT)
         }
         ThawIgnoresMounts | LateThawSucceeds => Script(freezes::BROKEN),
+        BegunPageReadRestarted => Script(freezes::PAGE_READ),
         FreezeIgnoresPages => Script(freezes::DIRTY_PAGES),
         FreezeBeforeCommit | FrozenMountWrites | FrozenLeaderWrites => Script(freezes::HOLDS),
         GraceExtended => Script(handovers::ONE_LOG),
@@ -271,7 +272,6 @@ pub fn detector(mutant: Mutant) -> Detector {
         AclNotRecorded => Seed(&coherence::SCENARIO, 2),
         AclOutlivesLock => Seed(&coherence::SCENARIO, 2),
         BarrierSkipped => Seed(&coherence::SCENARIO, 16),
-        BegunPageReadRestarted => Seed(&coherence::SCENARIO, 19),
         DirtyPagesKept => Seed(&coherence::SCENARIO, 3),
         EntriesNotExpired => Seed(&coherence::SCENARIO, 0),
         InvalidationAwaitsBlockedRead => Seed(&coherence::SCENARIO, 3),

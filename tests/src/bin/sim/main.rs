@@ -112,22 +112,25 @@ fn main() -> ExitCode {
         return run_script(name);
     }
     let share = options.minutes.map(|all| Duration::from_mins(all.into()) / scenarios.len() as u32);
+    let mut is_complete = options.scenario.is_none();
     for scenario in scenarios {
-        if let Err(what) = run_seeds(scenario, &options, share) {
-            eprintln!("{what}");
-            return ExitCode::FAILURE;
+        match run_seeds(scenario, &options, share) {
+            Ok(has_run_all) => is_complete &= has_run_all,
+            Err(what) => {
+                eprintln!("{what}");
+                return ExitCode::FAILURE;
+            }
         }
     }
-    if options.pairs { print_pairs(&options) } else { ExitCode::SUCCESS }
+    if options.pairs { print_pairs(options.demand && is_complete) } else { ExitCode::SUCCESS }
 }
 
 /// Prints the table of pairs. Fails if a demanded pair has never occurred.
-fn print_pairs(options: &Options) -> ExitCode {
+fn print_pairs(demands_all: bool) -> ExitCode {
     let pairs = PAIRS.lock().unwrap_or_else(PoisonError::into_inner);
     println!("{pairs}");
     let missing = pairs.missing();
-    let is_complete = options.scenario.is_none() && options.minutes.is_none();
-    if options.demand && is_complete && !missing.is_empty() {
+    if demands_all && !missing.is_empty() {
         eprintln!("these pairs never occurred: {missing:?}");
         return ExitCode::FAILURE;
     }
@@ -222,12 +225,13 @@ fn run_some(scenario: &'static Scenario, options: &Options, seeds: &Mutex<Seeds>
     }
 }
 
-/// Runs a scenario's seeds, and prints the work and fault counters.
+/// Runs a scenario's seeds, and prints the work and fault counters. Returns whether it had the
+/// time for all seeds.
 fn run_seeds(
     scenario: &'static Scenario,
     options: &Options,
     time_limit: Option<Duration>,
-) -> Result<(), String> {
+) -> Result<bool, String> {
     let seeds = Mutex::new(Seeds {
         next: options.seed,
         end: options.seed.saturating_add(options.seeds),
@@ -262,7 +266,8 @@ fn run_seeds(
     }
     println!("faults that happened:\n{}", coverage.report());
     if next < end {
-        return Ok(());
+        println!("{}: the time is over, so nothing is demanded", scenario.name);
+        return Ok(false);
     }
     let undone = |what: &&&str| work.get(**what).is_none_or(|count| *count == 0);
     let undone: Vec<_> = scenario.required_work.iter().filter(undone).collect();
@@ -273,7 +278,7 @@ fn run_seeds(
     if options.demand && !missing.is_empty() {
         return Err(format!("{}: required faults never occurred: {missing:?}", scenario.name));
     }
-    Ok(())
+    Ok(true)
 }
 
 /// Compares what both readers find on a world's disk.

@@ -41,7 +41,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) hashes: bool,
     /// Print in how many runs each operator's event has met each scenario, each other event and
-    /// each released set of features. With --demand, a run of all scenarios without --minutes
+    /// each released set of features. With --demand, a complete run of all scenarios
     /// requires every pair.
     #[arg(long)]
     pub(crate) pairs: bool,
