@@ -92,7 +92,8 @@ impl Checker for ChecksumChecker {
     }
 
     fn at_rest(&mut self, world: &World) -> Result<(), String> {
-        scrub(&world.disk().image(), &self.volume).map(|units| self.verified += units)
+        // Unlike a mount, this checker cannot recover a block of metadata from its parity.
+        scrub(&world.disk().unspoiled_image(), &self.volume).map(|units| self.verified += units)
     }
 
     fn stats(&self) -> Vec<(&'static str, u64)> {

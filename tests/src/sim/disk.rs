@@ -184,6 +184,8 @@ pub struct Disk {
     /// Landing and completion time of each host's last request, for runs without reordering.
     last: BTreeMap<HostId, (Time, Time)>,
     bad: BTreeSet<u64>,
+    /// The blocks that a script has spoiled: their former contents, and the noise.
+    spoiled: BTreeMap<u64, (Rc<Block>, Rc<Block>)>,
     dead_paths: BTreeSet<HostId>,
     /// Hosts that were fenced in their current incarnation.
     fenced: BTreeSet<HostId>,
@@ -218,6 +220,7 @@ impl Disk {
             incarnations: BTreeMap::new(),
             last: BTreeMap::new(),
             bad: BTreeSet::new(),
+            spoiled: BTreeMap::new(),
             dead_paths: BTreeSet::new(),
             fenced: BTreeSet::new(),
             full_until: Time(0),
@@ -650,6 +653,24 @@ impl Disk {
         self.cache.remove(&blkno.0);
         self.medium.write(blkno.0, block);
         self.note_change(blkno.0);
+    }
+
+    /// Overwrites a block with noise, and keeps its contents for [`Self::unspoiled_image`].
+    pub fn spoil(&mut self, blkno: BlockNo, noise: Rc<Block>) {
+        self.spoiled.insert(blkno.0, (Rc::clone(self.content(blkno)), Rc::clone(&noise)));
+        self.overwrite(blkno, noise);
+    }
+
+    /// The current content, as if no block had been spoiled.
+    #[must_use]
+    pub fn unspoiled_image(&self) -> DiskImage {
+        let mut image = self.image();
+        for (blkno, (former, noise)) in &self.spoiled {
+            if image.block(*blkno).0 == noise.0 {
+                image.write(*blkno, Rc::clone(former));
+            }
+        }
+        image
     }
 
     /// Makes reads of a block fail until it is rewritten, or makes them succeed again.

@@ -303,7 +303,7 @@ fn node(tree: &TreeRoot, copy: u64, cause: Cause) -> BadBlock {
 fn spoil(world: &mut World, bad: &BadBlock) {
     let mut noise = Block::ZERO;
     Rng::new(bad.blkno.0).fill(&mut noise.0);
-    world.disk_mut().overwrite(bad.blkno, Rc::new(noise));
+    world.disk_mut().spoil(bad.blkno, Rc::new(noise));
     world.disk_mut().make_unreadable(bad.blkno, bad.cause == Cause::Unreadable);
 }
 
