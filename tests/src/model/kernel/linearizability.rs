@@ -13,6 +13,8 @@
 //! * An operation with an unknown outcome takes effect at one instant after its start, or never.
 //! * A failed or short operation may leave any part of its data in a file's blocks. Each byte read
 //!   is either the model's, or one that such an operation wrote at that offset.
+//! * A write that takes several transfers, as over shared blocks, grows its file in steps. As on a
+//!   local file system, attributes on its own host may show that. Reads and other hosts may not.
 //! * A request that changes names or attributes succeeds only at an instant at which its caller has
 //!   permission. Other requests name an inode that the kernel has checked, and run as root.
 //! * A search that exceeds `TRIES_MAX` is reported as undecided, never as linearizable.
@@ -132,7 +134,14 @@ pub fn check(operations: &[Operation], dir: Ino, permissions: u16, made: Time) -
         if tries > TRIES_MAX {
             return Verdict::Undecided;
         }
-        let Some(state) = frame.state.after(operations[at], &partials) else { continue };
+        let within_write = || {
+            let mut others = frame.candidates.iter().map(|other| operations[*other]);
+            let fits = others.any(|other| frame.state.fits_within(operations[at], other));
+            fits.then(|| State::clone(&frame.state))
+        };
+        let Some(state) = frame.state.after(operations[at], &partials).or_else(within_write) else {
+            continue;
+        };
         let mut taken = frame.taken.clone();
         taken[at] = true;
         if dead.get(&taken).is_some_and(|dead| dead.iter().any(|dead| **dead == state)) {
@@ -380,6 +389,33 @@ impl State {
             }
         };
         fits.then_some(state)
+    }
+
+    /// Whether an operation has read the attributes that a write of its own mount has left at the
+    /// end of a block.
+    fn fits_within(&self, reader: &Operation, write: &Operation) -> bool {
+        let Op::Write { ino, at, len, .. } = write.op else { return false };
+        let is_stat =
+            matches!(reader.op, Op::Lookup { .. } | Op::Getattr { .. } | Op::Readdir { .. });
+        if !is_stat || reader.mount != write.mount {
+            return false;
+        }
+        let start = match at {
+            WriteAt::Offset(at) | WriteAt::Mapped(at) | WriteAt::Disk(at) => at,
+            WriteAt::End => {
+                let stat = Operation { op: Op::Getattr { ino }, ..reader.clone() };
+                match self.clone().execute(&stat, &User::ROOT) {
+                    Some(Ok(OpOutput { reply: Reply::Attr(attr), .. })) => attr.size,
+                    _ => return false,
+                }
+            }
+        };
+        let first = BLOCK_BYTES as u32 - (start % BLOCK_BYTES as u64) as u32;
+        (first..len).step_by(BLOCK_BYTES).any(|count| {
+            let outcome = Outcome::Known(Ok(Reply::Count(count).into()));
+            let midway = self.after(&Operation { outcome, ..write.clone() }, &[]);
+            midway.is_some_and(|state| state.after(reader, &[]).is_some())
+        })
     }
 
     /// Whether ESTALE is valid: the operation names an unlinked inode that its mount does not have

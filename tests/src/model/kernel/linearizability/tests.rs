@@ -129,6 +129,18 @@ fn later_operation_sees_earlier_one() {
 }
 
 #[test]
+fn only_its_own_host_sees_the_size_in_the_middle_of_a_write() {
+    let sees = |host, span, size| {
+        let write = write_at(WriteAt::End, &[7; 5000], (4, 9), known(Reply::Count(5000)));
+        is_linearizable(&[create(1, (2, 3), created()), write, lookup(host, span, found(size, 4))])
+    };
+    assert!(sees(1, (5, 6), 4096));
+    assert!(!sees(2, (5, 6), 4096));
+    assert!(!sees(1, (5, 6), 4097));
+    assert!(!sees(1, (10, 11), 4096));
+}
+
+#[test]
 fn concurrent_operations_take_either_order() {
     for outcome in [found(0, 2), failed(OpError::NotFound)] {
         assert!(is_linearizable(&[create(1, (2, 9), created()), lookup(2, (4, 5), outcome)]));
