@@ -328,6 +328,12 @@ impl FaultInjector {
         self.is_suspended = is_suspended;
     }
 
+    /// Whether nothing is injected for now.
+    #[must_use]
+    pub fn is_suspended(&self) -> bool {
+        self.is_suspended
+    }
+
     /// Whether faults have stopped.
     #[must_use]
     pub fn has_stopped(&self) -> bool {

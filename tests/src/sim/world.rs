@@ -186,6 +186,12 @@ impl World {
         self.agenda.push(self.now.plus(how_long), WorldEvent::FaultsBegin);
     }
 
+    /// Whether the delay of faults still lasts. A workload that causes faults itself waits too.
+    #[must_use]
+    pub fn delays_faults(&self) -> bool {
+        self.injector.is_suspended()
+    }
+
     /// Sets how many turns the world may take to settle.
     pub fn limit_turns(&mut self, turns_max: u64) {
         self.settle_turns_max = turns_max;

@@ -58,7 +58,9 @@ impl CompactionCrashes {
 
 impl Workload for CompactionCrashes {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        self.maybe_crash(world);
+        if !world.delays_faults() {
+            self.maybe_crash(world);
+        }
         (self.left > 0 && world.now() < Time(0).plus(UNTIL)).then_some(EVERY)
     }
 }

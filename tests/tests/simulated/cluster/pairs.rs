@@ -21,7 +21,7 @@ fn cover(scenario: &Scenario, pairs: &mut Pairs, wanted: impl Fn(&Pair) -> bool)
         schedule.delays_faults().then(|| (seed, pairs_of(scenario, seed, |it| schedule.has(it))))
     };
     let mut seeds: Vec<_> = (0..SEEDS).filter_map(attempts).collect();
-    for _ in 0..RUNS_MAX {
+    for run in 0..RUNS_MAX {
         let (missing, others): (Vec<Pair>, Vec<Pair>) =
             pairs.missing().into_iter().partition(&wanted);
         if missing.is_empty() {
@@ -30,7 +30,9 @@ fn cover(scenario: &Scenario, pairs: &mut Pairs, wanted: impl Fn(&Pair) -> bool)
         let others: Vec<Pair> = others.into_iter().filter(is_of_event).collect();
         seeds.sort_by_cached_key(|(seed, attempted)| {
             let count = |among: &[Pair]| attempted.iter().filter(|it| among.contains(it)).count();
-            (count(&missing), count(&others), Reverse(*seed))
+            // An event that was missed is likelier if its feature is there from the start.
+            let features = if run == 0 { 0 } else { features::draw(*seed).count_ones() };
+            (count(&missing), features, count(&others), Reverse(*seed))
         });
         let (seed, _) = seeds.pop().expect("there are more seeds than runs");
         let report = scenario.run(&mut (scenario.world)(seed));
