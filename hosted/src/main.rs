@@ -13,6 +13,7 @@ mod admin;
 mod cli;
 mod daemon;
 mod failure;
+mod health;
 mod volume;
 
 use crate::failure::{Failure, USAGE};

@@ -50,6 +50,8 @@ macro_rules! metrics {
 metrics! {
     UP: Gauge "outrider_up"
         "Whether the leader responds; otherwise the metrics that it reports are absent";
+    CONDITION: Gauge "outrider_condition"
+        "Whether a condition of outrider status holds, by condition and severity";
     DEVICE_READ_SECONDS: Gauge "outrider_device_read_seconds"
         "Latency of the slowest block read of this scrape";
     VOLUME_BYTES: Gauge "outrider_volume_bytes"

@@ -1,32 +1,69 @@
-# The alerts of docs/operating.md, and those of the driver.
+# Generated from docs/operating.md and hosted/src/health/conditions.rs.
 groups:
   - name: outrider
     rules:
+      - alert: OutriderTargetDown
+        expr: up{job=~".*outrider.*"} == 0
+        for: 5m
+      - alert: OutriderAbsent
+        expr: absent(outrider_up)
+        for: 10m
+      - alert: OutriderMountFails
+        expr: outrider_mount_works == 0
+        for: 5m
       - alert: OutriderDown
         expr: outrider_up == 0
         for: 1m
+        annotations:
+          summary: "No leader responds."
+          remedy: "Start a server, or see the log of one that is running."
       - alert: OutriderClientEvicted
         expr: outrider_mounts{state="cut_off"} > 0
         for: 5m
+        annotations:
+          summary: "A client is evicted, but not fenced."
+          remedy: "Reboot its host, or power it off and run `outrider fenced`."
       - alert: OutriderEviction
         expr: increase(outrider_evictions_total[10m]) > 0
+        annotations:
+          summary: "A client was evicted within the last minute."
+          remedy: "Check the programs on its host, which have lost their unsynced changes."
       - alert: OutriderNodeUnreachable
         expr: outrider_mounts{state="silent"} > 0 or outrider_unreachable_servers > 0
         for: 1m
+        annotations:
+          summary: "A client does not respond to the leader.
+            Or: A running standby accepts no connection from this host."
+          remedy: "Check that its host is up and reaches the leader.
+            Or: Check the network and the firewall."
       - alert: OutriderRequestsWait
         expr: outrider_longest_lock_wait_seconds > 30
         for: 1m
+        annotations:
+          summary: "A client has blocked the lock request of another for 5 s."
+          remedy: "Check the host of that client, or unmount it there."
       - alert: OutriderNearlyFull
         expr: outrider_free_bytes / outrider_volume_bytes < 0.05
         for: 10m
+        annotations:
+          summary: "At least 95% of the volume is used."
+          remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
       - alert: OutriderSnapshotOverdue
         expr: time() - (max_over_time(outrider_snapshot_timestamp_seconds[7d]) > 0) > 26 * 3600
           and outrider_snapshot_timestamp_seconds
+          and count_over_time((outrider_snapshot_timestamp_seconds
+            > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
+        annotations:
+          summary: "A metadata block is lost, or the last scrub found errors."
+          remedy: "Follow the advice of `outrider check`, and scrub again."
       - alert: OutriderBadBlockNotHealed
         expr: outrider_bad_blocks{state="recoverable"} > 0
         for: 15m
+        annotations:
+          summary: "The leader is rewriting a bad metadata block."
+          remedy: "Check the health of the device."
       - alert: OutriderDeviceCorruptsBlocks
         expr: increase(outrider_bad_blocks_found_total[1d]) > 0
       - alert: OutriderFileDataCorrupt
@@ -34,8 +71,104 @@ groups:
       - alert: OutriderExportStalled
         expr: outrider_mount_exports{state=~"lost|blocked|no_space"} > 0
         for: 1m
+        annotations:
+          summary: "An export on this host cannot serve, or failed a request within 10 minutes."
+          remedy: "See `outrider export list`, and check the guest."
       - alert: OutriderExportRequestsFail
         expr: increase(outrider_mount_export_io_total{kind="errors"}[10m]) > 0
+  - name: outrider-conditions
+    rules:
+      - alert: OutriderLockRecovery
+        expr: outrider_condition{condition="lock-recovery"} > 0
+        for: 1m
+        annotations:
+          summary: "A new leader waits for the locks of a client."
+          remedy: "Check the host of that client, or wait for its eviction."
+      - alert: OutriderQuorumBlockCorrupt
+        expr: outrider_condition{condition="quorum-block-corrupt"} > 0
+        for: 1m
+        annotations:
+          summary: "A quorum block is corrupt, so no change becomes durable."
+          remedy: "Start the one server of that slot with `--fenced any`."
+      - alert: OutriderClosed
+        expr: outrider_condition{condition="closed"} > 0
+        for: 15m
+        annotations:
+          summary: "The volume is closed, so mounts serve only root."
+          remedy: "Restore all files, and run `outrider tune --reopen`."
+      - alert: OutriderBadBlocksUnlisted
+        expr: outrider_condition{condition="bad-blocks-unlisted"} > 0
+        for: 15m
+        annotations:
+          summary: "There are more bad metadata blocks than the leader can list."
+          remedy: "Run `outrider check`, and check the health of the device."
+      - alert: OutriderFull
+        expr: outrider_condition{condition="full"} > 0
+        for: 1m
+        annotations:
+          summary: "Less than 1 MiB is free."
+          remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
+      - alert: OutriderMountBroken
+        expr: outrider_condition{condition="mount-broken"} > 0
+        for: 1m
+        annotations:
+          summary: "A mount on this host is dead, hung or evicted, or has lost open files."
+          remedy: "Mount it again, or restart the programs that have lost files."
+      - alert: OutriderMountMissing
+        expr: outrider_condition{condition="mount-missing"} > 0
+        for: 5m
+        annotations:
+          summary: "A mount in the fstab of this host is absent."
+          remedy: "Mount it, or mark it `noauto`."
+      - alert: OutriderFrozen
+        expr: outrider_condition{condition="frozen"} > 0
+        for: 5m
+        annotations:
+          summary: "The volume is frozen, so writers wait."
+          remedy: "Run `outrider thaw`."
+      - alert: OutriderLinkDown
+        expr: outrider_condition{condition="link-down"} > 0
+        for: 1m
+        annotations:
+          summary: "The network link of the leader is down."
+          remedy: "Check its cable and its switch port."
+      - alert: OutriderOfflineDataWait
+        expr: outrider_condition{condition="offline-data-wait"} > 0
+        for: 15m
+        annotations:
+          summary: "A request has waited a minute for offline data."
+          remedy: "Check that the archiver runs and reaches its target."
+      - alert: OutriderSnapshotsBlocked
+        expr: outrider_condition{condition="snapshots-blocked"} > 0
+        for: 15m
+        annotations:
+          summary: "The list of snapshots is unreadable, or a deletion waits for a client."
+          remedy: "Run `outrider check`, or check the host of that client."
+      - alert: OutriderServerDown
+        expr: outrider_condition{condition="server-down"} > 0
+        for: 5m
+        annotations:
+          summary: "A server has stopped without a clean shutdown."
+          remedy: "Start it again."
+      - alert: OutriderSlowDevice
+        expr: outrider_condition{condition="slow-device"} > 0
+        for: 5m
+        annotations:
+          summary: "Reading one block took 0.5 s on this host."
+          remedy: "Check the device and the path to it."
+      - alert: OutriderClockSkew
+        expr: outrider_condition{condition="clock-skew"} > 0
+        for: 15m
+        annotations:
+          summary: "The clock of a client is 5 s off that of this host."
+          remedy: "Synchronize the clocks with NTP."
+      - alert: OutriderScrubOverdue
+        expr: outrider_condition{condition="scrub-overdue"} > 0
+        for: 60m
+        annotations:
+          summary: "No scrub has finished for 45 days."
+          remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`."
+  # The driver's rules are not generated.
   - name: outrider-csi
     rules:
       - alert: OutriderReloadPending

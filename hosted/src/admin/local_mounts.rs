@@ -89,33 +89,32 @@ pub(crate) fn query(device: &Path) -> Vec<LocalMount> {
 fn health(at: &Path) -> MountHealth {
     match try_value(at, &status_xattr_name(at, COUNTERS_XATTR)) {
         Err(Errno::NOTCONN) => MountHealth::Dead,
-        Ok(counters)
-            if [&b"state.evicted "[..], b"state.refused "]
-                .iter()
-                .any(|s| counters.starts_with(s)) =>
-        {
-            MountHealth::Evicted
+        counters => MountHealth::of(&String::from_utf8_lossy(&counters.unwrap_or_default())),
+    }
+}
+
+impl MountHealth {
+    /// The health of a mount that has answered with these counters.
+    pub(crate) fn of(counters: &str) -> MountHealth {
+        if ["state.evicted ", "state.refused "].iter().any(|state| counters.starts_with(state)) {
+            return MountHealth::Evicted;
         }
-        counters => {
-            let counters = String::from_utf8(counters.unwrap_or_default()).unwrap_or_default();
-            let count =
-                |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
-            let [held, awaited, lost, corrupt] = [
-                "file_locks.held ",
-                "file_locks.awaited ",
-                "lost_files.open ",
-                "mount.checksum_errors ",
-            ]
-            .map(|name| count(name).unwrap_or(0));
-            let sum = |prefix| {
-                let lines = counters.lines().filter(|line| line.starts_with(prefix));
-                lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
-            };
-            let (exports, failed_exports) = (
-                sum("exports."),
-                sum("exports.lost") + sum("exports.blocked") + sum("exports.no_space"),
-            );
-            MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt }
-        }
+        let count = |name| counters.lines().find_map(|line| line.strip_prefix(name)?.parse().ok());
+        let [held, awaited, lost, corrupt] = [
+            "file_locks.held ",
+            "file_locks.awaited ",
+            "lost_files.open ",
+            "mount.checksum_errors ",
+        ]
+        .map(|name| count(name).unwrap_or(0));
+        let sum = |prefix| {
+            let lines = counters.lines().filter(|line| line.starts_with(prefix));
+            lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
+        };
+        let (exports, failed_exports) = (
+            sum("exports."),
+            sum("exports.lost") + sum("exports.blocked") + sum("exports.no_space"),
+        );
+        MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt }
     }
 }

@@ -5,6 +5,7 @@
 //! * An unresponsive leader is reported as `outrider_up 0`; the mount's metrics are still included.
 //! * Names that users choose appear only as label values, which the format quotes.
 
+mod condition_metrics;
 pub(crate) mod export_metrics;
 mod mount_metrics;
 mod page;
@@ -16,12 +17,15 @@ use crate::admin::reachability::unreachable;
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
+use crate::volume::reader::Volume;
+use condition_metrics::Scrape;
 pub(crate) use mount_metrics::MountMetrics;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::layout::QUORUM_BLKNO;
-use outrider_core::format::quorum::{State, parse};
+use outrider_core::format::quorum::{Slot, State, parse};
 use outrider_core::format::super_block::Super;
 use outrider_core::metrics::{ClientCounts, LeaderMetrics, Sample, Value, definitions as m};
+use outrider_hosted::sys::host::clock_ms;
 use page::Page;
 use std::path::Path;
 use std::time::Duration;
@@ -44,7 +48,12 @@ pub(crate) fn render(device: &Path, mount: Option<&MountMetrics>) -> Result<Vec<
     let up = f64::from(u8::from(answer.is_some()));
     page.add(&m::UP, &[(&[], up)]);
     page.add(&m::DEVICE_READ_SECONDS, &[(&[], reader.slowest_read().as_secs_f64())]);
-    servers(&mut page, &found, &QuorumBlocks::read(&reader)?);
+    let clock_ms = clock_ms();
+    let unreachable = unreachable_servers(&found, &QuorumBlocks::read(&reader)?);
+    page.add(&m::UNREACHABLE_SERVERS, &[(&[], float(unreachable.len() as u64))]);
+    let scrape =
+        Scrape { device, leader: answer.as_ref(), clock_ms, unreachable: &unreachable, mount };
+    scrape.show_conditions(&mut page, &Volume { device: reader, super_block: found })?;
     let accounts = mount.and_then(|mount| mount.accounts.as_ref());
     let accounts = accounts.filter(|_| found.has_quotas() && answer.is_some());
     if let Some(listing) = accounts.and_then(|list| list()) {
@@ -93,12 +102,12 @@ fn volume(page: &mut Page, answer: &LeaderStatus) {
     });
 }
 
-/// Adds the number of servers that should be running and accept no connection.
-fn servers(page: &mut Page, found: &Super, blocks: &QuorumBlocks) {
+/// The servers that should be running and accept no connection.
+fn unreachable_servers(found: &Super, blocks: &QuorumBlocks) -> Vec<Slot> {
     let started = blocks.iter().filter_map(|(slot, block)| {
         let record = parse(block, &found.volume(), QUORUM_BLKNO, slot).ok()??;
         let at = found.voter(slot.number())?;
         (record.state != State::Stopped).then_some((slot, at))
     });
-    page.add(&m::UNREACHABLE_SERVERS, &[(&[], float(unreachable(started).len() as u64))]);
+    unreachable(started)
 }

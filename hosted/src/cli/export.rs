@@ -10,9 +10,9 @@ mod owner;
 
 use super::output::{self, heading, table};
 use super::reload::{Target, all_targets, is_of_version_0_3, target_at, target_of};
-use super::status::names::plain;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::failure::Failure;
+use crate::health::names::plain;
 use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_core::format::Ino;

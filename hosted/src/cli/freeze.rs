@@ -15,12 +15,12 @@
 //!   volume.
 
 use super::output;
-use super::status::names::client_by_id;
 use crate::admin::connection::{self, AdminConnection, Target, VerifiedLeader};
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::retries::{Retries, Setback};
 use crate::admin::settings::unstopped;
 use crate::failure::Failure;
+use crate::health::names::client_by_id;
 use crate::volume::device::DeviceReader;
 use crate::volume::page_cache;
 use crate::volume::random::random;

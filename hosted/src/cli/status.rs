@@ -5,15 +5,7 @@
 //! * Every query to a mount has a short timeout, because operators run this command when one hangs.
 //! * The text, the JSON and the exit code all derive from one [`Observations`].
 
-mod bad_blocks;
-mod exports;
-pub(super) mod names;
-mod retained;
 mod show;
-mod silence;
-mod verdict;
-mod version;
-mod wait_paths;
 
 use super::each_volume::{self, Report};
 use super::output::{self, CLEAR};
@@ -23,25 +15,29 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::{local_mounts, reachability};
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
+pub(super) use crate::health::names;
+use crate::health::names::{Names, plain};
+use crate::health::observations::Observations;
+use crate::health::retained::Retained;
+use crate::health::servers::why_no_leader;
+use crate::health::verdict::{Finding, evaluate};
+use crate::health::wait_paths::WaitPaths;
+use crate::health::{bad_blocks, fstab, silence};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, SlotState};
 use crate::volume::{features, journals};
 use clap::Args;
-use names::{Names, plain};
 use outrider_core::format::key::Key;
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
 use outrider_core::quorum::Leader;
 use outrider_hosted::sys::host::{self, show_id};
-use retained::Retained;
 use rustix::event::Timespec;
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use verdict::{Observations, evaluate, why_no_leader};
-use wait_paths::WaitPaths;
 
 /// Exit code when no leader responds.
 const LEADERLESS: u8 = 3;
@@ -59,11 +55,9 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// healthy means that no request is blocked, and that every client and every server that was
 /// started is reachable.
 ///
-/// degraded means that files are usable, but: requests are blocked or soon will be; a client is
-/// unresponsive, or was evicted in the last minute; a server is dead, or unreachable from this
-/// host; the leader's link is down; a local mount is dead; the volume is closed, frozen, full or
-/// nearly full; a metadata block is bad; a device read took 0.5 s; clocks differ; or a local
-/// export is lost, blocked or without space, or has failed a request in the last 10 minutes.
+/// degraded means that files are usable, but requests are blocked or fail, or soon will, or a part
+/// has failed. The manual's reference/conditions.md lists the conditions. A line of advice, such as
+/// an overdue scrub, changes neither the state nor the exit code.
 ///
 /// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
 /// quorum block is corrupt.
@@ -168,6 +162,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         unreachable: &unreachable,
         mounts_here: &mounts_here,
         exports: &exports,
+        mounts_missing: &fstab::missing(&target.device, &super_block),
+        has_snapshots: super_block.has_snapshots(),
         slowest_read,
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
@@ -215,6 +211,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
+        "conditions": verdict.findings.iter().map(Finding::value).collect::<Value>(),
         "device": device,
     "features": features::names(super_block.settings().features),
         "closed": super_block.is_closed(),

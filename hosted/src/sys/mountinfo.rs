@@ -220,7 +220,8 @@ fn parse(line: &[u8]) -> Option<MountEntry> {
 }
 
 /// Spaces, tabs, newlines and backslashes are encoded as a backslash and three octal digits.
-fn unescape(field: &[u8]) -> OsString {
+#[must_use]
+pub fn unescape(field: &[u8]) -> OsString {
     let mut bytes = Vec::with_capacity(field.len());
     let mut rest = field;
     while let [first, tail @ ..] = rest {

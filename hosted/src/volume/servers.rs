@@ -61,10 +61,24 @@ pub(crate) fn watch_slots(
     slots: Slots,
     runs: Option<Slot>,
 ) -> Result<Vec<ServerSlot>, Failure> {
-    // A running server writes every half lease; a whole lease allows for delays.
-    let lease = Duration::from_millis(volume.fields().limits.lease_ms.get().into());
+    watch_for(reader, volume, slots, runs, watch_time(volume))
+}
+
+/// A running server writes every half lease; a whole lease allows for delays.
+pub(crate) fn watch_time(volume: &Super) -> Duration {
+    Duration::from_millis(volume.fields().limits.lease_ms.get().into())
+}
+
+/// Like [`watch_slots`]. With less than [`watch_time`], a running server may appear to be down.
+pub(crate) fn watch_for(
+    reader: &DeviceReader,
+    volume: &Super,
+    slots: Slots,
+    runs: Option<Slot>,
+    time: Duration,
+) -> Result<Vec<ServerSlot>, Failure> {
     let first = QuorumBlocks::read(reader)?;
-    let polling = Polling::start(lease, POLL_INTERVAL);
+    let polling = Polling::start(time, POLL_INTERVAL);
     let mut voters = Vec::new();
     for (slot, block) in first.iter().filter(|(slot, _)| slots.contains(*slot)) {
         let at = first.address(volume, slot).map_or(UNKNOWN, |address| address.endpoint);

@@ -141,11 +141,4 @@ mod tests {
         let chart = include_str!("../../../hosted/csi/chart/Chart.yaml");
         assert!(chart.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")));
     }
-
-    #[test]
-    fn chart_has_the_alerts_of_the_manual() {
-        let page = include_str!("../../../docs/operating.md");
-        let rules = page.split("```").find_map(|block| block.strip_prefix("yaml\ngroups:"));
-        assert!(include_str!("../../../hosted/csi/chart/alerts.yaml").contains(rules.unwrap()));
-    }
 }

@@ -8,6 +8,7 @@ use super::export_metrics::ExportLatencies;
 use super::float;
 use super::page::Page;
 use super::quota_metrics;
+use crate::admin::local_mounts::MountHealth;
 use crate::admin::virtual_xattr::{text, try_value};
 use crate::failure::Failure;
 use outrider_api::quota::Listing;
@@ -64,6 +65,14 @@ impl MountMetrics {
             latencies: String::new(),
             exports: ExportLatencies::default(),
             accounts: None,
+        }
+    }
+
+    pub(super) fn health(&self) -> MountHealth {
+        match self.counters.strip_prefix("state.").and_then(|rest| rest.split(' ').next()) {
+            Some(HANGS) => MountHealth::Hung(Vec::new()),
+            Some(DEAD) => MountHealth::Dead,
+            _ => MountHealth::of(&self.counters),
         }
     }
 

@@ -1,14 +1,15 @@
 //! The text form of the status: the verdict, then tables of servers, clients and lock waits.
 
-use super::bad_blocks;
-use super::names::{Names, duration, plain};
-use super::retained;
-use super::silence;
-use super::verdict::{Observations, State, Verdict};
-use super::version::Version;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::output::{heading, table};
+use crate::health::bad_blocks;
+use crate::health::names::{Names, duration, plain};
+use crate::health::observations::Observations;
+use crate::health::retained::Retained;
+use crate::health::silence;
+use crate::health::verdict::{State, Verdict};
+use crate::health::version::Version;
 use crate::size;
 use crate::volume::features;
 use crate::volume::journals::Journal;
@@ -25,7 +26,7 @@ use std::time::Duration;
 /// Maximum number of lock waits to show.
 const WAITS_SHOWN: usize = 10;
 
-/// The state and the first reason on one line, then one line per further reason.
+/// The state and the first reason on one line, then one line per further reason or advice.
 pub(super) fn headline(verdict: &Verdict) -> String {
     let mut text = String::new();
     for (at, reason) in verdict.reasons.iter().enumerate() {
@@ -34,6 +35,9 @@ pub(super) fn headline(verdict: &Verdict) -> String {
             0 => writeln!(text, "{}: {reason}", verdict.state.name()),
             _ => writeln!(text, "also: {reason}"),
         };
+    }
+    for advice in verdict.findings.iter().filter(|finding| finding.is_advice()) {
+        let _ = writeln!(text, "advice: {}", plain(advice.text.as_bytes()));
     }
     text
 }
@@ -90,7 +94,7 @@ pub(super) fn page(
         mounts(&mut text, answer, &observations.names);
         waits(&mut text, answer, &observations.names);
     }
-    retained::show(&mut text, observations.retained);
+    retained(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
     file_locks(&mut text, observations.mounts_here);
     checksum_errors(&mut text, observations.mounts_here);
@@ -145,6 +149,16 @@ fn mounts(text: &mut String, answer: &LeaderStatus, names: &Names) {
         let (id, host) = (client.client.to_string(), names.host(client));
         rows.push(vec![id, host, at, version, features, yes_or_no(client.is_encrypted()), state]);
     }
+    text.push('\n');
+    table(text, &rows);
+}
+
+fn retained(text: &mut String, all: &[Retained]) {
+    if all.is_empty() {
+        return;
+    }
+    let mut rows = vec![heading(["WRITES WAIT FOR", "AT MOST", "INODES"])];
+    rows.extend(all.iter().map(Retained::cells));
     text.push('\n');
     table(text, &rows);
 }

@@ -11,33 +11,33 @@ use std::time::Duration;
 
 /// The data from which hosts, clients and locks are named.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Names {
+pub(crate) struct Names {
     /// Every ID by which the volume may know this host.
-    pub(super) here: Vec<HostId>,
+    pub(crate) here: Vec<HostId>,
     /// The information that the leader and its clients report about themselves.
-    pub(super) client_infos: Vec<ClientInfo>,
-    pub(super) wait_paths: WaitPaths,
+    pub(crate) client_infos: Vec<ClientInfo>,
+    pub(crate) wait_paths: WaitPaths,
 }
 
 impl Names {
     /// The leader's version. From version 0.2 on, it lists itself under client ID 0.
-    pub(super) fn leader_version(&self) -> Version {
+    pub(crate) fn leader_version(&self) -> Version {
         let own = self.client_infos.iter().find(|info| info.client.get() == 0);
         own.map_or(Version::Unreported, Version::of)
     }
 
     /// A client's version.
-    pub(super) fn client_version(&self, client: &ClientStatusRecord) -> Version {
+    pub(crate) fn client_version(&self, client: &ClientStatusRecord) -> Version {
         self.client_info(client).map_or(Version::Unknown, Version::of)
     }
 
     /// The information that a client has reported.
-    pub(super) fn client_info(&self, client: &ClientStatusRecord) -> Option<&ClientInfo> {
+    pub(crate) fn client_info(&self, client: &ClientStatusRecord) -> Option<&ClientInfo> {
         self.client_infos.iter().find(|info| info.client == client.client)
     }
 
     /// The name of a client's host.
-    pub(super) fn host(&self, client: &ClientStatusRecord) -> String {
+    pub(crate) fn host(&self, client: &ClientStatusRecord) -> String {
         let name =
             self.client_info(client).map(|info| plain(info.host())).filter(|name| !name.is_empty());
         name.unwrap_or_else(|| match self.here.contains(&HostId(client.host_id)) {
@@ -47,7 +47,7 @@ impl Names {
     }
 
     /// A client's ID, host and mount point.
-    pub(super) fn client(&self, client: &ClientStatusRecord) -> String {
+    pub(crate) fn client(&self, client: &ClientStatusRecord) -> String {
         let at = self.client_info(client).map(|info| plain(info.at())).filter(|at| !at.is_empty());
         let at = at.map_or(String::new(), |at| format!(":{at}"));
         format!("client {} on {}{at}", client.client, self.host(client))
@@ -55,7 +55,7 @@ impl Names {
 }
 
 /// A client's ID, with its host and mount point if the leader's status lists it.
-pub(in crate::cli) fn client_by_id(status: Option<&LeaderStatus>, id: ClientId) -> String {
+pub(crate) fn client_by_id(status: Option<&LeaderStatus>, id: ClientId) -> String {
     let named = status.and_then(|status| {
         let client = status.clients.iter().find(|client| client.client.get() == id.0)?;
         Some(Names { client_infos: status.client_infos.clone(), ..Names::default() }.client(client))
@@ -64,12 +64,12 @@ pub(in crate::cli) fn client_by_id(status: Option<&LeaderStatus>, id: ClientId) 
 }
 
 /// Converts untrusted bytes to text that is safe for a terminal.
-pub(in crate::cli) fn plain(bytes: &[u8]) -> String {
+pub(crate) fn plain(bytes: &[u8]) -> String {
     outrider_hosted::sys::escape::plain(String::from_utf8_lossy(bytes))
 }
 
 /// Formats a duration.
-pub(in crate::cli) fn duration(time: Duration) -> String {
+pub(crate) fn duration(time: Duration) -> String {
     let seconds = time.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86400);
     match (days, hours, minutes, seconds) {

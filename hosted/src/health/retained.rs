@@ -3,7 +3,6 @@
 //! The leader reports how long it waits for each client. The files are read from the device.
 
 use super::names::duration;
-use crate::cli::output::{heading, table};
 use crate::failure::Failure;
 use crate::volume::declarations::{self, Declarations};
 use crate::volume::reader::Volume;
@@ -13,8 +12,8 @@ use std::time::Duration;
 
 /// The files that are retained for one client.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Retained {
-    pub(super) client: u64,
+pub(crate) struct Retained {
+    pub(crate) client: u64,
     /// The first and last inode of each range.
     inodes: Vec<[u64; 2]>,
     /// The time until they are released without a fence; `None` if they never are.
@@ -23,7 +22,7 @@ pub(super) struct Retained {
 
 impl Retained {
     /// The retained files of these clients.
-    pub(super) fn read(
+    pub(crate) fn read(
         volume: &Volume,
         clients: &[ClientStatusRecord],
     ) -> Result<Vec<Retained>, Failure> {
@@ -45,7 +44,7 @@ impl Retained {
     }
 
     /// A sentence that follows the remedy for an unfenced client.
-    pub(super) fn consequence(&self) -> String {
+    pub(crate) fn consequence(&self) -> String {
         let limit = match self.left() {
             Some(left) => format!("for at most {left}"),
             None => "because the device has no I/O timeout".to_owned(),
@@ -57,35 +56,27 @@ impl Retained {
         self.left_ms.map(|ms| duration(Duration::from_millis(ms.into())))
     }
 
-    pub(super) fn value(&self) -> Value {
-        json!({ "client": self.client, "inodes": self.inodes, "left_ms": self.left_ms })
-    }
-}
-
-/// Appends a table of the retained files, if there are any.
-pub(super) fn show(text: &mut String, all: &[Retained]) {
-    if all.is_empty() {
-        return;
-    }
-    let mut rows = vec![heading(["WRITES WAIT FOR", "AT MOST", "INODES"])];
-    for retained in all {
+    /// The client, the time limit and the inodes, for a table.
+    pub(crate) fn cells(&self) -> Vec<String> {
         let range = |[first, last]: &[u64; 2]| match first == last {
             true => first.to_string(),
             false => format!("{first}-{last}"),
         };
-        rows.push(vec![
-            format!("client {}", retained.client),
-            retained.left().unwrap_or_else(|| "until fenced".to_owned()),
-            retained.inodes.iter().map(range).collect::<Vec<_>>().join(" "),
-        ]);
+        vec![
+            format!("client {}", self.client),
+            self.left().unwrap_or_else(|| "until fenced".to_owned()),
+            self.inodes.iter().map(range).collect::<Vec<_>>().join(" "),
+        ]
     }
-    text.push('\n');
-    table(text, &rows);
+
+    pub(crate) fn value(&self) -> Value {
+        json!({ "client": self.client, "inodes": self.inodes, "left_ms": self.left_ms })
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Retained, show};
+    use super::Retained;
     use outrider_core::format::wire::message::ClientStatusRecord;
     use zerocopy::FromZeros;
 
@@ -102,8 +93,6 @@ mod tests {
         assert!(all[0].consequence().ends_with("for at most 43 s"), "{}", all[0].consequence());
         assert!(all[1].consequence().ends_with("has no I/O timeout"));
         assert!(all[1].value()["left_ms"].is_null());
-        let mut text = String::new();
-        show(&mut text, &all);
-        assert!(text.contains("until fenced") && text.contains("7 9-12"), "{text}");
+        assert_eq!(all[1].cells(), ["client 3", "until fenced", "7 9-12"]);
     }
 }

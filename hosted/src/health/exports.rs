@@ -1,14 +1,34 @@
 //! The problems of this host's exported disks.
 
 use super::names::{duration, plain};
+use super::observations::Observations;
+use crate::admin::local_mounts::{LocalMount, MountHealth};
 use serde_json::Value;
 use std::time::Duration;
 
 /// How long a failed request is reported.
 const RECENT: Duration = Duration::from_secs(600);
 
+/// The failing exports; or their mounts, if the exports were not listed.
+pub(super) fn failing(observations: &Observations<'_>) -> Vec<String> {
+    let Observations { exports, mounts_here, clock_ms, .. } = *observations;
+    if !exports.is_empty() {
+        return exports.iter().filter_map(|export| problem(export, clock_ms)).collect();
+    }
+    let describe = |LocalMount { at, health }: &LocalMount| {
+        matches!(health, MountHealth::Responsive { failed_exports: 1.., .. }).then(|| {
+            format!(
+                "the mount at {} has an export that is lost, blocked or without space; see \
+                 `outrider export list` and the mount's log",
+                at.display()
+            )
+        })
+    };
+    mounts_here.iter().filter_map(describe).collect()
+}
+
 /// What is wrong with a reported export at this time, with the remedy.
-pub(super) fn problem(export: &Value, clock_ms: u64) -> Option<String> {
+fn problem(export: &Value, clock_ms: u64) -> Option<String> {
     let what = match (export["state"].as_str()?, export["reason"].as_str()) {
         (state @ ("lost" | "blocked"), Some(reason)) => format!("is {state}: {reason}"),
         ("lost", None) => "is lost; stop its guest, and add the export again".to_owned(),

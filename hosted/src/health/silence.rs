@@ -16,12 +16,12 @@ fn show_ms(ms: u32) -> String {
 }
 
 /// The time until a silent client is evicted, if another waits for it.
-pub(super) fn evictable_in(answer: &LeaderStatus, client: &ClientStatusRecord) -> String {
+pub(crate) fn evictable_in(answer: &LeaderStatus, client: &ClientStatusRecord) -> String {
     show_ms(answer.evictable_in_ms(client))
 }
 
 /// What becomes of a silent client, after its name.
-pub(super) fn outlook(answer: &LeaderStatus, client: &ClientStatusRecord) -> String {
+pub(crate) fn outlook(answer: &LeaderStatus, client: &ClientStatusRecord) -> String {
     let (left, earliest) = (client.awaited_ms.get(), answer.evictable_in_ms(client));
     match answer.silent_ms(client).filter(|_| answer.is_courtesy(client)) {
         Some(silent) => format!(
@@ -41,7 +41,7 @@ pub(super) fn outlook(answer: &LeaderStatus, client: &ClientStatusRecord) -> Str
 }
 
 /// Reports a freeze.
-pub(super) fn frozen(device: &str, health: &Health) -> Option<String> {
+pub(crate) fn frozen(device: &str, health: &Health) -> Option<String> {
     (health.frozen_ms > 0).then(|| {
         format!(
             "the volume is frozen, so writers wait for at most {}; `outrider thaw {device}` ends \
@@ -52,14 +52,14 @@ pub(super) fn frozen(device: &str, health: &Health) -> Option<String> {
 }
 
 /// Reports a leader whose link is down.
-pub(super) fn link_down(health: &Health) -> Option<String> {
+pub(crate) fn link_down(health: &Health) -> Option<String> {
     let text = "the leader's network link is down, so other hosts cannot reach it; check its cable \
                 and its switch port";
     health.is_link_down.then(|| text.to_owned())
 }
 
 /// Reports a recent eviction.
-pub(super) fn recent_eviction(health: &Health) -> Option<String> {
+pub(crate) fn recent_eviction(health: &Health) -> Option<String> {
     let last = health.last_eviction.filter(|last| last.age_ms < RECENT_MS)?;
     Some(format!(
         "client {} was evicted {} ago: {}. Its unsynced changes are lost; check the programs on \
@@ -71,7 +71,7 @@ pub(super) fn recent_eviction(health: &Health) -> Option<String> {
 }
 
 /// Reports the servers that write to the device and accept no connection from this host.
-pub(super) fn unreachable(voters: &[ServerSlot], slots: &[Slot]) -> Vec<String> {
+pub(crate) fn unreachable(voters: &[ServerSlot], slots: &[Slot]) -> Vec<String> {
     let describe = |voter: &ServerSlot| {
         format!(
             "the server of slot {} ({}) is running, but unreachable from this host; check the \
@@ -83,7 +83,7 @@ pub(super) fn unreachable(voters: &[ServerSlot], slots: &[Slot]) -> Vec<String> 
 }
 
 /// The leader's health as JSON.
-pub(super) fn value(health: &Health) -> Value {
+pub(crate) fn value(health: &Health) -> Value {
     let last = health.last_eviction.map(|last| {
         json!({ "client": last.client.0, "age_ms": last.age_ms, "cause": last.cause.name() })
     });

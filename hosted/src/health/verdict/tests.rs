@@ -1,10 +1,11 @@
 //! Verdicts for healthy and unhealthy volumes.
 
-use super::{Observations, State, evaluate, why_no_leader};
+use super::{Observations, State, evaluate};
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
-use crate::cli::status::names::Names;
+use crate::health::names::Names;
+use crate::health::servers::why_no_leader;
 use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
@@ -101,6 +102,8 @@ fn verdict(
         voters,
         mounts_here,
         exports: &[],
+        mounts_missing: &[],
+        has_snapshots: false,
         slowest_read,
         names,
         clock_ms,
@@ -191,6 +194,8 @@ fn broken_local_mounts_are_reported() {
             voters: &voters,
             mounts_here,
             exports: &[],
+            mounts_missing: &[],
+            has_snapshots: false,
             slowest_read: Duration::ZERO,
             names,
             clock_ms: NOON,
@@ -339,7 +344,7 @@ fn lost_and_recoverable_blocks_have_different_remedies() {
 fn waiter_for_offline_data_is_reported_after_a_minute() {
     let reason = |data_wait_ms| {
         let status = Status { data_waiters: 2, data_wait_ms, ..answer().status };
-        super::data_waits(&LeaderStatus { status, ..answer() })
+        crate::health::clients::data_waits(&LeaderStatus { status, ..answer() })
     };
     assert_eq!(reason(59_999), None);
     assert!(reason(60_000).unwrap().starts_with("2 requests wait for offline data"));

@@ -1,7 +1,9 @@
 //! Bad blocks and the last scrub in the status: as problems with remedies, as text and as JSON.
 
 use super::names::duration;
+use super::observations::Observations;
 use crate::admin::bad_blocks::BadBlockList;
+use crate::admin::leader_status::LeaderStatus;
 use crate::volume::device::corruption_name;
 use crate::volume::reader::Volume;
 use outrider_api::plural::plural;
@@ -14,6 +16,9 @@ use std::time::{Duration, Instant};
 
 /// Time for reading the trees when there is no leader.
 const TREES_TIMEOUT: Duration = Duration::from_secs(2);
+/// A monthly scrub is overdue after this time, which allows for its random delay and its duration.
+const OVERDUE_DAYS: u64 = 45;
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 
 fn repair(device: &str) -> String {
     format!("unmount the volume everywhere, stop its servers and run `outrider repair {device}`")
@@ -28,12 +33,13 @@ fn first_of(blocks: &[&BadBlock]) -> Option<String> {
     })
 }
 
-/// The problems in the leader's list, worst first.
-pub(super) fn problems(device: &str, list: &BadBlockList) -> Vec<String> {
-    let (healing, lost): (Vec<_>, Vec<_>) = list.blocks.iter().partition(|bad| bad.is_recovered);
+/// The lost blocks in the leader's list, or the errors of the last scrub.
+pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+    let (device, Some(list)) = (observations.device, &answer.bad_blocks) else { return Vec::new() };
+    let lost = list.blocks.iter().filter(|bad| !bad.is_recovered);
     let is_awaited =
         |bad: &&BadBlock| (bad.kind, bad.cause) == (Magic::JournalEntry, Cause::Unreadable);
-    let (awaited, lost): (Vec<_>, Vec<_>) = lost.into_iter().partition(is_awaited);
+    let (awaited, lost): (Vec<_>, Vec<_>) = lost.partition(is_awaited);
     let mut problems = Vec::new();
     if let Some(blocks) = first_of(&awaited) {
         problems.push(format!(
@@ -48,28 +54,57 @@ pub(super) fn problems(device: &str, list: &BadBlockList) -> Vec<String> {
         };
         problems.push(format!("{blocks}. {effect}; {}", repair(device)));
     } else if let errors @ 1.. = list.summary.scrub_findings.get() {
+        // The leader knows only their number.
+        let remedy = match observations.has_snapshots {
+            true => format!(
+                "follow its advice: errors in snapshots need only `outrider snapshot delete`. Then \
+                 run `outrider scrub {device}`, which clears this"
+            ),
+            false => repair(device),
+        };
         problems.push(format!(
-            "the last scrub found {}, which `outrider check {device}` lists; {}",
+            "the last scrub found {}, which `outrider check {device}` lists; {remedy}",
             plural(errors, "error"),
-            repair(device)
-        ));
-    }
-    if let Some(blocks) = first_of(&healing) {
-        problems.push(format!(
-            "{blocks}. Nothing is lost, and the leader is rewriting the contents; check the \
-             device's health"
-        ));
-    }
-    if list.summary.overflow.get() > 0 && !list.blocks.is_empty() {
-        problems.push(format!(
-            "the leader had no room for more bad blocks; `outrider check {device}` lists all"
         ));
     }
     problems
 }
 
+/// The recoverable blocks in the leader's list.
+pub(super) fn healing(answer: &LeaderStatus) -> Option<String> {
+    let listed = answer.bad_blocks.as_ref()?.blocks.iter();
+    let blocks = first_of(&listed.filter(|bad| bad.is_recovered).collect::<Vec<_>>())?;
+    Some(format!(
+        "{blocks}. Nothing is lost, and the leader is rewriting the contents; check the device's \
+         health"
+    ))
+}
+
+/// Reports that the leader's list is incomplete.
+pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
+    let list = answer.bad_blocks.as_ref()?;
+    (list.summary.overflow.get() > 0 && !list.blocks.is_empty()).then(|| {
+        format!("the leader had no room for more bad blocks; `outrider check {device}` lists all")
+    })
+}
+
+/// Reports an overdue scrub. A leader may not know of those before its term, so only the time
+/// within that counts.
+pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0);
+    let age_ms = observations.clock_ms.saturating_sub(last_ms).min(answer.status.leading_ms);
+    let days = age_ms / DAY_MS;
+    (days >= OVERDUE_DAYS).then(|| {
+        format!(
+            "no scrub has finished for at least {days} days; run `outrider scrub {}`, and check \
+             `systemctl status outrider-scrub.timer`",
+            observations.device
+        )
+    })
+}
+
 /// What keeps any server from serving, as far as the root and the trees show it in time.
-pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
+pub(crate) fn unservable(device: &str, volume: &Volume) -> Option<String> {
     let began = Instant::now();
     let root = match volume.confirmed_root() {
         Ok(root) => root,
@@ -102,7 +137,7 @@ pub(super) fn unservable(device: &str, volume: &Volume) -> Option<String> {
 }
 
 /// All listed blocks if there are several, and the last scrub. `list` is `None` for an old leader.
-pub(super) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
+pub(crate) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
     let Some(list) = list else {
         return "\nBad blocks and last scrub: unknown to this version of the leader.\n".to_owned();
     };
@@ -124,7 +159,7 @@ pub(super) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
 }
 
 /// The list as JSON.
-pub(super) fn value(list: &BadBlockList) -> Value {
+pub(crate) fn value(list: &BadBlockList) -> Value {
     let summary = &list.summary;
     let scrub = |ms| json!({ "finished_ms": ms, "errors": summary.scrub_findings.get() });
     json!({

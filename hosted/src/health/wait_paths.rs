@@ -20,10 +20,10 @@ const BUDGET: Duration = Duration::from_secs(1);
 
 /// The known paths, by waiting client and lock.
 #[derive(Debug, Clone, Default)]
-pub(super) struct WaitPaths(BTreeMap<(u64, KeyBytes), String>);
+pub(crate) struct WaitPaths(BTreeMap<(u64, KeyBytes), String>);
 
 impl WaitPaths {
-    pub(super) fn query(
+    pub(crate) fn query(
         device: &Path,
         volume: &Super,
         leader: &VerifiedLeader,
@@ -50,12 +50,12 @@ impl WaitPaths {
         WaitPaths(named.collect())
     }
 
-    pub(super) fn path(&self, wait: &LockWaitRecord) -> Option<&String> {
+    pub(crate) fn path(&self, wait: &LockWaitRecord) -> Option<&String> {
         self.0.get(&(wait.waiter.get(), wait.name))
     }
 
     /// The path, or else what the lock covers.
-    pub(super) fn text(&self, wait: &LockWaitRecord) -> String {
+    pub(crate) fn text(&self, wait: &LockWaitRecord) -> String {
         let key = Key::from(wait.name);
         let lock = || LockName::parse(&key).map_or_else(|_| key.to_string(), describe);
         self.path(wait).map_or_else(lock, plain)

@@ -6,7 +6,7 @@ use outrider_core::format::wire::message::{ClientInfo, Program};
 
 /// The version of a node's program, as far as it is known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Version {
+pub(crate) enum Version {
     /// The node has reported its program.
     Reported(Program),
     /// The node has responded without a version, so it runs version 0.1.
@@ -17,12 +17,12 @@ pub(super) enum Version {
 
 impl Version {
     /// The version of the node that sent this information.
-    pub(super) fn of(info: &ClientInfo) -> Version {
+    pub(crate) fn of(info: &ClientInfo) -> Version {
         info.program().map_or(Version::Unreported, Version::Reported)
     }
 
     /// The version number, if it is known.
-    pub(super) fn number(self) -> Option<String> {
+    pub(crate) fn number(self) -> Option<String> {
         match self {
             Version::Reported(Program { version: [major, minor, patch], .. }) => {
                 Some(format!("{major}.{minor}.{patch}"))
@@ -33,7 +33,7 @@ impl Version {
     }
 
     /// The names of the supported features, if known. They vary between builds of version 0.1.
-    pub(super) fn features(self) -> Option<Vec<String>> {
+    pub(crate) fn features(self) -> Option<Vec<String>> {
         match self {
             Version::Reported(program) => Some(features::names(program.incompat)),
             Version::Unreported | Version::Unknown => None,
@@ -41,7 +41,7 @@ impl Version {
     }
 
     /// The VERSION and FEATURES cells of a table row. `all` stands for those of this program.
-    pub(super) fn cells(self) -> [String; 2] {
+    pub(crate) fn cells(self) -> [String; 2] {
         let features = match self {
             Version::Reported(Program { incompat: INCOMPAT_KNOWN, .. }) => Some("all".to_owned()),
             Version::Reported(program) => Some(features::summary(program.incompat)),

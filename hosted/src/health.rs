@@ -1,0 +1,27 @@
+//! A volume's health: one list of conditions for `status`, `doctor`, the gauge and the alerts.
+//!
+//! ```text
+//! Observations --> CONDITIONS --> Verdict --> status, doctor, outrider_condition
+//!                      +--------------------> alerts.yaml, conditions.md
+//! ```
+//!
+//! To add a condition, write a function that describes its cases, add an entry to
+//! [`conditions::CONDITIONS`], and run `OUTRIDER_BLESS=1 cargo test --bin outrider health`.
+
+#[cfg(test)]
+mod alerts;
+pub(crate) mod bad_blocks;
+mod clients;
+pub(crate) mod conditions;
+mod exports;
+pub(crate) mod fstab;
+mod mounts;
+pub(crate) mod names;
+pub(crate) mod observations;
+pub(crate) mod retained;
+pub(crate) mod servers;
+pub(crate) mod silence;
+mod space;
+pub(crate) mod verdict;
+pub(crate) mod version;
+pub(crate) mod wait_paths;

@@ -1,0 +1,162 @@
+//! The problems of clients, as the leader sees them.
+
+use super::names::duration;
+use super::observations::Observations;
+use super::silence;
+use crate::admin::leader_status::LeaderStatus;
+use crate::size;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::wire::message::{ClientLifecycle, ClientStatusRecord, LockWaitRecord};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// A lock wait of this length is reported.
+const LONG_WAIT: Duration = Duration::from_secs(5);
+/// A wait for offline data of this length is reported.
+const LONG_DATA_WAIT: Duration = Duration::from_secs(60);
+/// Clock skew of this size is reported.
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
+
+fn millis(ms: u32) -> Duration {
+    Duration::from_millis(ms.into())
+}
+
+/// Whether lock requests wait for this client's report. For a courtesy client they do not: the
+/// first one evicts it.
+fn delays_recovery(answer: &LeaderStatus, client: &ClientStatusRecord) -> bool {
+    client.flags & ClientStatusRecord::RECOVERING != 0 && !answer.is_courtesy(client)
+}
+
+/// The clients whose locks a new leader must recover before it grants any.
+pub(super) fn recovery(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let awaited = answer.clients.iter();
+    let mut awaited = awaited.filter(|at| delays_recovery(answer, at));
+    let first = awaited.next()?;
+    let more = match awaited.count() {
+        0 => String::new(),
+        more => format!(" and {more} more"),
+    };
+    let until = match first.awaited_ms.get() {
+        0 => "this should finish shortly".to_owned(),
+        _ => format!("it {}", silence::outlook(answer, first)),
+    };
+    let name = observations.names.client(first);
+    Some(format!("the new leader is waiting to recover the locks of {name}{more}: {until}"))
+}
+
+/// Clients that have blocked other clients' lock requests for a long time.
+pub(super) fn waits(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+    let mut blocked: BTreeMap<u64, (usize, u32, bool)> = BTreeMap::new();
+    for wait in &answer.waits {
+        if millis(wait.waits_ms.get()) >= LONG_WAIT && wait.holder.get() > 0 {
+            let (count, longest, is_evicted) = blocked.entry(wait.holder.get()).or_default();
+            *count += 1;
+            *longest = (*longest).max(wait.waits_ms.get());
+            *is_evicted |= wait.flags & LockWaitRecord::HOLDER_EVICTED != 0;
+        }
+    }
+    let describe = |(holder, (count, longest, is_evicted)): (u64, (usize, u32, bool))| {
+        let client = answer.clients.iter().find(|client| client.client.get() == holder);
+        let name =
+            client.map_or(format!("client {holder}"), |client| observations.names.client(client));
+        let what = match count {
+            1 => "1 request".to_owned(),
+            many => format!("{many} requests"),
+        };
+        let remedy = match client {
+            _ if is_evicted => {
+                "it is evicted, and keeps its write locks until it is fenced".to_owned()
+            }
+            Some(client) if client.is_connected() => {
+                "check the load on its host, or unmount it there".to_owned()
+            }
+            Some(client) => {
+                let left = silence::evictable_in(answer, client);
+                format!("it is unresponsive and will be evicted in {left}; is its host up?")
+            }
+            None => "it is unresponsive and will be evicted".to_owned(),
+        };
+        format!(
+            "{name} blocks {what} of other clients, the oldest for {}: {remedy}",
+            duration(millis(longest))
+        )
+    };
+    blocked.into_iter().map(describe).collect()
+}
+
+/// Reports that offline data is not being staged.
+pub(super) fn data_waits(answer: &LeaderStatus) -> Option<String> {
+    let (count, longest) = (answer.status.data_waiters, millis(answer.status.data_wait_ms));
+    let what =
+        if count == 1 { "1 request waits".to_owned() } else { format!("{count} requests wait") };
+    (longest >= LONG_DATA_WAIT).then(|| {
+        format!(
+            "{what} for offline data, the oldest for {}: check that the archiver runs and reaches \
+             its target; outrider data-waiting lists the files",
+            duration(longest)
+        )
+    })
+}
+
+/// Unresponsive clients.
+pub(super) fn unresponsive(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+    let is_unresponsive = |client: &&ClientStatusRecord| {
+        client.standing == ClientLifecycle::Mounted as u8
+            && !client.is_connected()
+            && !delays_recovery(answer, client)
+    };
+    let describe = |client: &ClientStatusRecord| {
+        let name = observations.names.client(client);
+        format!("{name} {}; is its host up?", silence::outlook(answer, client))
+    };
+    answer.clients.iter().filter(is_unresponsive).map(describe).collect()
+}
+
+/// Evicted clients that are not fenced.
+pub(super) fn evicted(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+    let retained = |client: &ClientStatusRecord| {
+        observations.retained.iter().find(|files| files.client == client.client.get())
+    };
+    let is_awaited = |client: &&ClientStatusRecord| {
+        client.is_evicted() && (client.blocks_quarantined.get() > 0 || retained(client).is_some())
+    };
+    let describe = |client: &ClientStatusRecord| {
+        let name = observations.names.client(client);
+        let bytes = client.blocks_quarantined.get().saturating_mul(BLOCK_BYTES as u64);
+        let (bytes, device, number) = (size::show(bytes), observations.device, client.client);
+        let failed = match client.fences_failed.get() {
+            0 => String::new(),
+            1 => ". The fencing program has failed once".to_owned(),
+            times => format!(". The fencing program has failed {times} times"),
+        };
+        let writes = retained(client).map_or(String::new(), |it| format!(". {}", it.consequence()));
+        format!(
+            "{name} is evicted but not fenced; {bytes} quarantined. Reboot its host, or power it \
+             off and run `outrider fenced {device} {number}`{writes}{failed}"
+        )
+    };
+    answer.clients.iter().filter(is_awaited).map(describe).collect()
+}
+
+/// Hosts whose clocks differ from this host's.
+pub(super) fn clocks(observations: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
+    let mut named = Vec::new();
+    for client in &answer.clients {
+        let Some(clock) = observations.names.client_info(client).map(|info| info.clock_ms.get())
+        else {
+            continue;
+        };
+        let apart = Duration::from_millis(clock.abs_diff(observations.clock_ms));
+        if clock > 0 && apart >= CLOCK_SKEW_MAX {
+            let (host, apart) = (observations.names.host(client), duration(apart));
+            let order = if clock < observations.clock_ms { "behind" } else { "ahead of" };
+            named.push(format!(
+                "the clock of {host} is {apart} {order} this host's, so file times will be wrong; \
+                 synchronize both with NTP"
+            ));
+        }
+    }
+    // A host can have several mounts.
+    named.dedup();
+    named
+}

@@ -1,0 +1,284 @@
+//! The list of all conditions that need an operator.
+//!
+//! # Invariants
+//!
+//! * A `name` never changes: programs and alerts depend on it.
+//! * Each text of a `check` names its subject and the remedy.
+//! * A condition that clears by itself within seconds is not reported.
+//! * A `check` only reads the observations, so it never waits.
+
+use super::observations::Observations;
+use super::{bad_blocks, clients, exports, mounts, servers, silence, space};
+use crate::admin::leader_status::LeaderStatus;
+use crate::volume::closed;
+use Check::{Always, WithLeader};
+
+/// The effect of a condition on the verdict, worst first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Severity {
+    Down,
+    Degraded,
+    /// The volume stays healthy.
+    Advice,
+}
+
+impl Severity {
+    /// The name in JSON and in labels.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Severity::Down => "down",
+            Severity::Degraded => "degraded",
+            Severity::Advice => "advice",
+        }
+    }
+}
+
+/// The alert that reports a condition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Alert {
+    /// A generated one, which fires when the gauge has been set for this many minutes.
+    AfterMinutes(u32),
+    /// This one of docs/operating.md. It needs no gauge, which older exporters and the server image
+    /// lack.
+    Basic(&'static str),
+}
+
+/// A function that describes each case of a condition.
+#[derive(Debug, Clone, Copy)]
+enum Check {
+    Always(fn(&Observations<'_>) -> Vec<String>),
+    WithLeader(fn(&Observations<'_>, &LeaderStatus) -> Vec<String>),
+}
+
+/// Something that can be wrong with a volume.
+#[derive(Debug)]
+#[cfg_attr(not(test), expect(dead_code, reason = "a test generates the alerts and the manual"))]
+pub(crate) struct Condition {
+    pub(crate) name: &'static str,
+    pub(crate) severity: Severity,
+    pub(super) summary: &'static str,
+    /// What to do in general.
+    pub(super) remedy: &'static str,
+    pub(super) alert: Alert,
+    check: Check,
+}
+
+impl Condition {
+    /// The text of each case; `None` if it is not checked, for lack of a leader.
+    pub(crate) fn cases(&self, seen: &Observations<'_>) -> Option<Vec<String>> {
+        match self.check {
+            Always(check) => Some(check(seen)),
+            WithLeader(check) => seen.leader.ok().map(|leader| check(seen, leader)),
+        }
+    }
+}
+
+/// All conditions, in the order in which they are reported.
+pub(crate) const CONDITIONS: &[Condition] = &[
+    Condition {
+        name: "no-leader",
+        severity: Severity::Down,
+        summary: "No leader responds.",
+        remedy: "Start a server, or see the log of one that is running.",
+        alert: Alert::Basic("OutriderDown"),
+        check: Always(servers::no_leader),
+    },
+    Condition {
+        name: "lock-recovery",
+        severity: Severity::Down,
+        summary: "A new leader waits for the locks of a client.",
+        remedy: "Check the host of that client, or wait for its eviction.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|seen, leader| Vec::from_iter(clients::recovery(seen, leader))),
+    },
+    Condition {
+        name: "quorum-block-corrupt",
+        severity: Severity::Down,
+        summary: "A quorum block is corrupt, so no change becomes durable.",
+        remedy: "Start the one server of that slot with `--fenced any`.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|seen, _| servers::corrupt(seen)),
+    },
+    Condition {
+        name: "closed",
+        severity: Severity::Degraded,
+        summary: "The volume is closed, so mounts serve only root.",
+        remedy: "Restore all files, and run `outrider tune --reopen`.",
+        alert: Alert::AfterMinutes(15),
+        check: Always(|seen| Vec::from_iter(seen.is_closed.then(|| closed::notice(seen.device)))),
+    },
+    Condition {
+        name: "metadata-lost",
+        severity: Severity::Degraded,
+        summary: "A metadata block is lost, or the last scrub found errors.",
+        remedy: "Follow the advice of `outrider check`, and scrub again.",
+        alert: Alert::Basic("OutriderNeedsRepair"),
+        check: WithLeader(bad_blocks::lost),
+    },
+    Condition {
+        name: "metadata-healing",
+        severity: Severity::Degraded,
+        summary: "The leader is rewriting a bad metadata block.",
+        remedy: "Check the health of the device.",
+        alert: Alert::Basic("OutriderBadBlockNotHealed"),
+        check: WithLeader(|_, leader| Vec::from_iter(bad_blocks::healing(leader))),
+    },
+    Condition {
+        name: "bad-blocks-unlisted",
+        severity: Severity::Degraded,
+        summary: "There are more bad metadata blocks than the leader can list.",
+        remedy: "Run `outrider check`, and check the health of the device.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::unlisted(seen.device, leader))),
+    },
+    Condition {
+        name: "full",
+        severity: Severity::Degraded,
+        summary: "Less than 1 MiB is free.",
+        remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|_, leader| Vec::from_iter(space::full(leader))),
+    },
+    Condition {
+        name: "mount-broken",
+        severity: Severity::Degraded,
+        summary: "A mount on this host is dead, hung or evicted, or has lost open files.",
+        remedy: "Mount it again, or restart the programs that have lost files.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|seen, _| mounts::broken(seen)),
+    },
+    Condition {
+        name: "mount-missing",
+        severity: Severity::Degraded,
+        summary: "A mount in the fstab of this host is absent.",
+        remedy: "Mount it, or mark it `noauto`.",
+        alert: Alert::AfterMinutes(5),
+        check: Always(mounts::missing),
+    },
+    Condition {
+        name: "export-failing",
+        severity: Severity::Degraded,
+        summary: "An export on this host cannot serve, or failed a request within 10 minutes.",
+        remedy: "See `outrider export list`, and check the guest.",
+        alert: Alert::Basic("OutriderExportStalled"),
+        check: WithLeader(|seen, _| exports::failing(seen)),
+    },
+    Condition {
+        name: "frozen",
+        severity: Severity::Degraded,
+        summary: "The volume is frozen, so writers wait.",
+        remedy: "Run `outrider thaw`.",
+        alert: Alert::AfterMinutes(5),
+        check: WithLeader(|seen, leader| {
+            Vec::from_iter(leader.health.and_then(|it| silence::frozen(seen.device, &it)))
+        }),
+    },
+    Condition {
+        name: "link-down",
+        severity: Severity::Degraded,
+        summary: "The network link of the leader is down.",
+        remedy: "Check its cable and its switch port.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|_, leader| {
+            Vec::from_iter(leader.health.as_ref().and_then(silence::link_down))
+        }),
+    },
+    Condition {
+        name: "lock-wait",
+        severity: Severity::Degraded,
+        summary: "A client has blocked the lock request of another for 5 s.",
+        remedy: "Check the host of that client, or unmount it there.",
+        alert: Alert::Basic("OutriderRequestsWait"),
+        check: WithLeader(clients::waits),
+    },
+    Condition {
+        name: "offline-data-wait",
+        severity: Severity::Degraded,
+        summary: "A request has waited a minute for offline data.",
+        remedy: "Check that the archiver runs and reaches its target.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(|_, leader| Vec::from_iter(clients::data_waits(leader))),
+    },
+    Condition {
+        name: "client-unresponsive",
+        severity: Severity::Degraded,
+        summary: "A client does not respond to the leader.",
+        remedy: "Check that its host is up and reaches the leader.",
+        alert: Alert::Basic("OutriderNodeUnreachable"),
+        check: WithLeader(clients::unresponsive),
+    },
+    Condition {
+        name: "client-unfenced",
+        severity: Severity::Degraded,
+        summary: "A client is evicted, but not fenced.",
+        remedy: "Reboot its host, or power it off and run `outrider fenced`.",
+        alert: Alert::Basic("OutriderClientEvicted"),
+        check: WithLeader(clients::evicted),
+    },
+    Condition {
+        name: "snapshots-blocked",
+        severity: Severity::Degraded,
+        summary: "The list of snapshots is unreadable, or a deletion waits for a client.",
+        remedy: "Run `outrider check`, or check the host of that client.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(|seen, leader| Vec::from_iter(space::snapshots(seen, leader))),
+    },
+    Condition {
+        name: "server-down",
+        severity: Severity::Degraded,
+        summary: "A server has stopped without a clean shutdown.",
+        remedy: "Start it again.",
+        alert: Alert::AfterMinutes(5),
+        check: WithLeader(|seen, _| servers::missing(seen)),
+    },
+    Condition {
+        name: "server-unreachable",
+        severity: Severity::Degraded,
+        summary: "A running standby accepts no connection from this host.",
+        remedy: "Check the network and the firewall.",
+        alert: Alert::Basic("OutriderNodeUnreachable"),
+        check: WithLeader(|seen, _| silence::unreachable(seen.voters, seen.unreachable)),
+    },
+    Condition {
+        name: "recent-eviction",
+        severity: Severity::Degraded,
+        summary: "A client was evicted within the last minute.",
+        remedy: "Check the programs on its host, which have lost their unsynced changes.",
+        alert: Alert::Basic("OutriderEviction"),
+        check: WithLeader(|_, leader| {
+            Vec::from_iter(leader.health.as_ref().and_then(silence::recent_eviction))
+        }),
+    },
+    Condition {
+        name: "slow-device",
+        severity: Severity::Degraded,
+        summary: "Reading one block took 0.5 s on this host.",
+        remedy: "Check the device and the path to it.",
+        alert: Alert::AfterMinutes(5),
+        check: WithLeader(|seen, _| Vec::from_iter(servers::slow(seen))),
+    },
+    Condition {
+        name: "nearly-full",
+        severity: Severity::Degraded,
+        summary: "At least 95% of the volume is used.",
+        remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`.",
+        alert: Alert::Basic("OutriderNearlyFull"),
+        check: WithLeader(|_, leader| Vec::from_iter(space::nearly_full(leader))),
+    },
+    Condition {
+        name: "clock-skew",
+        severity: Severity::Degraded,
+        summary: "The clock of a client is 5 s off that of this host.",
+        remedy: "Synchronize the clocks with NTP.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(clients::clocks),
+    },
+    Condition {
+        name: "scrub-overdue",
+        severity: Severity::Advice,
+        summary: "No scrub has finished for 45 days.",
+        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`.",
+        alert: Alert::AfterMinutes(60),
+        check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::overdue(seen, leader))),
+    },
+];

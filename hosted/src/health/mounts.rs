@@ -1,0 +1,51 @@
+//! The problems of this host's mounts.
+
+use super::observations::Observations;
+use crate::admin::local_mounts::{LocalMount, MountHealth};
+use std::path::PathBuf;
+
+/// Local mounts that are dead, evicted or hung, or have lost files.
+pub(super) fn broken(observations: &Observations<'_>) -> Vec<String> {
+    let describe = |mount: &LocalMount| {
+        let at = mount.at.display();
+        Some(match &mount.health {
+            MountHealth::Responsive { lost: 0, .. } => return None,
+            MountHealth::Responsive { lost, .. } => format!(
+                "the mount at {at} was evicted, and {} with EIO until closed; restart the \
+                 programs that were writing or held locks, which `fuser -vm {at}` lists",
+                match lost {
+                    1 => "1 open file there fails".to_owned(),
+                    _ => format!("{lost} open files there fail"),
+                }
+            ),
+            MountHealth::Dead => format!(
+                "the mount at {at} is dead; remove it with `umount -l {at}` and mount it again"
+            ),
+            MountHealth::Evicted => format!(
+                "the mount at {at} was evicted and fails all requests; unmount it and mount it \
+                 again"
+            ),
+            MountHealth::Hung(stopped) if stopped.is_empty() => format!(
+                "the mount at {at} is hung; see the system log, or abort it with `umount -f {at}`"
+            ),
+            MountHealth::Hung(stopped) => {
+                let ids: Vec<String> = stopped.iter().map(u32::to_string).collect();
+                let ids = ids.join(" ");
+                format!(
+                    "the mount at {at} is hung because its process is paused; resume it with `kill \
+                     -CONT {ids}`"
+                )
+            }
+        })
+    };
+    observations.mounts_here.iter().filter_map(describe).collect()
+}
+
+/// Mounts that fstab asks for, and that are absent.
+pub(super) fn missing(observations: &Observations<'_>) -> Vec<String> {
+    let describe = |at: &PathBuf| {
+        let at = at.display();
+        format!("{at} is in /etc/fstab, but is not mounted; run `mount {at}`, or mark it noauto")
+    };
+    observations.mounts_missing.iter().map(describe).collect()
+}

@@ -1,0 +1,41 @@
+//! What a command or an exporter has seen of a volume.
+
+use super::names::Names;
+use super::retained::Retained;
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::local_mounts::LocalMount;
+use crate::volume::servers::ServerSlot;
+use outrider_core::format::quorum::Slot;
+use serde_json::Value;
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// The observations on which a verdict is based.
+#[derive(Debug, Clone)]
+pub(crate) struct Observations<'a> {
+    /// The device, as it is passed to commands.
+    pub(crate) device: &'a str,
+    pub(crate) is_closed: bool,
+    /// The volume has that feature.
+    pub(crate) has_snapshots: bool,
+    /// The leader's status, or the reason why there is none.
+    pub(crate) leader: Result<&'a LeaderStatus, &'a str>,
+    /// The corruption that keeps any server from serving, if there is no leader.
+    pub(crate) unservable: Option<&'a str>,
+    pub(crate) voters: &'a [ServerSlot],
+    /// The standbys that are running, and that this host cannot reach.
+    pub(crate) unreachable: &'a [Slot],
+    /// The files that evicted clients may still write.
+    pub(crate) retained: &'a [Retained],
+    /// This host's mounts.
+    pub(crate) mounts_here: &'a [LocalMount],
+    /// Their exports, if this user can list them.
+    pub(crate) exports: &'a [Value],
+    /// The mount points in this host's fstab at which the volume is not mounted.
+    pub(crate) mounts_missing: &'a [PathBuf],
+    /// The latency of the slowest block read.
+    pub(crate) slowest_read: Duration,
+    pub(crate) names: Names,
+    /// This host's time in milliseconds since the Unix epoch.
+    pub(crate) clock_ms: u64,
+}

@@ -1,0 +1,74 @@
+//! The problems of space and of snapshots.
+
+use super::observations::Observations;
+use crate::admin::leader_status::LeaderStatus;
+use crate::size;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::snapshots::SnapshotState;
+use outrider_core::format::wire::ErrorCode;
+
+/// The usage, in percent, from which a volume is nearly full.
+const NEARLY_FULL: u64 = 95;
+/// A volume with fewer free blocks is full. Commits and compactions vary the count by up to this.
+const FULL_BLOCKS: u64 = 256;
+
+/// The volume's usage in percent.
+pub(super) fn used(answer: &LeaderStatus) -> u64 {
+    let (all, free) = (answer.space.blocks.max(1), answer.space.blocks_free);
+    u64::try_from(u128::from(all.saturating_sub(free)) * 100 / u128::from(all)).unwrap_or(100)
+}
+
+/// Reports a full volume.
+pub(super) fn full(answer: &LeaderStatus) -> Option<String> {
+    let quarantined = answer.status.blocks_quarantined.saturating_mul(BLOCK_BYTES as u64);
+    let quarantined = match quarantined {
+        0 => String::new(),
+        bytes => {
+            format!("; {} quarantined for evicted clients", size::show(bytes))
+        }
+    };
+    let is_full = answer.space.blocks_free < FULL_BLOCKS;
+    let remedy = "delete files, or enlarge the device and run `outrider resize`";
+    is_full.then(|| format!("the volume is full: {remedy}{quarantined}{}", held(answer)))
+}
+
+/// Reports a nearly full volume.
+pub(super) fn nearly_full(answer: &LeaderStatus) -> Option<String> {
+    let left = size::show(answer.space.blocks_free.saturating_mul(BLOCK_BYTES as u64));
+    let is_near = used(answer) >= NEARLY_FULL && answer.space.blocks_free >= FULL_BLOCKS;
+    is_near
+        .then(|| format!("the volume is nearly full ({left} free): delete files{}", held(answer)))
+}
+
+/// The further remedy for a lack of space, if there are snapshots.
+pub(super) fn held(answer: &LeaderStatus) -> String {
+    if answer.snapshots.as_ref().is_ok_and(Vec::is_empty) {
+        return String::new();
+    }
+    format!(
+        "; snapshots hold {}, and deleting their files frees nothing and may wait: see `outrider \
+         snapshot list`, and delete the oldest",
+        size::show(answer.space.blocks_held.saturating_mul(BLOCK_BYTES as u64))
+    )
+}
+
+/// Reports unreadable records of snapshots, or a deletion that waits for a client.
+pub(super) fn snapshots(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let closing = match &answer.snapshots {
+        Ok(all) => all.iter().find(|it| it.state == SnapshotState::Closing)?,
+        Err(ErrorCode::Busy) => return None,
+        Err(error) => {
+            return Some(format!(
+                "the list of snapshots cannot be read ({error}), so deleted data may keep its \
+                 space; run `outrider check {}`, and then repair the volume",
+                observations.device
+            ));
+        }
+    };
+    let silent = answer.clients.iter().find(|it| !it.is_connected() && !it.is_evicted())?;
+    Some(format!(
+        "the deletion of the snapshot {:?} waits until {} answers or is evicted",
+        closing.spec.name,
+        observations.names.client(silent)
+    ))
+}
