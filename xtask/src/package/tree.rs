@@ -23,8 +23,9 @@ pub(super) const UNITS: [&str; 6] = [
 const TIMER: &str = "outrider-scrub.timer";
 
 /// The scripts, with their directories. AppArmor lets libvirtd run those in `/usr/sbin`.
-const SCRIPTS: [(&str, &str); 2] = [
+const SCRIPTS: [(&str, &str); 3] = [
     ("outrider-export-generator", "usr/lib/systemd/system-generators"),
+    ("outrider-scrub-generator", "usr/lib/systemd/system-generators"),
     ("outrider-libvirt-hook", "usr/sbin"),
 ];
 

@@ -170,6 +170,24 @@ fn tune_changes_the_client_limit() {
 }
 
 #[test]
+fn generator_orders_the_scrub_after_all_outrider_mounts() {
+    if !try_sh(Path::new("/"), "systemd-escape --version").status.success() {
+        return skip("systemd");
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+    let script =
+        format!("OUTRIDER_SCRUB_ETC=. '{packaging}/outrider-scrub-generator' . && cat *.d/*");
+    assert_eq!(sh(dir.path(), &script), "[Unit]\n");
+    let fstab = "LABEL=a /vm-images/ outrider nofail 0 0\r\n #/dev/b /old outrider\n\
+                 /dev/c /outrider ext4 rw\n /dev/d\t/disk\\0401\tfuseblk.outrider";
+    fs::write(dir.path().join("fstab"), fstab).unwrap();
+    sh(dir.path(), "mkdir -p systemd/system; echo Type=outrider >systemd/system/srv.mount");
+    let expected = "[Unit]\nAfter=vm\\x2dimages.mount\nAfter=disk\\x201.mount\nAfter=srv.mount\n";
+    assert_eq!(sh(dir.path(), &script), expected);
+}
+
+#[test]
 fn generator_reads_carriage_returns_and_warns_of_trailing_comments() {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path();
