@@ -1,7 +1,7 @@
 //! `outrider ino-path`: the paths of an inode.
 
 use super::output;
-use crate::admin::snapshot_files::PathFinder;
+use crate::admin::snapshot_files::{PathFinder, tops};
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
 use clap::Args;
@@ -36,12 +36,16 @@ pub(crate) struct Options {
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let (volume, ino) = (live_volume_of(&options.path)?, options.ino);
     let found = PathFinder::default().paths(&volume, Ino(ino));
-    let paths = found.map_err(|error| match (error, InoKind::of(Ino(ino))) {
-        (outrider_api::Error::Stale, InoKind::InView) => {
-            Failure::new(format!("inode {ino} is in a snapshot; search there with find -inum"))
+    let paths = match (found, InoKind::of(Ino(ino))) {
+        (Err(outrider_api::Error::Stale), InoKind::InView) => {
+            if !options.ignore_missing && tops(&volume).is_ok_and(|all| !all.is_empty()) {
+                let what = format!("inode {ino} is in a snapshot; search there with find -inum");
+                return Err(Failure::new(what));
+            }
+            Vec::new()
         }
-        _ => query_failure(volume.path())(error),
-    })?;
+        (found, _) => found.map_err(query_failure(volume.path()))?,
+    };
     if paths.is_empty() && !options.ignore_missing {
         let at = volume.path().display();
         return Err(Failure::new(format!(

@@ -11,7 +11,8 @@
 //!
 //! * A file reads the same with any line endings, a byte order mark, UTF-16, blank lines, a header,
 //!   or fields separated by tabs, commas or semicolons, as spreadsheets save them.
-//! * A header gives the order of the columns for the lines after it.
+//! * A header gives the order of the columns for the lines after it. One that begins with `kind`
+//!   may have unknown titles, unless they suggest another order or unit.
 //! * A line that has any other form is an error, never a guess.
 //! * No file, not even an endless one, takes unbounded memory or gives a long message.
 
@@ -185,6 +186,41 @@ mod tests {
     }
 
     #[test]
+    fn unknown_titles_are_refused_only_if_they_suggest_another_order_or_unit() {
+        let under = |header: &str| limits(format!("{header}\n{CLEAN}").as_bytes());
+        for header in [
+            "kind,username,bytes,inodes",
+            "kind,uid,bytes,inodes",
+            "Kind,Name,Disk space,Files",
+            "kind;Benutzer;Platz;Dateien",
+            "kind,namespace,User quota,File count,Owner",
+            "kind,name,limit,limit",
+            "kind user name max bytes max files",
+            "kind\tlogin\tFile size\tNumber of files",
+            "kind,name,bytes",
+            "kind",
+        ] {
+            assert_eq!(under(header), under(""), "{header}");
+        }
+        for header in [
+            "kind,uid,inodes,bytes",
+            "kind,uid,maxfiles,other",
+            "kind,uid,other,Disk space",
+            "kind,limit,id,other",
+            "kind,uid,sizeGB,files",
+            "kind,uid,kbytes,files",
+            "kind,uid,blocks,files",
+            "kind,uid,bytes,files (k)",
+            "kind,uid,bytes,comment",
+            "kind user name max files max bytes",
+            "uid,kind,bytes,inodes",
+        ] {
+            assert_eq!(under(header).expect_err(header).0, 1);
+        }
+        assert!(limits(b"kind name inodes bytes\n# kind of urgent").is_ok());
+    }
+
+    #[test]
     fn bad_line_is_refused_with_its_number() {
         assert_eq!(limits(b"kind name bytes inodes note\nuser 5 10 1 000").unwrap_err().0, 2);
         for (line, why) in [
@@ -194,7 +230,8 @@ mod tests {
             ("user 5 1G +7", "has a sign"),
             ("kind,name,soft,hard", "unknown column"),
             ("kind,name,size (GiB),inodes", "unknown column"),
-            ("kind,name,bytes", "each of"),
+            ("name,kind,bytes", "each of"),
+            ("kind,name,inodes", "each of"),
             ("kind,name,bytes,inodes,size", "each of"),
             ("# kind name inodes bytes", "remove the #"),
             ("#N/A,user,1G,7", "correct that cell"),

@@ -29,6 +29,10 @@ fn ino_path_gives_scripts_the_exact_bytes() {
     assert_eq!(compare(&["ino-path", &ino], &at, &[])["path_bytes"], json!([b"a\n\xff", b"b"]));
     assert_fails(&at, "$O ino-path -0 1 .", "has no path");
     assert_eq!(sh(&at, "$O ino-path -0 --ignore-missing 1 ."), "");
+    for ino in [1 << 48, 1 << 62, (1 << 63) - 1, 1 << 63, (1 << 63) + 5, 3 << 62, u64::MAX] {
+        assert_eq!(sh(&at, &format!("$O ino-path --ignore-missing {ino} .")), "");
+        assert_fails(&at, &format!("$O ino-path {ino} ."), "has no path");
+    }
 }
 
 #[test]

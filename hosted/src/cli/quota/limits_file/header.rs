@@ -14,6 +14,18 @@ const TITLES: [&[&str]; 5] = [
 /// Words that may accompany a title, as in `max_files`.
 const QUALIFIERS: [&str; 5] = ["limit", "quota", "max", "hard", ""];
 
+/// Parts of unknown titles that suggest the columns of names, bytes and inodes.
+const HINTS: [&[&str]; 3] = [
+    &["name", "account", "path", "user", "group", "project", "uid", "gid", "owner", "login"],
+    &["byte", "size", "space", "disk", "storage", "capacity"],
+    &["inode", "file", "count", "object", "entries"],
+];
+/// Parts of titles that suggest another unit, or a figure that is not the limit.
+const OTHER_FIGURES: [&str; 14] = [
+    "block", "sector", "kilo", "mega", "giga", "tera", "bibyte", "thousand", "million", "000", "%",
+    "soft", "used", "usage",
+];
+
 /// The starts of the values that a spreadsheet saves for failed formulas.
 const FAILED_CELLS: [&str; 6] = ["#N/A", "#REF!", "#VALUE!", "#NAME?", "#DIV/0!", "#NUM!"];
 
@@ -33,6 +45,13 @@ impl Columns {
 
     /// The layout that a line announces, if it is a header.
     pub(super) fn of_header(line: &str) -> Option<Result<Columns, String>> {
+        let (titles, separator) = Columns::titles(line)?;
+        let usual = |why| may_be_usual(&titles, separator).then_some(Columns::USUAL).ok_or(why);
+        Some(Columns::of_titles(&titles, separator).or_else(usual))
+    }
+
+    /// The titles in a line and their separator, if it is a header.
+    fn titles(line: &str) -> Option<(Vec<&str>, Option<char>)> {
         let separator = line.chars().take_while(|c| *c != '#').find(|c| matches!(c, ',' | ';'));
         // Between tabs, a title may have several words.
         let has_tabs = line.matches('\t').count() >= 3;
@@ -44,7 +63,7 @@ impl Columns {
             && !AccountKind::ALL.iter().any(|kind| has(kind.name()));
         let is_header =
             is_header || titles.first().is_some_and(|it| it.eq_ignore_ascii_case("kind"));
-        is_header.then(|| Columns::of_titles(&titles, separator))
+        is_header.then_some((titles, separator))
     }
 
     fn of_titles(titles: &[&str], separator: Option<char>) -> Result<Columns, String> {
@@ -67,7 +86,7 @@ impl Columns {
             return Err(format!("{cell} is a spreadsheet's error; correct that cell"));
         }
         let text = (line.len() <= LINE_BYTES_MAX).then(|| line.trim_start_matches('#'));
-        match text.and_then(Columns::of_header) {
+        match text.and_then(Columns::titles).map(|(titles, by)| Columns::of_titles(&titles, by)) {
             Some(Ok(named)) if named.positions != self.positions => {
                 Err("a comment cannot reorder the columns; remove the # or the line".to_owned())
             }
@@ -104,6 +123,47 @@ impl Columns {
             false => format!("expected the {} columns of the header", self.count),
         })
     }
+}
+
+/// Whether a header begins with `kind`, and suggests no other order or unit than the usual one.
+fn may_be_usual(titles: &[&str], separator: Option<char>) -> bool {
+    // Between spaces, a title may have several words, so only their order is known.
+    let has_positions = separator.is_some() || titles.len() <= Columns::USUAL.count;
+    let mut last = 0;
+    let fits = |(position, title): (usize, &&str)| {
+        let title = title.to_ascii_lowercase();
+        let suggested = suggested_columns(&title);
+        let fitting = suggested.iter().find(|at| match has_positions {
+            true => **at == position || position >= Columns::USUAL.count && !matches!(at, 2 | 3),
+            false => **at >= last,
+        });
+        last = fitting.copied().unwrap_or(last);
+        (suggested.is_empty() || fitting.is_some()) && (position < 2 || !is_other_figure(&title))
+    };
+    titles[0].eq_ignore_ascii_case("kind") && titles.iter().enumerate().skip(1).all(fits)
+}
+
+/// The indexes in [`TITLES`] that a title in lower case may stand for.
+fn suggested_columns(title: &str) -> Vec<usize> {
+    let has_any = |parts: &[&str]| parts.iter().any(|it| !it.is_empty() && title.contains(it));
+    let hinted = (1..).zip(HINTS).filter(|(_, hints)| has_any(hints)).map(|(at, _)| at);
+    // A "user quota" is no name, and a "limit" may be either.
+    let is_limit = has_any(&QUALIFIERS);
+    let known = column(title).filter(|_| !is_limit && !title.is_empty());
+    hinted.filter(|at| *at != 1 || !is_limit).chain(known).collect()
+}
+
+/// Whether a title in lower case suggests that its numbers are not plain limits.
+fn is_other_figure(title: &str) -> bool {
+    let is_unit = |word: &str| {
+        ["k", "m", "g", "t", "p"].into_iter().any(|prefix| {
+            let ends_in = |unit| word.ends_with(&format!("{prefix}{unit}"));
+            let rest = word.strip_prefix(prefix);
+            matches!(rest, Some("" | "i" | "byte" | "bytes")) || ends_in("b") || ends_in("ib")
+        })
+    };
+    OTHER_FIGURES.iter().any(|part| title.contains(part))
+        || title.split(|c: char| !c.is_alphabetic()).any(is_unit)
 }
 
 /// The index of a title in [`TITLES`].
