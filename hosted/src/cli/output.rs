@@ -12,6 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde_json::Value;
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Write as _};
+use unicode_width::UnicodeWidthStr;
 
 /// Clears the terminal.
 pub(crate) const CLEAR: &str = "\x1b[H\x1b[2J";
@@ -51,13 +52,19 @@ pub(crate) fn show(report: &Value, json: bool) -> Result<(), Failure> {
 
 /// Appends rows with aligned columns.
 pub(crate) fn table(text: &mut String, rows: &[Vec<String>]) {
-    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let width = |at: usize| rows.iter().filter_map(|row| Some(row.get(at)?.chars().count())).max();
-    let widths: Vec<usize> = (0..columns).filter_map(width).collect();
+    let widths = column_widths(rows);
     for row in rows {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let cells = row
+            .iter()
+            .zip(&widths)
+            .map(|(cell, width)| cell.clone() + &" ".repeat(width - cell.width()));
         let _ = writeln!(text, "{}", cells.collect::<Vec<_>>().join("  ").trim_end());
     }
+}
+
+/// The width of each column of a table on a terminal.
+pub(crate) fn column_widths(rows: &[Vec<String>]) -> Vec<usize> {
+    (0..).map_while(|at| rows.iter().filter_map(|row| Some(row.get(at)?.width())).max()).collect()
 }
 
 /// The header row of a table.

@@ -5,18 +5,19 @@
 //! * It takes no cluster lock, so it neither adds to contention nor waits behind it.
 //! * The text and the JSON derive from one [`Rates`], the difference of two samples.
 
+mod fit;
 mod rates;
 mod sample;
 mod screen;
+mod terminal;
 
-use super::output::{self, CLEAR};
+use super::output;
 use crate::admin::connection::Target;
 use crate::failure::{Failure, USAGE};
 use clap::Args;
 use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;
 use rates::{NameCache, Rates};
-use rustix::event::Timespec;
 use sample::Sampler;
 use std::io::IsTerminal;
 use std::path::PathBuf;
@@ -29,7 +30,8 @@ use std::time::Duration;
 /// that. The files whose cluster locks were awaited longest follow, with the hosts that take turns
 /// on them, and then the exported disks. Paths begin at the volume's root.
 ///
-/// On a terminal, the report is refreshed until Ctrl-C. Otherwise it is printed once.
+/// On a terminal, the report is refreshed until q or Ctrl-C, and long names are shortened.
+/// Otherwise it is printed once.
 ///
 /// Needs read access to the device, but no mount. Without `CAP_DAC_READ_SEARCH`, it shows inode
 /// numbers instead of paths.
@@ -61,29 +63,29 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     target.check_served()?;
     let mut sampler = Sampler::open(&target.device, options.interval)?;
     let (mut before, mut names) = (sampler.take()?, NameCache::default());
+    let interval = Duration::from_secs(options.interval.into());
     if options.json || options.once || !std::io::stdout().is_terminal() {
-        std::thread::sleep(Duration::from_secs(options.interval.into()));
+        std::thread::sleep(interval);
         let rates = Rates::between(&before, &sampler.take()?, &target.device, &mut names);
         return match options.json {
             true => output::show(&serde_json::json!(rates), true),
-            false => output::put(screen::page(&rates, usize::MAX).as_bytes()),
+            false => output::put(screen::page(&rates, usize::MAX, None).as_bytes()),
         };
     }
-    output::put(format!("Measuring for {} s...\n", options.interval).as_bytes())?;
-    while output::is_read_after(&Timespec { tv_sec: options.interval.into(), tv_nsec: 0 }) {
-        let page = match sampler.take() {
-            Ok(after) => {
-                let rates = Rates::between(&before, &after, &target.device, &mut names);
-                before = after;
-                screen::fitted(&rates)
-            }
-            // A standby may be about to take over.
-            Err(failure) => format!("{}\n", plain(failure.what)),
-        };
-        output::put_verbatim(CLEAR.as_bytes())?;
-        output::put(page.as_bytes())?;
-    }
-    Ok(())
+    let measure = move || {
+        std::thread::sleep(interval);
+        // After a failure, a standby may be about to take over.
+        let after = sampler.take().map_err(|failure| plain(failure.what))?;
+        let mut rates = Rates::between(&before, &after, &target.device, &mut names);
+        screen::drop_domains(&mut rates);
+        before = after;
+        Ok(rates)
+    };
+    let first = Err(format!("Measuring for {} s... Press q to quit.", options.interval));
+    terminal::show(first, measure, |report, size| match report {
+        Ok(rates) => screen::fitted(rates, size),
+        Err(text) => fit::wrap(text, size.columns),
+    })
 }
 
 fn only_volume() -> Result<Target, Failure> {

@@ -1,33 +1,40 @@
 //! The text form of a report: tables of mounts, contended files and exports.
 
+use super::fit::{narrow_table, wrap};
 use super::rates::{Contended, Export, Mount, Rates, Traffic, Unknown, percent};
+use super::terminal::Size;
 use crate::cli::output::{heading, table};
 use outrider_hosted::sys::escape::plain;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+use std::net::IpAddr;
 
 /// The most hosts or paths in one cell.
 const LISTED_MAX: usize = 3;
 const TRAFFIC: [&str; 4] = ["OPS/s", "READ MiB/s", "WRITE MiB/s", "LATENCY"];
 
-/// The report, with as many rows as fit on the terminal.
-pub(super) fn fitted(rates: &Rates) -> String {
-    let (height, width) = terminal_size().unwrap_or((24, 80));
-    let lines = |line: &str| line.chars().count().div_ceil(width).max(1);
-    let mut pages = (2..height).rev().map(|rows_max| page(rates, rows_max));
-    let fitting = pages.find(|page| page.lines().map(lines).sum::<usize>() < height);
-    fitting.unwrap_or_else(|| page(rates, 1))
+/// The lines of the report, with as many rows as fit on the terminal.
+pub(super) fn fitted(rates: &Rates, size: Size) -> Vec<String> {
+    let lines = |rows_max| wrap(&page(rates, rows_max, Some(size.columns)), size.columns);
+    let fitting = (2..size.lines).rev().map(lines).find(|lines| lines.len() <= size.lines);
+    fitting.unwrap_or_else(|| lines(1))
 }
 
-/// The lines and the columns of standard output.
-fn terminal_size() -> Option<(usize, usize)> {
-    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
-    (size.ws_row > 0 && size.ws_col > 0).then_some((size.ws_row.into(), size.ws_col.into()))
+/// Removes the domains from the hosts' names, unless that would give two hosts one name.
+pub(super) fn drop_domains(rates: &mut Rates) {
+    fn short(name: &str) -> &str {
+        name.split_once('.').filter(|_| name.parse::<IpAddr>().is_err()).map_or(name, |it| it.0)
+    }
+    let names = || rates.mounts.iter().filter_map(|mount| mount.host_name.as_deref());
+    if names().map(short).collect::<BTreeSet<_>>().len() == names().collect::<BTreeSet<_>>().len() {
+        let names = rates.mounts.iter_mut().filter_map(|mount| mount.host_name.as_mut());
+        names.for_each(|name| name.truncate(short(name).len()));
+    }
 }
 
-/// The report, with at most `rows_max` rows in each table.
-pub(super) fn page(rates: &Rates, rows_max: usize) -> String {
+/// The report, with at most `rows_max` rows and this many columns in each table.
+pub(super) fn page(rates: &Rates, rows_max: usize, columns: Option<usize>) -> String {
     let (device, read) = (plain(&rates.device), time(rates.device_read_us));
     let mut text = format!("{device}: reading a block takes {read} from this host\n");
     let mut section = |heading: Vec<String>, mut rows: Vec<Vec<String>>| {
@@ -36,7 +43,10 @@ pub(super) fn page(rates: &Rates, rows_max: usize) -> String {
             rows.truncate(rows_max);
             rows.insert(0, heading);
             text.push('\n');
-            table(&mut text, &rows);
+            match columns {
+                Some(columns) => narrow_table(&mut text, rows, columns),
+                None => table(&mut text, &rows),
+            }
         }
         if more > 0 {
             let _ = writeln!(text, "and {more} more");

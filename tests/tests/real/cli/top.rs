@@ -6,7 +6,7 @@
 use super::json::compare;
 use crate::needs::Need;
 use crate::process::{program, until};
-use crate::volume::Volume;
+use crate::volume::{Mount, Volume};
 use outrider_cluster::slow_disk::{HEARTBEAT_BLOCKS, SlowDisk};
 use rustix::fs::OFlags;
 use rustix::process::Signal;
@@ -170,6 +170,27 @@ fn locks_have_paths() {
         let page = shown(&["locks", "--paths"], two);
         assert!(page.starts_with("KIND ") && page.contains(" /\n"), "{page}");
     });
+}
+
+#[test]
+fn top_fits_80_columns_and_restores_the_terminal() {
+    let Some(volume) = Volume::make("64M").filter(|_| Need::Python.is_met()) else { return };
+    let mut server = volume.serve();
+    let names = ["ip-10-0-12-101.eu-west-1.compute.internal", "gke-production-pool-1a2b3c4d-x7k2"];
+    let mounts = names.map(|name| {
+        let (at, mut command) = (volume.at(name), Command::new("unshare"));
+        command.args(["--uts", "sh", "-c", "hostname $0 && exec \"$@\"", name]).arg(program());
+        Mount::start(command.args(["mount", "-f"]).arg(volume.device()).arg(&at), &at)
+    });
+    until("both have names", || {
+        Some(shown(TOP, &volume.device())).filter(|page| names.iter().all(|it| page.contains(it)))
+    });
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/top_terminal.py");
+    let page = text(Command::new("python3").arg(script).arg(program()).arg(volume.device()));
+    assert!(page.lines().all(|line| line.len() <= 80), "{page}");
+    assert!(["LEADER", "\nip-10-0-12-101 ", "-x7k2 "].iter().all(|it| page.contains(it)), "{page}");
+    mounts.into_iter().for_each(Mount::stop);
+    server.stop();
 }
 
 #[test]
