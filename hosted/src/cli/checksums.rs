@@ -1,6 +1,7 @@
 //! `outrider checksums`: shows, adds and turns off the checksums of file data.
 
 pub(super) mod pass;
+mod show;
 
 use super::check::parse_rate;
 use super::output;
@@ -9,13 +10,11 @@ use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::size;
 use clap::{Args, Subcommand};
-use outrider_api::checksums::{ChecksumAction, Checksums, Unit};
-use outrider_api::{Error, FileKind, Ino, OFlags, ROOT};
+use outrider_api::checksums::{ChecksumAction, Unit};
+use outrider_api::{Error, FileKind, Ino, ROOT};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use pass::{Inodes, Pass, failure};
-use rustix::fs::Mode;
-use serde_json::json;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
@@ -34,14 +33,8 @@ enum Action {
     ///
     /// The state is on, none (until they are added), off, or default
     /// for a directory that is not off. Holes and offline data are not counted.
-    Show {
-        /// Report as JSON.
-        #[arg(long)]
-        json: bool,
-        /// Files or directories that you can read.
-        #[arg(required = true, value_name = "PATH")]
-        paths: Vec<PathBuf>,
-    },
+    /// With -r, it lists each file and directory, and the totals.
+    Show(Selection),
     /// Compute the missing checksums from the data as it is now, and undo off.
     ///
     /// A file that any host has locked or exported fails, and the others are still done.
@@ -84,7 +77,7 @@ fn parse_unit(text: &str) -> Result<Unit, String> {
 
 pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     match &options.action {
-        Action::Show { json, paths } => show(paths, *json),
+        Action::Show(selection) => show::run(selection),
         Action::Add { idle, unit, rate, selection } => {
             change(selection, *rate, |files, ino, found| files.add(ino, *unit, *idle, found))
         }
@@ -102,45 +95,10 @@ pub(super) fn open(path: &Path, rate: Option<NonZeroU64>) -> Result<Files, Failu
     }
 }
 
-fn examine(path: &Path) -> Result<(&'static str, Checksums), Failure> {
-    let volume = volume_of(path)?;
-    let attempt = || {
-        let stat = Some(path.metadata()?).filter(|it| it.is_file() || it.is_dir());
-        let is_dir = stat.ok_or(Error::Invalid)?.is_dir();
-        let found =
-            volume.checksums_of(rustix::fs::open(path, OFlags::NONBLOCK, Mode::empty())?)?;
-        let states = [(found.is_excluded, "off"), (found.is_on, "on"), (is_dir, "default")];
-        Ok((states.iter().find(|(is, _)| *is).map_or("none", |(_, name)| name), found))
-    };
-    attempt().map_err(failure(path))
-}
-
-fn show(paths: &[PathBuf], is_json: bool) -> Result<u8, Failure> {
-    let mut rows = vec![output::heading(["state", "unit", "protected", "unprotected", "path"])];
-    let (mut files, mut text) = (Vec::new(), String::new());
-    for path in paths {
-        let examined = examine(path).inspect_err(|failure| log::error(&failure.what));
-        let Ok((state, Checksums { unit, protected, unprotected, .. })) = examined else {
-            continue;
-        };
-        let sizes = [unit.map(Unit::bytes), Some(protected), Some(unprotected)];
-        files.push(json!({
-            "path": path.display().to_string(),
-            "state": state,
-            "unit_bytes": sizes[0],
-            "protected_bytes": protected,
-            "unprotected_bytes": unprotected,
-        }));
-        let sizes = sizes.map(|bytes| bytes.map_or("-".to_owned(), size::show));
-        rows.push([&[state.to_owned()], &sizes[..], &[plain(path.display())]].concat());
-    }
-    if is_json {
-        output::show(&json!({ "files": files }), true)?;
-    } else if !files.is_empty() {
-        output::table(&mut text, &rows);
-        output::put(text.as_bytes())?;
-    }
-    Ok((files.len() < paths.len()).into())
+/// Says that the files in a directory were left out.
+fn note_skipped(dir: &Path) {
+    let dir = plain(dir.display());
+    log::warn(&format!("the files in {dir} were not examined; use -r to include them"));
 }
 
 fn change(
@@ -150,11 +108,13 @@ fn change(
 ) -> Result<u8, Failure> {
     let (files, mut left) = (open(&paths[0], rate)?, Vec::new());
     let (mut pass, mut inodes, volume) = (Pass::new(*json), Inodes::default(), &files.volume);
+    let mut skipped = Vec::new();
     for path in paths {
         let stat = volume.ino_at(path).and_then(|ino| volume.stat(ino)).map_err(failure(path))?;
         if ![FileKind::Regular, FileKind::Directory].contains(&stat.kind) {
             return Err(failure(path)(Error::Invalid));
         }
+        skipped.extend((stat.kind == FileKind::Directory && !recursive).then_some(path));
         left.push((stat.ino, stat.kind));
     }
     while let Some((ino, kind)) = left.pop() {
@@ -170,6 +130,8 @@ fn change(
     }
     let done = pass.run(&files, &inodes, |ino, found| work(&files, ino, found), drop);
     done.and(files.sync().map_err(failure(volume.path())))?;
-    let (status, value) = pass.finish(1)?;
+    let (status, mut value) = pass.finish(1)?;
+    value["directories_skipped"] = skipped.len().into();
+    skipped.into_iter().for_each(|dir| note_skipped(dir));
     if *json { output::show(&value, true).map(|()| status) } else { Ok(status) }
 }

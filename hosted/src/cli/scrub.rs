@@ -171,7 +171,14 @@ fn scrub_metadata(options: &Options, device: &Path, value: &mut Value) -> Result
         value["blocks_unlisted"] = (*reported.as_ref().unwrap_or(&blocks.len())).into();
     } else {
         let text = check::text(device, &checked) + &outcome(device, &checked, &reported);
-        output::put(text.as_bytes())?;
+        let skipped = match (options.data, volume.has_checksums()) {
+            (true, _) => "",
+            (false, true) => "file data was not examined; use --data to verify it\n",
+            (false, false) => {
+                "file data was not examined; --data can verify it after outrider enable checksums\n"
+            }
+        };
+        output::put((text + skipped).as_bytes())?;
     }
     let status = match checked.count(Remedy::Rewrite) + checked.count(Remedy::Unneeded) {
         _ if errors > 0 => ERRORS,

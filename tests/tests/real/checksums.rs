@@ -245,6 +245,30 @@ fn existing_volume_gets_checksums_in_use() {
 }
 
 #[test]
+fn answers_say_what_they_did_not_examine() {
+    let Some(site) = Site::new(&["--compat", "0.3"]) else { return };
+    site.sh("mkdir one/dir; cp good one/dir/old; ln one/dir/old one/twin; ln -s .. one/up");
+    site.sh("$O scrub one | grep 'not examined.*enable checksums'");
+    site.sh("$O enable checksums one; head -c 1M good >one/new; mkfifo one/fifo");
+    site.sh("$O scrub one | grep 'not examined; use --data'");
+    for action in ["show", "off", "add"] {
+        site.sh(&format!("$O checksums {action} one 2>&1 | grep 'not examined; use -r'"));
+        let report = compare(&["checksums", action], &site.path("one"), &[]);
+        assert_eq!(report["directories_skipped"], 1);
+    }
+    let all = site.sh("$O checksums show -r two 2>&1");
+    assert!(all.ends_with(" two/twin\n2 files: 1 MiB protected, 2 MiB unprotected\n"), "{all}");
+    let all = compare(&["checksums", "show", "-r"], &site.path("two"), &[]);
+    assert!(all["files"].as_array().unwrap().len() == 5 && all["unprotected_bytes"] == 2 * MIB);
+    let user = "setpriv --reuid 9 --regid 9 --clear-groups /proc/self/fd/3 3<$O";
+    site.fails(&format!("chmod 700 one/dir; {user} checksums show -r one >/dev/null"), "one/dir");
+    for command in ["checksums show one/new", "checksums add -r one", "scrub --data one"] {
+        assert!(!site.sh(&format!("$O {command} 2>&1")).contains("not examined"), "{command}");
+    }
+    site.finish();
+}
+
+#[test]
 fn gaps_are_filled_in_unless_the_mount_is_read_only() {
     let Some(site) = Site::new(&[]) else { return };
     for file in ["two/first", "one/second"] {
