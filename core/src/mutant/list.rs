@@ -376,6 +376,8 @@ mutants! {
     ZeroingLeavesLockClean,
     /// A write to part of a pending block discards the bytes that are pending.
     PatchForgetsPendingBytes,
+    /// A write to part of a block is acknowledged although the rest could not be read.
+    PartAcceptedUnread,
     /// A flush does not wait for a pending write that a later one has patched.
     MergedWriteIsNewest,
     /// The loss of an initializing write counts as that of the overwrite that has patched it.

@@ -1,12 +1,34 @@
-//! Log lines for corrupt or lost file data, at most [`LINES_MAX`] a minute.
+//! Log lines for corrupt, unreadable or lost file data, at most [`LINES_MAX`] a minute.
 
 use outrider_core::client::op::checksums::Mismatch;
 use outrider_core::format::Ino;
-use outrider_hal::Instant;
+use outrider_hal::{Instant, IoError};
 use rustix::io::Errno;
+use std::ops::Range;
 use std::time::Duration;
 
 const LINES_MAX: u64 = 10;
+
+/// The step of a transfer that has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Step {
+    Read,
+    /// The read of a block that a write changes in part.
+    ReadForWrite,
+    Write,
+    /// A redirected write, which reads the old blocks and writes new ones.
+    Copy,
+}
+
+/// A failed transfer.
+#[derive(Debug)]
+pub(super) struct FailedTransfer {
+    pub(super) step: Step,
+    pub(super) ino: Option<Ino>,
+    /// The device blocks of the step. The device does not say which of them is bad.
+    pub(super) blocks: Vec<Range<u64>>,
+    pub(super) error: IoError,
+}
 
 /// The end of the current minute, and the events in it.
 #[derive(Debug, Default)]
@@ -41,6 +63,30 @@ impl DataLog {
                  programs on this host; outrider ino-path {ino} MOUNT names it{rest}"
             )
         })
+    }
+
+    /// Likewise for a failed transfer.
+    pub(super) fn failure(&mut self, now: Instant, failed: &FailedTransfer) -> Option<String> {
+        let (rest, FailedTransfer { step, ino, blocks, error }) = (self.admit(now)?, failed);
+        let (verb, purpose) = match step {
+            Step::Read => ("read", ""),
+            Step::ReadForWrite => ("read", " to change a part of that block"),
+            Step::Write => ("write", ""),
+            Step::Copy => ("copy", " to unshare it"),
+        };
+        let show = |Range { start, end }: &Range<u64>| match end - start {
+            ..=1 => format!("block {start}"),
+            _ => format!("blocks {start} to {}", end - 1),
+        };
+        let blocks = blocks.iter().map(show).collect::<Vec<_>>().join(", ");
+        let name = |Ino(ino)| {
+            (format!(" of inode {ino}"), format!("; outrider ino-path {ino} MOUNT names the file"))
+        };
+        let (file, hint) = ino.map(name).unwrap_or_default();
+        Some(format!(
+            "cannot {verb} data{file} (device {blocks}){purpose}: {error}. Check the \
+             device{hint}{rest}"
+        ))
     }
 
     /// Counts an event. Returns the end of its line, if it gets one.

@@ -183,7 +183,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             dispatcher.spawn(format!("io-{index}"), |this| {
                 this.workers.run(
                     |id, data, result| {
-                        this.handle_answers(&mut this.end_transfer(id, Some(data), result));
+                        this.handle_answers(&mut this.end_transfer(id, data, result));
                     },
                     |is_initializing| {
                         this.drive_client(|client, now| {
@@ -376,6 +376,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         (copying, inbox): (Option<Box<Copying>>, Option<Arc<Inbox>>),
     ) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
+        let pending = Pending { ino: request.op.subject(), ..pending };
         let changed = Changed::of(&request.op);
         let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
             || !changed.is_empty())

@@ -5,6 +5,8 @@
 //!
 //! # Invariants
 //!
+//! * A write is accepted only with the old contents of the blocks that it changes in part. So an
+//!   unreadable block cannot lose an acknowledged write.
 //! * A read of a pending block uses its [`image`]. Any other transfer of it waits.
 //! * A flush starts when every write accepted before it has finished.
 //! * A failed write stays pending and is retried, until [`RETRY_LIMIT`] has passed since its first
@@ -20,6 +22,7 @@ use crate::sys::log;
 use blocks::{Batch, Caching, PendingBlocks, WriteSeq};
 use image::{Image, Memory, WriteData};
 use outrider_core::client::op::Transfer;
+use outrider_core::format::Ino;
 use outrider_hal::{BlockNo, IoError};
 use std::fmt;
 use std::ops::Range;
@@ -90,35 +93,42 @@ impl WriteBehind {
         self.has_pending.load(Ordering::SeqCst)
     }
 
-    /// Accepts a write whose `data` starts at file offset `base`.
+    /// Accepts a write whose `data` starts at file offset `base`. `old` gives the contents of a
+    /// block that is not pending, and must not block.
     ///
-    /// Returns the buffer in `Err` if a limit is reached or a range is invalid, and in `Ok` if the
-    /// bytes were copied.
+    /// Returns the buffer in `Err` if a limit is reached, a range is invalid or old contents are
+    /// missing, and in `Ok` if the bytes were copied.
     pub(crate) fn accept(
         &self,
         transfer: &Transfer,
         (base, data): (u64, Buffer),
-        caching: Caching,
+        origin: (Option<Ino>, Caching),
+        mut old: impl FnMut(u64) -> Option<Buffer>,
     ) -> Result<Option<Buffer>, Buffer> {
         if !self.has_room() {
             return Err(data);
         }
         let data = WriteData::give(data, base, &transfer.ranges, &self.memory);
         let changes = transfer.ranges.iter().map(|range| data.changes(range, &self.memory));
-        let Ok(changes) = changes.collect::<Result<Vec<_>, _>>() else {
+        let Ok(mut changes) = changes.collect::<Result<Vec<_>, _>>() else {
             return Err(data.into_buffer().expect("no image was kept"));
         };
         let mut writes = self.writes();
+        if !changes.iter_mut().all(|range| writes.pending.complete(range, &mut old, &self.memory)) {
+            drop((writes, changes));
+            return Err(data.into_buffer().expect("no image was kept"));
+        }
         writes.busy_since.get_or_insert_with(Instant::now);
         for range in changes {
-            writes.pending.write(range, transfer.is_initializing(), caching, &self.memory);
+            writes.pending.write(range, transfer.is_initializing(), origin, &self.memory);
         }
         self.has_pending.store(!writes.pending.is_empty(), Ordering::SeqCst);
         // Under the lock, so that no later write can patch the buffer before it is returned.
         Ok(data.into_buffer())
     }
 
-    fn has_room(&self) -> bool {
+    /// Whether the limits allow another write.
+    pub(crate) fn has_room(&self) -> bool {
         let writes = self.writes();
         writes.pending.extents() < EXTENTS_MAX
             && self.memory.bytes() < BYTES_MAX
@@ -280,7 +290,8 @@ mod tests {
             sums: None,
             copy: None,
         };
-        write_behind.accept(&transfer, (0, Buffer::new(bytes)), Caching::default()).ok()?;
+        let (origin, old) = ((None, Caching::default()), |_| Some(Buffer::new(4096)));
+        write_behind.accept(&transfer, (0, Buffer::new(bytes)), origin, old).ok()?;
         Some(write_behind.take().unwrap())
     }
 

@@ -385,6 +385,7 @@ pub fn detector(mutant: Mutant) -> Detector {
             Test("journal_entry_mutants_are_caught")
         }
         PatchForgetsPendingBytes
+        | PartAcceptedUnread
         | MergedWriteIsNewest
         | MergedWriteIsOverwrite
         | TwoWritesOfBlockInFlight

@@ -117,6 +117,26 @@ fn appends_of_any_size_do_not_wait_for_each_other() {
 }
 
 #[test]
+fn unaligned_appends_without_the_cache_do_not_wait_for_each_other() {
+    on_slow_disk(|site| {
+        let file = site.file("file", 0, OFlags::DIRECT);
+        write(&file, 0, 5000);
+        file.sync_all().unwrap();
+        assert!(site.waits(&file, 500, |nth| write(&file, (nth + 1) * 5000, 5000)) <= 50);
+    });
+}
+
+#[test]
+fn unaligned_sequential_overwrites_of_a_cold_file_share_their_reads() {
+    on_slow_disk(|site| {
+        drop(site.file("file", 3, OFlags::DIRECT));
+        assert!(site.volume.outrider(&["checksums", "off", "one/file"]).status.success());
+        let file = File::options().write(true).open(site.at.join("file")).unwrap();
+        assert!(site.count(500, |nth| write(&file, nth * 5000, 5000)).reads <= 100);
+    });
+}
+
+#[test]
 fn read_of_a_pending_write_does_not_wait_for_it() {
     on_slow_disk(|site| {
         let file = site.file("file", 1, OFlags::empty());

@@ -231,6 +231,14 @@ fn park_name(park: &Park) -> &'static str {
     }
 }
 
+impl Op {
+    /// The inode or directory that it works on, for messages.
+    #[must_use]
+    pub fn subject(&self) -> Option<Ino> {
+        describe_op(self).1
+    }
+}
+
 /// The operation's name, and the inode or directory that it works on.
 fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
     let (name, ino) = match op {

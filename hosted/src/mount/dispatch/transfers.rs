@@ -7,7 +7,7 @@ use super::{Answers, Client, ClientHandle, Dispatcher, Starved};
 use crate::fuse::{Buffer, Replies};
 use crate::mount::buffers::PoolBuf;
 use crate::mount::io::transfer::block_start;
-use crate::mount::io::workers::{Data, Finished, Job};
+use crate::mount::io::workers::{Accepted, Data, Finished, Job};
 use crate::sync::locked;
 use outrider_core::client::op::{Direction, RequestId, Resume, Transfer};
 use outrider_hal::{BLOCK_BYTES, IoError};
@@ -23,7 +23,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         if transfer.direction == Direction::Zero {
             return self.begin_zeroing(id, transfer);
         }
+        let mut ino = None;
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
+            ino = pending.ino;
             self.coherence.begin_transfer(id, &pending.tracked);
             pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
         }
@@ -40,22 +42,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             Ok((base, data)) => {
                 self.stats.note_transfer();
                 self.begin_sums(id, &transfer, base, &data);
-                let data = match data {
-                    // If an acknowledged write failed, the whole mount would have to withdraw.
-                    data @ Data::Write(_) if is_internal(id) => data,
-                    Data::Write(bytes) => match self.workers.write_behind(&transfer, bytes, base) {
-                        Ok(left) => {
-                            return self.end_transfer(id, left.map(Data::Write), Ok(()));
-                        }
-                        Err(bytes) => Data::Write(bytes),
-                    },
-                    data @ Data::Zeros(_) => data,
-                    data @ Data::Read(_) => {
-                        return self.begin_read(Job { id, transfer, base, data });
-                    }
-                };
-                self.workers.start(Job { id, transfer, base, data });
-                Answers::new()
+                let job = Job { id, ino, transfer, base, data };
+                match job.data {
+                    Data::Read(_) => self.begin_read(job),
+                    Data::Write(_) | Data::Zeros(_) => self.begin_write(job),
+                }
             }
             Err(Missing::Memory | Missing::Data) => {
                 let resume = Resume::Transferred(Err(IoError::Unsupported));
@@ -67,15 +58,19 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a write of zeros, which leaves the request's own buffer alone.
     fn begin_zeroing(&self, id: RequestId, transfer: Transfer) -> Answers {
         let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
-        // An unreadable block must fail this request. Lost zeros would withdraw the whole mount.
-        let refused = match is_internal(id) || !self.workers.device().has_old_contents(&transfer) {
-            true => Some(zeros),
-            false => self.workers.write_behind(&transfer, zeros, base).err(),
-        };
-        let Some(zeros) = refused else {
-            return self.resume_transfers([(id, Resume::Transferred(Ok(())))]);
-        };
-        self.workers.start(Job { id, transfer, base, data: Data::Zeros(zeros) });
+        let ino = locked(&self.pending).get(&id).and_then(|pending| pending.ino);
+        self.begin_write(Job { id, ino, transfer, base, data: Data::Zeros(zeros) })
+    }
+
+    /// Starts the transfer of a write that has its data.
+    fn begin_write(&self, job: Job) -> Answers {
+        let id = job.id;
+        if is_internal(id) {
+            // If an acknowledged write failed, the whole mount would have to withdraw.
+            self.workers.start(job);
+        } else if let Some(Accepted(left)) = self.workers.write(job) {
+            return self.end_transfer(id, left, Ok(()));
+        }
         Answers::new()
     }
 

@@ -9,7 +9,7 @@
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 //! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
 
-use super::cache::{Area, CHUNK_BLOCKS, DataCache, Presence};
+use super::cache::{Area, CHUNK_BLOCKS, DataCache};
 use crate::fuse::Buffer;
 use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
@@ -22,6 +22,7 @@ use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use outrider_repair::SharedOverlay;
+use partial::OldBlocks;
 use rustix::io::{preadv, pwritev, retry_on_intr};
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -31,6 +32,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
+pub(super) mod partial;
 mod redirect;
 
 const BLOCK: usize = BLOCK_BYTES;
@@ -170,17 +172,6 @@ impl DataDevice {
         all.any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
     }
 
-    /// Whether a write to part of one block can do without reading the device.
-    pub(in crate::mount) fn has_old_contents(&self, transfer: &Transfer) -> bool {
-        extents(&transfer.ranges).all(|at| {
-            let images = self.write_behind.images(at.start().0..at.end().0);
-            let is_cached =
-                |it: Epochs| self.cache.presence(at.start(), BLOCK, it.since) > Presence::Missing;
-            images.iter().any(|(_, image)| image.is_whole())
-                || transfer.epochs.is_some_and(is_cached)
-        })
-    }
-
     /// Caches whole blocks that a transfer has just read or written.
     pub(in crate::mount) fn keep(&self, block: BlockNo, bytes: &[u8], epochs: Option<Epochs>) {
         epochs.into_iter().for_each(|epochs| self.cache.keep(block, bytes, epochs.now));
@@ -285,16 +276,18 @@ impl DataDevice {
             self.offset(first, to - from)?;
             let mut needed = first.0..first.0 + range.blocks();
             let images = self.write_behind.images(needed.clone());
-            let whole = images.iter().filter(|(_, image)| image.is_whole()).map(|(at, _)| *at);
-            whole.clone().for_each(|at| needed.start += u64::from(at == needed.start));
-            whole.rev().for_each(|at| needed.end -= u64::from(at + 1 == needed.end));
+            let pending = images.iter().map(|(at, _)| *at);
+            pending.clone().for_each(|at| needed.start += u64::from(at == needed.start));
+            pending.rev().for_each(|at| needed.end -= u64::from(at + 1 == needed.end));
             let offset = |at: u64| (at - first.0) as usize * BLOCK;
             if !needed.is_empty() {
                 let is_current = !images.iter().any(|(at, _)| needed.contains(at));
                 let part = &mut bytes[offset(needed.start)..offset(needed.end)];
                 read(range, BlockNo(needed.start), part, is_current)?;
             }
-            images.iter().for_each(|(at, image)| image.apply(&mut bytes[offset(*at)..][..BLOCK]));
+            for (at, image) in &images {
+                bytes[offset(*at)..][..BLOCK].copy_from_slice(image.bytes());
+            }
         }
         Ok(())
     }
@@ -308,62 +301,47 @@ impl DataDevice {
         base: u64,
         data: Buffer,
     ) -> (Buffer, Result<(), IoError>) {
+        match self.old_blocks(ranges, caching.epochs) {
+            Ok(old) => self.write_over(old, ranges, caching, (base, data)),
+            Err((_, error)) => (data, Err(error)),
+        }
+    }
+
+    /// Like [`write`](Self::write), with the [old contents](Self::old_blocks) that it needs.
+    pub(in crate::mount) fn write_over(
+        &self,
+        mut old: OldBlocks,
+        ranges: &[IoRange],
+        caching: Caching,
+        (base, data): (u64, Buffer),
+    ) -> (Buffer, Result<(), IoError>) {
         let data = WriteData::lend(data, base, &self.memory);
         let result = ranges.iter().try_for_each(|range| {
             let (first, changes) = data.changes(range, &self.memory)?;
-            let images = changes.into_iter().map(|change| change.into_image(&self.memory));
-            self.write_images(BlockNo(first), &mut images.collect::<Vec<_>>(), |_| caching)
+            let images = (first..).zip(changes).map(|(at, mut change)| {
+                change.complete(|| old.remove(&at), &self.memory);
+                // Only corrupt extents give two ranges the same block.
+                change.into_image().ok_or(IoError::OutOfRange)
+            });
+            self.write_images(BlockNo(first), &images.collect::<Result<Vec<_>, _>>()?, |_| caching)
         });
         (data.into_buffer().expect("the images were dropped"), result)
     }
 
-    /// Writes consecutive blocks in one transfer. The gaps of their images are read first.
+    /// Writes consecutive blocks in one transfer.
     pub(in crate::mount) fn write_images(
         &self,
         first: BlockNo,
-        images: &mut [Image],
+        images: &[Image],
         caching: impl Fn(usize) -> Caching,
     ) -> Result<(), IoError> {
         let at = self.offset(first, images.len() * BLOCK)?;
-        self.complete(first, images, &caching)?;
         let written = self.barrier.pass(|| write_all(&self.file, images, at));
         self.end_write(first, images, written.is_ok().then_some(caching));
         written.map_err(|error| transfer_error(&error))
     }
 
-    /// Makes images whole, from the cache and otherwise with one read.
-    fn complete(
-        &self,
-        first: BlockNo,
-        images: &mut [Image],
-        caching: impl Fn(usize) -> Caching,
-    ) -> Result<(), IoError> {
-        for (nth, image) in images.iter_mut().enumerate().filter(|(_, it)| !it.is_whole()) {
-            let (at, mut block) = (first.plus(nth as u64), Buffer::new(BLOCK));
-            if caching(nth)
-                .epochs
-                .is_some_and(|it| self.cache.copy(at, &mut block, it.since, false) > 0)
-            {
-                image.complete(block, &self.memory);
-            }
-        }
-        let partial: Vec<usize> =
-            (0..images.len()).filter(|nth| !images[*nth].is_whole()).collect();
-        let (Some(from), Some(last)) = (partial.first(), partial.last()) else { return Ok(()) };
-        let mut old = Buffer::new((last + 1 - from) * BLOCK);
-        let is_read = from != last && self.read_blocks(first.plus(*from as u64), &mut old).is_ok();
-        for nth in &partial {
-            let mut block = Buffer::copy(&old[(nth - from) * BLOCK..][..BLOCK]);
-            // An unreadable block between them must not fail the write that replaces it.
-            if !is_read {
-                self.read_blocks(first.plus(*nth as u64), &mut block)?;
-            }
-            images[*nth].complete(block, &self.memory);
-        }
-        Ok(())
-    }
-
-    /// Updates the cache after a write of whole images. `caching` is `None` if it has failed.
+    /// Updates the cache after a write of images. `caching` is `None` if it has failed.
     pub(in crate::mount) fn end_write(
         &self,
         first: BlockNo,
@@ -385,7 +363,7 @@ impl DataDevice {
     }
 }
 
-/// Writes whole images at a byte offset, and continues after a short write.
+/// Writes images at a byte offset, and continues after a short write.
 fn write_all(file: &File, images: &[Image], mut at: u64) -> io::Result<()> {
     let mut all: Vec<_> = slices(images).map(IoSlice::new).collect();
     let mut left = &mut all[..];

@@ -7,6 +7,8 @@
 //! * The workers also write the blocks of [write-behind](crate::platform::write_behind). In a burst
 //!   those are [delayed briefly](coalescing), unless a thread waits for them.
 //! * A write job starts only when none of its blocks is pending. A read never waits for that.
+//! * A write that lacks old contents enters write-behind only after a worker has read them. If that
+//!   read fails, only its own request does.
 //! * While more blocks are ready, small batches go to [io_uring](ring), but only once.
 //! * While a job is runnable, some worker is about to check the queue. A worker that leaves jobs in
 //!   the queue wakes the next.
@@ -15,16 +17,19 @@
 
 use super::cache::{Area, Presence};
 use super::streams::Streams;
+use super::transfer::partial::{OldBlocks, partial_blocks};
 use super::transfer::{DataDevice, caching, extents};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
+use crate::mount::data_log::{DataLog, FailedTransfer, Step};
 use crate::platform::clock::BootClock;
 use crate::platform::write_behind::RETRY_DELAY;
 use crate::platform::write_behind::blocks::Batch;
-use crate::platform::write_behind::image::Image;
 use crate::sync::locked;
+use crate::sys::log;
 use coalescing::CoalesceTimer;
-use outrider_core::client::op::{IoRange, Place, RequestId, Transfer};
+use outrider_core::client::op::{BlockCopy, Direction, IoRange, Place, RequestId, Transfer};
+use outrider_core::format::Ino;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, Clock, Instant, IoError};
 use ring::{Entry, Ring};
@@ -48,11 +53,28 @@ pub(in crate::mount) enum Data {
     Zeros(Buffer),
 }
 
+impl Data {
+    /// The bytes to write, and their variant.
+    fn into_source(self) -> (Buffer, fn(Buffer) -> Data) {
+        match self {
+            Data::Write(bytes) => (bytes, Data::Write),
+            Data::Zeros(bytes) => (bytes, Data::Zeros),
+            Data::Read(_) => unreachable!("the job is a write"),
+        }
+    }
+}
+
+/// A write that write-behind has taken, with its buffer if the bytes were copied.
+#[derive(Debug)]
+pub(in crate::mount) struct Accepted(pub(in crate::mount) Option<Data>);
+
 /// A transfer for a request.
 #[derive(Debug)]
 pub(in crate::mount) struct Job {
     /// The request.
     pub(in crate::mount) id: RequestId,
+    /// Its file, for messages.
+    pub(in crate::mount) ino: Option<Ino>,
     /// The ranges to transfer.
     pub(in crate::mount) transfer: Transfer,
     /// The file offset of the request's first byte.
@@ -65,10 +87,11 @@ pub(in crate::mount) struct Job {
 pub(in crate::mount) type Finished = (RequestId, Data, Result<(), IoError>);
 
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "a job would need an allocation")]
 enum Work {
     /// A job whose request waits for the result.
     Sync(Job),
+    /// A write whose request waits only until the old contents of its partial blocks are read.
+    Partial(Job),
     /// Blocks of write-behind. They are never in the queue.
     Blocks(Batch),
     /// Chunks to read ahead.
@@ -127,7 +150,7 @@ impl Jobs {
             Work::Sync(job) => {
                 matches!(job.data, Data::Read(_)) || !device.has_pending(&job.transfer)
             }
-            Work::Blocks(_) | Work::Readahead(..) => true,
+            Work::Partial(_) | Work::Blocks(_) | Work::Readahead(..) => true,
         };
         let mut job = || {
             let at = self.waiting.iter().take(SCAN_MAX).position(can_begin)?;
@@ -146,13 +169,14 @@ pub(in crate::mount) struct IoPool {
     jobs: Mutex<Jobs>,
     sleepers: Sleepers,
     ring: Ring,
+    failures: Mutex<DataLog>,
 }
 
 impl IoPool {
     pub(in crate::mount) fn new(device: DataDevice) -> Arc<IoPool> {
         // Without a lease there is no deadline.
         let deadline = IoDeadline::Until(Instant(u64::MAX));
-        let (waiting, coalescer, streams, sleepers, ring) = Default::default();
+        let (waiting, coalescer, streams, sleepers, ring, failures) = Default::default();
         let jobs = Jobs {
             waiting,
             is_notified: false,
@@ -163,7 +187,7 @@ impl IoPool {
             deadline,
             closing: false,
         };
-        let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), sleepers, ring });
+        let pool = Arc::new(IoPool { device, jobs: Mutex::new(jobs), sleepers, ring, failures });
         let weak = Arc::downgrade(&pool);
         let expedite = move || weak.upgrade().iter().for_each(|pool| pool.expedite());
         pool.device.write_behind.set_wait_hook(expedite);
@@ -185,13 +209,14 @@ impl IoPool {
     /// Removes a request's job, if it has not started.
     pub(in crate::mount) fn withdraw(&self, id: RequestId) -> Option<Job> {
         let mut jobs = self.jobs();
-        let matches = |work: &Work| matches!(work, Work::Sync(job) if job.id == id);
+        let matches =
+            |work: &Work| matches!(work, Work::Sync(job) | Work::Partial(job) if job.id == id);
         let at = jobs.waiting.iter().position(matches)?;
-        let Work::Sync(job) = jobs.waiting.remove(at)? else { return None };
+        let (Work::Sync(job) | Work::Partial(job)) = jobs.waiting.remove(at)? else { return None };
         Some(job)
     }
 
-    /// Queues readahead for this read, unless the queue is already long.
+    /// Queues readahead for this transfer, unless the queue is already long.
     fn read_ahead(&self, transfer: &Transfer) {
         let Some(epochs) = transfer.epochs else { return };
         let into = (epochs, self.device.area(transfer));
@@ -199,7 +224,9 @@ impl IoPool {
         for extent in extents(&transfer.ranges).filter(|at| self.device.contains(at)) {
             let bytes = extent.len() as usize * BLOCK_BYTES;
             let presence = self.device.cache.presence(extent.start(), bytes, epochs.since);
-            if presence == Presence::Used || self.device.has_pending(transfer) {
+            if presence == Presence::Used
+                || transfer.direction == Direction::Read && self.device.has_pending(transfer)
+            {
                 continue;
             }
             let mut jobs = self.jobs();
@@ -248,8 +275,8 @@ impl IoPool {
                     Entry::Write(_) => unreachable!("the same entry is returned"),
                 }
             } else if may_wait() {
-                let result = self.device.read(transfer, *base, buf);
-                return Some((job.data, result));
+                let (_, data, result) = self.execute(job);
+                return Some((data, result));
             }
         }
         self.start(job);
@@ -261,22 +288,47 @@ impl IoPool {
         self.deadline().allows_io() && !self.device.has_pending(transfer)
     }
 
-    /// Accepts a write for write-behind, after which it counts as complete. `data` starts at file
-    /// offset `base`.
-    ///
-    /// Returns the buffer in `Err` if the write is not accepted, and in `Ok` if the bytes were
-    /// copied.
-    pub(in crate::mount) fn write_behind(
-        &self,
-        transfer: &Transfer,
-        data: Buffer,
-        base: u64,
-    ) -> Result<Option<Buffer>, Buffer> {
-        if !self.device.has_write_behind || transfer.copy.is_some() {
-            return Err(data);
+    /// Accepts a write for write-behind, after which it counts as complete, or queues it and
+    /// returns `None`.
+    pub(in crate::mount) fn write(&self, job: Job) -> Option<Accepted> {
+        if !self.device.has_write_behind || job.transfer.copy.is_some() {
+            self.start(job);
+            return None;
         }
+        let epochs = job.transfer.epochs;
+        let job = match self.write_behind(job, |at| self.device.cached_block(at, epochs, false)) {
+            Ok(accepted) => return Some(accepted),
+            Err(refused) => *refused,
+        };
+        let ranges = &job.transfer.ranges;
+        let is_partial = ranges.iter().any(|range| !partial_blocks(range).is_empty());
+        if is_partial && self.device.write_behind.has_room() {
+            // Small sequential overwrites would otherwise wait for each block.
+            if !job.transfer.is_initializing()
+                && ranges.iter().all(|range| range.len as usize <= SMALL_BYTES_MAX)
+            {
+                self.read_ahead(&job.transfer);
+            }
+            self.enqueue(Work::Partial(job));
+        } else {
+            self.start(job);
+        }
+        None
+    }
+
+    /// Offers a write to write-behind, with the `old` contents of blocks.
+    fn write_behind(
+        &self,
+        job: Job,
+        old: impl FnMut(u64) -> Option<Buffer>,
+    ) -> Result<Accepted, Box<Job>> {
         let (ready_before, _) = self.device.write_behind.backlog();
-        let left = self.device.write_behind.accept(transfer, (base, data), caching(transfer))?;
+        let ((bytes, kind), origin) = (job.data.into_source(), (job.ino, caching(&job.transfer)));
+        let left =
+            match self.device.write_behind.accept(&job.transfer, (job.base, bytes), origin, old) {
+                Ok(left) => left.map(kind),
+                Err(bytes) => return Err(Box::new(Job { data: kind(bytes), ..job })),
+            };
         let (ready, extents) = self.device.write_behind.backlog();
         let mut jobs = self.jobs();
         jobs.coalescer.note_write(ready_before == 0);
@@ -284,7 +336,7 @@ impl IoPool {
             jobs.coalescer.end_delay();
         }
         self.notify(jobs);
-        Ok(left)
+        Ok(Accepted(left))
     }
 
     /// Whether any write-behind write is pending.
@@ -380,7 +432,6 @@ impl IoPool {
         let bytes = batch.images.len() * BLOCK_BYTES;
         let suits = bytes <= SMALL_BYTES_MAX
             && self.device.async_writer.get().is_some()
-            && batch.images.iter().all(Image::is_whole)
             && batch.writes.iter().all(|write| !write.is_repeated);
         let at = self.device.ring_offset(BlockNo(batch.first), bytes);
         let Some(at) = at.filter(|_| suits) else { return Some(batch) };
@@ -415,31 +466,27 @@ impl IoPool {
     /// The main loop of the io_uring thread. Calls `on_done` with the reads that finish together,
     /// which may be none if the last pending write has finished.
     pub(in crate::mount) fn run_ring(&self, on_done: impl Fn(Vec<Finished>)) {
-        let finish = |(Job { id, transfer, base, mut data }, is_complete): (Job, bool)| {
-            let result = match &mut data {
+        let finish = |mut job: Job, is_complete: bool| {
+            if !is_complete {
                 // A blocking read completes a short read, or reports the error.
-                Data::Read(buf) if !is_complete => {
-                    self.device.read(&Transfer { epochs: None, ..transfer }, base, buf)
-                }
-                Data::Read(buf) => {
-                    if let [range @ IoRange { place: Place::Blocks(first), .. }] =
-                        transfer.ranges[..]
-                    {
-                        let bytes = &buf[..range.blocks() as usize * BLOCK_BYTES];
-                        self.device.keep(first, bytes, transfer.epochs);
-                    }
-                    Ok(())
-                }
-                Data::Write(_) | Data::Zeros(_) => Ok(()),
-            };
-            (id, data, result)
+                job.transfer.epochs = None;
+                return self.execute(job);
+            }
+            if let Data::Read(buf) = &job.data
+                && let [range @ IoRange { place: Place::Blocks(first), .. }] =
+                    job.transfer.ranges[..]
+            {
+                let bytes = &buf[..range.blocks() as usize * BLOCK_BYTES];
+                self.device.keep(first, bytes, job.transfer.epochs);
+            }
+            (job.id, job.data, Ok(()))
         };
         let has_lease = || self.deadline().allows_io();
         self.ring.run(&self.device, has_lease, |entries| {
             let (mut reads, mut is_drained) = (Vec::new(), false);
             for (entry, is_complete) in entries {
                 match entry {
-                    Entry::Read(job, _) => reads.push(finish((job, is_complete))),
+                    Entry::Read(job, _) => reads.push(finish(job, is_complete)),
                     Entry::Write(batch) => is_drained |= self.end_ring_write(&batch, is_complete),
                 }
             }
@@ -454,7 +501,7 @@ impl IoPool {
     /// one has finished.
     pub(in crate::mount) fn run(
         &self,
-        on_done: impl Fn(RequestId, Data, Result<(), IoError>),
+        on_done: impl Fn(RequestId, Option<Data>, Result<(), IoError>),
         on_lost: impl Fn(bool),
         on_drained: impl Fn(),
     ) {
@@ -463,9 +510,18 @@ impl IoPool {
             match work {
                 Work::Sync(job) if is_allowed => {
                     let (id, data, result) = self.execute(job);
-                    on_done(id, data, result);
+                    on_done(id, Some(data), result);
                 }
-                Work::Sync(job) => on_done(job.id, job.data, Err(IoError::Device)),
+                Work::Partial(job) if is_allowed => match (job.id, self.old_blocks(&job)) {
+                    (id, Ok(mut old)) => match self.write_behind(job, |at| old.remove(&at)) {
+                        Ok(Accepted(left)) => on_done(id, left, Ok(())),
+                        Err(refused) => self.start(*refused),
+                    },
+                    (id, Err(error)) => on_done(id, Some(job.data), Err(error)),
+                },
+                Work::Sync(job) | Work::Partial(job) => {
+                    on_done(job.id, Some(job.data), Err(IoError::Device));
+                }
                 Work::Readahead(chunks, into) if is_allowed => self.device.read_ahead(chunks, into),
                 Work::Readahead(..) => {}
                 Work::Blocks(batch) => {
@@ -477,34 +533,81 @@ impl IoPool {
         }
     }
 
-    fn execute(&self, Job { id, transfer, base, data }: Job) -> Finished {
-        let write = |bytes: Buffer, kind: fn(Buffer) -> Data| {
-            if let Some(copy) = transfer.copy {
-                let result = self.device.redirect(&transfer, copy, base, &bytes);
-                return (id, kind(bytes), result);
-            }
-            let (bytes, result) =
-                self.device.write(&transfer.ranges, caching(&transfer), base, bytes);
-            (id, kind(bytes), result)
+    /// Does a job's transfer on the device, and logs its failure.
+    fn execute(&self, job: Job) -> Finished {
+        let is_in_place = !matches!(job.data, Data::Read(_)) && job.transfer.copy.is_none();
+        let old = match is_in_place.then(|| self.old_blocks(&job)).transpose() {
+            Ok(old) => old.unwrap_or_default(),
+            Err(error) => return (job.id, job.data, Err(error)),
         };
-        match data {
-            Data::Read(buf) => {
-                let result = self.device.read(&transfer, base, buf);
-                (id, Data::Read(buf), result)
+        let Job { id, ino, transfer, base, data } = job;
+        let (step, result, data) = match (data, transfer.copy) {
+            (Data::Read(buf), _) => {
+                (Step::Read, self.device.read(&transfer, base, buf), Data::Read(buf))
             }
-            Data::Write(bytes) => write(bytes, Data::Write),
-            Data::Zeros(bytes) => write(bytes, Data::Zeros),
+            (data, Some(copy)) => {
+                let (bytes, kind) = data.into_source();
+                (Step::Copy, self.device.redirect(&transfer, copy, base, &bytes), kind(bytes))
+            }
+            (data, None) => {
+                let (bytes, kind) = data.into_source();
+                let (bytes, result) = self.device.write_over(
+                    old,
+                    &transfer.ranges,
+                    caching(&transfer),
+                    (base, bytes),
+                );
+                (Step::Write, result, kind(bytes))
+            }
+        };
+        if let Err(error) = result {
+            let blocks = match transfer.copy {
+                Some(BlockCopy { from, to }) => {
+                    [from.0, to.start().0].map(|at| at..at.saturating_add(to.len())).into()
+                }
+                None => extents(&transfer.ranges).map(|at| at.start().0..at.end().0).collect(),
+            };
+            self.log_failure(&FailedTransfer { step, ino, blocks, error });
         }
+        (id, data, result)
+    }
+
+    /// Reads the old contents that a write needs, and logs a failure.
+    fn old_blocks(&self, Job { ino, transfer, .. }: &Job) -> Result<OldBlocks, IoError> {
+        self.device.old_blocks(&transfer.ranges, transfer.epochs).map_err(|(at, error)| {
+            let blocks = std::iter::once(at..at.saturating_add(1)).collect();
+            self.log_failure(&FailedTransfer {
+                step: Step::ReadForWrite,
+                ino: *ino,
+                blocks,
+                error,
+            });
+            error
+        })
+    }
+
+    fn log_failure(&self, failed: &FailedTransfer) {
+        let line = locked(&self.failures).failure(BootClock.now(), failed);
+        line.inspect(|line| log::warn(line));
     }
 
     /// Writes pending blocks. Those that fail are ready again after a pause, or are lost. Returns
     /// whether it has ended the last pending ones.
-    fn write_batch(&self, mut batch: Batch, is_allowed: bool, on_lost: impl Fn(bool)) -> bool {
+    fn write_batch(&self, batch: Batch, is_allowed: bool, on_lost: impl Fn(bool)) -> bool {
         let write_behind = &self.device.write_behind;
-        let write = |Batch { first, images, writes }: &mut Batch| {
-            self.device.write_images(BlockNo(*first), images, |nth| writes[nth].caching).is_ok()
+        let write = |batch @ Batch { first, images, writes }: &Batch| {
+            let written =
+                self.device.write_images(BlockNo(*first), images, |nth| writes[nth].caching);
+            // The blocks of several requests are repeated apart, and logged then.
+            if let Err(error) = written
+                && batch.is_first_attempt()
+            {
+                let (ino, blocks) = (writes[0].ino, vec![batch.blocks()]);
+                self.log_failure(&FailedTransfer { step: Step::Write, ino, blocks, error });
+            }
+            written.is_ok()
         };
-        if is_allowed && write(&mut batch) {
+        if is_allowed && write(&batch) {
             return write_behind.end(&batch);
         }
         let (parts, mut failed, mut is_drained) = (batch.split(), Vec::new(), false);
@@ -512,7 +615,7 @@ impl IoPool {
         for mut part in parts {
             if was_merged && !self.deadline().allows_io() {
                 failed.push(part);
-            } else if was_merged && write(&mut part) {
+            } else if was_merged && write(&part) {
                 is_drained |= write_behind.end(&part);
             } else if is_allowed && write_behind.note_failure(&mut part, std::time::Instant::now())
             {
@@ -592,12 +695,14 @@ mod tests {
                 (write(to as usize + 1, Some(copy)), (to + 1) * BLOCK_BYTES as u64);
             Job {
                 id: RequestId(0),
+                ino: None,
                 transfer,
                 base,
                 data: Data::Write(Buffer::copy(&[2; BLOCK_BYTES])),
             }
         };
-        assert!(pool.write_behind(&write(0, None), Buffer::copy(&[1; BLOCK_BYTES]), 0).is_ok());
+        let (transfer, data) = (write(0, None), Data::Write(Buffer::copy(&[1; BLOCK_BYTES])));
+        assert!(pool.write(Job { id: RequestId(0), ino: None, transfer, base: 0, data }).is_some());
 
         assert_eq!(pool.execute(redirect(0, 2)).2, Ok(()));
         let expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
@@ -629,7 +734,7 @@ mod tests {
                 let (sender, receiver) = channel();
                 let (ring, ring_sender) = (&pool, sender.clone());
                 scope.spawn(move || {
-                    let send = |(_, data, end)| ring_sender.send((data, end)).unwrap();
+                    let send = |(_, data, end)| ring_sender.send((Some(data), end)).unwrap();
                     ring.run_ring(|reads| reads.into_iter().for_each(send));
                 });
                 for _ in 0..3 {
@@ -651,14 +756,16 @@ mod tests {
                         let bytes = vec![number as u8; len];
                         let transfer = transfer(Direction::Write, &fresh, at, len);
                         // Some writes are synchronous, as when write-behind is full.
-                        let data = Buffer::copy(&bytes);
-                        let data = match number.is_multiple_of(23) {
-                            true => Err(data),
-                            false => pool.write_behind(&transfer, data, at as u64),
-                        };
-                        if let Err(data) = data {
-                            let data = Data::Write(data);
-                            pool.start(Job { id: RequestId(0), transfer, base: at as u64, data });
+                        let (base, data) = (at as u64, Data::Write(Buffer::copy(&bytes)));
+                        let mut job = Job { id: RequestId(0), ino: None, transfer, base, data };
+                        // Some bypass the cache, and so must read old contents.
+                        job.transfer.epochs.take_if(|_| number % 3 == 0);
+                        let mut accepted = None;
+                        match number.is_multiple_of(23) {
+                            true => pool.start(job),
+                            false => accepted = pool.write(job),
+                        }
+                        if accepted.is_none() {
                             assert_eq!(receiver.recv().unwrap().1, Ok(()));
                         }
                         file[at..at + len].copy_from_slice(&bytes);
@@ -669,10 +776,11 @@ mod tests {
                     let transfer = transfer(Direction::Read, &fresh, at, len);
                     let buf: &'static mut Buffer = Box::leak(Box::new(buf));
                     let data = Data::Read(buf);
-                    let job = Job { id: RequestId(0), transfer, base: at as u64, data };
+                    let job = Job { id: RequestId(0), ino: None, transfer, base: at as u64, data };
                     let read = pool.read(job, number % 3 == 0, || number % 3 == 1);
+                    let read = read.map(|(data, result)| (Some(data), result));
                     let read = read.unwrap_or_else(|| receiver.recv().unwrap());
-                    let (Data::Read(buf), Ok(())) = read else { panic!() };
+                    let (Some(Data::Read(buf)), Ok(())) = read else { panic!() };
                     let start = at % BLOCK_BYTES;
                     assert!(buf[start..start + len] == file[at..at + len]);
                 }

@@ -20,6 +20,8 @@
 //! * Every ready block is within a range of `order`.
 
 use super::image::{Change, Image, Memory};
+use crate::platform::buffer::Buffer;
+use outrider_core::format::Ino;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_core::mutant;
 use std::collections::btree_map::Entry;
@@ -53,6 +55,8 @@ pub struct Write {
     pub is_initializing: bool,
     /// That of the last one.
     pub caching: Caching,
+    /// The file of the last one, for messages.
+    pub ino: Option<Ino>,
     /// The block was in flight before, and has come back.
     pub is_repeated: bool,
     /// The time of the first failure.
@@ -66,7 +70,7 @@ impl Write {
         let (seq, is_initializing) = (self.seq, self.is_initializing || later.is_initializing);
         mutant!(MergedWriteIsNewest => let seq = later.seq);
         mutant!(MergedWriteIsOverwrite => let is_initializing = later.is_initializing);
-        Write { seq, is_initializing, caching: later.caching, ..self }
+        Write { seq, is_initializing, caching: later.caching, ino: later.ino, ..self }
     }
 }
 
@@ -82,7 +86,15 @@ pub struct Batch {
 }
 
 impl Batch {
-    fn blocks(&self) -> Range<u64> {
+    /// Whether it has the blocks of only one request, and those have not failed before.
+    #[must_use]
+    pub fn is_first_attempt(&self) -> bool {
+        self.writes.iter().all(|it| it.seq == self.writes[0].seq && it.failing_since.is_none())
+    }
+
+    /// Its device blocks.
+    #[must_use]
+    pub fn blocks(&self) -> Range<u64> {
         self.first..self.first + self.images.len() as u64
     }
 
@@ -167,22 +179,34 @@ impl PendingBlocks {
         self.blocks.range(blocks).map(|(at, block)| (*at, &block.image))
     }
 
-    /// Adds a write to consecutive blocks.
+    /// Makes the changes of blocks that are not pending whole, with the `old` contents of each.
+    /// Returns false if any of those are missing.
+    pub fn complete(
+        &self,
+        (first, changes): &mut (u64, Vec<Change<'_>>),
+        mut old: impl FnMut(u64) -> Option<Buffer>,
+        memory: &Memory,
+    ) -> bool {
+        let mut parts = (*first..).zip(changes).filter(|(_, it)| matches!(it, Change::Part(..)));
+        parts.all(|(at, part)| self.blocks.contains_key(&at) || part.complete(|| old(at), memory))
+    }
+
+    /// Adds a write to consecutive blocks, which has just been [completed](Self::complete).
     pub fn write(
         &mut self,
         (first, changes): (u64, Vec<Change<'_>>),
         is_initializing: bool,
-        caching: Caching,
+        (ino, caching): (Option<Ino>, Caching),
         memory: &Memory,
     ) {
-        let write = Write { seq: self.next_seq, is_initializing, caching, ..Write::default() };
+        let write = Write { seq: self.next_seq, is_initializing, caching, ino, ..Write::default() };
         self.next_seq.0 += 1;
         let (range, before) = (first..first + changes.len() as u64, self.blocks.len());
         self.extents = self.extents + 1 - self.extents_near(&range);
         for (at, change) in range.clone().zip(changes) {
             match self.blocks.entry(at) {
                 Entry::Vacant(entry) => {
-                    let image = change.into_image(memory);
+                    let image = change.into_image().expect("the change was completed");
                     entry.insert(Block { image, queued: Some(write), in_flight: None });
                 }
                 Entry::Occupied(entry) => {

@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //!
+//! * An image has all bytes of its block, so writing it needs no read.
 //! * A clone of an image never changes. An image that has one is copied before it is patched.
 //! * A buffer is charged to its [`Memory`] for as long as any image uses a part of it.
 
@@ -9,7 +10,6 @@ use crate::platform::buffer::{BUFFER_BYTES, Buffer, Pool};
 use outrider_core::client::op::{IoRange, Place};
 use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, IoError};
-use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -67,34 +67,17 @@ pub struct Image {
     source: Arc<Source>,
     /// The offset of the block in `source`.
     at: usize,
-    /// The bytes that keep what the device has. Empty for a *whole* image.
-    gaps: Vec<Range<usize>>,
 }
 
 impl Image {
-    /// Whether it needs nothing from the device.
+    fn of(block: Buffer, memory: &Memory) -> Image {
+        Image { source: memory.charge(block), at: 0 }
+    }
+
+    /// The contents.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
-        self.gaps.is_empty()
-    }
-
-    fn bytes(&self) -> &[u8] {
+    pub fn bytes(&self) -> &[u8] {
         &self.source.buffer[self.at..][..BLOCK_BYTES]
-    }
-
-    /// Puts the written bytes over older contents of the block.
-    pub fn apply(&self, block: &mut [u8]) {
-        let mut from = 0;
-        for gap in self.gaps.iter().chain([&(BLOCK_BYTES..BLOCK_BYTES)]) {
-            block[from..gap.start].copy_from_slice(&self.bytes()[from..gap.start]);
-            from = gap.end;
-        }
-    }
-
-    /// Makes it whole, with the block as the device has it.
-    pub fn complete(&mut self, mut block: Buffer, memory: &Memory) {
-        self.apply(&mut block);
-        *self = Image { source: memory.charge(block), at: 0, gaps: Vec::new() };
     }
 
     /// Adds a later write.
@@ -104,14 +87,10 @@ impl Image {
         }
         let source = Arc::get_mut(&mut self.source).expect("a shared buffer was copied");
         source.buffer[self.at + start..][..bytes.len()].copy_from_slice(bytes);
-        let end = start + bytes.len();
-        let around =
-            |gap: &Range<usize>| [gap.start..gap.end.min(start), gap.start.max(end)..gap.end];
-        self.gaps = self.gaps.iter().flat_map(around).filter(|gap| !gap.is_empty()).collect();
     }
 }
 
-/// The bytes of consecutive whole images, in as few slices as possible.
+/// The bytes of consecutive images, in as few slices as possible.
 pub fn slices(images: &[Image]) -> impl Iterator<Item = &[u8]> {
     let follows = |one: &Image, next: &Image| {
         Arc::ptr_eq(&one.source, &next.source) && one.at + BLOCK_BYTES == next.at
@@ -133,25 +112,34 @@ pub enum Change<'d> {
 impl Change<'_> {
     /// Applies it to the block's image.
     pub(super) fn apply(self, image: &mut Image, memory: &Memory) {
-        mutant!(PatchForgetsPendingBytes => return *image = self.into_image(memory));
+        mutant!(PatchForgetsPendingBytes => *image = Image::of(Buffer::new(BLOCK_BYTES), memory));
         match self {
             Change::Whole(whole) => *image = whole,
             Change::Part(start, bytes) => image.patch(start, bytes, memory),
         }
     }
 
-    /// The image of a block that had none.
+    /// Makes it whole, with the block's `old` contents. Returns false if it lacks those.
+    pub fn complete(&mut self, old: impl FnOnce() -> Option<Buffer>, memory: &Memory) -> bool {
+        let Change::Part(start, bytes) = *self else { return true };
+        let Some(mut block) = old() else {
+            mutant!(PartAcceptedUnread => {
+                *self = Change::Whole(Image::of(Buffer::new(BLOCK_BYTES), memory));
+                return true;
+            });
+            return false;
+        };
+        block[start..][..bytes.len()].copy_from_slice(bytes);
+        *self = Change::Whole(Image::of(block, memory));
+        true
+    }
+
+    /// Its image, if it is whole.
     #[must_use]
-    pub fn into_image(self, memory: &Memory) -> Image {
+    pub fn into_image(self) -> Option<Image> {
         match self {
-            Change::Whole(whole) => whole,
-            Change::Part(start, bytes) => {
-                let source = memory.charge(Buffer::new(BLOCK_BYTES));
-                let gaps = std::iter::once(0..BLOCK_BYTES).collect();
-                let mut image = Image { source, at: 0, gaps };
-                image.patch(start, bytes, memory);
-                image
-            }
+            Change::Whole(whole) => Some(whole),
+            Change::Part(..) => None,
         }
     }
 }
@@ -208,12 +196,13 @@ impl WriteData {
         let start = (range.at % BLOCK_BYTES as u64) as usize;
         let (head, rest) = data.split_at(data.len().min((BLOCK_BYTES - start) % BLOCK_BYTES));
         let (whole, tail) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
-        let part = |start, bytes| match (Change::Part(start, bytes), range.place) {
-            // The rest of an unwritten block becomes zeros.
-            (part, Place::Unwritten(_)) => {
-                Change::Whole(Image { gaps: Vec::new(), ..part.into_image(memory) })
+        let part = |start, bytes| {
+            let mut part = Change::Part(start, bytes);
+            if let Place::Unwritten(_) = range.place {
+                // The rest of an unwritten block becomes zeros.
+                part.complete(|| Some(Buffer::new(BLOCK_BYTES)), memory);
             }
-            (part, Place::Blocks(_) | Place::Hole) => part,
+            part
         };
         let mut changes = Vec::with_capacity(range.blocks() as usize);
         changes.extend((!head.is_empty()).then(|| part(start, head)));
@@ -224,7 +213,7 @@ impl WriteData {
                 }
                 _ => (memory.copy(whole), 0),
             };
-            let image = |at| Image { source: Arc::clone(&source), at, gaps: Vec::new() };
+            let image = |at| Image { source: Arc::clone(&source), at };
             changes
                 .extend((at..at + whole.len()).step_by(BLOCK_BYTES).map(image).map(Change::Whole));
         }

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::restart::crash;
+use crate::checksums::locate;
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::{is_alone, program};
 use crate::volume::{Mount, Volume};
@@ -12,7 +13,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::process::Command;
 
 const BYTES: usize = 3 * 4096;
@@ -70,6 +71,8 @@ fn transient_write_error_loses_nothing() {
         let mut file = synced_file(mount, "file", &[]);
         fail_writes(mount, true);
         file.write_all(&[1; BYTES]).unwrap();
+        let ino = file.metadata().unwrap().ino();
+        mount.process.expect_line(&format!("cannot write data of inode {ino} (device blocks "));
         mount.process.expect_line("cannot write file data");
         fail_writes(mount, false);
         file.sync_all().unwrap();
@@ -125,6 +128,49 @@ fn zeroing_in_an_unreadable_block_fails_only_that_call() {
     drop(file);
     mount.stop();
     server.stop();
+}
+
+#[test]
+fn unreadable_block_fails_only_the_calls_that_need_it() {
+    for options in [&[][..], &["--compat", "0.3"]] {
+        let Some(volume) = Volume::with("64M", 1, options) else { return };
+        let device = FaultyDevice::over(&volume.device(), &Fault::None);
+        let volume = volume.on(&device.path());
+        let mut server = volume.serve();
+        let (mut mount, at) = volume.mount_with("m", "datacache=0");
+        let (log, other) =
+            (synced_file(&mount, "log", &[1; 18_000]), synced_file(&mount, "db", &[]));
+        let (ino, bad) =
+            (log.metadata().unwrap().ino(), [1, 4].map(|it| locate(&volume, "m/log", it * 4096)));
+        device.set_fault(Fault::Unreadable(bad.into()));
+        other.lock().unwrap();
+        other.write_all_at(b"unsynced", 0).unwrap();
+
+        assert!(is_eio(log.write_all_at(b"line", 18_000)));
+        mount
+            .process
+            .expect_line(&format!("cannot read data of inode {ino} (device block {})", bad[1]));
+        assert!(is_eio(File::open(at.join("log")).unwrap().read_exact_at(&mut [0], 4096)));
+        mount
+            .process
+            .expect_line(&format!("cannot read data of inode {ino} (device block {}):", bad[0]));
+        // An overwrite within, into and out of a bad block, and a write past the end.
+        for (at, len) in [(5000, 1), (0, 5000), (5000, 5000), (30_000, 1)] {
+            assert!(is_eio(log.write_all_at(&vec![2; len], at)), "{len} bytes at {at}");
+        }
+        // This one replaces a bad block.
+        log.write_all_at(&[3; 9000], 100).unwrap();
+        log.sync_all().and_then(|()| other.sync_all()).unwrap();
+
+        device.set_fault(Fault::None);
+        assert!(
+            fs::read(at.join("log")).unwrap() == [&[1; 100][..], &[3; 9000], &[1; 8900]].concat()
+        );
+        assert_eq!(fs::read(at.join("db")).unwrap(), b"unsynced");
+        drop((log, other));
+        mount.stop();
+        server.stop();
+    }
 }
 
 #[test]

@@ -1,5 +1,5 @@
 //! The pending blocks of a mount, against a model of a file on a device that reorders, tears and
-//! fails writes.
+//! fails writes, and fails reads.
 
 use outrider_core::client::op::{IoRange, Place};
 use outrider_hal::{BLOCK_BYTES as BLOCK, BlockNo};
@@ -41,12 +41,14 @@ impl Model {
         let data =
             WriteData::give(Buffer::copy(&vec![step; len]), range.at, &[range], &self.memory);
         let (changes, is_initializing) = (data.changes(&range, &self.memory), rng.below(4) == 0);
-        self.pending.write(
-            changes.expect("a range"),
-            is_initializing,
-            Caching::default(),
-            &self.memory,
-        );
+        let mut changes = changes.expect("a range");
+        let old = |at| {
+            (!rng.one_in(8)).then(|| Buffer::copy(&self.device[at as usize * BLOCK..][..BLOCK]))
+        };
+        if !self.pending.complete(&mut changes, old, &self.memory) {
+            return;
+        }
+        self.pending.write(changes, is_initializing, (None, Caching::default()), &self.memory);
         self.file[at..at + len].fill(step);
         if is_initializing {
             self.initializing[at / BLOCK..(at + len).div_ceil(BLOCK)].fill(true);
@@ -54,17 +56,12 @@ impl Model {
     }
 
     fn begin(&mut self) -> Result<(), &'static str> {
-        let Some(mut batch) = self.pending.take() else {
+        let Some(batch) = self.pending.take() else {
             return require(self.pending.ready() == 0, "a ready block is never written");
         };
-        for (at, (image, write)) in
-            (batch.first as usize..).zip(batch.images.iter_mut().zip(&batch.writes))
-        {
+        for (at, write) in (batch.first as usize..).zip(&batch.writes) {
             let is_initializing = std::mem::take(&mut self.initializing[at]);
             require(write.is_initializing == is_initializing, "a loss would be misreported")?;
-            if !image.is_whole() {
-                image.complete(Buffer::copy(&self.device[at * BLOCK..][..BLOCK]), &self.memory);
-            }
             let has_it = |other: &Batch| at.wrapping_sub(other.first as usize) < other.images.len();
             require(!self.in_flight.iter().any(has_it), "the device may reorder two writes")?;
         }
@@ -97,7 +94,7 @@ impl Model {
     fn check(&mut self) -> Result<(), &'static str> {
         let (mut read, mut blocks) = (self.device.clone(), Vec::new());
         for (at, image) in self.pending.images(0..BLOCKS as u64) {
-            image.apply(&mut read[at as usize * BLOCK..][..BLOCK]);
+            read[at as usize * BLOCK..][..BLOCK].copy_from_slice(image.bytes());
             blocks.push(at);
         }
         require(read == self.file, "a read misses a write")?;
@@ -144,6 +141,7 @@ fn write_behind_mutants_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
     for (mutant, finding) in [
         (Mutant::PatchForgetsPendingBytes, "a read misses a write"),
+        (Mutant::PartAcceptedUnread, "a read misses a write"),
         (Mutant::PatchInFlightDropped, "a read misses a write"),
         (Mutant::MergedWriteIsNewest, "a flush misses a write"),
         (Mutant::MergedWriteIsOverwrite, "a loss would be misreported"),

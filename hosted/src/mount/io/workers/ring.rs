@@ -31,7 +31,7 @@ const RETRY: Duration = Duration::from_millis(1);
 pub(super) enum Entry {
     /// A read of this many bytes into the start of the job's buffer.
     Read(Job, usize),
-    /// Pending blocks with whole images.
+    /// Pending blocks.
     Write(Batch),
 }
 
