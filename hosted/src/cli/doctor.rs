@@ -37,9 +37,10 @@ use std::thread;
 
 /// Check the set-up of this host and of its volumes.
 ///
-/// It checks the kernel, FUSE, the mount helpers, the udev rule and the machine id. For a volume it
-/// checks the state, fencing, the I/O timeout, standby servers, redundancy and the versions of the
-/// nodes. It also names the limitations that apply to this kernel and to the options of each mount.
+/// It checks the kernel, FUSE, the mount helpers, the udev rule, the machine id, the timers and
+/// fstab. For a volume it checks the state, fencing, the I/O timeout, standby servers, redundancy
+/// and the versions of the nodes. It also names the limitations that apply to this kernel and to
+/// the options of each mount.
 ///
 /// Run it as root on each host. It changes nothing, and ends within 20 s even if a mount or the
 /// device hangs. Exits with 1 if there is a warning or an error.
@@ -66,15 +67,20 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     };
     let file = options.report.as_deref().map(|path| create(path, &table)).transpose()?;
     let (is_detailed, table) = (file.is_some(), &table);
-    let (volumes, log) = thread::scope(|scope| {
+    let (volumes, log, units) = thread::scope(|scope| {
         let gather = |device| scope.spawn(move || Facts::gather(device, table, is_detailed));
         let threads: Vec<_> = devices.into_iter().map(gather).collect();
+        let units = queries::timer_units();
         let log = is_detailed.then(queries::recent_log);
         let volumes = threads.into_iter().map(|it| it.join().expect("it does not panic"));
-        (volumes.collect::<Vec<_>>(), log)
+        (volumes.collect::<Vec<_>>(), log, units)
     });
     let kernel = Kernel::running();
-    let mut sections = vec![("this host".to_owned(), host::check(Path::new("/"), &kernel))];
+    let mut of_host = host::check(Path::new("/"), &kernel);
+    of_host.extend(host::pauses());
+    of_host.extend(host::timers(units));
+    of_host.extend(host::fstab(table));
+    let mut sections = vec![("this host".to_owned(), of_host)];
     for facts in &volumes {
         sections.push((facts.device.clone(), volume::check(facts)));
         let of_mount = |it: &facts::Mount| (it.path.clone(), limitations::of_mount(it, &kernel));

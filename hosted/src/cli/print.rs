@@ -14,8 +14,8 @@ use crate::failure::{Failure, USAGE};
 use crate::size;
 use crate::volume::declarations;
 use crate::volume::device::{DeviceReader, corruption_name, uuid};
-use crate::volume::journals;
 use crate::volume::reader::{RingBlock, Run, Volume, whole};
+use crate::volume::{features, journals};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;
@@ -240,6 +240,7 @@ impl Volume {
                 "config_gen": record.config_gen,
                 "settings": record.published.map(|published| show_settings(&published.settings)),
                 "device_blocks": record.published.and_then(|published| published.device_blocks),
+                "features_known": record.published.map(|it| features::names(it.features_known)),
                 "confirmed": record.confirmed.1.0,
                 "confirmed_term": record.confirmed.0.to_string(),
                 "endpoint": record.endpoint.map(|at| at.to_string()),

@@ -25,8 +25,10 @@ use outrider_core::server::Fence;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::sys::host::show_id;
 use outrider_hosted::sys::log::{notice, warn};
+use rustix::fs::{StatVfsMountFlags, statvfs};
 use rustix::process::{Pid, Signal, kill_process_group};
-use std::io;
+use std::fs::File;
+use std::io::{self, Read};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -105,6 +107,32 @@ pub(crate) fn fencer(
 #[must_use]
 pub(crate) fn is_program(path: &Path) -> bool {
     path.metadata().is_ok_and(|found| found.is_file() && found.permissions().mode() & 0o111 != 0)
+}
+
+/// Why the program at `path` cannot start, as far as that shows without running it. `root` is the
+/// root directory of the server.
+pub(crate) fn start_obstacle(path: &Path, root: &Path) -> Option<String> {
+    if !is_program(path) {
+        return Some("is not an executable file".to_owned());
+    }
+    if statvfs(path).is_ok_and(|it| it.f_flag.contains(StatVfsMountFlags::NOEXEC)) {
+        return Some("is on a mount with the option noexec".to_owned());
+    }
+    // The kernel examines this many bytes. A binary need not be readable.
+    let mut head = Vec::new();
+    File::open(path).and_then(|file| file.take(256).read_to_end(&mut head)).ok()?;
+    let text = String::from_utf8_lossy(&head);
+    let Some(line) = text.split('\n').next()?.strip_prefix("#!") else {
+        return (!head.contains(&0)).then(|| "does not begin with #!".to_owned());
+    };
+    if line.ends_with('\r') {
+        return Some("has Windows line ends".to_owned());
+    }
+    let name = line.split_ascii_whitespace().next()?;
+    let interpreter = root.join(name.strip_prefix('/')?);
+    // An absolute link would lead out of another root.
+    let is_found = is_program(&interpreter) || interpreter.is_symlink();
+    (!is_found).then(|| format!("lacks its interpreter {name}"))
 }
 
 impl Fencer {

@@ -19,7 +19,7 @@ mod main_loop;
 pub(crate) mod setup;
 
 use super::embedded_server::FAILED;
-use super::fence::{fencer, is_program};
+use super::fence::{fencer, is_program, start_obstacle};
 use super::metrics_exporter::MetricsExporter;
 use super::watchdog::{Watchdog, server_grace};
 use crate::failure::Failure;
@@ -109,6 +109,12 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     if let Some(program) = config.fence.filter(|program| !is_program(program)) {
         let program = program.display();
         return Err(Failure::new(format!("--fence: {program} is not an executable file")));
+    }
+    // A volume without a server is worse off than one without fencing.
+    if let Some(program) = config.fence
+        && let Some(why) = start_obstacle(program, Path::new("/"))
+    {
+        log::warn(&format!("the fencing program {} {why}, so it cannot start", program.display()));
     }
     check_writable(device, "")?;
     let metrics = config.metrics.map(MetricsExporter::listen).transpose()?;

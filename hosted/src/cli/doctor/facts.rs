@@ -1,7 +1,7 @@
 //! What this host can find out about a volume and its mounts.
 
 use super::queries::{self, Answer, LOCAL_TIMEOUT, Query, VOLUME_TIMEOUT};
-use crate::daemon::fence::is_program;
+use crate::daemon::fence::start_obstacle;
 use crate::daemon::mount::existing::option_list;
 use crate::volume::exclusive::holders::{device_number, servers_of};
 use outrider_hosted::mount::MountOptions;
@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 pub(super) enum FencingProgram {
     None,
     Executable,
-    /// This path is no longer an executable file.
-    Missing(String),
+    /// Its path, and why it cannot start.
+    Broken(String),
 }
 
 impl FencingProgram {
@@ -34,9 +34,9 @@ impl FencingProgram {
         };
         // The server may be in a container.
         let base = server.path(if name.starts_with('/') { "root" } else { "cwd" });
-        match is_program(&base.join(name.trim_start_matches('/'))) {
-            true => FencingProgram::Executable,
-            false => FencingProgram::Missing(name.to_owned()),
+        match start_obstacle(&base.join(name.trim_start_matches('/')), &server.path("root")) {
+            None => FencingProgram::Executable,
+            Some(why) => FencingProgram::Broken(format!("{name} {why}")),
         }
     }
 }

@@ -2,7 +2,10 @@
 
 use super::remark::{Level, Remark};
 use crate::daemon::fence::is_program;
+use crate::health::fstab::{Entry, unmounted};
+use outrider_hosted::platform::pause;
 use outrider_hosted::sys::host::machine_id_in;
+use outrider_hosted::sys::mountinfo::MountEntry;
 use rustix::fs::{Access, access};
 use std::fs;
 use std::os::unix::fs::FileTypeExt;
@@ -134,4 +137,54 @@ fn machine_id(root: &Path) -> Remark {
              must confirm by hand that it is fenced.";
     let remedy = "Stop its mounts and servers, and run `systemd-machine-id-setup`.";
     Level::Warning.remark("machine-id", finding, remedy)
+}
+
+/// The notice that `status` and a starting node give too.
+pub(super) fn pauses() -> Option<Remark> {
+    let (finding, remedy) = pause::UNDETECTABLE.split_once("; ").expect("it has a remedy");
+    let sentence = |text: &str| format!("{}{}.", text[..1].to_uppercase(), &text[1..]);
+    pause::is_undetectable()
+        .then(|| Level::Note.remark("pauses", &sentence(finding), &sentence(remedy)))
+}
+
+/// Checks the result of [`timer_units`](super::queries::timer_units).
+pub(super) fn timers(units: Option<Result<String, String>>) -> Vec<Remark> {
+    let table = match units {
+        Some(Ok(table)) => table,
+        Some(Err(why)) => {
+            let finding = format!("The units of systemd cannot be listed: {why}.");
+            return vec![Level::Unknown.remark("timers", &finding, "Run `systemctl list-timers`.")];
+        }
+        None => {
+            let finding = "systemd is not running here, so no timer scrubs the volumes.";
+            let remedy = "Run `outrider scrub --all --data` once a month, on one host.";
+            return vec![Level::Note.remark("timers", finding, remedy)];
+        }
+    };
+    let with_state = |state| {
+        let rows = table.lines().map(str::split_whitespace);
+        rows.filter_map(move |mut cells| cells.next().filter(|_| cells.nth(1) == Some(state)))
+    };
+    let scrub = match with_state("active").any(|unit| unit == "outrider-scrub.timer") {
+        true => Remark::ok("timers", "The timer of the scrub is running."),
+        false => Level::Note.remark(
+            "timers",
+            "The timer of the scrub is not running, so bad blocks can go unnoticed.",
+            "Unless another host scrubs, run `systemctl enable --now outrider-scrub.timer`.",
+        ),
+    };
+    let failed = with_state("failed").map(|unit| {
+        let remedy = format!("`journalctl -u '{unit}'` has the cause.");
+        Level::Warning.remark("timers", &format!("The last run of {unit} has failed."), &remedy)
+    });
+    [scrub].into_iter().chain(failed).collect()
+}
+
+/// The absent mounts. Without any mount, no volume is examined that would report them.
+pub(super) fn fstab(table: &[MountEntry]) -> Vec<Remark> {
+    let remark = |entry: Entry| {
+        let finding = format!("{} is in /etc/fstab, but is not mounted.", entry.at.display());
+        Level::Warning.remark("fstab", &finding, "Mount it, or mark it `noauto`.")
+    };
+    unmounted(table).into_iter().map(remark).collect()
 }

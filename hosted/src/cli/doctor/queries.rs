@@ -75,6 +75,22 @@ pub(super) fn recent_log() -> Answer {
     Ok(texts.concat().lines().map(without_keys).collect())
 }
 
+/// The table of the loaded units of scrubs and snapshots; `None` if systemd is not running.
+pub(super) fn timer_units() -> Option<Result<String, String>> {
+    Path::new("/run/systemd/system").exists().then(|| {
+        let mut command = Command::new("systemctl");
+        command.args(["list-units", "--all", "--full", "--plain", "--no-legend"]);
+        command.args(["outrider-scrub.*", "outrider-snapshot@*"]);
+        let texts = Query::of(&mut command, LOCAL_TIMEOUT).texts();
+        let [table, errors] = texts.map_err(|error| error.to_string())?;
+        if table.is_empty() && !errors.is_empty() {
+            Err(errors.trim().to_owned())
+        } else {
+            Ok(table)
+        }
+    })
+}
+
 /// A log line without the digits of reservation keys.
 pub(super) fn without_keys(line: &str) -> String {
     let mut parts = line.split("key 0x");

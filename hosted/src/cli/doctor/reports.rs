@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * A missing field is an error, even if it may be null. Only [`Voter::host`] can be absent.
+//! * A missing field is an error, even if it may be null. Only a [`Voter`] can lack some.
 
 use super::queries::Answer;
 use serde::de::{DeserializeOwned, Error};
@@ -19,6 +19,7 @@ pub(super) fn parse<T: DeserializeOwned>(answer: &Answer) -> Result<T, String> {
 pub(super) struct Status {
     pub(super) state: String,
     pub(super) reasons: Vec<String>,
+    pub(super) conditions: Vec<Condition>,
     features: Vec<String>,
     pub(super) io_lifetime_ms: u64,
     pub(super) voters: Vec<Voter>,
@@ -40,10 +41,19 @@ impl Status {
 }
 
 #[derive(Debug, Deserialize)]
+pub(super) struct Condition {
+    pub(super) severity: String,
+    pub(super) text: String,
+    pub(super) remedy: String,
+}
+
+#[derive(Debug, Deserialize)]
 pub(super) struct Voter {
     pub(super) slot: u8,
     /// A blank or corrupt slot has none.
     pub(super) host: Option<String>,
+    /// Nor has it these, and neither has a server of an early version.
+    pub(super) features_known: Option<Vec<String>>,
 }
 
 #[derive(Debug, Deserialize)]

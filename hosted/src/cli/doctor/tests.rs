@@ -4,10 +4,11 @@ use super::facts::{Facts, FencingProgram, Mount};
 use super::host::{self, Kernel};
 use super::remark::Remark;
 use super::{limitations, volume};
+use crate::daemon::fence::start_obstacle;
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
 /// The levels of the remarks of one check.
@@ -20,6 +21,7 @@ fn status(leader: &Value) -> Value {
     json!({
         "state": "healthy", "reasons": [], "features": [], "io_lifetime_ms": 180_000,
         "voters": [], "slots_running": [0, 1], "slots_unreachable": [], "leader": leader,
+        "conditions": [],
     })
 }
 
@@ -151,4 +153,45 @@ fn old_leader_and_cloned_hosts_are_found() {
 fn log_lines_lose_their_reservation_keys() {
     let line = super::queries::without_keys("its key 0x00ff12ab00ff12ab is not registered");
     assert_eq!(line, "its key ... is not registered");
+}
+
+#[test]
+fn fencing_script_that_cannot_start_is_found() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("fence");
+    for (text, expected) in [
+        ("#! /bin/sh -e\nexit 1\n", None),
+        ("\x7fELF\0", None),
+        ("#!/usr/bin/env sh\r\n", Some("has Windows line ends")),
+        ("\u{feff}#!/bin/sh\n", Some("does not begin with #!")),
+        ("", Some("does not begin with #!")),
+        ("#!/no/such -x\n", Some("lacks its interpreter /no/such")),
+    ] {
+        fs::write(&path, text).unwrap();
+        fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
+        assert_eq!(start_obstacle(&path, "/".as_ref()).as_deref(), expected, "{text:?}");
+    }
+}
+
+#[test]
+fn stopped_timer_and_failed_run_are_found() {
+    let of = |table: &str| levels(&host::timers(Some(Ok(table.to_owned()))), "timers");
+    assert_eq!(of("outrider-scrub.timer loaded active waiting Scrub\n"), "ok");
+    assert_eq!(of("outrider-scrub.timer masked inactive dead Scrub\n"), "note");
+    assert_eq!(of("outrider-snapshot@a.service loaded failed failed A\n"), "note warning");
+    assert_eq!(levels(&host::timers(Some(Err("no bus".to_owned()))), "timers"), "unknown");
+}
+
+#[test]
+fn old_standby_and_advice_are_found() {
+    let all = crate::volume::features::names(outrider_core::format::features::INCOMPAT_KNOWN);
+    let version = env!("CARGO_PKG_VERSION").split('-').next();
+    let leader = json!({ "answers": true, "version": version, "features": all, "mounts": [] });
+    let mut status = status(&leader);
+    status["conditions"] = json!([{ "severity": "advice", "text": "a", "remedy": "b" }]);
+    for (known, expected) in [(&all[..], "ok"), (&all[1..], "warning")] {
+        status["voters"] = json!([{ "slot": 1, "host": "a", "features_known": known }]);
+        let remarks = volume::check(&Facts { status: Ok(status.clone()), ..facts() });
+        assert_eq!(["versions", "state"].map(|it| levels(&remarks, it)), [expected, "ok note"]);
+    }
 }

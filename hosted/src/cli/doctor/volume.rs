@@ -3,6 +3,7 @@
 use super::facts::{Facts, FencingProgram};
 use super::remark::{Level, Remark};
 use super::reports::{Printed, Program, Reservations, Status, parse};
+use crate::health::conditions::Severity;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use std::collections::{BTreeMap, BTreeSet};
@@ -32,18 +33,28 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let io_timeout = io_timeout(facts, status, fencing.level());
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
+    remarks.extend(advice(status));
     remarks.extend(duplicate_machine_id(status));
     remarks
 }
 
 fn state(facts: &Facts, status: &Status) -> Remark {
     let finding = format!("It is {}: {}.", status.state, status.reasons.join("; "));
-    let remedy = format!("`outrider status {}` has the details.", facts.device);
+    let problems = status.conditions.iter().filter(|it| it.severity != Severity::Advice.name());
+    let mut remedies: Vec<&str> = problems.map(|it| it.remedy.as_str()).collect();
+    remedies.dedup();
+    let remedy =
+        format!("{} `outrider status {}` has the details.", remedies.join(" "), facts.device);
     match status.state.as_str() {
         "healthy" => Remark::ok("state", &finding),
         "degraded" => Level::Warning.remark("state", &finding, &remedy),
         _ => Level::Error.remark("state", &finding, &remedy),
     }
+}
+
+fn advice(status: &Status) -> impl Iterator<Item = Remark> {
+    let all = status.conditions.iter().filter(|it| it.severity == Severity::Advice.name());
+    all.map(|it| Level::Note.remark("state", &format!("Advice: {}.", it.text), &it.remedy))
 }
 
 fn fencing(facts: &Facts, status: &Status) -> Remark {
@@ -61,9 +72,9 @@ fn fencing(facts: &Facts, status: &Status) -> Remark {
         return Level::Error.remark("fencing", &finding, &details);
     }
     for program in programs {
-        if let FencingProgram::Missing(path) = program {
-            let finding = format!("The fencing program {path} is not an executable file.");
-            return Level::Error.remark("fencing", &finding, "Install it again.");
+        if let FencingProgram::Broken(why) = program {
+            let finding = format!("The fencing program {why}, so it cannot start.");
+            return Level::Error.remark("fencing", &finding, "Correct it, or install it again.");
         }
     }
     let elsewhere = "Run this command as root on each host with a server. The server image has \
@@ -214,6 +225,15 @@ fn versions(status: &Status) -> Remark {
     let mut nodes = BTreeMap::<String, BTreeSet<String>>::new();
     for (build, node) in mounts.chain(others) {
         nodes.entry(build).or_default().insert(node);
+    }
+    // A standby publishes its features, but not its version.
+    let leaders = leader.program.features.as_ref().map_or(0, Vec::len);
+    for voter in status.voters.iter().filter(|it| status.slots_running.contains(&it.slot)) {
+        let features = voter.features_known.as_ref().map_or(0, Vec::len);
+        if voter.host.is_some() && features != leaders {
+            let node = format!("the server of slot {}", voter.slot);
+            nodes.entry(build("unknown", features)).or_default().insert(node);
+        }
     }
     if nodes.len() == 1 {
         return Remark::ok("versions", &format!("The leader and the mounts run {own}."));
