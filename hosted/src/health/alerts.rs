@@ -1,6 +1,8 @@
 //! The alert rules and the reference page that are generated from the list of conditions, and their
 //! tests. `OUTRIDER_BLESS=1 cargo test --bin outrider health` writes the files.
 
+mod firing;
+
 use super::conditions::{Alert, CONDITIONS, Condition};
 use std::collections::BTreeSet;
 use std::fs;
