@@ -5,6 +5,7 @@
 //! comments in `core/src/format`, which are read as text.
 //! `OUTRIDER_BLESS=1 cargo test --test format_document` rewrites the pages.
 
+use outrider_core::format::bad_data;
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
 use outrider_core::format::{
@@ -78,6 +79,7 @@ const DISK: &[(&str, &[Structure])] = &[
         "Journals",
         structures![journal::EntryHeader, journal::EvictionEpochBlock, journal::EvictionEpoch],
     ),
+    ("Bad data", structures![bad_data::BadDataBlock, bad_data::BadRangeRecord]),
 ];
 
 /// The sections of the page of the records that make up a connection.
@@ -106,6 +108,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Compaction", "wire/message/compact.rs"),
     ("Pins", "wire/message/pin.rs"),
     ("Bad blocks", "wire/message/bad_block.rs"),
+    ("Bad data", "bad_data.rs"),
     ("Settings", "wire/message/settings.rs"),
     ("Quotas", "wire/message/quota.rs"),
     ("Trimming", "wire/message/trim.rs"),
@@ -116,6 +119,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Snapshots", "wire/message/snapshots.rs"),
     ("Status", "wire/message/status.rs"),
     ("Health", "wire/message/health.rs"),
+    ("Trouble", "wire/message/trouble.rs"),
     ("Activity", "wire/message/activity.rs"),
     ("Client information", "wire/message/client_info.rs"),
 ];

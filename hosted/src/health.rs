@@ -11,6 +11,7 @@
 #[cfg(test)]
 mod alerts;
 pub(crate) mod bad_blocks;
+pub(crate) mod bad_data;
 mod clients;
 pub(crate) mod conditions;
 mod exports;
@@ -22,6 +23,7 @@ pub(crate) mod retained;
 pub(crate) mod servers;
 pub(crate) mod silence;
 mod space;
+pub(crate) mod trouble;
 pub(crate) mod verdict;
 pub(crate) mod version;
 pub(crate) mod wait_paths;

@@ -65,6 +65,7 @@ use crate::mutant;
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
 use activity::Profile;
 use bad_blocks::BadBlocks;
+use bad_data::BadDataReports;
 use commit::Commit;
 use commit::syncs::Syncs;
 use compaction::Compaction;
@@ -91,12 +92,14 @@ use snapshots::Snapshots;
 use space::Space;
 use space::statfs::StatfsCache;
 use trimmer::Trimmer;
+use trouble::Trouble;
 use waiters::Waiters;
 use write_errors::InitializingWrites;
 
 mod activity;
 mod attempts;
 mod bad_blocks;
+mod bad_data;
 mod commit;
 mod compaction;
 mod conditions;
@@ -113,6 +116,7 @@ mod link;
 mod locks;
 mod membership;
 mod messages;
+mod names;
 mod ops;
 mod orphans;
 mod platform;
@@ -128,6 +132,7 @@ mod space;
 mod status;
 mod trace;
 mod trimmer;
+mod trouble;
 mod waiters;
 mod write_errors;
 
@@ -167,10 +172,12 @@ pub struct Mount<'m> {
     notices: Notices,
     reservation: Reservation,
     bad_blocks: BadBlocks,
+    bad_data: BadDataReports,
     orphans: Orphans,
     trimmer: Trimmer,
     waiters: Waiters<'m>,
     profile: Profile,
+    trouble: Trouble,
     /// The substitute for a server, in a serverless mount.
     serverless: Option<LocalServer>,
 
@@ -221,10 +228,12 @@ impl<'m> Mount<'m> {
             notices: Notices::default(),
             reservation: Reservation::default(),
             bad_blocks: BadBlocks::default(),
+            bad_data: BadDataReports::default(),
             orphans: Orphans::new(&config.timing),
             trimmer: Trimmer::new(config),
             waiters: Waiters::carve(arena, limits.requests)?,
             profile: Profile::default(),
+            trouble: Trouble::default(),
             serverless: None,
             actions: ActionQueue::default(),
             flushes: Flushes::default(),

@@ -182,6 +182,8 @@ struct Revoke {
     /// Until this time, a thread may not have [applied](LockClient::replies_applied) a reply from
     /// before the revoke.
     barrier_until: Instant,
+    /// The time without progress, for reports.
+    idle_ms: u32,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -734,7 +736,14 @@ impl<'m> LockClient<'m> {
                 }
             }
             None => {
-                lock.revoke = Some(Revoke { to, phase, pass: 0, disturbed: false, barrier_until });
+                lock.revoke = Some(Revoke {
+                    to,
+                    phase,
+                    pass: 0,
+                    disturbed: false,
+                    barrier_until,
+                    idle_ms: 0,
+                });
                 self.revoking.push_back(&mut self.in_revoking, slot);
                 self.trace_phase(now, slot);
             }
@@ -758,7 +767,7 @@ impl<'m> LockClient<'m> {
             }
             let lock = &mut self.locks[slot as usize];
             let revoke = lock.revoke.as_mut().expect("it has a next phase");
-            revoke.phase = phase;
+            (revoke.phase, revoke.idle_ms) = (phase, 0);
             match phase {
                 Phase::Grace { .. } | Phase::AwaitEntries | Phase::Drain { notified: false } => {}
                 Phase::InvalidatePages => {

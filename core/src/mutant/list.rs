@@ -197,6 +197,8 @@ mutants! {
     FreezeIgnoresPages,
     /// A freeze restarts a page read whose transfer has begun.
     BegunPageReadRestarted,
+    /// The progress of any request hides that another is stalled.
+    StallHiddenByOthers,
     /// A thaw succeeds without the confirmation of the mounts.
     ThawIgnoresMounts,
     /// A thaw without a token succeeds although an earlier one has ended the freeze.
@@ -791,6 +793,26 @@ mutants! {
     ReadUnverified,
     /// The second read after a mismatch is not compared with its checksums.
     RereadUnverified,
+    /// A unit loses its checksum unverified when a part of it changes.
+    PartialUnitUnverified,
+    /// A corrupt unit loses its checksum together with the units around an overwrite.
+    CorruptUnitUnprotected,
+    /// A move or a clone does not verify the units that lose their checksums.
+    RemappedUnitUnverified,
+    /// A redirect is widened over units that have checksums.
+    RedirectCopiesProtected,
+    /// A redirect copies a block without verifying it.
+    RedirectUnverified,
+    /// A write of a guest leaves the checksum of a unit whose hole it fills.
+    DiskWriteKeepsChecksum,
+    /// A mount reports no bad data to the leader.
+    BadDataNotReported,
+    /// A leader begins with an empty list of bad data.
+    BadDataListNotLoaded,
+    /// The first valid copy of the list of bad data is taken for the newest.
+    OlderBadDataListKept,
+    /// The leader lists data as unreadable without reading it.
+    UnreadableDataUnconfirmed,
     /// Shared blocks are freed like others.
     SharedBlocksFreed,
     /// A zeroed range keeps its shared blocks, as unwritten ones.

@@ -102,11 +102,23 @@ groups:
         annotations:
           summary: "There are more bad metadata blocks than the leader can list."
           remedy: "Run `outrider check`, and check the health of the device."
+      - alert: OutriderBadData
+        expr: outrider_condition{condition="bad-data"} > 0
+        for: 1m
+        annotations:
+          summary: "A file has corrupt or unreadable data."
+          remedy: "Check the device, and delete or restore what `outrider bad-data list` names."
       - alert: OutriderFull
         expr: outrider_condition{condition="full"} > 0
         for: 1m
         annotations:
           summary: "Less than 1 MiB is free."
+          remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
+      - alert: OutriderNoSpace
+        expr: outrider_condition{condition="no-space"} > 0
+        for: 1m
+        annotations:
+          summary: "Calls on a mount keep failing for lack of space, whatever `df` shows."
           remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
       - alert: OutriderMountBroken
         expr: outrider_condition{condition="mount-broken"} > 0
@@ -138,6 +150,18 @@ groups:
         annotations:
           summary: "A request has waited a minute for offline data."
           remedy: "Check that the archiver runs and reaches its target."
+      - alert: OutriderRequestStalled
+        expr: outrider_condition{condition="request-stalled"} > 0
+        for: 1m
+        annotations:
+          summary: "A request has made no progress for a minute."
+          remedy: "Check what `outrider status` says that it waits for, or abort its mount."
+      - alert: OutriderRevocationStalled
+        expr: outrider_condition{condition="revocation-stalled"} > 0
+        for: 1m
+        annotations:
+          summary: "A mount has made no progress for a minute in giving up a cluster lock."
+          remedy: "Check the path from its host to the device, or abort the mount."
       - alert: OutriderSnapshotsBlocked
         expr: outrider_condition{condition="snapshots-blocked"} > 0
         for: 15m

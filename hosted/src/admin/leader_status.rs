@@ -12,7 +12,7 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{
     ClientInfo, ClientRequest, ClientStatusRecord, Health, LockWaitRecord, ServerAnswer, Statfs,
-    Status,
+    Status, TroubleRecord,
 };
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::memory::ScratchRegion;
@@ -34,6 +34,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) bad_blocks: Option<BadBlockList>,
     /// `None` if the leader's version does not report it.
     pub(crate) health: Option<Health>,
+    /// The reports of the clients that are in trouble, by client ID.
+    pub(crate) troubles: Vec<TroubleRecord>,
     /// Oldest first, or why the leader cannot list them.
     pub(crate) snapshots: Result<Vec<Snapshot>, ErrorCode>,
     /// The connection over which this status came was encrypted.
@@ -76,6 +78,7 @@ impl LeaderStatus {
         let client_infos = client_infos(&mut connection)?;
         let bad_blocks = BadBlockList::query(&mut connection)?;
         let health = health(&mut connection)?;
+        let troubles = troubles(&mut connection, clients.len())?;
         let snapshots = match volume.has_snapshots() {
             true => snapshots::list(&mut connection)?,
             false => Ok(Vec::new()),
@@ -88,6 +91,7 @@ impl LeaderStatus {
             client_infos,
             bad_blocks,
             health,
+            troubles,
             snapshots,
             is_encrypted: connection.is_encrypted(),
         })
@@ -130,6 +134,27 @@ pub(crate) fn client_infos(
         client_infos.extend(more);
     }
     Ok(client_infos)
+}
+
+/// Fetches at most `count` reports of trouble. An old leader has none.
+fn troubles(
+    connection: &mut AdminConnection<'_>,
+    count: usize,
+) -> Result<Vec<TroubleRecord>, String> {
+    let mut all = Vec::<TroubleRecord>::new();
+    while connection.knows(Kind::NextTrouble) && all.len() < count {
+        let from = ClientId(all.last().map_or(0, |last| last.client.get().saturating_add(1)));
+        let next =
+            connection.request(&ClientRequest::NextTrouble(from), |answer| match answer {
+                ServerAnswer::NextTrouble(report) => Some(**report),
+                _ => None,
+            })?;
+        if next.is_empty() {
+            break;
+        }
+        all.push(next);
+    }
+    Ok(all)
 }
 
 /// The leader's health report; `None` if it is too old to have one.

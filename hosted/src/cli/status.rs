@@ -15,6 +15,7 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::{local_mounts, reachability};
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
+use crate::health::bad_data::BadFiles;
 pub(super) use crate::health::names;
 use crate::health::names::{Names, plain};
 use crate::health::observations::Observations;
@@ -22,7 +23,7 @@ use crate::health::retained::Retained;
 use crate::health::servers::why_no_leader;
 use crate::health::verdict::{Finding, evaluate};
 use crate::health::wait_paths::WaitPaths;
-use crate::health::{bad_blocks, fstab, silence};
+use crate::health::{bad_blocks, fstab, silence, trouble};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, SlotState};
@@ -56,8 +57,7 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// started is reachable.
 ///
 /// degraded means that files are usable, but requests are blocked or fail, or soon will, or a part
-/// has failed. The manual's reference/conditions.md lists the conditions. A line of advice, such as
-/// an overdue scrub, changes neither the state nor the exit code.
+/// has failed. See conditions.md in the manual. Advice changes no exit code.
 ///
 /// down means that files are unusable: no leader responds, a new leader is recovering locks, or a
 /// quorum block is corrupt.
@@ -162,6 +162,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         unreachable: &unreachable,
         mounts_here: &mounts_here,
         exports: &exports,
+        bad_files: BadFiles::observe(&target.device, &volume),
         mounts_missing: &fstab::missing(&target.device, &super_block),
         has_snapshots: super_block.has_snapshots(),
         slowest_read,
@@ -169,6 +170,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
             wait_paths,
+            paths: answer.as_ref().map(|it| trouble::paths(&target.device, it)).unwrap_or_default(),
         },
         clock_ms: host::clock_ms(),
     };
@@ -223,6 +225,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         "slots_unreachable": unreachable.iter().map(|slot| slot.number()).collect::<Vec<_>>(),
         "slots_here": slots_here(&target.device, &super_block)?,
         "exports": exports,
+        "bad_data": observations.bad_files.value(),
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "retained": retained.iter().map(Retained::value).collect::<Value>(),
         "io_lifetime_ms": ms(lifetime.longest()),

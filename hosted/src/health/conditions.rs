@@ -8,7 +8,7 @@
 //! * A `check` only reads the observations, so it never waits.
 
 use super::observations::Observations;
-use super::{bad_blocks, clients, exports, mounts, servers, silence, space};
+use super::{bad_blocks, bad_data, clients, exports, mounts, servers, silence, space, trouble};
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::closed;
 use Check::{Always, WithLeader};
@@ -132,12 +132,28 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::unlisted(seen.device, leader))),
     },
     Condition {
+        name: "bad-data",
+        severity: Severity::Degraded,
+        summary: "A file has corrupt or unreadable data.",
+        remedy: "Check the device, and delete or restore what `outrider bad-data list` names.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(|seen| bad_data::problems(&seen.bad_files)),
+    },
+    Condition {
         name: "full",
         severity: Severity::Degraded,
         summary: "Less than 1 MiB is free.",
         remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`.",
         alert: Alert::AfterMinutes(1),
         check: WithLeader(|_, leader| Vec::from_iter(space::full(leader))),
+    },
+    Condition {
+        name: "no-space",
+        severity: Severity::Degraded,
+        summary: "Calls on a mount keep failing for lack of space, whatever `df` shows.",
+        remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(trouble::refusals),
     },
     Condition {
         name: "mount-broken",
@@ -214,6 +230,22 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Reboot its host, or power it off and run `outrider fenced`.",
         alert: Alert::Basic("OutriderClientEvicted"),
         check: WithLeader(clients::evicted),
+    },
+    Condition {
+        name: "request-stalled",
+        severity: Severity::Degraded,
+        summary: "A request has made no progress for a minute.",
+        remedy: "Check what `outrider status` says that it waits for, or abort its mount.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(trouble::requests),
+    },
+    Condition {
+        name: "revocation-stalled",
+        severity: Severity::Degraded,
+        summary: "A mount has made no progress for a minute in giving up a cluster lock.",
+        remedy: "Check the path from its host to the device, or abort the mount.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(trouble::revocations),
     },
     Condition {
         name: "snapshots-blocked",

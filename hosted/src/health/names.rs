@@ -7,6 +7,7 @@ use outrider_core::format::ClientId;
 use outrider_core::format::quorum::HostId;
 use outrider_core::format::wire::message::{ClientInfo, ClientStatusRecord};
 use outrider_hosted::sys::host::show_id;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// The data from which hosts, clients and locks are named.
@@ -17,6 +18,8 @@ pub(crate) struct Names {
     /// The information that the leader and its clients report about themselves.
     pub(crate) client_infos: Vec<ClientInfo>,
     pub(crate) wait_paths: WaitPaths,
+    /// The known paths of the inodes in reports of trouble.
+    pub(crate) paths: BTreeMap<u64, String>,
 }
 
 impl Names {
@@ -34,6 +37,11 @@ impl Names {
     /// The information that a client has reported.
     pub(crate) fn client_info(&self, client: &ClientStatusRecord) -> Option<&ClientInfo> {
         self.client_infos.iter().find(|info| info.client == client.client)
+    }
+
+    /// The path of an inode in the volume, or else its number.
+    pub(crate) fn file(&self, ino: u64) -> String {
+        self.paths.get(&ino).map_or_else(|| format!("inode {ino}"), |path| plain(path.as_bytes()))
     }
 
     /// The name of a client's host.

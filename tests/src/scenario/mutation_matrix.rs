@@ -2,9 +2,9 @@
 
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
-    self, aborted_writes, bad_blocks, busy_loops, checksums, clones, courtesy, freezes, handovers,
-    journals, offline, orphans, quotas, reloads, reservations, retained, settings, sharing,
-    snapshots, tags, trims, waiters, write_errors,
+    self, aborted_writes, bad_blocks, bad_data, busy_loops, checksums, clones, courtesy, freezes,
+    handovers, journals, offline, orphans, quotas, reloads, reservations, retained, settings,
+    sharing, snapshots, tags, trims, trouble, waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -70,6 +70,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         }
         ThawIgnoresMounts | LateThawSucceeds => Script(freezes::BROKEN),
         BegunPageReadRestarted => Script(freezes::PAGE_READ),
+        StallHiddenByOthers => Script(trouble::STALL),
         FreezeIgnoresPages => Script(freezes::DIRTY_PAGES),
         FreezeBeforeCommit | FrozenMountWrites | FrozenLeaderWrites => Script(freezes::HOLDS),
         GraceExtended => Script(handovers::ONE_LOG),
@@ -115,6 +116,15 @@ pub fn detector(mutant: Mutant) -> Detector {
         | OldChecksumRevived => Script(checksums::POWER_CUTS),
         PatchDividesUnit => Script(checksums::FRAGMENTED),
         AppendRemovesChecksum | ReadUnverified | RereadUnverified => Script(checksums::ROT),
+        PartialUnitUnverified | CorruptUnitUnprotected | RemappedUnitUnverified => {
+            Script(bad_data::STAYS_DETECTED)
+        }
+        RedirectCopiesProtected | RedirectUnverified => Script(bad_data::REDIRECTED),
+        DiskWriteKeepsChecksum => Script(bad_data::GUEST),
+        BadDataNotReported | BadDataListNotLoaded | OlderBadDataListKept => {
+            Script(bad_data::LISTED)
+        }
+        UnreadableDataUnconfirmed => Script(bad_data::UNREADABLE),
         RemovalAwaitedOnce => Script(checksums::NO_SYNC),
         ReadListedNarrow => Script(checksums::MARGIN),
         AddedBeforeSync | RetainedFileSummed => Script(checksums::ADDED),

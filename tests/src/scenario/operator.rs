@@ -9,7 +9,7 @@ use outrider_core::client::mount::MountLimits;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{
-    ClientRequest, FreezeReport, Outcome, Payload, ServerAnswer, Verdict,
+    ClientRequest, FreezeReport, Outcome, Payload, ServerAnswer, TroubleRecord, Verdict,
 };
 use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_core::net::Incoming;
@@ -36,6 +36,8 @@ pub(super) struct Operator {
     pub(super) verdict: Option<Verdict>,
     /// The answer to a freeze, a thaw or the creation of a snapshot.
     pub(super) report: Option<(Kind, FreezeReport)>,
+    /// The answer to a query about trouble.
+    pub(super) trouble: Option<TroubleRecord>,
     /// The refusal of a request about a snapshot, which is not repeated.
     pub(super) refusal: Option<ErrorCode>,
 }
@@ -86,6 +88,7 @@ impl Program for AdminRequest {
             request,
             verdict: None,
             report: None,
+            trouble: None,
             refusal: None,
             has_asked: false,
             is_accepted: false,
@@ -113,6 +116,7 @@ impl Node<'static> for Operator {
                 Outcome::Done(ServerAnswer::CreateSnapshot(it)) => {
                     self.report = Some((Kind::CreateSnapshot, it));
                 }
+                Outcome::Done(ServerAnswer::NextTrouble(it)) => self.trouble = Some(*it),
                 Outcome::Failed(error, _)
                     if matches!(
                         self.request.kind(),

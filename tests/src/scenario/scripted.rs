@@ -10,6 +10,7 @@
 
 pub mod aborted_writes;
 pub mod bad_blocks;
+pub mod bad_data;
 pub mod busy_loops;
 mod calls;
 pub mod checksums;
@@ -38,6 +39,7 @@ pub mod sharing;
 pub mod snapshots;
 pub mod tags;
 pub mod trims;
+pub mod trouble;
 pub mod waiters;
 pub mod write_errors;
 
@@ -168,6 +170,11 @@ pub const ALL: &[Script] = &[
     checksums::STAGED,
     checksums::DATABASE,
     checksums::FULL,
+    bad_data::STAYS_DETECTED,
+    bad_data::REDIRECTED,
+    bad_data::GUEST,
+    bad_data::LISTED,
+    bad_data::UNREADABLE,
     clones::POWER_CUTS,
     clones::RANDOM,
     clones::FRAGMENTED,
@@ -294,6 +301,9 @@ pub const ALL: &[Script] = &[
     freezes::LONG_DELETION,
     freezes::DIRTY_PAGES,
     freezes::PAGE_READ,
+    trouble::STALL,
+    trouble::LONG_WAITS,
+    trouble::NO_SPACE,
     freezes::BROKEN,
     bad_blocks::RUNS_HEALED,
     bad_blocks::FULL_VOLUME,

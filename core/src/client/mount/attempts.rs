@@ -17,6 +17,7 @@ use super::conditions::Lifecycle;
 use super::locks::kernel_cache;
 use super::scans::{AWAITS_READER, Scans, next_tag_range};
 use super::slots::{Park, PendingAnswer, Stage};
+use super::trouble;
 use crate::client::fs::{Step, Wait};
 use crate::client::op::query::Query;
 use crate::client::op::quota::QuotaOp;
@@ -96,7 +97,9 @@ impl Mount<'_> {
             }
             _ => {}
         }
+        let edits = self.engine.items.edits();
         let step = self.engine.attempt(now, at, self.link.is_up());
+        trouble::on_attempt(at, &step, edits, &mut self.engine);
         mutant!(WaiterKeepsSlot if matches!(step, Step::Done(Err(OpError::Offline(_)))) => {
             self.engine.slots.body(at).task.restart();
             let later = self.engine.retry_time(now);
@@ -133,6 +136,7 @@ impl Mount<'_> {
 
     /// Completes an operation, which no longer holds anything.
     fn finish(&mut self, now: Instant, at: usize, result: Result<op::Reply, OpError>) {
+        self.trouble.on_finished(now, self.engine.slots.body(at), &result);
         self.retries.on_finished(now, &self.engine.slots.body(at).request, &result);
         self.engine.slots.wake_busy(at, None);
         match self.engine.slots.body(at).deletes {

@@ -219,6 +219,7 @@ impl<'m> Mount<'m> {
             ServerAnswer::AnnounceLimits(waiting) => self.quotas.on_announced(now, waiting),
             ServerAnswer::Statfs(numbers) => self.statfs.update(now, &numbers, &mut engine.space),
             ServerAnswer::ReportBadBlock(it) => self.bad_blocks.on_verdict(now, Ok(it), engine),
+            ServerAnswer::RecordBadData => self.bad_data.on_answer(now, Ok(()), &mut engine.fs),
             ServerAnswer::Shard(grant) => rest = Received::Shard(grant),
             ServerAnswer::Root(root) => rest = Received::Root(root),
             ServerAnswer::CompactReady | ServerAnswer::Compacted => rest = Received::Compaction,
@@ -417,12 +418,13 @@ impl<'m> Mount<'m> {
             }
             Kind::Declare => self.declarations.on_refused(later),
             Kind::Trim => self.trimmer.on_refused(now, error),
-            // The waiters are reported again, and the watch is sent again.
-            Kind::ReportWaiters | Kind::WatchWaiters => {}
+            // These are sent again.
+            Kind::ReportWaiters | Kind::WatchWaiters | Kind::ReportTrouble => {}
             Kind::ListWaiters | Kind::RefuseWaiters => {
                 self.waiters.on_answer(Err(OpError::Io), &[], &mut self.engine.slots);
             }
             Kind::ReportBadBlock => self.bad_blocks.on_verdict(now, Err(error), &mut self.engine),
+            Kind::RecordBadData => self.bad_data.on_answer(now, Err(error), &mut self.engine.fs),
             Kind::Farewell => self.membership.on_farewell_failed(later),
             Kind::CompactReady | Kind::Compacted => {
                 self.compaction.on_answered(now, kind, Some(error), &mut self.engine)?;
@@ -446,6 +448,7 @@ impl<'m> Mount<'m> {
             if mount.lifecycle == Lifecycle::Mounted {
                 link.send_client_info(now);
             }
+            self.trouble.step(now, mount, engine, link);
             next |= self.reservation.send_registration(now, link);
             next |= link.request_root(now, engine);
             next |= self.statfs.send_request(now, engine, link);
@@ -456,6 +459,8 @@ impl<'m> Mount<'m> {
             next |= self.waiters.report(now, mount, engine, link);
             self.waiters.send_query(engine, link);
         }
+        let request = |range| self.link.send(&ClientRequest::RecordBadData(range));
+        next |= self.bad_data.send(now, mount, &self.engine.fs, request);
         self.waiters.send_watch(mount, &self.engine.slots, &mut self.link);
         next | self.snapshots.step(now, mount, &mut self.engine, &mut self.link)
     }

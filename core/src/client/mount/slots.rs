@@ -329,6 +329,8 @@ pub(super) struct Body<'m> {
     pub(super) is_initializing: bool,
     /// Number of read failures so far.
     pub(super) failures: u8,
+    /// The time without progress, for reports.
+    pub(super) idle_ms: u32,
 }
 
 impl Body<'_> {
@@ -345,6 +347,7 @@ impl Body<'_> {
             deletes: None,
             is_initializing: false,
             failures: 0,
+            idle_ms: 0,
         }
     }
 }
@@ -558,6 +561,11 @@ impl<'m> Slots<'m> {
 
     pub(super) fn stage(&self, at: usize) -> Stage {
         self.states.get(at as u32).map_or(Stage::Free, |state| state.stage)
+    }
+
+    /// The inode for which an operation in [`Park::Busy`] waits.
+    pub(super) fn awaited(&self, at: usize) -> Ino {
+        self.state(at).awaited
     }
 
     fn state(&self, at: usize) -> &State {

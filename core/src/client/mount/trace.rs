@@ -1,9 +1,10 @@
 //! The mount's debug events. Each `trace_*` method returns at once while tracing is off.
 
 use super::Mount;
+use super::names::{awaited_name, describe_op};
 use super::slots::{Park, PendingAnswer, Stage};
 use super::status::MountState;
-use crate::client::op::{Op, OpError, Reply};
+use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
 use crate::lock::client::kernel_cache::Invalidation;
 use crate::lock::client::{OpId, Revocation};
@@ -104,14 +105,9 @@ impl Mount<'_> {
         let id = self.engine.slots.id(at).0;
         let is_transfer =
             matches!(self.engine.slots.body(at).answer, Some(PendingAnswer::Transfer(_)));
-        let on = match self.engine.slots.stage(at) {
-            Stage::Ready | Stage::Answering if !self.may_submit() => "lease",
-            Stage::Answering if is_transfer => "data-io",
-            Stage::Free | Stage::Ready | Stage::Answering => return,
-            Stage::Transferring => "data-io",
-            Stage::CheckingAccess => "permission-check",
-            Stage::Parked(park) => park_name(&park),
-        };
+        let stage = self.engine.slots.stage(at);
+        let on = awaited_name(stage, self.may_submit()).or(is_transfer.then_some("data-io"));
+        let Some(on) = on else { return };
         let event = match self.engine.locks.wanted_by(OpId(at as u32)) {
             Some((lock, mode)) => TraceEvent::RequestWaitingForLock { id, lock, mode },
             None => TraceEvent::RequestWaiting { id, on },
@@ -206,84 +202,6 @@ fn state_name(state: MountState) -> &'static str {
         MountState::Evicted => "evicted",
         MountState::Refused => "refused",
     }
-}
-
-fn park_name(park: &Park) -> &'static str {
-    match park {
-        Park::Fill { .. } | Park::Reading => "metadata-read",
-        Park::Durable | Park::Committed { .. } => "transaction",
-        Park::Synced { .. } => "sync",
-        Park::Batch => "transaction-snapshot",
-        Park::Lock => "lock",
-        Park::Declared => "declaration",
-        Park::Snapshots => "snapshots",
-        Park::Fence => "fence",
-        Park::Invalidation(_) => "kernel-invalidation",
-        Park::Closing(_) => "file-lock-release",
-        Park::Busy => "other-request",
-        Park::Inos => "inode-numbers",
-        Park::Blocks | Park::Space { .. } => "space",
-        Park::Statfs | Park::Feed { .. } => "server",
-        Park::Frozen => "thaw",
-        Park::Account => "quota",
-        Park::Waiters | Park::Watch { .. } => "waiter-query",
-        Park::Until(_) => "retry-timer",
-    }
-}
-
-impl Op {
-    /// The inode or directory that it works on, for messages.
-    #[must_use]
-    pub fn subject(&self) -> Option<Ino> {
-        describe_op(self).1
-    }
-}
-
-/// The operation's name, and the inode or directory that it works on.
-fn describe_op(op: &Op) -> (&'static str, Option<Ino>) {
-    let (name, ino) = match op {
-        Op::Lookup { dir, .. } => ("lookup", dir),
-        Op::Forget { ino, .. } => ("forget", ino),
-        Op::Find { ino, .. } => ("find", ino),
-        Op::Getattr { ino, .. } => ("getattr", ino),
-        Op::Setattr { ino, .. } => ("setattr", ino),
-        Op::UpdateAtime { ino, .. } => ("update-atime", ino),
-        Op::Access { ino, .. } => ("access", ino),
-        Op::Readlink { ino, .. } => ("readlink", ino),
-        Op::Symlink { dir, .. } => ("symlink", dir),
-        Op::Mknod { dir, .. } => ("mknod", dir),
-        Op::Mkdir { dir, .. } => ("mkdir", dir),
-        Op::Create { dir, .. } => ("create", dir),
-        Op::Tmpfile { dir, .. } => ("tmpfile", dir),
-        Op::Unlink { dir, .. } => ("unlink", dir),
-        Op::Rmdir { dir, .. } => ("rmdir", dir),
-        Op::Rename { dir, .. } => ("rename", dir),
-        Op::Link { ino, .. } => ("link", ino),
-        Op::Open { ino, .. } => ("open", ino),
-        Op::Release { ino, .. } => ("release", ino),
-        Op::Opendir { ino, .. } => ("opendir", ino),
-        Op::Readdir { ino, .. } => ("readdir", ino),
-        Op::Releasedir { ino, .. } => ("releasedir", ino),
-        Op::Read { ino, .. } => ("read", ino),
-        Op::ReadPages { ino, .. } => ("read-pages", ino),
-        Op::Write { ino, .. } => ("write", ino),
-        Op::Flush { ino, .. } => ("flush", ino),
-        Op::Fsync { ino, .. } => ("fsync", ino),
-        Op::Fallocate { ino, .. } => ("fallocate", ino),
-        Op::Lseek { ino, .. } => ("lseek", ino),
-        Op::Getxattr { ino, .. } => ("getxattr", ino),
-        Op::Setxattr { ino, .. } => ("setxattr", ino),
-        Op::Listxattr { ino, .. } => ("listxattr", ino),
-        Op::Removexattr { ino, .. } => ("removexattr", ino),
-        Op::Statfs { .. } => return ("statfs", None),
-        Op::Tags { .. } => return ("tags", None),
-        Op::Quota(_) => return ("quota", None),
-        Op::Clone(op) => return ("clone", Some(op.ino)),
-        Op::Checksums(op) => return ("checksums", Some(op.ino)),
-        Op::Archive(op) => return ("archive", Some(op.ino())),
-        Op::Query(_) => return ("query", None),
-    };
-    (name, Some(*ino))
 }
 
 fn errno_name(error: OpError) -> &'static str {

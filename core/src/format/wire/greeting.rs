@@ -169,6 +169,10 @@ pub const FEATURE_ENCRYPTION: u64 = 1 << 18;
 pub const FEATURE_ACTIVITY: u64 = 1 << 19;
 /// In [`Hello::features`]: the leader creates, lists and deletes snapshots.
 pub const FEATURE_SNAPSHOTS: u64 = 1 << 20;
+/// In [`Hello::features`]: the leader keeps the list of bad data.
+pub const FEATURE_BAD_DATA: u64 = 1 << 21;
+/// In [`Hello::features`]: mounts report their stalled and failing requests to the leader.
+pub const FEATURE_TROUBLE: u64 = 1 << 22;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

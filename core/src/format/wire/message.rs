@@ -21,6 +21,7 @@
 
 mod activity;
 mod bad_block;
+mod bad_data;
 mod client_info;
 mod compact;
 mod content;
@@ -41,6 +42,7 @@ mod snapshots;
 mod space;
 mod status;
 mod trim;
+mod trouble;
 mod waiter;
 
 pub use activity::{
@@ -85,6 +87,7 @@ pub use status::{
     StatfsRecord, Status, StatusRecord, WaitList,
 };
 pub use trim::{TRIM_EXTENTS_MAX, TrimLoan, TrimLoanRecord, TrimRequest, TrimRequestRecord};
+pub use trouble::TroubleRecord;
 #[cfg(test)]
 pub(super) use waiter::samples as waiter_samples;
 pub use waiter::{
@@ -92,13 +95,14 @@ pub use waiter::{
 };
 
 use super::greeting::{
-    FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_CLIENT_INFO, FEATURE_FILE_LOCKS, FEATURE_FREEZE,
-    FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS, FEATURE_SNAPSHOTS, FEATURE_TRIM,
-    FEATURE_WATCH,
+    FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
+    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS,
+    FEATURE_SNAPSHOTS, FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_WATCH,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
+use crate::format::bad_data::BadRange;
 use crate::format::features::{
     INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
 };
@@ -363,6 +367,35 @@ messages! {
         ///   cannot be read.
         ListSnapshots = 47, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS),
             (from: u64) -> (snapshots: SnapshotList<'p>);
+        /// Adds a range to the list of bad data. An unreadable range is added from the first block
+        /// on that the leader cannot read either, if there is one among its first 512.
+        ///
+        /// * Request: a `BadRangeRecord`.
+        /// * Reply: nothing, once the list is durable.
+        /// * Errors: `Invalid` if the range is outside the volume; `Busy` if the request must be
+        ///   repeated later; `Io` if the list cannot be read or written.
+        RecordBadData = 48, ONE.term_scoped().for_admin().requires(FEATURE_BAD_DATA),
+            (range: BadRange) -> ();
+        /// Removes exactly this entry from the list of bad data, if it is there.
+        ///
+        /// * Request: a `BadRangeRecord`.
+        /// * Reply: nothing, once the list is durable.
+        /// * Errors: `Busy` if the request must be repeated later; `Io` if the list cannot be read
+        ///   or written.
+        ForgetBadData = 49, ONE.term_scoped().for_admin().requires(FEATURE_BAD_DATA),
+            (range: BadRange) -> ();
+        /// Replaces the client's report of its trouble, which the leader keeps for 10 s.
+        ///
+        /// * Request: a `TroubleRecord`.
+        /// * Reply: nothing.
+        ReportTrouble = 52, ONE.term_scoped().requires(FEATURE_TROUBLE),
+            (trouble: &'p TroubleRecord) -> ();
+        /// Fetches the next report of trouble.
+        ///
+        /// * Request: the first client ID.
+        /// * Reply: a `TroubleRecord`, which is all zeros at the end.
+        NextTrouble = 53, ONE.term_scoped().for_admin().requires(FEATURE_TROUBLE),
+            (from: ClientId) -> (trouble: &'p TroubleRecord);
     }
 
     /// A request from the server.

@@ -21,6 +21,7 @@ use super::{
     BODY_BYTES_MAX, ErrorCode, Frame, FrameHeader, Kind, Malformed, Message, PAYLOAD_BYTES_MAX,
     Part, Party, RECORD_MAGIC, RecordHeader,
 };
+use crate::format::bad_data::BadRange;
 use crate::format::extent::Extent;
 use crate::format::file_set::FileRanges;
 use crate::format::key::{Key, KeyBytes};
@@ -198,6 +199,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.insert("answer trim", payload(&ServerAnswer::Trim(TrimLoan::SAMPLE)));
     vectors.extend(quota_messages());
     vectors.extend(activity_messages());
+    vectors.extend(trouble_messages());
     vectors.extend(snapshot_messages());
     vectors.extend(waiter_messages());
     vectors.extend(greeting_records());
@@ -341,7 +343,7 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
     ]
 }
 
-fn snapshot_messages() -> [(&'static str, Vec<u8>); 8] {
+fn snapshot_messages() -> [(&'static str, Vec<u8>); 12] {
     use super::message::{CreateSnapshotRecord, FreezeResult, ManifestRoot, SnapshotList};
     let snapshot = crate::format::snapshots::tests::sample();
     let (request, records) = (CreateSnapshotRecord::new(&snapshot.spec, 2000), [snapshot.emit()]);
@@ -352,6 +354,10 @@ fn snapshot_messages() -> [(&'static str, Vec<u8>); 8] {
         ("answer createsnapshot", payload(&ServerAnswer::CreateSnapshot(done))),
         ("request deletesnapshot", payload(&ClientRequest::DeleteSnapshot(7))),
         ("answer deletesnapshot", payload(&ServerAnswer::DeleteSnapshot)),
+        ("request recordbaddata", payload(&ClientRequest::RecordBadData(BadRange::SAMPLE))),
+        ("answer recordbaddata", payload(&ServerAnswer::RecordBadData)),
+        ("request forgetbaddata", payload(&ClientRequest::ForgetBadData(BadRange::MORE_FILES))),
+        ("answer forgetbaddata", payload(&ServerAnswer::ForgetBadData)),
         ("request listsnapshots", payload(&ClientRequest::ListSnapshots(7))),
         ("answer listsnapshots", payload(&ServerAnswer::ListSnapshots(list))),
         ("request snapshotschanged", payload(&ServerRequest::SnapshotsChanged(root))),
@@ -392,6 +398,32 @@ fn activity_messages() -> [(&'static str, Vec<u8>); 4] {
         ("answer getactivity", payload(&ServerAnswer::GetActivity(activity))),
         ("request reportactivity", payload(&ServerRequest::ReportActivity(query))),
         ("answer reportactivity", payload(&ClientAnswer::ReportActivity(activity))),
+    ]
+}
+
+fn trouble_messages() -> [(&'static str, Vec<u8>); 4] {
+    use super::message::TroubleRecord;
+    let trouble = &TroubleRecord {
+        client: 1.into(),
+        requests: 2.into(),
+        request_ms: 3.into(),
+        request_ino: 4.into(),
+        pid: 5.into(),
+        operation: TroubleRecord::name("read"),
+        awaited: TroubleRecord::name("lock"),
+        revocations: 6.into(),
+        revocation_ms: 7.into(),
+        phase: TroubleRecord::name("drain"),
+        lock: Key { zone: 3, ..Key::MIN }.into(),
+        refusals: 8.into(),
+        refusal_ms: 9.into(),
+        refusal_ino: 10.into(),
+    };
+    [
+        ("request reporttrouble", payload(&ClientRequest::ReportTrouble(trouble))),
+        ("answer reporttrouble", payload(&ServerAnswer::ReportTrouble)),
+        ("request nexttrouble", payload(&ClientRequest::NextTrouble(ClientId(1)))),
+        ("answer nexttrouble", payload(&ServerAnswer::NextTrouble(trouble))),
     ]
 }
 

@@ -2,6 +2,7 @@
 //! views of what is waiting.
 
 use super::{HoldState, LockClient, LockName, Mode, NONE, OpId, Phase};
+use crate::format::Ino;
 use heapless::Deque;
 use outrider_hal::Instant;
 
@@ -96,6 +97,30 @@ impl LockClient<'_> {
         self.revoking.iter(&self.in_revoking).filter_map(|slot| {
             Some((self.revocation(slot)?, self.locks[slot as usize].users.iter().sum()))
         })
+    }
+
+    /// Records the progress of an operation on an inode, for a revocation that waits for it.
+    #[inline]
+    pub(crate) fn note_progress(&mut self, ino: impl FnOnce() -> Option<Ino>, is_writeback: bool) {
+        if self.revoking.front().is_some()
+            && let Some(slot) = ino().and_then(|ino| self.table.find(&self.lock_of(ino)))
+            && let Some(revoke) = &mut self.locks[slot as usize].revoke
+            && (is_writeback || revoke.phase == Phase::Drain { notified: false })
+        {
+            revoke.idle_ms = 0;
+        }
+    }
+
+    /// Adds to each revocation's time without progress, and passes the sum to `visit`.
+    pub(crate) fn age_revocations(&mut self, ms: u32, mut visit: impl FnMut(Revocation, u32)) {
+        for slot in self.revoking.iter(&self.in_revoking) {
+            if let Some(revocation) = self.revocation(slot)
+                && let Some(revoke) = &mut self.locks[slot as usize].revoke
+            {
+                revoke.idle_ms = revoke.idle_ms.saturating_add(ms);
+                visit(revocation, revoke.idle_ms);
+            }
+        }
     }
 
     /// The lock that an operation waits for.

@@ -1,5 +1,5 @@
 //! Client information for reports: host name, mount point and clock. A client sends it after it is
-//! welcomed, and then every minute.
+//! welcomed, and then every minute. A client in trouble also reports that, every few seconds.
 //!
 //! # Invariants
 //!
@@ -11,16 +11,24 @@ use super::members::Members;
 use super::{Asked, Clients};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
-use crate::format::wire::message::{CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, ServerAnswer};
+use crate::format::wire::message::{
+    CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, ServerAnswer, TroubleRecord,
+};
+use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::FromZeros;
+
+/// The lifetime of a report of trouble. After a reload, a mount does not know to withdraw it.
+const TROUBLE_TTL: Duration = Duration::from_secs(10);
 
 /// A client's information and its time of arrival. Unused if the client id is 0.
 #[derive(Clone, Copy)]
 struct Entry {
     info: ClientInfo,
     received_at: Instant,
+    /// The last report of trouble, and when it expires.
+    trouble: Option<(TroubleRecord, Instant)>,
 }
 
 /// The client information received in this term.
@@ -31,7 +39,7 @@ impl<'m> ClientInfoTable<'m> {
         arena: &mut Arena<'m>,
         clients: u32,
     ) -> Result<ClientInfoTable<'m>, ArenaFull> {
-        let none = Entry { info: ClientInfo::new_zeroed(), received_at: Instant(0) };
+        let none = Entry { info: ClientInfo::new_zeroed(), received_at: Instant(0), trouble: None };
         Ok(ClientInfoTable(arena.slice(clients, |_| none)?))
     }
 
@@ -58,8 +66,30 @@ impl<'m> ClientInfoTable<'m> {
             self.0[place] = Entry {
                 info: ClientInfo { client: client.into(), ..*client_info },
                 received_at: now,
+                trouble: own.and(self.0[place].trouble),
             };
         }
+    }
+
+    /// Stores a client's report of trouble, if it has sent its information.
+    pub(in crate::server) fn on_trouble(
+        &mut self,
+        now: Instant,
+        client: ClientId,
+        report: &TroubleRecord,
+    ) {
+        if let Some(entry) = self.0.iter_mut().find(|entry| entry.info.client.get() == client.0) {
+            let report = TroubleRecord { client: client.into(), ..*report };
+            entry.trouble = (!report.is_empty()).then_some((report, now.plus(TROUBLE_TTL)));
+        }
+    }
+
+    /// The first valid report of a client whose id is at least `from`; zeros if there is none.
+    pub(in crate::server) fn next_trouble(&self, now: Instant, from: ClientId) -> TroubleRecord {
+        let reports = self.0.iter().filter_map(|entry| entry.trouble);
+        let valid = reports.filter(|(it, until)| now < *until && it.client.get() >= from.0);
+        let first = valid.map(|(it, _)| it).min_by_key(|it| it.client.get());
+        first.unwrap_or_else(TroubleRecord::new_zeroed)
     }
 
     /// A client's information, with its clock advanced to `now`.

@@ -19,6 +19,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
 use crate::net::{Incoming, RequestId, ServerSessionsEvent, SessionId, Ticket};
 use crate::server::Server;
+use crate::server::bad_data::Change;
 use crate::server::clients::Asked;
 use crate::server::clients::members::Member;
 use crate::server::events::ServerEvent;
@@ -165,10 +166,20 @@ impl Server<'_> {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
                 clients.answer(asked, Ok(ServerAnswer::ScrubFinished));
             }
+            ClientRequest::RecordBadData(range) => {
+                self.bad_data.on_request(asked, (Change::Record, range), volume.blocks(), clients);
+            }
+            ClientRequest::ForgetBadData(range) => {
+                self.bad_data.on_request(asked, (Change::Forget, range), volume.blocks(), clients);
+            }
             ClientRequest::AnnounceLimits(is_new) => clients.on_announce_limits(asked, is_new != 0),
             ClientRequest::SetClientInfo(info) => {
                 self.client_info.insert(now, client, &info, &clients.members);
                 clients.answer(asked, Ok(ServerAnswer::SetClientInfo));
+            }
+            ClientRequest::ReportTrouble(report) => {
+                self.client_info.on_trouble(now, client, report);
+                clients.answer(asked, Ok(ServerAnswer::ReportTrouble));
             }
             ClientRequest::GetActivity(query) => clients.on_activity_query(asked, query),
             ClientRequest::WatchWaiters => self.waiters.on_watch(asked, client, clients),
@@ -198,6 +209,10 @@ impl Server<'_> {
             }
             ClientRequest::ListClientInfo(from) => {
                 self.client_info.report(now, asked, from, clients);
+            }
+            ClientRequest::NextTrouble(from) => {
+                let report = self.client_info.next_trouble(now, from);
+                clients.answer(asked, Ok(ServerAnswer::NextTrouble(&report)));
             }
             ClientRequest::Holders(query) => locks.report_holders(asked, &query, clients),
             ClientRequest::Clients(from) => self.report_clients(now, asked, from),

@@ -1,9 +1,10 @@
 //! Verdicts for healthy and unhealthy volumes.
 
-use super::{Observations, State, evaluate};
+use super::{Observations, State, Verdict, evaluate};
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
+use crate::health::bad_data::BadFiles;
 use crate::health::names::Names;
 use crate::health::servers::why_no_leader;
 use crate::volume::servers::{ServerSlot, SlotState};
@@ -12,7 +13,7 @@ use outrider_core::format::block::Magic;
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, EvictionCause, Health,
-    LockWaitRecord, RecentEviction, Statfs, Status,
+    LockWaitRecord, RecentEviction, Statfs, Status, TroubleRecord,
 };
 use outrider_core::format::{BlockNo, CommitNo, Ino, Term};
 use outrider_hal::Endpoint;
@@ -72,6 +73,7 @@ fn answer() -> LeaderStatus {
         client_infos: Vec::new(),
         bad_blocks: None,
         health: None,
+        troubles: Vec::new(),
         snapshots: Ok(Vec::new()),
         is_encrypted: true,
     }
@@ -82,34 +84,39 @@ fn voter(slot: u8, state: SlotState) -> ServerSlot {
     ServerSlot { slot: Slot::new(slot).unwrap(), at, state }
 }
 
+fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
+    let client_infos = leader.map_or(Vec::new(), |answer| answer.client_infos.clone());
+    Observations {
+        retained: &[],
+        unreachable: &[],
+        unservable: None,
+        is_closed: false,
+        has_snapshots: false,
+        device: "/dev/sdb",
+        leader,
+        voters: &[],
+        mounts_here: &[],
+        exports: &[],
+        bad_files: BadFiles::default(),
+        mounts_missing: &[],
+        slowest_read: Duration::ZERO,
+        names: Names { here: vec![HostId(HERE)], client_infos, ..Names::default() },
+        clock_ms: NOON,
+    }
+}
+
 /// The state, and the first reason.
+fn first(observations: &Observations<'_>) -> (State, String) {
+    let verdict = evaluate(observations);
+    (verdict.state, verdict.reasons[0].clone())
+}
+
 fn verdict(
     leader: Result<&LeaderStatus, &str>,
     voters: &[ServerSlot],
     slowest_read: Duration,
 ) -> (State, String) {
-    let client_infos = leader.map_or(Vec::new(), |answer| answer.client_infos.clone());
-    let names = Names { here: vec![HostId(HERE)], client_infos, ..Names::default() };
-    let (device, clock_ms) = ("/dev/sdb", NOON);
-    let mounts_here = &[];
-    let observations = Observations {
-        retained: &[],
-        unreachable: &[],
-        unservable: None,
-        is_closed: false,
-        device,
-        leader,
-        voters,
-        mounts_here,
-        exports: &[],
-        mounts_missing: &[],
-        has_snapshots: false,
-        slowest_read,
-        names,
-        clock_ms,
-    };
-    let verdict = evaluate(&observations);
-    (verdict.state, verdict.reasons[0].clone())
+    first(&Observations { voters, slowest_read, ..observe(leader) })
 }
 
 /// Asserts the state, and that the reason contains these words.
@@ -183,24 +190,8 @@ fn broken_local_mounts_are_reported() {
     let (answer, voters) = (answer(), [voter(0, SlotState::Running)]);
     let check = |health, words: &[&str]| {
         let mounts_here = &[LocalMount { at: "/data".into(), health }];
-        let names = Names { here: vec![HostId(HERE)], ..Names::default() };
-        let verdict = evaluate(&Observations {
-            retained: &[],
-            unreachable: &[],
-            unservable: None,
-            is_closed: false,
-            device: "/dev/sdb",
-            leader: Ok(&answer),
-            voters: &voters,
-            mounts_here,
-            exports: &[],
-            mounts_missing: &[],
-            has_snapshots: false,
-            slowest_read: Duration::ZERO,
-            names,
-            clock_ms: NOON,
-        });
-        assert_verdict(&(verdict.state, verdict.reasons[0].clone()), State::Degraded, words);
+        let seen = Observations { voters: &voters, mounts_here, ..observe(Ok(&answer)) };
+        assert_verdict(&first(&seen), State::Degraded, words);
     };
     check(MountHealth::Dead, &["/data is dead", "`umount -l /data`"]);
     check(MountHealth::Evicted, &["/data was evicted", "unmount it"]);
@@ -348,4 +339,66 @@ fn waiter_for_offline_data_is_reported_after_a_minute() {
     };
     assert_eq!(reason(59_999), None);
     assert!(reason(60_000).unwrap().starts_with("2 requests wait for offline data"));
+}
+
+#[test]
+fn trouble_of_a_mount_names_its_host_and_file() {
+    let check = |report: TroubleRecord, state, words: &[&str]| {
+        let info = ClientInfo { client: 5.into(), ..ClientInfo::new(b"web1", b"/data", NOON) };
+        let (troubles, waits) = (vec![report], vec![wait(5, 5, 1)]);
+        let answer = LeaderStatus { troubles, waits, client_infos: vec![info], ..answer() };
+        let mut seen = observe(Ok(&answer));
+        seen.names.paths.insert(9, "/db\n".to_owned());
+        assert_verdict(&first(&seen), state, words);
+    };
+    let none = TroubleRecord { client: 5.into(), ..TroubleRecord::new_zeroed() };
+    let stalled = TroubleRecord {
+        requests: 2.into(),
+        request_ms: 61_000.into(),
+        request_ino: 9.into(),
+        operation: TroubleRecord::name("read-pages"),
+        awaited: TroubleRecord::name("lock"),
+        ..none
+    };
+    check(stalled, State::Degraded, &["web1:/data", "1 min", "read-pages on /db\\", "umount -f"]);
+    // That client has left.
+    check(TroubleRecord { client: 6.into(), ..stalled }, State::Healthy, &[]);
+    let lock = outrider_core::lock::LockName::single(Ino(9)).start().into();
+    let revoking = TroubleRecord { revocations: 1.into(), lock, ..none };
+    check(revoking, State::Degraded, &["web1:/data", "the lock of /db"]);
+    let refused = TroubleRecord { refusals: 7.into(), refusal_ino: 8.into(), ..none };
+    check(refused, State::Degraded, &["web1:/data", "7 calls for lack of space", "inode 8"]);
+}
+
+fn scrubbed(finished_ms: u64, errors: u32) -> LeaderStatus {
+    let mut summary = BadBlockSummary::new_zeroed();
+    (summary.scrub_finished_ms, summary.scrub_findings) = (finished_ms.into(), errors.into());
+    LeaderStatus { bad_blocks: Some(BadBlockList { summary, blocks: Vec::new() }), ..answer() }
+}
+
+#[test]
+fn scrub_is_overdue_only_if_the_leader_would_know_of_it() {
+    const DAY: u64 = 86_400_000;
+    for (finished_ms, leading_days, is_overdue) in [
+        (0, 0, false),
+        (0, 44, false),
+        (0, 45, true),
+        (NOON - 44 * DAY, 100, false),
+        (NOON - 45 * DAY, 100, true),
+        // Another server has led meanwhile.
+        (NOON - 100 * DAY, 1, false),
+        (NOON + DAY, 100, false),
+    ] {
+        let mut answer = scrubbed(finished_ms, 0);
+        answer.status.leading_ms = leading_days * DAY;
+        let Verdict { state, reasons, findings } = evaluate(&observe(Ok(&answer)));
+        assert_eq!((state, reasons.len(), findings.len()), (State::Healthy, 1, is_overdue.into()));
+    }
+}
+
+#[test]
+fn errors_that_may_be_in_snapshots_demand_no_repair() {
+    let found = first(&Observations { has_snapshots: true, ..observe(Ok(&scrubbed(NOON, 2))) });
+    assert_verdict(&found, State::Degraded, &["snapshot delete", "`outrider scrub /dev/sdb`"]);
+    assert!(!found.1.contains("unmount"), "{}", found.1);
 }

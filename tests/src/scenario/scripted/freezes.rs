@@ -52,7 +52,7 @@ pub(super) fn expect(
     stage.require(&format!("the result is {result:?}, not {report:?}"), report == expected)
 }
 
-fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
+pub(super) fn freeze(stage: &mut Cluster, timeout: Duration) -> Result<(), Violation> {
     let operator = ask_freeze(stage, timeout);
     expect(stage, operator, FreezeResult::Done, &[])
 }
@@ -256,8 +256,14 @@ fn long_deletion() -> Result<(), Violation> {
 pub const PAGE_READ: Script = Script { name: "a freeze meets a page read", run: page_read };
 
 fn page_read() -> Result<(), Violation> {
+    let (mut stage, _, read) = freeze_during_page_read()?;
+    ends(&mut stage, WRITER, read, SECOND)
+}
+
+/// Returns the file, and the call that reads it.
+pub(super) fn freeze_during_page_read() -> Result<(Cluster, File, u64), Violation> {
     let mut stage = start_for(8)?;
-    let File { ino, handle, .. } = stage.put("mapped")?;
+    let file @ File { ino, handle, .. } = stage.put("mapped")?;
     stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = Some(WriteFault::Unanswered));
     let fault = Op::ReadPages { ino, handle, at: 0, len: 4096, stores: true };
     let read = begin(&mut stage.world, WRITER, fault);
@@ -267,5 +273,5 @@ fn page_read() -> Result<(), Violation> {
     ask_freeze(&mut stage, MINUTE);
     stage.until("the mount freezes", |world| writer(world).is_freezing())?;
     stage.world.with(WRITER, |at: &mut Platform, _| at.write_fault = None);
-    ends(&mut stage, WRITER, read, SECOND)
+    Ok((stage, file, read))
 }

@@ -3,11 +3,15 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use super::json::compare;
 use crate::loop_device::LoopDevice;
+use crate::namespace::Namespace;
 use crate::process::{Process, program, until, unused_port};
 use crate::volume::Volume;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::Slot;
+use rustix::fs::{FallocateFlags, fallocate};
+use rustix::io::Errno;
 use rustix::process::Signal;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
@@ -152,4 +156,53 @@ fn watch_repeats_the_verdict() {
     // The command exits when its reader closes the pipe.
     drop(lines);
     assert_eq!(watch.wait().unwrap().code(), Some(2));
+}
+
+#[test]
+fn failing_calls_reach_status_doctor_and_the_gauge() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    let file = std::fs::File::create(at.join("large")).unwrap();
+    let text = |command| String::from_utf8(volume.outrider(&[command, "volume"]).stdout).unwrap();
+    let has_gauge = |value| {
+        let series = "outrider_condition{condition=\"no-space\",severity=\"degraded\"";
+        text("metrics").lines().any(|line| line.starts_with(series) && line.ends_with(value))
+    };
+    until("the gauge is clear", || has_gauge(" 0").then_some(()));
+    let while_failing = |what, is_so: &dyn Fn() -> bool| {
+        until(what, || {
+            assert_eq!(fallocate(&file, FallocateFlags::empty(), 0, 1 << 30), Err(Errno::NOSPC));
+            is_so().then_some(())
+        });
+    };
+    while_failing(
+        "the file is named",
+        &|| matches!(brief(&volume), (1, text) if text.contains(" ago on /large: delete files")),
+    );
+    while_failing("the JSON has the condition", &|| {
+        compare(&["status"], &at, &[])["conditions"][0]["name"] == "no-space"
+    });
+    while_failing("the gauge is set", &|| has_gauge(" 1"));
+    while_failing("doctor has the remedy", &|| text("doctor").contains("Remedy: Delete files"));
+    drop(file);
+    mount.stop();
+    server.stop();
+}
+
+#[test]
+fn mount_of_fstab_is_missed_until_it_is_made() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let Some(namespace) = Namespace::with_helpers(&volume) else { return };
+    let mut server = volume.serve();
+    namespace.sh("mkdir $D/at $D/etc; echo $D/volume $D/at/ outrider nofail > $D/etc/fstab");
+    namespace.sh("mount -t overlay -o lowerdir=$D/etc:/etc none /etc");
+    let is_missed = |command| {
+        namespace.sh(&format!("$OUTRIDER {command} $D/volume || true")).contains("is in /etc/fstab")
+    };
+    assert!(is_missed("status --brief") && is_missed("doctor --json"));
+    namespace.sh("mount -a");
+    assert!(!is_missed("status --brief") && !is_missed("doctor --json"));
+    namespace.sh("umount $D/at");
+    server.stop();
 }

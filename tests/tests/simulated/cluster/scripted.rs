@@ -87,3 +87,12 @@ fn late_write_mutants_are_caught() {
         assert_eq!(result.map_err(|violation| violation.checker), Err("late writes"), "{mutant:?}");
     }
 }
+
+#[cfg(debug_assertions)]
+#[test]
+fn deadlocked_mount_is_reported_to_another_host() {
+    outrider_core::mutant::activate(Some(Mutant::BegunPageReadRestarted));
+    let result = scripted::trouble::deadlock_is_reported();
+    outrider_core::mutant::activate(None);
+    assert_eq!(result, Ok(()));
+}
