@@ -6,6 +6,7 @@
 //! # Invariants
 //!
 //! * A walk's guesses cost at most twice what its program has passed, and at most [`AHEAD_MAX`].
+//!   That includes the guesses of the walk that it replaces, although they may be online by now.
 //! * A walk stays below the highest directory in which its program has gone from one entry to
 //!   another.
 //! * Each wait costs a bounded number of steps.
@@ -15,7 +16,7 @@ use super::queue::Guess;
 use crate::context::Context;
 use crate::error::{Result, unless_stale};
 use crate::volume::{Child, Ino, Volume, ancestors};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 /// A file costs 1 for each part of this size.
@@ -119,7 +120,9 @@ struct Walk {
     stack: Vec<(Entries, usize)>,
     /// The files ahead of the program, each with its cost.
     guessed: VecDeque<(Ino, u64)>,
-    /// The last of those behind it, for which its other threads may still wait.
+    /// Those of the walk that it replaces, until it meets them.
+    inherited: BTreeMap<Ino, u64>,
+    /// The last guesses behind the program, for which its other threads may still wait.
     behind: VecDeque<Ino>,
     /// The cost of all behind it.
     passed: u64,
@@ -140,6 +143,7 @@ impl Walk {
             depth,
             stack,
             guessed: VecDeque::new(),
+            inherited: BTreeMap::new(),
             behind: VecDeque::new(),
             passed: 0,
         })
@@ -170,6 +174,7 @@ impl Walk {
     ) -> Result<Option<usize>> {
         let (mut steps, mut skipped, mut between) = (STEPS_MAX, 0, 0);
         self.passed = old.map_or(1, |old| old.passed) + 1;
+        self.inherited.extend(old.iter().flat_map(|old| old.guessed.iter().copied()));
         while skipped <= SKIPPED_MAX
             && between <= BETWEEN_MAX
             && let Some(ino) = self.next(tree, &mut steps)?
@@ -177,8 +182,8 @@ impl Walk {
             if ino == goal {
                 return Ok(Some(skipped));
             }
-            match old.and_then(|old| old.guessed.iter().find(|(other, _)| *other == ino)) {
-                Some((_, cost)) => self.passed += cost,
+            match self.inherited.remove(&ino) {
+                Some(cost) => self.passed += cost,
                 None => {
                     skipped += usize::from(tree.guess(ino)?.is_some());
                     between += 1;
@@ -205,11 +210,12 @@ impl Walk {
         while ahead < AHEAD_MAX.min(2 * self.passed)
             && let Some(ino) = self.next(tree, &mut steps)?
         {
-            let Some(guess) = tree.guess(ino)? else { continue };
-            let cost = guess.size.div_ceil(COST_BYTES);
+            let guess = tree.guess(ino)?;
+            let cost = guess.map(|it| it.size.div_ceil(COST_BYTES));
+            let Some(cost) = cost.or(self.inherited.remove(&ino)) else { continue };
             self.guessed.push_back((ino, cost));
             ahead += cost;
-            each(guess);
+            guess.into_iter().for_each(each);
         }
         Ok(())
     }

@@ -136,6 +136,22 @@ fn walk_begins_again_after_its_guesses_were_dropped() {
 }
 
 #[test]
+fn guesses_that_lag_behind_a_program_stay_within_their_bound() {
+    let world = world_with(FILE..FILE + 80, "a");
+    let (process, stager) = (Process::new(&world), Stager::default());
+    let cx = released(&process);
+    let stage = || while stager.work(&cx, &|| 0, Duration::ZERO).unwrap() {};
+    for ino in FILE..FILE + 8 {
+        stager.poll(&cx, 0, vec![(ino, 0)]);
+        stage();
+    }
+    while stager.guess(&cx, &|| 0, Duration::ZERO) {
+        stage();
+    }
+    assert_eq!(online_blocks(&process), 3 * 8);
+}
+
+#[test]
 fn scattered_reads_stage_no_other_file() {
     let world = world_with(FILE..FILE + 40, "a");
     let process = Process::new(&world);
