@@ -10,6 +10,7 @@
 mod ending;
 mod events;
 mod guests;
+mod health;
 mod hosts;
 mod oracle;
 mod processes;
@@ -37,6 +38,8 @@ use workload::Workload;
 /// Timeout for the cluster to reach a state.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A shorter run has the lasting events only on request.
+const LASTING_MINUTES_MIN: f64 = 10.0;
 /// Messages of the nodes that are counted, with their names.
 const LOGGED: [(&str, &str); 4] = [
     ("serves in term", "(terms)"),
@@ -124,8 +127,11 @@ impl Options {
     }
 
     fn allows(&self, event: Event) -> bool {
-        (event != Event::OnePath || self.hosts != HostKind::Processes)
-            && (event != Event::HostWrites || self.hosts == HostKind::Processes)
+        let is_lasting = matches!(event, Event::LastingHostWrites | Event::LastingFullVolume);
+        let fails_one_host = matches!(event, Event::HostWrites | Event::LastingHostWrites);
+        (!is_lasting || self.minutes >= LASTING_MINUTES_MIN || self.events.contains(&event))
+            && (event != Event::OnePath || self.hosts != HostKind::Processes)
+            && (!fails_one_host || self.hosts == HostKind::Processes)
             && (event != Event::ImageLeads || self.has_image())
     }
 }
@@ -239,6 +245,7 @@ impl<'a> Soak<'a> {
         let (options, work) = (self.options, Arc::clone(&self.work));
         let every = Duration::try_from_secs_f64(options.every).map_err(Failure::new)?;
         let steps = schedule(options.events(), self.rng.fork("schedule"));
+        work.watch(self.hosts.script_connector(health::STATUS));
         work.start(&self.rng, options.rate);
         self.recover()?;
         for Step { event, meanwhile, mut rng } in steps.filter(|it| options.allows(it.event)) {
@@ -293,9 +300,20 @@ impl<'a> Soak<'a> {
         command: &str,
         find: impl Fn(&Value) -> Option<T>,
     ) -> Result<T, Failure> {
+        self.wait_on(0, what, command, find)
+    }
+
+    /// The same on this host.
+    fn wait_on<T>(
+        &self,
+        host: usize,
+        what: &str,
+        command: &str,
+        find: impl Fn(&Value) -> Option<T>,
+    ) -> Result<T, Failure> {
         let begun = Instant::now();
         loop {
-            let report = self.hosts.ask(0, command).unwrap_or_else(|Failure(text)| text.into());
+            let report = self.hosts.ask(host, command).unwrap_or_else(|Failure(text)| text.into());
             if let Some(found) = find(&report) {
                 return Ok(found);
             }

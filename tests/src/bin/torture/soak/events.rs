@@ -4,9 +4,11 @@
 //!
 //! * A host is marked as failing before an event that may cost it its unsynced changes.
 //! * After each event all servers run, all mounts are connected, no client is quarantined, and
-//!   only failing hosts have become new clients.
+//!   only failing hosts have become new clients. `status` is healthy on each host, unless the
+//!   volume is still full.
 //! * An event during the outage of a machine happens on another one.
 
+use super::health::LASTING;
 use super::hosts::{Outage, Writes};
 use super::schedule::Event;
 use super::{HostKind, Soak, array, number, usage};
@@ -108,7 +110,13 @@ impl Soak<'_> {
                 self.disturb_writes(Writes::Failing, either)?;
             }
             Event::CorruptBlock => self.corrupt_metadata(host, rng)?,
-            Event::FullVolume => self.fill(host, rng)?,
+            Event::FullVolume => self.fill(host, SHORT_MAX, rng)?,
+            Event::LastingFullVolume => self.fill(host, LASTING, rng)?,
+            Event::LastingHostWrites => {
+                self.work.stalling.set(true);
+                self.fail(host).outage(host, Outage::Writes, LASTING)?;
+                self.work.stalling.set(false);
+            }
             Event::Reload => {
                 self.work.reloading.set(true);
                 self.run(host, "outrider reload $MOUNT")?;
@@ -231,7 +239,7 @@ impl Soak<'_> {
         self.wait("the block is healed", "scrub $MOUNT", |it| (it["clean"] == true).then_some(()))
     }
 
-    fn fill(&mut self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
+    fn fill(&mut self, host: usize, length: Duration, rng: &mut Rng) -> Result<(), Failure> {
         // Running workers unshare most blocks before the volume is full.
         let held = (!rng.one_in(3)).then(|| self.work.hold());
         self.run(host, SHARE)?;
@@ -239,7 +247,7 @@ impl Soak<'_> {
         self.run(host, FILL)?;
         self.work.change_mappings_and_disks(rng)?;
         drop(held);
-        self.sleep(SHORT_MAX)?;
+        self.sleep(length)?;
         if let Some((event, mut rng)) = self.meanwhile.take() {
             self.happen(event, None, &mut rng)?;
         }
@@ -253,7 +261,12 @@ impl Soak<'_> {
             self.run(host, &format!("{COLLECT_MAPPED_ERRORS}\n{REWRITE_MAPPED}"))?;
         }
         self.work.full.set(false);
-        Ok(())
+        self.work.change_mappings_and_disks(rng)?;
+        // An export that has failed a request keeps its host's `status` degraded for a while.
+        (0..self.clients.len()).try_for_each(|host| {
+            self.work.hang_up(host);
+            self.run(host, REMOVE_EXPORTS)
+        })
     }
 
     fn resize(&mut self, host: usize) -> Result<(), Failure> {
@@ -321,6 +334,14 @@ impl Soak<'_> {
         work.failing.iter().chain(&work.absent).for_each(|host| host.set(false));
         work.audit(&mut self.rng)?;
         work.demand_progress()?;
+        if !work.full.holds() {
+            work.note_recovery();
+            for host in 0..self.clients.len() {
+                self.wait_on(host, "the volume is healthy", "status $DEVICE", |status| {
+                    (status["state"] == "healthy").then_some(())
+                })?;
+            }
+        }
         self.usage.record(&*self.hosts, self.clients.len())
     }
 }

@@ -78,7 +78,11 @@ impl Guests {
 
 impl Hosts for Guests {
     fn connector(&self) -> Connector {
-        let script = format!("{VARIABLES}; torture agent $MOUNT/load $SOCKETS");
+        self.script_connector("torture agent $MOUNT/load $SOCKETS")
+    }
+
+    fn script_connector(&self, script: &str) -> Connector {
+        let script = format!("DEVICE={} {VARIABLES}; {script}", self.cluster.device);
         Box::new(move |host| Ok(LinuxGuest::connect(host as u8 + 1, &script)?.into()))
     }
 

@@ -13,7 +13,7 @@ pub(super) const VOLUME_MIB: u64 = 256;
 /// The features that mkfs does not enable by default.
 pub(super) const FEATURES: &str = "quotas,wire-encryption,clones,snapshots,metadata-quotas";
 
-/// Starts an agent on a host, and returns a socket with its input and output.
+/// Starts a program on a host, and returns a socket with its input and output.
 pub(super) type Connector = Box<dyn Fn(usize) -> io::Result<OwnedFd> + Send + Sync>;
 
 /// A state of one machine that can be begun and ended.
@@ -43,7 +43,11 @@ pub(super) enum Writes {
 
 /// Running hosts with a mounted volume. Dropping them ends all their processes.
 pub(super) trait Hosts {
+    /// For the agents.
     fn connector(&self) -> Connector;
+
+    /// For a script as in [`sh`](Self::sh), which another thread runs.
+    fn script_connector(&self, script: &str) -> Connector;
 
     /// Runs a bash script, each command of which must succeed. It has the variables `DEVICE`,
     /// `MOUNT`, and `SOCKETS` for the directory of the exports.
@@ -69,8 +73,14 @@ pub(super) trait Hosts {
     /// The report of an `outrider` command, whatever its exit status.
     fn ask(&self, host: usize, command: &str) -> Result<Value, Failure> {
         let text = self.sh(host, &format!("outrider {command} --json 2>&1 || true"))?;
-        let mut reports =
-            serde_json::Deserializer::from_str(&text[text.find('{').unwrap_or(0)..]).into_iter();
-        reports.next().and_then(Result::ok).ok_or_else(|| Failure(format!("{command}: {text}")))
+        report_in(&text).ok_or_else(|| Failure(format!("{command}: {text}")))
     }
+}
+
+/// The JSON in a command's output.
+pub(super) fn report_in(text: &str) -> Option<Value> {
+    serde_json::Deserializer::from_str(&text[text.find('{').unwrap_or(0)..])
+        .into_iter()
+        .next()?
+        .ok()
 }

@@ -25,7 +25,8 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 use std::{env, thread};
 
@@ -93,6 +94,15 @@ impl Processes {
         self.cluster.servers[slot].host.as_ref().expect("it was connected")
     }
 
+    fn bash(&self, host: usize, script: &str) -> Command {
+        let mount = &self.cluster.mounts[host];
+        let mut bash = mount.command("timeout");
+        bash.args(["--signal=KILL", "120", "bash", "-e", "-o", "pipefail", "-c", script]);
+        bash.env("DEVICE", &mount.device).env("MOUNT", &mount.at).env("PATH", &self.search_path);
+        bash.env("SOCKETS", mount.at.with_extension("sockets"));
+        bash
+    }
+
     fn nodes(&mut self, slot: usize) -> impl Iterator<Item = &mut Node> {
         [&mut self.cluster.servers[slot]].into_iter().chain(self.cluster.mounts.get_mut(slot))
     }
@@ -125,13 +135,22 @@ impl Hosts for Processes {
         })
     }
 
+    fn script_connector(&self, script: &str) -> Connector {
+        let hosts = 0..self.cluster.mounts.len();
+        let commands: Vec<_> = hosts.map(|host| Mutex::new(self.bash(host, script))).collect();
+        Box::new(move |host| {
+            let (ours, theirs) = UnixStream::pair()?;
+            let mut bash = commands[host].lock().expect("a panic aborts");
+            let mut child = bash.stdout(OwnedFd::from(theirs)).spawn()?;
+            // The command would keep the socket open.
+            bash.stdout(Stdio::null());
+            thread::spawn(move || child.wait());
+            Ok(ours.into())
+        })
+    }
+
     fn sh(&self, host: usize, script: &str) -> Result<String, Failure> {
-        let mount = &self.cluster.mounts[host];
-        let mut bash = mount.command("timeout");
-        bash.args(["--signal=KILL", "120", "bash", "-e", "-o", "pipefail", "-c", script]);
-        bash.env("DEVICE", &mount.device).env("MOUNT", &mount.at).env("PATH", &self.search_path);
-        bash.env("SOCKETS", mount.at.with_extension("sockets"));
-        output(&format!("host {host}: {script}"), &mut bash)
+        output(&format!("host {host}: {script}"), &mut self.bash(host, script))
     }
 
     fn set_outage(&mut self, slot: usize, outage: Outage, begins: bool) -> Result<(), Failure> {

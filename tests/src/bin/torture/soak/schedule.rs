@@ -34,6 +34,9 @@ pub(super) enum Event {
     ServerChange,
     /// The server processes stop until the image leads.
     ImageLeads,
+    /// These two last for over a minute, so that `status` must report them.
+    LastingHostWrites,
+    LastingFullVolume,
 }
 
 use Event::*;
@@ -67,7 +70,7 @@ impl Event {
             }
             AllPaths | HostWrites | Freeze => &[MountCrash, ServerCrash, Partition],
             MountCrash | FailedWrites | CorruptBlock | Reload | Snapshots | Trim | Resize
-            | ServerChange | ImageLeads => &[],
+            | ServerChange | ImageLeads | LastingHostWrites | LastingFullVolume => &[],
         }
     }
 }

@@ -5,9 +5,11 @@
 //!
 //! * An object has one request at a time, unless its file lock is the subject.
 //! * A get precedes each put, so that no loss is overwritten unseen.
-//! * A request that takes longer than `longest` fails the run, on any host.
+//! * A request that takes longer than `longest` fails the run, on any host. A lasting outage adds
+//!   its own length to that.
 //! * Each object of a program has a worker of its own, so that events meet the programs at work.
 
+use super::health::{Health, LASTING, says_healthy};
 use super::hosts::Connector;
 use super::oracle::{Cell, Epoch, Log, Outcome};
 use crate::request::{Kind, QUOTA_BLOCKS, Reply, Request, Verb};
@@ -32,6 +34,8 @@ const FSX_OPERATIONS: [u64; 2] = [400, 20];
 const SQLITE_TRANSACTIONS: [u64; 2] = [16, 1];
 /// The pause of a worker after a failed request.
 const BACKOFF: Duration = Duration::from_millis(300);
+/// The pause between two runs of `status` on a host.
+const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("a panic aborts")
@@ -53,6 +57,9 @@ pub(super) struct Workload {
     pub(super) full: Epoch,
     /// Whether the connection to an export may end during its setup.
     pub(super) reloading: Epoch,
+    /// Whether an outage holds up requests for [`LASTING`].
+    pub(super) stalling: Epoch,
+    health: Mutex<Health>,
     connect: Connector,
     agents: Vec<Mutex<Agents>>,
     objects: Vec<Mutex<(Vec<Cell>, Log)>>,
@@ -85,6 +92,8 @@ impl Workload {
             absent: epochs(),
             full: Epoch::default(),
             reloading: Epoch::default(),
+            stalling: Epoch::default(),
+            health: Mutex::default(),
             connect,
             agents: (0..hosts).map(|_| Mutex::default()).collect(),
             objects: requests.clone().map(model).map(Mutex::new).collect(),
@@ -128,6 +137,39 @@ impl Workload {
                 }
             });
         }
+    }
+
+    /// Starts a thread for each host, which has the [oracle](super::health) judge its `status`.
+    pub(super) fn watch(self: &Arc<Self>, status: Connector) {
+        let status = Arc::new(status);
+        for host in 0..self.agents.len() {
+            let (this, status) = (Arc::clone(self), Arc::clone(&status));
+            thread::spawn(move || {
+                while !this.has_ended.load(SeqCst) {
+                    if let Err(text) = this.judge_status(&status, host) {
+                        this.failure.get_or_init(|| text);
+                    }
+                    thread::sleep(WATCH_INTERVAL);
+                }
+            });
+        }
+    }
+
+    fn judge_status(&self, status: &Connector, host: usize) -> Result<(), String> {
+        let asked = Instant::now();
+        if !lock(&self.health).poll_due(asked) {
+            return Ok(());
+        }
+        let answer = if self.absent[host].holds() { None } else { says_healthy(status, host) };
+        let counted = answer.map_or("missing", |it| if it { "healthy" } else { "not healthy" });
+        *lock(&self.counts).entry(format!("(status {counted} in a long trouble)")).or_default() +=
+            1;
+        lock(&self.health).observe(host, (asked, Instant::now()), answer == Some(true))
+    }
+
+    /// Notes that no request may fail any longer.
+    pub(super) fn note_recovery(&self) {
+        lock(&self.health).note_recovery();
     }
 
     /// The first violation that a worker has seen.
@@ -291,19 +333,24 @@ impl Workload {
 
     /// The reply to a request, or `None` if it has failed and was allowed to.
     fn call(&self, host: usize, request: &Request) -> Result<Option<Vec<u64>>, Failure> {
-        let conditions =
-            [&self.failing[host], &self.full, &self.reloading].map(|it| (it, it.now()));
+        let conditions = [&self.failing[host], &self.full, &self.reloading, &self.stalling]
+            .map(|it| (it, it.now()));
         if self.absent[host].holds() {
             return Ok(None);
         }
         let begun = Instant::now();
+        let described = format!("{:?} of {} on host {host}", request.verb, request.name());
+        lock(&self.health).begin(&described, begun);
         let reply = self.exchange(host, request);
+        lock(&self.health).end(&described, (begun, Instant::now()), reply.is_err());
         self.longest_ms.fetch_max(begun.elapsed().as_millis() as u64, SeqCst);
-        let [failing, full, reloading] = conditions.map(|(it, then)| it.has_held_since(then));
+        let [failing, full, reloading, stalling] =
+            conditions.map(|(it, then)| it.has_held_since(then));
+        let longest = self.longest + LASTING * u32::from(stalling);
         let kind = format!("{:?}", request.kind()).to_lowercase();
         let counted = match &reply {
-            _ if begun.elapsed() >= self.longest => {
-                return Err(violation(host, request, &format!("no reply in {:?}", self.longest)));
+            _ if begun.elapsed() >= longest => {
+                return Err(violation(host, request, &format!("no reply in {longest:?}")));
             }
             Ok(_) => &kind,
             Err(text) if full && lacks_space(request, text) => &format!("{kind} with ENOSPC"),
@@ -342,7 +389,7 @@ impl Workload {
 
     fn start_agent(&self, host: usize) -> Result<Arc<File>, String> {
         let agent = Arc::new(File::from((self.connect)(host).map_err(|it| it.to_string())?));
-        set_socket_timeout(&agent, Timeout::Recv, Some(self.longest))
+        set_socket_timeout(&agent, Timeout::Recv, Some(self.longest + LASTING))
             .map_err(|it| it.to_string())?;
         lock(&self.agents[host]).all.push(Arc::clone(&agent));
         Ok(agent)
