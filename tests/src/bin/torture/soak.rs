@@ -262,6 +262,7 @@ impl<'a> Soak<'a> {
         self.run(0, "outrider check --snapshots $DEVICE")?;
         self.delete_snapshots(0)?;
         let _held = work.hold();
+        self.wait_healthy(None)?;
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;
         work.end();

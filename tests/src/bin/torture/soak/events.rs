@@ -5,7 +5,7 @@
 //! * A host is marked as failing before an event that may cost it its unsynced changes.
 //! * After each event all servers run, all mounts are connected, no client is quarantined, and
 //!   only failing hosts have become new clients. `status` is healthy on each host, unless the
-//!   volume is still full.
+//!   volume is still full, or it only recalls an eviction.
 //! * An event during the outage of a machine happens on another one.
 
 use super::health::LASTING;
@@ -311,6 +311,18 @@ impl Soak<'_> {
         })
     }
 
+    /// Waits until `status` is healthy on each host, but for the `excused` condition.
+    pub(super) fn wait_healthy(&self, excused: Option<&str>) -> Result<(), Failure> {
+        (0..self.clients.len()).try_for_each(|host| {
+            self.wait_on(host, "the volume is healthy", "status $DEVICE", |status| {
+                let conditions = array(&status["conditions"]);
+                let is_excused = !conditions.is_empty()
+                    && excused.is_some_and(|name| conditions.iter().all(|it| it["name"] == name));
+                (status["state"] == "healthy" || is_excused).then_some(())
+            })
+        })
+    }
+
     /// Waits until the cluster is whole, then reads everything and runs the programs on each host.
     pub(super) fn recover(&mut self) -> Result<(), Failure> {
         self.wait_whole()?;
@@ -336,11 +348,8 @@ impl Soak<'_> {
         work.demand_progress()?;
         if !work.full.holds() {
             work.note_recovery();
-            for host in 0..self.clients.len() {
-                self.wait_on(host, "the volume is healthy", "status $DEVICE", |status| {
-                    (status["state"] == "healthy").then_some(())
-                })?;
-            }
+            // That notice lasts a minute, which would leave time for few events.
+            self.wait_healthy(Some("recent-eviction"))?;
         }
         self.usage.record(&*self.hosts, self.clients.len())
     }
