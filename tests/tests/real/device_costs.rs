@@ -129,10 +129,14 @@ fn unaligned_appends_without_the_cache_do_not_wait_for_each_other() {
 #[test]
 fn unaligned_sequential_overwrites_of_a_cold_file_share_their_reads() {
     on_slow_disk(|site| {
-        drop(site.file("file", 3, OFlags::DIRECT));
+        drop(site.file("file", 3, OFlags::empty()));
         assert!(site.volume.outrider(&["checksums", "off", "one/file"]).status.success());
-        let file = File::options().write(true).open(site.at.join("file")).unwrap();
-        assert!(site.count(500, |nth| write(&file, nth * 5000, 5000)).reads <= 100);
+        let (other, there) = site.volume.mount("two");
+        let file = File::options().write(true).open(there.join("file")).unwrap();
+        let counts = site.count(500, |nth| write(&file, nth * 5000, 5000));
+        assert!(counts.blocks_read >= 490 && counts.reads <= 250);
+        drop(file);
+        other.stop();
     });
 }
 
