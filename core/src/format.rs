@@ -16,6 +16,7 @@
 pub mod account;
 pub mod address;
 pub mod bad_block;
+pub mod bad_data;
 pub mod block;
 pub mod btree;
 pub mod checksums;

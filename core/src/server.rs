@@ -38,6 +38,7 @@
 //!   all other connections.
 
 mod bad_blocks;
+mod bad_data;
 mod claims;
 mod clients;
 mod commits;
@@ -81,6 +82,7 @@ use crate::reservation::{Mode, Passage, Registration};
 use crate::store::Store;
 use crate::trace::{Filter, Traced, Tracer};
 use bad_blocks::BadBlocks;
+use bad_data::BadData;
 use claims::Claims;
 use clients::Clients;
 use clients::client_info::ClientInfoTable;
@@ -164,6 +166,7 @@ pub struct Server<'m> {
     locks: LockServices<'m>,
     compactions: Compactions<'m>,
     bad_blocks: BadBlocks<'m>,
+    bad_data: BadData<'m>,
     readers: Readers<'m>,
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
@@ -253,6 +256,7 @@ impl<'m> Server<'m> {
             locks: LockServices::carve(arena, limits, config.timing)?,
             compactions: Compactions::carve(arena, limits, volume)?,
             bad_blocks: BadBlocks::carve(arena, config)?,
+            bad_data: BadData::carve(arena, config)?,
             readers: Readers::carve(arena, limits, config.timing.pin)?,
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
@@ -494,6 +498,7 @@ impl<'m> Server<'m> {
             let volume = &config.volume;
             next |= self.settings.step(now, volume, voter, clients, &mut requests.table);
             self.preempts.step(now, voter, clients);
+            self.bad_data.step(store.term(), self.freeze.holds_io(), clients);
             clients.send_limits_notices(commits);
             let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
             next |= locks.step_cluster_locks(now, &forwarder, volume, commits, clients, log);

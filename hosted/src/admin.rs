@@ -2,6 +2,7 @@
 
 pub(crate) mod activity;
 pub(crate) mod bad_blocks;
+pub(crate) mod bad_data;
 pub(crate) mod check;
 pub(crate) mod checksums;
 pub(crate) mod connection;

@@ -1,6 +1,7 @@
 //! The command-line interface: one module per command, with its options and its output.
 
 mod archive;
+mod bad_data;
 mod changes;
 mod check;
 mod checksums;
@@ -98,6 +99,7 @@ pub(crate) enum Command {
     Check(check::Options),
     Scrub(scrub::Options),
     Checksums(checksums::Options),
+    BadData(bad_data::Options),
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
@@ -171,6 +173,7 @@ impl Command {
             Command::Probe(options) => options.device.as_mut(),
             Command::Check(options) => Some(&mut options.device),
             Command::Scrub(options) => options.path.as_mut(),
+            Command::BadData(options) => Some(options.path()),
             Command::Repair(options) => Some(&mut options.device),
             Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
@@ -258,6 +261,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
         Command::Scrub(options) => scrub::run(&options),
+        Command::BadData(options) => bad_data::run(&options),
         Command::Checksums(options) => checksums::run(&options),
         Command::Repair(options) => match options.dry_run {
             true => repair::run(&options),

@@ -294,8 +294,11 @@ fn verify(frame: &Frame<'_>, blkno: BlockNo, volume: &Volume) -> Result<(), Corr
         Magic::RunIndex => Index::open(block, volume, &frame.run_block()).map(drop),
         Magic::RunFilter => Filter::open(block, volume, &frame.run_block()).map(drop),
         Magic::RunParity => parity::open(block, volume, &frame.run_block()).map(drop),
-        Magic::Super | Magic::Quorum | Magic::Root | Magic::JournalEntry | Magic::EvictionEpoch => {
-            open(block, volume, &expected)
-        }
+        Magic::Super
+        | Magic::Quorum
+        | Magic::Root
+        | Magic::JournalEntry
+        | Magic::EvictionEpoch
+        | Magic::BadData => open(block, volume, &expected),
     }
 }

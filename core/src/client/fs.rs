@@ -46,6 +46,7 @@ mod access;
 mod acls;
 mod atime;
 mod attrs;
+mod bad_data;
 mod changes;
 mod checksums;
 mod clones;
@@ -102,6 +103,7 @@ use crate::format::{Ino, Seq};
 use crate::lock::LockName;
 use crate::lock::client::{Class, LockClient, OpId};
 use crate::mutant;
+use bad_data::Unreported;
 use changes::Changes;
 use checksums::Checksums;
 use declared::Declared;
@@ -297,6 +299,8 @@ pub struct Fs<'m> {
     /// The files that must not be written before a sync.
     pending: Pending,
     checksums: Checksums<'m>,
+    /// The bad data that the leader has yet to list.
+    pub(super) bad_data: Unreported,
     /// See [`needed_for_data`](Self::needed_for_data).
     needed_for_data: u64,
 }
@@ -327,6 +331,7 @@ impl<'m> Fs<'m> {
             retained: Retained::carve(arena, locks)?,
             pending: Pending::default(),
             checksums: Checksums::carve(arena, limits.handles)?,
+            bad_data: Unreported::default(),
             needed_for_data: 0,
         })
     }
@@ -429,6 +434,7 @@ impl<'m> Fs<'m> {
 
     fn release_claims(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         self.redirects.cancel(cx.op, cx.blocks);
+        task.checksums.on_unclaimed();
         let other = task.other_claim.take().map(|ino| (ino, true));
         for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);
@@ -490,10 +496,11 @@ impl<'m> Fs<'m> {
         self.table.dismiss_write_error();
     }
 
-    /// Takes over which write errors of an earlier mount have been reported, and its mismatches.
+    /// Takes over which write errors of an earlier mount have been reported, and its bad data.
     pub fn inherit(&mut self, earlier: &Fs<'_>) {
         self.table.inherit(&earlier.table);
         self.checksums.inherit(&earlier.checksums);
+        self.bad_data.clone_from(&earlier.bad_data);
     }
 
     /// A limit that was reached since the last call.

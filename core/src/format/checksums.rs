@@ -24,8 +24,10 @@ use zerocopy::little_endian::U32;
 pub const ITEM_UNITS: u64 = CHECKSUM_ITEM_UNITS;
 /// The value of a unit that has no checksum. Data with this sum stays unprotected.
 pub const NO_CHECKSUM: u32 = u32::MAX;
-/// A file's checksums are turned off when [`ChecksumState::removals`] reaches this.
+/// The bound of [`ChecksumState::removals`], at which version 0.4 turns a file's checksums off.
 pub const REMOVALS_MAX: u8 = 8;
+/// The count stops here in later versions, and the file's new data then gets no checksums.
+pub const REMOVALS_OFTEN: u8 = REMOVALS_MAX - 1;
 /// Volumes with this many blocks, 8 TiB, or more give new files large units.
 const LARGE_VOLUME_BLOCKS: u64 = 1 << 31;
 
@@ -118,6 +120,12 @@ impl ChecksumState {
     #[must_use]
     pub fn on(unit: Unit) -> ChecksumState {
         ChecksumState { is_on: true, is_excluded: false, removals: 0, unit: Some(unit) }
+    }
+
+    /// Whether the file is treated as a database or a virtual disk: see [`REMOVALS_OFTEN`].
+    #[must_use]
+    pub fn is_often_overwritten(self) -> bool {
+        self.removals >= REMOVALS_OFTEN
     }
 
     /// The unit, if the checksums are on.

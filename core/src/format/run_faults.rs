@@ -50,7 +50,8 @@ pub fn verify_block(
         | Magic::Root
         | Magic::Btree
         | Magic::JournalEntry
-        | Magic::EvictionEpoch => Err(Corruption::Kind),
+        | Magic::EvictionEpoch
+        | Magic::BadData => Err(Corruption::Kind),
     }
 }
 

@@ -25,7 +25,7 @@
 
 mod check;
 mod list;
-mod probe;
+pub(super) mod probe;
 mod resign;
 
 use super::clients::Asked;

@@ -65,7 +65,7 @@ impl BadBlockList {
 }
 
 /// Connects to a leader that keeps a list, and calls `with` on the connection.
-fn with_leader<T>(
+pub(super) fn with_leader<T>(
     reader: &DeviceReader,
     volume: &Super,
     with: impl FnOnce(&mut AdminConnection<'_>) -> Result<T, String>,
@@ -138,21 +138,31 @@ fn report_block(
     connection: &mut AdminConnection<'_>,
     bad: BadBlock,
 ) -> Result<Option<Verdict>, String> {
-    let request = ClientRequest::ReportBadBlock(bad);
-    let _waiting = Waiting::on("the leader to accept the report");
-    let polling = Polling::start(REPORT_TIMEOUT, BUSY_DELAY);
     let take = |answer: &ServerAnswer<'_>| match answer {
         ServerAnswer::ReportBadBlock(verdict) => Some(*verdict),
         _ => None,
     };
+    match send_report(connection, &ClientRequest::ReportBadBlock(bad), take)? {
+        Ok(verdict) => Ok(Some(verdict)),
+        // A corrupt reference may point outside the volume, where no block can be listed.
+        Err(ErrorCode::Invalid) => Ok(Some(Verdict::Lost)),
+        Err(ErrorCode::TooMany) => Ok(None),
+        Err(error) => Err(format!("the report of block {}: {error}", bad.blkno)),
+    }
+}
+
+/// Sends a request for which the leader reads the device, and repeats it while the leader is busy.
+pub(super) fn send_report<T>(
+    connection: &mut AdminConnection<'_>,
+    request: &ClientRequest<'_>,
+    take: impl Fn(&ServerAnswer<'_>) -> Option<T>,
+) -> Result<Result<T, ErrorCode>, String> {
+    let _waiting = Waiting::on("the leader to accept the report");
+    let polling = Polling::start(REPORT_TIMEOUT, BUSY_DELAY);
     loop {
-        match connection.request_with_timeout(REPORT_TIMEOUT, &request, take)? {
-            Ok(verdict) => return Ok(Some(verdict)),
-            // A corrupt reference may point outside the volume, where no block can be listed.
-            Err(ErrorCode::Invalid) => return Ok(Some(Verdict::Lost)),
-            Err(ErrorCode::TooMany) => return Ok(None),
+        match connection.request_with_timeout(REPORT_TIMEOUT, request, &take)? {
             Err(ErrorCode::Busy) if polling.pause() => {}
-            Err(error) => return Err(format!("the report of block {}: {error}", bad.blkno)),
+            answer => return Ok(answer),
         }
     }
 }

@@ -148,7 +148,12 @@ impl Files {
     }
 
     pub(crate) fn turn_off(&self, ino: Ino, found: &mut Found) -> Result<()> {
-        let size = self.step(ino, 0..0, Off, found)?.size;
+        self.step(ino, 0..0, Off, found).and_then(|_| self.count(ino, found))
+    }
+
+    /// Counts a file's protected and unprotected bytes.
+    pub(crate) fn count(&self, ino: Ino, found: &mut Found) -> Result<()> {
+        let size = self.step(ino, 0..0, Show, found)?.size;
         self.walk(ino, 0..size, Show, found)
     }
 

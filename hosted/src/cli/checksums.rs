@@ -5,7 +5,9 @@ mod show;
 
 use super::check::parse_rate;
 use super::output;
+use crate::admin::bad_data::BadData;
 use crate::admin::checksums::{Files, Found};
+use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::size;
@@ -38,6 +40,8 @@ enum Action {
     /// Compute the missing checksums from the data as it is now, and undo off.
     ///
     /// A file that any host has locked or exported fails, and the others are still done.
+    /// A file that outrider bad-data lists is verified first. If it is still bad, it is left as it
+    /// is, and the exit code has bit 4 set.
     Add {
         /// Skip the files that have changed in this time, such as 7d, are locked, or are off.
         #[arg(long, value_name = "SECONDS", value_parser = outrider_hosted::duration::seconds)]
@@ -79,9 +83,11 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     match &options.action {
         Action::Show(selection) => show::run(selection),
         Action::Add { idle, unit, rate, selection } => {
-            change(selection, *rate, |files, ino, found| files.add(ino, *unit, *idle, found))
+            change(selection, *rate, Listed::VerifyFirst, |files, ino, found| {
+                files.add(ino, *unit, *idle, found)
+            })
         }
-        Action::Off(selection) => change(selection, None, Files::turn_off),
+        Action::Off(selection) => change(selection, None, Listed::Accept, Files::turn_off),
     }
 }
 
@@ -101,9 +107,29 @@ fn note_skipped(dir: &Path) {
     log::warn(&format!("the files in {dir} were not examined; use -r to include them"));
 }
 
+/// What a change does with the files that are in the list of bad data.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Listed {
+    /// It leaves out those that are still bad, whose data must not get fresh checksums.
+    VerifyFirst,
+    /// It makes their corrupt data readable, so only unreadable data keeps them listed.
+    Accept,
+}
+
+/// Verifies those of the files that are listed as bad, and removes the sound ones from the list.
+fn update_list(files: &Files, inodes: &Inodes, pass: &mut Pass) {
+    let list = Target::find(files.volume.path()).and_then(|target| BadData::open(&target.device));
+    // A container may have the mount, but not its device.
+    list.and_then(|list| {
+        list.forget(&pass.verify_listed(files, &list, |ino| inodes.contains(ino))?)
+    })
+    .unwrap_or_else(|it| log::warn(&format!("the list of bad data is unchanged: {}", it.what)));
+}
+
 fn change(
     Selection { json, recursive, paths }: &Selection,
     rate: Option<NonZeroU64>,
+    listed: Listed,
     work: impl Fn(&Files, Ino, &mut Found) -> Result<(), Error> + Sync,
 ) -> Result<u8, Failure> {
     let (files, mut left) = (open(&paths[0], rate)?, Vec::new());
@@ -128,8 +154,20 @@ fn change(
             pass.note(&files, ino, changed.and(listed).map(drop), &Found::default())?;
         }
     }
-    let done = pass.run(&files, &inodes, |ino, found| work(&files, ino, found), drop);
+    if listed == Listed::VerifyFirst {
+        update_list(&files, &inodes, &mut pass);
+    }
+    let bad = pass.reported().clone();
+    let work = |ino, found: &mut Found| match bad.contains(ino) {
+        true => files.count(ino, found),
+        false => work(&files, ino, found),
+    };
+    let done = pass.run(&files, &inodes, work, drop);
     done.and(files.sync().map_err(failure(volume.path())))?;
+    if listed == Listed::Accept {
+        // As JSON, this pass prints nothing.
+        update_list(&files, &inodes, &mut Pass::new(true));
+    }
     let (status, mut value) = pass.finish(1)?;
     value["directories_skipped"] = skipped.len().into();
     skipped.into_iter().for_each(|dir| note_skipped(dir));

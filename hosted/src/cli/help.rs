@@ -52,7 +52,7 @@ pub(super) const GROUPS: &[Group] = &[
     Group {
         purpose: "Monitor and debug",
         shown: Shown::Named,
-        commands: &["metrics", "locks", "counters", "log-level", "print", "probe"],
+        commands: &["bad-data", "metrics", "locks", "counters", "log-level", "print", "probe"],
     },
     Group {
         purpose: "Track changes",

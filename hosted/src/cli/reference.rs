@@ -25,6 +25,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../upgrade.md", &["reload", "enable"]),
     ("../online.md", &["resize", "servers", "enable", "trim"]),
     ("../checksums.md", &["checksums", "scrub"]),
+    ("../bad-data.md", &["bad-data"]),
     ("check.md", &["check"]),
     ("../recovery.md", &["repair", "salvage"]),
     ("../fencing.md", &["fenced", "reserve"]),

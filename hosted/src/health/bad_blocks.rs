@@ -183,6 +183,7 @@ fn block(bad: &BadBlock) -> Value {
         Magic::RunParity => "parity",
         Magic::JournalEntry => "journal",
         Magic::EvictionEpoch => "epoch",
+        Magic::BadData => "bad_data",
     };
     let wrong = match bad.cause {
         Cause::Corrupt(what) => corruption_name(what),

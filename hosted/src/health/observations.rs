@@ -1,5 +1,6 @@
 //! What a command or an exporter has seen of a volume.
 
+use super::bad_data::BadFiles;
 use super::names::Names;
 use super::retained::Retained;
 use crate::admin::leader_status::LeaderStatus;
@@ -27,6 +28,7 @@ pub(crate) struct Observations<'a> {
     pub(crate) unreachable: &'a [Slot],
     /// The files that evicted clients may still write.
     pub(crate) retained: &'a [Retained],
+    pub(crate) bad_files: BadFiles,
     /// This host's mounts.
     pub(crate) mounts_here: &'a [LocalMount],
     /// Their exports, if this user can list them.

@@ -297,7 +297,9 @@ impl<H: ClientHandle> Dispatcher<H> {
                         freed = true;
                     }
                     Answer::Transfer(transfer) => match self.inbox_of(id) {
-                        Some(inbox) if transfer.direction != Direction::Zero => {
+                        Some(inbox)
+                            if matches!(transfer.direction, Direction::Read | Direction::Write) =>
+                        {
                             inbox.post(id, Notice::Transfer(transfer));
                         }
                         Some(_) | None => answers.extend(self.begin_transfer(id, transfer)),

@@ -1,4 +1,4 @@
-//! The paths of inodes for reports, read from the device of a volume that may be in use.
+//! The paths and extents of inodes for reports, read from a device that may be in use.
 //!
 //! A mount would need the cluster lock of the very file that hosts are waiting for. It would add to
 //! the contention, block behind a hung holder, and make the leader evict a courtesy client.
@@ -12,8 +12,10 @@
 use super::device::DeviceReader;
 use super::reader::{Run, Volume};
 use outrider_core::client::fs::ROOT;
-use outrider_core::format::item::Dirent;
-use outrider_core::format::key::{ItemKey, Key, KeyBytes};
+use outrider_core::error::Corruption;
+use outrider_core::format::bad_data::{BadRange, Fault};
+use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping};
+use outrider_core::format::key::{FileBlock, ItemKey, Key, KeyBytes};
 use outrider_core::format::run::Value;
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
@@ -24,6 +26,7 @@ use rustix::thread::{CapabilitySet, capabilities};
 use std::cell::RefCell;
 use std::cmp::Reverse;
 use std::collections::HashMap;
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
@@ -63,24 +66,36 @@ impl<'d> Paths<'d> {
         }
     }
 
+    /// Whether a live file has a name, and still has a block of this range. `None` if unknown.
+    pub(crate) fn has(&mut self, range: BadRange) -> Option<bool> {
+        self.look_up(move |commit| commit.has(&range))
+    }
+
     fn first_of(&mut self, first: Ino, last: Ino) -> Option<String> {
-        static LOOKUP: RepeatedCall = RepeatedCall::new();
         capabilities(None)
             .ok()
             .filter(|it| it.effective.contains(CapabilitySet::DAC_READ_SEARCH))?;
+        self.look_up(move |commit| commit.path(first, last))?
+    }
+
+    fn look_up<T: Send + 'static>(
+        &mut self,
+        find: impl Fn(&Commit) -> Result<T, Unavailable> + Copy + Send + 'static,
+    ) -> Option<T> {
+        static LOOKUP: RepeatedCall = RepeatedCall::new();
         let until = *self.until.get_or_insert_with(|| Instant::now() + BUDGET);
         // A busy leader may reuse the blocks being read; a retry uses a newer root.
         (0..3).take_while(|_| Instant::now() < until).find_map(|_| {
             let (commit, device) = (self.commit.take(), self.device.to_owned());
             let look_up = move || {
                 let commit = commit.or_else(|| Commit::newest(&device, until))?;
-                Some((commit.path(first, last).ok()?, commit))
+                Some((find(&commit).ok()?, commit))
             };
             let left = until.saturating_duration_since(Instant::now());
-            let (path, commit) = LOOKUP.with_timeout(left, look_up).ok()??;
+            let (found, commit) = LOOKUP.with_timeout(left, look_up).ok()??;
             self.commit = Some(commit);
-            Some(path)
-        })?
+            Some(found)
+        })
     }
 }
 
@@ -133,6 +148,38 @@ impl Commit {
     /// The directory and the name of the first link to one of these inodes.
     fn link(&self, first: Ino, last: Ino) -> Result<Option<(Ino, String)>, Unavailable> {
         let keys = Key::backref(first, Ino(0), 0)..=Key::backref(last, Ino(u64::MAX), u64::MAX);
+        self.find(keys, |key, value| {
+            let ItemKey::Backref { dir, .. } = key else { return Ok(None) };
+            let name = Dirent::parse(value)?.name;
+            Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())))
+        })
+    }
+
+    fn has(&self, range: &BadRange) -> Result<bool, Unavailable> {
+        let key = Key::inode(range.ino);
+        let inode = self.find(key..=key, |_, value| Inode::parse(value).map(Some))?;
+        let has_data = inode.is_some_and(|it| it.nlink > 0 && it.online_blocks > 0);
+        if !has_data || range.fault == Fault::More {
+            return Ok(has_data);
+        }
+        let keys = Key::extent(range.ino, range.first)..=Key::extent(range.ino, FileBlock::MAX);
+        let found = self.find(keys, |key, value| {
+            let ItemKey::Extent { last, .. } = key else { return Ok(None) };
+            let extent = FileExtent::parse(last, value)?;
+            let (first, end) = (extent.first(), last.0 + 1);
+            let is_mapped = matches!(extent.mapping, Mapping::Data(data)
+                if range.is_mapped_by(first, data.at, end - first.0));
+            Ok((is_mapped || end >= range.end()).then_some(is_mapped))
+        });
+        Ok(found? == Some(true))
+    }
+
+    /// The first result that `take` gives for an item with one of these keys.
+    fn find<T>(
+        &self,
+        keys: RangeInclusive<Key>,
+        take: impl Fn(ItemKey, &[u8]) -> Result<Option<T>, Corruption>,
+    ) -> Result<Option<T>, Unavailable> {
         let (from, to) = (KeyBytes::from(*keys.start()), KeyBytes::from(*keys.end()));
         let (mut merge, mut blocks) = (Merge::new(keys), self);
         for Run { entry, .. } in &self.runs {
@@ -143,11 +190,10 @@ impl Commit {
             }
         }
         while let Some((key, item)) = merge.pop(&mut blocks)? {
-            if let (Ok(ItemKey::Backref { dir, .. }), Value::Bytes(value)) =
-                (ItemKey::parse(&key), item.value())
+            if let (Ok(key), Value::Bytes(value)) = (ItemKey::parse(&key), item.value())
+                && let Some(found) = take(key, value).map_err(|_| Unavailable)?
             {
-                let name = Dirent::parse(value).map_err(|_| Unavailable)?.name;
-                return Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())));
+                return Ok(Some(found));
             }
         }
         Ok(None)

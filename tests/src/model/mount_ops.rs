@@ -776,6 +776,7 @@ impl<'m> World<'m> {
                         self.counts.zeroed += 1;
                     }
                     (Direction::Write | Direction::Zero, None) => panic!("a write to a hole"),
+                    (Direction::Sum, _) => panic!("the volume has no checksums"),
                 }
                 at += len as u64;
             }

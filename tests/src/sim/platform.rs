@@ -183,11 +183,7 @@ impl Running {
         if result.is_err() || transfer.sums.is_none() {
             return Resume::Transferred(result);
         }
-        let data = if transfer.direction == Direction::Read {
-            &self.read
-        } else {
-            &self.call.data[moved..]
-        };
+        let data = if transfer.direction.reads() { &self.read } else { &self.call.data[moved..] };
         Resume::Summed(transfer.sum(self.read_from, data).expect("all data was transferred"))
     }
 
@@ -528,6 +524,7 @@ impl Platform {
                     | Op::Setattr { ino, .. }
                     | Op::Fallocate { ino, .. } = running.call.op
                         && is_deferred
+                        && !transfer.direction.reads()
                         && transfer.copy.is_none()
                     {
                         for block_io in running.block_ios.drain(..) {
@@ -591,7 +588,7 @@ impl Platform {
             }
             let Some(buffer) = self.buffers.pop() else { continue };
             let whole = block_io.fresh || block_io.within.len() == BLOCK_BYTES;
-            let op = if block_io.direction != Direction::Read && whole {
+            let op = if !block_io.direction.reads() && whole {
                 buffer.0.fill(0);
                 fill(running, buffer);
                 BlockOp::Write(blkno, buffer)
@@ -612,7 +609,7 @@ impl Platform {
         let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
             BlockOp::Read(_, buffer) => {
-                if block_io.direction != Direction::Read && done.result.is_ok() {
+                if !block_io.direction.reads() && done.result.is_ok() {
                     let change = |block: &mut Block| fill(running, block);
                     self.block_cache.modify(&block_io.as_read(), buffer, self.loses_writes, change);
                     running.io_in_flight = true;

@@ -188,7 +188,7 @@ impl World {
 
     /// Whether the delay of faults still lasts. A workload that causes faults itself waits too.
     #[must_use]
-    pub fn delays_faults(&self) -> bool {
+    pub fn is_delaying_faults(&self) -> bool {
         self.injector.is_suspended()
     }
 

@@ -86,7 +86,7 @@ impl Site {
     }
 
     /// Copies `good` to `bad`, and flips a bit after its first MiB.
-    fn make_bad(&self) {
+    pub(crate) fn make_bad(&self) {
         self.sh("cp good one/bad; sync one/bad");
         corrupt(&self.volume, "one/bad", MIB, |block| block[9] ^= 1);
     }

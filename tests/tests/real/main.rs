@@ -6,6 +6,7 @@ mod beside;
 #[path = "../common/faulty_device.rs"]
 mod faulty_device;
 
+mod bad_data;
 mod checksums;
 mod cli;
 mod clones;

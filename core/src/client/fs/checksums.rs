@@ -13,13 +13,17 @@
 //! * A checksum is durable only after its data: its write is initializing, or was synced before the
 //!   data was read.
 //! * No byte under a checksum in force is returned unverified, even from a cache.
+//! * Unless an operator turns a file's checksums off, a byte that stays in the file loses its
+//!   checksum only after it has matched. So corrupt data does not become readable.
 
 mod clones;
 mod commands;
 mod gaps;
 mod items;
 mod moves;
+mod pieces;
 mod reads;
+mod removal;
 mod writes;
 
 pub(super) use gaps::GapState;
@@ -37,6 +41,7 @@ use core::time::Duration;
 use gaps::GapList;
 use heapless::{Deque, HistoryBuf};
 use outrider_hal::Instant;
+use pieces::PieceRead;
 
 /// The overwritten files that a mount remembers, and for how long.
 const OVERWRITTEN_MAX: usize = 64;
@@ -114,6 +119,27 @@ pub(super) struct ChecksumTask {
     /// The reply of a command so far, and the number of its pieces.
     record: Option<ChecksumRecord>,
     pieces: u32,
+    /// Its last transfer of a piece, and the file of that.
+    piece_read: Option<(Ino, PieceRead)>,
+    /// The units that have matched last. A step needs at most a range, and its ends in two files.
+    verified: HistoryBuf<(Ino, Range<u64>), 5>,
+    /// The units before and after a change that are still to lose their checksums.
+    margins: [Range<u64>; 2],
+}
+
+impl ChecksumTask {
+    /// Records the end of a transfer.
+    pub(super) fn on_transferred(&mut self, is_ok: bool) {
+        if let Some((_, read @ PieceRead::InFlight)) = &mut self.piece_read {
+            *read = if is_ok { PieceRead::Succeeded } else { PieceRead::Failed };
+        }
+    }
+
+    /// Forgets what it has read, because other tasks can now change the files.
+    pub(super) fn on_unclaimed(&mut self) {
+        self.piece_read = None;
+        self.verified.clear();
+    }
 }
 
 impl Fs<'_> {

@@ -154,6 +154,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         piece.blocks = self.limit_by_checksums((op.source, out, from), piece.blocks)?;
         piece.blocks = self.limit_by_checksums((op.ino, into, to), piece.blocks)?;
+        self.verify_unless_kept([(op.source, out, from), (op.ino, into, to)], piece.blocks)?;
         let end = op.to + op.len.min(piece.blocks * BLOCK);
         // A copy sets the times even if it changes no data.
         let sets_times = matches!(op.mode, CloneMode::Copy(_)) && self.task.cloning().work == 0;
@@ -246,6 +247,8 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Does what precedes a write at the target's offset.
     fn prepare_target(&mut self, op: &CloneOp, out: &Inode, into: &mut Inode) -> Result<(), Stop> {
+        let sides = [(op.source, out, op.from / BLOCK), (op.ino, &*into, op.to / BLOCK)];
+        self.verify_divided_units(sides, op.len.div_ceil(BLOCK))?;
         self.drop_capabilities(op.ino)?;
         self.await_writable(op.ino, into)?;
         self.free_skipped(op.ino, into.size, op.to)?;

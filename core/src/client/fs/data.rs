@@ -17,7 +17,8 @@
 //! 1. Claim and lock the file, wait until it is not retained, and finish its truncation.
 //! 2. Refuse what cannot succeed, while nothing has changed: for the file's flags, its offline
 //!    data, its quotas, or the space to redirect a shared block.
-//! 3. Remove the checksums in which the bytes count. That can make the file *pending*.
+//! 3. Verify the other bytes of their units, and remove the checksums in which the bytes count.
+//!    That can make the file *pending*.
 //! 4. Pass the barrier, [`await_writable`](OpAttempt::await_writable), which clears a seal and
 //!    waits until the file is not pending.
 //! 5. Zero the bytes past EOF that become part of the file, and transfer the data.
@@ -107,7 +108,11 @@ impl OpAttempt<'_, '_, '_, '_> {
                     self.task.progress += bytes;
                 }
             }
-            TransferState::Failed(_) => return Err(OpError::Io.into()),
+            TransferState::Failed(bytes) => {
+                let from = at + u64::from(self.task.progress);
+                self.note_failed_read(ino, from..from + u64::from(bytes))?;
+                return Err(OpError::Io.into());
+            }
         }
         self.task.transfer_state = TransferState::Idle;
         let end = at.saturating_add(len.into()).min(inode.size);
@@ -388,7 +393,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                     }
                     self.task.progress += bytes;
                 }
-                TransferState::Failed(_) => {
+                TransferState::Failed(bytes) => {
+                    self.note_failed_write(ino, from..from + u64::from(bytes))?;
                     let was_widened = self.fs.redirects.is_widened(self.cx.op);
                     self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
                     if !was_widened {
@@ -417,6 +423,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let len = part.end - part.start;
         let stop = self.start_transfer((ino, inode.size), Direction::Write, ranges, len);
         if let Some(unit) = inode.checksums.active_unit()
+            && !write.is_disk
             && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
         {
             self.request_sums(unit, part);
@@ -848,6 +855,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let ok = matches!(self.task.transfer_state, TransferState::Succeeded(_));
                 if ok {
                     self.finish_zeroing(ino)?;
+                } else {
+                    self.note_failed_write(ino, at..end)?;
                 }
                 self.task.transfer_state = TransferState::Idle;
                 self.task.zeroed = Some((stage, at));

@@ -229,6 +229,14 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let (source, target) =
                     ((route.source, route.from + skip), (route.target, route.to + skip));
                 len = self.prepare_moved_checksums(source, target, len.min(EXTENT_BLOCKS_MAX))?;
+                // The source of a stage has just come from the archive.
+                if route.end.is_some() {
+                    let (out, into) =
+                        (self.archived_file(source.0)?, self.archived_file(target.0)?);
+                    let sides = [(source.0, &out, source.1), (target.0, &into, target.1)];
+                    self.verify_unless_kept(sides, len)?;
+                    self.verify_divided_units(sides, len)?;
+                }
                 self.move_piece(route, skip, at, len)?;
                 self.task.archive().answer += len;
             }

@@ -10,6 +10,8 @@
 //! * The file keeps its old blocks until all new ones are on the device. So a failure, a crash and
 //!   a lack of space leave the old data.
 //! * No other task transfers the file blocks of a redirect, including those that it only copies.
+//! * A redirect is not widened over a unit with a checksum, so a bad read cannot make a sound
+//!   neighbour corrupt. The one such unit that it can copy, at EOF, is verified first.
 
 use super::data::BLOCK;
 use super::disks::AVAILABLE_MIN;
@@ -164,7 +166,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         let run = self.peek_blocks(wide.end - wide.start)?;
         let is_idle = !self.fs.last_transfers.overlaps(ino, &wide);
         mutant!(RedirectWidensOverRead => let is_idle = true);
+        let inode = self.file(ino)?;
+        let is_protected =
+            self.has_checksums((ino, &inode), &(wide.start * BLOCK..wide.end * BLOCK))?;
+        let verifies = is_protected;
+        mutant!(RedirectUnverified => let verifies = false);
+        if verifies {
+            self.require_sound((ino, &inode), &bytes)?;
+        }
+        mutant!(RedirectCopiesProtected => let is_protected = false);
         let is_widened = may_widen
+            && !is_protected
             && is_idle
             && wide != narrow
             && run.len() == wide.end - wide.start

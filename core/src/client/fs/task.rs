@@ -143,7 +143,6 @@ macro_rules! op_states {
     ($( $(#[$doc:meta])* $getter:ident => $variant:ident($state:ty), )*) => {
         /// The state of one kind of operation. It begins with its default, at its first use.
         #[derive(Debug, Default)]
-        #[expect(clippy::large_enum_variant, reason = "there is no heap")]
         enum OpState {
             #[default]
             None,
@@ -170,7 +169,6 @@ op_states! {
     fallocate => Fallocate(FallocateTask),
     archive => Archive(ArchiveTask),
     cloning => Clone(CloneTask),
-    checksums => Checksums(ChecksumTask),
     loading => Listing(Loading),
     /// The access time was found due for an update, under the shared lock.
     atime_due => Atime(bool),
@@ -236,6 +234,7 @@ pub struct Task {
     /// The kernel repeats this call if it fails with [`OpError::Stale`].
     pub(super) is_first_call: bool,
     pub(super) quota: QuotaTask,
+    pub(super) checksums: ChecksumTask,
     /// The period of the declaration in which it began to write file data.
     pub(super) period: Option<usize>,
     /// The file has no offline block before this one, while a search for one is in progress.
@@ -307,6 +306,7 @@ impl Task {
 
     /// Records the end of the transfer.
     pub fn transferred(&mut self, ok: bool) {
+        self.checksums.on_transferred(ok);
         if let TransferState::InFlight(bytes) = self.transfer_state {
             self.transfer_state =
                 if ok { TransferState::Succeeded(bytes) } else { TransferState::Failed(bytes) };
@@ -315,7 +315,7 @@ impl Task {
 
     /// Records the success of a transfer that has asked for sums.
     pub fn summed(&mut self, sums: BlockSums) {
-        self.checksums().sums = sums;
+        self.checksums.sums = sums;
         self.transferred(true);
     }
 
@@ -339,7 +339,7 @@ impl Task {
         if self.has_held_reply() {
             return stalled.then_some(Err(OpError::Io));
         }
-        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. } | Op::Checksums(_));
+        let reads = matches!(op, Op::Read { .. } | Op::ReadPages { .. });
         let moved = self.transfer_state.has_ended() || self.wiped;
         if moved && !reads && !stalled {
             return None;

@@ -74,7 +74,7 @@ impl Transfer {
         mutant!(RedirectNotInitializing if self.copy.is_some() => return false);
         let is_unwritten = |range: &IoRange| matches!(range.place, Place::Unwritten(_));
         match self.direction {
-            Direction::Read => false,
+            Direction::Read | Direction::Sum => false,
             Direction::Write => {
                 self.extends || self.copy.is_some() || self.ranges.iter().any(is_unwritten)
             }
@@ -93,6 +93,17 @@ pub enum Direction {
     /// A write of zeros to one range within one written block. It uses no data of the request, and
     /// any request that changes a file's size or blocks may need it.
     Zero,
+    /// A read of which only the sums are wanted. It uses no buffer of the request, and any request
+    /// that changes or verifies a file's data may need it.
+    Sum,
+}
+
+impl Direction {
+    /// Whether it only reads the device.
+    #[must_use]
+    pub fn reads(self) -> bool {
+        matches!(self, Direction::Read | Direction::Sum)
+    }
 }
 
 /// A byte range of a file with a single mapping.

@@ -130,9 +130,11 @@ impl Check {
                 Stage::Probing
             }
             // These are overwritten in place, and the trees do not refer to them.
-            Magic::Super | Magic::Quorum | Magic::JournalEntry | Magic::EvictionEpoch => {
-                Stage::Done(Finding::Unused)
-            }
+            Magic::Super
+            | Magic::Quorum
+            | Magic::JournalEntry
+            | Magic::EvictionEpoch
+            | Magic::BadData => Stage::Done(Finding::Unused),
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) const READS: u8 = 3;
 
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Probed {
+pub(in crate::server) enum Probed {
     Valid,
     Bad(Cause),
     /// Other blocks cannot be read either.
@@ -40,7 +40,9 @@ pub(super) enum Probed {
 /// The block that is probed.
 #[derive(Debug, Clone, Copy)]
 struct Target {
-    header: ExpectedHeader,
+    blkno: BlockNo,
+    /// `None` for file data, which only has to be readable.
+    header: Option<ExpectedHeader>,
     /// Its position in a run, if that is known.
     of_run: Option<RunBlock>,
 }
@@ -54,7 +56,7 @@ enum State {
 }
 
 /// The probe. See the module.
-pub(super) struct Probe<'m> {
+pub(in crate::server) struct Probe<'m> {
     volume: Volume,
     /// The block that shows whether the device answers at all.
     control: BlockNo,
@@ -67,7 +69,7 @@ pub(super) struct Probe<'m> {
 }
 
 impl<'m> Probe<'m> {
-    pub(super) fn carve(
+    pub(in crate::server) fn carve(
         arena: &mut Arena<'m>,
         volume: Volume,
         control: BlockNo,
@@ -78,18 +80,27 @@ impl<'m> Probe<'m> {
 
     /// Begins to probe a block. Any earlier probe is cancelled.
     pub(super) fn begin(&mut self, bad: &BadBlock, of_run: Option<RunBlock>) {
-        self.cancel();
         let seq = (bad.seq != 0).then_some(bad.seq);
-        let header = ExpectedHeader { magic: bad.kind, blkno: bad.blkno, seq };
-        (self.state, self.failures) = (State::Block(Target { header, of_run }), 0);
+        let header = Some(ExpectedHeader { magic: bad.kind, blkno: bad.blkno, seq });
+        self.begin_target(Target { blkno: bad.blkno, header, of_run });
     }
 
-    pub(super) fn cancel(&mut self) {
+    /// The same for a block of file data.
+    pub(in crate::server) fn begin_data(&mut self, blkno: BlockNo) {
+        self.begin_target(Target { blkno, header: None, of_run: None });
+    }
+
+    fn begin_target(&mut self, target: Target) {
+        self.cancel();
+        (self.state, self.failures) = (State::Block(target), 0);
+    }
+
+    pub(in crate::server) fn cancel(&mut self) {
         (self.state, self.is_outdated) = (State::Idle, self.buffer.is_none());
     }
 
     /// The result of the last probe, once it has ended.
-    pub(super) fn result(&self) -> Option<Probed> {
+    pub(in crate::server) fn result(&self) -> Option<Probed> {
         match self.state {
             State::Done(probed) => Some(probed),
             State::Idle | State::Block(_) | State::Control(_) => None,
@@ -97,16 +108,16 @@ impl<'m> Probe<'m> {
     }
 
     /// The next read to submit.
-    pub(super) fn poll_read(&mut self) -> Option<BlockOp<'m>> {
+    pub(in crate::server) fn poll_read(&mut self) -> Option<BlockOp<'m>> {
         let blkno = match self.state {
-            State::Block(target) => target.header.blkno,
+            State::Block(target) => target.blkno,
             State::Control(_) => self.control,
             State::Idle | State::Done(_) => return None,
         };
         Some(BlockOp::Read(blkno, self.buffer.take()?))
     }
 
-    pub(super) fn handle_completion(&mut self, done: Completion<'m>) {
+    pub(in crate::server) fn handle_completion(&mut self, done: Completion<'m>) {
         let BlockOp::Read(_, block) = done.op else { unreachable!("a probe only reads") };
         if !core::mem::take(&mut self.is_outdated) {
             let result = done.result;
@@ -133,7 +144,7 @@ impl<'m> Probe<'m> {
     }
 
     fn verify(&self, block: &Block, target: &Target) -> Result<(), Corruption> {
-        let Target { header, of_run } = target;
+        let Target { header: Some(header), of_run, .. } = target else { return Ok(()) };
         match (header.magic, of_run) {
             (kind, Some(at)) => verify_block(block, &self.volume, at, kind),
             (Magic::Btree, None) => {

@@ -166,6 +166,7 @@ impl Server<'_> {
             locks,
             compactions,
             bad_blocks,
+            bad_data,
             readers,
             waiters,
             settings,
@@ -202,6 +203,7 @@ impl Server<'_> {
         locks.reset();
         compactions.reset();
         bad_blocks.end_term();
+        bad_data.reset();
         readers.reset();
         waiters.reset();
         settings.reset();

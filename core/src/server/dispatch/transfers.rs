@@ -30,15 +30,16 @@ const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
 const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
 const TAG_PROBE: Tag = Tag(TAG_EPOCH.0 + 1);
 const TAG_SUPER: Tag = Tag(TAG_PROBE.0 + 1);
+const TAG_BAD_DATA: Tag = Tag(TAG_SUPER.0 + 1);
 /// The first tag of the local compaction's writes.
-const TAG_COMPACTION: Tag = Tag(TAG_SUPER.0 + 1);
+const TAG_COMPACTION: Tag = Tag(TAG_BAD_DATA.0 + 1);
 const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
 #[derive(Default)]
 pub(in crate::server) struct Transfers<'m> {
     /// Incomplete requests of the store and the local compaction, the epoch write, the probe of a
-    /// bad block and the last flush.
+    /// bad block, the list of bad data and the last flush.
     pub(in crate::server) in_flight: u32,
     /// Failed reads and writes that wait to be retried.
     retries: Deque<Completion<'m>, 16>,
@@ -129,6 +130,11 @@ impl<'m> Server<'m> {
                 .poll_request(&self.config.volume)
                 .map(|op| BlockRequest { tag: TAG_SUPER, op })
         });
+        let request = request.or_else(|| {
+            self.bad_data
+                .poll_request(&self.config)
+                .map(|op| BlockRequest { tag: TAG_BAD_DATA, op })
+        });
         let request = request.or_else(|| self.store.poll_request());
         let request = request.or_else(|| self.compactions.local.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
@@ -156,6 +162,11 @@ impl<'m> Server<'m> {
             ) {
                 Ok(()) => self.follow_voter(),
                 Err(error) => self.resign(error),
+            }
+        } else if done.tag == TAG_BAD_DATA {
+            self.transfers.in_flight -= 1;
+            if let Err(error) = self.bad_data.handle_completion(done, &self.config) {
+                self.resign(error);
             }
         } else if done.tag == TAG_PROBE {
             self.transfers.in_flight -= 1;

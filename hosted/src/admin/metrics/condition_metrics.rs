@@ -10,6 +10,7 @@ use super::page::Page;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::LocalMount;
 use crate::failure::Failure;
+use crate::health::bad_data::BadFiles;
 use crate::health::conditions::{CONDITIONS, Condition};
 use crate::health::fstab;
 use crate::health::names::Names;
@@ -58,6 +59,7 @@ impl Scrape<'_> {
             retained: &retained.unwrap_or_default(),
             mounts_here: mount.as_slice(),
             exports: &[],
+            bad_files: BadFiles::observe(self.device, volume),
             mounts_missing: &fstab::missing(self.device, &volume.super_block),
             slowest_read: volume.device.slowest_read(),
             names: Names { client_infos, ..Names::default() },

@@ -5,6 +5,7 @@
 //! * A file's error ends the pass only if it applies to the whole mount.
 //! * As text, a problem is printed when it is found, so an interrupted pass loses none.
 
+use crate::admin::bad_data::{self, BadData};
 use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files::PathFinder;
 use crate::cli::check::ERRORS;
@@ -15,6 +16,7 @@ use crate::failure::Failure;
 use crate::size;
 use outrider_api::plural::plural;
 use outrider_api::{Error, Ino, ROOT};
+use outrider_core::format::bad_data::{BadRange, BadRanges};
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Value, json};
@@ -75,6 +77,7 @@ pub(in crate::cli) struct Pass {
     failed: u64,
     problems: Vec<Value>,
     reported: Inodes,
+    bad_ranges: BadRanges,
     finder: PathFinder,
 }
 
@@ -90,6 +93,7 @@ impl Pass {
             failed,
             problems,
             reported,
+            bad_ranges: BadRanges::default(),
             finder,
         }
     }
@@ -97,6 +101,33 @@ impl Pass {
     /// The inodes with bad data or an error.
     pub(in crate::cli) fn reported(&self) -> &Inodes {
         &self.reported
+    }
+
+    /// The bad data that it has found, as far as a volume's list can hold it.
+    pub(in crate::cli) fn bad_ranges(&self) -> &[BadRange] {
+        self.bad_ranges.all()
+    }
+
+    /// Verifies the selected files of the list of bad data, unless it has reported them already.
+    /// Returns those that are sound or deleted.
+    pub(in crate::cli) fn verify_listed(
+        &mut self,
+        files: &Files,
+        list: &BadData,
+        is_selected: impl Fn(Ino) -> bool,
+    ) -> Result<Vec<Ino>, Failure> {
+        let mut inos = Vec::from_iter(list.entries.keys().copied());
+        inos.retain(|ino| {
+            *ino != BadRange::MORE_FILES.ino && is_selected(*ino) && !self.reported.contains(*ino)
+        });
+        for ino in &inos {
+            let mut found = Found::default();
+            let result = list.verify(files, *ino, &mut found);
+            // The totals count a file only once.
+            self.note(files, *ino, result, &Found { protected: 0, unprotected: 0, ..found })?;
+        }
+        inos.retain(|ino| !self.reported.contains(*ino));
+        Ok(inos)
     }
 
     /// Does `work` on each file, in the order of their numbers. `on_progress` gets the lowest
@@ -169,6 +200,12 @@ impl Pass {
             return Ok(());
         }
         self.reported.insert(ino);
+        if !found.is_sound()
+            && let Ok(extents) = volume.extents(ino)
+        {
+            // Without them, the mount's own report still lists the file.
+            bad_data::collect(&mut self.bad_ranges, ino, &extents, found);
+        }
         // If its paths cannot be read, its number still names it.
         let paths = self.finder.paths(volume, ino).unwrap_or_default();
         let mut value = with_paths(json!({ "ino": ino.0, "error": error }), &paths);

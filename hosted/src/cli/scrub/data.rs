@@ -6,8 +6,10 @@
 //! * `--min-age` has a time of its own here, so a scrub of the metadata alone suppresses nothing.
 //! * Such a scrub can take weeks, so it records its position. Other hosts leave the data to it
 //!   meanwhile, and the next one continues there after an interruption.
+//! * A file in the list of bad data gets no checksums, and leaves the list once it is found sound.
 
 use super::{Options, snapshots};
+use crate::admin::bad_data::BadData;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::admin::snapshot_files;
@@ -17,6 +19,7 @@ use crate::cli::{checksums, output};
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
 use outrider_api::{Error, Feed, Position, ROOT, XattrMode};
+use outrider_core::format::bad_data::BadRange;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
@@ -93,9 +96,12 @@ pub(super) fn scrub(
     record(format!("{began_ms} {from}"));
     let inodes = list(files, from).map_err(&failure)?;
     let mut pass = Pass::new(options.json);
+    let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
+    let listed = bad_data.as_ref().map(|list| &list.entries);
     let work = |ino, found: &mut Found| {
         files.verify(ino, found)?;
-        let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && found.is_sound());
+        let is_sound = found.is_sound() && listed.is_some_and(|it| !it.contains_key(&ino));
+        let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && is_sound);
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
             None | Some(Err(Error::ReadOnly | Error::NoSpace)) => Ok(()),
             Some(result) => result,
@@ -109,9 +115,26 @@ pub(super) fn scrub(
     };
     pass.run(files, &inodes, work, &mut on_progress)?;
     snapshots::scrub(files, &mut pass, from, on_progress)?;
+    if let Some(list) = bad_data {
+        let sound = pass.verify_listed(files, &list, |ino| ino.0 >= from)?;
+        let updated =
+            list.forget(&sound).and_then(|()| record_bad(device, &list, &pass, from == 0));
+        updated.unwrap_or_else(|failure| log::warn(&failure.what));
+    }
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
     pass.finish(OPERATIONAL_ERROR)
+}
+
+/// Adds a scrub's findings to the list. If all of a whole scrub fit, no file is unlisted any more.
+fn record_bad(device: &Path, list: &BadData, pass: &Pass, is_whole: bool) -> Result<(), Failure> {
+    list.record(pass.bad_ranges())?;
+    let listed = BadData::open(device)?.entries;
+    let fits = |it: &BadRange| *it != BadRange::MORE_FILES && listed.contains_key(&it.ino);
+    match is_whole && pass.bad_ranges().iter().all(fits) {
+        true => list.forget(&[BadRange::MORE_FILES.ino]),
+        false => Ok(()),
+    }
 }
 
 /// The regular files from this inode on, except those that another host has yet to commit.

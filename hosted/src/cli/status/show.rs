@@ -97,6 +97,9 @@ pub(super) fn page(
     retained(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
     file_locks(&mut text, observations.mounts_here);
+    if !observations.bad_files.is_empty() {
+        text.extend(["\n", &crate::cli::bad_data::text(&observations.bad_files)]);
+    }
     checksum_errors(&mut text, observations.mounts_here);
     if let Some(answer) = answer {
         text += &bad_blocks::text(answer.bad_blocks.as_ref(), observations.clock_ms);

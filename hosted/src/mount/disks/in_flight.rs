@@ -365,7 +365,7 @@ impl InFlight {
             match transfer.direction {
                 Direction::Read => ring.read(&device.file, part),
                 Direction::Write => ring.write(device.async_writer.get()?, part).ok()?,
-                Direction::Zero => unreachable!("the dispatcher zeroes"),
+                Direction::Zero | Direction::Sum => unreachable!("the dispatcher does these"),
             }
             running.parts += 1;
             Some(())

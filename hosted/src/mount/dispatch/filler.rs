@@ -111,14 +111,9 @@ impl Filler {
             if !self.may_work(mount) {
                 mount.cancel(id);
             }
-            for (_, notice) in self.inbox.take() {
-                match notice {
-                    Notice::Transfer(transfer) => mount.pass_transfer(id, transfer, None),
-                    Notice::Done(result, bytes) => {
-                        return result
-                            .and(ChecksumRecord::read_from_bytes(&bytes).or(Err(OpError::Io)));
-                    }
-                }
+            // The dispatcher does the transfers, since they only compute sums.
+            if let Some((_, Notice::Done(result, bytes))) = self.inbox.take().into_iter().next() {
+                return result.and(ChecksumRecord::read_from_bytes(&bytes).or(Err(OpError::Io)));
             }
         }
     }

@@ -26,8 +26,10 @@ impl<H: ClientHandle> Dispatcher<H> {
         let mut ino = None;
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
             ino = pending.ino;
-            self.coherence.begin_transfer(id, &pending.tracked);
-            pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
+            if transfer.direction != Direction::Sum {
+                self.coherence.begin_transfer(id, &pending.tracked);
+                pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
+            }
         }
         // Held across the allocation, so that a buffer freed after a failure finds this transfer in
         // `starved`.
@@ -135,8 +137,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 let pooled = buf.take().or_else(|| self.buffers.take(bytes));
                 Ok((*base, Data::Read(pooled.ok_or(Missing::Memory)?)))
             }
-            // Only the sums are wanted.
-            Some(RequestKind::Plain) if transfer.direction == Direction::Read => {
+            Some(_) if transfer.direction == Direction::Sum => {
                 let pooled = self.buffers.take(read_buffer_bytes(first, first, transfer));
                 Ok((first, Data::Read(pooled.ok_or(Missing::Memory)?)))
             }

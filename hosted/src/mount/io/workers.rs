@@ -28,7 +28,7 @@ use crate::platform::write_behind::blocks::Batch;
 use crate::sync::locked;
 use crate::sys::log;
 use coalescing::CoalesceTimer;
-use outrider_core::client::op::{BlockCopy, Direction, IoRange, Place, RequestId, Transfer};
+use outrider_core::client::op::{BlockCopy, IoRange, Place, RequestId, Transfer};
 use outrider_core::format::Ino;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, Clock, Instant, IoError};
@@ -225,7 +225,7 @@ impl IoPool {
             let bytes = extent.len() as usize * BLOCK_BYTES;
             let presence = self.device.cache.presence(extent.start(), bytes, epochs.since);
             if presence == Presence::Used
-                || transfer.direction == Direction::Read && self.device.has_pending(transfer)
+                || transfer.direction.reads() && self.device.has_pending(transfer)
             {
                 continue;
             }

@@ -58,7 +58,7 @@ impl CompactionCrashes {
 
 impl Workload for CompactionCrashes {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
-        if !world.delays_faults() {
+        if !world.is_delaying_faults() {
             self.maybe_crash(world);
         }
         (self.left > 0 && world.now() < Time(0).plus(UNTIL)).then_some(EVERY)

@@ -19,7 +19,7 @@ use outrider_core::client::mount::MountLimits;
 use outrider_core::client::op::archive::ByteRange;
 use outrider_core::client::op::checksums::ChecksumAction::{Add, Off, Show, Verify};
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
-use outrider_core::format::checksums::{REMOVALS_MAX, Unit};
+use outrider_core::format::checksums::Unit;
 use pair::Step::{Checksums, Commit, Fsync, Move, Punch, Resize, Swap, Write, Zero};
 use pair::{ADD, Pair, Step, checksum_op};
 use std::rc::Rc;
@@ -124,12 +124,7 @@ fn rot() -> Result<(), Violation> {
         let mut pair = Pair::new(unit)?;
         pair.run(&[Write(0, SIZE), Commit])?;
         let blkno = pair.blkno(SIZE - 1)?;
-        let flip = |stage: &mut Cluster| {
-            let mut block = (**stage.world.disk().content(blkno)).clone();
-            block.0[3] ^= 4;
-            stage.world.disk_mut().overwrite(blkno, Rc::new(block));
-        };
-        flip(&mut pair.stage);
+        pair.flip(blkno);
         let corrupt = pair.report(Verify)?;
         let start = SIZE - SIZE % unit.bytes();
         pair.stage.require(
@@ -151,7 +146,7 @@ fn rot() -> Result<(), Violation> {
             )?;
         }
         // The fault was in the path to the device, so only the cached copy is corrupt.
-        flip(&mut pair.stage);
+        pair.flip(blkno);
         pair.compare()?;
         let errors = pair.stage.mount(WRITER).counters().checksum_errors;
         pair.stage.require("each failure is counted", errors == 5)?;
@@ -240,14 +235,15 @@ pub const DATABASE: Script = Script { name: "a database loses its checksums", ru
 fn database() -> Result<(), Violation> {
     let mut pair = Pair::new(Unit::Small)?;
     let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
-    pair.run(&[Write(0, LARGE), Commit])?;
+    (0..32).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
+    pair.run(&[Commit])?;
     let before = entries(&pair);
-    (0..16).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
-    pair.stage.require(
-        "only the first overwrites sync",
-        entries(&pair) - before == u64::from(REMOVALS_MAX),
-    )?;
-    pair.lacks(LARGE, &[])?;
+    (0..8).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
+    pair.lacks(8 * BLOCK, &[])?;
+    (8..256).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
+    pair.stage.require("only the first overwrites sync", entries(&pair) - before <= 8)?;
+    pair.run(&[Write(32 * LARGE, 9)])?;
+    pair.lacks(16 * LARGE + 9, &[])?;
     pair.run(&[Swap, Write(0, 9), Fsync, Write(0, 1), Resize(0), Write(0, 9)])?;
     pair.lacks(9, &[])?;
     call(&mut pair.stage.world, WRITER, Op::Unlink { dir: ROOT, name: name("two") })?;

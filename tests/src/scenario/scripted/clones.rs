@@ -5,7 +5,9 @@ pub mod features;
 
 use super::Script;
 use super::calls::{File, begin, begin_with, create_named, end, open, write};
-use super::checksums::pair::Step::{Commit, Fsync, Move, Punch, Resize, Share, Swap, Write, Zero};
+use super::checksums::pair::Step::{
+    Checksums, Commit, Fsync, Move, Punch, Resize, Share, Swap, Write, Zero,
+};
 use super::checksums::pair::{Pair, Step};
 use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
@@ -15,6 +17,7 @@ use crate::cluster::{Builder, Cluster};
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
+use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::checksums::Unit;
@@ -28,7 +31,7 @@ pub(super) const SIZE: u64 = LARGE + 5000;
 const FEATURES: u64 = INCOMPAT_DEFAULT | INCOMPAT_CLONES;
 const SHARE_ALL: Step = Share(0, u64::MAX, 0);
 
-fn plan<'c>() -> Builder<'c> {
+pub(super) fn plan<'c>() -> Builder<'c> {
     pair(15).features(FEATURES).clients_max(8)
 }
 
@@ -39,7 +42,7 @@ pub(super) fn start(plan: Builder<'_>) -> Result<Cluster, Violation> {
 }
 
 /// A committed clone, and its source.
-fn cloned(plan: Builder<'_>, unit: Unit) -> Result<Pair, Violation> {
+pub(super) fn cloned(plan: Builder<'_>, unit: Unit) -> Result<Pair, Violation> {
     let mut pair = Pair::on(start(plan)?, unit)?;
     pair.run(&[Write(0, SIZE), Swap, SHARE_ALL, Commit]).map(|()| pair)
 }
@@ -68,7 +71,7 @@ pub(super) fn finish(mut pair: Pair) -> Result<(), Violation> {
 
 /// Steps on a clone, and the blocks that sharing saves after them.
 const SEQUENCES: &[(&[Step], u64)] = &[
-    (&[Write(100, 1), Fsync, Swap, Write(LARGE, BLOCK)], 0),
+    (&[Write(100, 1), Fsync, Swap, Write(LARGE, BLOCK)], 16),
     (&[Write(SIZE, 100)], 17),
     (&[Resize(LARGE + 10), Resize(SIZE)], 16),
     (&[Zero(0, 2 * BLOCK), Write(0, BLOCK)], 16),
@@ -78,6 +81,8 @@ const SEQUENCES: &[(&[Step], u64)] = &[
     (&[Resize(LARGE + 10), SHARE_ALL], 18),
     (&[Move(0, BLOCK, 2 * LARGE), Write(2 * LARGE, 1)], 16),
     (&[Resize(0), Write(0, 9), Swap, Resize(0), SHARE_ALL, Swap, Resize(0), Commit], 0),
+    // Without checksums, the redirects are widened.
+    (&[Checksums(Off), Write(100, 1), Fsync, Swap, Checksums(Off), Write(LARGE, BLOCK)], 0),
 ];
 
 /// The power fails at every write of each sequence, also in the middle of a block.

@@ -2,53 +2,31 @@
 //!
 //! # Invariants
 //!
-//! * Their transfers bypass the data cache.
 //! * A checksum is computed from the device only under the file's exclusive claim and its write
 //!   lock, while no evicted client can write it, and after this mount's writes are synced.
 
-use super::items::{Loaded, overlap};
-use super::reads::Comparison;
-use crate::client::fs::data::{BLOCK, IoRanges};
+use super::pieces::Piece;
+use crate::client::fs::data::BLOCK;
 use crate::client::fs::offline::named;
 use crate::client::fs::pools::admission::Effect;
-use crate::client::fs::{OpAttempt, Stop, TransferState, Wait};
+use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::checksums::{
     CHECKSUMS_DIRECTORY, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction, ChecksumOp,
-    ChecksumRecord, PIECE_BYTES,
+    ChecksumRecord,
 };
-use crate::client::op::{Direction, OpError, Place, Reply};
+use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, Unit};
 use crate::format::item::{FileKind, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 use crate::mutant;
-use core::ops::Range;
 use zerocopy::{FromZeros, IntoBytes};
 
 /// The pieces that one operation passes without reading them.
 const PIECES_MAX: u32 = 256;
 /// A piece that gets checksums counts as this many. Eight such pieces share one sync.
 const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
-
-/// Whole units of a file that fit in one transfer.
-struct Piece {
-    unit: Unit,
-    bytes: Range<u64>,
-    ranges: IoRanges,
-    protected: u64,
-    unprotected: u64,
-}
-
-impl Piece {
-    /// The bytes of data in one of its units.
-    fn data_bytes(&self, number: u64) -> u64 {
-        let span = self.unit.span(number..number + 1);
-        let written = self.ranges.iter().filter(|range| !matches!(range.place, Place::Hole));
-        let parts = written.map(|range| overlap(&span, range.at..range.at + u64::from(range.len)));
-        parts.map(|part| part.end.saturating_sub(part.start)).sum()
-    }
-}
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(in crate::client::fs) fn checksum_op(&mut self, op: &ChecksumOp) -> Result<Reply, Stop> {
@@ -96,7 +74,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     fn checksum_record(&mut self) -> &mut ChecksumRecord {
-        self.task.checksums().record.get_or_insert_with(ChecksumRecord::new_zeroed)
+        self.task.checksums.record.get_or_insert_with(ChecksumRecord::new_zeroed)
     }
 
     fn turn_on(
@@ -151,14 +129,13 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Ok(None);
             }
             let Some(extent) = self.extent(op.ino, FileBlock(at / BLOCK))? else { return Ok(None) };
-            if self.task.checksums().pieces >= PIECES_MAX {
+            if self.task.checksums.pieces >= PIECES_MAX {
                 return Ok(Some(at));
             }
             let (next, weight) = match extent.mapping {
                 Mapping::Data(_) if extent.first().0 * BLOCK > at => (extent.first().0 * BLOCK, 0),
                 Mapping::Data(_) => {
-                    let bytes =
-                        at - at % unit.bytes()..end.min((at + 1).next_multiple_of(PIECE_BYTES));
+                    let bytes = at - at % unit.bytes()..end;
                     let piece = self.map_piece((op.ino, inode), unit, bytes)?;
                     (piece.bytes.end, self.pass_piece(op, inode, &piece)?)
                 }
@@ -166,33 +143,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                     ((extent.last.0 + 1) * BLOCK, 1)
                 }
             };
-            (self.task.at, self.task.transfer_state) = (Some(next), TransferState::Idle);
-            self.task.checksums().pieces += weight;
+            self.task.at = Some(next);
+            self.task.checksums.pieces += weight;
         }
-    }
-
-    fn map_piece(
-        &mut self,
-        (ino, inode): (Ino, &Inode),
-        unit: Unit,
-        bytes: Range<u64>,
-    ) -> Result<Piece, Stop> {
-        let (ranges, end) = self.map_read((ino, inode), &bytes, Some(unit))?;
-        let mut piece =
-            Piece { unit, bytes: bytes.start..end, ranges, protected: 0, unprotected: 0 };
-        let units = unit.touched(&piece.bytes);
-        let loaded = if inode.checksums.is_on {
-            self.load_checksums(ino, &units)?
-        } else {
-            Loaded::default()
-        };
-        for number in units {
-            match loaded.get(number) {
-                Some(_) => piece.protected += piece.data_bytes(number),
-                None => piece.unprotected += piece.data_bytes(number),
-            }
-        }
-        Ok(piece)
     }
 
     /// Does the operation's work on a piece, and counts it. Returns its weight.
@@ -203,7 +156,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         piece: &Piece,
     ) -> Result<u32, Stop> {
         let (added, weight) = if op.action == ChecksumAction::Verify && piece.protected > 0 {
-            self.verify_piece((op.ino, inode), piece)?;
+            let corrupt = self.verify_piece((op.ino, inode), piece)?;
+            let record = self.checksum_record();
+            (record.corrupt_from, record.corrupt) = (piece.bytes.start.into(), corrupt);
             (0, PIECES_MAX)
         } else if op.writes() && piece.unprotected > 0 {
             self.fill_piece(op.ino, inode, piece)?;
@@ -218,45 +173,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(weight)
     }
 
-    /// Reads a piece from the device, unless the task has its sums.
-    fn read_piece(&mut self, (ino, inode): (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
-        let state = self.task.transfer_state;
-        match state {
-            TransferState::InFlight(_) => Err(Wait::Busy(ino).into()),
-            TransferState::Failed(_) => Err(OpError::Io.into()),
-            TransferState::Succeeded(_) if self.summed_bytes()?.as_ref() == Some(&piece.bytes) => {
-                Ok(())
-            }
-            TransferState::Idle | TransferState::Succeeded(_) => {
-                let stop = self.start_transfer(
-                    (ino, inode.size),
-                    Direction::Read,
-                    piece.ranges.clone(),
-                    0,
-                );
-                self.request_sums(piece.unit, piece.bytes.clone());
-                self.task.transfer.iter_mut().for_each(|transfer| transfer.epochs = None);
-                Err(stop)
-            }
-        }
-    }
-
-    fn verify_piece(&mut self, file: (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
-        loop {
-            self.read_piece(file, piece)?;
-            let mut corrupt = [0; _];
-            let comparison = self.compare_sums(file, |number| {
-                let bit = (number - piece.bytes.start / piece.unit.bytes()) as usize;
-                corrupt[bit / 8] |= 1 << (bit % 8);
-            })?;
-            if comparison != Comparison::ReadAgain {
-                let record = self.checksum_record();
-                (record.corrupt_from, record.corrupt) = (piece.bytes.start.into(), corrupt);
-                return Ok(());
-            }
-        }
-    }
-
     fn fill_piece(&mut self, ino: Ino, inode: &mut Inode, piece: &Piece) -> Result<(), Stop> {
         mutant!(AddedBeforeSync => self.task.sync = Some(0));
         if self.task.sync.is_none() {
@@ -266,7 +182,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.await_sync()?;
         self.read_piece((ino, inode), piece)?;
         let (first, sums) =
-            (FileBlock(piece.bytes.start / BLOCK), self.task.checksums().sums.clone());
+            (FileBlock(piece.bytes.start / BLOCK), self.task.checksums.sums.clone());
         self.fs.changes.clear();
         self.put_checksums(ino, &piece.unit.touched(&piece.bytes), true, |number, stored| {
             stored.or_else(|| {

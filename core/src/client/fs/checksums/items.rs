@@ -75,6 +75,38 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(index.map(|index| overlap(units, index * ITEM_UNITS..(index + 1) * ITEM_UNITS)))
     }
 
+    /// The first of these units that has a stored checksum.
+    pub(super) fn first_checksum(
+        &mut self,
+        ino: Ino,
+        units: &Range<u64>,
+    ) -> Result<Option<u64>, Stop> {
+        let mut from = units.start;
+        while let Some(mut part) = self.next_checksums(ino, &(from..units.end))? {
+            let item = self.checksum_item(ino, part.start / ITEM_UNITS)?;
+            if let Some(number) = part.find(|number| item.get(*number).is_some()) {
+                return Ok(Some(number));
+            }
+            from = part.end;
+        }
+        Ok(None)
+    }
+
+    /// Whether a unit with any of these bytes has a stored checksum, and those of the file are on.
+    pub(in crate::client::fs) fn has_checksums(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(false) };
+        Ok(!bytes.is_empty() && self.first_checksum(ino, &unit.touched(bytes))?.is_some())
+    }
+
+    /// Whether a crash could leave some version of a unit's item, which was just looked up.
+    pub(super) fn is_checksum_persistent(&mut self, ino: Ino, number: u64) -> bool {
+        self.cx.items.is_persistent(&key_bytes(&Key::checksums(ino, number / ITEM_UNITS)))
+    }
+
     /// The device block of the first data block among these bytes, which lie in one unit.
     pub(super) fn first_data(
         &mut self,
@@ -124,7 +156,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 is_changed |= item.get(number) != old;
                 has_removed |= old.is_some() && item.get(number).is_none();
             }
-            needs_sync |= has_removed && self.cx.items.is_persistent(&key_bytes(&key));
+            needs_sync |= has_removed && self.is_checksum_persistent(ino, first);
             match item.emit() {
                 _ if !is_changed => {}
                 [] => self.fs.changes.delete(key),

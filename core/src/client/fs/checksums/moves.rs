@@ -62,7 +62,35 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(blocks)
     }
 
-    /// Adds the edits for such a piece. The target has its new size.
+    /// Fails unless the units that a move or a clone of this many blocks divides are sound.
+    pub(in crate::client::fs) fn verify_divided_units(
+        &mut self,
+        sides: [Side<'_>; 2],
+        blocks: u64,
+    ) -> Result<(), Stop> {
+        mutant!(RemappedUnitUnverified => return Ok(()));
+        sides.into_iter().try_for_each(|(ino, inode, first)| {
+            self.require_sound_edges((ino, inode), &(first * BLOCK..(first + blocks) * BLOCK))
+        })
+    }
+
+    /// Likewise for all units of the source, if the target cannot take their checksums.
+    pub(in crate::client::fs) fn verify_unless_kept(
+        &mut self,
+        [(source, out, from), (_, into, to)]: [Side<'_>; 2],
+        blocks: u64,
+    ) -> Result<(), Stop> {
+        mutant!(RemappedUnitUnverified => return Ok(()));
+        let unit = into.checksums.active_unit().filter(|it| Some(*it) == out.checksums.unit);
+        if unit.is_some_and(|it| from % it.blocks() == to % it.blocks())
+            && self.has_room_for_checksums()
+        {
+            return Ok(());
+        }
+        self.require_sound((source, out), &(from * BLOCK..(from + blocks) * BLOCK))
+    }
+
+    /// Adds the edits for a piece of a move. The target has its new size.
     pub(in crate::client::fs) fn put_moved_checksums(
         &mut self,
         (source, out, from): Side<'_>,

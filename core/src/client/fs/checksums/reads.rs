@@ -10,6 +10,7 @@ use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::client::op::checksums::Mismatch;
 use crate::format::Ino;
+use crate::format::bad_data::Fault;
 use crate::format::checksums::Unit;
 use crate::format::item::Inode;
 use crate::format::key::FileBlock;
@@ -42,9 +43,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Has the transfer that the task is about to request return its sums.
     pub(in crate::client::fs) fn request_sums(&mut self, unit: Unit, bytes: Range<u64>) {
         self.task.transfer.as_mut().expect("the transfer was started").sums = Some(unit);
-        let state = self.task.checksums();
+        let state = &mut self.task.checksums;
         state.sums.clear();
-        state.summed = Some(bytes);
+        (state.summed, state.piece_read) = (Some(bytes), None);
     }
 
     /// Checks the transfer that a read has finished. Returns false if it must be repeated.
@@ -57,7 +58,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(true);
         }
         mutant!(ReadUnverified => return Ok(true));
-        mutant!(RereadUnverified if self.task.checksums().is_reread => return Ok(true));
+        mutant!(RereadUnverified if self.task.checksums.is_reread => return Ok(true));
         match self.compare_sums((ino, inode), |_| ())? {
             Comparison::Matches => Ok(true),
             Comparison::ReadAgain => Ok(false),
@@ -65,9 +66,19 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
+    /// Called when the transfer of these bytes of a read has failed. It may have been widened.
+    pub(in crate::client::fs) fn note_failed_read(
+        &mut self,
+        ino: Ino,
+        bytes: Range<u64>,
+    ) -> Result<(), Stop> {
+        let bytes = self.task.checksums.summed.clone().unwrap_or(bytes);
+        self.note_bad_data(ino, bytes, Fault::Unreadable)
+    }
+
     /// The bytes of the finished transfer, if it has asked for sums.
     pub(super) fn summed_bytes(&mut self) -> Result<Option<Range<u64>>, Stop> {
-        let state = self.task.checksums();
+        let state = &mut self.task.checksums;
         let blocks = |bytes: &Range<u64>| (bytes.end - bytes.start).div_ceil(BLOCK) as usize;
         match &state.summed {
             Some(bytes) if blocks(bytes) != state.sums.len() => Err(OpError::Io.into()),
@@ -86,11 +97,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         if let Some((unit, bytes)) = inode.checksums.active_unit().zip(self.summed_bytes()?) {
             let loaded = self.load_checksums(ino, &unit.touched(&bytes))?;
             for number in unit.touched(&bytes) {
-                let sum = unit.combine(
-                    number,
-                    FileBlock(bytes.start / BLOCK),
-                    &self.task.checksums().sums,
-                );
+                let sum =
+                    unit.combine(number, FileBlock(bytes.start / BLOCK), &self.task.checksums.sums);
                 let span = unit.span(number..number + 1);
                 if loaded.get(number).is_some_and(|stored| stored != sum)
                     && let Some(blkno) =
@@ -98,10 +106,13 @@ impl OpAttempt<'_, '_, '_, '_> {
                 {
                     first_mismatch.get_or_insert(Mismatch { ino, at: span.start, unit, blkno });
                     on_mismatch(number);
+                    if self.task.checksums.is_reread {
+                        self.note_bad_data(ino, span, Fault::Corrupt)?;
+                    }
                 }
             }
         }
-        let state = self.task.checksums();
+        let state = &mut self.task.checksums;
         state.summed = None;
         let was_reread = core::mem::take(&mut state.is_reread);
         Ok(match first_mismatch {

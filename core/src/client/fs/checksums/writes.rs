@@ -1,23 +1,21 @@
 //! The checksums of a file whose data changes. The task has its exclusive claim and its write lock.
 
-use super::items::{ALL_UNITS, overlap};
-use super::{GapState, Overwritten};
+use super::GapState;
+use super::items::ALL_UNITS;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::map::Patch;
-use crate::client::fs::pools::admission::Effect;
-use crate::client::fs::read::value_buf;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
-use crate::format::checksums::{ChecksumState, REMOVALS_MAX};
-use crate::format::item::{Dirent, Inode, Mapping};
-use crate::format::key::{FileBlock, Key};
+use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN};
+use crate::format::item::{Inode, Mapping};
+use crate::format::key::FileBlock;
 use crate::mutant;
 use core::ops::Range;
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// Prepares a write of these bytes. A virtual disk loses all its checksums, because its guest
-    /// can change a buffer during the transfer.
+    /// Prepares a write of these bytes. A guest can change a buffer during the transfer, so each
+    /// unit that it writes loses its checksum, and no unit of its disk gets a new one.
     pub(in crate::client::fs) fn prepare_checksums(
         &mut self,
         ino: Ino,
@@ -27,7 +25,13 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<(), Stop> {
         let state = inode.checksums;
         if is_disk && state.is_on {
-            return self.change_checksum_state(ino, inode, ChecksumState { is_on: false, ..state });
+            if !state.is_often_overwritten() {
+                let new = ChecksumState { removals: REMOVALS_OFTEN, ..state };
+                self.change_checksum_state(ino, inode, new)?;
+            }
+            mutant!(DiskWriteKeepsChecksum => return self.remove_checksums(ino, inode, bytes));
+            self.remove_touched(ino, inode, &bytes)?;
+            return self.remove_margins(ino, inode);
         }
         if inode.online_blocks == 0 && !is_disk && state.unit.is_some() && !state.is_excluded {
             self.fs.table.update_gaps(ino, |_| {
@@ -43,80 +47,6 @@ impl OpAttempt<'_, '_, '_, '_> {
             return awaited;
         });
         Ok(())
-    }
-
-    /// Removes the checksums in which any of these bytes count. The bytes may change on the device
-    /// after [`await_writable`](Self::await_writable), which waits until that is durable.
-    pub(in crate::client::fs) fn remove_checksums(
-        &mut self,
-        ino: Ino,
-        inode: &mut Inode,
-        bytes: Range<u64>,
-    ) -> Result<(), Stop> {
-        let bytes = overlap(&bytes, 0..inode.size);
-        let Some(unit) = inode.checksums.active_unit().filter(|_| !bytes.is_empty()) else {
-            return Ok(());
-        };
-        let units = unit.touched(&bytes);
-        let mut is_spared = |number: u64| {
-            let data = self.first_data(ino, overlap(&bytes, unit.span(number..number + 1)));
-            data.map(|blkno| u64::from(blkno.is_none()))
-        };
-        let mut units =
-            units.start + is_spared(units.start)?..units.end - is_spared(units.end - 1)?;
-        while !units.is_empty() && inode.checksums.is_on {
-            if self.plan_removal(ino, &mut units)? {
-                self.count_removal(ino, inode)?;
-            }
-            if !self.fs.changes.is_empty() {
-                self.note_gap(ino);
-            }
-            self.apply_invisible(Effect::Frees)?;
-        }
-        Ok(())
-    }
-
-    /// Makes the file pending when the current change is applied. Counts the sync that this costs,
-    /// and turns the checksums of the file off after too many.
-    fn count_removal(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
-        self.fs.changes.make_pending(ino);
-        // A write to such a file waits for a sync anyway.
-        if inode.sealed || self.is_pending(ino) {
-            return Ok(());
-        }
-        let removals = inode.checksums.removals + 1;
-        let new = ChecksumState { removals, is_on: removals < REMOVALS_MAX, ..inode.checksums };
-        self.put_checksum_state(ino, inode, new);
-        let [first, last] = [0, u64::MAX].map(|bound| Key::backref(ino, Ino(bound), bound));
-        let name = match self.next(first, last, &mut value_buf())? {
-            Some(item) => Some((Ino(item.key.key().second), Dirent::parse(item.value)?.hash)),
-            None => None,
-        };
-        let (file, now) = (Overwritten { ino, name }, self.cx.now);
-        if self.fs.checksums.overwritten(now).all(|known| *known != file) {
-            self.fs.checksums.overwritten.write((file, now));
-        }
-        Ok(())
-    }
-
-    /// Before these bytes lose their blocks, removes the checksums of the units that keep others.
-    pub(in crate::client::fs) fn remove_edge_checksums(
-        &mut self,
-        ino: Ino,
-        inode: &mut Inode,
-        bytes: &Range<u64>,
-    ) -> Result<(), Stop> {
-        let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
-        let head = overlap(bytes, 0..bytes.start.next_multiple_of(unit.bytes()));
-        self.remove_checksums(ino, inode, head)?;
-        if bytes.end >= inode.size {
-            return Ok(());
-        }
-        self.remove_checksums(
-            ino,
-            inode,
-            overlap(bytes, bytes.end - bytes.end % unit.bytes()..u64::MAX),
-        )
     }
 
     /// Removes the checksums of the whole units among these bytes, which no longer have data.
@@ -164,7 +94,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         let Some(unit) = old.checksums.active_unit().filter(|_| is_initializing) else {
             return Ok(());
         };
-        let (first, sums) = (FileBlock(bytes.start / BLOCK), self.task.checksums().sums.clone());
+        // In a database, each new checksum would soon cost a sync.
+        let adds = !old.checksums.is_often_overwritten();
+        if !adds && !self.has_checksums((ino, old), bytes)? {
+            self.note_gap(ino);
+            return Ok(());
+        }
+        let (first, sums) = (FileBlock(bytes.start / BLOCK), self.task.checksums.sums.clone());
         if first.0 + sums.len() as u64 != bytes.end.div_ceil(BLOCK) {
             return Err(OpError::Io.into());
         }
@@ -191,7 +127,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let may_grow = self.has_room_for_checksums();
         let mut has_gap = !may_grow;
         let needs_sync = self.put_checksums(ino, &units, may_grow, |number, stored| {
-            let before = if had_data(number) { stored } else { (!is_partial(number)).then_some(0) };
+            let before =
+                if had_data(number) { stored } else { (adds && !is_partial(number)).then_some(0) };
             mutant!(AppendKeepsChecksum if had_data(number) => return stored);
             has_gap |= before.is_none();
             before.map(|before| before ^ unit.combine(number, first, &sums))

@@ -31,6 +31,7 @@ impl Fs<'_> {
             accounts: _,
             pending: _,
             checksums: _,
+            bad_data: _,
             needed_for_data: _,
         } = self;
         sink(Record::WriteErrors { errors: table.errors, seen: table.errors_seen });

@@ -21,6 +21,7 @@ use outrider_core::client::op::{FallocateMode, Op, OpError, Reply};
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::key::FileBlock;
 use outrider_core::format::{BlockNo, Ino};
+use std::rc::Rc;
 use zerocopy::FromBytes;
 
 pub(in super::super) const ADD: ChecksumAction = ChecksumAction::Add { unit: None, includes: true };
@@ -217,6 +218,13 @@ impl Pair {
             &format!("{after:?} leave {bytes} unprotected: {found:?}"),
             found.unprotected == bytes,
         )
+    }
+
+    /// Flips one bit of a device block.
+    pub(in super::super) fn flip(&mut self, blkno: BlockNo) {
+        let mut block = (**self.stage.world.disk().content(blkno)).clone();
+        block.0[3] ^= 4;
+        self.stage.world.disk_mut().overwrite(blkno, Rc::new(block));
     }
 
     /// The device block of a byte of the first file.

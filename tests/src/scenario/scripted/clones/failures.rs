@@ -5,7 +5,7 @@ use super::super::calls::{
     begin, begin_lock, call, create_named, end, fsync, open, outcome, write,
 };
 use super::super::checksums::pair::Pair;
-use super::super::checksums::pair::Step::{Commit, Fsync, Resize, Share, Swap, Write};
+use super::super::checksums::pair::Step::{Checksums, Commit, Fsync, Resize, Share, Swap, Write};
 use super::super::journals::stage::{OTHER, WRITER};
 use super::super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::super::offline::resize;
@@ -16,6 +16,7 @@ use crate::check::Violation;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::mount::MountState;
+use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode::{Copy, Step};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, WriteAt};
 use outrider_core::file_locks::client::LockCommand;
@@ -83,30 +84,35 @@ fn write_lost() -> Result<(), Violation> {
     pair.files.iter().try_for_each(|it| pair.stage.answers(WRITER, &fsync(*it), Err(OpError::Io)))
 }
 
-/// Only a write that needs an unreadable block fails. Corrupt data stays detectable in its copies.
+/// Only a write that needs an unreadable block fails. Corrupt data is not copied, and stays
+/// detectable.
 pub const BAD_BLOCKS: Script =
     Script { name: "shared blocks are unreadable or corrupt", run: bad_blocks };
 
 fn bad_blocks() -> Result<(), Violation> {
-    let mut pair = cloned(plan(), Small)?;
-    let (file, bad) = (pair.files[0], pair.blkno(5 * BLOCK)?);
-    pair.stage.world.disk_mut().make_unreadable(bad, true);
-    pair.run(&[Write(BLOCK + 7, 9)])?;
-    pair.stage.answers(
-        WRITER,
-        &write_op(file, WriteAt::Offset(5 * BLOCK), b"x"),
-        Err(OpError::Io),
-    )?;
-    pair.stage.world.disk_mut().make_unreadable(bad, false);
-    pair.compare()?;
+    for steps in [&[][..], &[Checksums(Off)]] {
+        let mut pair = cloned(plan(), Small)?;
+        pair.run(steps)?;
+        let (file, bad) = (pair.files[0], pair.blkno(5 * BLOCK)?);
+        pair.stage.world.disk_mut().make_unreadable(bad, true);
+        pair.run(&[Write(BLOCK + 7, 9)])?;
+        pair.stage.answers(
+            WRITER,
+            &write_op(file, WriteAt::Offset(5 * BLOCK), b"x"),
+            Err(OpError::Io),
+        )?;
+        pair.stage.world.disk_mut().make_unreadable(bad, false);
+        pair.compare()?;
+    }
 
-    let bad = pair.blkno(6 * BLOCK)?;
+    let mut pair = cloned(plan(), Small)?;
+    let (file, bad) = (pair.files[0], pair.blkno(6 * BLOCK)?);
     let other = Rc::clone(pair.stage.world.disk().content(bad.plus(1)));
     pair.stage.world.disk_mut().overwrite(bad, other);
     let file = open(&mut pair.stage.world, OTHER, file)?;
     write(&mut pair.stage.world, file, 9 * BLOCK, b"x")?;
     let is_copied = pair.blkno(6 * BLOCK)? != bad;
-    pair.stage.require("the corrupt block is copied", is_copied)?;
+    pair.stage.require("the corrupt block is not copied", !is_copied)?;
     pair.stage.answers(OTHER, &read_op(file, blocks(6, 1)), Err(OpError::Io))
 }
 

@@ -1,0 +1,202 @@
+//! Reads of file data for the sake of its checksums alone, one *piece* at a time.
+//!
+//! # Invariants
+//!
+//! * Their transfers use no buffer of the request, and change nothing. So any task can make them
+//!   between its own transfers, and can still be aborted.
+//! * They bypass the data cache, which may have a sound copy of a corrupt block. The exception is a
+//!   unit whose checksum is so new that it has never been stored.
+
+use super::items::{Loaded, overlap};
+use super::reads::Comparison;
+use crate::client::fs::data::{BLOCK, IoRanges};
+use crate::client::fs::{OpAttempt, Stop, Wait};
+use crate::client::op::checksums::PIECE_BYTES;
+use crate::client::op::{Direction, OpError, Place, Transfer};
+use crate::format::Ino;
+use crate::format::bad_data::Fault;
+use crate::format::checksums::Unit;
+use crate::format::item::Inode;
+use crate::mutant;
+use core::ops::Range;
+
+/// The state of a piece's transfer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PieceRead {
+    InFlight,
+    Succeeded,
+    Failed,
+}
+
+/// One bit for each unit of a piece, lowest first, which is set if it does not match its checksum.
+pub(super) type CorruptUnits = [u8; (PIECE_BYTES / BLOCK / 8) as usize];
+
+/// Whole units of a file that fit in one transfer.
+pub(super) struct Piece {
+    pub(super) unit: Unit,
+    pub(super) bytes: Range<u64>,
+    ranges: IoRanges,
+    pub(super) protected: u64,
+    pub(super) unprotected: u64,
+    /// The data cache may serve its first read.
+    may_be_cached: bool,
+}
+
+impl Piece {
+    /// The bytes of data in one of its units.
+    pub(super) fn data_bytes(&self, number: u64) -> u64 {
+        let span = self.unit.span(number..number + 1);
+        let written = self.ranges.iter().filter(|range| !matches!(range.place, Place::Hole));
+        let parts = written.map(|range| overlap(&span, range.at..range.at + u64::from(range.len)));
+        parts.map(|part| part.end.saturating_sub(part.start)).sum()
+    }
+
+    /// The byte and the bit of one of its units in [`CorruptUnits`].
+    pub(super) fn bit(&self, number: u64) -> (usize, u8) {
+        let index = (number - self.bytes.start / self.unit.bytes()) as usize;
+        (index / 8, 1 << (index % 8))
+    }
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// The first piece of these bytes, which begin at a unit.
+    pub(super) fn map_piece(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        unit: Unit,
+        bytes: Range<u64>,
+    ) -> Result<Piece, Stop> {
+        let end = bytes.end.min(inode.size).min((bytes.start + 1).next_multiple_of(PIECE_BYTES));
+        let bytes = bytes.start..end;
+        let (ranges, end) = self.map_read((ino, inode), &bytes, Some(unit))?;
+        let mut piece = Piece {
+            unit,
+            bytes: bytes.start..end,
+            ranges,
+            protected: 0,
+            unprotected: 0,
+            may_be_cached: false,
+        };
+        let units = unit.touched(&piece.bytes);
+        let loaded = if inode.checksums.is_on {
+            self.load_checksums(ino, &units)?
+        } else {
+            Loaded::default()
+        };
+        for number in units {
+            match loaded.get(number) {
+                Some(_) => piece.protected += piece.data_bytes(number),
+                None => piece.unprotected += piece.data_bytes(number),
+            }
+        }
+        Ok(piece)
+    }
+
+    /// The first piece among these units that begins with a stored checksum.
+    pub(super) fn next_piece(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        unit: Unit,
+        units: &Range<u64>,
+    ) -> Result<Option<Piece>, Stop> {
+        let units = overlap(units, 0..inode.size.div_ceil(unit.bytes()));
+        let first = self.first_checksum(ino, &units)?;
+        first.map(|at| self.map_piece((ino, inode), unit, unit.span(at..units.end))).transpose()
+    }
+
+    /// Reads a piece, unless the task has its sums.
+    pub(super) fn read_piece(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        piece: &Piece,
+    ) -> Result<(), Stop> {
+        let state = &self.task.checksums;
+        let is_same = |file| file == ino && state.summed.as_ref() == Some(&piece.bytes);
+        match state.piece_read {
+            Some((_, PieceRead::InFlight)) => Err(Wait::Busy(ino).into()),
+            Some((file, PieceRead::Succeeded)) if is_same(file) => self.summed_bytes().map(drop),
+            Some((file, PieceRead::Failed)) if is_same(file) => {
+                self.note_bad_data(ino, piece.bytes.clone(), Fault::Unreadable)?;
+                self.task.checksums.piece_read = None;
+                Err(OpError::Io.into())
+            }
+            Some((_, PieceRead::Succeeded | PieceRead::Failed)) | None => {
+                let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
+                self.task.transfer = Some(Transfer {
+                    direction: Direction::Sum,
+                    ranges: piece.ranges.clone(),
+                    epochs: epochs.filter(|_| piece.may_be_cached),
+                    extends: false,
+                    file_bytes: inode.size,
+                    sums: None,
+                    copy: None,
+                });
+                self.request_sums(piece.unit, piece.bytes.clone());
+                self.task.checksums.piece_read = Some((ino, PieceRead::InFlight));
+                Err(Stop::Transfer)
+            }
+        }
+    }
+
+    /// Reads a piece, if it has protected data, and compares it with its checksums.
+    pub(super) fn verify_piece(
+        &mut self,
+        file: (Ino, &Inode),
+        piece: &Piece,
+    ) -> Result<CorruptUnits, Stop> {
+        loop {
+            let mut corrupt = CorruptUnits::default();
+            if piece.protected == 0 {
+                return Ok(corrupt);
+            }
+            self.read_piece(file, piece)?;
+            let comparison = self.compare_sums(file, |number| {
+                let (byte, bit) = piece.bit(number);
+                corrupt[byte] |= bit;
+            })?;
+            if comparison != Comparison::ReadAgain {
+                return Ok(corrupt);
+            }
+        }
+    }
+
+    /// Fails unless each unit with any of these bytes matches its checksum, or has none.
+    pub(in crate::client::fs) fn require_sound(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
+        let all = unit.touched(bytes);
+        loop {
+            let verified = self.task.checksums.verified.iter();
+            let begun = verified.filter(|(file, units)| *file == ino && units.contains(&all.start));
+            let from = begun.map(|(_, units)| units.end).max().unwrap_or(all.start);
+            let Some(mut piece) = self.next_piece((ino, inode), unit, &(from..all.end))? else {
+                return Ok(());
+            };
+            piece.may_be_cached = all.end == from + 1 && !self.is_checksum_persistent(ino, from);
+            if self.verify_piece((ino, inode), &piece)? != CorruptUnits::default() {
+                return Err(OpError::Io.into());
+            }
+            self.task.checksums.verified.write((ino, all.start..unit.touched(&piece.bytes).end));
+        }
+    }
+
+    /// The same for the units at both ends of these bytes, if they have other data too.
+    pub(in crate::client::fs) fn require_sound_edges(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        mutant!(PartialUnitUnverified => return Ok(()));
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
+        let whole = unit.span(unit.touched(bytes));
+        for rest in [whole.start..bytes.start, bytes.end..whole.end] {
+            if self.first_data(ino, overlap(&rest, 0..inode.size))?.is_some() {
+                self.require_sound((ino, inode), &rest)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,179 @@
+//! The removal of checksums before their data changes. The task has the file's exclusive claim and
+//! its write lock.
+//!
+//! A removal costs a sync. So that a database pays for few, each further one also takes the
+//! checksums of a growing *margin* on both sides of the change.
+//!
+//! # Invariants
+//!
+//! * A change of a part of a corrupt or unreadable unit fails, before any checksum is removed.
+//! * A margin is verified first. Its corrupt or unreadable units keep their checksums, and do not
+//!   fail the change.
+
+use super::Overwritten;
+use super::items::overlap;
+use crate::client::fs::pools::admission::Effect;
+use crate::client::fs::read::value_buf;
+use crate::client::fs::{OpAttempt, Stop};
+use crate::client::op::OpError;
+use crate::format::Ino;
+use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN, Unit};
+use crate::format::item::{Dirent, Inode};
+use crate::format::key::Key;
+use crate::mutant;
+use core::ops::Range;
+
+/// The widest margins divide a file into about this many parts, within these bounds. The upper one
+/// limits what a write must read first.
+const PARTS: u64 = 32;
+const PART_BYTES_MIN: u64 = 1 << 20;
+const PART_BYTES_MAX: u64 = 8 << 20;
+
+/// The margins of a removal of these units. They end at multiples of a size that doubles with each
+/// removal.
+fn margins(inode: &Inode, unit: Unit, units: &Range<u64>) -> [Range<u64>; 2] {
+    let widest = (inode.size / PARTS).clamp(PART_BYTES_MIN, PART_BYTES_MAX).next_power_of_two();
+    let width = match inode.checksums.removals {
+        0 => 1,
+        removals => (widest >> REMOVALS_OFTEN.saturating_sub(removals)).div_ceil(unit.bytes()),
+    };
+    [units.start - units.start % width..units.start, units.end..units.end.next_multiple_of(width)]
+}
+
+impl OpAttempt<'_, '_, '_, '_> {
+    /// Removes the checksums in which any of these bytes count. The bytes may change on the device
+    /// after [`await_writable`](Self::await_writable), which waits until that is durable.
+    pub(in crate::client::fs) fn remove_checksums(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        bytes: Range<u64>,
+    ) -> Result<(), Stop> {
+        let bytes = self.without_empty_edges((ino, inode), &bytes)?;
+        self.remove_touched(ino, inode, &bytes)?;
+        self.remove_margins(ino, inode)
+    }
+
+    /// Before these bytes lose their blocks, removes the checksums of the units that keep others.
+    pub(in crate::client::fs) fn remove_edge_checksums(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
+        let head = 0..bytes.start.next_multiple_of(unit.bytes());
+        let tail = match bytes.end < inode.size {
+            true => bytes.end - bytes.end % unit.bytes()..u64::MAX,
+            false => 0..0,
+        };
+        let mut edges = [head, tail];
+        for edge in &mut edges {
+            *edge = self.without_empty_edges((ino, inode), &overlap(bytes, edge.clone()))?;
+            if !edge.is_empty() {
+                self.require_sound_edges((ino, inode), edge)?;
+            }
+        }
+        edges.iter().try_for_each(|edge| self.remove_touched(ino, inode, edge))?;
+        self.remove_margins(ino, inode)
+    }
+
+    /// These bytes up to EOF, without those in their first and their last unit if they have no data
+    /// there. Empty if they have no checksum at all.
+    fn without_empty_edges(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<Range<u64>, Stop> {
+        let bytes = overlap(bytes, 0..inode.size);
+        let has_any = self.has_checksums((ino, inode), &bytes)?;
+        let Some(unit) = inode.checksums.unit.filter(|_| has_any) else { return Ok(0..0) };
+        let units = unit.touched(&bytes);
+        let mut is_spared = |number: u64| {
+            let data = self.first_data(ino, overlap(&bytes, unit.span(number..number + 1)));
+            data.map(|blkno| u64::from(blkno.is_none()))
+        };
+        let units = units.start + is_spared(units.start)?..units.end - is_spared(units.end - 1)?;
+        Ok(overlap(&bytes, unit.span(units)))
+    }
+
+    /// Removes the checksum of each unit that has any of these bytes.
+    pub(super) fn remove_touched(
+        &mut self,
+        ino: Ino,
+        inode: &mut Inode,
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        let has_any = self.has_checksums((ino, inode), bytes)?;
+        let Some(unit) = inode.checksums.unit.filter(|_| has_any) else { return Ok(()) };
+        self.require_sound_edges((ino, inode), bytes)?;
+        let mut units = unit.touched(bytes);
+        while !units.is_empty() {
+            if self.plan_removal(ino, &mut units)? {
+                self.fs.changes.make_pending(ino);
+                // A write to such a file waits for a sync anyway.
+                if !inode.sealed && !self.is_pending(ino) {
+                    self.task.checksums.margins = margins(inode, unit, &unit.touched(bytes));
+                    self.count_removal(ino, inode)?;
+                }
+            }
+            self.note_gap(ino);
+            self.apply_invisible(Effect::Frees)?;
+        }
+        Ok(())
+    }
+
+    /// Counts the sync that the current change costs.
+    fn count_removal(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
+        let state = inode.checksums;
+        if !state.is_often_overwritten() {
+            let new = ChecksumState { removals: state.removals + 1, ..state };
+            self.put_checksum_state(ino, inode, new);
+        }
+        let [first, last] = [0, u64::MAX].map(|bound| Key::backref(ino, Ino(bound), bound));
+        let name = match self.next(first, last, &mut value_buf())? {
+            Some(item) => Some((Ino(item.key.key().second), Dirent::parse(item.value)?.hash)),
+            None => None,
+        };
+        let (file, now) = (Overwritten { ino, name }, self.cx.now);
+        if self.fs.checksums.overwritten(now).all(|known| *known != file) {
+            self.fs.checksums.overwritten.write((file, now));
+        }
+        Ok(())
+    }
+
+    /// Removes the checksums of the sound units in the task's margins.
+    pub(super) fn remove_margins(&mut self, ino: Ino, inode: &Inode) -> Result<(), Stop> {
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
+        while let Some(side) = self.task.checksums.margins.iter().position(|it| !it.is_empty()) {
+            let rest = self.task.checksums.margins[side].clone();
+            self.task.checksums.margins[side].start =
+                match self.remove_sound((ino, inode), unit, &rest) {
+                    Err(Stop::Fail(OpError::Io)) => rest.end,
+                    reached => reached?,
+                };
+        }
+        Ok(())
+    }
+
+    /// Does that for the first piece of these units. Returns the unit at which to go on.
+    fn remove_sound(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        unit: Unit,
+        units: &Range<u64>,
+    ) -> Result<u64, Stop> {
+        let Some(piece) = self.next_piece((ino, inode), unit, units)? else { return Ok(units.end) };
+        let (corrupt, units) =
+            (self.verify_piece((ino, inode), &piece)?, unit.touched(&piece.bytes));
+        self.fs.changes.clear();
+        if self.put_checksums(ino, &units, false, |number, stored| {
+            mutant!(CorruptUnitUnprotected => return None);
+            let (byte, bit) = piece.bit(number);
+            stored.filter(|_| corrupt[byte] & bit != 0)
+        })? {
+            self.fs.changes.make_pending(ino);
+        }
+        self.apply_invisible(Effect::Frees).map(|()| units.end)
+    }
+}

@@ -1,0 +1,256 @@
+//! The leader's changes of the [list of bad data](crate::format::bad_data), one at a time.
+//!
+//! ```text
+//!   Load (once in a term) --> Probe (an unreadable range) --> Write, Flush (each copy) --> Answer
+//! ```
+//!
+//! # Invariants
+//!
+//! * A range is listed as unreadable only after the leader's own probe. So neither an outage nor
+//!   one host's failing path lists a file.
+//! * A request succeeds only once the list is durable, and while the leader may act. So the next
+//!   leader loads it.
+//! * The second copy is written after the flush of the first, so a crash tears at most one.
+//! * A failed flush ends the term: it may have reported the loss of a commit's write.
+
+use super::bad_blocks::probe::{Probe, Probed};
+use super::clients::{Asked, Clients};
+use super::config::ServerConfig;
+use crate::arena::{Arena, ArenaFull};
+use crate::error::Error;
+use crate::format::Term;
+use crate::format::bad_data::{BadDataList, BadRange, Fault, copies};
+use crate::format::key::FileBlock;
+use crate::format::layout::QUORUM_BLKNO;
+use crate::format::quorum::Slot;
+use crate::format::wire::ErrorCode;
+use crate::format::wire::message::ServerAnswer;
+use crate::mutant;
+use heapless::Deque;
+use outrider_hal::{Block, BlockNo, BlockOp, Completion};
+
+/// The requests that can wait. Further ones must be repeated.
+const QUEUED_MAX: usize = 8;
+/// The blocks of a range that are probed, which is more than one transfer has.
+const PROBED_MAX: u32 = 512;
+
+/// What a request does with its range.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Change {
+    Record,
+    Forget,
+}
+
+/// The progress of the oldest request. `copy` is 0 or 1, and `has_other` says that the first copy
+/// was read or written.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Step {
+    Begin,
+    Load {
+        slot: usize,
+        copy: usize,
+        has_other: bool,
+    },
+    /// This many blocks of the range are readable.
+    Probe(u32),
+    Write {
+        copy: usize,
+        has_other: bool,
+    },
+    Flush {
+        copy: usize,
+    },
+    Answer(Result<(), ErrorCode>),
+}
+
+/// The list, and the requests that change it.
+pub(super) struct BadData<'m> {
+    queue: Deque<(Asked, Change, BadRange), QUEUED_MAX>,
+    step: Step,
+    list: &'m mut [BadDataList],
+    is_loaded: bool,
+    /// This leader has flushed the list as it is. What it has only read may not be durable.
+    is_durable: bool,
+    probe: Probe<'m>,
+    block: Option<&'m mut Block>,
+    /// The step whose I/O is in flight.
+    in_flight: Option<Step>,
+}
+
+impl<'m> BadData<'m> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        config: &ServerConfig,
+    ) -> Result<BadData<'m>, ArenaFull> {
+        Ok(BadData {
+            queue: Deque::new(),
+            step: Step::Begin,
+            list: arena.slice(1, |_| BadDataList::default())?,
+            is_loaded: false,
+            is_durable: false,
+            probe: Probe::carve(arena, config.volume.volume(), config.slot.blkno(QUORUM_BLKNO))?,
+            block: arena.one(Block::ZERO)?,
+            in_flight: None,
+        })
+    }
+
+    /// Drops the requests at the end of a term. The next term begins after all I/O has completed.
+    pub(super) fn reset(&mut self) {
+        self.queue.clear();
+        self.probe.cancel();
+        (self.step, self.is_loaded, self.is_durable) = (Step::Begin, false, false);
+    }
+
+    /// Queues a request, or refuses it.
+    pub(super) fn on_request(
+        &mut self,
+        asked: Asked,
+        (change, range): (Change, BadRange),
+        volume_blocks: u64,
+        clients: &mut Clients<'_>,
+    ) {
+        if change == Change::Record && range.blkno.0 + u64::from(range.blocks) > volume_blocks {
+            clients.answer(asked, Err(ErrorCode::Invalid));
+        } else if self.queue.push_back((asked, change, range)).is_err() {
+            clients.answer(asked, Err(ErrorCode::Busy));
+        }
+    }
+
+    /// Does all that needs no I/O. Called only while the leader may act.
+    pub(super) fn step(&mut self, term: Term, is_frozen: bool, clients: &mut Clients<'_>) {
+        while let Some(&(asked, change, range)) = self.queue.front() {
+            self.step = match (self.step, self.probe.result()) {
+                (Step::Answer(result), _) => {
+                    let answer = match change {
+                        Change::Record => ServerAnswer::RecordBadData,
+                        Change::Forget => ServerAnswer::ForgetBadData,
+                    };
+                    clients.answer(asked, result.map(|()| answer));
+                    self.queue.pop_front();
+                    Step::Begin
+                }
+                _ if self.in_flight.is_some() => return,
+                _ if is_frozen => Step::Answer(Err(ErrorCode::Busy)),
+                (Step::Begin, _) => self.begin(term, change, range),
+                (Step::Probe(_), Some(Probed::Outage)) => Step::Answer(Err(ErrorCode::Io)),
+                (Step::Probe(read), Some(Probed::Valid)) => self.probe_from(&range, read + 1),
+                (Step::Probe(read), Some(Probed::Bad(_))) => {
+                    let first = FileBlock(range.first.0 + u64::from(read));
+                    let (blkno, blocks) = (range.blkno.plus(read.into()), range.blocks - read);
+                    self.apply(term, change, BadRange { first, blkno, blocks, ..range })
+                }
+                (Step::Probe(_), None)
+                | (Step::Load { .. } | Step::Write { .. } | Step::Flush { .. }, _) => return,
+            };
+        }
+    }
+
+    fn begin(&mut self, term: Term, change: Change, range: BadRange) -> Step {
+        mutant!(BadDataListNotLoaded => self.is_loaded = true);
+        if !self.is_loaded {
+            self.list[0] = BadDataList::default();
+            return Step::Load { slot: 0, copy: 0, has_other: false };
+        }
+        let needs_probe = (change, range.fault) == (Change::Record, Fault::Unreadable);
+        mutant!(UnreadableDataUnconfirmed => let needs_probe = false);
+        if !needs_probe {
+            return self.apply(term, change, range);
+        }
+        // A failing device takes long for each read, so a known range is not probed again.
+        let known = self.list[0].ranges.all().iter().find(|it| {
+            (it.ino, it.fault) == (range.ino, range.fault)
+                && it.is_mapped_by(range.first, range.blkno, range.blocks.into())
+        });
+        match known {
+            Some(&known) => self.apply(term, change, known),
+            None => self.probe_from(&range, 0),
+        }
+    }
+
+    fn probe_from(&mut self, range: &BadRange, read: u32) -> Step {
+        if read == range.blocks.min(PROBED_MAX) {
+            return Step::Answer(Ok(()));
+        }
+        self.probe.begin_data(range.blkno.plus(read.into()));
+        Step::Probe(read)
+    }
+
+    fn apply(&mut self, term: Term, change: Change, range: BadRange) -> Step {
+        let list = &mut self.list[0];
+        self.is_durable &= !match change {
+            Change::Record => list.ranges.insert(range),
+            Change::Forget => list.ranges.remove(&range),
+        };
+        if self.is_durable {
+            return Step::Answer(Ok(()));
+        }
+        list.advance(term);
+        Step::Write { copy: 0, has_other: false }
+    }
+
+    /// The next request for the device.
+    pub(super) fn poll_request(&mut self, config: &ServerConfig) -> Option<BlockOp<'m>> {
+        let op = match self.step {
+            _ if self.in_flight.is_some() => return None,
+            Step::Begin | Step::Answer(_) => return None,
+            Step::Probe(_) => self.probe.poll_read()?,
+            Step::Load { slot, copy, .. } => {
+                BlockOp::Read(copies(Slot::ALL[slot])[copy], self.block.take()?)
+            }
+            Step::Write { copy, .. } => {
+                let (blkno, block) = (copies(config.slot)[copy], self.block.take()?);
+                self.list[0].seal(block, &config.volume.volume(), blkno);
+                BlockOp::Write(blkno, block)
+            }
+            Step::Flush { .. } => BlockOp::Flush,
+        };
+        self.in_flight = Some(self.step);
+        Some(op)
+    }
+
+    /// Handles the completion of that request. After an error the term must end.
+    pub(super) fn handle_completion(
+        &mut self,
+        done: Completion<'m>,
+        config: &ServerConfig,
+    ) -> Result<(), Error> {
+        let (step, result) = (self.in_flight.take().expect("a request is in flight"), done.result);
+        if let Step::Probe(_) = step {
+            self.probe.handle_completion(done);
+            return Ok(());
+        }
+        if let BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) = done.op {
+            if matches!(step, Step::Load { .. }) && result.is_ok() {
+                self.list[0].keep_if_newer(block, &config.volume.volume(), blkno);
+            }
+            self.block = Some(block);
+        }
+        self.step = match (self.step, result) {
+            // The term has ended.
+            (Step::Begin | Step::Probe(_) | Step::Answer(_), _) => self.step,
+            (Step::Flush { .. }, Err(error)) => return Err(Error::Io { blkno: BlockNo(0), error }),
+            (Step::Load { slot, copy: 0, .. }, _) => {
+                Step::Load { slot, copy: 1, has_other: result.is_ok() }
+            }
+            (Step::Write { copy: 0, .. }, Err(_)) => Step::Write { copy: 1, has_other: false },
+            (
+                Step::Load { has_other: false, .. } | Step::Write { has_other: false, .. },
+                Err(_),
+            ) => Step::Answer(Err(ErrorCode::Io)),
+            (Step::Load { slot, .. }, _) if slot + 1 < Slot::ALL.len() => {
+                Step::Load { slot: slot + 1, copy: 0, has_other: false }
+            }
+            (Step::Load { .. }, _) => {
+                self.is_loaded = true;
+                Step::Begin
+            }
+            (Step::Write { copy, .. }, Ok(())) => Step::Flush { copy },
+            (Step::Flush { copy: 0 }, Ok(())) => Step::Write { copy: 1, has_other: true },
+            (Step::Flush { .. }, Ok(())) | (Step::Write { .. }, Err(_)) => {
+                self.is_durable = true;
+                Step::Answer(Ok(()))
+            }
+        };
+        Ok(())
+    }
+}

@@ -1,0 +1,130 @@
+//! `outrider bad-data`: lists, verifies and accepts the files with corrupt or unreadable data.
+
+use super::check::{CLEAN, ERRORS, parse_rate};
+use super::checksums::pass::{Pass, failure};
+use super::output::{self, heading, table};
+use crate::admin::bad_data::BadData;
+use crate::admin::checksums::Files;
+use crate::admin::connection::Target;
+use crate::admin::virtual_xattr::volume_of;
+use crate::failure::Failure;
+use crate::health::bad_data::BadFiles;
+use crate::volume::device::DeviceReader;
+use crate::volume::reader::Volume;
+use clap::{Args, Subcommand};
+use outrider_api::checksums::ChecksumAction;
+use outrider_api::{Ino, ROOT};
+use std::num::NonZeroU64;
+use std::path::{Path, PathBuf};
+
+/// List, verify or accept the files with corrupt or unreadable data.
+///
+/// A mount or a scrub that meets such data records it on the volume. The volume is then degraded
+/// until the file is deleted, replaced, verified or accepted.
+///
+/// Each action ends by printing the list. list and verify exit with 4 if it is not empty.
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(subcommand)]
+    action: Action,
+}
+
+#[derive(Debug, Subcommand)]
+enum Action {
+    /// Show the list, as outrider status does. This needs no server.
+    List(Place),
+    /// Read the listed files again, and remove those from the list that are sound now.
+    ///
+    /// It needs `CAP_SYS_ADMIN`, and a path in a mount without subdir.
+    Verify {
+        /// Read at most SIZE bytes of protected data per second.
+        #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
+        rate: Option<NonZeroU64>,
+        #[command(flatten)]
+        place: Place,
+    },
+    /// Remove files from the list without reading them.
+    ///
+    /// Their bad data still gives EIO, and is listed again when it is met. outrider checksums off
+    /// accepts corrupt data for good, and makes it readable.
+    Accept {
+        /// Empty the list.
+        #[arg(long, conflicts_with = "inos")]
+        all: bool,
+        #[command(flatten)]
+        place: Place,
+        /// The inode numbers of the files.
+        #[arg(value_name = "INO", required_unless_present = "all")]
+        inos: Vec<u64>,
+    },
+}
+
+#[derive(Debug, Args)]
+struct Place {
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// A path in a mount, or the block device (path, LABEL=... or UUID=...) or image file.
+    path: PathBuf,
+}
+
+impl Options {
+    /// The argument that may name a device.
+    pub(super) fn path(&mut self) -> &mut PathBuf {
+        let (Action::List(place) | Action::Verify { place, .. } | Action::Accept { place, .. }) =
+            &mut self.action;
+        &mut place.path
+    }
+}
+
+pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
+    let (Action::List(place) | Action::Verify { place, .. } | Action::Accept { place, .. }) =
+        action;
+    let target = Target::find(&place.path)?;
+    let open = || target.check_served().and_then(|()| BadData::open(&target.device));
+    match action {
+        Action::List(_) => list(&target.device, place.json),
+        Action::Verify { rate, .. } => {
+            let files = Files::new(volume_of(&place.path)?, *rate);
+            files
+                .volume
+                .checksums(ROOT, 0..0, ChecksumAction::Verify)
+                .map_err(failure(&place.path))?;
+            let listed = open()?;
+            listed.forget(&Pass::new(place.json).verify_listed(&files, &listed, |_| true)?)?;
+            list(&target.device, place.json)
+        }
+        Action::Accept { all, inos, .. } => {
+            let (listed, mut inos) = (open()?, Vec::from_iter(inos.iter().copied().map(Ino)));
+            if let Some(Ino(ino)) = inos.iter().find(|ino| !listed.entries.contains_key(ino)) {
+                let what = format!("inode {ino} is not listed; see outrider bad-data list");
+                return Err(Failure::new(what));
+            }
+            inos.extend(listed.entries.keys().filter(|_| *all));
+            listed.forget(&inos)?;
+            list(&target.device, place.json).map(|_| CLEAN)
+        }
+    }
+}
+
+fn list(path: &Path, is_json: bool) -> Result<u8, Failure> {
+    let device = DeviceReader::open(path)?;
+    let files = BadFiles::read(path, &Volume { super_block: device.volume()?, device })?;
+    match is_json {
+        true => output::show(&files.value(), true)?,
+        false if files.is_empty() => {
+            output::put(b"no bad data is known; outrider scrub --data looks for it\n")?;
+        }
+        false => output::put(text(&files).as_bytes())?,
+    }
+    Ok(if files.is_empty() { CLEAN } else { ERRORS })
+}
+
+/// The table of the files.
+pub(super) fn text(files: &BadFiles) -> String {
+    let mut rows = vec![heading(["INODE", "BAD DATA", "OFFSET", "BYTES", "FILE"])];
+    rows.extend(files.rows().into_iter().map(Vec::from));
+    let mut text = String::new();
+    table(&mut text, &rows);
+    text
+}

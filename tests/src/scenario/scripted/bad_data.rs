@@ -1,0 +1,165 @@
+//! Scripts for corrupt and unreadable file data: it stays detected, and the volume lists it.
+
+use super::Script;
+use super::calls::File;
+use super::checksums::fill_volume;
+use super::checksums::pair::Step::{Checksums, Commit, Resize, Swap, Write};
+use super::checksums::pair::{ADD, Pair};
+use super::clones::{LARGE, SIZE, clone_op, cloned, plan};
+use super::journals::stage::{OTHER, WRITER, pair};
+use super::offline::agent::{BLOCK, blocks, read_op, write_op};
+use super::offline::resize;
+use crate::check::Violation;
+use crate::cluster::Cluster;
+use crate::sim::platform::Platform;
+use crate::sim::time::SECOND;
+use outrider_core::client::mount::MountState;
+use outrider_core::client::op::archive::ArchiveOp;
+use outrider_core::client::op::checksums::ChecksumAction::Off;
+use outrider_core::client::op::clones::CloneMode;
+use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
+use outrider_core::format::BlockNo;
+use outrider_core::format::bad_data::{BadDataList, Fault, copies};
+use outrider_core::format::checksums::Unit;
+use outrider_core::format::quorum::Slot;
+
+impl Pair {
+    /// Corrupts the block with this byte of the first file.
+    fn corrupt(&mut self, at: u64) -> Result<BlockNo, Violation> {
+        self.blkno(at).inspect(|blkno| self.flip(*blkno))
+    }
+
+    fn fails(&mut self, op: &Op) -> Result<(), Violation> {
+        self.stage.answers(WRITER, op, Err(OpError::Io))
+    }
+
+    /// Requires that the other host, which has no cached copy, cannot read this byte.
+    fn cannot_read(&mut self, at: u64) -> Result<(), Violation> {
+        let file = self.stage.open_at_once(OTHER, self.files[0].ino)?;
+        self.stage.answers(OTHER, &read_op(file, blocks(at / BLOCK, 1)), Err(OpError::Io))
+    }
+}
+
+/// Requires that the durable list has exactly the ranges that begin at these file blocks.
+fn lists(stage: &Cluster, fault: Fault, firsts: &[u64]) -> Result<(), Violation> {
+    let (mut list, image) = (BadDataList::default(), stage.world.disk().durable());
+    for blkno in Slot::ALL.into_iter().flat_map(copies) {
+        list.keep_if_newer(image.block(blkno.0), &stage.volume.volume(), blkno);
+    }
+    let found = list.ranges.all().iter().map(|it| (it.fault, it.first.0));
+    let is_right = found.eq(firsts.iter().map(|first| (fault, *first)));
+    stage.require(&format!("{list:?} has {firsts:?}"), is_right)
+}
+
+/// A corrupt unit gives an error until it is replaced whole, whatever else happens to its file.
+pub const STAYS_DETECTED: Script =
+    Script { name: "a corrupt file is changed", run: stays_detected };
+
+fn stays_detected() -> Result<(), Violation> {
+    for unit in [Unit::Small, Unit::Large] {
+        let (mut pair, bad) = (Pair::on(plan().start()?, unit)?, 5 * LARGE);
+        (0..12).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
+        pair.run(&[Swap, Checksums(Off), Swap, Commit])?;
+        pair.corrupt(bad)?;
+        let [file @ File { ino, handle, .. }, other] = pair.files;
+        let fallocate = |mode| Op::Fallocate { ino, handle, at: bad + 99, len: LARGE, mode };
+        let range = blocks(bad / BLOCK, 1);
+        for op in [
+            write_op(file, WriteAt::Offset(bad + 99), b"x"),
+            write_op(file, WriteAt::Offset(bad - 1), b"xx"),
+            resize(ino, bad + 99),
+            fallocate(FallocateMode::PunchHole),
+            fallocate(FallocateMode::Zero),
+            Op::Archive(ArchiveOp::Move { source: ino, range, ino: other.ino, to: 0 }),
+        ] {
+            pair.fails(&op)?;
+            pair.lacks(0, &[])?;
+        }
+        let sound = (0..12 * LARGE).step_by(unit.bytes() as usize).filter(|at| *at != bad);
+        sound.into_iter().try_for_each(|at| pair.run(&[Write(at + 1, 1)]))?;
+        pair.lacks(12 * LARGE - unit.bytes(), &[])?;
+        pair.run(&[Checksums(ADD)])?;
+        pair.cannot_read(bad)?;
+        pair.fails(&clone_op(file, other, CloneMode::Whole))?;
+        pair.run(&[Write(bad, unit.bytes())])?;
+        pair.compare()?;
+    }
+    Ok(())
+}
+
+/// The device returns a wrong bit for a moment, while a clone is written nearby or appended to.
+pub const REDIRECTED: Script = Script { name: "a redirect meets a wrong bit", run: redirected };
+
+fn redirected() -> Result<(), Violation> {
+    let mut pair = cloned(plan(), Unit::Small)?;
+    let bad = [pair.corrupt(8 * BLOCK)?, pair.corrupt(SIZE - 1)?];
+    pair.run(&[Write(0, BLOCK)])?;
+    pair.fails(&write_op(pair.files[0], WriteAt::End, b"x"))?;
+    bad.into_iter().for_each(|blkno| pair.flip(blkno));
+    pair.compare()
+}
+
+/// A guest writes to a disk that has a corrupt unit, and to a hole in a sound one.
+pub const GUEST: Script = Script { name: "a guest writes to a corrupt disk", run: guest };
+
+fn guest() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Large)?;
+    pair.run(&[Write(0, LARGE), Write(LARGE, BLOCK), Write(20 * LARGE, BLOCK)])?;
+    pair.run(&[Resize(21 * LARGE), Commit])?;
+    let (bad, data) = (pair.corrupt(0)?, [1; BLOCK as usize]);
+    for at in [LARGE + BLOCK, 3 * LARGE] {
+        let write = write_op(pair.files[0], WriteAt::Disk(at), &data);
+        pair.stage.answers(WRITER, &write, Ok(Reply::Count(BLOCK as u32)))?;
+        pair.contents[0][at as usize..][..data.len()].fill(1);
+    }
+    pair.fails(&write_op(pair.files[0], WriteAt::Disk(BLOCK), &data))?;
+    pair.cannot_read(0)?;
+    pair.lacks(3 * BLOCK, &[])?;
+    pair.flip(bad);
+    pair.compare()
+}
+
+/// A full volume lists what a mount meets, across failovers, a bad copy of the list and an unmount.
+pub const LISTED: Script = Script { name: "corrupt data is listed", run: listed };
+
+fn listed() -> Result<(), Violation> {
+    let mut pair = Pair::on(pair(15).blocks(1 << 14).start()?, Unit::Small)?;
+    pair.run(&[Write(0, LARGE)])?;
+    fill_volume(&mut pair.stage, pair.files[1])?;
+    pair.run(&[Commit])?;
+    let firsts = [1, 3, 5, 7];
+    firsts.iter().try_for_each(|first| pair.corrupt(first * BLOCK).map(drop))?;
+    for count in 1..=3 {
+        // The leader dies before it has recorded this.
+        pair.cannot_read(firsts[count - 1] * BLOCK)?;
+        let leader = pair.stage.leader();
+        pair.stage.world.crash(leader);
+        pair.stage.wait(SECOND * 30)?;
+        pair.stage.boot()?;
+        pair.stage.wait(SECOND * 10)?;
+        lists(&pair.stage, Fault::Corrupt, &firsts[..count])?;
+        pair.flip(copies(Slot::ALL[usize::from(pair.stage.leader().0)])[count % 2]);
+    }
+    pair.cannot_read(7 * BLOCK)?;
+    pair.stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));
+    pair.stage.await_state(OTHER, MountState::Left)?;
+    lists(&pair.stage, Fault::Corrupt, &firsts)
+}
+
+/// Data without checksums is unreadable for a moment, and then for good.
+pub const UNREADABLE: Script = Script { name: "unreadable data is listed", run: unreadable };
+
+fn unreadable() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    pair.run(&[Checksums(Off), Write(0, LARGE), Commit])?;
+    let (blkno, file) =
+        (pair.blkno(5 * BLOCK)?, pair.stage.open_at_once(OTHER, pair.files[0].ino)?);
+    for listed in [&[][..], &[5]] {
+        pair.stage.world.disk_mut().make_unreadable(blkno, true);
+        pair.stage.answers(OTHER, &read_op(file, blocks(0, 16)), Err(OpError::Io))?;
+        pair.stage.world.disk_mut().make_unreadable(blkno, !listed.is_empty());
+        pair.stage.wait(SECOND * 2)?;
+        lists(&pair.stage, Fault::Unreadable, listed)?;
+    }
+    Ok(())
+}
