@@ -49,10 +49,12 @@ record! {
         header: BlockHeader,
         /// The highest term in which the list was written.
         term: U64,
+        /// The end of the last complete scrub, in milliseconds since the Unix epoch; 0 if unknown.
+        scrubbed_ms: U64,
         /// The number of entries.
         count: U32,
         /// Zero.
-        reserved: [u8; 20],
+        reserved: [u8; 12],
         /// The entries, then zeroes.
         entries: [BadRangeRecord; ENTRIES_MAX],
     }
@@ -202,6 +204,8 @@ pub fn copies(slot: Slot) -> [BlockNo; 2] {
 pub struct BadDataList {
     /// Its entries.
     pub ranges: BadRanges,
+    /// The end of the last complete scrub, in milliseconds since the Unix epoch; 0 if unknown.
+    pub scrubbed_ms: u64,
     /// Its `term` and `seq`.
     rank: (u64, u64),
 }
@@ -216,7 +220,7 @@ impl BadDataList {
         mutant!(OlderBadDataListKept => let is_newer = self.rank == (0, 0));
         if is_newer && block::open(block, volume, &expected).is_ok() {
             self.ranges.0.clear();
-            self.rank = rank;
+            (self.rank, self.scrubbed_ms) = (rank, fields.scrubbed_ms.get());
             for record in fields.entries.iter().take(fields.count.get() as usize) {
                 // A later program may know further faults.
                 let entry =
@@ -237,6 +241,7 @@ impl BadDataList {
         let fields =
             BadDataBlock::mut_from_bytes(&mut block.0).expect("it has the size of a block");
         (fields.term, fields.count) = (self.rank.0.into(), (self.ranges.0.len() as u32).into());
+        fields.scrubbed_ms = self.scrubbed_ms.into();
         for (record, range) in fields.entries.iter_mut().zip(self.ranges.all()) {
             *record = range.emit();
         }

@@ -799,6 +799,10 @@ mutants! {
     CorruptUnitUnprotected,
     /// A move or a clone does not verify the units that lose their checksums.
     RemappedUnitUnverified,
+    /// A write removes the checksum of a corrupt unit, and then gets no space to reach it.
+    ShortWriteUnprotects,
+    /// A corrupt unit fails the write-back of its sound neighbours.
+    WritebackFailsWhole,
     /// A redirect is widened over units that have checksums.
     RedirectCopiesProtected,
     /// A redirect copies a block without verifying it.

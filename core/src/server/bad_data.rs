@@ -34,11 +34,24 @@ const QUEUED_MAX: usize = 8;
 /// The blocks of a range that are probed, which is more than one transfer has.
 const PROBED_MAX: u32 = 512;
 
-/// What a request does with its range.
+/// What a request does to the list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
-    Record,
-    Forget,
+    Record(BadRange),
+    Forget(BadRange),
+    /// A scrub has finished at this time.
+    Scrub(u64),
+}
+
+impl Change {
+    fn answer(self, result: Result<(), ErrorCode>) -> Result<ServerAnswer<'static>, ErrorCode> {
+        match self {
+            Change::Record(_) => result.map(|()| ServerAnswer::RecordBadData),
+            Change::Forget(_) => result.map(|()| ServerAnswer::ForgetBadData),
+            // That request cannot fail. The leader also keeps the time in memory.
+            Change::Scrub(_) => Ok(ServerAnswer::ScrubFinished),
+        }
+    }
 }
 
 /// The progress of the oldest request. `copy` is 0 or 1, and `has_other` says that the first copy
@@ -51,8 +64,8 @@ enum Step {
         copy: usize,
         has_other: bool,
     },
-    /// This many blocks of the range are readable.
-    Probe(u32),
+    /// This many blocks of the range are readable or listed.
+    Probe(BadRange, u32),
     Write {
         copy: usize,
         has_other: bool,
@@ -65,7 +78,7 @@ enum Step {
 
 /// The list, and the requests that change it.
 pub(super) struct BadData<'m> {
-    queue: Deque<(Asked, Change, BadRange), QUEUED_MAX>,
+    queue: Deque<(Asked, Change), QUEUED_MAX>,
     step: Step,
     list: &'m mut [BadDataList],
     is_loaded: bool,
@@ -105,81 +118,85 @@ impl<'m> BadData<'m> {
     pub(super) fn on_request(
         &mut self,
         asked: Asked,
-        (change, range): (Change, BadRange),
+        change: Change,
         volume_blocks: u64,
         clients: &mut Clients<'_>,
     ) {
-        if change == Change::Record && range.blkno.0 + u64::from(range.blocks) > volume_blocks {
+        if let Change::Record(range) = change
+            && range.blkno.0 + u64::from(range.blocks) > volume_blocks
+        {
             clients.answer(asked, Err(ErrorCode::Invalid));
-        } else if self.queue.push_back((asked, change, range)).is_err() {
-            clients.answer(asked, Err(ErrorCode::Busy));
+        } else if self.queue.push_back((asked, change)).is_err() {
+            clients.answer(asked, change.answer(Err(ErrorCode::Busy)));
         }
     }
 
     /// Does all that needs no I/O. Called only while the leader may act.
     pub(super) fn step(&mut self, term: Term, is_frozen: bool, clients: &mut Clients<'_>) {
-        while let Some(&(asked, change, range)) = self.queue.front() {
+        while let Some(&(asked, change)) = self.queue.front() {
             self.step = match (self.step, self.probe.result()) {
                 (Step::Answer(result), _) => {
-                    let answer = match change {
-                        Change::Record => ServerAnswer::RecordBadData,
-                        Change::Forget => ServerAnswer::ForgetBadData,
-                    };
-                    clients.answer(asked, result.map(|()| answer));
+                    clients.answer(asked, change.answer(result));
                     self.queue.pop_front();
                     Step::Begin
                 }
                 _ if self.in_flight.is_some() => return,
                 _ if is_frozen => Step::Answer(Err(ErrorCode::Busy)),
-                (Step::Begin, _) => self.begin(term, change, range),
-                (Step::Probe(_), Some(Probed::Outage)) => Step::Answer(Err(ErrorCode::Io)),
-                (Step::Probe(read), Some(Probed::Valid)) => self.probe_from(&range, read + 1),
-                (Step::Probe(read), Some(Probed::Bad(_))) => {
+                (Step::Begin, _) => self.begin(term, change),
+                (Step::Probe(..), Some(Probed::Outage)) => Step::Answer(Err(ErrorCode::Io)),
+                (Step::Probe(range, read), Some(Probed::Valid)) => {
+                    self.probe_from(term, &range, read + 1)
+                }
+                (Step::Probe(range, read), Some(Probed::Bad(_))) => {
                     let first = FileBlock(range.first.0 + u64::from(read));
                     let (blkno, blocks) = (range.blkno.plus(read.into()), range.blocks - read);
-                    self.apply(term, change, BadRange { first, blkno, blocks, ..range })
+                    self.apply(term, Change::Record(BadRange { first, blkno, blocks, ..range }))
                 }
-                (Step::Probe(_), None)
+                (Step::Probe(..), None)
                 | (Step::Load { .. } | Step::Write { .. } | Step::Flush { .. }, _) => return,
             };
         }
     }
 
-    fn begin(&mut self, term: Term, change: Change, range: BadRange) -> Step {
+    fn begin(&mut self, term: Term, change: Change) -> Step {
         mutant!(BadDataListNotLoaded => self.is_loaded = true);
         if !self.is_loaded {
             self.list[0] = BadDataList::default();
             return Step::Load { slot: 0, copy: 0, has_other: false };
         }
-        let needs_probe = (change, range.fault) == (Change::Record, Fault::Unreadable);
-        mutant!(UnreadableDataUnconfirmed => let needs_probe = false);
-        if !needs_probe {
-            return self.apply(term, change, range);
-        }
-        // A failing device takes long for each read, so a known range is not probed again.
-        let known = self.list[0].ranges.all().iter().find(|it| {
-            (it.ino, it.fault) == (range.ino, range.fault)
-                && it.is_mapped_by(range.first, range.blkno, range.blocks.into())
-        });
-        match known {
-            Some(&known) => self.apply(term, change, known),
-            None => self.probe_from(&range, 0),
-        }
+        mutant!(UnreadableDataUnconfirmed => return self.apply(term, change));
+        let Change::Record(range @ BadRange { fault: Fault::Unreadable, .. }) = change else {
+            return self.apply(term, change);
+        };
+        self.probe_from(term, &range, 0)
     }
 
-    fn probe_from(&mut self, range: &BadRange, read: u32) -> Step {
-        if read == range.blocks.min(PROBED_MAX) {
-            return Step::Answer(Ok(()));
+    /// Probes the next block that is not listed. A failing device takes long for each read.
+    fn probe_from(&mut self, term: Term, range: &BadRange, read: u32) -> Step {
+        let listed = |skip: u32| {
+            let (first, blkno) =
+                (FileBlock(range.first.0 + u64::from(skip)), range.blkno.plus(skip.into()));
+            self.list[0].ranges.all().iter().copied().find(|it| {
+                (it.ino, it.fault) == (range.ino, range.fault) && it.is_mapped_by(first, blkno, 1)
+            })
+        };
+        let end = range.blocks.min(PROBED_MAX);
+        if let Some(next) = (read..end).find(|skip| listed(*skip).is_none()) {
+            self.probe.begin_data(range.blkno.plus(next.into()));
+            return Step::Probe(*range, next);
         }
-        self.probe.begin_data(range.blkno.plus(read.into()));
-        Step::Probe(read)
+        // That entry may not be durable yet.
+        (0..end)
+            .find_map(listed)
+            .map_or(Step::Answer(Ok(())), |it| self.apply(term, Change::Record(it)))
     }
 
-    fn apply(&mut self, term: Term, change: Change, range: BadRange) -> Step {
+    fn apply(&mut self, term: Term, change: Change) -> Step {
         let list = &mut self.list[0];
         self.is_durable &= !match change {
-            Change::Record => list.ranges.insert(range),
-            Change::Forget => list.ranges.remove(&range),
+            Change::Record(range) => list.ranges.insert(range),
+            Change::Forget(range) => list.ranges.remove(&range),
+            Change::Scrub(ms) => core::mem::replace(&mut list.scrubbed_ms, ms) != ms,
         };
         if self.is_durable {
             return Step::Answer(Ok(()));
@@ -193,7 +210,7 @@ impl<'m> BadData<'m> {
         let op = match self.step {
             _ if self.in_flight.is_some() => return None,
             Step::Begin | Step::Answer(_) => return None,
-            Step::Probe(_) => self.probe.poll_read()?,
+            Step::Probe(..) => self.probe.poll_read()?,
             Step::Load { slot, copy, .. } => {
                 BlockOp::Read(copies(Slot::ALL[slot])[copy], self.block.take()?)
             }
@@ -215,7 +232,7 @@ impl<'m> BadData<'m> {
         config: &ServerConfig,
     ) -> Result<(), Error> {
         let (step, result) = (self.in_flight.take().expect("a request is in flight"), done.result);
-        if let Step::Probe(_) = step {
+        if let Step::Probe(..) = step {
             self.probe.handle_completion(done);
             return Ok(());
         }
@@ -227,7 +244,7 @@ impl<'m> BadData<'m> {
         }
         self.step = match (self.step, result) {
             // The term has ended.
-            (Step::Begin | Step::Probe(_) | Step::Answer(_), _) => self.step,
+            (Step::Begin | Step::Probe(..) | Step::Answer(_), _) => self.step,
             (Step::Flush { .. }, Err(error)) => return Err(Error::Io { blkno: BlockNo(0), error }),
             (Step::Load { slot, copy: 0, .. }, _) => {
                 Step::Load { slot, copy: 1, has_other: result.is_ok() }

@@ -125,9 +125,8 @@ pub(crate) fn report(
             }
         }
         if let Some(scrub) = scrub {
-            connection.request(&ClientRequest::ScrubFinished(scrub), |answer| {
-                matches!(answer, ServerAnswer::ScrubFinished).then_some(())
-            })?;
+            send_report(connection, &ClientRequest::ScrubFinished(scrub), |_| Some(()))?
+                .map_err(|error| format!("the report of the scrub: {error}"))?;
         }
         Ok(Reported::AllBut(left))
     })

@@ -26,8 +26,8 @@ use std::path::Path;
 /// The entries of each inode. Inode 0 stands for the files that found no room.
 pub(crate) type Entries = BTreeMap<Ino, Vec<BadRange>>;
 
-/// Reads the list.
-pub(crate) fn read(reader: &DeviceReader, volume: &Super) -> Result<Entries, Failure> {
+/// Reads the list, and the time of the last scrub that is stored with it.
+pub(crate) fn read(reader: &DeviceReader, volume: &Super) -> Result<(Entries, u64), Failure> {
     let (mut list, mut entries) = (BadDataList::default(), Entries::new());
     for slot in Slot::ALL {
         let [first, second] = copies(slot).map(|blkno| {
@@ -36,7 +36,7 @@ pub(crate) fn read(reader: &DeviceReader, volume: &Super) -> Result<Entries, Fai
         first.or(second)?;
     }
     list.ranges.all().iter().for_each(|range| entries.entry(range.ino).or_default().push(*range));
-    Ok(entries)
+    Ok((entries, list.scrubbed_ms))
 }
 
 /// The bytes of a range in its file.
@@ -80,7 +80,7 @@ impl BadData {
     pub(crate) fn open(device: &Path) -> Result<BadData, Failure> {
         let reader = DeviceReader::open(device)?;
         let volume = reader.volume()?;
-        Ok(BadData { entries: read(&reader, &volume)?, reader, volume })
+        Ok(BadData { entries: read(&reader, &volume)?.0, reader, volume })
     }
 
     /// Removes the entries of these files.
@@ -114,11 +114,12 @@ impl BadData {
         })
     }
 
-    /// Verifies a listed file. That includes its listed ranges that have no checksums.
-    pub(crate) fn verify(&self, files: &Files, ino: Ino, found: &mut Found) -> Result<(), Error> {
+    /// Verifies a listed file. That includes its listed ranges that have no checksums. Returns
+    /// whether a corrupt range has lost its checksum, so that its repair cannot be verified.
+    pub(crate) fn verify(&self, files: &Files, ino: Ino, found: &mut Found) -> Result<bool, Error> {
         files.verify(ino, found)?;
         if !found.is_sound() {
-            return Ok(());
+            return Ok(false);
         }
         let (entries, extents) = (&self.entries[&ino], files.volume.extents(ino)?);
         let state = files.volume.checksums(ino, 0..0, ChecksumAction::Show)?;
@@ -142,6 +143,7 @@ impl BadData {
                 (0..range.blocks.into()).find(is_bad).map(|it| (range.first.0 + it) * BLOCK_BYTES);
             found.unreadable.extend(bad.map(|at| at..at + BLOCK_BYTES));
         }
-        Ok(())
+        let is_unprotected = |range| files.is_protected(ino, bytes(range)) != Ok(true);
+        Ok(found.is_sound() && !state.is_excluded && corrupt.iter().any(is_unprotected))
     }
 }

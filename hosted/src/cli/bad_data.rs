@@ -1,7 +1,7 @@
 //! `outrider bad-data`: lists, verifies and accepts the files with corrupt or unreadable data.
 
 use super::check::{CLEAN, ERRORS, parse_rate};
-use super::checksums::pass::{Pass, failure};
+use super::checksums::pass::{Pass, Unverifiable, failure};
 use super::output::{self, heading, table};
 use crate::admin::bad_data::BadData;
 use crate::admin::checksums::Files;
@@ -35,6 +35,7 @@ enum Action {
     List(Place),
     /// Read the listed files again, and remove those from the list that are sound now.
     ///
+    /// Data that was overwritten in place has no checksum, and is taken to be restored.
     /// It needs `CAP_SYS_ADMIN`, and a path in a mount without subdir.
     Verify {
         /// Read at most SIZE bytes of protected data per second.
@@ -91,7 +92,12 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
                 .checksums(ROOT, 0..0, ChecksumAction::Verify)
                 .map_err(failure(&place.path))?;
             let listed = open()?;
-            listed.forget(&Pass::new(place.json).verify_listed(&files, &listed, |_| true)?)?;
+            listed.forget(&Pass::new(place.json).verify_listed(
+                &files,
+                &listed,
+                Unverifiable::Leaves,
+                |_| true,
+            )?)?;
             list(&target.device, place.json)
         }
         Action::Accept { all, inos, .. } => {

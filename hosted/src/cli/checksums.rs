@@ -16,7 +16,7 @@ use outrider_api::checksums::{ChecksumAction, Unit};
 use outrider_api::{Error, FileKind, Ino, ROOT};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use pass::{Inodes, Pass, failure};
+use pass::{Inodes, Pass, Unverifiable, failure};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 
@@ -117,13 +117,17 @@ enum Listed {
 }
 
 /// Verifies those of the files that are listed as bad, and removes the sound ones from the list.
-fn update_list(files: &Files, inodes: &Inodes, pass: &mut Pass) {
+/// Returns those.
+fn update_list(files: &Files, inodes: &Inodes, pass: &mut Pass) -> Vec<Ino> {
     let list = Target::find(files.volume.path()).and_then(|target| BadData::open(&target.device));
     // A container may have the mount, but not its device.
     list.and_then(|list| {
-        list.forget(&pass.verify_listed(files, &list, |ino| inodes.contains(ino))?)
+        let inos =
+            pass.verify_listed(files, &list, Unverifiable::Stays, |ino| inodes.contains(ino))?;
+        list.forget(&inos).map(|()| inos)
     })
-    .unwrap_or_else(|it| log::warn(&format!("the list of bad data is unchanged: {}", it.what)));
+    .inspect_err(|it| log::warn(&format!("the list of bad data is unchanged: {}", it.what)))
+    .unwrap_or_default()
 }
 
 fn change(
@@ -166,7 +170,9 @@ fn change(
     done.and(files.sync().map_err(failure(volume.path())))?;
     if listed == Listed::Accept {
         // As JSON, this pass prints nothing.
-        update_list(&files, &inodes, &mut Pass::new(true));
+        for Ino(ino) in update_list(&files, &inodes, &mut Pass::new(true)) {
+            log::warn(&format!("inode {ino} was listed as bad; its data now reads unverified"));
+        }
     }
     let (status, mut value) = pass.finish(1)?;
     value["directories_skipped"] = skipped.len().into();

@@ -16,7 +16,6 @@ use crate::admin::{local_mounts, reachability};
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
-pub(super) use crate::health::names;
 use crate::health::names::{Names, plain};
 use crate::health::observations::Observations;
 use crate::health::retained::Retained;

@@ -88,11 +88,13 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
     })
 }
 
-/// Reports an overdue scrub. A leader may not know of those before its term, so only the time
-/// within that counts.
+/// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: a leader
+/// of version 0.4 may have known of one.
 pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
-    let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0);
-    let age_ms = observations.clock_ms.saturating_sub(last_ms).min(answer.status.leading_ms);
+    let stored_ms = observations.bad_files.scrubbed_ms;
+    let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0).max(stored_ms);
+    let known_ms = if stored_ms == 0 { answer.status.leading_ms } else { u64::MAX };
+    let age_ms = observations.clock_ms.saturating_sub(last_ms).min(known_ms);
     let days = age_ms / DAY_MS;
     (days >= OVERDUE_DAYS).then(|| {
         format!(

@@ -61,6 +61,8 @@ pub(crate) struct BadFiles {
     files: Vec<BadFile>,
     /// Further files have found no room in the list.
     has_more: bool,
+    /// The end of the last scrub that is stored with the list; 0 if there is none.
+    pub(super) scrubbed_ms: u64,
     /// Why the list cannot be read.
     error: Option<String>,
 }
@@ -73,7 +75,7 @@ impl BadFiles {
     }
 
     pub(crate) fn read(device: &Path, volume: &Volume) -> Result<BadFiles, Failure> {
-        let mut entries = bad_data::read(&volume.device, &volume.super_block)?;
+        let (mut entries, scrubbed_ms) = bad_data::read(&volume.device, &volume.super_block)?;
         let has_more = entries.remove(&BadRange::MORE_FILES.ino).is_some();
         // A busy leader may overwrite the blocks being read; the retry uses a newer root.
         let read = || volume.snapshots(&volume.newest_root()?);
@@ -94,7 +96,7 @@ impl BadFiles {
                 files.push(BadFile { ino, path: paths.of(live), snapshot, ranges });
             }
         }
-        Ok(BadFiles { files, has_more, error: None })
+        Ok(BadFiles { files, has_more, scrubbed_ms, error: None })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -132,17 +134,18 @@ impl BadFiles {
 }
 
 /// The cases of the condition.
-pub(super) fn problems(BadFiles { files, has_more, error }: &BadFiles) -> Vec<String> {
+pub(super) fn problems(BadFiles { files, has_more, error, .. }: &BadFiles) -> Vec<String> {
     let mut names = Vec::from_iter(files.iter().take(NAMED_MAX).map(BadFile::name));
     names.extend((files.len() > NAMED_MAX).then(|| "...".to_owned()));
     let listed = format!(
-        "corrupt or unreadable data in {} ({}); check the device, then delete each file, or \
-         restore it and run `outrider bad-data verify MOUNT`",
+        "corrupt or unreadable data in {} ({}); check the device, delete each file or restore it \
+         from a backup, and run `outrider bad-data verify MOUNT`",
         plural(files.len() as u64, "file"),
         names.join(", ")
     );
     let more = "more files had bad data than the volume can list; `outrider scrub --data MOUNT` \
-                names those with checksums, and renews the list";
+                names those with checksums, and renews the list. Without checksums, read all \
+                files after `outrider bad-data accept --all MOUNT`";
     let error = error
         .as_ref()
         .map(|why| format!("the list of bad data is unknown: {why}; check the device"));

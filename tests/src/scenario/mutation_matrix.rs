@@ -120,6 +120,8 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(bad_data::STAYS_DETECTED)
         }
         RedirectCopiesProtected | RedirectUnverified => Script(bad_data::REDIRECTED),
+        ShortWriteUnprotects => Script(bad_data::NO_SPACE),
+        WritebackFailsWhole => Script(bad_data::WRITEBACK),
         DiskWriteKeepsChecksum => Script(bad_data::GUEST),
         BadDataNotReported | BadDataListNotLoaded | OlderBadDataListKept => {
             Script(bad_data::LISTED)

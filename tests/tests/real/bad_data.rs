@@ -9,7 +9,13 @@ use crate::cli::offline_data::{assert_fails, sh};
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::until;
 use crate::volume::Volume;
+use outrider_core::format::bad_data::BadDataBlock;
+use outrider_core::format::layout::BAD_DATA_BLKNOS;
+use outrider_hosted::sys::host::clock_ms;
 use serde_json::{Value, json};
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use zerocopy::{FromZeros, IntoBytes};
 
 const MIB: u64 = 1 << 20;
 const EIO: &str = "Input/output error";
@@ -57,11 +63,11 @@ fn file_that_a_read_only_mount_has_met_stays_listed_after_a_repair() {
 fn file_is_listed_until_it_is_deleted_replaced_verified_or_accepted() {
     let Some(site) = Site::new(&[]) else { return };
     let overwrite = "dd if=good of=two/bad bs=1M conv=notrunc";
+    let stays = "$O checksums add two/bad; $O scrub --data two; $O bad-data list two | grep /bad";
     for remedy in [
         "rm one/bad",
         "cp good one/bad",
-        &format!("{overwrite}; $O bad-data verify two"),
-        &format!("{overwrite}; $O scrub --data two"),
+        &format!("{overwrite}; {stays}; $O bad-data verify two"),
         "$O bad-data accept volume $(stat -c %i one/bad)",
         "$O checksums off one/bad",
     ] {
@@ -114,6 +120,17 @@ fn files_without_room_count_until_a_scrub_has_listed_all() {
     assert_eq!(list(&site.volume)["has_more"], false);
     await_listed(&site.volume, &["/130"]);
     site.finish();
+}
+
+#[test]
+fn time_of_a_scrub_is_stored() {
+    let volume = Volume::unprivileged(1);
+    let (mut server, began_ms) = (volume.serve(), clock_ms());
+    volume.succeeds(&["scrub", "volume"]);
+    server.stop();
+    let (mut block, device) = (BadDataBlock::new_zeroed(), File::open(volume.device()).unwrap());
+    device.read_exact_at(block.as_mut_bytes(), BAD_DATA_BLKNOS[0].0 * 4096).unwrap();
+    assert!((began_ms..=clock_ms()).contains(&block.scrubbed_ms.get()));
 }
 
 #[test]

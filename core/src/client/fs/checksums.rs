@@ -7,7 +7,8 @@
 //!
 //! * No byte changes on the device while it counts in a checksum that a crash could leave in force.
 //!   For that, whatever takes a checksum out of force and leaves the file one of its blocks makes
-//!   the file [pending](super::seals). An item that is not persistent needs no wait.
+//!   the file [pending](super::seals). An item that is not persistent needs no wait. The
+//!   exception is a write-back to a unit that is corrupt already.
 //! * A change of the bytes that count updates the checksum in the same change, or follows its
 //!   removal. The first data block of a unit replaces whatever checksum the unit had.
 //! * A checksum is durable only after its data: its write is initializing, or was synced before the
@@ -72,6 +73,9 @@ pub(super) struct Checksums<'m> {
     /// get no checksums when they are emptied or created again.
     overwritten: HistoryBuf<(Overwritten, Instant), OVERWRITTEN_MAX>,
     gaps: GapList<'m>,
+    /// The file and the number of the last MiBs in which a margin was unreadable. A failing device
+    /// takes long for each read, so later margins leave them out.
+    unreadable: HistoryBuf<(Ino, u64), MISMATCHES_MAX>,
     errors: u64,
     recent: HistoryBuf<Mismatch, MISMATCHES_MAX>,
     unlogged: Deque<Mismatch, MISMATCHES_MAX>,
@@ -83,6 +87,7 @@ impl<'m> Checksums<'m> {
         Ok(Checksums {
             overwritten,
             gaps: GapList::carve(arena, handles)?,
+            unreadable: HistoryBuf::new(),
             errors,
             recent,
             unlogged,
@@ -125,6 +130,8 @@ pub(super) struct ChecksumTask {
     verified: HistoryBuf<(Ino, Range<u64>), 5>,
     /// The units before and after a change that are still to lose their checksums.
     margins: [Range<u64>; 2],
+    /// The corrupt units at the start and the end of a write-back, which keep their checksums.
+    kept: [Option<u64>; 2],
 }
 
 impl ChecksumTask {

@@ -355,6 +355,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         // The bytes that it has already written keep their checksums.
         let rest = start + u64::from(self.task.progress)..end;
         self.await_redirect_space((ino, inode), &rest)?;
+        let rest = match write.may_be_short {
+            true => rest,
+            false => self.without_corrupt_edges((ino, inode), rest)?,
+        };
+        self.verify_if_short_of_space((ino, inode), &rest)?;
         self.prepare_checksums(ino, inode, rest, is_disk)?;
         self.await_writable(ino, inode)?;
         self.free_skipped(ino, inode.size, start)?;

@@ -248,7 +248,7 @@ messages! {
         /// Reports that a scrub has read all metadata and reported all bad blocks.
         ///
         /// * Request: a `ScrubRecord`.
-        /// * Reply: nothing, immediately.
+        /// * Reply: nothing, once the leader has tried to store the time.
         ScrubFinished = 22, SHARED.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
             (scrub: ScrubRecord) -> ();
         /// Requests the confirmed settings.

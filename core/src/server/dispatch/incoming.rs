@@ -164,13 +164,14 @@ impl Server<'_> {
             }
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
-                clients.answer(asked, Ok(ServerAnswer::ScrubFinished));
+                let change = Change::Scrub(scrub.finished_ms.get());
+                self.bad_data.on_request(asked, change, volume.blocks(), clients);
             }
             ClientRequest::RecordBadData(range) => {
-                self.bad_data.on_request(asked, (Change::Record, range), volume.blocks(), clients);
+                self.bad_data.on_request(asked, Change::Record(range), volume.blocks(), clients);
             }
             ClientRequest::ForgetBadData(range) => {
-                self.bad_data.on_request(asked, (Change::Forget, range), volume.blocks(), clients);
+                self.bad_data.on_request(asked, Change::Forget(range), volume.blocks(), clients);
             }
             ClientRequest::AnnounceLimits(is_new) => clients.on_announce_limits(asked, is_new != 0),
             ClientRequest::SetClientInfo(info) => {

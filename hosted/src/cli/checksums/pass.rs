@@ -19,6 +19,7 @@ use outrider_api::{Error, Ino, ROOT};
 use outrider_core::format::bad_data::{BadRange, BadRanges};
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -66,6 +67,14 @@ pub(in crate::cli) fn failure(path: &Path) -> impl Fn(Error) -> Failure {
     move |error| Failure::new(format!("{}: {}", path.display(), explain(error)))
 }
 
+/// What becomes of a listed file whose corrupt data has lost its checksum. It was probably
+/// overwritten, but that write may have failed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(in crate::cli) enum Unverifiable {
+    Stays,
+    Leaves,
+}
+
 /// The results so far.
 pub(in crate::cli) struct Pass {
     is_json: bool,
@@ -103,6 +112,11 @@ impl Pass {
         &self.reported
     }
 
+    /// Whether an error has kept it from finishing some file.
+    pub(in crate::cli) fn has_failures(&self) -> bool {
+        self.failed > 0
+    }
+
     /// The bad data that it has found, as far as a volume's list can hold it.
     pub(in crate::cli) fn bad_ranges(&self) -> &[BadRange] {
         self.bad_ranges.all()
@@ -114,6 +128,7 @@ impl Pass {
         &mut self,
         files: &Files,
         list: &BadData,
+        unverifiable: Unverifiable,
         is_selected: impl Fn(Ino) -> bool,
     ) -> Result<Vec<Ino>, Failure> {
         let mut inos = Vec::from_iter(list.entries.keys().copied());
@@ -123,6 +138,20 @@ impl Pass {
         for ino in &inos {
             let mut found = Found::default();
             let result = list.verify(files, *ino, &mut found);
+            if result == Ok(true) {
+                let outcome = match unverifiable {
+                    Unverifiable::Leaves => "it is taken to be restored",
+                    Unverifiable::Stays => {
+                        self.reported.insert(*ino);
+                        "the file is skipped. If you have restored it, run outrider bad-data verify"
+                    }
+                };
+                log::warn(&format!(
+                    "the corrupt data of inode {} has no checksum any more; {outcome}",
+                    ino.0
+                ));
+            }
+            let result = result.map(drop);
             // The totals count a file only once.
             self.note(files, *ino, result, &Found { protected: 0, unprotected: 0, ..found })?;
         }

@@ -9,12 +9,13 @@
 //! * A file in the list of bad data gets no checksums, and leaves the list once it is found sound.
 
 use super::{Options, snapshots};
+use crate::admin::bad_blocks::last_scrub_ms;
 use crate::admin::bad_data::BadData;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::admin::snapshot_files;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
-use crate::cli::checksums::pass::{Inodes, Pass, failure};
+use crate::cli::checksums::pass::{Inodes, Pass, Unverifiable, failure};
 use crate::cli::{checksums, output};
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
@@ -34,6 +35,8 @@ const RECORD_XATTR: &str = "scoutfs.hide.outrider.data_scrub";
 /// A scrub renews that record this often. It counts as interrupted after `RUNNING_MS`.
 const RECORD_INTERVAL: Duration = Duration::from_secs(600);
 const RUNNING_MS: u64 = 3_600_000;
+/// Less than the time between two runs of the daily timer: 20 hours.
+const SAME_RUN_MS: u64 = 72_000_000;
 
 /// The mount to read through. `None` for a volume whose data `--all` leaves out.
 pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, Failure> {
@@ -91,9 +94,13 @@ pub(super) fn scrub(
             log::warn(&format!("other hosts will scrub {name} too: {error}"));
             records = false;
         }
+        records
     };
     let (from, mut recorded_at) = (options.from.or(position).unwrap_or(0), Instant::now());
-    record(format!("{began_ms} {from}"));
+    // Without a record of its own, a daily timer would read all data every day.
+    if !record(format!("{began_ms} {from}")) && options.skips(&name, || earlier_scrub_ms(device))? {
+        return Ok((CLEAN, Value::Null));
+    }
     let inodes = list(files, from).map_err(&failure)?;
     let mut pass = Pass::new(options.json);
     let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
@@ -116,14 +123,21 @@ pub(super) fn scrub(
     pass.run(files, &inodes, work, &mut on_progress)?;
     snapshots::scrub(files, &mut pass, from, on_progress)?;
     if let Some(list) = bad_data {
-        let sound = pass.verify_listed(files, &list, |ino| ino.0 >= from)?;
-        let updated =
-            list.forget(&sound).and_then(|()| record_bad(device, &list, &pass, from == 0));
+        let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
+        let is_whole = from == 0 && !pass.has_failures() && !snapshot_files::are_hidden(volume);
+        let updated = list.forget(&sound).and_then(|()| record_bad(device, &list, &pass, is_whole));
         updated.unwrap_or_else(|failure| log::warn(&failure.what));
     }
     record(began_ms.to_string());
     files.sync().map_err(failure)?;
     pass.finish(OPERATIONAL_ERROR)
+}
+
+/// The end of the last scrub of the metadata, unless that may belong to this run.
+fn earlier_scrub_ms(device: &Path) -> Option<u64> {
+    let reader = DeviceReader::open(device).ok()?;
+    let last_ms = last_scrub_ms(&reader, &reader.volume().ok()?)?;
+    Some(last_ms).filter(|ms| ms.saturating_add(SAME_RUN_MS) < clock_ms())
 }
 
 /// Adds a scrub's findings to the list. If all of a whole scrub fit, no file is unlisted any more.

@@ -2,7 +2,7 @@
 
 use super::sample::Sample;
 use crate::admin::activity::{Missing, Report};
-use crate::cli::status::names::plain;
+use crate::health::names::plain;
 use crate::volume::paths::{Paths, describe};
 use outrider_core::format::Ino;
 use outrider_core::format::key::KeyBytes;

@@ -397,6 +397,16 @@ fn scrub_is_overdue_only_if_the_leader_would_know_of_it() {
 }
 
 #[test]
+fn stored_scrub_is_overdue_under_a_new_leader() {
+    let answer = scrubbed(0, 0);
+    for (days, count) in [(44, 0), (45, 1)] {
+        let mut seen = observe(Ok(&answer));
+        seen.bad_files.scrubbed_ms = NOON - days * 86_400_000;
+        assert_eq!(evaluate(&seen).findings.len(), count);
+    }
+}
+
+#[test]
 fn errors_that_may_be_in_snapshots_demand_no_repair() {
     let found = first(&Observations { has_snapshots: true, ..observe(Ok(&scrubbed(NOON, 2))) });
     assert_verdict(&found, State::Degraded, &["snapshot delete", "`outrider scrub /dev/sdb`"]);

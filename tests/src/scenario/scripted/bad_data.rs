@@ -119,6 +119,51 @@ fn guest() -> Result<(), Violation> {
     pair.compare()
 }
 
+/// A write would replace a corrupt unit, but gets no block for the hole before it.
+pub const NO_SPACE: Script =
+    Script { name: "a corrupt file is restored on a full volume", run: no_space };
+
+fn no_space() -> Result<(), Violation> {
+    let mut pair = Pair::on(pair(15).blocks(1 << 14).start()?, Unit::Small)?;
+    pair.run(&[Write(8 * LARGE, BLOCK)])?;
+    fill_volume(&mut pair.stage, pair.files[1])?;
+    pair.run(&[Commit])?;
+    pair.corrupt(8 * LARGE)?;
+    let data = vec![1; (8 * LARGE + BLOCK) as usize];
+    pair.fails(&write_op(pair.files[0], WriteAt::Offset(0), &data))?;
+    pair.cannot_read(8 * LARGE)
+}
+
+/// A write-back begins and ends in corrupt units. The stores between them stay.
+pub const WRITEBACK: Script = Script { name: "a write-back meets corrupt units", run: writeback };
+
+fn writeback() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Large)?;
+    pair.run(&[Write(0, 3 * LARGE), Commit])?;
+    let (bad, data) = ([0, 3 * LARGE - 1], vec![1; 2 * LARGE as usize]);
+    bad.into_iter().try_for_each(|at| pair.corrupt(at).map(drop))?;
+    let write = write_op(pair.files[0], WriteAt::Mapped(BLOCK), &data);
+    pair.stage.answers(WRITER, &write, Ok(Reply::Count(data.len() as u32)))?;
+    bad.into_iter().try_for_each(|at| pair.cannot_read(at))?;
+    let read = pair.stage.result(WRITER, &read_op(pair.files[0], blocks(16, 16)))?;
+    pair.stage.require("the stores stay", read.is_ok_and(|it| it.data == data[..LARGE as usize]))
+}
+
+/// A margin that was unreadable is not read again for each write.
+pub const BAD_MARGIN: Script = Script { name: "a margin is unreadable", run: bad_margin };
+
+fn bad_margin() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    pair.run(&[Write(0, LARGE), Commit])?;
+    let blkno = pair.blkno(3 * BLOCK)?;
+    pair.stage.world.disk_mut().make_unreadable(blkno, true);
+    pair.run(&[Write(0, BLOCK), Write(BLOCK, BLOCK)])?;
+    // A further read would succeed, and remove more checksums.
+    pair.stage.world.disk_mut().make_unreadable(blkno, false);
+    pair.run(&[Write(2 * BLOCK, BLOCK)])?;
+    pair.lacks(3 * BLOCK, &[])
+}
+
 /// A full volume lists what a mount meets, across failovers, a bad copy of the list and an unmount.
 pub const LISTED: Script = Script { name: "corrupt data is listed", run: listed };
 
@@ -161,5 +206,9 @@ fn unreadable() -> Result<(), Violation> {
         pair.stage.wait(SECOND * 2)?;
         lists(&pair.stage, Fault::Unreadable, listed)?;
     }
-    Ok(())
+    let second = pair.blkno(2 * BLOCK)?;
+    pair.stage.world.disk_mut().make_unreadable(second, true);
+    pair.stage.answers(OTHER, &read_op(file, blocks(0, 16)), Err(OpError::Io))?;
+    pair.stage.wait(SECOND * 2)?;
+    lists(&pair.stage, Fault::Unreadable, &[2])
 }

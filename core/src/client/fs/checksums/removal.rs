@@ -7,18 +7,22 @@
 //! # Invariants
 //!
 //! * A change of a part of a corrupt or unreadable unit fails, before any checksum is removed.
+//!   So does a write that would replace one, if a lack of space may end it before that.
 //! * A margin is verified first. Its corrupt or unreadable units keep their checksums, and do not
 //!   fail the change.
 
 use super::Overwritten;
 use super::items::overlap;
+use crate::client::fs::data::BLOCK;
+use crate::client::fs::disks::AVAILABLE_MIN;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
+use crate::client::op::checksums::PIECE_BYTES;
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN, Unit};
-use crate::format::item::{Dirent, Inode};
+use crate::format::item::{Dirent, Inode, Mapping};
 use crate::format::key::Key;
 use crate::mutant;
 use core::ops::Range;
@@ -76,6 +80,66 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         edges.iter().try_for_each(|edge| self.remove_touched(ino, inode, edge))?;
         self.remove_margins(ino, inode)
+    }
+
+    /// The bytes of a write-back, without those in a corrupt unit that it changes in part. A
+    /// failure would also lose its stores to sound units. So that unit is written, and stays
+    /// unreadable.
+    pub(in crate::client::fs) fn without_corrupt_edges(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: Range<u64>,
+    ) -> Result<Range<u64>, Stop> {
+        mutant!(WritebackFailsWhole => return Ok(bytes));
+        let has_any = self.has_checksums((ino, inode), &bytes)?;
+        let Some(unit) = inode.checksums.unit.filter(|_| has_any) else { return Ok(bytes) };
+        let units = unit.touched(&bytes);
+        for (side, number) in [units.start, units.end - 1].into_iter().enumerate() {
+            let (edge, errors) = (unit.span(number..number + 1), self.fs.checksums.errors);
+            let part = self.without_empty_edges((ino, inode), &overlap(&bytes, edge))?;
+            if part.is_empty() || !self.task.is_at_start() {
+                continue;
+            }
+            match self.require_sound_edges((ino, inode), &part) {
+                // An unreadable unit may be sound, and must not become corrupt.
+                Err(Stop::Fail(_)) if self.fs.checksums.errors > errors => {
+                    self.task.checksums.kept[side] = Some(number);
+                    self.task.checksums.verified.write((ino, number..number + 1));
+                }
+                result => result?,
+            }
+        }
+        let [head, tail] = self.task.checksums.kept;
+        Ok(overlap(&bytes, unit.span(head.map_or(0, |it| it + 1)..tail.unwrap_or(units.end))))
+    }
+
+    /// Verifies the units of a write from the first block on for which it may get no space. They
+    /// would lose their checksums, and keep their data.
+    pub(in crate::client::fs) fn verify_if_short_of_space(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        mutant!(ShortWriteUnprotects => return Ok(()));
+        let is_short = self.cx.volume.blocks_available < AVAILABLE_MIN;
+        let (bytes, is_limited) =
+            (overlap(bytes, 0..inode.size), is_short || self.fs.accounts.is_enabled());
+        if !is_limited || !self.task.is_at_start() || self.task.wiped {
+            return Ok(());
+        }
+        let bytes = self.without_empty_edges((ino, inode), &bytes)?;
+        let (mut at, end) = (bytes.start / BLOCK, bytes.end.div_ceil(BLOCK));
+        while !bytes.is_empty() && at < end {
+            match self.run_at(ino, at, end - at)? {
+                (Some(mapping @ Mapping::Data(_)), len)
+                    if !is_short || !mapping.is_shared(self.cx.horizon) =>
+                {
+                    at += len;
+                }
+                _ => return self.require_sound((ino, inode), &(at * BLOCK..bytes.end)),
+            }
+        }
+        Ok(())
     }
 
     /// These bytes up to EOF, without those in their first and their last unit if they have no data
@@ -148,10 +212,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         while let Some(side) = self.task.checksums.margins.iter().position(|it| !it.is_empty()) {
             let rest = self.task.checksums.margins[side].clone();
             self.task.checksums.margins[side].start =
-                match self.remove_sound((ino, inode), unit, &rest) {
-                    Err(Stop::Fail(OpError::Io)) => rest.end,
-                    reached => reached?,
-                };
+                self.remove_sound((ino, inode), unit, &rest)?;
         }
         Ok(())
     }
@@ -164,8 +225,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         units: &Range<u64>,
     ) -> Result<u64, Stop> {
         let Some(piece) = self.next_piece((ino, inode), unit, units)? else { return Ok(units.end) };
-        let (corrupt, units) =
-            (self.verify_piece((ino, inode), &piece)?, unit.touched(&piece.bytes));
+        let (units, place) = (unit.touched(&piece.bytes), (ino, piece.bytes.start / PIECE_BYTES));
+        if self.fs.checksums.unreadable.contains(&place) {
+            return Ok(units.end);
+        }
+        let corrupt = match self.verify_piece((ino, inode), &piece) {
+            Err(Stop::Fail(OpError::Io)) => {
+                self.fs.checksums.unreadable.write(place);
+                return Ok(units.end);
+            }
+            verified => verified?,
+        };
         self.fs.changes.clear();
         if self.put_checksums(ino, &units, false, |number, stored| {
             mutant!(CorruptUnitUnprotected => return None);
