@@ -2,12 +2,14 @@
 //! data must not land on what another mount has written since.
 
 use super::calls::{File, begin_with, call, create_named, open, outcome, write};
+use super::checksums::pair::checksum_op;
 use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
+use outrider_core::client::op::checksums::ChecksumAction;
 use outrider_core::client::op::{FallocateMode, Op, SyncScope, WriteAt};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::{BLOCK_BYTES, BlockNo};
@@ -57,6 +59,8 @@ fn failed() -> Result<(), Violation> {
     const LAST: u64 = 300;
     let mut stage = Cluster::on_volume(false)?;
     let other = create_named(&mut stage.world, OTHER, "file")?;
+    // The removal of checksums would read the neighbouring extents before the transfer.
+    call(&mut stage.world, OTHER, checksum_op(other.ino, ChecksumAction::Off))?;
     // In this order no two blocks form one extent, and the extents fill several item blocks.
     let offsets = (0..=LAST).rev().map(|block| block * BLOCK);
     offsets.clone().try_for_each(|at| write(&mut stage.world, other, at, &OLD))?;
