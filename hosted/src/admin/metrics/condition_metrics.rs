@@ -3,7 +3,6 @@
 //! # Invariants
 //!
 //! * No mount is queried for it: the scrape may run in the process of a mount.
-//! * No path is looked up, because the texts are not shown.
 
 use super::mount_metrics::MountMetrics;
 use super::page::Page;
