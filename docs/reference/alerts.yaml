@@ -40,7 +40,7 @@ groups:
         expr: outrider_longest_lock_wait_seconds > 30
         for: 1m
         annotations:
-          summary: "A client has blocked the lock request of another for 5 s."
+          summary: "A client has blocked the lock request of another for 5 s or more."
           remedy: "Check the host of that client, or unmount it there."
       - alert: OutriderNearlyFull
         expr: outrider_free_bytes / outrider_volume_bytes < 0.05

@@ -138,9 +138,9 @@ pub(crate) fn unservable(device: &str, volume: &Volume) -> Option<String> {
     })
 }
 
-/// All listed blocks if there are several, and the last scrub. `list` is `None` for an old leader.
-pub(crate) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
-    let Some(list) = list else {
+/// All listed blocks if there are several, and the last scrub.
+pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> String {
+    let Some(list) = &answer.bad_blocks else {
         return "\nBad blocks and last scrub: unknown to this version of the leader.\n".to_owned();
     };
     let mut text = "\n".to_owned();
@@ -150,12 +150,13 @@ pub(crate) fn text(list: Option<&BadBlockList>, clock_ms: u64) -> String {
     if let healed @ 1.. = list.summary.healed.get() {
         text += &format!("Bad blocks that this leader has healed: {healed}.\n");
     }
-    text + &match list.scrubbed_ms() {
-        None => "Last scrub: none that this leader knows of.\n".to_owned(),
-        Some(ms) => {
-            let age = duration(Duration::from_millis(clock_ms.saturating_sub(ms)));
+    let age = |ms| duration(Duration::from_millis(observations.clock_ms.saturating_sub(ms)));
+    text + &match (list.scrubbed_ms(), observations.bad_files.scrubbed_ms) {
+        (None, 0) => "Last scrub: none that this leader knows of.\n".to_owned(),
+        (None, ms) => format!("Last scrub: {} ago, under an earlier leader.\n", age(ms)),
+        (Some(ms), _) => {
             let errors = plural(list.summary.scrub_findings, "error");
-            format!("Last scrub: {age} ago, {errors} to repair.\n")
+            format!("Last scrub: {} ago, {errors} to repair.\n", age(ms))
         }
     }
 }

@@ -202,7 +202,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "lock-wait",
         severity: Severity::Degraded,
-        summary: "A client has blocked the lock request of another for 5 s.",
+        summary: "A client has blocked the lock request of another for 5 s or more.",
         remedy: "Check the host of that client, or unmount it there.",
         alert: Alert::Basic("OutriderRequestsWait"),
         check: WithLeader(clients::waits),

@@ -102,7 +102,7 @@ pub(super) fn page(
     }
     checksum_errors(&mut text, observations.mounts_here);
     if let Some(answer) = answer {
-        text += &bad_blocks::text(answer.bad_blocks.as_ref(), observations.clock_ms);
+        text += &bad_blocks::text(observations, answer);
     }
     if pause::is_undetectable() {
         let _ = writeln!(text, "\nNote: {}.", pause::UNDETECTABLE);
