@@ -5,6 +5,7 @@
 //! * A snapshot has the items and the data that were durable in the commit that first recorded it.
 //! * While it is ready or closing, no block of its runs and files is written, discarded or free,
 //!   and the horizon is not below it.
+//! * The diff of two snapshots equals a comparison of all their items.
 //! * Without a snapshot, no block is held.
 
 use super::Checker;
@@ -14,14 +15,16 @@ use crate::fixtures::journals::{items, merged_items, newest_root, recovered_item
 use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::format::CommitNo;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FileExtent, Mapping};
-use outrider_core::format::key::ItemKey;
-use outrider_core::format::records::{BlockKey, Length, ManifestEntry, extent, list};
+use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::records::{BlockKey, Length, ManifestEntry, ManifestKey, extent, list};
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::super_block::Super;
+use outrider_core::format::{Block, BlockNo, CommitNo};
+use outrider_repair::diff::diff;
+use outrider_repair::manifest::Manifest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use zerocopy::FromBytes;
@@ -71,6 +74,29 @@ pub fn compare(
         blocks.extend(range(ManifestEntry::ref_from_bytes(value).expect("it was merged").extent()));
     }
     Ok(blocks)
+}
+
+/// Requires that the diff of two snapshots has exactly the items that differ.
+fn check_diff(image: &DiskImage, volume: &Super, both: [&Snapshot; 2]) -> Result<(), String> {
+    let [old, new] = both.map(|it| merged_items(image, volume, &it.manifest, []));
+    let all = [old?, new?];
+    let values = |key: &Key| (*key, all.each_ref().map(|it| it.get(key).map(|it| it.to_vec())));
+    let keys = all.iter().flat_map(BTreeMap::keys).filter(|it| all[0].get(it) != all[1].get(it));
+    let manifests = both.map(|it| {
+        let runs = items(image, volume, &it.manifest).into_iter().filter_map(|(key, value)| {
+            ManifestKey::read_from_bytes(key).ok().zip(ManifestEntry::read_from_bytes(value).ok())
+        });
+        Manifest::new(volume.volume(), runs)
+    });
+    let read = |at: BlockNo| Ok::<_, ()>(Box::new(Block(image.block(at.0).0)));
+    let mut found = Vec::new();
+    let result = diff(manifests.each_ref(), Key::MIN..=Key::MAX, &read, &mut |key, values| {
+        found.push((*key, values.map(|it| it.map(<[u8]>::to_vec))));
+    });
+    match result.is_ok() && found.into_iter().eq(BTreeMap::from_iter(keys.map(values))) {
+        true => Ok(()),
+        false => Err(format!("the diff to snapshot {} is wrong: {result:?}", both[1].era)),
+    }
 }
 
 /// Follows the snapshots through each commit.
@@ -123,6 +149,8 @@ impl SnapshotChecker {
                 self.instants.entry(era).or_insert_with(|| image.clone());
             } else if let Some(instant) = self.instants.remove(&era) {
                 self.blocks.insert(era, compare(image, &volume, snapshot, &instant)?);
+                let oldest = all.iter().find(|it| it.state == SnapshotState::Ready && it.era < era);
+                oldest.map_or(Ok(()), |old| check_diff(image, &volume, [old, snapshot]))?;
                 self.verified += 1;
             }
         }
