@@ -15,6 +15,7 @@
 
 pub mod account;
 pub mod address;
+pub mod admin_block;
 pub mod bad_block;
 pub mod bad_data;
 pub mod block;

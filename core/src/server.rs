@@ -37,8 +37,8 @@
 //!   answers reachability probes and publishes their count in its quorum block. A standby refuses
 //!   all other connections.
 
+mod admin_block;
 mod bad_blocks;
-mod bad_data;
 mod claims;
 mod clients;
 mod commits;
@@ -81,8 +81,8 @@ use crate::quorum::{self, Slots, Voter, VoterBlocks};
 use crate::reservation::{Mode, Passage, Registration};
 use crate::store::Store;
 use crate::trace::{Filter, Traced, Tracer};
+use admin_block::AdminBlockWriter;
 use bad_blocks::BadBlocks;
-use bad_data::BadData;
 use claims::Claims;
 use clients::Clients;
 use clients::client_info::ClientInfoTable;
@@ -166,7 +166,7 @@ pub struct Server<'m> {
     locks: LockServices<'m>,
     compactions: Compactions<'m>,
     bad_blocks: BadBlocks<'m>,
-    bad_data: BadData<'m>,
+    admin_block: AdminBlockWriter<'m>,
     readers: Readers<'m>,
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
@@ -256,7 +256,7 @@ impl<'m> Server<'m> {
             locks: LockServices::carve(arena, limits, config.timing)?,
             compactions: Compactions::carve(arena, limits, volume)?,
             bad_blocks: BadBlocks::carve(arena, config)?,
-            bad_data: BadData::carve(arena, config)?,
+            admin_block: AdminBlockWriter::carve(arena, config)?,
             readers: Readers::carve(arena, limits, config.timing.pin)?,
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
@@ -498,7 +498,10 @@ impl<'m> Server<'m> {
             let volume = &config.volume;
             next |= self.settings.step(now, volume, voter, clients, &mut requests.table);
             self.preempts.step(now, voter, clients);
-            self.bad_data.step(store.term(), self.freeze.holds_io(), clients);
+            if store.trees.era.0 > 0 {
+                self.admin_block.note_deletion(self.snapshots.deleted_s(), self.freeze.holds_io());
+            }
+            self.admin_block.step(store.term(), self.freeze.holds_io(), clients);
             clients.send_limits_notices(commits);
             let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
             next |= locks.step_cluster_locks(now, &forwarder, volume, commits, clients, log);

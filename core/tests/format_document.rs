@@ -5,9 +5,9 @@
 //! comments in `core/src/format`, which are read as text.
 //! `OUTRIDER_BLESS=1 cargo test --test format_document` rewrites the pages.
 
-use outrider_core::format::bad_data;
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
+use outrider_core::format::{admin_block, bad_data};
 use outrider_core::format::{
     block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
     run, settings, snapshots, super_block, tags,
@@ -79,7 +79,10 @@ const DISK: &[(&str, &[Structure])] = &[
         "Journals",
         structures![journal::EntryHeader, journal::EvictionEpochBlock, journal::EvictionEpoch],
     ),
-    ("Bad data", structures![bad_data::BadDataBlock, bad_data::BadRangeRecord]),
+    (
+        "The admin block",
+        structures![admin_block::AdminBlock, bad_data::BadRangeRecord, snapshots::ScheduleRecord],
+    ),
 ];
 
 /// The sections of the page of the records that make up a connection.

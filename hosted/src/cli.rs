@@ -181,7 +181,7 @@ impl Command {
             Command::Resize(options) => Some(&mut options.path),
             Command::Server(options) => Some(&mut options.device),
             Command::Servers(options) => Some(options.path()),
-            Command::Snapshot(options) => Some(options.path()),
+            Command::Snapshot(options) => options.path(),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
             Command::Reserve(options) => Some(&mut options.path),
@@ -273,7 +273,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Quota(options) => quota::run(&options).map(|()| 0),
         Command::Export(options) => export::run(&options).map(|()| 0),
         Command::Clone(options) => clone::run(&options).map(|()| 0),
-        Command::Snapshot(options) => snapshot::run(options).map(|()| 0),
+        Command::Snapshot(options) => snapshot::run(options),
         Command::Servers(options) => servers::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {

@@ -20,6 +20,7 @@ mod mounts;
 pub(crate) mod names;
 pub(crate) mod observations;
 pub(crate) mod retained;
+mod schedule;
 pub(crate) mod servers;
 pub(crate) mod silence;
 mod space;

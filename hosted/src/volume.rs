@@ -10,6 +10,7 @@ pub(crate) mod exclusive;
 pub(crate) mod features;
 mod given_up;
 pub(crate) mod journals;
+pub(crate) mod lookups;
 pub(crate) mod mkfs;
 pub(crate) mod page_cache;
 pub(crate) mod paths;

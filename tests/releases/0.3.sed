@@ -7,7 +7,7 @@ s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
 /let page = include_str/s,docs/reference/json,today/reference/json,
 
 # upgrade.md: `--version` lists more features
-s/inode-locks, wire-encryption";/inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas";/
+s/inode-locks, wire-encryption";/inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas, snapshot-holds";/
 
 # upgrade.md: A new volume has `checksums`, so older releases refuse it unless `mkfs` gets `--compat`
 # The release's independent reader refuses it too. The tests keep the default, with today's reader.

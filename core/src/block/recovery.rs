@@ -299,6 +299,6 @@ fn verify(frame: &Frame<'_>, blkno: BlockNo, volume: &Volume) -> Result<(), Corr
         | Magic::Root
         | Magic::JournalEntry
         | Magic::EvictionEpoch
-        | Magic::BadData => open(block, volume, &expected),
+        | Magic::Admin => open(block, volume, &expected),
     }
 }

@@ -77,7 +77,7 @@ impl fmt::Display for BadBlock {
             Magic::RunParity => "parity block",
             Magic::JournalEntry => "journal entry",
             Magic::EvictionEpoch => "eviction epoch block",
-            Magic::BadData => "list of bad data",
+            Magic::Admin => "admin block",
         };
         let cause = match self.cause {
             Cause::Unreadable => "the device cannot read it",

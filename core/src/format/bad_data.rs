@@ -1,27 +1,20 @@
-//! The list of file data that is known to be corrupt or unreadable, and its blocks.
-//!
-//! The blocks have fixed addresses that older programs never read. So the list needs neither a
-//! feature of the volume nor free space.
+//! The list of file data that is known to be corrupt or unreadable, which is stored in the
+//! [admin block](super::admin_block).
 //!
 //! # Invariants
 //!
-//! * Each quorum slot has two blocks, which only its own server writes. The list is the valid
-//!   block with the highest (`term`, `seq`), so a deposed leader's late write replaces nothing.
 //! * A range that finds no room leaves an entry of the kind [`More`](Fault::More).
 
-use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::key::FileBlock;
-use super::layout::{BAD_DATA_BLKNOS, BLOCKS_MAX};
-use super::quorum::Slot;
-use super::{Block, BlockNo, Ino, Term};
+use super::layout::BLOCKS_MAX;
+use super::{BlockNo, Ino};
 use crate::error::Corruption;
-use crate::{mutant, record};
+use crate::record;
 use heapless::Vec;
-use zerocopy::FromBytes;
 use zerocopy::little_endian::{U32, U64};
 
 /// The entries of a volume's list.
-pub const ENTRIES_MAX: usize = 126;
+pub const ENTRIES_MAX: usize = 114;
 /// The ranges that are listed for one file, which leaves room for other files.
 const FILE_RANGES_MAX: usize = 4;
 
@@ -41,22 +34,6 @@ record! {
         fault: u8,
         /// Zero.
         reserved: [u8; 3],
-    }
-
-    /// One copy of the list of bad data.
-    pub struct BadDataBlock [4096] {
-        /// `magic` is `ORbd`; `seq` counts the versions of the list.
-        header: BlockHeader,
-        /// The highest term in which the list was written.
-        term: U64,
-        /// The end of the last complete scrub, in milliseconds since the Unix epoch; 0 if unknown.
-        scrubbed_ms: U64,
-        /// The number of entries.
-        count: U32,
-        /// Zero.
-        reserved: [u8; 12],
-        /// The entries, then zeroes.
-        entries: [BadRangeRecord; ENTRIES_MAX],
     }
 }
 
@@ -171,6 +148,14 @@ impl<const N: usize> BadRanges<N> {
         &self.0
     }
 
+    /// Replaces the entries with the first `N` of these.
+    pub(super) fn load(&mut self, records: &[BadRangeRecord]) {
+        // A later program may know further faults.
+        let parse = |it| BadRange::parse(it).unwrap_or(BadRange::more(Ino(it.ino.get())));
+        self.0.clear();
+        self.0.extend(records.iter().take(N).map(parse));
+    }
+
     /// Adds a range, or an entry that stands for it. Returns whether the list has changed.
     pub fn insert(&mut self, new: BadRange) -> bool {
         if let Some((both, old)) = self.0.iter_mut().find_map(|old| Some((old.join(&new)?, old))) {
@@ -190,62 +175,6 @@ impl<const N: usize> BadRanges<N> {
     /// Removes an entry, unless it has grown meanwhile. Returns whether the list has changed.
     pub fn remove(&mut self, entry: &BadRange) -> bool {
         self.0.iter().position(|it| it == entry).map(|at| self.0.remove(at)).is_some()
-    }
-}
-
-/// The blocks that a slot's server writes, in that order.
-#[must_use]
-pub fn copies(slot: Slot) -> [BlockNo; 2] {
-    BAD_DATA_BLKNOS.map(|first| slot.blkno(first))
-}
-
-/// A version of a volume's list. The default is that of a volume which has never had one.
-#[derive(Debug, Clone, Default)]
-pub struct BadDataList {
-    /// Its entries.
-    pub ranges: BadRanges,
-    /// The end of the last complete scrub, in milliseconds since the Unix epoch; 0 if unknown.
-    pub scrubbed_ms: u64,
-    /// Its `term` and `seq`.
-    rank: (u64, u64),
-}
-
-impl BadDataList {
-    /// Takes the version in a block that was read from `blkno`, if that is valid and newer.
-    pub fn keep_if_newer(&mut self, block: &Block, volume: &Volume, blkno: BlockNo) {
-        let expected = ExpectedHeader { magic: Magic::BadData, blkno, seq: None };
-        let fields = BadDataBlock::ref_from_bytes(&block.0).expect("it has the size of a block");
-        let rank = (fields.term.get(), fields.header.seq.get());
-        let is_newer = rank > self.rank;
-        mutant!(OlderBadDataListKept => let is_newer = self.rank == (0, 0));
-        if is_newer && block::open(block, volume, &expected).is_ok() {
-            self.ranges.0.clear();
-            (self.rank, self.scrubbed_ms) = (rank, fields.scrubbed_ms.get());
-            for record in fields.entries.iter().take(fields.count.get() as usize) {
-                // A later program may know further faults.
-                let entry =
-                    BadRange::parse(record).unwrap_or(BadRange::more(Ino(record.ino.get())));
-                self.ranges.0.extend([entry]);
-            }
-        }
-    }
-
-    /// Makes it a new version, which the leader of this term is about to write.
-    pub fn advance(&mut self, term: Term) {
-        self.rank = (self.rank.0.max(U64::from(term).get()), self.rank.1.saturating_add(1));
-    }
-
-    /// Seals it into the block that is to be written at `blkno`.
-    pub fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo) {
-        block.0.fill(0);
-        let fields =
-            BadDataBlock::mut_from_bytes(&mut block.0).expect("it has the size of a block");
-        (fields.term, fields.count) = (self.rank.0.into(), (self.ranges.0.len() as u32).into());
-        fields.scrubbed_ms = self.scrubbed_ms.into();
-        for (record, range) in fields.entries.iter_mut().zip(self.ranges.all()) {
-            *record = range.emit();
-        }
-        block::seal(block, volume, Magic::BadData, blkno, self.rank.1);
     }
 }
 

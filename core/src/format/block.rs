@@ -48,8 +48,8 @@ pub enum Magic {
     JournalEntry = u32::from_le_bytes(*b"ORje"),
     /// The eviction epoch block.
     EvictionEpoch = u32::from_le_bytes(*b"ORbu"),
-    /// A copy of the list of bad data.
-    BadData = u32::from_le_bytes(*b"ORbd"),
+    /// The [admin block](super::admin_block).
+    Admin = u32::from_le_bytes(*b"ORbd"),
 }
 
 /// The parameters needed to seal or verify any block of a volume.

@@ -40,6 +40,9 @@ pub const INCOMPAT_CHECKSUMS: u64 = 1 << 16;
 /// Incompatible feature: extended attributes and hard links are charged as space. It takes effect
 /// only with [`INCOMPAT_QUOTAS`].
 pub const INCOMPAT_METADATA_QUOTAS: u64 = 1 << 17;
+/// Incompatible feature: holds, which keep snapshots from being deleted. It takes effect only with
+/// [`INCOMPAT_SNAPSHOTS`].
+pub const INCOMPAT_SNAPSHOT_HOLDS: u64 = 1 << 19;
 
 /// Not a feature, but a mark in the same field of the super block: after a repair, any file may
 /// show the data of another. Mounts serve only the administrator, and older programs refuse the
@@ -84,6 +87,12 @@ pub const FEATURES: &[Feature] = &[
     Feature {
         bit: INCOMPAT_METADATA_QUOTAS,
         name: "metadata-quotas",
+        is_online: true,
+        is_default: false,
+    },
+    Feature {
+        bit: INCOMPAT_SNAPSHOT_HOLDS,
+        name: "snapshot-holds",
         is_online: true,
         is_default: false,
     },

@@ -7,7 +7,7 @@
 //!        32..39   quorum blocks, one for each of 7 slots
 //!        48       eviction epoch block: changes whenever a client with a journal is evicted
 //!        49       a copy of it, written when the write of block 48 has completed
-//!        56..63   the list of bad data, once for each slot
+//!        56..63   the admin block, once for each slot
 //!        64..128  ring of 32 pairs of roots
 //!        240..247 copies of blocks 56..63
 //!        256..    everything else: metadata blocks, runs, file data
@@ -33,8 +33,8 @@ pub const SLOTS: usize = 7;
 pub const EVICTION_EPOCH_BLKNO: BlockNo = BlockNo(48);
 /// Its copy, which shows that its write has completed.
 pub const EVICTION_EPOCH_COPY_BLKNO: BlockNo = BlockNo(49);
-/// The two copies of the [list of bad data](super::bad_data) of slot 0; the other slots' follow.
-pub const BAD_DATA_BLKNOS: [BlockNo; 2] = [BlockNo(56), BlockNo(240)];
+/// The two copies of the [admin block](super::admin_block) of slot 0; the other slots' follow.
+pub const ADMIN_BLKNOS: [BlockNo; 2] = [BlockNo(56), BlockNo(240)];
 /// The first block of the first pair of roots.
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
 /// Number of root pairs in the ring. Round `r` writes pair `r % ROOT_PAIRS`.

@@ -51,7 +51,7 @@ pub fn verify_block(
         | Magic::Btree
         | Magic::JournalEntry
         | Magic::EvictionEpoch
-        | Magic::BadData => Err(Corruption::Kind),
+        | Magic::Admin => Err(Corruption::Kind),
     }
 }
 

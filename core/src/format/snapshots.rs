@@ -12,9 +12,11 @@
 //! * No snapshot up to the *birth* of some blocks maps them, and none after their *death*.
 //! * The inode numbers of a [view](View) are never reused.
 
+mod schedule;
 mod table;
 mod view;
 
+pub use schedule::ScheduleRecord;
 pub use table::SnapshotTable;
 pub use view::{DIRECTORY_NAME, FIRST_VIEW_INO, InoKind, LIVE_INOS, VIEW_INOS_END, View};
 
@@ -36,6 +38,8 @@ pub const VIEWS_MAX: usize = 32;
 pub const NAME_BYTES_MAX: usize = 64;
 /// The inode numbers of a view begin and end at multiples of this, as lock groups do.
 pub const VIEW_ALIGNMENT: u64 = 1024;
+/// The end of a hold that lasts until it is released.
+pub const HOLD_FOREVER_S: u32 = u32::MAX;
 
 const PRIVATE: u8 = 1;
 
@@ -55,7 +59,10 @@ record! {
         /// Bit 0, PRIVATE: only the administrator may read it.
         flags: u8,
         /// Zero.
-        reserved: [u8; 7],
+        reserved: [u8; 3],
+        /// With the feature `snapshot-holds`: the end of its hold in seconds since 1970; 2^32 - 1
+        /// for no end. Without a hold, 0.
+        hold_until_s: U32,
         /// The name, followed by zeros.
         name: [u8; NAME_BYTES_MAX],
         /// The distinct directories that it has views of, followed by zeros. The first is 1.
@@ -185,6 +192,8 @@ pub struct SnapshotSpec {
     pub time_s: i64,
     /// Only the administrator may read it.
     pub is_private: bool,
+    /// The end of its hold, in seconds since 1970; 0 without one.
+    pub hold_until_s: u32,
     views: [Ino; VIEWS_MAX],
 }
 
@@ -193,7 +202,7 @@ impl SnapshotSpec {
     #[must_use]
     pub fn new(name: SnapshotName, token: u64, time_s: i64) -> SnapshotSpec {
         let views = core::array::from_fn(|at| Ino(u64::from(at == 0)));
-        SnapshotSpec { name, token, time_s, is_private: false, views }
+        SnapshotSpec { name, token, time_s, is_private: false, hold_until_s: 0, views }
     }
 
     /// The same with a view of this live directory too. `None` if that is not possible.
@@ -215,6 +224,7 @@ impl SnapshotSpec {
             SnapshotName::new(SnapshotName(record.name).as_str()).ok_or(Corruption::Value)?;
         let mut spec = SnapshotSpec::new(name, record.token.get(), record.time_s.get());
         spec.is_private = record.flags == PRIVATE;
+        spec.hold_until_s = record.hold_until_s.get();
         let mut views = record.views.into_iter().filter(|dir| dir.get() != 0).map(Ino::from);
         let spec = views.try_fold(spec, SnapshotSpec::with_view);
         spec.filter(|spec| spec.emit() == *record).ok_or(Corruption::Value)
@@ -227,7 +237,8 @@ impl SnapshotSpec {
             token: self.token.into(),
             time_s: self.time_s.into(),
             flags: if self.is_private { PRIVATE } else { 0 },
-            reserved: [0; 7],
+            reserved: [0; 3],
+            hold_until_s: self.hold_until_s.into(),
             name: self.name.0,
             views: self.views.map(U64::from),
         }
@@ -318,6 +329,12 @@ impl Snapshot {
             run_blocks: self.run_blocks.into(),
             spec: self.spec.emit(),
         }
+    }
+
+    /// Whether an operator's hold protects it from deletion at this time.
+    #[must_use]
+    pub fn has_hold(&self, now_s: u32) -> bool {
+        now_s.min(HOLD_FOREVER_S - 1) < self.spec.hold_until_s
     }
 
     /// Whether it keeps blocks from being freed.

@@ -649,6 +649,12 @@ impl Super {
         self.has_feature(super::features::INCOMPAT_SNAPSHOTS)
     }
 
+    /// Whether snapshots can have holds.
+    #[must_use]
+    pub fn has_snapshot_holds(&self) -> bool {
+        self.has_feature(super::features::INCOMPAT_SNAPSHOT_HOLDS)
+    }
+
     /// Whether new files get checksums.
     #[must_use]
     pub fn has_checksums(&self) -> bool {

@@ -865,6 +865,16 @@ mutants! {
     SweepIgnoresOthers,
     /// No space is reserved for deleting files under a snapshot.
     FloorNotRaised,
+    /// A snapshot is deleted despite its hold.
+    HoldIgnored,
+    /// A second hold shortens the first.
+    HoldShortened,
+    /// A hold is placed while a leader that knows none may follow.
+    HoldWithoutFeature,
+    /// A change of the schedule undoes one that its sender has not seen.
+    OutdatedScheduleStored,
+    /// Two changes of the snapshots within a second leave `.snapshots` with the same time.
+    SnapshotChangesUncounted,
     /// A snapshot is taken while an evicted client may write its files.
     RetainedFileInSnapshot,
     /// A snapshot becomes ready although a mount has thawed by itself.

@@ -22,6 +22,7 @@ mod deletion;
 mod job;
 pub(super) mod manifests;
 mod notices;
+mod requests;
 
 pub(super) use notices::on_notice_answered;
 
@@ -32,9 +33,10 @@ use super::freeze::Freeze;
 use super::log::Log;
 use super::request::Requests;
 use crate::arena::{Arena, ArenaFull};
-use crate::format::snapshots::{Snapshot, SnapshotRecord, SnapshotState, SnapshotTable};
+use crate::format::snapshots::{Era, Snapshot, SnapshotRecord, SnapshotState, SnapshotTable};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{SNAPSHOT_LIST_MAX, SnapshotList};
+use crate::mutant;
 use crate::node::Next;
 use crate::quorum::Voter;
 use crate::store::Store;
@@ -44,6 +46,7 @@ use heapless::Vec;
 use job::Job;
 use notices::Version;
 use outrider_hal::Instant;
+use requests::Request;
 
 /// The parts of the server that a step uses.
 pub(super) struct Borrowed<'a, 'm> {
@@ -64,15 +67,18 @@ pub(super) struct Snapshots<'m> {
     load_error: Option<ErrorCode>,
     version: Version,
     creation: Option<Creation>,
+    request: Option<Request>,
     deletions: Deletions,
+    /// The time of this leader's last deletion, which is not before any creation until then.
+    deleted_s: u32,
     job: Job,
 }
 
 impl<'m> Snapshots<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<Snapshots<'m>, ArenaFull> {
         let (table, load_error) = (SnapshotTable::carve(arena)?, Some(ErrorCode::Busy));
-        let (version, creation, deletions, job) = Default::default();
-        Ok(Snapshots { table, load_error, version, creation, deletions, job })
+        let (version, creation, request, deletions, deleted_s, job) = Default::default();
+        Ok(Snapshots { table, load_error, version, creation, request, deletions, deleted_s, job })
     }
 
     /// Called at the end of a term.
@@ -80,6 +86,7 @@ impl<'m> Snapshots<'m> {
         self.table.clear();
         self.load_error = Some(ErrorCode::Busy);
         (self.version, self.creation, self.deletions, self.job) = Default::default();
+        (self.request, self.deleted_s) = (None, 0);
     }
 
     /// All snapshots, once their records have been read.
@@ -107,7 +114,30 @@ impl<'m> Snapshots<'m> {
             return Next::Idle;
         }
         self.version.send(cx.commits.root(), cx.clients);
-        self.step_creation(now, cx) | self.deletions.step(now, cx) | self.step_job(now, cx)
+        let next = self.step_creation(now, cx) | self.step_request(now, cx.clients);
+        self.deletions.step(cx);
+        next | self.step_job(now, cx)
+    }
+
+    /// The time of this leader's last deletion, or 0.
+    pub(super) fn deleted_s(&self) -> u32 {
+        self.deleted_s
+    }
+
+    /// The time of `.snapshots`, given the root's era and the stored time of the last deletion. Its
+    /// nanoseconds count the changes, so it rises whatever the clocks show.
+    pub(super) fn time_ns(&self, era: Era, stored_s: u32) -> Result<u64, ErrorCode> {
+        self.all()?;
+        let [creating, ready] = [SnapshotState::Creating, SnapshotState::Ready]
+            .map(|state| self.in_state(state).count() as u64);
+        let changes = 2 * (u64::from(era.0) - creating) - ready;
+        mutant!(SnapshotChangesUncounted => let changes = 0);
+        Ok(u64::from(self.changed_s().max(stored_s)) * 1_000_000_000 + changes)
+    }
+
+    fn changed_s(&self) -> u32 {
+        let created = self.in_state(SnapshotState::Ready).map(|it| it.spec.time_s);
+        created.filter_map(|it| it.try_into().ok()).fold(self.deleted_s, u32::max)
     }
 
     fn in_state(&self, state: SnapshotState) -> impl Iterator<Item = &Snapshot> {

@@ -93,6 +93,12 @@ impl Floors {
         self.with_snapshots(0)
     }
 
+    /// The reserve that ends with the last snapshot.
+    #[must_use]
+    pub fn snapshots(self) -> u64 {
+        self.snapshots
+    }
+
     /// Free blocks reserved for commits.
     #[must_use]
     pub fn commits(self) -> u64 {

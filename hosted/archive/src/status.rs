@@ -30,6 +30,8 @@ pub(crate) struct Status {
     target: String,
     total_bytes: u64,
     used_bytes: u64,
+    held_bytes: u64,
+    wait_bytes: u64,
     high_percent: u8,
     low_percent: u8,
     catalog: Option<Serial>,
@@ -107,6 +109,8 @@ impl Status {
             target: report.target,
             total_bytes: space.total,
             used_bytes: space.used,
+            held_bytes: volume.held_bytes()?.unwrap_or(0),
+            wait_bytes: space.wait_bytes(report.high),
             high_percent: report.high,
             low_percent: report.low,
             catalog: state.head,
@@ -160,6 +164,15 @@ impl Status {
                 "some files have failed; see the agent's log, and run outrider archive verify"
                     .into(),
             );
+        }
+        if self.high_percent > 0
+            && self.used_bytes.checked_sub(self.wait_bytes).is_some_and(|it| it < self.held_bytes)
+        {
+            reasons.push(format!(
+                "snapshots keep the volume above its high watermark with {}; run outrider snapshot \
+                 auto, or delete some",
+                HumanBytes(self.held_bytes)
+            ));
         }
         // The agent may have no space to report that.
         let percent = self.total_bytes / 100;

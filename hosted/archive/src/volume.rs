@@ -98,6 +98,12 @@ impl Space {
     pub(crate) fn percent(self, percent: u8) -> u64 {
         self.total / 100 * u64::from(percent)
     }
+
+    /// The usage from which `wait` waits, with this high watermark.
+    pub(crate) fn wait_bytes(self, high: u8) -> u64 {
+        // Metadata is never released, so a watermark of 0 cannot be reached.
+        self.percent(high.max(10))
+    }
 }
 
 /// The number of a quota account, and its stored values: the limits on blocks and inodes, and the

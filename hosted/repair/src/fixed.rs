@@ -162,9 +162,9 @@ impl Fixed {
         });
         for (blkno, block) in (0..).map(BlockNo).zip(&blocks) {
             let is_read = HEAD_BLKNOS.contains(&blkno) || epochs.contains(&blkno);
-            let bad_data = ExpectedHeader { magic: Magic::BadData, blkno, seq: None };
+            let admin = ExpectedHeader { magic: Magic::Admin, blkno, seq: None };
             let is_expected = block.0 == Block::ZERO.0
-                || block::open(block, &volume, &bad_data).is_ok()
+                || block::open(block, &volume, &admin).is_ok()
                 || blkno == MARKER_BLKNO && is_marker_block(block)
                 || epochs.contains(&blkno) && are_epochs_valid;
             if !is_expected && (is_read || !unreadable.contains(&(blkno.0 as usize))) {

@@ -10,13 +10,13 @@ use super::bad_blocks::{send_report, with_leader};
 use super::checksums::{Files, Found};
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
+use crate::volume::reader::Volume;
 use outrider_api::checksums::ChecksumAction;
 use outrider_api::{BLOCK_BYTES, Error, Extent, ExtentKind, Ino};
 use outrider_core::format::BlockNo;
-use outrider_core::format::bad_data::{BadDataList, BadRange, BadRanges, Fault, copies};
+use outrider_core::format::admin_block::AdminState;
+use outrider_core::format::bad_data::{BadRange, BadRanges, Fault};
 use outrider_core::format::key::FileBlock;
-use outrider_core::format::quorum::Slot;
-use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::ClientRequest;
 use outrider_core::format::wire::{ErrorCode, Kind};
 use std::collections::BTreeMap;
@@ -26,17 +26,11 @@ use std::path::Path;
 /// The entries of each inode. Inode 0 stands for the files that found no room.
 pub(crate) type Entries = BTreeMap<Ino, Vec<BadRange>>;
 
-/// Reads the list, and the time of the last scrub that is stored with it.
-pub(crate) fn read(reader: &DeviceReader, volume: &Super) -> Result<(Entries, u64), Failure> {
-    let (mut list, mut entries) = (BadDataList::default(), Entries::new());
-    for slot in Slot::ALL {
-        let [first, second] = copies(slot).map(|blkno| {
-            reader.read(blkno).map(|block| list.keep_if_newer(&block, &volume.volume(), blkno))
-        });
-        first.or(second)?;
-    }
-    list.ranges.all().iter().for_each(|range| entries.entry(range.ino).or_default().push(*range));
-    Ok((entries, list.scrubbed_ms))
+/// The list in this version of the admin block.
+pub(crate) fn entries(state: &AdminState) -> Entries {
+    let mut entries = Entries::new();
+    state.ranges.all().iter().for_each(|range| entries.entry(range.ino).or_default().push(*range));
+    entries
 }
 
 /// The bytes of a range in its file.
@@ -71,16 +65,15 @@ pub(crate) fn collect(all: &mut BadRanges, ino: Ino, extents: &[Extent], found: 
 
 /// The list of a device, as it was when it was opened.
 pub(crate) struct BadData {
-    reader: DeviceReader,
-    volume: Super,
+    volume: Volume,
     pub(crate) entries: Entries,
 }
 
 impl BadData {
     pub(crate) fn open(device: &Path) -> Result<BadData, Failure> {
-        let reader = DeviceReader::open(device)?;
-        let volume = reader.volume()?;
-        Ok(BadData { entries: read(&reader, &volume)?.0, reader, volume })
+        let device = DeviceReader::open(device)?;
+        let volume = Volume { super_block: device.volume()?, device };
+        Ok(BadData { entries: entries(&volume.admin_state()?), volume })
     }
 
     /// Removes the entries of these files.
@@ -97,7 +90,7 @@ impl BadData {
         if requests.is_empty() {
             return Ok(());
         }
-        let sent = with_leader(&self.reader, &self.volume, |connection| {
+        let sent = with_leader(&self.volume.device, &self.volume.super_block, |connection| {
             if !connection.knows(Kind::RecordBadData) {
                 return Err("the leader's version keeps none; upgrade the servers".to_owned());
             }
@@ -108,7 +101,7 @@ impl BadData {
                 })
             })
         });
-        let name = self.reader.name();
+        let name = self.volume.device.name();
         sent.map_err(|why| {
             Failure::new(format!("cannot change the list of bad data of {name}: {why}"))
         })
@@ -138,7 +131,7 @@ impl BadData {
             to_read = ranges_of(ino, &extents, 0..state.size, Fault::Unreadable).collect();
         }
         for range in to_read {
-            let is_bad = |skip: &u64| self.reader.read(range.blkno.plus(*skip)).is_err();
+            let is_bad = |skip: &u64| self.volume.device.read(range.blkno.plus(*skip)).is_err();
             let bad =
                 (0..range.blocks.into()).find(is_bad).map(|it| (range.first.0 + it) * BLOCK_BYTES);
             found.unreadable.extend(bad.map(|at| at..at + BLOCK_BYTES));

@@ -1,19 +1,19 @@
-//! The list of a volume's snapshots, and the space that each holds alone.
+//! The list of a volume's snapshots.
+
+pub(crate) mod schedule;
+pub(crate) mod space;
 
 use super::connection::{AdminConnection, LEADER_TIMEOUT};
-use super::pin::RootPin;
-use crate::failure::Failure;
-use crate::volume::reader::Volume;
 use outrider_core::format::Ino;
-use outrider_core::format::references::{Hold, SharedExtent};
-use outrider_core::format::snapshots::{Era, InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotState};
+use outrider_core::format::snapshots::{InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotState};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
-use outrider_repair::walk::Tree;
-use std::collections::BTreeMap;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// The last second of the year 9999.
+const TIME_MAX_S: i64 = 253_402_300_799;
 
 /// Whether mounts show it.
 pub(crate) fn is_ready(snapshot: &Snapshot) -> bool {
@@ -52,43 +52,8 @@ pub(crate) fn list(
     Ok(Ok(all))
 }
 
-/// For each of these snapshots, the blocks that nothing else keeps from being free.
-pub(crate) fn blocks_held_alone(
-    volume: &Volume,
-    all: &[Snapshot],
-) -> Result<BTreeMap<Era, u64>, Failure> {
-    let mut blocks: BTreeMap<_, u64> = all.iter().map(|it| (it.era, 0)).collect();
-    each_hold(volume, |hold, len| {
-        let mut holders = hold.holders(all);
-        if let (Some(only), None) = (holders.next(), holders.next()) {
-            let sum = blocks.entry(only.era).or_default();
-            *sum = sum.saturating_add(len);
-        }
-    })?;
-    Ok(blocks)
-}
-
-/// The blocks that the deletion of `some` of the snapshots would free. Both lists are in order.
-pub(crate) fn blocks_held_only_by(
-    volume: &Volume,
-    all: &[Snapshot],
-    some: &[Snapshot],
-) -> Result<u64, Failure> {
-    let mut sum = 0_u64;
-    each_hold(volume, |hold, len| {
-        if hold.holders(all).count() == hold.holders(some).count() {
-            sum = sum.saturating_add(len);
-        }
-    })?;
-    Ok(sum)
-}
-
-/// Visits each held extent, with its number of blocks.
-fn each_hold(volume: &Volume, mut visit: impl FnMut(Hold, u64)) -> Result<(), Failure> {
-    let _pin = RootPin::begin(&volume.device, &volume.super_block);
-    volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
-        let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
-        record.hold.into_iter().for_each(|hold| visit(hold, record.held_blocks()));
-        Ok(())
-    })
+/// A time as in `2027-01-31T23:59:59Z`.
+pub(crate) fn show_time(time_s: i64) -> String {
+    let time = UNIX_EPOCH + Duration::from_secs(time_s.clamp(0, TIME_MAX_S).cast_unsigned());
+    humantime::format_rfc3339_seconds(time).to_string()
 }

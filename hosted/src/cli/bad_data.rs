@@ -115,7 +115,8 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
 
 fn list(path: &Path, is_json: bool) -> Result<u8, Failure> {
     let device = DeviceReader::open(path)?;
-    let files = BadFiles::read(path, &Volume { super_block: device.volume()?, device })?;
+    let volume = Volume { super_block: device.volume()?, device };
+    let files = BadFiles::new(path, &volume, Ok(&volume.admin_state()?));
     match is_json {
         true => output::show(&files.value(), true)?,
         false if files.is_empty() => {

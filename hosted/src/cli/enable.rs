@@ -85,7 +85,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
 }
 
 /// Enables the `wanted` features of a volume whose super block has those `found`.
-fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
+pub(super) fn enable(target: &Target, found: u64, wanted: u64) -> Result<Changed, Failure> {
     // The super block has the feature `settings` before the leader does.
     let add = |bits: u64| {
         settings::change(target, |current| {

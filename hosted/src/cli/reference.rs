@@ -20,6 +20,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../virtual-machines.md", &["export"]),
     ("../clones.md", &["clone"]),
     ("../snapshots.md", &["snapshot"]),
+    ("../snapshot-schedule.md", &["snapshot auto"]),
     ("archive.md", &["archive"]),
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),
@@ -89,7 +90,8 @@ fn section(command: &Command, name: &str, level: usize) -> String {
         text += &format!("\nSee {}.\n", links.join(" and "));
     }
     text = format!("{}\n\n", text.trim_end().replace("\n\n\n", "\n\n"));
-    let actions = command.get_subcommands().filter(|action| action.get_name() != "help");
+    let actions =
+        command.get_subcommands().filter(|it| it.get_name() != "help" && !it.is_hide_set());
     text.extend(actions.map(|it| section(it, &format!("{name} {}", it.get_name()), level + 1)));
     text
 }
@@ -99,12 +101,15 @@ fn section(command: &Command, name: &str, level: usize) -> String {
 enum Page {
     Main,
     Monitoring,
+    Snapshots,
     LowLevel,
 }
 
 impl Page {
-    fn of(group: &Group) -> Page {
-        if group.shown == Shown::Omitted || group.commands.contains(&"changes") {
+    fn of(group: &Group, command: &str) -> Page {
+        if ["clone", "snapshot"].contains(&command) {
+            Page::Snapshots
+        } else if group.shown == Shown::Omitted || group.commands.contains(&"changes") {
             Page::LowLevel
         } else if group.commands.contains(&"metrics") {
             Page::Monitoring
@@ -118,21 +123,23 @@ fn commands(page: Page, heading: &str) -> String {
     let mut program = Program::command();
     program.build();
     let mut text = title(heading, "the definitions in hosted/src/cli");
-    let groups = || GROUPS.iter().filter(|it| Page::of(it) == page);
+    let names =
+        |group: &'static Group| group.commands.iter().filter(move |it| Page::of(group, it) == page);
     text += "| purpose | commands |\n|---|---|\n";
-    for group in groups() {
-        let links = group.commands.iter().map(|name| format!("[{name}](#{name})"));
+    for group in GROUPS.iter().filter(|it| names(it).next().is_some()) {
+        let links = names(group).map(|name| format!("[{name}](#{name})"));
         text += &format!("| {} | {} |\n", group.purpose, links.collect::<Vec<_>>().join(", "));
     }
     text.push('\n');
     if page == Page::Main {
-        text += "The [commands for monitoring and debugging](monitoring-commands.md), and the \
+        text += "The commands for [snapshots and clones](snapshot-commands.md), those for \
+                 [monitoring and debugging](monitoring-commands.md), and the \
                  [low-level commands](low-level-commands.md) for tracking changes and for \
                  archivers, have their own pages. [JSON](json.md) describes the output of \
                  `--json`.\n\n## All commands\n\n";
         text += description(&program).split_once("\n\n").expect("the summary comes first").1;
     }
-    for name in groups().flat_map(|group| group.commands) {
+    for name in GROUPS.iter().flat_map(names) {
         text += &section(program.find_subcommand(name).expect("it is defined"), name, 2);
     }
     format!("{}\n", text.trim_end())
@@ -173,6 +180,7 @@ fn reference_pages_are_current() {
             "monitoring-commands.md",
             commands(Page::Monitoring, "Commands for monitoring and debugging"),
         ),
+        ("snapshot-commands.md", commands(Page::Snapshots, "Commands for snapshots and clones")),
         ("low-level-commands.md", commands(Page::LowLevel, "Low-level commands")),
         ("mount-options.md", mount_options()),
         ("metrics.md", metrics()),

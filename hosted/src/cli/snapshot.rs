@@ -1,36 +1,36 @@
-//! `outrider snapshot`: creating, listing and deleting the snapshots of a volume.
+//! `outrider snapshot`: the commands for the snapshots of a volume.
 //!
 //! # Invariants
 //!
-//! * Only a creation looks into a mount. So snapshots can be deleted while mounts wait for space.
-//! * All names are checked before the first deletion.
+//! * No deletion waits for a mount's files. So snapshots can be deleted while mounts wait for space.
+//! * All names and holds are checked before the first deletion.
 
 mod auto;
 mod create;
+mod diff;
+mod holds;
+mod list;
+mod names;
 mod requests;
-mod retention;
 
 use super::output;
-use crate::admin::snapshots::{blocks_held_alone, is_ready};
-use crate::failure::Failure;
-use crate::size;
+use crate::admin::snapshots::is_ready;
+use crate::failure::{Failure, USAGE};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use outrider_core::format::BLOCK_BYTES;
-use outrider_core::format::snapshots::{NAME_BYTES_MAX, Snapshot, SnapshotName, SnapshotState};
+use holds::Holds;
+use names::{Named, parse_name};
+use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::log;
 use requests::Snapshots;
-use serde_json::json;
+use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::{Duration, UNIX_EPOCH};
-
-/// The last second of the year 9999.
-const TIME_MAX_S: i64 = 253_402_300_799;
 
 /// Keep the whole volume as it is at one instant.
 ///
 /// Every mount shows a snapshot as the read-only directory .snapshots/NAME in the volume's root.
-/// The volume needs the feature snapshots.
+/// The volume needs the feature snapshots. In create, delete, hold and release, PATH NAME can also
+/// be written as PATH@NAME or PATH/.snapshots/NAME.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]
@@ -51,17 +51,21 @@ enum Action {
     /// fails, and names them, if clients are unresponsive, or evicted and may still write to files.
     Create {
         #[command(flatten)]
-        place: Place,
-        /// Up to 64 bytes, without a slash, a control character or two dots in a row.
-        #[arg(value_parser = parse_name)]
-        name: SnapshotName,
+        named: Named,
         #[command(flatten)]
         how: create::Options,
+        /// As in zfs and btrfs. Each snapshot is recursive and read-only.
+        #[arg(short = 'r', hide = true)]
+        _recursive: bool,
     },
-    /// List the snapshots, oldest first, with the space that deleting each alone would free.
+    /// List the snapshots, oldest first, and the schedule.
+    ///
+    /// Each row has the space that deleting that snapshot alone would free.
+    #[command(alias = "ls")]
     List {
-        #[command(flatten)]
-        place: Place,
+        /// A path in a mount, or the block device or image file. Default: each volume that is
+        /// mounted on this host.
+        path: Option<PathBuf>,
         /// Report as JSON.
         #[arg(long)]
         json: bool,
@@ -69,17 +73,23 @@ enum Action {
     /// Delete snapshots.
     ///
     /// Their open files give ESTALE from then on. This works on a full volume.
+    #[command(aliases = ["destroy", "remove", "rm"])]
     Delete {
         #[command(flatten)]
-        place: Place,
-        /// The snapshots. If one does not exist, none is deleted.
-        #[arg(required = true, value_name = "NAME", value_parser = parse_name)]
-        names: Vec<SnapshotName>,
+        named: Named,
+        /// Further snapshots. If one does not exist or has a hold, none is deleted.
+        #[arg(value_parser = parse_name)]
+        more: Vec<SnapshotName>,
+        /// Also delete those that have a hold or are mounted.
+        #[arg(short, long)]
+        force: bool,
         /// Return only when their space is free.
         #[arg(long)]
         wait: bool,
     },
     /// Delete the oldest of the snapshots whose names have a prefix.
+    ///
+    /// Those that have a hold or are mounted stay.
     Prune {
         #[command(flatten)]
         place: Place,
@@ -87,8 +97,11 @@ enum Action {
         #[arg(long, value_parser = NonEmptyStringValueParser::new())]
         prefix: String,
         /// How many stay. The order of their creation counts, not their names or times.
-        #[arg(long, value_name = "COUNT")]
+        #[arg(long, value_name = "COUNT", value_parser = parse_keep)]
         keep: usize,
+        /// Only show what would be deleted.
+        #[arg(short = 'n', long)]
+        dry_run: bool,
         /// Return only when their space is free.
         #[arg(long)]
         wait: bool,
@@ -97,127 +110,155 @@ enum Action {
     ///
     /// Its name is auto-YYYY-MM-DD-HH, in UTC. Snapshots with other names are left alone. Run the
     /// command at least daily, on any number of hosts, as outrider-snapshot@.timer does.
+    ///
+    /// The schedule is stored on the volume, and a run without options follows it. Any of --hourly,
+    /// --daily and --min-free replaces those three and --private. The directories of --at add up.
     Auto {
         #[command(flatten)]
         place: Place,
         #[command(flatten)]
-        schedule: auto::Schedule,
+        options: auto::Options,
+    },
+    /// Protect a snapshot from deletion.
+    ///
+    /// A snapshot has one hold, which a later command can only extend. The first hold enables the
+    /// feature snapshot-holds, and version 0.4 refuses the volume from then on.
+    Hold {
         #[command(flatten)]
-        how: create::Options,
+        named: Named,
+        /// End the hold after this time, such as 12h or 30d. Default: at its release.
+        #[arg(long = "for", value_name = "TIME", value_parser = holds::parse_time)]
+        time_s: Option<u32>,
+    },
+    /// End the hold on a snapshot.
+    Release {
+        #[command(flatten)]
+        named: Named,
+    },
+    /// List the paths that differ between two snapshots.
+    ///
+    /// A line begins with + for an added path, - for a removed one, M for a modified one, or R for
+    /// a renamed one. Paths begin at the volume's root. The command reads only metadata, from the
+    /// device, and needs no server.
+    Diff {
+        #[command(flatten)]
+        place: Place,
+        #[command(flatten)]
+        options: diff::Options,
+    },
+    /// Name the command that restores files.
+    #[command(hide = true, aliases = ["restore", "revert"])]
+    Rollback {
+        /// Ignored.
+        #[arg(allow_hyphen_values = true)]
+        _arguments: Vec<OsString>,
     },
 }
 
 impl Options {
-    pub(super) fn path(&mut self) -> &mut PathBuf {
-        let (Action::Create { place, .. }
-        | Action::List { place, .. }
-        | Action::Delete { place, .. }
-        | Action::Prune { place, .. }
-        | Action::Auto { place, .. }) = &mut self.action;
-        &mut place.path
-    }
-}
-
-fn parse_name(text: &str) -> Result<SnapshotName, String> {
-    SnapshotName::new(text).ok_or_else(|| {
-        format!(
-            "give a file name of up to {NAME_BYTES_MAX} bytes, without a slash, a control \
-             character or two dots in a row"
-        )
-    })
-}
-
-pub(crate) fn run(mut options: Options) -> Result<(), Failure> {
-    let mut snapshots = Snapshots::open(options.path())?;
-    match options.action {
-        Action::Create { name, how, .. } => match how.create(&mut snapshots, name)? {
-            true => Ok(()),
-            false => Err(Failure::new(format!(
-                "the snapshot {name:?} exists already; choose another name, or delete it"
-            ))),
-        },
-        Action::List { json, .. } => list(snapshots, json),
-        Action::Delete { names, wait, .. } => {
-            let all = snapshots.list()?;
-            let find = |name: &SnapshotName| {
-                // Older ones of that name are being deleted.
-                all.iter().rfind(|it| it.spec.name == *name).copied().ok_or_else(|| {
-                    Failure::new(format!(
-                        "there is no snapshot {name:?}; see outrider snapshot list"
-                    ))
-                })
-            };
-            snapshots.delete(&names.iter().map(find).collect::<Result<Vec<_>, _>>()?, wait)
+    pub(super) fn path(&mut self) -> Option<&mut PathBuf> {
+        match &mut self.action {
+            Action::Create { named, .. }
+            | Action::Delete { named, .. }
+            | Action::Hold { named, .. }
+            | Action::Release { named } => Some(named.path()),
+            Action::Prune { place, .. }
+            | Action::Auto { place, .. }
+            | Action::Diff { place, .. } => Some(&mut place.path),
+            Action::List { path, .. } => path.as_mut(),
+            Action::Rollback { .. } => None,
         }
-        Action::Prune { prefix, keep, wait, .. } => {
-            let mut all = snapshots.list()?;
-            all.retain(|it| is_ready(it) && it.spec.name.as_str().starts_with(&prefix));
-            if all.is_empty() {
-                log::warn(&format!("no snapshot's name begins with {prefix:?}"));
-            }
-            expire(&mut snapshots, &all[..all.len().saturating_sub(keep)], wait)
+    }
+}
+
+fn parse_keep(text: &str) -> Result<usize, &'static str> {
+    text.parse().or(Err("give a number of snapshots, such as 7; to keep one for each of 7 days, \
+                         use outrider snapshot auto --daily 7"))
+}
+
+/// Returns the exit code.
+pub(crate) fn run(options: Options) -> Result<u8, Failure> {
+    let done = match options.action {
+        Action::Create { named, how, .. } => how.run(named),
+        Action::List { path, json } => return list::run(path.as_deref(), json),
+        Action::Delete { mut named, more, force, wait } => {
+            let (mut snapshots, name) = named.open()?;
+            delete(&mut snapshots, &[vec![name], more].concat(), force, wait)
         }
-        Action::Auto { schedule, how, .. } => schedule.run(&mut snapshots, &how),
+        Action::Prune { place, prefix, keep, dry_run, wait } => {
+            prune(&mut Snapshots::open(&place.path)?, &prefix, keep, dry_run, wait)
+        }
+        Action::Auto { place, options } => options.run(&mut Snapshots::open(&place.path)?),
+        Action::Hold { named, time_s } => holds::hold(named, time_s),
+        Action::Release { named } => holds::release(named),
+        Action::Diff { place, options } => options.run(&place.path),
+        Action::Rollback { .. } => {
+            let what = "a volume is not rolled back as a whole; for a file or a tree, run outrider \
+                        clone -r --replace MOUNT/.snapshots/NAME/DIR MOUNT/DIR";
+            Err(Failure { status: USAGE, what: what.to_owned() })
+        }
+    };
+    done.map(|()| 0)
+}
+
+fn delete(
+    snapshots: &mut Snapshots,
+    names: &[SnapshotName],
+    force: bool,
+    wait: bool,
+) -> Result<(), Failure> {
+    let (all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
+    let old = names.iter().map(|name| names::find(&all, *name)).collect::<Result<Vec<_>, _>>()?;
+    let refusal = |it: &Snapshot, why: &str| {
+        Err(Failure::new(format!(
+            "the snapshot {:?} is {why}; end that with outrider snapshot release or outrider \
+             umount, or add --force",
+            it.spec.name
+        )))
+    };
+    if !force && let Some((it, why)) = old.iter().find_map(|it| Some((it, holds.describe(it)?))) {
+        return refusal(it, &why);
     }
-}
-
-/// Deletes snapshots that the caller has not named, and says which.
-fn expire(snapshots: &mut Snapshots, old: &[Snapshot], wait: bool) -> Result<(), Failure> {
-    snapshots.delete(old, wait)?;
-    let lines = old.iter().flat_map(|it| ["deleted ", it.spec.name.as_str(), "\n"]);
-    output::put(String::from_iter(lines).as_bytes())
-}
-
-/// A time as in `2027-01-31T23:59:59Z`.
-fn show_time(time_s: i64) -> String {
-    let time = UNIX_EPOCH + Duration::from_secs(time_s.clamp(0, TIME_MAX_S).cast_unsigned());
-    humantime::format_rfc3339_seconds(time).to_string()
-}
-
-fn state_name(state: SnapshotState) -> &'static str {
-    match state {
-        SnapshotState::Creating => "creating",
-        SnapshotState::Ready => "ready",
-        SnapshotState::Closing => "closing",
-        SnapshotState::Deleting => "deleting",
+    for snapshot in &old {
+        if !snapshots.delete(snapshot, &holds, force)? {
+            return refusal(snapshot, "on hold or mounted");
+        }
     }
+    snapshots.await_removal(if wait { &old } else { &[] })
 }
 
-fn list(mut snapshots: Snapshots, json: bool) -> Result<(), Failure> {
-    let bytes = |blocks: u64| blocks.saturating_mul(BLOCK_BYTES as u64);
-    let (all, held) = (snapshots.list()?, bytes(snapshots.space()?.blocks_held));
-    let volume = snapshots.volume()?;
-    let alone = blocks_held_alone(&volume, &all).inspect_err(|it| log::warn(&it.what)).ok();
-    let frees = |it: &Snapshot| alone.as_ref()?.get(&it.era).copied().map(bytes);
-    if json {
-        let entries = all.iter().map(|it| {
-            json!({
-                "name": it.spec.name.as_str(),
-                "id": it.era.0,
-                "state": state_name(it.state),
-                "created": it.spec.time_s,
-                "private": it.spec.is_private,
-                "views": Vec::from_iter(it.spec.views().iter().map(|dir| dir.0)),
-                "seq": it.seq_stable.0,
-                "bytes_exclusive": frees(it),
-            })
-        });
-        let report = json!({ "bytes_held": held, "snapshots": Vec::from_iter(entries) });
-        return output::show(&report, true);
-    }
+fn prune(
+    snapshots: &mut Snapshots,
+    prefix: &str,
+    keep: usize,
+    is_dry_run: bool,
+    wait: bool,
+) -> Result<(), Failure> {
+    let (mut all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
+    all.retain(|it| is_ready(it) && it.spec.name.as_str().starts_with(prefix));
     if all.is_empty() {
-        return output::put(b"no snapshots\n");
+        log::warn(&format!("no snapshot's name begins with {prefix:?}"));
     }
-    let mut rows = vec![output::heading(["NAME", "CREATED", "FREES", "STATE"])];
-    rows.extend(all.iter().map(|it| {
-        vec![
-            it.spec.name.as_str().to_owned(),
-            show_time(it.spec.time_s),
-            frees(it).map_or("-".to_owned(), size::show),
-            [state_name(it.state), if it.spec.is_private { ", private" } else { "" }].concat(),
-        ]
-    }));
-    let mut text = String::new();
-    output::table(&mut text, &rows);
-    output::put(format!("{text}deleting all would free {}\n", size::show(held)).as_bytes())
+    let mut deleted = Vec::new();
+    for old in &all[..all.len().saturating_sub(keep)] {
+        match holds.describe(old) {
+            Some(why) => log::notice(&format!("{} stays: it is {why}", old.spec.name.as_str())),
+            None if is_dry_run => say("would delete", old.spec.name)?,
+            None => deleted.extend(expire(snapshots, old, &holds)?.then_some(*old)),
+        }
+    }
+    snapshots.await_removal(if wait { &deleted } else { &[] })
+}
+
+/// Deletes a snapshot that the caller has not named, and says so. Returns false if it stays.
+fn expire(snapshots: &mut Snapshots, old: &Snapshot, holds: &Holds) -> Result<bool, Failure> {
+    if snapshots.delete(old, holds, false)? {
+        return say("deleted", old.spec.name).map(|()| true);
+    }
+    log::notice(&format!("{} stays: it is on hold or mounted", old.spec.name.as_str()));
+    Ok(false)
+}
+
+fn say(verb: &str, name: SnapshotName) -> Result<(), Failure> {
+    output::put(format!("{verb} {}\n", name.as_str()).as_bytes())
 }

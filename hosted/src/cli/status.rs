@@ -151,6 +151,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let retained = retained.and_then(Result::ok).unwrap_or_default();
     let mounts_here = local_mounts::query(&target.device);
     let exports = super::export::of_mounts(&mounts_here);
+    let stored = volume.admin_state();
     let observations = Observations {
         retained: &retained,
         unservable: unservable.as_deref(),
@@ -161,7 +162,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         unreachable: &unreachable,
         mounts_here: &mounts_here,
         exports: &exports,
-        bad_files: BadFiles::observe(&target.device, &volume),
+        bad_files: BadFiles::new(&target.device, &volume, stored.as_ref()),
+        stored: stored.unwrap_or_default(),
         mounts_missing: &fstab::missing(&target.device, &super_block),
         has_snapshots: super_block.has_snapshots(),
         slowest_read,

@@ -91,7 +91,7 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
 /// Reports an overdue scrub. If the volume has stored none, only the leader's term counts: a leader
 /// of version 0.4 may have known of one.
 pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
-    let stored_ms = observations.bad_files.scrubbed_ms;
+    let stored_ms = observations.stored.scrubbed_ms;
     let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0).max(stored_ms);
     let known_ms = if stored_ms == 0 { answer.status.leading_ms } else { u64::MAX };
     let age_ms = observations.clock_ms.saturating_sub(last_ms).min(known_ms);
@@ -151,7 +151,7 @@ pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> St
         text += &format!("Bad blocks that this leader has healed: {healed}.\n");
     }
     let age = |ms| duration(Duration::from_millis(observations.clock_ms.saturating_sub(ms)));
-    text + &match (list.scrubbed_ms(), observations.bad_files.scrubbed_ms) {
+    text + &match (list.scrubbed_ms(), observations.stored.scrubbed_ms) {
         (None, 0) => "Last scrub: none that this leader knows of.\n".to_owned(),
         (None, ms) => format!("Last scrub: {} ago, under an earlier leader.\n", age(ms)),
         (Some(ms), _) => {
@@ -186,7 +186,7 @@ fn block(bad: &BadBlock) -> Value {
         Magic::RunParity => "parity",
         Magic::JournalEntry => "journal",
         Magic::EvictionEpoch => "epoch",
-        Magic::BadData => "bad_data",
+        Magic::Admin => "admin",
     };
     let wrong = match bad.cause {
         Cause::Corrupt(what) => corruption_name(what),

@@ -12,6 +12,7 @@ use crate::volume::paths::Paths;
 use crate::volume::reader::Volume;
 use outrider_api::plural::plural;
 use outrider_core::format::Ino;
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::snapshots::{InoKind, SnapshotState};
 use outrider_hosted::sys::escape::plain;
@@ -61,21 +62,19 @@ pub(crate) struct BadFiles {
     files: Vec<BadFile>,
     /// Further files have found no room in the list.
     has_more: bool,
-    /// The end of the last scrub that is stored with the list; 0 if there is none.
-    pub(super) scrubbed_ms: u64,
     /// Why the list cannot be read.
     error: Option<String>,
 }
 
 impl BadFiles {
-    /// Like [`read`](Self::read), but a failure is a problem to report.
-    pub(crate) fn observe(device: &Path, volume: &Volume) -> BadFiles {
-        BadFiles::read(device, volume)
-            .unwrap_or_else(|failure| BadFiles { error: Some(failure.what), ..BadFiles::default() })
-    }
-
-    pub(crate) fn read(device: &Path, volume: &Volume) -> Result<BadFiles, Failure> {
-        let (mut entries, scrubbed_ms) = bad_data::read(&volume.device, &volume.super_block)?;
+    /// The files of the list in `state`. A failure to read that is a problem to report.
+    pub(crate) fn new(
+        device: &Path,
+        volume: &Volume,
+        state: Result<&AdminState, &Failure>,
+    ) -> BadFiles {
+        let error = state.err().map(|failure| failure.what.clone());
+        let mut entries = state.map(bad_data::entries).unwrap_or_default();
         let has_more = entries.remove(&BadRange::MORE_FILES.ino).is_some();
         // A busy leader may overwrite the blocks being read; the retry uses a newer root.
         let read = || volume.snapshots(&volume.newest_root()?);
@@ -96,7 +95,7 @@ impl BadFiles {
                 files.push(BadFile { ino, path: paths.of(live), snapshot, ranges });
             }
         }
-        Ok(BadFiles { files, has_more, scrubbed_ms, error: None })
+        BadFiles { files, has_more, error }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -134,7 +133,7 @@ impl BadFiles {
 }
 
 /// The cases of the condition.
-pub(super) fn problems(BadFiles { files, has_more, error, .. }: &BadFiles) -> Vec<String> {
+pub(super) fn problems(BadFiles { files, has_more, error }: &BadFiles) -> Vec<String> {
     let mut names = Vec::from_iter(files.iter().take(NAMED_MAX).map(BadFile::name));
     names.extend((files.len() > NAMED_MAX).then(|| "...".to_owned()));
     let listed = format!(

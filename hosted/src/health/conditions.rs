@@ -8,7 +8,9 @@
 //! * A `check` only reads the observations, so it never waits.
 
 use super::observations::Observations;
-use super::{bad_blocks, bad_data, clients, exports, mounts, servers, silence, space, trouble};
+use super::{
+    bad_blocks, bad_data, clients, exports, mounts, schedule, servers, silence, space, trouble,
+};
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::closed;
 use Check::{Always, WithLeader};
@@ -298,6 +300,22 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(|_, leader| Vec::from_iter(space::nearly_full(leader))),
     },
     Condition {
+        name: "snapshots-deleted-early",
+        severity: Severity::Degraded,
+        summary: "The schedule has deleted snapshots for lack of space within the last day.",
+        remedy: "Delete files, enlarge the volume, or keep fewer snapshots.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(|seen| Vec::from_iter(schedule::early(seen))),
+    },
+    Condition {
+        name: "snapshot-failed",
+        severity: Severity::Degraded,
+        summary: "The last run of the schedule could not create its snapshot.",
+        remedy: "Run `outrider snapshot auto`, and follow its advice.",
+        alert: Alert::AfterMinutes(15),
+        check: Always(|seen| Vec::from_iter(schedule::failed(seen))),
+    },
+    Condition {
         name: "clock-skew",
         severity: Severity::Degraded,
         summary: "The clock of a client is 5 s off that of this host.",
@@ -312,5 +330,13 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`.",
         alert: Alert::AfterMinutes(60),
         check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::overdue(seen, leader))),
+    },
+    Condition {
+        name: "snapshot-missed",
+        severity: Severity::Advice,
+        summary: "No host has run the schedule of snapshots in the last whole hour, or day.",
+        remedy: "Check `outrider-snapshot@.timer`, or run `outrider snapshot auto --off`.",
+        alert: Alert::AfterMinutes(1),
+        check: WithLeader(|seen, leader| Vec::from_iter(schedule::missed(seen, leader))),
     },
 ];

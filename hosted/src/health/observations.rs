@@ -6,6 +6,7 @@ use super::retained::Retained;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::LocalMount;
 use crate::volume::servers::ServerSlot;
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::quorum::Slot;
 use serde_json::Value;
 use std::path::PathBuf;
@@ -29,6 +30,8 @@ pub(crate) struct Observations<'a> {
     /// The files that evicted clients may still write.
     pub(crate) retained: &'a [Retained],
     pub(crate) bad_files: BadFiles,
+    /// The admin block; empty if it is unreadable, which `bad_files` reports.
+    pub(crate) stored: AdminState,
     /// This host's mounts.
     pub(crate) mounts_here: &'a [LocalMount],
     /// Their exports, if this user can list them.

@@ -2,6 +2,7 @@
 
 use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;
+use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::size;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotState;
@@ -9,8 +10,6 @@ use outrider_core::format::wire::ErrorCode;
 
 /// The usage, in percent, from which a volume is nearly full.
 const NEARLY_FULL: u64 = 95;
-/// A volume with fewer free blocks is full. Commits and compactions vary the count by up to this.
-const FULL_BLOCKS: u64 = 256;
 
 /// The volume's usage in percent.
 pub(super) fn used(answer: &LeaderStatus) -> u64 {

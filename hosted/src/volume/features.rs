@@ -105,7 +105,8 @@ mod tests {
     fn whole_set_is_shown_by_its_name() {
         assert_eq!(
             summary(INCOMPAT_KNOWN),
-            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas"
+            "0.2,redundancy,quotas,wire-encryption,clones,snapshots,checksums,metadata-quotas,\
+             snapshot-holds"
         );
         assert_eq!(summary(parse("0.2").unwrap().bit), "0.2");
         assert_eq!([0, parse("journals").unwrap().bit].map(summary), ["0.1", "0.1,journals"]);

@@ -9,34 +9,25 @@
 //! * The lookups end after [`BUDGET`], even if the device hangs. A name that is uncommitted,
 //!   unreadable or late is unknown.
 
-use super::device::DeviceReader;
-use super::reader::{Run, Volume};
+use super::lookups::Lookups;
+use crate::failure::Failure;
 use outrider_core::client::fs::ROOT;
-use outrider_core::error::Corruption;
+use outrider_core::format::Ino;
 use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping};
-use outrider_core::format::key::{FileBlock, ItemKey, Key, KeyBytes};
-use outrider_core::format::run::Value;
-use outrider_core::format::{Block, BlockNo, Ino};
+use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
 use outrider_hosted::sys::timed_call::RepeatedCall;
-use outrider_repair::merge::{Chains, Merge};
-use outrider_repair::run_reader::{ItemBlock, RunReader};
+use outrider_repair::manifest::Manifest;
+use outrider_repair::walk::Tree;
 use rustix::thread::{CapabilitySet, capabilities};
-use std::cell::RefCell;
-use std::cmp::Reverse;
-use std::collections::HashMap;
-use std::ops::RangeInclusive;
 use std::path::Path;
-use std::rc::Rc;
 use std::time::{Duration, Instant};
 
 /// The time for all lookups of one report.
 const BUDGET: Duration = Duration::from_secs(2);
 /// The most components of a path, which ends a cycle in corrupt metadata.
 const DEPTH_MAX: usize = 2048;
-/// The most blocks in the cache.
-const CACHED_MAX: usize = 4096;
 
 /// The names of one report. Paths begin with `/`, which is the volume's root.
 pub(crate) struct Paths<'d> {
@@ -71,6 +62,11 @@ impl<'d> Paths<'d> {
         self.look_up(move |commit| commit.has(&range))
     }
 
+    /// Whether an inode other than the root has a name. `None` if unknown.
+    pub(crate) fn exists(&mut self, ino: Ino) -> Option<bool> {
+        self.look_up(move |commit| Ok(commit.link(ino, ino)?.is_some()))
+    }
+
     fn first_of(&mut self, first: Ino, last: Ino) -> Option<String> {
         capabilities(None)
             .ok()
@@ -80,7 +76,7 @@ impl<'d> Paths<'d> {
 
     fn look_up<T: Send + 'static>(
         &mut self,
-        find: impl Fn(&Commit) -> Result<T, Unavailable> + Copy + Send + 'static,
+        find: impl Fn(&Commit) -> Result<T, Failure> + Copy + Send + 'static,
     ) -> Option<T> {
         static LOOKUP: RepeatedCall = RepeatedCall::new();
         let until = *self.until.get_or_insert_with(|| Instant::now() + BUDGET);
@@ -112,28 +108,20 @@ pub(crate) fn describe(lock: LockName) -> String {
     }
 }
 
-/// A block is bad or reused, or the time is over.
-struct Unavailable;
-
 /// The items of one commit.
 struct Commit {
-    volume: Volume,
-    /// The newest first.
-    runs: Vec<Run>,
-    cache: RefCell<HashMap<u64, Box<Block>>>,
-    until: Instant,
+    lookups: Lookups,
+    manifest: Manifest,
 }
 
 impl Commit {
     fn newest(device: &Path, until: Instant) -> Option<Commit> {
-        let device = DeviceReader::open(device).ok()?;
-        let volume = Volume { super_block: device.volume().ok()?, device };
-        let mut runs = volume.runs().ok()?;
-        runs.sort_by_key(|run| (run.key.level, Reverse(run.key.order.get())));
-        Some(Commit { volume, runs, cache: RefCell::default(), until })
+        let lookups = Lookups::open(device, Some(until)).ok()?;
+        let top = lookups.volume.newest_root().ok()?.fields().manifest;
+        Some(Commit { manifest: lookups.manifest(&top, Tree::Manifest).ok()?, lookups })
     }
 
-    fn path(&self, mut first: Ino, mut last: Ino) -> Result<Option<String>, Unavailable> {
+    fn path(&self, mut first: Ino, mut last: Ino) -> Result<Option<String>, Failure> {
         let mut names = Vec::new();
         while !(first..=last).contains(&ROOT) {
             let link = self.link(first, last)?.filter(|_| names.len() < DEPTH_MAX);
@@ -146,24 +134,26 @@ impl Commit {
     }
 
     /// The directory and the name of the first link to one of these inodes.
-    fn link(&self, first: Ino, last: Ino) -> Result<Option<(Ino, String)>, Unavailable> {
+    fn link(&self, first: Ino, last: Ino) -> Result<Option<(Ino, String)>, Failure> {
         let keys = Key::backref(first, Ino(0), 0)..=Key::backref(last, Ino(u64::MAX), u64::MAX);
-        self.find(keys, |key, value| {
+        self.lookups.find(&self.manifest, keys, |key, value| {
             let ItemKey::Backref { dir, .. } = key else { return Ok(None) };
             let name = Dirent::parse(value)?.name;
             Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())))
         })
     }
 
-    fn has(&self, range: &BadRange) -> Result<bool, Unavailable> {
+    fn has(&self, range: &BadRange) -> Result<bool, Failure> {
         let key = Key::inode(range.ino);
-        let inode = self.find(key..=key, |_, value| Inode::parse(value).map(Some))?;
+        let inode = self
+            .lookups
+            .find(&self.manifest, key..=key, |_, value| Inode::parse(value).map(Some))?;
         let has_data = inode.is_some_and(|it| it.nlink > 0 && it.online_blocks > 0);
         if !has_data || range.fault == Fault::More {
             return Ok(has_data);
         }
         let keys = Key::extent(range.ino, range.first)..=Key::extent(range.ino, FileBlock::MAX);
-        let found = self.find(keys, |key, value| {
+        let found = self.lookups.find(&self.manifest, keys, |key, value| {
             let ItemKey::Extent { last, .. } = key else { return Ok(None) };
             let extent = FileExtent::parse(last, value)?;
             let (first, end) = (extent.first(), last.0 + 1);
@@ -172,57 +162,5 @@ impl Commit {
             Ok((is_mapped || end >= range.end()).then_some(is_mapped))
         });
         Ok(found? == Some(true))
-    }
-
-    /// The first result that `take` gives for an item with one of these keys.
-    fn find<T>(
-        &self,
-        keys: RangeInclusive<Key>,
-        take: impl Fn(ItemKey, &[u8]) -> Result<Option<T>, Corruption>,
-    ) -> Result<Option<T>, Unavailable> {
-        let (from, to) = (KeyBytes::from(*keys.start()), KeyBytes::from(*keys.end()));
-        let (mut merge, mut blocks) = (Merge::new(keys), self);
-        for Run { entry, .. } in &self.runs {
-            if entry.zones.iter().any(|zone| zone.first <= to && from <= zone.last) {
-                let mut reader = RunReader::new(self.volume.super_block.volume(), entry);
-                reader.seek(&from, &|blkno| self.read(blkno));
-                merge.add(reader, &mut blocks)?;
-            }
-        }
-        while let Some((key, item)) = merge.pop(&mut blocks)? {
-            if let (Ok(key), Value::Bytes(value)) = (ItemKey::parse(&key), item.value())
-                && let Some(found) = take(key, value).map_err(|_| Unavailable)?
-            {
-                return Ok(Some(found));
-            }
-        }
-        Ok(None)
-    }
-
-    fn read(&self, blkno: BlockNo) -> Result<Box<Block>, Unavailable> {
-        let mut cache = self.cache.borrow_mut();
-        if let Some(block) = cache.get(&blkno.0) {
-            return Ok(block.clone());
-        }
-        if Instant::now() >= self.until {
-            return Err(Unavailable);
-        }
-        let block = self.volume.device.read(blkno).map_err(|_| Unavailable)?;
-        if cache.len() < CACHED_MAX {
-            cache.insert(blkno.0, block.clone());
-        }
-        Ok(block)
-    }
-}
-
-impl Chains<RunReader> for &Commit {
-    type Error = Unavailable;
-
-    fn next_block(&mut self, run: &mut RunReader) -> Result<Option<Rc<Block>>, Unavailable> {
-        match run.next_block(&|blkno| self.read(blkno)) {
-            None => Ok(None),
-            Some((_, ItemBlock::Intact(it) | ItemBlock::Rebuilt(it, _))) => Ok(Some(it.into())),
-            Some((_, ItemBlock::Lost(_))) => Err(Unavailable),
-        }
     }
 }

@@ -10,8 +10,11 @@ use super::device::{DeviceReader, corruption_name};
 use super::exclusive::in_use::QuorumBlocks;
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
+use outrider_core::format::admin_block::{AdminState, copies};
 use outrider_core::format::btree::Node;
+use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, LoanKey, ManifestEntry, ManifestKey, OpenSeq,
     Pool, list,
@@ -123,7 +126,11 @@ impl Volume {
 
     /// Visits each item of a tree in key order.
     pub(crate) fn each(&self, root: &Root, tree: Tree, each: &mut Each<'_>) -> Result<(), Failure> {
-        let (mut walk, mut last) = (Walk::new(tree, &tree.root(root.fields())), Vec::new());
+        self.each_below(&tree.root(root.fields()), tree, each)
+    }
+
+    fn each_below(&self, top: &TreeRoot, tree: Tree, each: &mut Each<'_>) -> Result<(), Failure> {
+        let (mut walk, mut last) = (Walk::new(tree, top), Vec::new());
         let mut visited = HashSet::new();
         while let Some(place) = walk.pop() {
             let corrupt = |what| self.corrupt(place.blkno(), what);
@@ -144,14 +151,31 @@ impl Volume {
 
     /// The runs, in the order of the manifest.
     pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
-        let (root, mut runs) = (self.newest_root()?, Vec::new());
-        self.each(&root, Tree::Manifest, &mut |key, value| {
+        self.runs_of(&self.newest_root()?.fields().manifest, Tree::Manifest)
+    }
+
+    /// The runs of the live manifest, or of a snapshot's.
+    pub(crate) fn runs_of(&self, top: &TreeRoot, tree: Tree) -> Result<Vec<Run>, Failure> {
+        let mut runs = Vec::new();
+        self.each_below(top, tree, &mut |key, value| {
             let entry = *whole::<ManifestEntry>(value)?;
             entry.check(self.super_block.blocks())?;
             runs.push(Run { key: *whole(key)?, entry });
             Ok(())
         })?;
         Ok(runs)
+    }
+
+    /// The newest version of the admin block.
+    pub(crate) fn admin_state(&self) -> Result<AdminState, Failure> {
+        let (mut state, volume) = (AdminState::default(), self.super_block.volume());
+        for slot in Slot::ALL {
+            let [first, second] = copies(slot).map(|blkno| {
+                self.device.read(blkno).map(|block| state.keep_if_newer(&block, &volume, blkno))
+            });
+            first.or(second)?;
+        }
+        Ok(state)
     }
 
     /// The records of the snapshots, oldest first.
@@ -216,7 +240,7 @@ pub(crate) type RingBlock = (BlockNo, Result<Option<Root>, Corruption>);
 mod tests {
     use super::*;
     use outrider_core::format::block::{self, Magic};
-    use outrider_core::format::btree::{BlockRef, NodeHeader, NodeItemHeader, SLOTS_AT, TreeRoot};
+    use outrider_core::format::btree::{BlockRef, NodeHeader, NodeItemHeader, SLOTS_AT};
     use outrider_core::format::root::RootBlock;
     use outrider_core::format::super_block::{ClusterLimits, Identity};
     use outrider_core::format::{BLOCK_BYTES, CommitNo};

@@ -146,6 +146,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         TwinNotFlagged | MoveNotFlagged | MoveResetsBirth => Script(snapshots::RESTORED),
         LaterRunCopied | CompactionDuringCopy => Core("copy_of_a_manifest_skips_later_runs"),
         ThawBeforeEra => Script(snapshots::ONE_INSTANT),
+        HoldIgnored | HoldShortened | HoldWithoutFeature => Script(snapshots::holds::HOLDS),
+        OutdatedScheduleStored | SnapshotChangesUncounted => Script(snapshots::holds::STORED),
         FloorNotRaised => Script(snapshots::FULL),
         SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
             Script(snapshots::access::RULES)

@@ -120,7 +120,7 @@ impl Node<'static> for Operator {
                 Outcome::Failed(error, _)
                     if matches!(
                         self.request.kind(),
-                        Kind::CreateSnapshot | Kind::DeleteSnapshot
+                        Kind::CreateSnapshot | Kind::DeleteSnapshot | Kind::ChangeSnapshot
                     ) =>
                 {
                     self.refusal = Some(error);

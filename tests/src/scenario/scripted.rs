@@ -203,6 +203,8 @@ pub const ALL: &[Script] = &[
     snapshots::ONE_INSTANT,
     snapshots::LONG_TRUNCATION,
     snapshots::FULL,
+    snapshots::holds::HOLDS,
+    snapshots::holds::STORED,
     snapshots::LIMITS,
     snapshots::access::RULES,
     snapshots::access::VIEWS,

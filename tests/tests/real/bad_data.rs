@@ -9,8 +9,8 @@ use crate::cli::offline_data::{assert_fails, sh};
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::until;
 use crate::volume::Volume;
-use outrider_core::format::bad_data::BadDataBlock;
-use outrider_core::format::layout::BAD_DATA_BLKNOS;
+use outrider_core::format::admin_block::AdminBlock;
+use outrider_core::format::layout::ADMIN_BLKNOS;
 use outrider_hosted::sys::host::clock_ms;
 use serde_json::{Value, json};
 use std::fs::File;
@@ -128,8 +128,8 @@ fn time_of_a_scrub_is_stored() {
     let (mut server, began_ms) = (volume.serve(), clock_ms());
     volume.succeeds(&["scrub", "volume"]);
     server.stop();
-    let (mut block, device) = (BadDataBlock::new_zeroed(), File::open(volume.device()).unwrap());
-    device.read_exact_at(block.as_mut_bytes(), BAD_DATA_BLKNOS[0].0 * 4096).unwrap();
+    let (mut block, device) = (AdminBlock::new_zeroed(), File::open(volume.device()).unwrap());
+    device.read_exact_at(block.as_mut_bytes(), ADMIN_BLKNOS[0].0 * 4096).unwrap();
     assert!((began_ms..=clock_ms()).contains(&block.scrubbed_ms.get()));
 }
 

@@ -118,11 +118,13 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The inode of a directory's `.snapshots`, while it has views.
     pub(super) fn views_inode(&self, dir: Ino) -> Result<Option<Inode>, Stop> {
+        let changed = self.cx.reader.as_ref().and_then(|reader| reader.snapshots.changed);
+        let time = |newest: &Snapshot| changed.unwrap_or(Time { sec: newest.spec.time_s, nsec: 0 });
         Ok(self.views_of(dir)?.zip(3..).last().map(|((newest, _), nlink)| Inode {
             permissions: 0o555,
             nlink,
             next_readdir_pos: position(Era::NEVER),
-            ..Inode::empty(FileKind::Directory, Time { sec: newest.spec.time_s, nsec: 0 })
+            ..Inode::empty(FileKind::Directory, time(newest))
         }))
     }
 

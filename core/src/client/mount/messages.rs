@@ -205,6 +205,7 @@ impl<'m> Mount<'m> {
             }
             ServerAnswer::FileLocks(list) => file_locks::on_messages(&list, engine)?,
             ServerAnswer::ListSnapshots(list) => self.snapshots.on_list(&list, engine)?,
+            ServerAnswer::SnapshotsTime(time_ns) => self.snapshots.on_time(time_ns, engine),
             ServerAnswer::Declare => self.declarations.on_recorded(engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
             ServerAnswer::Trim(loan) => self.trimmer.handle_loan(now, &loan)?,
@@ -408,7 +409,7 @@ impl<'m> Mount<'m> {
                     self.refuse(now, refusal);
                 }
             }
-            Kind::ListSnapshots => {
+            Kind::ListSnapshots | Kind::SnapshotsTime => {
                 self.snapshots.on_refused(later);
                 while error != ErrorCode::Busy
                     && let Some(at) = self.engine.slots.oldest_parked(|it| *it == Park::Snapshots)

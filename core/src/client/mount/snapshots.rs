@@ -5,6 +5,7 @@
 //!
 //! * A notice and a new leader make the list unknown, and void the request for it that is in
 //!   flight.
+//! * The time of `.snapshots` is fetched before the list, so no older list is shown with it.
 //! * The list stays unknown until the notice is answered, so no read of a snapshot begins
 //!   meanwhile.
 //! * The answer waits for the reads in progress, and for the commit of all earlier additions of
@@ -18,6 +19,7 @@ use super::link::Link;
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::Op;
 use crate::client::op::checksums::ChecksumOp;
+use crate::format::item::Time;
 use crate::format::snapshots::InoKind;
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Pool, SnapshotList};
@@ -67,6 +69,15 @@ impl Snapshots {
     /// Whether a notice is unanswered.
     pub(super) fn has_notice(&self) -> bool {
         self.notice.is_some()
+    }
+
+    /// Takes the time of the last change.
+    pub(super) fn on_time(&mut self, time_ns: u64, engine: &mut Engine<'_>) {
+        let time = core::time::Duration::from_nanos(time_ns);
+        let time = Time { sec: time.as_secs().cast_signed(), nsec: time.subsec_nanos() };
+        if core::mem::take(&mut self.is_requested) {
+            engine.reader.snapshots.changed = Some(time);
+        }
     }
 
     /// Takes a part of the list.
@@ -119,8 +130,12 @@ impl Snapshots {
         if now < self.retry_at {
             return Next::At(self.retry_at);
         }
-        if link.can_send(Kind::ListSnapshots) {
-            self.is_requested = link.send(&ClientRequest::ListSnapshots(self.from));
+        let has_time = link.has_features(Kind::SnapshotsTime.feature());
+        if link.can_send(Kind::ListSnapshots) && (!has_time || link.can_send(Kind::SnapshotsTime)) {
+            self.is_requested = link.send(&match engine.reader.snapshots.changed {
+                None if has_time => ClientRequest::SnapshotsTime,
+                _ => ClientRequest::ListSnapshots(self.from),
+            });
         }
         Next::Idle
     }

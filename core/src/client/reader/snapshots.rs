@@ -7,7 +7,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::items;
 use crate::error::Corruption;
 use crate::format::Ino;
-use crate::format::item::{DirentRecord, ValueBuf};
+use crate::format::item::{DirentRecord, Time, ValueBuf};
 use crate::format::key::{ItemKey, Key, KeyBytes, Zone};
 use crate::format::snapshots::{Snapshot, SnapshotState, SnapshotTable, View};
 use crate::mutant;
@@ -17,11 +17,17 @@ use zerocopy::{FromBytes, transmute};
 pub struct KnownSnapshots<'m> {
     table: SnapshotTable<'m>,
     is_complete: bool,
+    /// The time of their last change, if the leader has told it.
+    pub changed: Option<Time>,
 }
 
 impl<'m> KnownSnapshots<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<KnownSnapshots<'m>, ArenaFull> {
-        Ok(KnownSnapshots { table: SnapshotTable::carve(arena)?, is_complete: false })
+        Ok(KnownSnapshots {
+            table: SnapshotTable::carve(arena)?,
+            is_complete: false,
+            changed: None,
+        })
     }
 
     /// All of them, if they are known.
@@ -45,7 +51,7 @@ impl<'m> KnownSnapshots<'m> {
     /// Makes them unknown. No fill of a view may be requested until they are known again.
     pub fn forget(&mut self) {
         self.table.clear();
-        self.is_complete = false;
+        (self.is_complete, self.changed) = (false, None);
     }
 
     pub(super) fn view_of(&self, key: &items::Key) -> Option<View> {

@@ -79,6 +79,8 @@ codes! {
     Stopping = 18, "the server is stopping";
     /// The blocks that the client reports as written are not on the server's device.
     NotArrived = 19, "what was written is not on the server's device";
+    /// The snapshot has a hold, or is mounted.
+    InUse = 20, "in use";
 }
 
 impl ErrorCode {

@@ -173,6 +173,9 @@ pub const FEATURE_SNAPSHOTS: u64 = 1 << 20;
 pub const FEATURE_BAD_DATA: u64 = 1 << 21;
 /// In [`Hello::features`]: mounts report their stalled and failing requests to the leader.
 pub const FEATURE_TROUBLE: u64 = 1 << 22;
+/// In [`Hello::features`]: the leader keeps holds on snapshots, their schedule, and the time of
+/// their last change.
+pub const FEATURE_SNAPSHOT_HOLDS: u64 = 1 << 23;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -75,7 +75,10 @@ pub use settings::{
     NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Readiness, ReadinessRecord,
     Reason, SettingsNotice, SettingsNoticeRecord,
 };
-pub use snapshots::{CreateSnapshotRecord, SNAPSHOT_LIST_MAX, SnapshotList};
+pub use snapshots::{
+    CreateSnapshotRecord, SNAPSHOT_LIST_MAX, SnapshotAction, SnapshotChange, SnapshotChangeRecord,
+    SnapshotList,
+};
 pub use space::{
     FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRecord, LoanRequest, LoanRequestRecord,
     ManifestRoot, Pool, PoolPart, PoolPartRecord, PoolParts, RETURNED_MAX, RUNS_MAX, RootNow,
@@ -97,7 +100,7 @@ pub use waiter::{
 use super::greeting::{
     FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
     FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS,
-    FEATURE_SNAPSHOTS, FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_WATCH,
+    FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_WATCH,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -109,6 +112,7 @@ use crate::format::features::{
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
 use crate::format::settings::Settings;
+use crate::format::snapshots::ScheduleRecord;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
 
@@ -354,7 +358,8 @@ messages! {
         /// * Request: its era.
         /// * Reply: nothing, once that is durable and no connected mount shows it. The leader
         ///   waits at most 5 s for those.
-        /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later.
+        /// * Errors: `NotFound` if it is not listed; `Busy` if the request must be repeated later;
+        ///   `InUse` if it has a hold or is mounted.
         DeleteSnapshot = 46,
             ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOTS).on_volume(INCOMPAT_SNAPSHOTS),
             (era: u64) -> ();
@@ -396,6 +401,28 @@ messages! {
         /// * Reply: a `TroubleRecord`, which is all zeros at the end.
         NextTrouble = 53, ONE.term_scoped().for_admin().requires(FEATURE_TROUBLE),
             (from: ClientId) -> (trouble: &'p TroubleRecord);
+        /// Places or releases a hold on a snapshot, or deletes it.
+        ///
+        /// * Request: a `SnapshotChangeRecord`.
+        /// * Reply: nothing, once that is durable. A deletion waits as [`Kind::DeleteSnapshot`].
+        /// * Errors: as for that request; `BadFeature` for a hold without `snapshot-holds`.
+        ChangeSnapshot = 54, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+            (change: SnapshotChange) -> ();
+        /// Replaces the schedule of the snapshots, if it has the version that the request names.
+        ///
+        /// * Request: a `ScheduleRecord`, as on the disk.
+        /// * Reply: the record that is stored, once it is durable.
+        /// * Errors: `Busy` if the request must be repeated later; `Io` if the admin block cannot
+        ///   be read or written.
+        StoreSchedule = 55, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+            (wanted: &'p ScheduleRecord) -> (stored: &'p ScheduleRecord);
+        /// Fetches the time of `.snapshots`, which rises with each change of the ready snapshots.
+        ///
+        /// * Request: nothing.
+        /// * Reply: nanoseconds since 1970.
+        /// * Errors: as for [`Kind::ListSnapshots`].
+        SnapshotsTime = 56, ONE.term_scoped().requires(FEATURE_SNAPSHOT_HOLDS),
+            () -> (time_ns: u64);
     }
 
     /// A request from the server.

@@ -201,6 +201,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(activity_messages());
     vectors.extend(trouble_messages());
     vectors.extend(snapshot_messages());
+    vectors.extend(admin_block_messages());
     vectors.extend(waiter_messages());
     vectors.extend(greeting_records());
     vectors.extend(frames());
@@ -344,24 +345,41 @@ fn waiter_messages() -> [(&'static str, Vec<u8>); 8] {
 }
 
 fn snapshot_messages() -> [(&'static str, Vec<u8>); 12] {
-    use super::message::{CreateSnapshotRecord, FreezeResult, ManifestRoot, SnapshotList};
+    use super::message::{
+        CreateSnapshotRecord, FreezeResult, ManifestRoot, SnapshotAction, SnapshotChange,
+        SnapshotList,
+    };
     let snapshot = crate::format::snapshots::tests::sample();
     let (request, records) = (CreateSnapshotRecord::new(&snapshot.spec, 2000), [snapshot.emit()]);
     let root = ManifestRoot { horizon: snapshot.era, ..ManifestRoot::sample() };
+    let change = SnapshotChange { era: snapshot.era, action: SnapshotAction::Hold, time_s: 9 };
     let (list, done) = (SnapshotList::new(&records).unwrap(), FreezeResult::Done.into());
     [
         ("request createsnapshot", payload(&ClientRequest::CreateSnapshot(&request))),
         ("answer createsnapshot", payload(&ServerAnswer::CreateSnapshot(done))),
         ("request deletesnapshot", payload(&ClientRequest::DeleteSnapshot(7))),
         ("answer deletesnapshot", payload(&ServerAnswer::DeleteSnapshot)),
-        ("request recordbaddata", payload(&ClientRequest::RecordBadData(BadRange::SAMPLE))),
-        ("answer recordbaddata", payload(&ServerAnswer::RecordBadData)),
-        ("request forgetbaddata", payload(&ClientRequest::ForgetBadData(BadRange::MORE_FILES))),
-        ("answer forgetbaddata", payload(&ServerAnswer::ForgetBadData)),
+        ("request changesnapshot", payload(&ClientRequest::ChangeSnapshot(change))),
+        ("answer changesnapshot", payload(&ServerAnswer::ChangeSnapshot)),
+        ("request snapshotstime", payload(&ClientRequest::SnapshotsTime)),
+        ("answer snapshotstime", payload(&ServerAnswer::SnapshotsTime(7))),
         ("request listsnapshots", payload(&ClientRequest::ListSnapshots(7))),
         ("answer listsnapshots", payload(&ServerAnswer::ListSnapshots(list))),
         ("request snapshotschanged", payload(&ServerRequest::SnapshotsChanged(root))),
         ("answer snapshotschanged", payload(&ClientAnswer::SnapshotsChanged)),
+    ]
+}
+
+fn admin_block_messages() -> [(&'static str, Vec<u8>); 6] {
+    use crate::format::snapshots::ScheduleRecord;
+    let schedule = &ScheduleRecord { version: 1.into(), hourly: 24, ..Default::default() };
+    [
+        ("request recordbaddata", payload(&ClientRequest::RecordBadData(BadRange::SAMPLE))),
+        ("answer recordbaddata", payload(&ServerAnswer::RecordBadData)),
+        ("request forgetbaddata", payload(&ClientRequest::ForgetBadData(BadRange::MORE_FILES))),
+        ("answer forgetbaddata", payload(&ServerAnswer::ForgetBadData)),
+        ("request storeschedule", payload(&ClientRequest::StoreSchedule(schedule))),
+        ("answer storeschedule", payload(&ServerAnswer::StoreSchedule(schedule))),
     ]
 }
 

@@ -134,7 +134,7 @@ impl Check {
             | Magic::Quorum
             | Magic::JournalEntry
             | Magic::EvictionEpoch
-            | Magic::BadData => Stage::Done(Finding::Unused),
+            | Magic::Admin => Stage::Done(Finding::Unused),
         }
     }
 

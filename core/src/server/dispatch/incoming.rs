@@ -19,7 +19,7 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Seq};
 use crate::net::{Incoming, RequestId, ServerSessionsEvent, SessionId, Ticket};
 use crate::server::Server;
-use crate::server::bad_data::Change;
+use crate::server::admin_block::Change;
 use crate::server::clients::Asked;
 use crate::server::clients::members::Member;
 use crate::server::events::ServerEvent;
@@ -140,6 +140,17 @@ impl Server<'_> {
                 self.snapshots.on_create(now, asked, it, store, clients);
             }
             ClientRequest::DeleteSnapshot(era) => self.snapshots.on_delete(asked, era, clients),
+            ClientRequest::ChangeSnapshot(it) => {
+                self.snapshots.on_change(asked, it, volume, clients);
+            }
+            ClientRequest::StoreSchedule(it) => {
+                self.admin_block.on_request(asked, Change::Schedule(*it), volume.blocks(), clients);
+            }
+            ClientRequest::SnapshotsTime => {
+                let stored_s = self.admin_block.deleted_s();
+                let time_ns = stored_s.and_then(|it| self.snapshots.time_ns(store.trees.era, it));
+                clients.answer(asked, time_ns.map(ServerAnswer::SnapshotsTime));
+            }
             ClientRequest::ListSnapshots(from) => {
                 let mut records = heapless::Vec::new();
                 let list = self.snapshots.list(from, &mut records);
@@ -165,13 +176,13 @@ impl Server<'_> {
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
                 let change = Change::Scrub(scrub.finished_ms.get());
-                self.bad_data.on_request(asked, change, volume.blocks(), clients);
+                self.admin_block.on_request(asked, change, volume.blocks(), clients);
             }
             ClientRequest::RecordBadData(range) => {
-                self.bad_data.on_request(asked, Change::Record(range), volume.blocks(), clients);
+                self.admin_block.on_request(asked, Change::Record(range), volume.blocks(), clients);
             }
             ClientRequest::ForgetBadData(range) => {
-                self.bad_data.on_request(asked, Change::Forget(range), volume.blocks(), clients);
+                self.admin_block.on_request(asked, Change::Forget(range), volume.blocks(), clients);
             }
             ClientRequest::AnnounceLimits(is_new) => clients.on_announce_limits(asked, is_new != 0),
             ClientRequest::SetClientInfo(info) => {

@@ -52,7 +52,7 @@ impl Server<'_> {
             blocks_free: (free + lent).saturating_sub(self.store.floors().data()),
             ino_next: trees.next_ino,
             blocks_saved: trees.saved_blocks,
-            blocks_held: trees.held_blocks,
+            blocks_held: trees.held_blocks.saturating_add(self.store.floors().snapshots()),
         }
     }
 

@@ -166,7 +166,7 @@ impl Server<'_> {
             locks,
             compactions,
             bad_blocks,
-            bad_data,
+            admin_block,
             readers,
             waiters,
             settings,
@@ -203,7 +203,7 @@ impl Server<'_> {
         locks.reset();
         compactions.reset();
         bad_blocks.end_term();
-        bad_data.reset();
+        admin_block.reset();
         readers.reset();
         waiters.reset();
         settings.reset();

@@ -30,9 +30,9 @@ const TAG_FLUSH: Tag = Tag(Store::TAGS + Voter::TAGS);
 const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
 const TAG_PROBE: Tag = Tag(TAG_EPOCH.0 + 1);
 const TAG_SUPER: Tag = Tag(TAG_PROBE.0 + 1);
-const TAG_BAD_DATA: Tag = Tag(TAG_SUPER.0 + 1);
+const TAG_ADMIN_BLOCK: Tag = Tag(TAG_SUPER.0 + 1);
 /// The first tag of the local compaction's writes.
-const TAG_COMPACTION: Tag = Tag(TAG_BAD_DATA.0 + 1);
+const TAG_COMPACTION: Tag = Tag(TAG_ADMIN_BLOCK.0 + 1);
 const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
@@ -131,9 +131,9 @@ impl<'m> Server<'m> {
                 .map(|op| BlockRequest { tag: TAG_SUPER, op })
         });
         let request = request.or_else(|| {
-            self.bad_data
+            self.admin_block
                 .poll_request(&self.config)
-                .map(|op| BlockRequest { tag: TAG_BAD_DATA, op })
+                .map(|op| BlockRequest { tag: TAG_ADMIN_BLOCK, op })
         });
         let request = request.or_else(|| self.store.poll_request());
         let request = request.or_else(|| self.compactions.local.poll_request(TAG_COMPACTION))?;
@@ -163,9 +163,9 @@ impl<'m> Server<'m> {
                 Ok(()) => self.follow_voter(),
                 Err(error) => self.resign(error),
             }
-        } else if done.tag == TAG_BAD_DATA {
+        } else if done.tag == TAG_ADMIN_BLOCK {
             self.transfers.in_flight -= 1;
-            if let Err(error) = self.bad_data.handle_completion(done, &self.config) {
+            if let Err(error) = self.admin_block.handle_completion(done, &self.config) {
                 self.resign(error);
             }
         } else if done.tag == TAG_PROBE {

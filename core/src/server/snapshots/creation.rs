@@ -153,7 +153,7 @@ impl Snapshots<'_> {
         store: &Store<'_>,
         clients: &mut Clients<'_>,
     ) {
-        let spec = SnapshotSpec::parse(&request.spec).ok();
+        let spec = SnapshotSpec::parse(&request.spec).ok().filter(|it| it.hold_until_s == 0);
         let Some(spec) = spec.filter(|it| it.views().iter().all(|dir| *dir < store.trees.next_ino))
         else {
             return clients.answer(asked, Err(ErrorCode::Invalid));

@@ -1,27 +1,22 @@
-//! The deletion of snapshots: the requests, the wait for the mounts, and the *sweep*, which frees
-//! the held blocks that no snapshot holds any more.
+//! The deletion of snapshots: the wait for the mounts, and the *sweep*, which frees the held blocks
+//! that no snapshot holds any more.
 //!
 //! All closing snapshots wait together, and one sweep serves all that were deleting at its start.
 
-use super::notices::{PUBLISH_TIMEOUT, Version};
+use super::notices::Version;
 use super::{Borrowed, Snapshots};
 use crate::error::{Corruption, Error, Stop};
 use crate::format::extent::Extent;
 use crate::format::records::BlockKey;
 use crate::format::references::SharedExtent;
-use crate::format::snapshots::{Era, Snapshot, SnapshotState};
-use crate::format::wire::ErrorCode;
-use crate::format::wire::message::ServerAnswer;
+use crate::format::snapshots::{Snapshot, SnapshotState};
 use crate::format::{BlockNo, CommitNo};
 use crate::mutant;
-use crate::node::Next;
-use crate::server::clients::{Asked, Clients};
 use crate::server::request::Context;
 use crate::server::request::references::count_records;
 use crate::server::request::references::runs::{RECORDS_MAX, apply_and_free};
 use crate::store::edits::TreeKey;
 use heapless::Vec;
-use outrider_hal::Instant;
 use zerocopy::IntoBytes;
 
 /// What the closing snapshots wait for.
@@ -33,20 +28,9 @@ enum Closing {
     Additions(CommitNo),
 }
 
-/// The progress of a request.
-#[derive(Debug, Clone, Copy)]
-enum Request {
-    Due(Era),
-    /// The snapshot is closing since this notice, or the request has failed.
-    Executed(Result<Version, ErrorCode>),
-}
-
 /// The deletions in progress.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    request: Option<(Asked, Request)>,
-    /// The time at which an executed request is answered at the latest.
-    answer_at: Option<Instant>,
     closing: Option<Closing>,
     /// The block at which the sweep continues.
     sweep: Option<BlockNo>,
@@ -55,17 +39,9 @@ pub(super) struct Deletions {
 }
 
 impl Deletions {
-    /// The snapshot that is to be closed.
-    pub(super) fn requested(&self) -> Option<Era> {
-        if let Some((_, Request::Due(era))) = self.request { Some(era) } else { None }
-    }
-
-    /// Called when that has failed, or when a snapshot is closing as of this notice.
-    pub(super) fn on_closed(&mut self, result: Result<Version, ErrorCode>) {
-        self.closing = result.ok().map(Closing::Answers).or(self.closing);
-        if let Some((_, request)) = &mut self.request {
-            *request = Request::Executed(result);
-        }
+    /// Called when a snapshot is closing as of this notice.
+    pub(super) fn on_closed(&mut self, version: Version) {
+        self.closing = Some(Closing::Answers(version));
     }
 
     /// Whether nothing depends on the blocks of the closing snapshots any more.
@@ -82,14 +58,7 @@ impl Deletions {
         self.is_sweep_due || self.sweep.is_some()
     }
 
-    pub(super) fn step(&mut self, now: Instant, cx: &mut Borrowed<'_, '_>) -> Next {
-        if let Some((asked, Request::Executed(result))) = self.request
-            && (*self.answer_at.get_or_insert(now.plus(PUBLISH_TIMEOUT)) <= now
-                || result.ok().is_none_or(|version| version.is_known_to_connected(cx.clients)))
-        {
-            cx.clients.answer(asked, result.map(|_| ServerAnswer::DeleteSnapshot));
-            (self.request, self.answer_at) = (None, None);
-        }
+    pub(super) fn step(&mut self, cx: &Borrowed<'_, '_>) {
         if let Some(Closing::Answers(version)) = self.closing {
             mutant!(ClosedWithoutAnswers => let version = Version::default());
             if version.is_known_to_all(cx.clients) {
@@ -100,7 +69,6 @@ impl Deletions {
             mutant!(SweepBeforeAdds => self.closing = None);
             self.closing.take_if(|_| cx.requests.references.has_applied(commit, &cx.store.trees));
         }
-        self.answer_at.into()
     }
 
     /// Sweeps the next records.
@@ -137,29 +105,6 @@ impl Deletions {
 }
 
 impl Snapshots<'_> {
-    /// Handles a request to delete the snapshot with this era.
-    pub(in crate::server) fn on_delete(
-        &mut self,
-        asked: Asked,
-        era: u64,
-        clients: &mut Clients<'_>,
-    ) {
-        let found = self.all().map(|all| all.iter().find(|it| u64::from(it.era.0) == era));
-        let request =
-            found.and_then(|it| it.ok_or(ErrorCode::NotFound)).and_then(|it| match it.state {
-                _ if self.deletions.request.is_some() => Err(ErrorCode::Busy),
-                SnapshotState::Creating => Err(ErrorCode::Busy),
-                SnapshotState::Ready => Ok(Request::Due(it.era)),
-                SnapshotState::Closing | SnapshotState::Deleting => {
-                    Ok(Request::Executed(Ok(self.version)))
-                }
-            });
-        match request {
-            Ok(request) => self.deletions.request = Some((asked, request)),
-            Err(error) => clients.answer(asked, Err(error)),
-        }
-    }
-
     /// Whether a deletion may soon free blocks.
     pub(in crate::server) fn is_freeing(&self) -> bool {
         self.deletions.needs_sweep() || self.in_state(SnapshotState::Closing).next().is_some()

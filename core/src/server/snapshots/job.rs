@@ -5,8 +5,8 @@
 
 use super::creation::{Creation, Stage};
 use super::manifests::{ManifestCopy, remove_entry};
-use super::notices::PUBLISH_TIMEOUT;
-use super::{Borrowed, Snapshots};
+use super::notices::{PUBLISH_TIMEOUT, Version};
+use super::{Borrowed, Snapshots, requests};
 use crate::btree::Tree;
 use crate::error::{Corruption, Error, Stop};
 use crate::format::btree::TreeRoot;
@@ -39,6 +39,8 @@ enum Task {
     Copy,
     Finish,
     Close(Era),
+    /// Stores the end of a hold.
+    Hold(Era, u32),
     /// Makes a snapshot stop holding blocks.
     Release(Era),
     /// Moves its manifest to the tree `working`.
@@ -87,7 +89,11 @@ impl Snapshots<'_> {
             (Stage::Finishing, _) => Some(Task::Finish),
             _ => None,
         });
-        let requested = creating.or(self.deletions.requested().map(Task::Close));
+        let requested = creating.or(self.request.as_ref().and_then(|it| match it.stage {
+            requests::Stage::Closing(era) => Some(Task::Close(era)),
+            requests::Stage::Holding(era, until_s) => Some(Task::Hold(era, until_s)),
+            requests::Stage::Executed(_) => None,
+        }));
         requested.or_else(|| self.background_task(trees).filter(|_| self.job.retry_at.is_none()))
     }
 
@@ -138,6 +144,11 @@ impl Snapshots<'_> {
             Task::Close(era) => {
                 self.store(era, Some(Snapshot { state: Closing, ..known(era) }), cx)?;
             }
+            Task::Hold(era, until_s) => {
+                let mut new = known(era);
+                new.spec.hold_until_s = until_s;
+                self.store(era, Some(new), cx)?;
+            }
             Task::Release(era) => {
                 self.store(era, Some(Snapshot { state: Deleting, ..known(era) }), cx)?;
             }
@@ -175,7 +186,7 @@ impl Snapshots<'_> {
         mutant!(DeletionNotResumed => return Ok(()));
         match snapshot.state {
             Creating | Ready => {}
-            Closing => self.deletions.on_closed(Ok(self.version.advance())),
+            Closing => self.deletions.on_closed(self.version.advance()),
             Deleting => self.deletions.on_released(),
         }
         Ok(())
@@ -246,7 +257,12 @@ impl Snapshots<'_> {
             (Some(Task::Finish), Some(it)) => {
                 it.stage = Stage::Publishing(now.plus(PUBLISH_TIMEOUT), self.version.advance());
             }
-            (Some(Task::Close(_)), _) => self.deletions.on_closed(Ok(self.version.advance())),
+            (Some(Task::Close(_)), _) => {
+                self.deletions.on_closed(self.version.advance());
+                self.on_executed(Ok(self.version));
+            }
+            // The mounts need not know of it.
+            (Some(Task::Hold(..)), _) => self.on_executed(Ok(Version::default())),
             (Some(Task::Release(_)), _) => {
                 self.version.advance();
                 self.deletions.on_released();
@@ -264,7 +280,7 @@ impl Snapshots<'_> {
             (Some(Task::Record(_) | Task::Copy | Task::Finish), Some(creation)) => {
                 creation.stage = Stage::Ended(Err(error));
             }
-            (Some(Task::Close(_)), _) => self.deletions.on_closed(Err(error)),
+            (Some(Task::Close(_) | Task::Hold(..)), _) => self.on_executed(Err(error)),
             (Some(Task::Clear), _) if error != ErrorCode::NoSpace => self.job.clear_failures += 1,
             _ => {}
         }

@@ -129,7 +129,6 @@ pub(super) fn wait(options: &Options) -> Result<()> {
     until(options.timeout, volume, || {
         let Some(report) = state::read::<Report>(volume, STATUS)? else { return Ok(false) };
         let space = volume.space()?;
-        // Metadata is never released, so a watermark of 0 cannot be reached.
-        Ok(space.used < space.percent(report.high.max(10)))
+        Ok(space.used < space.wait_bytes(report.high))
     })
 }

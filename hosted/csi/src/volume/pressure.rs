@@ -6,6 +6,7 @@
 //!   not empty it.
 //! * Space that a removed claim has yet to return counts as free. The quota accounts show it, so
 //!   this also holds after a restart, and for the removals of another controller.
+//! * So does what snapshots cost. Otherwise each removal that they hold would cause another.
 //! * No entry is chosen that the others make unnecessary.
 
 use super::id::{DATA, EXPIRED, TOP, TRASH};
@@ -45,7 +46,7 @@ impl Pressure {
 
     /// Whether the free space is below the threshold. This is much cheaper than `measure`.
     pub(crate) fn is_low(&self, volume: &Mounted) -> Result<bool> {
-        let space = volume.calls()?.space().cannot("read the free space")?;
+        let space = space(volume)?;
         Ok(space.bytes_free < self.bytes_free_min(space))
     }
 
@@ -74,11 +75,19 @@ impl Pressure {
         }
         self.returning_since = returning;
         // In this order, space that returns meanwhile is counted twice, and is not missed.
-        let mut space = calls.space().cannot("read the free space")?;
+        let mut space = space(volume)?;
         space.bytes_free = space.bytes_free.saturating_add(bytes_returning);
         entries.sort_by_key(|(entry, _)| (entry.deleted_at().is_none(), entry.deleted_at()));
         Ok(Shortage { space, bytes_free_min: self.bytes_free_min(space), entries })
     }
+}
+
+/// The volume's space as it would be without snapshots.
+fn space(volume: &Mounted) -> Result<Space> {
+    let calls = volume.calls()?;
+    let held = calls.bytes_held().cannot("read the space of snapshots")?.unwrap_or(0);
+    let space = calls.space().cannot("read the free space")?;
+    Ok(Space { bytes_free: space.bytes_free.saturating_add(held), ..space })
 }
 
 fn bytes(usage: Usage) -> u64 {

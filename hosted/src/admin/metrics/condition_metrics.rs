@@ -47,6 +47,7 @@ impl Scrape<'_> {
         let retained = self.leader.and_then(|it| Retained::read(volume, &it.clients).ok());
         let mount = self.mount.map(|it| LocalMount { at: PathBuf::new(), health: it.health() });
         let client_infos = self.leader.map_or(Vec::new(), |it| it.client_infos.clone());
+        let stored = volume.admin_state();
         let observations = Observations {
             device: volume.device.name(),
             is_closed: volume.super_block.is_closed(),
@@ -58,7 +59,8 @@ impl Scrape<'_> {
             retained: &retained.unwrap_or_default(),
             mounts_here: mount.as_slice(),
             exports: &[],
-            bad_files: BadFiles::observe(self.device, volume),
+            bad_files: BadFiles::new(self.device, volume, stored.as_ref()),
+            stored: stored.unwrap_or_default(),
             mounts_missing: &fstab::missing(self.device, &volume.super_block),
             slowest_read: volume.device.slowest_read(),
             names: Names { client_infos, ..Names::default() },

@@ -1,70 +1,82 @@
-//! `outrider snapshot auto`: hourly and daily snapshots.
+//! `outrider snapshot auto`: its options, and what they do to the stored schedule.
+//!
+//! # Invariants
+//!
+//! * A change of the schedule names the version that it replaces, so no host undoes another's.
+//! * No user can stop the schedule by changing a directory.
 
+mod plan;
+mod retention;
+mod run;
+
+use super::create::{self, live_directory};
 use super::requests::Snapshots;
-use super::retention::{DAY_HOURS, expired};
-use super::{create, expire, show_time};
-use crate::admin::snapshots::{blocks_held_only_by, is_ready, now_s};
-use crate::cli::output;
+use crate::admin::snapshots::now_s;
+use crate::admin::snapshots::schedule::{DAY_HOURS, HOUR_S, MinFree, Rules, Schedule};
+use crate::cli::freeze::ANSWER_MARGIN;
 use crate::failure::{Failure, USAGE};
 use crate::volume::closed;
+use crate::volume::paths::Paths;
 use clap::Args;
-use outrider_core::format::snapshots::{SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState};
+use outrider_core::client::fs::ROOT;
+use outrider_core::format::Ino;
+use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, VIEWS_MAX};
+use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
+use outrider_hosted::duration;
 use outrider_hosted::sys::log;
-use std::time::UNIX_EPOCH;
-
-const PREFIX: &str = "auto-";
-const HOUR_S: i64 = 3600;
-/// The difference between the clocks of hosts that gives no warning.
-const SKEW_MAX_S: i64 = 300;
+use run::Run;
+use std::path::PathBuf;
 
 #[derive(Debug, Args)]
-pub(super) struct Schedule {
+#[group(skip)]
+pub(super) struct Options {
     /// Keep the snapshots of this many hours that have one. With 0, one is created each day.
-    #[arg(long, value_name = "COUNT", default_value = "24")]
-    hourly: u8,
-    /// Keep the first snapshot of this many days that have one.
-    #[arg(long, value_name = "COUNT", default_value = "14")]
-    daily: u8,
-    /// While less of the volume is free, create none, and delete the oldest if that helps.
-    #[arg(long, value_name = "PERCENT", default_value = "5%", value_parser = parse_percent)]
-    min_free: u8,
+    /// Default: 24.
+    #[arg(long, value_name = "COUNT", value_parser = |it: &str| parse_count(it, HOUR_S))]
+    hourly: Option<u8>,
+    /// Keep the first snapshot of this many days that have one. Default: 14.
+    #[arg(long, value_name = "COUNT")]
+    #[arg(value_parser = |it: &str| parse_count(it, DAY_HOURS * HOUR_S))]
+    daily: Option<u8>,
+    /// While less is free, create no snapshot, and delete the fewest that help. With 0, none is
+    /// deleted early. Default: 5%.
+    #[arg(long, value_name = "PERCENT|SIZE", value_parser = MinFree::parse)]
+    min_free: Option<MinFree>,
+    #[command(flatten)]
+    how: create::Options,
+    /// Remove this directory from the schedule.
+    #[arg(long, value_name = "DIR")]
+    no_at: Vec<PathBuf>,
+    /// Use the options only for this run.
+    #[arg(long)]
+    once: bool,
+    /// Only show what would be done.
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Only remove the schedule and its warnings, after the timers are disabled.
+    #[arg(long)]
+    #[arg(conflicts_with_all = ["hourly", "daily", "min_free", "at", "no_at", "private", "once"])]
+    off: bool,
 }
 
-fn parse_percent(text: &str) -> Result<u8, String> {
-    let percent = text.strip_suffix('%').unwrap_or(text).parse().ok().filter(|it| *it < 100);
-    percent.ok_or_else(|| "give a whole percentage from 0% to 99%".to_owned())
+/// Parses a count, or the time that so many periods take.
+fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
+    let time_s = duration::seconds(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
+    let periods = time_s.map(i64::from).filter(|it| it % period_s == 0).map(|it| it / period_s);
+    let count = periods.map_or(text.parse().ok(), |it| it.try_into().ok());
+    count.ok_or("give a count up to 255, or that many hours or days, as in 48h or 30d")
 }
 
-/// The name for an hour since 1970.
-fn name_of(hour: i64) -> SnapshotName {
-    let time = show_time(hour * HOUR_S)[.."YYYY-MM-DD-HH".len()].replace('T', "-");
-    SnapshotName::new(&format!("{PREFIX}{time}")).expect("a date is a valid name")
-}
-
-/// The inverse of [`name_of`].
-fn hour_of(name: SnapshotName) -> Option<i64> {
-    let (day, hour) = name.as_str().strip_prefix(PREFIX)?.rsplit_once('-')?;
-    let time = humantime::parse_rfc3339(&format!("{day}T{hour}:00:00Z")).ok()?;
-    let hour = time.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed() / HOUR_S;
-    (name_of(hour) == name).then_some(hour)
-}
-
-/// The automatic snapshots and their hours, oldest first.
-fn automatic(all: &[Snapshot]) -> (Vec<Snapshot>, Vec<i64>) {
-    all.iter()
-        .filter(|it| is_ready(it))
-        .filter_map(|it| Some((*it, hour_of(it.spec.name)?)))
-        .unzip()
-}
-
-impl Schedule {
-    pub(super) fn run(
-        &self,
-        snapshots: &mut Snapshots,
-        how: &create::Options,
-    ) -> Result<(), Failure> {
-        if !(1..SNAPSHOTS_MAX).contains(&(usize::from(self.hourly) + usize::from(self.daily))) {
+impl Options {
+    pub(super) fn run(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
+        let Rules { hourly, daily, min_free, .. } = self.rules(Rules::DEFAULT);
+        if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
+            return Err(Failure { status: USAGE, what });
+        }
+        let blocks = snapshots.served.volume.blocks();
+        if min_free.blocks(blocks) >= blocks.cast_signed() {
+            let what = format!("--min-free {min_free} is the whole volume; give less");
             return Err(Failure { status: USAGE, what });
         }
         if snapshots.served.volume.is_closed() {
@@ -72,70 +84,107 @@ impl Schedule {
             let notice = closed::notice(snapshots.served.reader.name());
             return Err(Failure::new(format!("no snapshot is created or deleted: {notice}")));
         }
-        let created =
-            self.make_room(snapshots).and_then(|()| self.create(snapshots, &how.scheduled()));
-        // This is due after a failure too, which may be for their number.
-        let (own, hours) = automatic(&snapshots.list()?);
-        let now = snapshots.median_time_s()? / HOUR_S;
-        let old: Vec<_> =
-            expired(&hours, now, self.hourly, self.daily).into_iter().map(|at| own[at]).collect();
-        created.and(expire(snapshots, &old, false))
-    }
-
-    fn create(&self, snapshots: &mut Snapshots, how: &create::Options) -> Result<(), Failure> {
-        let (now, period) = (now_s() / HOUR_S, if self.hourly == 0 { DAY_HOURS } else { 1 });
-        let (name, (_, hours)) = (name_of(now), automatic(&snapshots.list()?));
-        if let Some(newest) = hours.last().filter(|hour| **hour * HOUR_S > now_s() + SKEW_MAX_S) {
+        let (old, new) = self.change_schedule(snapshots)?;
+        if self.off {
+            return Ok(());
+        }
+        // A count that was only forgotten deletes nothing before the operator has seen the change.
+        let (before, mut rules) = (old.rules(), new.rules());
+        rules.hourly = self.hourly.unwrap_or(rules.hourly.max(before.hourly));
+        rules.daily = self.daily.unwrap_or(rules.daily.max(before.daily));
+        if rules != new.rules() && !self.once {
             log::warn(&format!(
-                "the newest snapshot, {}, is ahead of this host's time; check all hosts' clocks",
-                name_of(*newest).as_str()
+                "later runs keep fewer snapshots, since an omitted count returns to its default; \
+                 to prevent that, repeat the command with --hourly {} --daily {}",
+                rules.hourly, rules.daily
             ));
         }
-        if hours.iter().all(|hour| hour / period != now / period) && how.create(snapshots, name)? {
-            output::put(format!("created {}\n", name.as_str()).as_bytes())?;
-        }
-        Ok(())
+        Run::new(self, snapshots, rules, new.views())?.finish()
     }
 
-    /// Deletes the oldest automatic snapshots until enough is free, while they hold at least half
-    /// of what is missing. Otherwise any user could have them all deleted, by filling the volume.
-    fn make_room(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
-        use SnapshotState::{Closing, Deleting};
-        loop {
-            let (all, space) = (snapshots.list()?, snapshots.space()?);
-            let wanted = space.blocks / 100 * u64::from(self.min_free);
-            let (missing, (own, _)) = (wanted.saturating_sub(space.blocks_free), automatic(&all));
-            if missing == 0 {
-                return Ok(());
-            }
-            // The deletion that another host has begun may suffice.
-            if let Some(begun) = all.iter().find(|it| matches!(it.state, Closing | Deleting)) {
-                snapshots.delete(&[*begun], true)?;
-            } else if let Some(oldest) = own.first()
-                && blocks_held_only_by(&snapshots.volume()?, &all, &own)? >= missing.div_ceil(2)
-            {
-                expire(snapshots, &[*oldest], true)?;
-            } else {
-                return Err(Failure::new(format!(
-                    "less than {}% of {} is free, so no snapshot is created; delete files or other \
-                     snapshots, or lower --min-free",
-                    self.min_free,
-                    snapshots.served.reader.name()
-                )));
-            }
+    /// The rules that follow from these options and the stored ones.
+    fn rules(&self, stored: Rules) -> Rules {
+        let replaces = self.hourly.or(self.daily).is_some() || self.min_free.is_some();
+        let base = if replaces { Rules::DEFAULT } else { stored };
+        Rules {
+            hourly: self.hourly.unwrap_or(base.hourly),
+            daily: self.daily.unwrap_or(base.daily),
+            min_free: self.min_free.unwrap_or(base.min_free),
+            is_private: self.how.private || base.is_private || self.once && stored.is_private,
         }
+    }
+
+    /// Applies the options to the schedule. Returns it as it was, and as this run uses it.
+    fn change_schedule(&self, snapshots: &mut Snapshots) -> Result<(Schedule, Schedule), Failure> {
+        let (old, device) =
+            (Schedule::read(&snapshots.volume()?)?, snapshots.served.device.clone());
+        let mut added = self.how.views(snapshots, |failure| {
+            log::warn(&failure.what);
+            Ok(())
+        })?;
+        let removed = self.no_at.iter().map(|dir| live_directory(snapshots, dir));
+        let (mut removed, mut paths) =
+            (removed.collect::<Result<Vec<Ino>, _>>()?, Paths::new(&device));
+        added.retain(|dir| *dir != ROOT && !removed.contains(dir));
+        if old.views().len() + added.len() >= VIEWS_MAX {
+            let others = old.views().into_iter().filter(|dir| !added.contains(dir));
+            removed.extend(others.filter(|dir| paths.exists(*dir) == Some(false)));
+        }
+        let edit = |schedule: &mut Schedule| {
+            let mut views = Vec::new();
+            for dir in schedule.views().iter().chain(&added).filter(|it| !removed.contains(it)) {
+                views.extend((!views.contains(dir)).then_some(dir));
+            }
+            match self.off {
+                true => schedule.clear(),
+                false => schedule.replace(self.rules(schedule.rules()), &views, now_s()),
+            }
+        };
+        let mut new = old;
+        edit(&mut new);
+        if new != old && !self.once {
+            let verb = match self.dry_run {
+                true => "would change",
+                false if let Some(stored) = store(snapshots, edit)? => {
+                    new = stored;
+                    "changes"
+                }
+                false => "cannot be stored by a leader of version 0.4, so only this run changes it",
+            };
+            let [old, new] = [old, new].map(|it| it.show(&device));
+            log::notice(&format!("the schedule {verb} from {old} to {new}"));
+        }
+        if added.iter().any(|dir| !new.views().contains(dir)) {
+            let most = VIEWS_MAX - 1;
+            log::warn(&format!("too many directories: the first {most} are used; see --no-at"));
+        }
+        Ok((old, new))
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::{SnapshotName, hour_of, name_of};
-
-    #[test]
-    fn only_exact_names_are_automatic() {
-        assert_eq!((name_of(25).as_str(), hour_of(name_of(25))), ("auto-1970-01-02-01", Some(25)));
-        for name in ["auto-", "auto-1970-01-02-1", "auto-1970-02-30-01", "auto-1970-01-02-01-old"] {
-            assert_eq!(hour_of(SnapshotName::new(name).unwrap()), None, "{name}");
+/// Stores what `edit` makes of the schedule, and returns that; `None` if the leader is too old.
+fn store(
+    snapshots: &mut Snapshots,
+    edit: impl Fn(&mut Schedule),
+) -> Result<Option<Schedule>, Failure> {
+    let take = |answer: &ServerAnswer<'_>| match answer {
+        ServerAnswer::StoreSchedule(record) => Some(Schedule(**record)),
+        _ => None,
+    };
+    let mut stored = Schedule::read(&snapshots.volume()?)?;
+    loop {
+        let mut wanted = stored;
+        edit(&mut wanted);
+        if wanted != stored {
+            if !snapshots.has_new_leader()? {
+                return Ok(None);
+            }
+            let request = ClientRequest::StoreSchedule(&wanted.0);
+            let answer = snapshots.ask(|it| it.request_with_timeout(ANSWER_MARGIN, &request, take));
+            stored = answer?.map_err(|error| snapshots.rejected(error))?;
+        }
+        if stored.0 == (ScheduleRecord { version: stored.0.version, ..wanted.0 }) {
+            return Ok(Some(stored));
         }
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! * All attempts have one token, so a request whose answer was lost creates no second snapshot.
 
+use super::names::Named;
 use super::requests::Snapshots;
 use crate::admin::connection::Target;
 use crate::admin::snapshots::{kind_of, now_s};
@@ -42,25 +43,35 @@ pub(super) struct Options {
     /// a share. Up to 31 times.
     #[arg(long, value_name = "DIR")]
     at: Vec<PathBuf>,
-    /// Only the hosts' administrators may read it: no other user, container or NFS client.
+    /// Only the hosts' administrators may read it: no other user or container. A service that
+    /// reads as root for others needs a mount with -o snapdir=public.
     #[arg(long)]
-    private: bool,
+    pub(super) private: bool,
     /// The longest pause of the writers in each attempt: seconds, or a number with a unit.
     #[arg(long, value_name = "TIME", default_value = "2", value_parser = parse_timeout)]
     timeout: u32,
-    /// A directory that cannot show the snapshot is only reported.
-    #[arg(skip)]
-    skips_bad_views: bool,
 }
 
 impl Options {
-    /// The same for a schedule, which no user must be able to stop by changing a directory.
-    pub(super) fn scheduled(&self) -> Options {
-        Options { at: self.at.clone(), skips_bad_views: true, ..*self }
-    }
-
-    fn on_bad_view(&self, failure: Failure) -> Result<(), Failure> {
-        self.skips_bad_views.then(|| log::warn(&failure.what)).ok_or(failure)
+    /// `outrider snapshot create`.
+    pub(super) fn run(&self, mut named: Named) -> Result<(), Failure> {
+        let (mut snapshots, name) = named.open()?;
+        let views = self.views(&snapshots, Err)?;
+        if !self.create(&mut snapshots, name, &views, self.private)? {
+            return Err(Failure::new(format!(
+                "the snapshot {name:?} exists already; choose another name, or delete it"
+            )));
+        }
+        let (dir, views) = (named.path().clone(), named.path().join(DIRECTORY_NAME));
+        let is_elsewhere = move || dir.is_dir() && !views.join(name.as_str()).exists();
+        if self.at.is_empty() && with_timeout(LOOKUP_TIMEOUT, is_elsewhere).unwrap_or(false) {
+            let dir = named.path().display();
+            log::notice(&format!(
+                "the snapshot has the whole volume, and is in .snapshots of the volume's root; \
+                 --at {dir} shows one in that directory too"
+            ));
+        }
+        Ok(())
     }
 
     /// Creates a snapshot. Returns false if its name is taken.
@@ -68,9 +79,18 @@ impl Options {
         &self,
         snapshots: &mut Snapshots,
         name: SnapshotName,
+        views: &[Ino],
+        is_private: bool,
     ) -> Result<bool, Failure> {
         let _waiting = Waiting::on("all clients to commit their changes");
-        let record = CreateSnapshotRecord::new(&self.spec(snapshots, name)?, self.timeout * 1000);
+        let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
+        // The files of a closed volume may have the data of other users.
+        spec.is_private = is_private || snapshots.served.volume.is_closed();
+        let spec =
+            views.iter().copied().try_fold(spec, SnapshotSpec::with_view).ok_or_else(|| {
+                Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
+            })?;
+        let record = CreateSnapshotRecord::new(&spec, self.timeout * 1000);
         let request = ClientRequest::CreateSnapshot(&record);
         let timeout = Duration::from_secs(self.timeout.into()) + ANSWER_MARGIN;
         let take = |answer: &ServerAnswer<'_>| match answer {
@@ -97,19 +117,15 @@ impl Options {
         Err(Failure::new(format!("cannot create a snapshot of {volume}: {why}")))
     }
 
-    fn spec(&self, snapshots: &Snapshots, name: SnapshotName) -> Result<SnapshotSpec, Failure> {
-        let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
-        // The files of a closed volume may have the data of other users.
-        spec.is_private = self.private || snapshots.served.volume.is_closed();
+    /// The directories of `--at`. `on_bad` gets the failure of each that cannot show a snapshot.
+    pub(super) fn views(
+        &self,
+        snapshots: &Snapshots,
+        on_bad: fn(Failure) -> Result<(), Failure>,
+    ) -> Result<Vec<Ino>, Failure> {
+        let mut views = Vec::new();
         for dir in &self.at {
-            match live_directory(snapshots, dir) {
-                Ok(dir) => {
-                    spec = spec.with_view(dir).ok_or_else(|| {
-                        Failure::new(format!("too many directories; give up to {}", VIEWS_MAX - 1))
-                    })?;
-                }
-                Err(failure) => self.on_bad_view(failure)?,
-            }
+            live_directory(snapshots, dir).map(|it| views.push(it)).or_else(on_bad)?;
         }
         for dir in self.at.iter().chain(&snapshots.mounted) {
             let entry = dir.join(DIRECTORY_NAME);
@@ -117,10 +133,10 @@ impl Options {
                 format!("{} exists, and would hide the snapshot; rename it", entry.display());
             let is_taken = move || entry.symlink_metadata().is_ok_and(|it| is_live(&it));
             if with_timeout(LOOKUP_TIMEOUT, is_taken).unwrap_or(false) {
-                self.on_bad_view(Failure::new(what))?;
+                on_bad(Failure::new(what))?;
             }
         }
-        Ok(spec)
+        Ok(views)
     }
 }
 
@@ -129,8 +145,10 @@ fn is_live(file: &Metadata) -> bool {
 }
 
 /// The inode of a directory of this volume.
-fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, Failure> {
-    let found = dir.metadata().map_err(|error| system_error(dir, "access", &error))?;
+pub(super) fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, Failure> {
+    let path = dir.to_owned();
+    let found = with_timeout(LOOKUP_TIMEOUT, move || path.metadata()).flatten();
+    let found = found.map_err(|error| system_error(dir, "access", &error))?;
     let target = Target::find(dir).ok().filter(|_| found.is_dir() && is_live(&found));
     let volume = target.map(|it| DeviceReader::open(&it.device)?.volume()).transpose()?;
     if volume.is_some_and(|it| it.fsid() == snapshots.served.volume.fsid()) {

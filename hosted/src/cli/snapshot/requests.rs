@@ -1,17 +1,22 @@
 //! The requests about snapshots, which are repeated while the leader is busy or changes.
 
+use super::holds::Holds;
+use super::names;
 use crate::admin::connection::{AdminConnection, Target};
 use crate::admin::leader_status::client_infos;
 use crate::admin::retries::{Retries, Setback};
 use crate::admin::snapshots;
+use crate::cli::enable::enable;
 use crate::cli::freeze::{ANSWER_MARGIN, Served};
 use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
-use outrider_core::format::snapshots::Snapshot;
-use outrider_core::format::wire::ErrorCode;
-use outrider_core::format::wire::message::{ClientRequest, ServerAnswer, Statfs};
+use outrider_core::format::features::INCOMPAT_SNAPSHOT_HOLDS;
+use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_core::format::wire::message::{ClientRequest, SnapshotAction, SnapshotChange, Statfs};
+use outrider_core::format::wire::{ErrorCode, Kind};
 use outrider_hosted::platform::memory::ScratchRegion;
+use outrider_hosted::sys::log;
 use outrider_hosted::sys::waiting::Waiting;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -55,7 +60,7 @@ impl Snapshots {
             let why = match answer {
                 Ok(Err(ErrorCode::Busy)) => {
                     known = served.leader;
-                    "it is busy with another snapshot".to_owned()
+                    "it is frozen, or busy with another snapshot".to_owned()
                 }
                 Ok(answer) => return Ok(answer),
                 Err(Setback::Final(failure)) => return Err(failure),
@@ -85,6 +90,33 @@ impl Snapshots {
         self.ask(snapshots::list)?.map_err(|error| self.rejected(error))
     }
 
+    /// The snapshot of this name that is ready.
+    pub(super) fn find(&mut self, name: SnapshotName) -> Result<Snapshot, Failure> {
+        let ready = self.list()?.into_iter().filter(snapshots::is_ready);
+        names::find(&Vec::from_iter(ready), name)
+    }
+
+    /// Enables the feature `snapshot-holds`, or names the nodes that are too old for it.
+    pub(super) fn enable_holds(&mut self) -> Result<(), Failure> {
+        if self.served.volume.has_snapshot_holds() {
+            return Ok(());
+        }
+        let target = Target { device: self.served.device.clone(), mounted: self.mounted.clone() };
+        let found = self.served.volume.settings().features;
+        enable(&target, found, INCOMPAT_SNAPSHOT_HOLDS).map_err(|Failure { what, .. }| {
+            Failure::new(format!("no hold is placed while a node could ignore it: {what}"))
+        })?;
+        log::notice("enabled the feature snapshot-holds; version 0.4 now refuses this volume");
+        Ok(())
+    }
+
+    /// Whether the leader is newer than version 0.4.
+    pub(super) fn has_new_leader(&mut self) -> Result<bool, Failure> {
+        // The first answer tells what the leader supports.
+        let knows = self.ask(|it| it.space().map(|_| Ok(it.knows(Kind::StoreSchedule))))?;
+        knows.map_err(|error| self.rejected(error))
+    }
+
     /// A reader of the volume's trees.
     pub(super) fn volume(&self) -> Result<Volume, Failure> {
         let device = DeviceReader::open(&self.served.device)?;
@@ -107,18 +139,44 @@ impl Snapshots {
         Ok(median.map_or_else(snapshots::now_s, |ms| (ms / 1000).cast_signed()))
     }
 
-    /// Deletes these snapshots, unless they are gone. With `wait`, also awaits their space.
-    pub(super) fn delete(&mut self, old: &[Snapshot], wait: bool) -> Result<(), Failure> {
-        let _waiting = Waiting::on("the deletion; see outrider status");
-        let take = |it: &ServerAnswer<'_>| matches!(it, ServerAnswer::DeleteSnapshot).then_some(());
-        for snapshot in old {
-            let request = ClientRequest::DeleteSnapshot(snapshot.era.0.into());
-            match self.ask(|it| it.request_with_timeout(ANSWER_MARGIN, &request, take))? {
-                Ok(()) | Err(ErrorCode::NotFound) => {}
-                Err(error) => return Err(self.rejected(error)),
-            }
+    pub(super) fn change(
+        &mut self,
+        change: SnapshotChange,
+    ) -> Result<Result<(), ErrorCode>, Failure> {
+        let _waiting = Waiting::on("the change of the snapshot; see outrider status");
+        let deletes = matches!(change.action, SnapshotAction::Delete | SnapshotAction::ForceDelete);
+        self.ask(|connection| {
+            // The first answer tells what the leader supports.
+            connection.space()?;
+            let request = match connection.knows(Kind::ChangeSnapshot) {
+                true => ClientRequest::ChangeSnapshot(change),
+                false if deletes => ClientRequest::DeleteSnapshot(change.era.0.into()),
+                false => return Ok(Err(ErrorCode::BadFeature)),
+            };
+            connection.request_with_timeout(ANSWER_MARGIN, &request, |_| Some(()))
+        })
+    }
+
+    /// Deletes a snapshot, unless it is gone. Returns false if a hold or a mount prevents that.
+    pub(super) fn delete(
+        &mut self,
+        old: &Snapshot,
+        holds: &Holds,
+        force: bool,
+    ) -> Result<bool, Failure> {
+        let action = if force { SnapshotAction::ForceDelete } else { SnapshotAction::Delete };
+        match self.change(SnapshotChange { era: old.era, action, time_s: holds.now_s() })? {
+            Ok(()) | Err(ErrorCode::NotFound) => Ok(true),
+            Err(ErrorCode::InUse) => Ok(false),
+            Err(error) => Err(self.rejected(error)),
         }
-        while wait && self.list()?.iter().any(|left| old.iter().any(|it| it.era == left.era)) {
+    }
+
+    /// Waits until the space of these deleted snapshots is free.
+    pub(super) fn await_removal(&mut self, old: &[Snapshot]) -> Result<(), Failure> {
+        let _waiting = Waiting::on("the deletion; see outrider status");
+        let is_old = |left: &Snapshot| old.iter().any(|it| it.era == left.era);
+        while !old.is_empty() && self.list()?.iter().any(is_old) {
             std::thread::sleep(POLL_INTERVAL);
         }
         Ok(())

@@ -4,10 +4,12 @@ use super::{Observations, State, Verdict, evaluate};
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
+use crate::admin::snapshots::schedule::{Outcome, Rules, Schedule};
 use crate::health::bad_data::BadFiles;
 use crate::health::names::Names;
 use crate::health::servers::why_no_leader;
 use crate::volume::servers::{ServerSlot, SlotState};
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::quorum::{HostId, Slot};
@@ -98,6 +100,7 @@ fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
         mounts_here: &[],
         exports: &[],
         bad_files: BadFiles::default(),
+        stored: AdminState::default(),
         mounts_missing: &[],
         slowest_read: Duration::ZERO,
         names: Names { here: vec![HostId(HERE)], client_infos, ..Names::default() },
@@ -401,7 +404,7 @@ fn stored_scrub_is_overdue_under_a_new_leader() {
     let answer = scrubbed(0, 0);
     for (days, count) in [(44, 0), (45, 1)] {
         let mut seen = observe(Ok(&answer));
-        seen.bad_files.scrubbed_ms = NOON - days * 86_400_000;
+        seen.stored.scrubbed_ms = NOON - days * 86_400_000;
         assert_eq!(evaluate(&seen).findings.len(), count);
     }
 }
@@ -411,4 +414,25 @@ fn errors_that_may_be_in_snapshots_demand_no_repair() {
     let found = first(&Observations { has_snapshots: true, ..observe(Ok(&scrubbed(NOON, 2))) });
     assert_verdict(&found, State::Degraded, &["snapshot delete", "`outrider scrub /dev/sdb`"]);
     assert!(!found.1.contains("unmount"), "{}", found.1);
+}
+
+#[test]
+fn schedule_reports_missed_hours_failures_and_early_deletions() {
+    let (mut answer, now_s) = (scrubbed(NOON, 0), (NOON / 1000).cast_signed());
+    let mut found = |leading_ms, age_s: i64, edit: &dyn Fn(&mut Schedule)| {
+        answer.status.leading_ms = leading_ms;
+        let (mut schedule, mut seen) = (Schedule::default(), observe(Ok(&answer)));
+        schedule.replace(Rules::DEFAULT, &[], now_s - age_s);
+        edit(&mut schedule);
+        seen.stored.schedule = schedule.0;
+        let verdict = evaluate(&seen);
+        (verdict.state, verdict.findings.len())
+    };
+    let (quiet, advice, degraded) =
+        ((State::Healthy, 0), (State::Healthy, 1), (State::Degraded, 1));
+    assert_eq!([3600, 7200].map(|age_s| found(1 << 30, age_s, &|_| ())), [quiet, advice]);
+    assert_eq!([found(1000, 7200, &|_| ()), found(1 << 30, 7200, &Schedule::clear)], [quiet; 2]);
+    assert_eq!(found(1 << 30, 7200, &|it| it.note_outcome(Outcome::NoSpace, now_s)), degraded);
+    let early = [86_399, 86_400].map(|age_s| found(0, 0, &|it| it.note_early(&[9], now_s - age_s)));
+    assert_eq!(early, [degraded, quiet]);
 }

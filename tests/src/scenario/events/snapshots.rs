@@ -1,4 +1,4 @@
-//! An operator that creates and deletes snapshots at random, beside a scenario's other workloads.
+//! An operator that creates, holds and deletes snapshots at random, beside other workloads.
 //!
 //! It deletes them all in the end, and the world has not settled until they are gone.
 
@@ -10,9 +10,11 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::format::snapshots::{SnapshotName, SnapshotSpec, SnapshotState};
+use outrider_core::format::snapshots::{Snapshot, SnapshotName, SnapshotSpec, SnapshotState};
 use outrider_core::format::super_block::Super;
-use outrider_core::format::wire::message::{ClientRequest, CreateSnapshotRecord};
+use outrider_core::format::wire::message::{
+    ClientRequest, CreateSnapshotRecord, SnapshotAction, SnapshotChange,
+};
 use std::cell::Cell;
 use std::rc::Rc;
 use std::time::Duration;
@@ -82,6 +84,20 @@ impl Snapshotter {
         world.add_workload(Snapshotter { volume, duty: Rc::clone(&duty), operator: None, rng });
         duty
     }
+
+    /// A deletion, or with that feature perhaps a change of the hold.
+    fn change(&mut self, snapshot: &Snapshot) -> ClientRequest<'static> {
+        if !self.volume.has_snapshot_holds() {
+            return ClientRequest::DeleteSnapshot(snapshot.era.0.into());
+        }
+        let varies = self.duty.get() != Duty::DeleteAll && self.rng.one_in(3);
+        let (action, time_s) = match (snapshot.has_hold(1), varies) {
+            (false, true) => (SnapshotAction::Hold, 2),
+            (true, false) => (SnapshotAction::Release, 1),
+            (false, false) | (true, true) => (SnapshotAction::Delete, 1),
+        };
+        ClientRequest::ChangeSnapshot(SnapshotChange { era: snapshot.era, action, time_s })
+    }
 }
 
 impl Workload for Snapshotter {
@@ -91,6 +107,10 @@ impl Workload for Snapshotter {
         let image = world.disk().durable();
         let mut all = records(image, &amended(image, &self.volume));
         let is_empty = all.is_empty();
+        assert!(
+            all.iter().all(|it| it.state == SnapshotState::Ready || !it.has_hold(1)),
+            "{all:?}"
+        );
         all.retain(|it| it.state == SnapshotState::Ready);
         let (creates, deletes) = match self.duty.get() {
             Duty::Wait => (false, false),
@@ -109,7 +129,7 @@ impl Workload for Snapshotter {
             Some(creation(&spec(&name), self.rng.span(MILLI * 20, SECOND * 2)))
         } else {
             let chosen = self.rng.pick(&all).filter(|_| deletes);
-            chosen.map(|it| ClientRequest::DeleteSnapshot(it.era.0.into()))
+            chosen.map(|it| self.change(it))
         };
         if let Some(request) = request {
             world.with(operator, |at: &mut Operator, _| at.ask(request));

@@ -19,7 +19,8 @@ use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::BlockNo;
-use outrider_core::format::bad_data::{BadDataList, Fault, copies};
+use outrider_core::format::admin_block::{AdminState, copies};
+use outrider_core::format::bad_data::Fault;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::quorum::Slot;
 
@@ -40,12 +41,18 @@ impl Pair {
     }
 }
 
+/// The admin block that is durable.
+pub(super) fn admin_state(stage: &Cluster) -> AdminState {
+    let (mut state, image) = (AdminState::default(), stage.world.disk().durable());
+    for blkno in Slot::ALL.into_iter().flat_map(copies) {
+        state.keep_if_newer(image.block(blkno.0), &stage.volume.volume(), blkno);
+    }
+    state
+}
+
 /// Requires that the durable list has exactly the ranges that begin at these file blocks.
 fn lists(stage: &Cluster, fault: Fault, firsts: &[u64]) -> Result<(), Violation> {
-    let (mut list, image) = (BadDataList::default(), stage.world.disk().durable());
-    for blkno in Slot::ALL.into_iter().flat_map(copies) {
-        list.keep_if_newer(image.block(blkno.0), &stage.volume.volume(), blkno);
-    }
+    let list = admin_state(stage);
     let found = list.ranges.all().iter().map(|it| (it.fault, it.first.0));
     let is_right = found.eq(firsts.iter().map(|first| (fault, *first)));
     stage.require(&format!("{list:?} has {firsts:?}"), is_right)

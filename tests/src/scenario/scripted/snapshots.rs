@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod failures;
+pub mod holds;
 
 use super::Script;
 use super::calls::{File, begin, call, create_named, end, outcome, write};

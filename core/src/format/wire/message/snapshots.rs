@@ -4,7 +4,9 @@
 
 use super::super::{Malformed, exact, reserved};
 use super::content::{Bytes, Content, Emitter, Structure};
-use crate::format::snapshots::{Snapshot, SnapshotRecord, SnapshotSpec, SnapshotSpecRecord};
+use crate::format::snapshots::{
+    Era, ScheduleRecord, Snapshot, SnapshotRecord, SnapshotSpec, SnapshotSpecRecord,
+};
 use crate::record;
 use zerocopy::FromBytes;
 use zerocopy::little_endian::U32;
@@ -21,6 +23,75 @@ record! {
         reserved: [u8; 4],
         /// The snapshot.
         spec: SnapshotSpecRecord,
+    }
+
+    /// A change of a snapshot.
+    pub struct SnapshotChangeRecord [12] {
+        /// The snapshot.
+        era: U32,
+        /// Seconds since 1970: the end of a hold, and otherwise the sender's time.
+        time_s: U32,
+        /// 1: hold it at least until then; 2: release its hold; 3: delete it, unless it has a hold
+        /// at that time or is mounted; 4: delete it in any case.
+        action: u8,
+        /// Zero.
+        reserved: [u8; 3],
+    }
+}
+
+/// What a [`SnapshotChange`] does.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[repr(u8)]
+pub enum SnapshotAction {
+    /// Places a hold, or extends it.
+    Hold = 1,
+    /// Ends the hold.
+    Release = 2,
+    /// Deletes the snapshot, unless it has a hold or is mounted.
+    Delete = 3,
+    /// Deletes it in any case.
+    ForceDelete = 4,
+}
+
+/// A verified `SnapshotChangeRecord`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct SnapshotChange {
+    /// The snapshot.
+    pub era: Era,
+    /// What is done to it.
+    pub action: SnapshotAction,
+    /// The end of a hold, and otherwise the present time: the leader has no wall clock.
+    pub time_s: u32,
+}
+
+impl Content<'_> for SnapshotChange {
+    const BYTES: Bytes = Bytes::of::<SnapshotChangeRecord>();
+    const RECORDS: &'static [Structure] = &[Structure::of::<SnapshotChangeRecord>()];
+
+    fn parse(payload: &[u8]) -> Result<SnapshotChange, Malformed> {
+        use SnapshotAction::{Delete, ForceDelete, Hold, Release};
+        let record: &SnapshotChangeRecord = exact(payload)?;
+        reserved(&record.reserved)?;
+        let mut actions = [Hold, Release, Delete, ForceDelete].into_iter();
+        let action = actions.find(|it| *it as u8 == record.action).ok_or(Malformed::Value)?;
+        Ok(SnapshotChange { era: Era(record.era.get()), action, time_s: record.time_s.get() })
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        let (era, time_s) = (self.era.0.into(), self.time_s.into());
+        to.put(&SnapshotChangeRecord { era, time_s, action: self.action as u8, reserved: [0; 3] });
+    }
+}
+
+impl<'p> Content<'p> for &'p ScheduleRecord {
+    const BYTES: Bytes = Bytes::of::<ScheduleRecord>();
+
+    fn parse(payload: &'p [u8]) -> Result<&'p ScheduleRecord, Malformed> {
+        exact(payload)
+    }
+
+    fn emit(&self, to: &mut Emitter<'_>) {
+        to.put(*self);
     }
 }
 

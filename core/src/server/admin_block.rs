@@ -1,4 +1,4 @@
-//! The leader's changes of the [list of bad data](crate::format::bad_data), one at a time.
+//! The leader's changes of the [admin block](crate::format::admin_block), one at a time.
 //!
 //! ```text
 //!   Load (once in a term) --> Probe (an unreadable range) --> Write, Flush (each copy) --> Answer
@@ -8,7 +8,7 @@
 //!
 //! * A range is listed as unreadable only after the leader's own probe. So neither an outage nor
 //!   one host's failing path lists a file.
-//! * A request succeeds only once the list is durable, and while the leader may act. So the next
+//! * A request succeeds only once the block is durable, and while the leader may act. So the next
 //!   leader loads it.
 //! * The second copy is written after the flush of the first, so a crash tears at most one.
 //! * A failed flush ends the term: it may have reported the loss of a commit's write.
@@ -19,10 +19,12 @@ use super::config::ServerConfig;
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::Term;
-use crate::format::bad_data::{BadDataList, BadRange, Fault, copies};
+use crate::format::admin_block::{AdminState, copies};
+use crate::format::bad_data::{BadRange, Fault};
 use crate::format::key::FileBlock;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::quorum::Slot;
+use crate::format::snapshots::ScheduleRecord;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ServerAnswer;
 use crate::mutant;
@@ -34,22 +36,29 @@ const QUEUED_MAX: usize = 8;
 /// The blocks of a range that are probed, which is more than one transfer has.
 const PROBED_MAX: u32 = 512;
 
-/// What a request does to the list.
+/// What a request does to the block.
+#[expect(clippy::large_enum_variant, reason = "the core allocates nothing")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Change {
     Record(BadRange),
     Forget(BadRange),
     /// A scrub has finished at this time.
     Scrub(u64),
+    /// Replaces the schedule, if that has the same version.
+    Schedule(ScheduleRecord),
+    /// The leader's own request: loads `deleted_s`, and stores it if it has risen.
+    DeletionTime,
 }
 
 impl Change {
-    fn answer(self, result: Result<(), ErrorCode>) -> Result<ServerAnswer<'static>, ErrorCode> {
+    fn answer(self, result: Result<&AdminState, ErrorCode>) -> Result<ServerAnswer<'_>, ErrorCode> {
         match self {
-            Change::Record(_) => result.map(|()| ServerAnswer::RecordBadData),
-            Change::Forget(_) => result.map(|()| ServerAnswer::ForgetBadData),
+            Change::Record(_) => result.map(|_| ServerAnswer::RecordBadData),
+            Change::Forget(_) => result.map(|_| ServerAnswer::ForgetBadData),
             // That request cannot fail. The leader also keeps the time in memory.
             Change::Scrub(_) => Ok(ServerAnswer::ScrubFinished),
+            Change::Schedule(_) => result.map(|it| ServerAnswer::StoreSchedule(&it.schedule)),
+            Change::DeletionTime => unreachable!("no client requests it"),
         }
     }
 }
@@ -76,31 +85,37 @@ enum Step {
     Answer(Result<(), ErrorCode>),
 }
 
-/// The list, and the requests that change it.
-pub(super) struct BadData<'m> {
-    queue: Deque<(Asked, Change), QUEUED_MAX>,
+/// The admin block, and the requests that change it.
+pub(super) struct AdminBlockWriter<'m> {
+    queue: Deque<(Option<Asked>, Change), QUEUED_MAX>,
     step: Step,
-    list: &'m mut [BadDataList],
+    state: &'m mut [AdminState],
     is_loaded: bool,
-    /// This leader has flushed the list as it is. What it has only read may not be durable.
+    /// This leader has flushed the state as it is. What it has only read may not be durable.
     is_durable: bool,
+    /// The time of the last deletion of a snapshot that this leader has begun.
+    deleted_s: u32,
+    /// Its value at the last [`Change::DeletionTime`].
+    queued_s: Option<u32>,
     probe: Probe<'m>,
     block: Option<&'m mut Block>,
     /// The step whose I/O is in flight.
     in_flight: Option<Step>,
 }
 
-impl<'m> BadData<'m> {
+impl<'m> AdminBlockWriter<'m> {
     pub(super) fn carve(
         arena: &mut Arena<'m>,
         config: &ServerConfig,
-    ) -> Result<BadData<'m>, ArenaFull> {
-        Ok(BadData {
+    ) -> Result<AdminBlockWriter<'m>, ArenaFull> {
+        Ok(AdminBlockWriter {
             queue: Deque::new(),
             step: Step::Begin,
-            list: arena.slice(1, |_| BadDataList::default())?,
+            state: arena.slice(1, |_| AdminState::default())?,
             is_loaded: false,
             is_durable: false,
+            deleted_s: 0,
+            queued_s: None,
             probe: Probe::carve(arena, config.volume.volume(), config.slot.blkno(QUORUM_BLKNO))?,
             block: arena.one(Block::ZERO)?,
             in_flight: None,
@@ -112,6 +127,25 @@ impl<'m> BadData<'m> {
         self.queue.clear();
         self.probe.cancel();
         (self.step, self.is_loaded, self.is_durable) = (Step::Begin, false, false);
+        (self.deleted_s, self.queued_s) = (0, None);
+    }
+
+    /// Called in each step on a volume that has had a snapshot, with the time of this leader's last
+    /// deletion or 0.
+    pub(super) fn note_deletion(&mut self, time_s: u32, is_frozen: bool) {
+        self.deleted_s = time_s;
+        if self.queued_s < Some(time_s)
+            && !is_frozen
+            && self.queue.push_back((None, Change::DeletionTime)).is_ok()
+        {
+            self.queued_s = Some(time_s);
+        }
+    }
+
+    /// The stored time of the last deletion of a snapshot, as far as the block is readable.
+    pub(super) fn deleted_s(&self) -> Result<u32, ErrorCode> {
+        let is_loading = !self.is_loaded && self.queue.iter().any(|(asked, _)| asked.is_none());
+        if is_loading { Err(ErrorCode::Busy) } else { Ok(self.state[0].deleted_s) }
     }
 
     /// Queues a request, or refuses it.
@@ -126,7 +160,7 @@ impl<'m> BadData<'m> {
             && range.blkno.0 + u64::from(range.blocks) > volume_blocks
         {
             clients.answer(asked, Err(ErrorCode::Invalid));
-        } else if self.queue.push_back((asked, change)).is_err() {
+        } else if self.queue.push_back((Some(asked), change)).is_err() {
             clients.answer(asked, change.answer(Err(ErrorCode::Busy)));
         }
     }
@@ -136,7 +170,14 @@ impl<'m> BadData<'m> {
         while let Some(&(asked, change)) = self.queue.front() {
             self.step = match (self.step, self.probe.result()) {
                 (Step::Answer(result), _) => {
-                    clients.answer(asked, change.answer(result));
+                    match asked {
+                        Some(asked) => {
+                            clients.answer(asked, change.answer(result.map(|()| &self.state[0])));
+                        }
+                        None if is_frozen => self.queued_s = None,
+                        // After an error, the next change stores the time.
+                        None => {}
+                    }
                     self.queue.pop_front();
                     Step::Begin
                 }
@@ -161,7 +202,7 @@ impl<'m> BadData<'m> {
     fn begin(&mut self, term: Term, change: Change) -> Step {
         mutant!(BadDataListNotLoaded => self.is_loaded = true);
         if !self.is_loaded {
-            self.list[0] = BadDataList::default();
+            self.state[0] = AdminState::default();
             return Step::Load { slot: 0, copy: 0, has_other: false };
         }
         mutant!(UnreadableDataUnconfirmed => return self.apply(term, change));
@@ -176,7 +217,7 @@ impl<'m> BadData<'m> {
         let listed = |skip: u32| {
             let (first, blkno) =
                 (FileBlock(range.first.0 + u64::from(skip)), range.blkno.plus(skip.into()));
-            self.list[0].ranges.all().iter().copied().find(|it| {
+            self.state[0].ranges.all().iter().copied().find(|it| {
                 (it.ino, it.fault) == (range.ino, range.fault) && it.is_mapped_by(first, blkno, 1)
             })
         };
@@ -192,16 +233,20 @@ impl<'m> BadData<'m> {
     }
 
     fn apply(&mut self, term: Term, change: Change) -> Step {
-        let list = &mut self.list[0];
+        let state = &mut self.state[0];
         self.is_durable &= !match change {
-            Change::Record(range) => list.ranges.insert(range),
-            Change::Forget(range) => list.ranges.remove(&range),
-            Change::Scrub(ms) => core::mem::replace(&mut list.scrubbed_ms, ms) != ms,
+            Change::Record(range) => state.ranges.insert(range),
+            Change::Forget(range) => state.ranges.remove(&range),
+            Change::Scrub(ms) => core::mem::replace(&mut state.scrubbed_ms, ms) != ms,
+            Change::Schedule(new) => state.schedule.replace(&new),
+            Change::DeletionTime if self.deleted_s == 0 => return Step::Answer(Ok(())),
+            Change::DeletionTime => self.deleted_s > state.deleted_s,
         };
         if self.is_durable {
             return Step::Answer(Ok(()));
         }
-        list.advance(term);
+        state.deleted_s = state.deleted_s.max(self.deleted_s);
+        state.advance(term);
         Step::Write { copy: 0, has_other: false }
     }
 
@@ -216,7 +261,7 @@ impl<'m> BadData<'m> {
             }
             Step::Write { copy, .. } => {
                 let (blkno, block) = (copies(config.slot)[copy], self.block.take()?);
-                self.list[0].seal(block, &config.volume.volume(), blkno);
+                self.state[0].seal(block, &config.volume.volume(), blkno);
                 BlockOp::Write(blkno, block)
             }
             Step::Flush { .. } => BlockOp::Flush,
@@ -238,7 +283,7 @@ impl<'m> BadData<'m> {
         }
         if let BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) = done.op {
             if matches!(step, Step::Load { .. }) && result.is_ok() {
-                self.list[0].keep_if_newer(block, &config.volume.volume(), blkno);
+                self.state[0].keep_if_newer(block, &config.volume.volume(), blkno);
             }
             self.block = Some(block);
         }

@@ -14,8 +14,8 @@
 //! * A snapshot that is in the future for most hosts displaces none that is in their past. Their
 //!   clocks can only keep more.
 
-/// The hours of a day.
-pub(super) const DAY_HOURS: i64 = 24;
+use crate::admin::snapshots::schedule::DAY_HOURS;
+
 /// The hours between the runs of a schedule that skips hours, but no day.
 const GAP_HOURS: std::ops::Range<i64> = 2..2 * DAY_HOURS;
 
@@ -27,6 +27,19 @@ pub(super) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usi
     let mut expired = displaced(hours, hourly, daily);
     expired.retain(|at| hours[*at] > now || due.contains(&hours[*at]));
     expired
+}
+
+/// Whether the one at this position is the first of its day.
+pub(super) fn is_daily(hours: &[i64], at: usize) -> bool {
+    let earlier = hours[at] - hours[at] % DAY_HOURS..hours[at];
+    !hours[..at].iter().rev().any(|older| earlier.contains(older))
+}
+
+/// The positions of those that exceed the counts, whatever their hours say of the elapsed time.
+pub(super) fn surplus(hours: &[i64], hourly: u8, daily: u8) -> impl Iterator<Item = usize> {
+    let days = (0..hours.len()).rev().filter(|at| is_daily(hours, *at));
+    let days = Vec::from_iter(days.take(daily.into()));
+    (0..hours.len().saturating_sub(hourly.into())).filter(move |at| !days.contains(at))
 }
 
 /// The positions of those that the later ones displace.
@@ -66,7 +79,7 @@ fn kept_days(hours: &[i64], mut left: u8, now: i64) -> Vec<usize> {
     let (mut kept, mut later) = (Vec::new(), Vec::new());
     for (at, hour) in hours.iter().enumerate().rev() {
         let midnight = hour - hour % DAY_HOURS;
-        if hours[..at].iter().any(|older| (midnight..*hour).contains(older)) {
+        if !is_daily(hours, at) {
             continue;
         }
         if later.iter().any(|next| (midnight..=*hour).contains(&(next - DAY_HOURS))) {

@@ -1,0 +1,227 @@
+//! The schedule of the automatic snapshots that a volume stores, and the results of its runs.
+
+use super::show_time;
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::paths::Paths;
+use crate::volume::reader::Volume;
+use outrider_api::plural::plural;
+use outrider_core::format::snapshots::{ScheduleRecord, SnapshotName};
+use outrider_core::format::{BLOCK_BYTES, Ino};
+use outrider_hosted::sys::escape::plain;
+use serde_json::{Value, json};
+use std::fmt;
+use std::path::Path;
+use std::time::UNIX_EPOCH;
+
+pub(crate) const HOUR_S: i64 = 3600;
+pub(crate) const DAY_HOURS: i64 = 24;
+const PREFIX: &str = "auto-";
+const PPM_PER_PERCENT: f64 = 10_000.0;
+
+/// The name for an hour since 1970.
+pub(crate) fn name_of(hour: i64) -> SnapshotName {
+    let time = show_time(hour * HOUR_S)[.."YYYY-MM-DD-HH".len()].replace('T', "-");
+    SnapshotName::new(&format!("{PREFIX}{time}")).expect("a date is a valid name")
+}
+
+/// The inverse of [`name_of`].
+pub(crate) fn hour_of(name: SnapshotName) -> Option<i64> {
+    let (day, hour) = name.as_str().strip_prefix(PREFIX)?.rsplit_once('-')?;
+    let time = humantime::parse_rfc3339(&format!("{day}T{hour}:00:00Z")).ok()?;
+    let hour = time.duration_since(UNIX_EPOCH).ok()?.as_secs().cast_signed() / HOUR_S;
+    (name_of(hour) == name).then_some(hour)
+}
+
+/// The space that is to stay free.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum MinFree {
+    /// Millionths of the volume.
+    Share(u32),
+    Bytes(u64),
+}
+
+impl MinFree {
+    /// A number without a suffix is a percentage.
+    pub(crate) fn parse(text: &str) -> Result<MinFree, String> {
+        if text.ends_with(char::is_alphabetic) {
+            return size::parse(text).map(MinFree::Bytes);
+        }
+        let percent = text.strip_suffix('%').unwrap_or(text).parse::<f64>().ok();
+        let percent = percent.filter(|it| *it == 0.0 || (0.0001..=99.0).contains(it));
+        let share = percent.map(|it| MinFree::Share((it * PPM_PER_PERCENT).round() as u32));
+        share.ok_or_else(|| "give a percentage from 0% to 99%, or a size such as 10G".to_owned())
+    }
+
+    /// The same in blocks, on a volume of this many.
+    pub(crate) fn blocks(self, volume_blocks: u64) -> i64 {
+        match self {
+            MinFree::Share(ppm) => {
+                (u128::from(volume_blocks) * u128::from(ppm)).div_ceil(1_000_000) as i64
+            }
+            MinFree::Bytes(bytes) => bytes.div_ceil(BLOCK_BYTES as u64).cast_signed(),
+        }
+    }
+}
+
+impl fmt::Display for MinFree {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match *self {
+            MinFree::Share(ppm) => write!(f, "{}%", f64::from(ppm) / PPM_PER_PERCENT),
+            MinFree::Bytes(bytes) => f.write_str(&size::show(bytes).replace(' ', "")),
+        }
+    }
+}
+
+/// The options that are replaced together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Rules {
+    pub(crate) hourly: u8,
+    pub(crate) daily: u8,
+    pub(crate) min_free: MinFree,
+    pub(crate) is_private: bool,
+}
+
+impl Rules {
+    pub(crate) const DEFAULT: Rules =
+        Rules { hourly: 24, daily: 14, min_free: MinFree::Share(50_000), is_private: false };
+
+    /// The hours in which one snapshot is created.
+    pub(crate) fn period_hours(self) -> i64 {
+        if self.hourly == 0 { DAY_HOURS } else { 1 }
+    }
+}
+
+/// Whether a run has left its hour with a snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    Success = 0,
+    NoSpace = 1,
+    Failure = 2,
+}
+
+/// A volume's schedule, or the lack of one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Schedule(pub(crate) ScheduleRecord);
+
+impl Schedule {
+    pub(crate) fn read(volume: &Volume) -> Result<Schedule, Failure> {
+        Ok(Schedule(volume.admin_state()?.schedule))
+    }
+
+    pub(crate) fn is_set(&self) -> bool {
+        self.0.since_s != 0
+    }
+
+    /// The stored rules, or else the defaults.
+    pub(crate) fn rules(&self) -> Rules {
+        let ScheduleRecord { hourly, daily, private, min_free_bytes, min_free_ppm, .. } = self.0;
+        let min_free = match min_free_bytes.get() {
+            0 => MinFree::Share(min_free_ppm.get()),
+            bytes => MinFree::Bytes(bytes),
+        };
+        let stored = Rules { hourly, daily, min_free, is_private: private != 0 };
+        if self.is_set() { stored } else { Rules::DEFAULT }
+    }
+
+    /// The directories other than the root that show the snapshots.
+    pub(crate) fn views(&self) -> Vec<Ino> {
+        self.0.views.into_iter().filter(|dir| *dir != 0).map(Ino::from).collect()
+    }
+
+    /// Takes these rules, and as many of these directories as fit.
+    pub(crate) fn replace(&mut self, rules: Rules, views: &[Ino], now_s: i64) {
+        if !self.is_set() {
+            self.0.since_s = now_s.max(1).into();
+        }
+        let record = &mut self.0;
+        (record.hourly, record.daily) = (rules.hourly, rules.daily);
+        record.private = rules.is_private.into();
+        (record.min_free_ppm, record.min_free_bytes) = match rules.min_free {
+            MinFree::Share(ppm) => (ppm.into(), 0.into()),
+            MinFree::Bytes(bytes) => (0.into(), bytes.into()),
+        };
+        record.views = std::array::from_fn(|at| views.get(at).map_or(0, |dir| dir.0).into());
+    }
+
+    /// Removes the schedule and its results.
+    pub(crate) fn clear(&mut self) {
+        self.0 = ScheduleRecord { version: self.0.version, ..ScheduleRecord::default() };
+    }
+
+    pub(crate) fn note_outcome(&mut self, outcome: Outcome, now_s: i64) {
+        match outcome {
+            Outcome::Success => self.0.failed_s = 0.into(),
+            _ if self.0.failure == 0 => self.0.failed_s = now_s.into(),
+            Outcome::NoSpace | Outcome::Failure => {}
+        }
+        self.0.failure = outcome as u8;
+    }
+
+    /// Notes that the snapshots of these hours are deleted for space.
+    pub(crate) fn note_early(&mut self, hours: &[i64], now_s: i64) {
+        if self.early_deletions(now_s).is_none() {
+            (self.0.early_count, self.0.early_hours) = Default::default();
+        }
+        let (known, record) = (self.0.early_hours, &mut self.0);
+        // Another host may have noted them.
+        for hour in hours.iter().map(|it| (*it as u32).into()).filter(|it| !known.contains(it)) {
+            record.early_hours.rotate_right(1);
+            record.early_hours[0] = hour;
+            record.early_count = record.early_count.get().saturating_add(1).into();
+        }
+        record.early_s = now_s.into();
+    }
+
+    /// The deletions for space in words, if the last was within a day.
+    pub(crate) fn early_deletions(&self, now_s: i64) -> Option<String> {
+        let (count, last_s) = (self.0.early_count.get(), self.0.early_s.get());
+        let hours = self.0.early_hours.into_iter().rev().filter(|it| *it != 0);
+        let names = Vec::from_iter(hours.map(|it| name_of(it.get().into()).as_str().to_owned()));
+        let more = if names.len() < count as usize { "..., " } else { "" };
+        (count > 0 && now_s.abs_diff(last_s) < (DAY_HOURS * HOUR_S).cast_unsigned()).then(|| {
+            let (count, last) = (plural(count, "snapshot"), show_time(last_s));
+            format!("{count} ({more}{}), last at {last}", names.join(", "))
+        })
+    }
+
+    /// The schedule as options, with paths from the volume's root.
+    pub(crate) fn show(&self, device: &Path) -> String {
+        if !self.is_set() {
+            return "none".to_owned();
+        }
+        let Rules { hourly, daily, min_free, is_private } = self.rules();
+        let mut text = format!("--hourly {hourly} --daily {daily} --min-free {min_free}");
+        text.extend(is_private.then_some(" --private"));
+        let mut paths = Paths::new(device);
+        for dir in self.views() {
+            let path = paths.of(dir).map_or_else(|| format!("(inode {})", dir.0), plain);
+            text.extend([" --at ", &path]);
+        }
+        text
+    }
+
+    pub(crate) fn value(&self) -> Value {
+        let Rules { hourly, daily, min_free, is_private } = self.rules();
+        json!({
+            "hourly": hourly,
+            "daily": daily,
+            "min_free": min_free.to_string(),
+            "private": is_private,
+            "views": Vec::from_iter(self.views().iter().map(|dir| dir.0)),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{SnapshotName, hour_of, name_of};
+
+    #[test]
+    fn only_exact_names_are_automatic() {
+        assert_eq!((name_of(25).as_str(), hour_of(name_of(25))), ("auto-1970-01-02-01", Some(25)));
+        for name in ["auto-", "auto-1970-01-02-1", "auto-1970-02-30-01", "auto-1970-01-02-01-old"] {
+            assert_eq!(hour_of(SnapshotName::new(name).unwrap()), None, "{name}");
+        }
+    }
+}

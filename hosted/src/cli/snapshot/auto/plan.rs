@@ -1,0 +1,172 @@
+//! The decisions of `auto`, as functions of what it has measured. Sizes are in blocks.
+//!
+//! # Invariants
+//!
+//! * Only automatic snapshots that are not `protected` are deleted.
+//! * An early deletion reaches its goal, which it would miss without any one of its snapshots.
+//! * The newest daily snapshot is deleted early only if that ends a writer's ENOSPC or wait.
+//! * No snapshot is created whose reserve would cause an early deletion.
+
+use super::retention::{expired, is_daily, surplus};
+use crate::admin::snapshots::schedule::Rules;
+use crate::admin::snapshots::space::{Costs, FULL_BLOCKS};
+use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX};
+
+/// From this many snapshots on, gaps no longer keep more than the rules ask for. The rest of the
+/// limit is for snapshots with other names.
+const COUNT_HIGH: usize = SNAPSHOTS_MAX - 16;
+const FULL: i64 = FULL_BLOCKS.cast_signed();
+
+/// Why snapshots are deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    Expired,
+    MinFree,
+    Full,
+    /// `archive wait` waits for their space.
+    Archiver,
+}
+
+/// What a run does next, before it deletes the expired snapshots.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Step {
+    Delete(Vec<Era>, Reason),
+    Create,
+    /// Space is missing, and no deletion helps.
+    GiveUp,
+    Done,
+}
+
+/// A volume at one moment.
+#[derive(Debug, Clone)]
+pub(super) struct Plan {
+    pub(super) rules: Rules,
+    /// The hour on this host.
+    pub(super) hour: i64,
+    /// The hour on most hosts.
+    pub(super) common_hour: i64,
+    /// The automatic snapshots and their hours, oldest first.
+    pub(super) own: Vec<(Era, i64)>,
+    /// The number of the other snapshots.
+    pub(super) others: usize,
+    /// Those that have a hold or are mounted.
+    pub(super) protected: Vec<Era>,
+    pub(super) costs: Costs,
+    /// Negative while the volume's reserves are in use.
+    pub(super) free: i64,
+    pub(super) min_free: i64,
+    /// The reserve of a snapshot that is created now.
+    pub(super) next_reserve: i64,
+    /// The size of the reserve for overwrites.
+    pub(super) overwrites: i64,
+    /// The free space that `archive wait` waits for, while an archiver runs.
+    pub(super) archiver_free: Option<i64>,
+}
+
+impl Plan {
+    /// Whether this hour, or this day, still needs its snapshot.
+    pub(super) fn is_due(&self) -> bool {
+        let period = self.rules.period_hours();
+        self.own.iter().all(|(_, hour)| hour / period != self.hour / period)
+    }
+
+    /// The free space after the creation that is due.
+    fn free_after(&self) -> i64 {
+        let growth = if self.is_due() { self.next_reserve - self.costs.reserve() } else { 0 };
+        self.free - growth.max(0)
+    }
+
+    /// Whether space is missing. Only then does a step depend on the held blocks.
+    pub(super) fn is_short(&self) -> bool {
+        let wanted = self.min_free.max(FULL).max(self.archiver_free.unwrap_or(0));
+        self.min_free > 0 && self.free_after() < wanted
+    }
+
+    pub(super) fn next(&self) -> Step {
+        let usual = if self.is_due() { Step::Create } else { Step::Done };
+        if !self.is_short() && self.own.len() + self.others < COUNT_HIGH {
+            return usual;
+        }
+        if let old @ [_, ..] = &self.expired()[..] {
+            return Step::Delete(old.to_vec(), Reason::Expired);
+        }
+        if !self.is_short() {
+            return usual;
+        }
+        let after = self.free_after();
+        // Above its watermark the archiver releases files, which a snapshot does not prevent.
+        let delays_writers = self.archiver_free.is_some_and(|it| after < it && it <= self.free);
+        let is_enough = after >= self.min_free.max(FULL) && !delays_writers;
+        self.early().unwrap_or(if is_enough { usual } else { Step::GiveUp })
+    }
+
+    /// The snapshots that the rules no longer keep.
+    pub(super) fn expired(&self) -> Vec<Era> {
+        let (hours, Rules { hourly, daily, .. }) = (self.hours(), self.rules);
+        let mut old = self.deletable(expired(&hours, self.common_hour, hourly, daily));
+        if old.is_empty()
+            && let Some(more) = (hours.len() + self.others).checked_sub(COUNT_HIGH)
+        {
+            old = self.deletable(surplus(&hours, hourly, daily));
+            old.truncate(more + 1);
+        }
+        old
+    }
+
+    /// The deletion that the lack of space justifies.
+    fn early(&self) -> Option<Step> {
+        let hours = self.hours();
+        let (mut daily, hourly): (Vec<_>, _) =
+            (0..hours.len()).partition(|at| is_daily(&hours, *at));
+        // A snapshot from a wrong clock must not take the place of the newest daily one.
+        let newest = daily.iter().rposition(|at| hours[*at] <= self.common_hour).unwrap_or(0);
+        let newest = daily.split_off(newest);
+        let classes = [hourly, daily, newest].map(|positions| self.deletable(positions));
+        let goals = [
+            (Reason::MinFree, Some(self.min_free - self.free_after())),
+            // With any smaller gain, a user could have all deleted by nearly filling the volume.
+            (Reason::MinFree, Some((self.min_free - self.free + 1) / 2)),
+            (Reason::Full, (self.free < FULL).then_some(2 * FULL - self.free)),
+            (Reason::Full, self.lacks_overwrites().then_some(-self.overwrites / 2 - self.free)),
+            (Reason::Archiver, self.archiver_free.map(|it| it - self.free)),
+        ];
+        goals.into_iter().find_map(|(reason, goal)| {
+            let goal = goal.filter(|it| *it > 0)?;
+            let chosen = match reason == Reason::MinFree {
+                true => self.costs.without_reserves().choose(&classes[..2], goal),
+                false => self.costs.choose(&classes, goal),
+            };
+            Some(Step::Delete(chosen?, reason))
+        })
+    }
+
+    /// Whether the reserve for overwrites is nearly used up too.
+    fn lacks_overwrites(&self) -> bool {
+        self.overwrites > 0 && self.free < -self.overwrites * 3 / 4
+    }
+
+    fn hours(&self) -> Vec<i64> {
+        self.own.iter().map(|(_, hour)| *hour).collect()
+    }
+
+    fn deletable(&self, positions: impl IntoIterator<Item = usize>) -> Vec<Era> {
+        let eras = positions.into_iter().map(|at| self.own[at].0);
+        eras.filter(|era| !self.protected.contains(era)).collect()
+    }
+
+    /// Assumes that these snapshots are deleted.
+    pub(super) fn assume_deleted(&mut self, eras: &[Era]) {
+        self.own.retain(|(era, _)| !eras.contains(era));
+        self.free += self.costs.remove(eras);
+    }
+
+    /// Assumes that this hour's snapshot is created.
+    pub(super) fn assume_created(&mut self, era: Era) {
+        self.own.push((era, self.hour));
+        self.free -= self.next_reserve - self.costs.reserve();
+        self.costs.push(era, self.next_reserve);
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,223 @@
+//! One run of `auto`: it measures the volume, and takes the steps of its [`Plan`].
+//!
+//! # Invariants
+//!
+//! * An early deletion follows two measurements of the same snapshots, during which no deletion was
+//!   in progress. So hosts that run at once do not each free the missing space.
+//! * It is noted on the volume before it begins.
+
+use super::super::holds::Holds;
+use super::super::requests::Snapshots;
+use super::super::{expire, say};
+use super::plan::{Plan, Reason, Step};
+use super::{Options, store};
+use crate::admin::pin::RootPin;
+use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
+use crate::admin::snapshots::space::{Costs, reserve};
+use crate::admin::snapshots::{is_ready, now_s};
+use crate::cli::archive;
+use crate::failure::Failure;
+use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
+use outrider_core::format::{BLOCK_BYTES, Ino};
+use outrider_core::store::reserves::Floors;
+use outrider_hosted::sys::log;
+use std::time::Duration;
+
+/// The difference between the clocks of hosts that gives no warning.
+const SKEW_MAX_S: i64 = 300;
+/// The time between the two measurements, in which the space of deleted files returns.
+const PAUSE: Duration = Duration::from_secs(1);
+
+pub(super) struct Run<'a> {
+    options: &'a Options,
+    snapshots: &'a mut Snapshots,
+    rules: Rules,
+    views: Vec<Ino>,
+    /// The usage at which `archive wait` waits.
+    wait_bytes: Option<u64>,
+    /// The snapshots as of the last measurement.
+    all: Vec<Snapshot>,
+    holds: Holds,
+    /// Those that the leader has refused to delete.
+    refused: Vec<Era>,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn new(
+        options: &'a Options,
+        snapshots: &'a mut Snapshots,
+        rules: Rules,
+        views: Vec<Ino>,
+    ) -> Result<Run<'a>, Failure> {
+        let (holds, (all, refused)) = (Holds::query(snapshots)?, Default::default());
+        let wait_bytes = archive::wait_bytes(&snapshots.served.device);
+        Ok(Run { options, snapshots, rules, views, wait_bytes, all, holds, refused })
+    }
+
+    pub(super) fn finish(mut self) -> Result<(), Failure> {
+        let mut plan = self.measure()?;
+        if let Some((_, newest)) = plan.own.last().filter(|it| it.1 * HOUR_S > now_s() + SKEW_MAX_S)
+        {
+            log::warn(&format!(
+                "the newest snapshot, {}, is ahead of this host's time; check all hosts' clocks",
+                name_of(*newest).as_str()
+            ));
+        }
+        let created = self.make_room_and_create(&mut plan);
+        if !self.options.dry_run {
+            plan = self.measure()?;
+        }
+        let outcome = match created.is_ok() || !plan.is_due() {
+            true => Outcome::Success,
+            false if plan.is_short() => Outcome::NoSpace,
+            false => Outcome::Failure,
+        };
+        if !self.options.once || outcome == Outcome::Success {
+            self.note(|it| it.note_outcome(outcome, now_s()));
+        }
+        created.and(self.delete(&plan.expired()))
+    }
+
+    fn make_room_and_create(&mut self, plan: &mut Plan) -> Result<(), Failure> {
+        let (is_dry_run, mut measured_before) = (self.options.dry_run, None);
+        loop {
+            match plan.next() {
+                Step::Done => return Ok(()),
+                Step::Create if is_dry_run => {
+                    plan.assume_created(Era::NEVER);
+                    return say("would create", name_of(plan.hour));
+                }
+                Step::Create => {
+                    let (name, how) = (name_of(plan.hour), &self.options.how);
+                    let is_new =
+                        how.create(self.snapshots, name, &self.views, self.rules.is_private)?;
+                    return if is_new { say("created", name) } else { Ok(()) };
+                }
+                Step::GiveUp => return Err(self.lack_of_space(plan)),
+                Step::Delete(_, Reason::MinFree | Reason::Full | Reason::Archiver)
+                    if !is_dry_run && measured_before.as_ref() != Some(&plan.own) =>
+                {
+                    measured_before = Some(plan.own.clone());
+                    std::thread::sleep(PAUSE);
+                }
+                Step::Delete(eras, reason) => {
+                    self.report(plan, &eras, reason);
+                    self.delete(&eras)?;
+                    plan.assume_deleted(&eras);
+                }
+            }
+            if !is_dry_run {
+                *plan = self.measure()?;
+            }
+        }
+    }
+
+    fn lack_of_space(&self, plan: &Plan) -> Failure {
+        let (name, min_free) = (self.snapshots.served.reader.name(), self.rules.min_free);
+        let what = match plan.archiver_free {
+            _ if plan.free < plan.min_free => format!("less than {min_free} of {name} is free"),
+            Some(wanted) if (plan.min_free..=plan.free).contains(&wanted) => {
+                format!("a snapshot's reserve would take {name} above the archiver's --high")
+            }
+            _ => {
+                format!("less than {min_free} of {name} would be free beside a snapshot's reserve")
+            }
+        };
+        Failure::new(format!(
+            "{what}, so no snapshot is created; delete files or snapshots, or lower --min-free"
+        ))
+    }
+
+    /// Logs an early deletion, and notes it for `status`.
+    fn report(&mut self, plan: &Plan, eras: &[Era], reason: Reason) {
+        let why = match reason {
+            Reason::Expired => return,
+            Reason::MinFree => &format!("to keep {} free", self.rules.min_free),
+            Reason::Full => "because the volume is full",
+            Reason::Archiver => "because outrider archive wait needs their space",
+        };
+        log::warn(&format!("snapshots must go early {why}"));
+        let hours =
+            Vec::from_iter(plan.own.iter().filter(|it| eras.contains(&it.0)).map(|it| it.1));
+        self.note(|it| it.note_early(&hours, now_s()));
+    }
+
+    /// Stores a result. A volume that cannot do that still needs the rest of the run.
+    fn note(&mut self, edit: impl Fn(&mut Schedule)) {
+        if !self.options.dry_run
+            && let Err(Failure { what, .. }) = store(self.snapshots, edit)
+        {
+            log::warn(&format!("outrider status will not show the result of this run: {what}"));
+        }
+    }
+
+    fn delete(&mut self, eras: &[Era]) -> Result<(), Failure> {
+        for old in self.all.iter().filter(|it| eras.contains(&it.era)) {
+            if self.options.dry_run {
+                say("would delete", old.spec.name)?;
+            } else if !expire(self.snapshots, old, &self.holds)? {
+                self.refused.push(old.era);
+            }
+        }
+        Ok(())
+    }
+
+    /// Measures the volume. If space is missing, that waits for the deletions in progress.
+    fn measure(&mut self) -> Result<Plan, Failure> {
+        use SnapshotState::{Closing, Deleting};
+        loop {
+            (self.all, self.holds) = (self.snapshots.list()?, Holds::query(self.snapshots)?);
+            let mut plan = self.plan()?;
+            if !plan.is_short() {
+                return Ok(plan);
+            }
+            let begun =
+                self.all.iter().copied().filter(|it| matches!(it.state, Closing | Deleting));
+            match &Vec::from_iter(begun)[..] {
+                [] => plan.costs.read_held(&self.snapshots.volume()?)?,
+                begun => self.snapshots.await_removal(begun)?,
+            }
+            if self.snapshots.list()? == self.all {
+                return Ok(plan);
+            }
+        }
+    }
+
+    /// The plan, without the held blocks.
+    fn plan(&mut self) -> Result<Plan, Failure> {
+        let (space, volume) = (self.snapshots.space()?, self.snapshots.volume()?);
+        let (costs, floors) =
+            (Costs::new(&volume.super_block, &self.all), Floors::of(&volume.super_block));
+        let overwrites = 0_u64;
+        let common_hour = self.snapshots.median_time_s()? / HOUR_S;
+        let _pin = RootPin::begin(&volume.device, &volume.super_block);
+        let mut free = space.blocks_free.cast_signed();
+        if free == 0 {
+            // The leader does not report how much of the reserves is in use.
+            let root = volume.newest_root()?;
+            let unused = root.fields().free_blocks.get() + volume.lent(&root)?;
+            let floor = floors.data();
+            free = (unused.cast_signed() - floor.cast_signed() - costs.reserve()).min(0);
+        }
+        let run_blocks = volume.runs()?.iter().map(|it| it.entry.extent().len()).sum();
+        let ready = self.all.iter().filter(|it| is_ready(it));
+        let own =
+            Vec::from_iter(ready.clone().filter_map(|it| Some((it.era, hour_of(it.spec.name)?))));
+        let held = self.all.iter().filter(|it| self.holds.describe(it).is_some());
+        let free_below = |bytes: u64| space.blocks.saturating_sub(bytes / BLOCK_BYTES as u64) + 1;
+        Ok(Plan {
+            rules: self.rules,
+            hour: now_s() / HOUR_S,
+            common_hour,
+            others: ready.count() - own.len(),
+            own,
+            protected: held.map(|it| it.era).chain(self.refused.iter().copied()).collect(),
+            costs,
+            free,
+            min_free: self.rules.min_free.blocks(space.blocks),
+            next_reserve: reserve(&volume.super_block, run_blocks),
+            overwrites: overwrites.cast_signed(),
+            archiver_free: self.wait_bytes.map(|it| free_below(it).cast_signed()),
+        })
+    }
+}

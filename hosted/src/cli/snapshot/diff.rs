@@ -1,0 +1,161 @@
+//! `outrider snapshot diff`.
+//!
+//! # Invariants
+//!
+//! * Nothing is printed unless all was read, and both snapshots still existed after that.
+
+mod changes;
+mod paths;
+
+use super::names::{find, parse_name};
+use crate::admin::connection::Target;
+use crate::admin::snapshots::is_ready;
+use crate::cli::output;
+use crate::failure::Failure;
+use crate::volume::lookups::Lookups;
+use crate::volume::reader::Volume;
+use changes::{Change, Changes};
+use clap::Args;
+use outrider_core::format::Ino;
+use outrider_core::format::key::Key;
+use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_hosted::sys::escape::plain;
+use outrider_repair::walk::Tree;
+use paths::Paths;
+use serde_json::{Value, json};
+use std::path::Path;
+
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(super) struct Options {
+    /// The snapshot before the changes.
+    #[arg(value_parser = parse_name)]
+    old: SnapshotName,
+    /// The snapshot after them.
+    #[arg(value_parser = parse_name)]
+    new: SnapshotName,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    /// For rsync --from0 --files-from: print each changed path that NEW has, as ./PATH and a null
+    /// byte. That includes all hard links, and all below a renamed directory.
+    #[arg(short = '0', long, conflicts_with = "json")]
+    null: bool,
+}
+
+/// What has happened to a path, in the order of its lines.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Kind {
+    Removed,
+    Added,
+    RenamedFrom(Vec<u8>),
+    Modified,
+}
+
+type Line = (Vec<u8>, Kind, Ino);
+
+impl Options {
+    pub(super) fn run(&self, path: &Path) -> Result<(), Failure> {
+        let lookups = Lookups::open(&Target::find(path)?.device, None)?;
+        let all = ready(&lookups.volume)?;
+        let both = [find(&all, self.old)?, find(&all, self.new)?];
+        let (report, left) = (self.compare(&lookups, &both), ready(&lookups.volume)?);
+        let identity = |it: &Snapshot| (it.era, it.manifest);
+        match both.iter().find(|it| left.iter().all(|left| identity(left) != identity(it))) {
+            Some(gone) => Err(Failure::new(format!(
+                "the snapshot {:?} was deleted meanwhile; outrider snapshot hold prevents that",
+                gone.spec.name
+            ))),
+            None if self.null => output::put_verbatim(&report?),
+            None => output::put(&report?),
+        }
+    }
+
+    fn compare(&self, lookups: &Lookups, both: &[Snapshot; 2]) -> Result<Vec<u8>, Failure> {
+        let [old, new] = both.map(|it| lookups.manifest(&it.manifest, Tree::SnapshotManifest));
+        let (both, mut changes) = ([&old?, &new?], Changes::default());
+        let inodes = Key::inode(Ino(0))..=Key::inode(Ino(u64::MAX));
+        lookups.diff(both, inodes, |key, values| changes.add(key, values))?;
+        let (changes, [old, new]) = (changes.finish(), both.map(|it| Paths::new(lookups, it)));
+        if self.null {
+            return paths_to_copy(&changes, new);
+        }
+        let lines = lines(&changes, old, new)?;
+        Ok(Vec::from(match self.json {
+            true => {
+                let entries = Vec::from_iter(lines.iter().map(|it| format!("\n  {}", value(it))));
+                format!("{{\"changes\": [{}\n]}}\n", entries.join(","))
+            }
+            false => lines.iter().map(text).collect(),
+        }))
+    }
+}
+
+fn ready(volume: &Volume) -> Result<Vec<Snapshot>, Failure> {
+    // A busy leader may overwrite the blocks being read; the retry uses a newer root.
+    let read = || volume.snapshots(&volume.confirmed_root()?);
+    Ok(read().or_else(|_| read())?.into_iter().filter(is_ready).collect())
+}
+
+fn lines(changes: &[Change], mut old: Paths<'_>, mut new: Paths<'_>) -> Result<Vec<Line>, Failure> {
+    let mut lines = Vec::new();
+    for Change { ino, is_modified, removed, added } in changes {
+        for (at, link) in added.iter().enumerate() {
+            let from = removed.get(at).map(|it| old.of(it)).transpose()?;
+            lines.push((new.of(link)?, from.map_or(Kind::Added, Kind::RenamedFrom), *ino));
+        }
+        for link in removed.iter().skip(added.len()) {
+            lines.push((old.of(link)?, Kind::Removed, *ino));
+        }
+        for link in if *is_modified { new.links(*ino)? } else { Vec::new() } {
+            if !added.binary_search(&link).is_ok_and(|at| at >= removed.len()) {
+                lines.push((new.of(&link)?, Kind::Modified, *ino));
+            }
+        }
+    }
+    lines.sort_unstable();
+    Ok(lines)
+}
+
+fn paths_to_copy(changes: &[Change], mut new: Paths<'_>) -> Result<Vec<u8>, Failure> {
+    let is_moved =
+        |it: &&Change| !it.removed.is_empty() && it.added.iter().any(|it| it.is_directory);
+    let mut inodes = new.below(changes.iter().filter(is_moved).map(|it| it.ino).collect())?;
+    inodes.extend(changes.iter().map(|it| it.ino));
+    let mut paths = Vec::new();
+    for ino in inodes {
+        for link in new.links(ino)? {
+            paths.push([b".", &new.of(&link)?[..], b"\0"].concat());
+        }
+    }
+    paths.sort_unstable();
+    Ok(paths.concat())
+}
+
+fn text((path, kind, _): &Line) -> String {
+    let show = |path| plain(String::from_utf8_lossy(path));
+    match kind {
+        Kind::Removed => format!("- {}\n", show(path)),
+        Kind::Added => format!("+ {}\n", show(path)),
+        Kind::RenamedFrom(old) => format!("R {} -> {}\n", show(old), show(path)),
+        Kind::Modified => format!("M {}\n", show(path)),
+    }
+}
+
+fn value((path, kind, ino): &Line) -> Value {
+    let (change, old) = match kind {
+        Kind::Removed => ("removed", None),
+        Kind::Added => ("added", None),
+        Kind::RenamedFrom(old) => ("renamed", Some(old)),
+        Kind::Modified => ("modified", None),
+    };
+    let is_invalid = |path: &&Vec<u8>| str::from_utf8(path).is_err();
+    json!({
+        "change": change,
+        "ino": ino.0,
+        "path": String::from_utf8_lossy(path),
+        "path_bytes": Some(path).filter(is_invalid),
+        "old_path": old.map(|it| String::from_utf8_lossy(it)),
+        "old_path_bytes": old.filter(is_invalid),
+    })
+}

@@ -1,0 +1,126 @@
+//! The inodes that differ between two snapshots, from the items that do.
+//!
+//! # Invariants
+//!
+//! * Data is unchanged if it has the same device blocks, however its extents are split or flagged.
+//! * Access times, checksums, seals and unwritten blocks are no changes.
+
+use outrider_core::error::Corruption;
+use outrider_core::format::Ino;
+use outrider_core::format::item::{Dirent, FileExtent, FileKind, Inode, Mapping};
+use outrider_core::format::key::{ItemKey, Key};
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+/// A name of an inode.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Link {
+    pub(super) dir: Ino,
+    pub(super) name: Vec<u8>,
+    pub(super) is_directory: bool,
+}
+
+impl Link {
+    pub(super) fn new(dir: Ino, entry: &Dirent<'_>) -> Link {
+        let is_directory = entry.kind == FileKind::Directory;
+        Link { dir, name: entry.name.bytes().to_vec(), is_directory }
+    }
+}
+
+/// The change of an inode.
+#[derive(Debug)]
+pub(super) struct Change {
+    pub(super) ino: Ino,
+    /// More than its names has changed.
+    pub(super) is_modified: bool,
+    pub(super) removed: Vec<Link>,
+    /// In order.
+    pub(super) added: Vec<Link>,
+}
+
+/// The differing items of one inode. Pairs have the old side first.
+#[derive(Default)]
+struct Items {
+    ino: Ino,
+    is_modified: bool,
+    has_other_ctime: bool,
+    links: [BTreeSet<Link>; 2],
+    /// File blocks, each with their distance to the device blocks unless they are offline.
+    data: [Vec<(Range<u64>, Option<u64>)>; 2],
+}
+
+/// Collects the changes.
+#[derive(Default)]
+pub(super) struct Changes {
+    done: Vec<Change>,
+    last: Items,
+}
+
+impl Changes {
+    /// Takes the next item of an inode that differs.
+    pub(super) fn add(&mut self, key: &Key, values: [Option<&[u8]>; 2]) -> Result<(), Corruption> {
+        if self.last.ino.0 != key.first {
+            let next = Items { ino: Ino(key.first), ..Items::default() };
+            self.done.extend(std::mem::replace(&mut self.last, next).change());
+        }
+        let items = &mut self.last;
+        let sides = values.into_iter().enumerate().filter_map(|(side, it)| Some((side, it?)));
+        match (ItemKey::parse(key)?, values) {
+            (ItemKey::Inode { .. }, [Some(old), Some(new)]) => {
+                let (old, new) = (Inode::parse(old)?, Inode::parse(new)?);
+                items.is_modified |= attributes(&old) != attributes(&new);
+                items.has_other_ctime = old.ctime != new.ctime;
+            }
+            (ItemKey::Backref { dir, .. }, _) => {
+                for (side, value) in sides {
+                    items.links[side].insert(Link::new(dir, &Dirent::parse(value)?));
+                }
+            }
+            (ItemKey::Extent { last, .. }, _) => {
+                for (side, value) in sides {
+                    items.add_extent(side, &FileExtent::parse(last, value)?);
+                }
+            }
+            (ItemKey::Checksums { .. }, _) => {}
+            _ => items.is_modified = true,
+        }
+        Ok(())
+    }
+
+    /// All changes, by inode.
+    pub(super) fn finish(mut self) -> Vec<Change> {
+        self.done.extend(self.last.change());
+        self.done
+    }
+}
+
+impl Items {
+    fn add_extent(&mut self, side: usize, extent: &FileExtent) {
+        let blocks = extent.first().0..extent.last.0 + 1;
+        let distance = match extent.mapping {
+            Mapping::Data(data) => Some(data.at.0.wrapping_sub(blocks.start)),
+            Mapping::Offline | Mapping::OfflineReserved(_) => None,
+            Mapping::Reserved(_) => return,
+        };
+        match self.data[side].last_mut() {
+            Some((last, it)) if last.end == blocks.start && *it == distance => {
+                last.end = blocks.end
+            }
+            _ => self.data[side].push((blocks, distance)),
+        }
+    }
+
+    fn change(self) -> Option<Change> {
+        let [old, new] = &self.links;
+        // A rename changes the ctime too.
+        let is_modified =
+            self.is_modified || self.data[0] != self.data[1] || self.has_other_ctime && old == new;
+        let [removed, added] = [old - new, new - old].map(Vec::from_iter);
+        (is_modified || old != new).then_some(Change { ino: self.ino, is_modified, removed, added })
+    }
+}
+
+fn attributes(it: &Inode) -> impl PartialEq + use<> {
+    let access = (it.permissions, it.uid, it.gid, it.protection, it.project);
+    (access, it.nlink, it.rdev, it.size, it.mtime, it.crtime, it.data_version)
+}

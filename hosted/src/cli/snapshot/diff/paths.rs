@@ -1,0 +1,71 @@
+//! The paths in a snapshot. Each begins with `/`, and that of a directory also ends with one.
+
+use super::changes::Link;
+use crate::failure::Failure;
+use crate::volume::lookups::Lookups;
+use outrider_core::client::fs::ROOT;
+use outrider_core::error::Corruption;
+use outrider_core::format::Ino;
+use outrider_core::format::item::{Dirent, FileKind};
+use outrider_core::format::key::{ItemKey, Key};
+use outrider_repair::manifest::Manifest;
+use std::collections::{BTreeSet, HashMap};
+
+pub(super) struct Paths<'a> {
+    lookups: &'a Lookups,
+    manifest: &'a Manifest,
+    /// The names of the directories that were looked up.
+    known: HashMap<Ino, Link>,
+}
+
+impl<'a> Paths<'a> {
+    pub(super) fn new(lookups: &'a Lookups, manifest: &'a Manifest) -> Paths<'a> {
+        let root = Link { dir: Ino(0), name: Vec::new(), is_directory: true };
+        Paths { lookups, manifest, known: HashMap::from([(ROOT, root)]) }
+    }
+
+    /// All names of an inode. That of the root is empty.
+    pub(super) fn links(&self, ino: Ino) -> Result<Vec<Link>, Failure> {
+        if let Some(link) = self.known.get(&ino) {
+            return Ok(vec![link.clone()]);
+        }
+        let keys = Key::backref(ino, Ino(0), 0)..=Key::backref(ino, Ino(u64::MAX), u64::MAX);
+        let mut links = Vec::new();
+        self.lookups.find(self.manifest, keys, |key, value| {
+            if let ItemKey::Backref { dir, .. } = key {
+                links.push(Link::new(dir, &Dirent::parse(value)?));
+            }
+            Ok(None::<()>)
+        })?;
+        Ok(links)
+    }
+
+    pub(super) fn of(&mut self, link: &Link) -> Result<Vec<u8>, Failure> {
+        let (mut names, mut dir) = (vec![link.name.clone()], link.dir);
+        while dir != Ino(0) {
+            // A longer path has a cycle.
+            let parent = self.links(dir)?.pop().filter(|_| names.len() <= self.known.len() + 1);
+            let invalid = || self.lookups.invalid(&Key::inode(dir), Corruption::Mismatch);
+            let parent = self.known.entry(dir).or_insert(parent.ok_or_else(invalid)?);
+            names.push(parent.name.clone());
+            dir = parent.dir;
+        }
+        names.reverse();
+        names.extend(link.is_directory.then(Vec::new));
+        Ok(names.join(&b'/'))
+    }
+
+    /// The inodes below these directories.
+    pub(super) fn below(&self, mut dirs: Vec<Ino>) -> Result<BTreeSet<Ino>, Failure> {
+        let mut found = BTreeSet::from_iter(dirs.clone());
+        while let Some(dir) = dirs.pop() {
+            let keys = Key::readdir(dir, 0)..=Key::readdir(dir, u64::MAX);
+            self.lookups.find(self.manifest, keys, |_, value| {
+                let Dirent { ino, kind, .. } = Dirent::parse(value)?;
+                dirs.extend((found.insert(ino) && kind == FileKind::Directory).then_some(ino));
+                Ok(None::<()>)
+            })?;
+        }
+        Ok(found)
+    }
+}

@@ -1,0 +1,109 @@
+//! What protects a snapshot from deletion: a hold, or a mount of it. The leader enforces both.
+//!
+//! # Invariants
+//!
+//! * A hold's time is counted from the later of this host's clock and that of most hosts, and ends
+//!   by the earlier. So one wrong clock shortens none.
+
+use super::names::{Named, missing};
+use super::requests::Snapshots;
+use crate::admin::snapshots::{is_ready, now_s, show_time};
+use crate::failure::Failure;
+use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot};
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
+use outrider_hosted::sys::log;
+
+/// The holds as of one moment.
+pub(super) struct Holds {
+    /// The snapshots that are mounted, each with the host and the directory.
+    mounts: Vec<(Era, String)>,
+    now_s: u32,
+}
+
+impl Holds {
+    pub(super) fn query(snapshots: &mut Snapshots) -> Result<Holds, Failure> {
+        Ok(Holds { mounts: Vec::new(), now_s: narrow(snapshots.median_time_s()?.min(now_s())) })
+    }
+
+    /// The time by which holds end.
+    pub(super) fn now_s(&self) -> u32 {
+        self.now_s
+    }
+
+    /// The end of the snapshot's hold, if it has one.
+    pub(super) fn until_s(&self, snapshot: &Snapshot) -> Option<u32> {
+        (is_ready(snapshot) && snapshot.has_hold(self.now_s)).then_some(snapshot.spec.hold_until_s)
+    }
+
+    /// Where the snapshot is mounted.
+    pub(super) fn mounts(&self, snapshot: &Snapshot) -> Vec<&str> {
+        let own = self.mounts.iter().filter(|(era, _)| *era == snapshot.era && is_ready(snapshot));
+        own.map(|(_, at)| at.as_str()).collect()
+    }
+
+    /// What protects the snapshot, if anything does.
+    pub(super) fn describe(&self, snapshot: &Snapshot) -> Option<String> {
+        let mounts = self.mounts(snapshot).into_iter().map(|at| format!("mounted at {at}"));
+        let all = self.until_s(snapshot).map(show_hold).into_iter().chain(mounts);
+        all.reduce(|all, next| format!("{all}, {next}"))
+    }
+}
+
+fn show_hold(until_s: u32) -> String {
+    match until_s {
+        HOLD_FOREVER_S => "on hold".to_owned(),
+        _ => format!("on hold until {}", show_time(until_s.into())),
+    }
+}
+
+fn narrow(time_s: i64) -> u32 {
+    time_s.max(0).try_into().unwrap_or(HOLD_FOREVER_S)
+}
+
+pub(super) fn parse_time(text: &str) -> Result<u32, &'static str> {
+    let seconds = outrider_hosted::duration::seconds(text).ok().filter(|it| *it > 0);
+    seconds.ok_or("give a time such as 90s, 12h, 30d or 8w")
+}
+
+/// `outrider snapshot hold`.
+pub(super) fn hold(mut named: Named, time_s: Option<u32>) -> Result<(), Failure> {
+    let (mut snapshots, name) = named.open()?;
+    let snapshot = snapshots.find(name)?;
+    snapshots.enable_holds()?;
+    // The present second has partly passed.
+    let from_s = narrow(snapshots.median_time_s()?.max(now_s()) + 1);
+    let until_s = time_s.map_or(HOLD_FOREVER_S, |it| from_s.saturating_add(it));
+    if snapshot.spec.hold_until_s > until_s {
+        let longer = show_hold(snapshot.spec.hold_until_s);
+        log::notice(&format!("{} stays {longer}; to shorten that, release it", name.as_str()));
+    }
+    change(&mut snapshots, &snapshot, SnapshotAction::Hold, until_s)
+}
+
+/// `outrider snapshot release`.
+pub(super) fn release(mut named: Named) -> Result<(), Failure> {
+    let (mut snapshots, name) = named.open()?;
+    let snapshot = snapshots.find(name)?;
+    match snapshot.spec.hold_until_s {
+        0 => log::notice(&format!("{} has no hold", name.as_str())),
+        _ => change(&mut snapshots, &snapshot, SnapshotAction::Release, 0)?,
+    }
+    for at in Holds::query(&mut snapshots)?.mounts(&snapshot) {
+        log::notice(&format!("{} stays while it is mounted at {at}", name.as_str()));
+    }
+    Ok(())
+}
+
+fn change(
+    snapshots: &mut Snapshots,
+    snapshot: &Snapshot,
+    action: SnapshotAction,
+    time_s: u32,
+) -> Result<(), Failure> {
+    match snapshots.change(SnapshotChange { era: snapshot.era, action, time_s })? {
+        Ok(()) => Ok(()),
+        Err(ErrorCode::NotFound) => Err(missing(snapshot.spec.name)),
+        Err(error) => Err(snapshots.rejected(error)),
+    }
+}

@@ -1,0 +1,64 @@
+//! The ways to name a snapshot on the command line.
+
+use super::requests::Snapshots;
+use crate::failure::{Failure, USAGE};
+use clap::Args;
+use outrider_core::format::snapshots::{DIRECTORY_NAME, NAME_BYTES_MAX, Snapshot, SnapshotName};
+use std::path::{Path, PathBuf};
+
+/// A volume and one of its snapshots.
+#[derive(Debug, Args)]
+pub(super) struct Named {
+    /// A path in a mount, or the block device or image file.
+    path: PathBuf,
+    /// The snapshot: up to 64 bytes, without a slash, a control character or two dots in a row.
+    #[arg(value_parser = parse_name)]
+    name: Option<SnapshotName>,
+}
+
+impl Named {
+    /// The path, without the name that it may have included.
+    pub(super) fn path(&mut self) -> &mut PathBuf {
+        if let (None, Some((path, name))) = (self.name, split(&self.path)) {
+            (self.path, self.name) = (path, Some(name));
+        }
+        &mut self.path
+    }
+
+    pub(super) fn open(&mut self) -> Result<(Snapshots, SnapshotName), Failure> {
+        let what = format!("give the name of a snapshot after {}", self.path().display());
+        let name = self.name.ok_or(Failure { status: USAGE, what })?;
+        Ok((Snapshots::open(&self.path)?, name))
+    }
+}
+
+/// Splits `PATH/.snapshots/NAME` or `PATH@NAME`.
+fn split(path: &Path) -> Option<(PathBuf, SnapshotName)> {
+    let (parent, last) = (path.parent()?, path.file_name()?.to_str()?);
+    let (path, name) = match parent.ends_with(DIRECTORY_NAME) {
+        true => (parent.with_file_name("."), last),
+        false => last.split_once('@').map(|(last, name)| (parent.join(last), name))?,
+    };
+    Some((path, SnapshotName::new(name)?)).filter(|(path, _)| !path.as_os_str().is_empty())
+}
+
+/// Parses a name, to which a shell's completion may have added a slash.
+pub(super) fn parse_name(text: &str) -> Result<SnapshotName, String> {
+    let name = SnapshotName::new(text.strip_suffix('/').unwrap_or(text));
+    name.ok_or_else(|| match split(Path::new(text)) {
+        Some((_, name)) => format!("give the volume's path once, and then only the name {name:?}"),
+        None => format!(
+            "give a file name of up to {NAME_BYTES_MAX} bytes, without a slash, a control \
+             character or two dots in a row"
+        ),
+    })
+}
+
+/// The newest snapshot of this name. Older ones are being deleted.
+pub(super) fn find(all: &[Snapshot], name: SnapshotName) -> Result<Snapshot, Failure> {
+    all.iter().rfind(|it| it.spec.name == name).copied().ok_or_else(|| missing(name))
+}
+
+pub(super) fn missing(name: SnapshotName) -> Failure {
+    Failure::new(format!("there is no snapshot {name:?}; see outrider snapshot list"))
+}

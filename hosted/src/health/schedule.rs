@@ -1,0 +1,53 @@
+//! The problems of the automatic snapshots.
+
+use super::observations::Observations;
+use crate::admin::leader_status::LeaderStatus;
+use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Schedule, hour_of};
+use crate::admin::snapshots::show_time;
+
+/// The time that the timer gets for its first run after the hosts were off.
+const START_MS: u64 = 10 * 60 * 1000;
+
+fn now_s(seen: &Observations<'_>) -> i64 {
+    (seen.clock_ms / 1000).cast_signed()
+}
+
+/// Reports the snapshots that were deleted for space.
+pub(super) fn early(seen: &Observations<'_>) -> Option<String> {
+    let deleted = Schedule(seen.stored.schedule).early_deletions(now_s(seen))?;
+    Some(format!(
+        "for lack of space, the schedule has deleted early {deleted}; delete files, enlarge the \
+         volume, or keep fewer snapshots"
+    ))
+}
+
+/// Reports that the last run has left its hour without a snapshot.
+pub(super) fn failed(seen: &Observations<'_>) -> Option<String> {
+    let record = &seen.stored.schedule;
+    let (since, device) = (show_time(record.failed_s.get()), seen.device);
+    let remedy = match record.failure == Outcome::NoSpace as u8 {
+        true => " for lack of space; delete files or snapshots, or lower --min-free",
+        false => &format!("; `outrider snapshot auto {device}` tries again, and says why"),
+    };
+    (record.failure != 0).then(|| format!("no snapshot could be created since {since}{remedy}"))
+}
+
+/// Reports that the last whole hour or day has no snapshot, although no run has failed.
+pub(super) fn missed(seen: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let schedule = Schedule(seen.stored.schedule);
+    let period_s = schedule.rules().period_hours() * HOUR_S;
+    let hours = answer.snapshots.as_ref().ok()?.iter().filter_map(|it| hour_of(it.spec.name));
+    // One from a clock that was ahead must not hide a stopped timer.
+    let times = hours.map(|hour| hour * HOUR_S).filter(|it| *it <= now_s(seen) + HOUR_S);
+    let last_s = times.fold(schedule.0.since_s.get(), i64::max);
+    let is_expected =
+        schedule.is_set() && schedule.0.failure == 0 && answer.status.leading_ms >= START_MS;
+    (is_expected && now_s(seen) / period_s - last_s / period_s > 1).then(|| {
+        format!(
+            "the schedule has created no snapshot since {}; check outrider-snapshot@.timer, or \
+             end the schedule with `outrider snapshot auto --off {}`",
+            show_time(last_s),
+            seen.device
+        )
+    })
+}
