@@ -17,6 +17,7 @@ use rustix::fs::OFlags;
 use rustix::io::Errno;
 use std::ffi::{OsStr, OsString};
 use std::fs::File;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use zerocopy::FromBytes;
@@ -181,9 +182,19 @@ impl Volume {
     /// The extents of a regular file, in order. Adjacent ones may be of the same kind. They are
     /// read a page at a time, so compare the file's version afterwards if it may change.
     pub fn extents(&self, ino: Ino) -> Result<Vec<Extent>> {
+        self.all_extents(self.fd()?, ino)
+    }
+
+    /// The same for an open file. This needs no privilege, unless the mount runs version 0.4 or an
+    /// earlier one.
+    pub fn extents_of(&self, file: impl AsFd) -> Result<Vec<Extent>> {
+        self.all_extents(file.as_fd(), self.ino_of(&file)?)
+    }
+
+    fn all_extents(&self, fd: BorrowedFd<'_>, ino: Ino) -> Result<Vec<Extent>> {
         let (mut extents, mut next) = (Vec::new(), 0);
         loop {
-            let page = self.extents_from(ino, next)?;
+            let page = self.page_of_extents(fd, ino, next)?;
             let Some(last) = page.last() else { return Ok(extents) };
             next = last.block + last.blocks;
             extents.extend(page);
@@ -192,7 +203,11 @@ impl Volume {
 
     /// One page of them, from a block on. It is empty only if there are no more.
     pub fn extents_from(&self, ino: Ino, block: u64) -> Result<Vec<Extent>> {
-        let bytes = self.call(&Call::Extents { ino, block })?;
+        self.page_of_extents(self.fd()?, ino, block)
+    }
+
+    fn page_of_extents(&self, fd: BorrowedFd<'_>, ino: Ino, block: u64) -> Result<Vec<Extent>> {
+        let bytes = self.call_on(fd, &Call::Extents { ino, block })?;
         let page = <[FileExtentRecord]>::ref_from_bytes(&bytes).map_err(|_| Error::Malformed)?;
         let (mut extents, mut next) = (Vec::new(), block);
         for record in page {

@@ -12,7 +12,7 @@
 //! | take data offline | [`Volume::seal`], [`Volume::release`] | `CAP_SYS_ADMIN` |
 //! | bring it back | [`Volume::await_waiters`], [`Volume::stage`], [`Volume::refuse`] | `CAP_SYS_ADMIN` |
 //! | rebuild files | [`Volume::restore`], [`Volume::punch`], [`Volume::move_blocks`] | `CAP_SYS_ADMIN` |
-//! | show a file's checksums | [`Volume::checksums_of`] | to open it |
+//! | show a file's checksums or extents | [`Volume::checksums_of`], [`Volume::extents_of`] | to open it |
 //! | verify, add or turn off checksums | [`Volume::checksums`] | `CAP_SYS_ADMIN` |
 //! | clone a file | [`Volume::clone_range`], [`Volume::clone_whole`] | `CAP_SYS_ADMIN` |
 //! | pin a file, or ask for its release | [`owner`] | to own it |
@@ -46,6 +46,8 @@ pub mod plural;
 #[doc(hidden)]
 pub mod polling;
 pub mod quota;
+#[doc(hidden)]
+pub mod resolve;
 mod sys;
 mod tags;
 mod volume;

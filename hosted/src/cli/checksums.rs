@@ -11,9 +11,10 @@ use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::size;
+use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_api::checksums::{ChecksumAction, Unit};
-use outrider_api::{Error, FileKind, Ino, ROOT};
+use outrider_api::{Error, FileKind, Ino, ROOT, resolve};
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use pass::{Inodes, Pass, Unverifiable, failure};
@@ -140,7 +141,8 @@ fn change(
     let (mut pass, mut inodes, volume) = (Pass::new(*json), Inodes::default(), &files.volume);
     let mut skipped = Vec::new();
     for path in paths {
-        let stat = volume.ino_at(path).and_then(|ino| volume.stat(ino)).map_err(failure(path))?;
+        let file = resolve::open(path).map_err(|error| system_error(path, "access", &error))?;
+        let stat = volume.ino_of(file).and_then(|ino| volume.stat(ino)).map_err(failure(path))?;
         if ![FileKind::Regular, FileKind::Directory].contains(&stat.kind) {
             return Err(failure(path)(Error::Invalid));
         }

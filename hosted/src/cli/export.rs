@@ -15,6 +15,7 @@ use crate::failure::Failure;
 use crate::health::names::plain;
 use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
+use outrider_api::resolve;
 use outrider_core::format::Ino;
 use outrider_hosted::mount::disks::request::SECTOR;
 use outrider_hosted::mount::disks::{Call, Discard, NoSpace, SERIAL_BYTES_MAX, Settings, Spec};
@@ -23,7 +24,7 @@ use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
 use outrider_hosted::sys::procfs::Process;
 use owner::Owner;
-use rustix::fs::{Mode, OFlags};
+use rustix::fs::Mode;
 use serde_json::{Value, json};
 use std::fs::{self, File};
 use std::io;
@@ -254,8 +255,7 @@ fn delete_if_stale(path: &Path) -> Result<bool, Failure> {
 
 fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
     let failed = |error: io::Error| system_error(&options.file, "export", &error);
-    let pinned = rustix::fs::open(&options.file, OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
-    let pinned = File::from(pinned.map_err(|error| failed(error.into()))?);
+    let pinned = resolve::open(&options.file).map_err(failed)?;
     let found = pinned.metadata().map_err(failed)?;
     let device = format!("{}:{}", rustix::fs::major(found.dev()), rustix::fs::minor(found.dev()));
     let mount = mounts.iter().find(|mount| mount.is_outrider() && mount.device == device);

@@ -10,7 +10,8 @@ use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::system_error;
 use clap::Args;
-use outrider_api::{BLOCK_BYTES, ByteRange, Error, FileKind, Ino, OFlags, Restored, Time, Volume};
+use outrider_api::owner::path_of;
+use outrider_api::{BLOCK_BYTES, ByteRange, Error, FileKind, Ino, Restored, Time, Volume, resolve};
 use outrider_hosted::platform::clock::Polling;
 use rustix::io::Errno;
 use serde_json::json;
@@ -177,6 +178,8 @@ pub(super) fn cannot<'a>(doing: &'a str, path: &'a Path) -> impl Fn(Error) -> Fa
 /// A regular file that a command works on.
 struct Target<'a> {
     volume: Volume,
+    /// It has `O_PATH`.
+    pinned: File,
     ino: Ino,
     size: u64,
     version: u64,
@@ -186,11 +189,12 @@ struct Target<'a> {
 
 impl<'a> Target<'a> {
     fn find(doing: &'a str, path: &'a Path) -> Result<Target<'a>, Failure> {
-        let volume = Volume::open(path).map_err(cannot(doing, path))?;
-        let stat = volume.ino_at(path).and_then(|ino| volume.stat(ino));
+        let pinned = resolve::open(path).map_err(|error| system_error(path, doing, &error))?;
+        let volume = Volume::open(path_of(&pinned)).map_err(cannot(doing, path))?;
+        let stat = volume.ino_of(&pinned).and_then(|ino| volume.stat(ino));
         let stat = stat.map_err(cannot(doing, path))?;
         let (ino, size, version) = (stat.ino, stat.size, stat.data_version);
-        let target = Target { volume, ino, size, version, doing, path };
+        let target = Target { volume, pinned, ino, size, version, doing, path };
         match stat.kind {
             FileKind::Regular => Ok(target),
             _ => Err(target.refuse("it is not a regular file; specify one")),
@@ -215,8 +219,7 @@ impl<'a> Target<'a> {
     }
 
     fn open(&self) -> Result<File, Failure> {
-        let file = rustix::fs::open(self.path, OFlags::RDONLY | OFlags::CLOEXEC, 0.into());
-        file.map(File::from).map_err(|errno| self.refuse(Error::from(errno)))
+        File::open(path_of(&self.pinned)).map_err(|error| self.refuse(Error::from(error)))
     }
 
     /// Reports the number of blocks that a call has changed.
@@ -266,7 +269,8 @@ pub(crate) fn stage(options: &StageOptions) -> Result<(), Failure> {
         return Err(file.refuse(Error::Stale));
     }
     let unreadable = |error| system_error(&options.archive, "read", &error);
-    let mut archive = File::open(&options.archive).map_err(unreadable)?;
+    let pinned = resolve::open(&options.archive).map_err(unreadable)?;
+    let mut archive = File::open(path_of(&pinned)).map_err(unreadable)?;
     let (mut blocks, mut buffer) = (0, Vec::new());
     for at in (start..start + len).step_by(WINDOW_BYTES as usize) {
         let range = ByteRange { at, len: WINDOW_BYTES.min(start + len - at) };

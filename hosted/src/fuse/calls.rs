@@ -5,7 +5,7 @@
 //!
 //! * The kernel forwards an ioctl without checking the caller. Each needs `CAP_SYS_ADMIN` in the
 //!   mount's user namespace, and then runs as root's; user ID 0 alone is not enough. The exceptions
-//!   only describe their descriptor's file: `STAT_MORE`, and the call that shows its checksums.
+//!   only describe their descriptor's file: `STAT_MORE`, and the calls for checksums and extents.
 //! * A mount with `-o subdir` serves only those and `MOVE_BLOCKS`, which name files by descriptors.
 //! * No input causes a panic.
 
@@ -168,7 +168,14 @@ fn decode_call((own, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked,
         }
     };
     let format = CallFormat::Part(record.skip.get());
-    Ok(Unchecked::Call(Box::new(Checked { op, buffer, format }), record.token))
+    // As with FIEMAP on other file systems, any descriptor shows its own extents.
+    let is_own = matches!(op, Op::Archive(ArchiveOp::Extents { ino, .. }) if ino == own);
+    let checked = Box::new(Checked { op, buffer, format });
+    Ok(if is_own {
+        Unchecked::Unprivileged(checked)
+    } else {
+        Unchecked::Call(checked, record.token)
+    })
 }
 
 fn decode_move((target, handle): (Ino, Handle), passed: &[u8]) -> Result<Unchecked, Errno> {
@@ -295,6 +302,15 @@ mod tests {
         assert_eq!(checked(own, false), Ok(Op::Archive(ArchiveOp::Seal { ino: Ino(5) })));
         assert_eq!(checked(own, true), Err(Errno::REMOTE));
         assert_eq!(checked([0; 16], false), Err(Errno::NOKEY));
+    }
+
+    #[test]
+    fn only_the_own_extents_need_no_privilege() {
+        let is_allowed = |ino| {
+            let argument = Call::Extents { ino: Ino(ino), block: 0 }.emit(0, [0; 16]).unwrap();
+            matches!(ioctl(NUMBERS[0], &argument), Some(Ok(Unchecked::Unprivileged(_))))
+        };
+        assert_eq!([9, 5].map(is_allowed), [true, false]);
     }
 
     #[test]

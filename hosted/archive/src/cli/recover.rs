@@ -11,7 +11,7 @@ use crate::rebuild::choice::Choice;
 use crate::rebuild::{self, Rebuilt};
 use crate::report::Report;
 use crate::restore::found;
-use crate::restore::path::Resolved;
+use crate::restore::path::resolve;
 use crate::restore::selection::{LOST, Selection};
 use crate::restore::versions::{self, Version};
 use crate::state::{self, STATUS};
@@ -19,6 +19,7 @@ use crate::{adoption, clock, restore};
 use indicatif::HumanBytes;
 use outrider_api::plural::{agreeing, plural};
 use outrider_api::polling::Polling;
+use outrider_api::resolve::End;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
@@ -42,15 +43,16 @@ impl Archived {
     /// Also returns the whole path. No symlink in a volume is followed, since a directory may have
     /// been in its place.
     fn open(&self) -> Result<(Mounted, Target, PathBuf)> {
-        let found = Resolved::new(&self.path)?;
+        let found = resolve(&self.path)?;
         if !found.rest.components().all(|part| matches!(part, Component::Normal(_))) {
             return Err(Error::Refused(format!(
                 "{}: `..` follows a symlink, or a directory that does not exist",
                 self.path.display()
             )));
         }
-        if found.is_at_symlink && outrider_api::Volume::open(&found.existing).is_err() {
-            return Err(found.symlink_error());
+        if matches!(found.end, End::Symlink) && outrider_api::Volume::open(&found.existing).is_err()
+        {
+            return Err(Error::Refused(found.symlink_error().to_string()));
         }
         let volume = Mounted::open(&found.existing, false)?;
         let (target, endpoint) = match (&self.target, state::read::<Report>(&volume, STATUS)?) {

@@ -15,7 +15,7 @@ use outrider_core::format::quota::Usage;
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use rustix::fd::{BorrowedFd, OwnedFd};
 use rustix::fs::{
-    AtFlags, Dir, FileType, Mode, OFlags, ResolveFlags, fgetxattr, fstat, openat2, statat,
+    AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, fgetxattr, fstat, openat2, statat,
 };
 use rustix::io::Errno;
 use std::collections::{BTreeMap, HashSet};
@@ -30,6 +30,8 @@ const DIRECTORY: OFlags = OFlags::DIRECTORY.union(OFlags::CLOEXEC).union(OFlags:
 /// A directory tree, without the nested projects in it.
 pub(crate) struct Tree<'a> {
     pub(crate) top: &'a Path,
+    /// The inode that was found at that path.
+    pub(crate) ino: Ino,
     /// The projects that directories of the tree itself may have.
     pub(crate) projects: [u32; 4],
 }
@@ -57,6 +59,13 @@ impl Tree<'_> {
         system_error(self.top, "read the tree of", &error.into())
     }
 
+    /// Opens the top, unless its path leads elsewhere by now.
+    pub(crate) fn open(&self) -> Result<OwnedFd, Failure> {
+        let top = openat2(CWD, self.top, DIRECTORY, Mode::empty(), ResolveFlags::NO_SYMLINKS);
+        top.and_then(|top| (fstat(&top)?.st_ino == self.ino.0).then_some(top).ok_or(Errno::STALE))
+            .map_err(|error| self.failure(error))
+    }
+
     /// Visits each name once, and a directory before its entries.
     fn walk(
         &self,
@@ -64,8 +73,7 @@ impl Tree<'_> {
     ) -> Result<Nested, Failure> {
         let (failure, mut nested) = (|error| self.failure(error), Nested::new());
         let enter = |fd: OwnedFd| Ok((Ino(fstat(&fd)?.st_ino), project_of(&fd)?, Dir::new(fd)?));
-        let top = rustix::fs::open(self.top, DIRECTORY, Mode::empty()).and_then(enter);
-        let (ino, _, top) = top.map_err(failure)?;
+        let (ino, _, top) = enter(self.open()?).map_err(failure)?;
         visit(&Found { ino, dir: Ino(0), at: (top.fd().map_err(failure)?, c".") })?;
         let mut open = vec![(ino, top)];
         while let Some((dir, entries)) = open.last_mut() {

@@ -8,7 +8,9 @@ use crate::admin::virtual_xattr::{query_failure, volume_of};
 use crate::cli::progress::Progress;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
+use outrider_api::owner::path_of;
 use outrider_api::plural::plural;
+use outrider_api::resolve;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
@@ -55,8 +57,9 @@ pub(super) struct Directory {
 impl Directory {
     pub(super) fn find(quotas: &Quotas, given: &Path) -> Result<Directory, Failure> {
         let failure = |error| system_error(given, "access", &error);
-        let path = given.canonicalize().map_err(failure)?;
-        let (metadata, shown) = (path.metadata().map_err(failure)?, plain(given.display()));
+        let dir = resolve::open(given).map_err(failure)?;
+        let path = resolve::canonical(&dir).map_err(failure)?;
+        let (metadata, shown) = (dir.metadata().map_err(failure)?, plain(given.display()));
         if !metadata.is_dir() || Quotas::of(&path)?.at != quotas.at {
             let at = plain(quotas.at.display());
             return Err(Failure::new(format!("{shown} is not a directory in {at}; specify one")));
@@ -66,7 +69,7 @@ impl Directory {
                 "{shown} is in a snapshot; specify a live directory"
             )));
         }
-        let found = quotas.project(&path)?;
+        let found = quotas.project(&Path::new(&path_of(&dir)).join("."))?;
         let (project, parent_project) = (found.project.get(), found.parent_project.get());
         Ok(Directory { path, ino: Ino(metadata.ino()), project, parent_project })
     }
@@ -121,7 +124,11 @@ impl Directory {
 
     /// The part of its tree that the project `id` would have.
     pub(super) fn tree(&self, id: u32) -> Tree<'_> {
-        Tree { top: &self.path, projects: [0, self.parent_project, self.project, id] }
+        Tree {
+            top: &self.path,
+            ino: self.ino,
+            projects: [0, self.parent_project, self.project, id],
+        }
     }
 
     /// Gives its tree a project. Returns the number of inodes that have changed, and the projects
@@ -147,8 +154,8 @@ impl Directory {
                 dir.assign(quotas, *child)?;
             }
         }
-        let synced = std::fs::File::open(&self.path).and_then(|top| top.sync_all());
-        synced.map_err(|error| system_error(&self.path, "sync", &error))?;
+        let synced = rustix::fs::fsync(self.tree(id).open()?);
+        synced.map_err(|errno| system_error(&self.path, "sync", &errno.into()))?;
         Ok((below + changed, nested))
     }
 

@@ -7,9 +7,11 @@
 //!
 //! * The mount point never shows anything but the subdirectory.
 //! * The path is resolved inside the volume: neither `..` nor a symbolic link leads out of it.
+//!   It has only symbolic links that [root follows](resolve::open).
 
 use crate::sys::host::runtime_dir;
-use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, open, openat2};
+use outrider_api::resolve;
+use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstat, open, openat2};
 use rustix::io::Errno;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use std::fs;
@@ -59,10 +61,16 @@ pub(super) fn bind(volume: &Path, subdir: &Path, target: &Path) -> rustix::io::R
     let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
     let resolve = |_| openat2(&root, &relative, flags, Mode::empty(), beneath);
     let dir = (0..ATTEMPTS).map(resolve).find(|dir| !matches!(dir, Err(Errno::AGAIN)));
+    let dir = dir.unwrap_or(Err(Errno::AGAIN))?;
+    let trusted = resolve::open_at(&root, &relative);
+    let trusted = trusted.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::LOOP))?;
+    if fstat(&dir)?.st_ino != fstat(trusted)?.st_ino {
+        return Err(Errno::AGAIN);
+    }
     let clone = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH;
-    let tree = open_tree(dir.unwrap_or(Err(Errno::AGAIN))?, "", clone)?;
+    let tree = open_tree(dir, "", clone)?;
     move_mount(tree, "", CWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
 }
 
@@ -73,6 +81,10 @@ pub(super) fn explain(subdir: &Path, error: &io::Error) -> io::Error {
         Some(Errno::NOTDIR) => "is not a directory; name a directory of the volume",
         Some(Errno::XDEV) => {
             "leads out of the volume, by .. or a symbolic link; name a directory inside it"
+        }
+        Some(Errno::LOOP) => {
+            "has a symlink that a user may have made, or that loops or leaves a snapshot; name the \
+             directory's own path"
         }
         Some(_) | None => &format!("cannot be mounted: {error}"),
     };

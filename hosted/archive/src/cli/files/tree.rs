@@ -2,13 +2,14 @@
 //!
 //! # Invariants
 //!
-//! * No symlink is followed, other than on the way to an argument, and no mount is entered.
+//! * No symlink is followed, other than by [`resolve::open`] on the way to an argument, and no
+//!   mount is entered.
 //! * [`Node::open`] gives the inode that was found or fails, whatever was renamed meanwhile.
 
 use super::Failure;
 use crate::release::{PIN_DEPTH_MAX, PIN_NAMES_MAX};
 use indicatif::ProgressBar;
-use outrider_api::{self as api, owner};
+use outrider_api::{self as api, owner, resolve};
 use rustix::fs::{
     AtFlags, CWD, Dir, FileType, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx,
 };
@@ -56,11 +57,15 @@ impl Node {
         })
     }
 
-    fn argument(shown: &Path) -> api::Result<Option<Node>> {
-        let stat = examine(CWD, shown, AtFlags::empty())?;
-        let Some(node) = Node::new(shown.into(), PathBuf::new(), &stat) else { return Ok(None) };
-        api::Volume::open(shown)?;
-        Ok(Some(Node { path: shown.canonicalize()?, is_argument: true, ..node }))
+    fn argument(shown: &Path) -> Result<Node, Failure> {
+        let failed = |error| Failure::of(shown, error);
+        let stat = examine(CWD, shown, AtFlags::empty()).map_err(failed)?;
+        let node = Node::new(shown.into(), PathBuf::new(), &stat)
+            .ok_or_else(|| Failure::new(shown, "specify a regular file or a directory"))?;
+        let path = resolve::open(shown).and_then(|file| resolve::canonical(&file));
+        let path = path.map_err(|error| Failure::new(shown, &error.to_string()))?;
+        api::Volume::open(&path).map_err(failed)?;
+        Ok(Node { path, is_argument: true, ..node })
     }
 
     /// A descriptor with `O_PATH`.
@@ -100,9 +105,8 @@ pub(super) fn find(paths: &[PathBuf], bar: &ProgressBar, failed: &mut Vec<Failur
     let (mut nodes, mut stack) = (Vec::new(), Vec::new());
     for path in paths {
         match Node::argument(path) {
-            Ok(Some(node)) => stack.push(node),
-            Ok(None) => failed.push(Failure::new(path, "specify a regular file or a directory")),
-            Err(error) => failed.push(Failure::of(path, error)),
+            Ok(node) => stack.push(node),
+            Err(failure) => failed.push(failure),
         }
         while let Some(node) = stack.pop() {
             match if node.is_dir { node.children(failed) } else { Ok(Vec::new()) } {
