@@ -3,22 +3,29 @@
 //! # Invariants
 //!
 //! * The clone gets its name only when it is complete and durable, and replaces no file
-//!   without `--replace`.
+//!   without `--replace`. Only a single file with `--in-place` is overwritten instead.
 //! * It is one state of the source: either the source's data version has stayed the same during a
 //!   whole pass, or one call has cloned all differences.
 
+mod attributes;
+mod in_place;
+mod limits;
 mod node;
+mod plan;
 mod replaced;
+mod staging;
 mod tree;
+mod unchanged;
 
 use crate::admin::snapshots::kind_of;
 use crate::failure::Failure;
-use crate::volume::device::system_error;
 use clap::Args;
+use node::Node;
 use outrider_api::owner::{path_of, versions};
-use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume};
+use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume, resolve};
 use outrider_core::format::snapshots::InoKind;
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
+use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -50,7 +57,7 @@ const COPY_TRIES: u32 = 2;
 pub(crate) struct Options {
     /// Clone a directory and all in it, following no symlink. The whole is one instant only if the
     /// source is in a snapshot.
-    #[arg(short, long)]
+    #[arg(short, long, short_aliases = ['R', 'a'])]
     recursive: bool,
     /// Replace the target if it exists, and delete what it had. No file in it may be locked or
     /// exported.
@@ -59,52 +66,69 @@ pub(crate) struct Options {
     /// Also replace a directory that has another name than the source.
     #[arg(long, requires = "replace")]
     force: bool,
+    /// Keep the target's inode and its unchanged files, instead of exchanging it at once. For root,
+    /// only the result must fit in the quotas.
+    #[arg(long, requires = "replace")]
+    in_place: bool,
     /// A regular file, or with -r a directory.
     source: PathBuf,
-    /// The name of the clone, in the same mount. Without --replace, it must not exist.
+    /// The name of the clone, in the same mount. Without --replace, it must not exist. For a file,
+    /// DIR/ means its name in that directory.
     target: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
+    let (from, to) = (options.source.display(), options.target.display());
+    clone(options).map_err(|why| Failure::new(format!("cannot clone {from} to {to}: {why}")))
+}
+
+fn clone(options: &Options) -> node::Result<()> {
     let (from, to) = (&options.source, &options.target);
-    let refused = |why: &str| {
-        Failure::new(format!("cannot clone {} to {}: {why}", from.display(), to.display()))
-    };
-    let failed = |error: Error| refused(&explain(error));
     if from.symlink_metadata().is_ok_and(|it| it.is_symlink() && kind_of(&it) == InoKind::InView) {
-        return Err(refused("a symlink in a snapshot may lead to live files; copy it with cp -a"));
+        return Err("a symlink in a snapshot may lead to live files; copy it with cp -a".into());
     }
-    // Opening a FIFO or a device could block.
-    let found = from.metadata().map_err(|error| system_error(from, "open", &error))?;
-    if !(found.is_file() || found.is_dir() && options.recursive) {
-        return Err(refused("the source is not a regular file; for a directory, add -r"));
+    let source = Node::at(from)?;
+    if !(source.stat.is_file() || source.stat.is_dir() && options.recursive) {
+        return Err("the source is not a regular file; for a directory, add -r".into());
     }
-    if options.recursive || options.replace {
-        return tree::clone(options).map_err(|why| refused(&why));
+    let inside = to.join(from.file_name().unwrap_or_default());
+    let to = if source.stat.is_file() && resolve::names_directory(to) { &inside } else { to };
+    let name = to.file_name().ok_or("the target must end in a name; add the clone's")?;
+    let dir = Node::at(parent(to))?;
+    match dir.child(name)? {
+        Some(target) if options.replace => {
+            tree::clone(options, &source, (&dir, name), Some(&target))
+        }
+        Some(target) if target.stat.is_dir() && from.file_name() != Some(name) => Err(format!(
+            "the target exists already; for a clone in that directory, specify {}",
+            inside.display()
+        )),
+        Some(_) => Err(explain(Errno::EXIST.into())),
+        None if options.recursive || options.replace => {
+            tree::clone(options, &source, (&dir, name), None)
+        }
+        None => clone_file(&open_volume(&dir, &source)?, &source, &dir, name).map_err(explain),
     }
-    if to.symlink_metadata().is_ok() {
-        return Err(failed(Errno::EXIST.into()));
-    }
-    let source = rustix::fs::open(from, OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
-    let source = source.map_err(|errno| system_error(from, "open", &errno.into()))?.into();
-    let dir = parent(to);
-    let volume = &open_volume(dir, &source).map_err(|why| refused(&why))?;
+}
+
+/// Clones a file without its attributes.
+fn clone_file(volume: &Volume, source: &Node, dir: &Node, name: &OsStr) -> Result<(), Error> {
     let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-    let target = rustix::fs::open(dir, flags, Mode::from_raw_mode(found.mode() & 0o777));
-    let target = target.map_err(|errno| failed(errno.into()))?.into();
-    let cloning = Cloning { volume, source, target };
-    cloning.fill().map_err(failed)?;
-    cloning.link(to).map_err(|error| failed(error.into()))
+    let mode = Mode::from_raw_mode(source.stat.mode() & 0o777);
+    let target = rustix::fs::openat(&dir.fd, ".", flags, mode)?.into();
+    let cloning = Cloning { volume, source: source.open()?, target };
+    cloning.fill()?;
+    Ok(cloning.link(&dir.path().join(name))?)
 }
 
 fn parent(path: &Path) -> &Path {
     path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
-/// The mount of a directory, if the source can be cloned there.
-fn open_volume(dir: &Path, source: &File) -> Result<Volume, String> {
-    let volume = Volume::open(dir).map_err(explain)?;
-    volume.ino_of(source).map_err(explain)?;
+/// The mount of an inode, if the source can be cloned there.
+fn open_volume(home: &Node, source: &Node) -> Result<Volume, String> {
+    let volume = Volume::open(home.path()).map_err(explain)?;
+    volume.ino_of(&home.fd).and(volume.ino_of(&source.fd)).map_err(explain)?;
     match volume.bytes_saved().map_err(explain)? {
         Some(_) => Ok(volume),
         None => Err("the volume lacks the feature clones; run outrider enable clones".to_owned()),

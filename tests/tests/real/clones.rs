@@ -60,6 +60,9 @@ fn command_clones_once_the_feature_is_enabled_and_explains_its_failures() {
     for (arguments, message) in [
         ("one/a one/copy", "exists already"),
         ("one/a one/dir", "exists already"),
+        ("-R one/a one/dir", "specify one/dir/a"),
+        ("-r one/a one/none/", "No such file"),
+        ("--replace one/a one/copy/", "Not a directory"),
         ("one/dir one/c", "not a regular file"),
         ("one/none one/c", "No such file"),
         ("one/a one/none/c", "No such file"),
@@ -71,6 +74,7 @@ fn command_clones_once_the_feature_is_enabled_and_explains_its_failures() {
     }
     site.fails(&format!("{AS_USER} clone one/b one/dir/c"), "Permission denied");
     site.fails(&format!("{AS_USER} clone one/a one/c"), "Permission denied");
+    site.sh("$O clone one/0 one/dir/; cd one/dir; $O clone ../00 .; rm 0 00");
     let (sub, _) = site.volume.mount_with("sub", "subdir=dir");
     site.sh(&format!("{AS_USER} clone one/a one/dir/c; cd sub; $O clone c d; cmp ../good d"));
     assert!(shares(&site, ["one/a", "one/dir/d"], MIB));

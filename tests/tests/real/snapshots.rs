@@ -5,10 +5,12 @@
 
 mod access;
 mod archiver;
+mod in_place;
 mod mappings;
 mod offline;
 mod rollback;
 mod scrub;
+mod symlinks;
 
 use crate::checksums::Site;
 use crate::cli::json::compare;

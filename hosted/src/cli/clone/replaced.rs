@@ -1,31 +1,27 @@
 //! The checks of a file or a tree that a clone is to replace.
 
+use super::limits::top_of;
 use super::node::{Node, Result};
 use crate::admin::snapshots::kind_of;
-use outrider_api::quota::PROJECT_XATTR;
 use outrider_api::{Errno, ROOT};
-use outrider_core::client::op::quota::ProjectRecord;
 use outrider_core::format::snapshots::{DIRECTORY_NAME, InoKind};
 use rustix::fs::{self, Access, FlockOperation, IFlags};
 use rustix::process::{Flock, FlockType, fcntl_getlk, geteuid};
 use std::fs::File;
 use std::os::unix::fs::MetadataExt;
-use zerocopy::{FromZeros, IntoBytes};
+
+/// The remedy for a directory that is in the way.
+pub(super) const ONE_BY_ONE: &str = "replace it and its neighbours one by one";
 
 /// Why an inode cannot be exchanged for another, if something refers to it.
-fn attachment(node: &Node) -> Result<Option<&'static str>> {
+pub(super) fn attachment(node: &Node) -> Result<Option<&'static str>> {
     if node.is_mount_point()? {
         return Ok(Some("it is a mount point"));
     }
     if !node.stat.is_dir() {
         return Ok(None);
     }
-    let mut found = ProjectRecord::new_zeroed();
-    match fs::getxattr(node.path(), PROJECT_XATTR, found.as_mut_bytes()) {
-        Err(Errno::OPNOTSUPP | Errno::NODATA) => {}
-        result => _ = node.check(result)?,
-    }
-    if found.project != found.parent_project {
+    if top_of(node)?.is_some() {
         return Ok(Some("it is the top of a project, whose limits would be lost"));
     }
     let views = node.child(DIRECTORY_NAME)?;
@@ -33,26 +29,27 @@ fn attachment(node: &Node) -> Result<Option<&'static str>> {
     Ok(has_views.then_some("it has a .snapshots, which would be lost"))
 }
 
-/// Whether the target keeps its inode, so that its entries are replaced singly.
-pub(super) fn keeps_inode(target: &Node) -> Result<bool> {
+/// Whether the target keeps its inode, because the caller asks for that or something refers to it.
+pub(super) fn keeps_inode(target: &Node, is_asked: bool) -> Result<bool> {
     match attachment(target)? {
-        None => Ok(false),
+        None if !is_asked => Ok(false),
         Some(why) if !target.stat.is_dir() => target.refuse(why),
-        Some(_) if target.stat.ino() == ROOT.0 => {
+        _ if target.stat.ino() == ROOT.0 => {
             target.refuse("it is the volume's root; replace its directories one by one")
         }
-        Some(_) if target.is_own() || geteuid().is_root() => Ok(true),
-        Some(_) => target.refuse("only its owner can replace it; replace its entries one by one"),
+        _ if target.is_own() || geteuid().is_root() => Ok(true),
+        _ => target.refuse("only its owner can replace it; replace its entries one by one"),
     }
 }
 
 /// Fails if a tree is in use, or cannot be removed. Entries named `skipped` are not looked at.
-pub(super) fn check(node: &Node, skipped: &str) -> Result<()> {
+/// If it is replaced in place, its directories may stay, and so may have an [`attachment`].
+pub(super) fn check(node: &Node, skipped: &str, is_in_place: bool) -> Result<()> {
     if !node.stat.is_file() && !node.stat.is_dir() {
         return Ok(());
     }
     node.check_depth()?;
-    let file = node.check(File::open(node.path()))?;
+    let file = node.check(node.open())?;
     if node.check(fs::ioctl_getflags(&file))?.intersects(IFlags::IMMUTABLE | IFlags::APPEND) {
         return node.refuse("it is immutable or append-only; see lsattr");
     }
@@ -65,8 +62,11 @@ pub(super) fn check(node: &Node, skipped: &str) -> Result<()> {
     for name in node.names()?.iter().filter(|name| *name != skipped) {
         let Some(child) = node.child(name)? else { continue };
         match attachment(&child)? {
-            Some(why) => child.refuse(&format!("{why}; replace it and its neighbours one by one")),
-            None => check(&child, skipped),
+            Some(why) if child.is_mount_point()? => child.refuse(&format!("{why}; {ONE_BY_ONE}")),
+            Some(why) if !is_in_place => {
+                child.refuse(&format!("{why}; add --in-place, or {ONE_BY_ONE}"))
+            }
+            Some(_) | None => check(&child, skipped, is_in_place),
         }?;
     }
     Ok(())

@@ -10,7 +10,7 @@ use rustix::fs::{XattrFlags, setxattr};
 const ROLL_BACK: &str = "$O clone -r --replace one/.snapshots/s/dir one/dir";
 
 /// A checksum of a tree's names, data and attributes.
-fn digest(site: &Site, dir: &str) -> String {
+pub(super) fn digest(site: &Site, dir: &str) -> String {
     site.sh(&format!(
         "tar -C {dir} --sort=name --xattrs --xattrs-include='*' -cf tree.tar \
          --pax-option=exthdr.name=x,delete=atime,delete=ctime .; cksum <tree.tar"

@@ -1,0 +1,203 @@
+//! The replacement of a target that keeps its inode, and of a tree's changed files only.
+//!
+//! # Invariants
+//!
+//! * Nothing in a tree changes before all clones are durable, and the result is known to fit. An
+//!   administrator's clones are in no project until then.
+//! * Each file of a tree is whole at all times, old or new.
+//! * A directory is closed to other users while it changes, because the permissions of each state
+//!   may protect entries that those of the other would expose.
+//! * No progress is stored. A repeated command plans again from what it finds.
+
+use super::attributes::{Attributes, close, set_times};
+use super::limits::{Growth, Projects, project_of};
+use super::node::{Node, Result};
+use super::plan::{Key, Plan};
+use super::staging::{Staging, TREE, create};
+use super::unchanged::{Comparison, is_offline};
+use super::{Cloning, replaced};
+use outrider_api::quota::Account;
+use outrider_api::{Errno, Error, Volume};
+use outrider_hosted::sys::signals;
+use rustix::fs::{self, AtFlags, CWD, Mode, RenameFlags};
+use rustix::process::geteuid;
+use std::ffi::OsStr;
+use std::fs::File;
+use std::os::unix::fs::{MetadataExt, chown};
+
+/// Makes a target, which has this name, equal to a source of its type.
+pub(super) fn replace(volume: &Volume, source: &Node, target: &Node, name: &OsStr) -> Result<()> {
+    let comparison = &Comparison::new(volume, source)?;
+    if source.stat.is_file() {
+        return overwrite(comparison, source, target);
+    }
+    let root = comparison.is_admin.then(|| Node::at(volume.path())).transpose()?;
+    let staging = begin(volume, root.as_ref(), target, name)?;
+    let (mut projects, mut times) = (Projects::new(comparison), &target.stat);
+    let check = || replaced::check(target, &staging.name, true);
+    let done = check().and_then(|()| {
+        staging.empty()?;
+        let plan = Plan::new(comparison, &mut projects, [source, target], &staging.name)?;
+        let mut update =
+            Update { comparison, target, clones: staging.dir.private_dir(TREE)?, plan };
+        update.build(source)?;
+        staging.sync()?;
+        // A program may have begun to use the target during the build.
+        check()?;
+        times = &source.stat;
+        uninterrupted(|| update.apply())
+    });
+    let removed = staging.remove().and_then(|()| set_times(target, times));
+    done?;
+    staging.sync()?;
+    projects.restore(target)?;
+    removed.map_err(|why| format!("the clone is in place, but old files are left: {why}"))
+}
+
+fn uninterrupted(change: impl FnOnce() -> Result<()>) -> Result<()> {
+    let done = signals::deferred(change).map_err(|error| error.to_string())?;
+    done.map_err(|why| format!("{why}; the target may be partly replaced, so repeat the command"))
+}
+
+/// Begins a staging directory in the target. An administrator, for which the mount's `root` is
+/// given, uses that if the target has no inode to spare.
+fn begin<'a>(
+    volume: &Volume,
+    root: Option<&'a Node>,
+    target: &'a Node,
+    name: &OsStr,
+) -> Result<Staging<'a>> {
+    let name = Staging::name_for(name);
+    let Some(root) = root else { return Staging::begin(target, name, |_| Ok(())) };
+    let spare = format!("{name}-{}", target.stat.ino());
+    let is_full = root.child(&spare)?.is_some()
+        || match fs::mkdirat(&target.fd, &name, Mode::RWXU) {
+            Err(Errno::DQUOT) => true,
+            Err(Errno::EXIST) => false,
+            result => target.check(result).map(|()| false)?,
+        };
+    let (home, name) = if is_full { (root, spare) } else { (target, name) };
+    // The clones inherit neither a group nor a project, whose limits would apply.
+    Staging::begin(home, name, |dir| match close(dir).and_then(|()| project_of(dir))? {
+        0 => Ok(()),
+        _ => dir.check(volume.set_project(dir.ino(), 0)),
+    })
+}
+
+/// A plan that is being carried out.
+struct Update<'a> {
+    comparison: &'a Comparison<'a>,
+    target: &'a Node,
+    /// It has each new inode under its [`staged_name`]. Directories are empty.
+    clones: Node,
+    plan: Plan,
+}
+
+fn staged_name(Key { source, project, charged }: Key) -> String {
+    format!("{}.{project}.{charged}", source.0)
+}
+
+impl Update<'_> {
+    /// Clones what has changed, and checks that the result fits.
+    fn build(&mut self, top: &Node) -> Result<()> {
+        let Comparison { volume, is_admin, .. } = *self.comparison;
+        for (key, path) in std::mem::take(&mut self.plan.wanted) {
+            let (source, name) = (top.find_again(&(path, key.source))?, staged_name(key));
+            source.check(create(volume, &source, &self.clones, name.as_ref()))?;
+            let mut clone = self.clones.existing(name)?;
+            clone.shown.clone_from(&source.shown);
+            if !source.stat.is_dir() {
+                Attributes::of(&source)?.give(&clone)?;
+            }
+            self.plan.growth.count(Account::project(key.charged), &clone, 1);
+        }
+        if is_admin { self.plan.growth.check(volume) } else { Ok(()) }
+    }
+
+    fn apply(&mut self) -> Result<()> {
+        let (changes, mut links) = (std::mem::take(&mut self.plan.changes), Vec::new());
+        for change in changes.iter().rev() {
+            let dir = self.find(change.key)?;
+            if geteuid().is_root() && dir.stat.uid() != change.attributes.stat.uid() {
+                dir.check(chown(dir.path(), Some(0), None))?;
+            }
+            close(&dir)?;
+            for (name, key) in &change.puts {
+                if self.plan.placed.contains_key(key) {
+                    dir.remove(name)?;
+                    links.push((change.key, name, *key));
+                } else {
+                    let path = self.plan.placed[&change.key].0.join(name);
+                    let ino = self.put(*key, &dir, name)?.ino();
+                    self.plan.placed.insert(*key, (path, ino));
+                }
+            }
+            change.removals.iter().try_for_each(|name| dir.remove(name))?;
+        }
+        // Links and attributes can count against quotas, so they follow all deletions.
+        for (dir, name, file) in links {
+            let (dir, file) = (self.find(dir)?, self.find(file)?);
+            file.check(fs::linkat(CWD, file.path(), &dir.fd, name, AtFlags::SYMLINK_FOLLOW))?;
+        }
+        for (seen, attributes) in &self.plan.adjusted {
+            attributes.restore(&self.target.find_again(seen)?)?;
+        }
+        changes.iter().try_for_each(|change| change.attributes.restore(&self.find(change.key)?))
+    }
+
+    fn find(&self, key: Key) -> Result<Node> {
+        self.target.find_again(&self.plan.placed[&key])
+    }
+
+    /// Moves a new inode to its name, and returns it.
+    fn put(&self, key: Key, dir: &Node, name: &OsStr) -> Result<Node> {
+        let staged = staged_name(key);
+        let clone = self.clones.existing(&staged)?;
+        if self.comparison.is_admin && key.project != 0 {
+            dir.check(self.comparison.volume.set_project(clone.ino(), key.project))?;
+        }
+        if clone.stat.is_dir() || dir.child(name)?.is_some_and(|old| old.stat.is_dir()) {
+            dir.remove(name)?;
+        }
+        dir.check(fs::renameat_with(&self.clones.fd, staged, &dir.fd, name, RenameFlags::empty()))?;
+        Ok(clone)
+    }
+}
+
+/// Gives a single file the data and the attributes of the source.
+fn overwrite(comparison: &Comparison<'_>, source: &Node, target: &Node) -> Result<()> {
+    replaced::check(target, "", true)?;
+    let (attributes, volume) = (Attributes::of(source)?, comparison.volume);
+    // A user may have put another's file at the name, or may have this one open.
+    let is_alone = target.stat.nlink() == 1 && target.stat.uid() == source.stat.uid();
+    if attributes.are_privileged() || !(is_alone || comparison.is_twin(source, target)) {
+        return target.refuse(
+            "it has other names or another owner, or would get privileges; omit --in-place",
+        );
+    }
+    let is_changed = !comparison.is_unchanged(source, target)?;
+    if is_changed && is_offline(source)? {
+        return source.check(Err(Error::Offline));
+    }
+    if is_changed && comparison.is_admin {
+        let (mut growth, stat) = (Growth::default(), &target.stat);
+        let project = Account::project(project_of(target)?);
+        for account in [project, Account::user(stat.uid()), Account::group(stat.gid())] {
+            growth.count(account, source, 1);
+            growth.count(account, target, -1);
+        }
+        growth.check(volume)?;
+    }
+    let source = source.check(source.open())?;
+    uninterrupted(|| {
+        close(target)?;
+        let file =
+            target.check(File::options().write(true).truncate(is_changed).open(target.path()))?;
+        let cloning = Cloning { volume, source, target: file };
+        if is_changed {
+            target.check(cloning.fill())?;
+        }
+        attributes.restore(target)?;
+        target.check(cloning.target.sync_all())
+    })
+}

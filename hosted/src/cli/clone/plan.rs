@@ -1,0 +1,221 @@
+//! The differences between a source and the tree that it replaces in place.
+//!
+//! # Invariants
+//!
+//! * Planning changes nothing, and carrying out the plan needs nothing more of the source than the
+//!   inodes in `wanted`.
+//! * An inode of the target stays for at most one of the source, so hard links end up as they were.
+//! * A user may have put any inode at a name, and may have it open. So only a twin or an attached
+//!   directory changes its owner, and no file that stays gains privileges.
+
+use super::attributes::Attributes;
+use super::limits::{Growth, Projects, project_of, top_of};
+use super::node::{Node, Result, Seen};
+use super::replaced::{ONE_BY_ONE, attachment};
+use super::unchanged::{Comparison, is_offline};
+use outrider_api::Ino;
+use outrider_api::quota::Account;
+use rustix::process::geteuid;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+/// An inode of the result. Hard links cannot cross projects, so a source has one in each.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) source: Ino,
+    pub(super) project: u32,
+    /// Its project once the deleted ones are back.
+    pub(super) charged: u32,
+}
+
+/// A directory that is new, or whose entries or attributes change.
+pub(super) struct Change {
+    pub(super) key: Key,
+    pub(super) attributes: Attributes,
+    /// The names that get another inode, or are new.
+    pub(super) puts: Vec<(OsString, Key)>,
+    pub(super) removals: BTreeSet<OsString>,
+}
+
+/// What makes the target equal to the source.
+#[derive(Default)]
+pub(super) struct Plan {
+    /// Children come before their parents. The top is always the last.
+    pub(super) changes: Vec<Change>,
+    /// The inodes to clone, each with a path in the source.
+    pub(super) wanted: BTreeMap<Key, PathBuf>,
+    /// Where the target has the directories that change, and the files that may get further names.
+    pub(super) placed: BTreeMap<Key, Seen>,
+    /// The files that stay, with other attributes.
+    pub(super) adjusted: Vec<(Seen, Attributes)>,
+    /// So far, only the deletions.
+    pub(super) growth: Growth,
+}
+
+impl Plan {
+    /// Compares two directories, apart from entries named `skipped`.
+    pub(super) fn new(
+        comparison: &Comparison<'_>,
+        projects: &mut Projects<'_>,
+        [source, target]: [&Node; 2],
+        skipped: &str,
+    ) -> Result<Plan> {
+        let (plan, kept_for, unlinked) = Default::default();
+        let mut survey = Survey { comparison, projects, skipped, plan, kept_for, unlinked };
+        let project = project_of(target)?;
+        let key = Key { source: source.ino(), project, charged: project };
+        survey.directory(source, Some(target), Path::new(""), key)?;
+        let mut plan = survey.plan;
+        plan.wanted.retain(|key, _| !plan.placed.contains_key(key));
+        Ok(plan)
+    }
+}
+
+/// The walk of both trees.
+struct Survey<'a, 'v> {
+    comparison: &'a Comparison<'a>,
+    projects: &'a mut Projects<'v>,
+    skipped: &'a str,
+    plan: Plan,
+    /// For each file with several names that stays, its source.
+    kept_for: BTreeMap<Ino, Ino>,
+    /// For each file with several names, how many it loses.
+    unlinked: BTreeMap<Ino, u64>,
+}
+
+impl Survey<'_, '_> {
+    /// Plans a directory, which is new unless it is `kept`. `key` has the projects of its parent.
+    /// Returns it with its own.
+    fn directory(
+        &mut self,
+        source: &Node,
+        kept: Option<&Node>,
+        path: &Path,
+        mut key: Key,
+    ) -> Result<Key> {
+        source.check_depth()?;
+        match kept.map(top_of).transpose()?.flatten() {
+            Some(id) if id != key.project && !self.comparison.is_admin => {
+                return source.refuse(&format!("its target is the top of a project; {ONE_BY_ONE}"));
+            }
+            Some(id) => (key.project, key.charged) = (id, id),
+            None => key.charged = self.projects.note(source, path)?.unwrap_or(key.charged),
+        }
+        let mut removals = BTreeSet::from_iter(kept.map_or(Ok(Vec::new()), Node::names)?);
+        removals.remove(OsStr::new(self.skipped));
+        let (mut puts, skipped) = (Vec::new(), self.skipped);
+        let old = |name: &OsStr| kept.map_or(Ok(None), |dir| dir.child(name));
+        for name in source.names()?.into_iter().filter(|name| name != skipped) {
+            let Some(child) = source.child(&name)? else { continue };
+            let old = if removals.remove(&name) { old(&name)? } else { None };
+            let key = Key { source: child.check(self.comparison.volume.ino_of(&child.fd))?, ..key };
+            let put = self.entry(&child, old.as_ref(), path.join(&name), key)?;
+            puts.extend(put.map(|key| (name, key)));
+        }
+        for name in &removals {
+            old(name)?.iter().try_for_each(|it| self.delete(it))?;
+        }
+        let attributes = Attributes::of(source)?;
+        if let Some(dir) = kept {
+            let is_top = path.as_os_str().is_empty();
+            if !is_top && puts.is_empty() && removals.is_empty() && attributes.are_on(dir)? {
+                return Ok(key);
+            }
+            self.plan.placed.insert(key, (path.to_owned(), dir.ino()));
+        }
+        self.plan.changes.push(Change { key, attributes, puts, removals });
+        Ok(key)
+    }
+
+    /// Plans a name of the source. Returns the inode that it gets, unless `old` stays.
+    fn entry(
+        &mut self,
+        source: &Node,
+        old: Option<&Node>,
+        path: PathBuf,
+        mut key: Key,
+    ) -> Result<Option<Key>> {
+        let stays = match old {
+            Some(old) if source.stat.is_dir() => self.keeps_directory(source, old)?,
+            Some(old) => self.keep_file(source, old, &path, key)?,
+            None => false,
+        };
+        if source.stat.is_dir() {
+            key = self.directory(source, old.filter(|_| stays), &path, key)?;
+        }
+        if stays {
+            return Ok(None);
+        }
+        old.map_or(Ok(()), |old| self.delete(old))?;
+        self.plan.wanted.entry(key).or_insert(path);
+        Ok(Some(key))
+    }
+
+    fn keeps_directory(&self, source: &Node, old: &Node) -> Result<bool> {
+        Ok(old.stat.is_dir()
+            && match geteuid().is_root() {
+                true => {
+                    old.stat.uid() == source.stat.uid()
+                        || self.comparison.is_twin(source, old)
+                        || attachment(old)?.is_some()
+                }
+                false => old.is_own(),
+            })
+    }
+
+    /// Lets an inode stay for a source that is no directory, if it can. Returns whether it does.
+    fn keep_file(&mut self, source: &Node, old: &Node, path: &Path, key: Key) -> Result<bool> {
+        if let Some((_, ino)) = self.plan.placed.get(&key) {
+            return Ok(*ino == old.ino());
+        }
+        // Another name may be in a live source, from which the clone must be independent.
+        let is_linked = old.stat.nlink() > 1;
+        if is_linked && self.comparison.twin(source).is_none()
+            || self.kept_for.get(&old.ino()).is_some_and(|it| *it != key.source)
+            || !self.comparison.is_unchanged(source, old)?
+        {
+            return Ok(false);
+        }
+        let (attributes, seen) = (Attributes::of(source)?, (path.to_owned(), old.ino()));
+        if !attributes.are_on(old)? {
+            let may_change = old.stat.is_file()
+                && !attributes.are_privileged()
+                && (old.is_own() || geteuid().is_root());
+            // Names outside the tree would show the change. But offline data cannot be cloned.
+            let is_alone = !is_linked
+                && (old.stat.uid() == source.stat.uid() || self.comparison.is_twin(source, old));
+            if !(may_change && (is_alone || is_offline(source)?)) {
+                return Ok(false);
+            }
+            self.plan.adjusted.push((seen.clone(), attributes));
+        }
+        self.kept_for.extend(is_linked.then_some((old.ino(), key.source)));
+        self.plan.placed.extend((source.stat.nlink() > 1).then_some((key, seen)));
+        Ok(true)
+    }
+
+    /// Counts the removal of a name, and of all that is below it.
+    fn delete(&mut self, old: &Node) -> Result<()> {
+        old.check_depth()?;
+        if let Some(why) = attachment(old)? {
+            return old.refuse(&format!("{why}; delete it first, or move it away"));
+        }
+        for name in old.names()? {
+            old.child(name)?.iter().try_for_each(|it| self.delete(it))?;
+        }
+        if !old.stat.is_dir() && old.stat.nlink() > 1 {
+            let lost = self.unlinked.entry(old.ino()).or_default();
+            *lost += 1;
+            if *lost != old.stat.nlink() {
+                return Ok(());
+            }
+        }
+        if self.comparison.is_admin {
+            let project = old.check(self.comparison.volume.stat(old.ino()))?.project;
+            self.plan.growth.count(Account::project(project), old, -1);
+        }
+        Ok(())
+    }
+}
