@@ -11,6 +11,8 @@ mod report;
 mod request;
 mod transaction;
 
+pub(super) use request::restore;
+
 use crate::failure::Failure;
 use clap::{Args, Subcommand};
 

@@ -22,12 +22,13 @@ use crate::admin::quotas::Quotas;
 use crate::admin::quotas::tree::Nested;
 use crate::failure::Failure;
 use clap::Args;
+use outrider_api::quota::{nesting, place};
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
 use outrider_core::format::quota::Usage;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// The options that decide how limits are checked and nested.
 #[derive(Debug, Clone, Copy, Default, Args)]
@@ -240,6 +241,17 @@ pub(super) fn set(quotas: &Quotas, requests: &[Request], rules: Rules) -> Result
     }
     let accounts = planned.into_iter().map(|(account, _)| account).collect();
     Ok(Done { accounts, changed, scattered })
+}
+
+/// Makes a directory the top of a project whose top was deleted, with the limits that it had.
+pub(in crate::cli) fn restore(dir: &Path, id: u32, old: &nesting::Nested) -> Result<(), Failure> {
+    let quotas = Quotas::of(dir)?;
+    quotas.await_deletions()?;
+    let target = Target::Directory(Directory::find(&quotas, dir)?, Some(id));
+    // Limits that were set by ID still exist, and must go on outlasting their inodes.
+    let limits = old.whole.map(|it| (old.place & place::KEPT == 0).then_some(it));
+    let rules = Rules { separate: old.place & place::SEPARATE != 0, ..Rules::default() };
+    set(&quotas, &[Request { target, limits, subject: format!("project {id}") }], rules).map(drop)
 }
 
 /// Checks the projects of requests that need several calls of [`set`], because later directories
