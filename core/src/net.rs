@@ -84,7 +84,7 @@ use crate::format::Term;
 use crate::format::quorum::Incarnation;
 use crate::format::wire::greeting::{
     FEATURE_BLOCKS, FEATURE_ENCRYPTION, FEATURE_LARGE_LOCK_TABLES, FEATURE_LOAN_PURPOSE,
-    FEATURE_ONE_DEVICE,
+    FEATURE_ONE_DEVICE, FEATURE_OVERWRITES,
 };
 use crate::format::wire::{ErrorCode, Kind, Malformed, PROTOCOL_VERSION};
 use core::fmt;
@@ -141,6 +141,7 @@ impl Cluster {
             features: Kind::all_features()
                 | FEATURE_ONE_DEVICE
                 | FEATURE_ENCRYPTION
+                | FEATURE_OVERWRITES
                 | FEATURE_LARGE_LOCK_TABLES
                 | FEATURE_LOAN_PURPOSE,
             features_required: 0,

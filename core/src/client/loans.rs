@@ -23,6 +23,7 @@
 //! * An extent is used only if it was lent, lies within the volume and is not a duplicate.
 //! * Blocks for runs are borrowed for a purpose, and serve only the changes that
 //!   [`admission`](super::fs::pools::admission) allows. Deletes are served first.
+//! * An overwrite of shared data that waits gets a request of its own, before any for growth.
 //! * An operation that finds a pool empty triggers a new request, however recent the last refusal,
 //!   and fails only if that request is refused.
 //! * A recall returns all data blocks, and the run blocks that no dirty item needs. Nothing is
@@ -55,7 +56,7 @@
 
 use super::budget::DirtyBudget;
 use super::fs::pools::admission::Effect;
-use super::fs::pools::{EXTENT_BLOCKS_MAX, INO_USES_MAX, USES_MAX};
+use super::fs::pools::{DataUse, EXTENT_BLOCKS_MAX, INO_USES_MAX, USES_MAX};
 use super::fs::{BlockPool, InoPool, ROOT};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::extent::Extent;
@@ -210,7 +211,10 @@ impl PendingRequest {
     /// The class of changes that the requested run blocks are for.
     fn effect(&self) -> Effect {
         match self.purpose {
-            LoanPurpose::Unstated | LoanPurpose::Prefetch | LoanPurpose::Grow => Effect::Grows,
+            LoanPurpose::Unstated
+            | LoanPurpose::Prefetch
+            | LoanPurpose::Grow
+            | LoanPurpose::Overwrite => Effect::Grows,
             LoanPurpose::Convert => Effect::Converts,
             LoanPurpose::Delete => Effect::Frees,
         }
@@ -227,6 +231,8 @@ struct Shortage {
     futile: bool,
     /// Waiting operations keep waiting for the blocks that this client is freeing.
     freeing: bool,
+    /// So do overwrites of shared data.
+    overwrites: bool,
     /// The server has refused a whole request.
     all: bool,
 }
@@ -414,9 +420,14 @@ impl<'m> Loans<'m> {
             PendingRequest { purpose: LoanPurpose::Prefetch, ..PendingRequest::default() };
         let (runs, data) = (self.runs.count(), self.blocks.available());
         let awaited = self.awaited_effect().filter(|_| self.has_room_for_runs());
-        let prefetches = awaited.is_none() && self.short.runs.is_none();
-        let needs_data = self.blocks.need.is_unanswered() && self.may_request_again();
-        let least = if self.blocks.need.has_waiters() { DATA_MIN } else { 0 };
+        let overwrites =
+            self.blocks.need.is_overwrite_unanswered() && !self.short.overwrites && data == 0;
+        let awaited = awaited.filter(|effect| !overwrites || *effect != Effect::Grows);
+        let prefetches = awaited.is_none() && self.short.runs.is_none() && !overwrites;
+        let needs_data =
+            overwrites || (self.blocks.need.is_unanswered() && self.may_request_again());
+        let data = if needs_data && self.blocks.is_reserve() { 0 } else { data };
+        let least = if overwrites || self.blocks.need.has_waiters() { DATA_MIN } else { 0 };
         let target = self.data_target.max(least).min(self.limits.data_blocks);
         let may = needs_data || (prefetches && runs > 0 && !self.short.data);
         let room = self.blocks.room() >= LOAN_EXTENTS_MAX;
@@ -424,7 +435,7 @@ impl<'m> Loans<'m> {
             asked.data = target - data as u32;
             self.data_target = target.saturating_mul(2).min(self.limits.data_blocks);
             if needs_data {
-                asked.purpose = LoanPurpose::Grow;
+                asked.purpose = if overwrites { LoanPurpose::Overwrite } else { LoanPurpose::Grow };
             }
         }
         let is_low = 3 * runs < 2 * u64::from(self.runs_target) && self.has_room_for_runs();
@@ -451,6 +462,7 @@ impl<'m> Loans<'m> {
     #[must_use]
     pub fn is_waited_for(&self) -> bool {
         self.blocks.need.is_unanswered()
+            || (self.blocks.need.is_overwrite_unanswered() && self.blocks.available() == 0)
             || self.blocks.runs.is_wanted(Effect::Grows)
             || self.blocks.runs.is_wanted(Effect::Converts)
     }
@@ -465,9 +477,14 @@ impl<'m> Loans<'m> {
     fn give_back_surplus(&mut self) {
         let available = self.blocks.available();
         let above = available.saturating_sub(2 * u64::from(self.limits.data_blocks));
+        // Growth cannot use these blocks, and they leave no capacity for its loan.
+        let is_in_the_way = self.blocks.is_reserve()
+            && self.blocks.need.is_unanswered()
+            && self.blocks.room() < LOAN_EXTENTS_MAX;
         let mut data = match self.keeps_data {
             true => 0,
             false if self.short.runs == Some(Effect::Frees) || self.recalled => available,
+            false if is_in_the_way => available,
             false => above,
         };
         for _ in 0..RETURNS_PER_POOL_MAX / 2 {
@@ -582,8 +599,13 @@ impl<'m> Loans<'m> {
         self.returned.clear();
         self.counters.requests += 1;
         let has = |pool| loan.lent.iter().any(|extent| extent.pool == pool);
-        self.short.data &= !has(Pool::Data);
-        self.data_lent |= has(Pool::Data);
+        if has(Pool::Data) {
+            let overwrites = asked.purpose == LoanPurpose::Overwrite;
+            let lent: u64 = extents(loan.lent.records(), Pool::Data).map(|it| it.len()).sum();
+            // The reserve is lent in small parts. A prefetch would only delay the next one.
+            (self.short.data, self.data_lent) = (overwrites && lent < asked.data.into(), true);
+            self.blocks.lent_for = if overwrites { DataUse::Overwrite } else { DataUse::Growth };
+        }
         if has(Pool::Runs) {
             if asked.effect() == Effect::Grows {
                 self.short.runs = None;
@@ -604,6 +626,9 @@ impl<'m> Loans<'m> {
         self.counters.refused += 1;
         if error == ErrorCode::NoSpace {
             self.note_short(asked.data > 0, (asked.runs > 0).then_some(asked.effect()));
+            if asked.purpose == LoanPurpose::Overwrite {
+                self.blocks.need.refuse_overwrites();
+            }
         } else {
             self.short.all = true;
         }
@@ -617,6 +642,7 @@ impl<'m> Loans<'m> {
         self.short.data |= asked.data > 0;
         self.short.runs = self.short.runs.max((asked.runs > 0).then_some(asked.effect()));
         self.short.freeing = true;
+        self.short.overwrites |= asked.purpose == LoanPurpose::Overwrite;
     }
 
     /// Whether operations wait for blocks that this client is freeing.
@@ -676,7 +702,7 @@ impl<'m> Loans<'m> {
     /// Whether a retry after a delay is useful. On a full volume nothing is prefetched.
     #[must_use]
     pub fn needs_retry(&self) -> bool {
-        let Shortage { data, runs, futile, freeing, all } = self.short;
+        let Shortage { data, runs, futile, freeing, all, .. } = self.short;
         let is_needed = self.frees_wait() || self.is_waited_for();
         all || freeing || ((data || runs.is_some() || futile) && is_needed)
     }

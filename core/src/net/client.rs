@@ -29,7 +29,8 @@ use crate::arena::{Arena, ArenaFull};
 use crate::format::quorum::Incarnation;
 use crate::format::wire::blocks::PackedBlocks;
 use crate::format::wire::greeting::{
-    FEATURE_ENCRYPTION, FEATURE_LOAN_PURPOSE, Greeting, Machine, RANDOM_BYTES, Role,
+    FEATURE_ENCRYPTION, FEATURE_LOAN_PURPOSE, FEATURE_OVERWRITES, Greeting, Machine, RANDOM_BYTES,
+    Role,
 };
 use crate::format::wire::message::{
     Client, ClientAnswer, ClientRequest, LoanPurpose, Outcome, Server,
@@ -477,9 +478,13 @@ impl<'m> ClientSession<'m> {
         if renewed {
             self.session.renew();
         }
-        if !self.has_features(FEATURE_LOAN_PURPOSE) {
-            // The request may have been encoded for an earlier leader that had the feature.
-            self.session.edit_requests(Kind::Loan, LoanPurpose::clear);
+        if !self.has_features(FEATURE_LOAN_PURPOSE | FEATURE_OVERWRITES) {
+            // The request may have been encoded for an earlier leader that had both.
+            let clear = match self.has_features(FEATURE_LOAN_PURPOSE) {
+                true => LoanPurpose::clear_overwrite,
+                false => LoanPurpose::clear,
+            };
+            self.session.edit_requests(Kind::Loan, clear);
         }
         if renewed && admission.received != 0 {
             return Err(ProtocolViolation::Resume.into());

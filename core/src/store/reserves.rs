@@ -3,6 +3,8 @@
 //! ```text
 //!   free blocks
 //!     data        -+-  file data and new metadata stop here; statfs reports zero
+//!                  |   with the feature `snapshots`: blocks for overwrites of shared data
+//!                 -+-
 //!                  |   writes into preallocated extents, and the archiver, use its upper half
 //!     lend        -+-  clients that state no purpose stop here
 //!                  |   only deletes use the upper quarter of this part
@@ -16,6 +18,7 @@
 //! * Live data and metadata never take the space below [`Floors::runs`] of
 //!   [`Convert`](LoanPurpose::Convert). What deletes write there is garbage that compaction
 //!   removes.
+//! * The only file data below [`Floors::data`] is that of [overwrites](Floors::overwrites).
 //! * Below the floor for deletes there is room for the smallest compaction.
 //! * Each floor also holds for the free space in [long](LONG_BLOCKS) extents: see [`long_floor`].
 
@@ -38,6 +41,10 @@ pub const LONG_BLOCKS: u64 = 32;
 pub const RUN_BLOCKS_MIN: u64 = 4;
 /// The largest reserve for the transactions of deletes: full ones, of a few clients.
 const DELETE_BLOCKS_MAX: u64 = 32 * SEGMENT_BLOCKS;
+/// The largest reserve for overwrites of shared data: 4 GiB.
+const OVERWRITE_BLOCKS_MAX: u64 = 1 << 20;
+/// One loan takes at most that reserve divided by this, so that it serves several mounts.
+const OVERWRITE_LOANS: u64 = 8;
 /// The most that redundancy adds to [`FREE_MIN`], so that as many leaders in a row can take over as
 /// without it. The smallest volume has no space for this, and has reserves for two.
 const MIRROR_BLOCKS_MAX: u64 = 2048;
@@ -59,23 +66,26 @@ pub struct Floors {
     commits: u64,
     /// What snapshots add to the floors for data and for splits.
     snapshots: u64,
+    overwrites: u64,
 }
 
 impl Floors {
     /// The floors of this volume.
     #[must_use]
     pub fn of(volume: &Super) -> Floors {
-        Floors::new(volume.blocks(), volume.is_redundant())
+        let most = if volume.has_snapshots() { OVERWRITE_BLOCKS_MAX } else { 0 };
+        let overwrites = most.min(volume.blocks() / 128);
+        Floors { overwrites, ..Floors::new(volume.blocks(), volume.is_redundant()) }
     }
 
-    /// The floors of a volume of this size.
+    /// The floors of a volume of this size, without the feature `snapshots`.
     #[must_use]
     pub fn new(volume_blocks: u64, is_redundant: bool) -> Floors {
         let mirrors = match is_redundant {
             true => MIRROR_BLOCKS_MAX.min(volume_blocks.saturating_sub(BLOCKS_MIN) / 16),
             false => 0,
         };
-        Floors { volume_blocks, commits: FREE_MIN + mirrors, snapshots: 0 }
+        Floors { volume_blocks, commits: FREE_MIN + mirrors, snapshots: 0, overwrites: 0 }
     }
 
     /// The floors if the newest snapshot has runs of this many blocks. Compacting those frees
@@ -90,7 +100,7 @@ impl Floors {
     /// not grow with snapshots.
     #[must_use]
     pub fn for_long_extents(self) -> Floors {
-        self.with_snapshots(0)
+        Floors { snapshots: 0, overwrites: 0, ..self }
     }
 
     /// The reserve that ends with the last snapshot.
@@ -111,10 +121,27 @@ impl Floors {
         self.commits + merge_reserve(self.volume_blocks)
     }
 
-    /// Free blocks that neither file data nor new metadata may use.
+    /// The size of the reserve for overwrites of shared data, which is part of
+    /// [`data`](Self::data). It is the same whether or not snapshots exist.
+    #[must_use]
+    pub fn overwrites(self) -> u64 {
+        self.overwrites
+    }
+
+    /// Free blocks that neither new file data nor new metadata may use.
     #[must_use]
     pub fn data(self) -> u64 {
-        self.lend() + delete_reserve(self.volume_blocks) + self.snapshots
+        self.lend() + delete_reserve(self.volume_blocks) + self.snapshots + self.overwrites
+    }
+
+    /// How many of the free blocks a loan for this purpose may take for file data, after the `lent`
+    /// ones.
+    #[must_use]
+    pub fn spare_for_data(self, purpose: LoanPurpose, free: u64, lent: u64) -> u64 {
+        let reserve = if purpose == LoanPurpose::Overwrite { self.overwrites } else { 0 };
+        mutant!(OverwriteReserveUnused => let reserve = 0);
+        let share = (reserve / OVERWRITE_LOANS).saturating_sub(lent);
+        free.saturating_sub(self.data()).max(share.min(free.saturating_sub(self.data() - reserve)))
     }
 
     /// Blocks that must stay free after blocks for runs are lent for this purpose.
@@ -123,7 +150,7 @@ impl Floors {
         let floor = self.lend();
         mutant!(GrowthUsesReserve => return floor);
         match purpose {
-            LoanPurpose::Prefetch | LoanPurpose::Grow => self.data(),
+            LoanPurpose::Prefetch | LoanPurpose::Grow | LoanPurpose::Overwrite => self.data(),
             LoanPurpose::Convert => floor + delete_reserve(self.volume_blocks) / 2 + self.snapshots,
             LoanPurpose::Unstated => floor,
             LoanPurpose::Delete => floor - merge_reserve(self.volume_blocks) / 4,

@@ -40,6 +40,6 @@ pub(crate) fn read(
         log::warn(&format!("no snapshots are shown: {}", failure.what));
         Vec::new()
     });
-    let live = ServerlessVolume::new(&root, found.blocks(), open, lent, logged.leak());
+    let live = ServerlessVolume::new(&root, found, open, lent, logged.leak());
     Ok(live.with_snapshots(snapshots.leak()))
 }

@@ -131,8 +131,7 @@ pub fn volume(image: &DiskImage) -> Option<Super> {
 pub fn serverless_volume(image: &DiskImage, volume: &Super) -> Option<ServerlessVolume<'static>> {
     let root = journals::newest_root(image, volume)?;
     let logged = journals::read(image, volume, &root).into_iter().flat_map(|journal| journal.runs);
-    let live =
-        ServerlessVolume::new(&root, volume.blocks(), None, 0, logged.collect::<Vec<_>>().leak());
+    let live = ServerlessVolume::new(&root, volume, None, 0, logged.collect::<Vec<_>>().leak());
     Some(live.with_snapshots(snapshots(image, volume, &root).leak()))
 }
 

@@ -149,6 +149,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         HoldIgnored | HoldShortened | HoldWithoutFeature => Script(snapshots::holds::HOLDS),
         OutdatedScheduleStored | SnapshotChangesUncounted => Script(snapshots::holds::STORED),
         FloorNotRaised => Script(snapshots::FULL),
+        OverwriteReserveUnused | OverwriteReserveServesGrowth | ReloadForgetsOverwriteReserve => {
+            Script(snapshots::overwrites::RESERVE)
+        }
         SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
             Script(snapshots::access::RULES)
         }

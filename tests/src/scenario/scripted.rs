@@ -206,6 +206,8 @@ pub const ALL: &[Script] = &[
     snapshots::holds::HOLDS,
     snapshots::holds::STORED,
     snapshots::LIMITS,
+    snapshots::overwrites::RESERVE,
+    snapshots::overwrites::CONTENDED,
     snapshots::access::RULES,
     snapshots::access::VIEWS,
     snapshots::access::OFFLINE,

@@ -29,6 +29,7 @@
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
+use super::pools::DataUse;
 use super::pools::admission::Effect;
 use super::{OpAttempt, Stop, TransferState, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
@@ -60,6 +61,8 @@ struct Write {
     ino: Ino,
     handle: Handle,
     bytes: Range<u64>,
+    /// What the blocks of its redirects are for.
+    usage: DataUse,
     /// It comes from the guest of a virtual disk.
     is_disk: bool,
     /// It may report fewer bytes in place of an error. The kernel ignores that for write-back.
@@ -281,10 +284,12 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Err(OpError::Invalid.into());
         }
         let mut inode = self.lock_for_write(ino, at, len)?;
+        let bytes = self.bytes_to_write(&inode, at, len)?;
         let write = Write {
             ino,
             handle,
-            bytes: self.bytes_to_write(&inode, at, len)?,
+            usage: if bytes.start < inode.size { DataUse::Overwrite } else { DataUse::Growth },
+            bytes,
             is_disk: matches!(at, WriteAt::Disk(_)),
             may_be_short: !matches!(at, WriteAt::Mapped(_)),
             clear_setid,
@@ -354,7 +359,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         // The bytes that it has already written keep their checksums.
         let rest = start + u64::from(self.task.progress)..end;
-        self.await_redirect_space((ino, inode), &rest)?;
+        self.await_redirect_space((ino, inode), &rest, write.usage)?;
         let rest = match write.may_be_short {
             true => rest,
             false => self.without_corrupt_edges((ino, inode), rest)?,
@@ -491,7 +496,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 break;
             }
             let to = end.min((extent.last.0 + 1) * BLOCK);
-            let range = self.writable((ino, &extent), at..to, may_widen)?;
+            let range = self.writable((ino, &extent), at..to, write.usage, may_widen)?;
             ranges.push(range).expect("it is not full");
             at += u64::from(range.len);
             if extent.mapping.is_shared(self.cx.horizon) {
@@ -874,7 +879,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.declare(ino)?;
                 let size = self.file(ino)?.size;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
-                let range = IoRanges::from_iter([self.writable((ino, &extent), at..end, false)?]);
+                let range = self.writable((ino, &extent), at..end, DataUse::Growth, false)?;
+                let range = IoRanges::from_iter([range]);
                 (self.task.wiped, self.task.zeroing) = (true, Some(ino));
                 Err(self.start_transfer((ino, size), Direction::Zero, range, 0))
             }

@@ -12,6 +12,8 @@
 //!   entry has listed yet, can be reused directly.
 //! * A task that finds a pool empty fails only on the refusal of a loan request made after that:
 //!   see [`need`].
+//! * After a loan for overwrites, all data blocks in the pool serve only [`DataUse::Overwrite`]. A
+//!   later loan for growth ends that: it proves that the reserve is full without them.
 //! * Nothing is allocated or freed unless it fits in one transaction together with the extents of
 //!   the transaction in flight: if that one fails, the next must list both.
 
@@ -363,9 +365,20 @@ impl<'m> InoPool<'m> {
     }
 }
 
+/// What data blocks are needed for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::client) enum DataUse {
+    /// Anything that has no reserve.
+    Growth,
+    /// A write that replaces shared blocks before EOF.
+    Overwrite,
+}
+
 /// The pool of data blocks, and the blocks used and freed by transactions.
 pub struct BlockPool<'m> {
     free: CarvedExtents<'m>,
+    /// The purpose of the last loan.
+    pub(in crate::client) lent_for: DataUse,
     /// Allocated blocks.
     pub used: TxnExtents<'m>,
     /// Freed blocks.
@@ -395,6 +408,7 @@ impl<'m> BlockPool<'m> {
             used: TxnExtents::carve(arena, USES_MAX)?,
             freed: TxnExtents::carve(arena, freed)?,
             references: TxnReferences::carve(arena, freed)?,
+            lent_for: DataUse::Growth,
             aside: 0,
             need: Need::default(),
             runs: Admission::new(),
@@ -408,15 +422,29 @@ impl<'m> BlockPool<'m> {
         if run.len() > EXTENT_BLOCKS_MAX {
             return false;
         }
-        self.need.on_lent();
+        match self.lent_for {
+            DataUse::Growth => self.need.on_lent(),
+            DataUse::Overwrite => self.need.on_lent_for_overwrites(),
+        }
         self.free.add(run).is_ok()
+    }
+
+    /// Whether the free blocks may be from the reserve for overwrites.
+    pub(in crate::client) fn is_reserve(&self) -> bool {
+        mutant!(OverwriteReserveServesGrowth => return false);
+        self.lent_for == DataUse::Overwrite
     }
 
     /// Registers a task that cannot get blocks now. Returns whether it must fail. `holds` means
     /// that the task frees its blocks if it fails.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
-        let lacks = self.free.is_empty();
+        let lacks = self.free.is_empty() || self.is_reserve();
         self.is_closed || (lacks && self.need.want(since, holds))
+    }
+
+    /// The same for an overwrite of shared data.
+    pub(super) fn want_for_overwrite(&mut self, since: &mut Since) -> bool {
+        self.is_closed || (self.free.is_empty() && self.need.want_for_overwrite(since))
     }
 
     /// Whether allocated blocks have been returned to the pool since the last call.
@@ -484,6 +512,11 @@ impl<'m> BlockPool<'m> {
 
     /// The extent that an allocation of up to `wanted` blocks would get.
     pub(in crate::client) fn peek(&self, wanted: u64) -> Option<Extent> {
+        self.peek_for_overwrite(wanted).filter(|_| !self.is_reserve())
+    }
+
+    /// The same for an overwrite of shared data.
+    pub(super) fn peek_for_overwrite(&self, wanted: u64) -> Option<Extent> {
         let can = !self.is_closed && self.used.room() > self.aside;
         self.free.extents().first().filter(|_| can).map(|first| first.split(wanted).0)
     }

@@ -17,7 +17,7 @@ use super::data::BLOCK;
 use super::disks::AVAILABLE_MIN;
 use super::map::{Change, Patch};
 use super::pools::admission::Effect;
-use super::pools::{ASIDE_MAX, BlockPool};
+use super::pools::{ASIDE_MAX, BlockPool, DataUse};
 use super::{OpAttempt, Stop, Wait};
 use crate::client::op::{BlockCopy, IoRange, OpError, Place};
 use crate::format::extent::Extent;
@@ -96,6 +96,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
+        usage: DataUse,
         may_widen: bool,
     ) -> Result<IoRange, Stop> {
         let skip = bytes.start / BLOCK - extent.first().0;
@@ -103,7 +104,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         mutant!(SharedOverwritten if may_widen => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
         let place = match extent.mapping {
-            Mapping::Data(_) if is_shared => return self.redirect((ino, extent), bytes, may_widen),
+            Mapping::Data(_) if is_shared => {
+                return self.redirect((ino, extent), bytes, usage, may_widen);
+            }
             Mapping::Data(data) => Place::Blocks(data.at.plus(skip)),
             Mapping::Reserved(at) => Place::Unwritten(at.plus(skip)),
             Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
@@ -116,6 +119,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
+        usage: DataUse,
     ) -> Result<(), Stop> {
         let block = FileBlock(bytes.start / BLOCK);
         if self.cx.has_clones
@@ -125,7 +129,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 .extent(ino, block)?
                 .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first() <= block)
         {
-            self.peek_blocks(1)?;
+            self.peek_new_blocks(1, usage)?;
         }
         Ok(())
     }
@@ -150,10 +154,25 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(())
     }
 
+    /// Up to `most` free blocks in a row for a redirect.
+    fn peek_new_blocks(&mut self, most: u64, usage: DataUse) -> Result<Extent, Stop> {
+        if usage == DataUse::Growth || !self.cx.has_snapshots {
+            return self.peek_blocks(most);
+        }
+        match self.cx.blocks.peek_for_overwrite(most) {
+            Some(run) => Ok(run),
+            None if self.cx.blocks.want_for_overwrite(&mut self.task.needs_since) => {
+                Err(OpError::NoSpace.into())
+            }
+            None => Err(Wait::Blocks.into()),
+        }
+    }
+
     fn redirect(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
+        usage: DataUse,
         may_widen: bool,
     ) -> Result<IoRange, Stop> {
         assert!(self.fs.redirects.of(self.cx.op).is_none(), "a task has one transfer");
@@ -163,7 +182,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let narrow = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
         let wide = (narrow.start - narrow.start % WIDENED_BLOCKS).max(extent.first().0)
             ..narrow.end.next_multiple_of(WIDENED_BLOCKS).min(extent.last.0 + 1);
-        let run = self.peek_blocks(wide.end - wide.start)?;
+        let run = self.peek_new_blocks(wide.end - wide.start, usage)?;
         let is_idle = !self.fs.last_transfers.overlaps(ino, &wide);
         mutant!(RedirectWidensOverRead => let is_idle = true);
         let inode = self.file(ino)?;

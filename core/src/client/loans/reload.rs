@@ -45,11 +45,17 @@ impl Loans<'_> {
         let serves = self.blocks.runs.serves() as u64;
         mutant!(ReloadForgetsReserve => let serves = 0);
         sink(Record::Loans { number, serves });
-        let pools = [
-            (Pool::Data, self.blocks.free_extents()),
-            (Pool::Runs, self.runs.extents()),
-            (Pool::RunIds, self.ids.extents()),
-        ];
+        // The successor would not know what the blocks are for.
+        let returns = self.blocks.is_reserve();
+        mutant!(ReloadForgetsOverwriteReserve => let returns = false);
+        for &extent in self.blocks.free_extents() {
+            let pool = Pool::Data as u64;
+            sink(match returns {
+                true => Record::Returned { pool, extent, is_listed: false },
+                false => Record::Lent { pool, extent },
+            });
+        }
+        let pools = [(Pool::Runs, self.runs.extents()), (Pool::RunIds, self.ids.extents())];
         for (pool, extents) in pools {
             extents.iter().for_each(|&extent| sink(Record::Lent { pool: pool as u64, extent }));
         }

@@ -28,6 +28,7 @@ use crate::format::quorum::Slot;
 use crate::format::records::ManifestEntry;
 use crate::format::root::Root;
 use crate::format::snapshots::{Era, Snapshot};
+use crate::format::super_block::Super;
 use crate::format::wire::message::{ManifestRoot, RootNow, Statfs};
 use crate::format::{Seq, Term};
 use crate::lock::{ToClient, ToServer};
@@ -55,19 +56,19 @@ pub struct ServerlessVolume<'m> {
 }
 
 impl<'m> ServerlessVolume<'m> {
-    /// Builds it from the newest root of a volume of `blocks` blocks. `open` is the lowest sequence
-    /// number of the transactions that were open, and `lent` the number of data blocks that were
+    /// Builds it from the newest root of a volume. `open` is the lowest sequence number
+    /// of the transactions that were open, and `lent` the number of data blocks that were
     /// lent but unused. `logged` holds the runs of the
     /// [unreplayed](crate::format::journal::unreplayed) journal entries, oldest first.
     #[must_use]
     pub fn new(
         root: &Root,
-        blocks: u64,
+        volume: &Super,
         open: Option<Seq>,
         lent: u64,
         logged: &'m [ManifestEntry],
     ) -> ServerlessVolume<'m> {
-        let fields = root.fields();
+        let (fields, blocks) = (root.fields(), volume.blocks());
         let manifest = ManifestRoot {
             commit: root.commit(),
             blkno: fields.manifest.node.blkno(),
@@ -77,9 +78,7 @@ impl<'m> ServerlessVolume<'m> {
         };
         let seq_next = Seq(fields.next_seq.get());
         let first_open = open.map_or(seq_next, |open| open.min(seq_next));
-        let floor = Floors::new(blocks, root.is_mirrored())
-            .with_snapshots(fields.snapshot_run_blocks.get())
-            .data();
+        let floor = Floors::of(volume).with_snapshots(fields.snapshot_run_blocks.get()).data();
         let blocks_free = fields.free_blocks.get().saturating_sub(floor);
         ServerlessVolume {
             logged,

@@ -21,7 +21,7 @@ use super::orphans::Orphans;
 use super::slots::Park;
 use crate::client::budget::DirtyBudget;
 use crate::format::Ino;
-use crate::format::wire::greeting::FEATURE_LOAN_PURPOSE;
+use crate::format::wire::greeting::{FEATURE_LOAN_PURPOSE, FEATURE_OVERWRITES};
 use crate::format::wire::message::{ClientRequest, LoanPurpose, LoanRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
@@ -215,6 +215,8 @@ fn send_request(engine: &mut Engine<'_>, link: &mut Link<'_>) {
 fn send(mut request: LoanRequest<'_>, link: &mut Link<'_>) -> bool {
     if !link.has_features(FEATURE_LOAN_PURPOSE) {
         request.purpose = LoanPurpose::Unstated;
+    } else if request.purpose == LoanPurpose::Overwrite && !link.has_features(FEATURE_OVERWRITES) {
+        request.purpose = LoanPurpose::Grow;
     }
     link.send(&ClientRequest::Loan(request))
 }

@@ -512,10 +512,10 @@ fn serverless_rig() -> Rig {
     let mut block = Block::ZERO;
     let at = Root::seal(&root, &rig.volume.volume(), CommitNo(1), &mut block);
     let root = Root::open(&block, &rig.volume.volume(), at, rig.volume.blocks()).unwrap();
-    assert!(rig.mount.mount_serverless(
-        rig.now,
-        &ServerlessVolume::new(&root, rig.volume.blocks(), None, 0, &[])
-    ));
+    assert!(
+        rig.mount
+            .mount_serverless(rig.now, &ServerlessVolume::new(&root, &rig.volume, None, 0, &[]))
+    );
     rig
 }
 

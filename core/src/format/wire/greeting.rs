@@ -176,6 +176,8 @@ pub const FEATURE_TROUBLE: u64 = 1 << 22;
 /// In [`Hello::features`]: the leader keeps holds on snapshots, their schedule, and the time of
 /// their last change.
 pub const FEATURE_SNAPSHOT_HOLDS: u64 = 1 << 23;
+/// In [`Hello::features`]: a loan request may be for overwrites of shared data.
+pub const FEATURE_OVERWRITES: u64 = 1 << 24;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -219,7 +219,11 @@ fn take(
     let wanted = left[at].min(if at == 0 { u32::MAX.into() } else { SEGMENT_BLOCKS });
     let found = match served || full {
         true => None,
-        false if pool == Pool::Data => place_data(wanted, floors, trees, cache, pins)?,
+        false if pool == Pool::Data => {
+            let lent = state.lent.iter().filter(|it| it.pool == pool as u8);
+            let lent = lent.map(|it| u64::from(it.count.get())).sum();
+            place_data(state.purpose, (wanted, lent), floors, trees, cache, pins)?
+        }
         false => place_run(state.purpose, wanted, floors, trees, cache, pins)?,
     };
     let Some((whole, part)) = found else {

@@ -24,9 +24,10 @@ const UNSTATED_PIECE_MIN: u64 = 16;
 pub(super) type Placed = Option<(Extent, Extent)>;
 
 /// Up to `wanted` blocks for file data: the best fit if it lies before the zone for runs, else the
-/// first extent of the volume.
+/// first extent of the volume. The loan has `lent` blocks so far.
 pub(super) fn place_data(
-    wanted: u64,
+    purpose: LoanPurpose,
+    (wanted, lent): (u64, u64),
     floors: Floors,
     trees: &Trees,
     cache: &mut Cache<'_>,
@@ -34,7 +35,7 @@ pub(super) fn place_data(
 ) -> Result<Placed, Stop> {
     let free = &trees.free;
     let (floor, zone) = (floors.for_long_extents().data(), run_zone(free.volume_blocks()));
-    let mut wanted = wanted.min(free.free_blocks().saturating_sub(floors.data()));
+    let mut wanted = wanted.min(floors.spare_for_data(purpose, free.free_blocks(), lent));
     if wanted == 0 {
         return Ok(None);
     }
@@ -69,9 +70,11 @@ pub(super) fn place_run(
     let (free, floor) = (&trees.free, floors.runs(purpose));
     let piece_min = match purpose {
         LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
-        LoanPurpose::Prefetch | LoanPurpose::Grow | LoanPurpose::Convert | LoanPurpose::Delete => {
-            RUN_BLOCKS_MIN
-        }
+        LoanPurpose::Prefetch
+        | LoanPurpose::Grow
+        | LoanPurpose::Convert
+        | LoanPurpose::Delete
+        | LoanPurpose::Overwrite => RUN_BLOCKS_MIN,
     };
     mutant!(FragmentsUnused => let piece_min = wanted.clamp(1, UNSTATED_PIECE_MIN));
     if wanted < piece_min {

@@ -3,6 +3,7 @@
 pub mod access;
 pub mod failures;
 pub mod holds;
+pub mod overwrites;
 
 use super::Script;
 use super::calls::{File, begin, call, create_named, end, outcome, write};
@@ -289,6 +290,7 @@ fn full() -> Result<(), Violation> {
         stage.close_file(file)?;
         call(&mut stage.world, WRITER, Op::Forget { ino: file.ino, lookups: 1 })?;
     }
+    let database = overwrites::database(stage)?;
     let snapshot = create(stage, "t")?;
     let filler = create_named(&mut stage.world, WRITER, "filler")?;
     fill_volume(stage, filler)?;
@@ -297,6 +299,7 @@ fn full() -> Result<(), Violation> {
         &format!("{spare} blocks are left for the deletes"),
         spare > snapshot.run_blocks / 2,
     )?;
+    overwrites::exhaust(stage, database)?;
     let overwrite = write_op(pair.files[0], WriteAt::Offset(0), b"x");
     stage.answers(WRITER, &overwrite, Err(OpError::NoSpace))?;
     for entry in names() {
@@ -304,6 +307,7 @@ fn full() -> Result<(), Violation> {
     }
     stage.wait(SECOND * 10)?;
     stage.require("their blocks are held", trees(stage).held_blocks >= 1500)?;
+    call(&mut stage.world, WRITER, resize(database.ino, 0))?;
     delete(stage, &snapshot)?;
     pair.run(&[Write(0, 1 << 20)])?;
     finish(pair)

@@ -17,8 +17,8 @@ const DOCUMENTS: &[&str] = &[
     "docs/internals/proofs/space.md",
 ];
 
-/// The file that lists all mutants.
-const MUTANTS: &str = "core/src/mutant/list.rs";
+/// The module that lists all mutants.
+const MUTANTS: &str = "core/src/mutant/list";
 
 fn read(document: &str) -> String {
     std::fs::read_to_string(root().join(document)).unwrap()
@@ -95,8 +95,10 @@ fn is_defined(kind: &str, name: &str, sources: &[Source]) -> bool {
 /// Whether a backquoted reference exists. A test that follows a file must be in that file.
 fn exists(file: Option<&str>, word: &str, sources: &[Source]) -> bool {
     if let Some(mutant) = word.strip_prefix("Mutant::") {
-        let declaration = format!("\n    {mutant},\n");
-        return sources.iter().any(|at| at.path == MUTANTS && at.text.contains(&declaration));
+        let declaration = format!("    {mutant},\n");
+        return sources
+            .iter()
+            .any(|at| at.path.starts_with(MUTANTS) && at.text.contains(&declaration));
     }
     if word.ends_with(".rs") || word.ends_with(".md") {
         return ["", "core", "tests", "tests/tests", "docs/internals"]

@@ -6,10 +6,11 @@
 //!   task gets a new request, because space may have been freed since.
 //! * Tasks that hold a partial allocation (`holders`) fail first. They free their blocks, which may
 //!   be enough for the others.
+//! * `overwrites` have a reserve, so the refusal of a loan for growth does not apply to them.
 
 use crate::mutant;
 
-/// One of the two classes of waiters.
+/// One class of waiters.
 #[derive(Debug, Clone, Copy, Default)]
 struct Waiting {
     /// The last request sent before the newest waiter arrived.
@@ -22,6 +23,17 @@ impl Waiting {
     /// Whether a waiter still needs the answer to a request.
     fn is_unanswered(&self) -> bool {
         self.since.is_some_and(|since| since >= self.refused)
+    }
+
+    fn want(&mut self, since: &mut Since, requests: u64) -> bool {
+        let came = *since.get_or_insert(requests);
+        mutant!(RefusalRemembered => let came = 0);
+        if self.refused > came {
+            *since = None;
+            return true;
+        }
+        self.since = self.since.max(Some(came));
+        false
     }
 }
 
@@ -36,30 +48,36 @@ pub struct Need {
     /// Tasks that free their partial allocation if they fail.
     holders: Waiting,
     others: Waiting,
+    /// Overwrites of shared data.
+    overwrites: Waiting,
 }
 
 impl Need {
     /// Registers a task that found the pool empty. Returns whether it must fail. `holds` means that
     /// the task frees its allocation if it fails.
     pub(in crate::client) fn want(&mut self, since: &mut Since, holds: bool) -> bool {
-        let came = *since.get_or_insert(self.requests);
         let of = if holds { &mut self.holders } else { &mut self.others };
-        mutant!(RefusalRemembered => let came = 0);
-        if of.refused > came {
-            *since = None;
-            return true;
-        }
-        of.since = of.since.max(Some(came));
-        false
+        of.want(since, self.requests)
     }
 
-    /// Whether a task has started to wait since the last loan.
+    /// The same for an overwrite of shared data.
+    pub(super) fn want_for_overwrite(&mut self, since: &mut Since) -> bool {
+        self.overwrites.want(since, self.requests)
+    }
+
+    /// Whether such an overwrite needs a loan request.
+    #[must_use]
+    pub fn is_overwrite_unanswered(&self) -> bool {
+        self.overwrites.is_unanswered()
+    }
+
+    /// Whether another task has started to wait since the last loan.
     #[must_use]
     pub fn has_waiters(&self) -> bool {
         self.holders.since.is_some() || self.others.since.is_some()
     }
 
-    /// Whether a waiter needs a loan request.
+    /// Whether such a task needs a loan request.
     #[must_use]
     pub fn is_unanswered(&self) -> bool {
         self.holders.is_unanswered() || self.others.is_unanswered()
@@ -79,9 +97,21 @@ impl Need {
         }
     }
 
+    /// Records, after [`refuse`](Self::refuse), that this request was for overwrites.
+    pub fn refuse_overwrites(&mut self) {
+        if self.others.refused == self.requests {
+            self.overwrites.refused = self.requests;
+        }
+    }
+
+    /// Records a loan that serves only overwrites.
+    pub(super) fn on_lent_for_overwrites(&mut self) {
+        self.overwrites.since = None;
+    }
+
     /// Records a loan. Tasks that still need more register again.
     pub fn on_lent(&mut self) {
-        (self.holders.since, self.others.since) = (None, None);
+        (self.holders.since, self.others.since, self.overwrites.since) = (None, None, None);
     }
 }
 

@@ -115,8 +115,9 @@ record! {
         /// that feature.
         journal_blocks: U16,
         /// A [`LoanPurpose`]: 1 prefetch, 2 growth, 3 writes into preallocated extents and the
-        /// archiver's attributes, 4 deletes. 0 without `FEATURE_LOAN_PURPOSE`, also in a request
-        /// that is resent to another server.
+        /// archiver's attributes, 4 deletes, 5 overwrites of shared data. 0 without
+        /// `FEATURE_LOAN_PURPOSE`, and 2 for 5 without `FEATURE_OVERWRITES`, also in a request that
+        /// is resent to another server.
         purpose: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -529,18 +530,28 @@ pub enum LoanPurpose {
     Convert = 3,
     /// Changes that add no metadata.
     Delete = 4,
+    /// File data that replaces shared blocks.
+    Overwrite = 5,
 }
 
 impl LoanPurpose {
     fn parse(byte: u8) -> Result<LoanPurpose, Malformed> {
-        use LoanPurpose::{Convert, Delete, Grow, Prefetch, Unstated};
-        let all = [Unstated, Prefetch, Grow, Convert, Delete];
+        use LoanPurpose::{Convert, Delete, Grow, Overwrite, Prefetch, Unstated};
+        let all = [Unstated, Prefetch, Grow, Convert, Delete, Overwrite];
         all.get(usize::from(byte)).copied().ok_or(Malformed::Value)
     }
 
     /// Removes the purpose from an encoded loan request, for a server without the feature.
     pub fn clear(request: &mut [u8]) {
         request[core::mem::offset_of!(LoanRequestRecord, purpose)] = LoanPurpose::Unstated as u8;
+    }
+
+    /// Makes an encoded request for overwrites one for growth, for a server without that reserve.
+    pub fn clear_overwrite(request: &mut [u8]) {
+        let purpose = &mut request[core::mem::offset_of!(LoanRequestRecord, purpose)];
+        if *purpose == LoanPurpose::Overwrite as u8 {
+            *purpose = LoanPurpose::Grow as u8;
+        }
     }
 }
 
