@@ -120,6 +120,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Fencing", "wire/message/fenced.rs"),
     ("Freezing", "wire/message/freeze.rs"),
     ("Snapshots", "wire/message/snapshots.rs"),
+    ("Mounted snapshots", "wire/message/snapshot_mount.rs"),
     ("Status", "wire/message/status.rs"),
     ("Health", "wire/message/health.rs"),
     ("Trouble", "wire/message/trouble.rs"),

@@ -2,6 +2,7 @@
 
 postgres  restores a database under pgbench from each of 20 snapshots, on another host
 restic    backs up a snapshot while two hosts write
+nights    counts the files that the manual's tar, borg and restic read on the second night
 samba     fetches previous versions with smbclient; needs Samba's module shadow_copy2
 pause     measures how long 16 busy mounts wait at a creation, with 10^5 and 10^6 files
 read      compares reading a tree in a snapshot with reading the live one
@@ -58,6 +59,17 @@ shadow:format = auto-%Y-%m-%d-%H
 def create(mount: Host, name: object) -> None:
     """Creates a snapshot."""
     run(*mount.command("snapshot", "create", mount.at, name))
+
+
+@contextlib.contextmanager
+def mounted(mount: Host, name: object, at: Path) -> Iterator[Path]:
+    """Mounts a snapshot."""
+    at.mkdir(exist_ok=True)
+    run(*mount.command("snapshot", "mount", mount.at, name, at))
+    try:
+        yield at
+    finally:
+        run(*mount.command("umount", at))
 
 
 def empty(cluster: Cluster) -> None:
@@ -147,7 +159,8 @@ def restic() -> None:
         with repeating(rewrite):
             until("all files are written", lambda: done[0] > files)
             create(near, "backup")
-            run(*command, "backup", "--ignore-inode", ".", cwd=far.at / ".snapshots/backup")
+            with mounted(far, "backup", cluster.dir / "snap") as snap:
+                run(*command, "backup", ".", cwd=snap)
         run(*command, "restore", "latest", "--target", cluster.dir / "restored")
         run("diff", "-r", cluster.dir / "restored", near.at / ".snapshots/backup")
         found = sorted(path.read_bytes() for path in (cluster.dir / "restored/0").iterdir())
@@ -155,6 +168,45 @@ def restic() -> None:
         assert found == [b"%8d" % count * 8192 for count in range(first, first + files)]
         assert done[0] > first + files
         print(f"the backup is the state after write {first + files} of {done[0]}")
+        empty(cluster)
+
+
+def nights() -> None:
+    """Of 100 files two change: one before the first backup runs, with its old size and mtime."""
+    page = (Path(__file__).parents[2] / "docs/backup.md").read_text()
+    blocks = page.split("## Incremental backup")[1].split("```")
+    (tar, borg, backup), rewind = blocks[1].strip().splitlines(), blocks[3].strip()
+    with Cluster(1, 2, 256, MKFS) as cluster:
+        (near, far), snap = cluster.mounts, cluster.dir / "snap"
+        settings = {"RESTIC_PASSWORD": "test", "HOME": str(cluster.dir), "PATH": os.environ["PATH"]}
+
+        def sh(script: str) -> str:
+            for old, new in (("/var/lib/", ""), (" /snap", " snap"), ("-r /", "-r restic-"),
+                             ("/backup", "borg"), ("$(date +%F)", "night")):
+                script = script.replace(old, new)
+            return run("sh", "-ec", script, cwd=cluster.dir, env=settings)
+
+        populate(near.at, range(100), os.urandom(20_000))
+        sh("borg init -e none /backup; restic -r /backup init")
+        # Borg always reads the newest file again.
+        (near.at / "0/0").touch()
+        time.sleep(2)
+        for night, wanted in enumerate((100, 2)):
+            began = int(time.time())
+            create(near, night)
+            sh(f"f={near.at}/0/5; touch -r $f time; echo {night} 1<>$f; touch -r time $f")
+            with mounted(far, night, snap):
+                counts = [sh(it) for it in (
+                    f"{tar}; began={began}; {rewind}; tar -tf night.tar | grep -vc /$",
+                    f"{borg} --list 2>list; grep -c '^[AM] ' list",
+                    f"{backup} >list; awk '/^Files:/ {{ print $2 + $4 }}' list")]
+                assert counts == [str(wanted)] * 3, counts
+                sh("""mkdir -p tar; tar -C tar -xf night.tar; diff -r snap tar; mkdir out; cd out
+                    borg extract ../borg::$(borg list --short --last 1 ../borg); cd ..
+                    diff -r snap out/snap; rm -r out
+                    restic -r /backup restore latest -t out; diff -r snap out/snap; rm -r out""")
+            (near.at / "0/0").write_text("new")
+        print("tar, borg and restic have each read 2 of 100 files, and restore all")
         empty(cluster)
 
 
@@ -352,7 +404,7 @@ if __name__ == "__main__":
     if len(sys.argv) == 5 and sys.argv[1] == "mapped":
         mapped(int(sys.argv[2]), [Path(word) for word in sys.argv[3:]])
         sys.exit()
-    commands = {it.__name__: it for it in (postgres, restic, samba, pause, read)}
+    commands = {it.__name__: it for it in (postgres, restic, nights, samba, pause, read)}
     if not sys.argv[1:] or not commands.keys() >= set(sys.argv[1:]):
         sys.exit(__doc__)
     for word in sys.argv[1:]:

@@ -84,6 +84,7 @@ mod xattrs;
 pub use changes::change_needs;
 pub use checksums::ChecksumPolicy;
 pub use pools::{BlockPool, InoPool, TxnExtents};
+pub use snapshots::ShownSnapshots;
 pub use sync::Synced;
 pub use sync_policy::SyncPolicy;
 pub use task::Task;
@@ -180,6 +181,8 @@ pub struct Context<'a, 'm> {
     pub has_clones: bool,
     /// Likewise for `snapshots`.
     pub has_snapshots: bool,
+    /// The snapshots that the mount shows.
+    pub shown_snapshots: ShownSnapshots,
     /// The horizon of the newest known root.
     pub horizon: Era,
     /// How checksums are treated.

@@ -113,7 +113,10 @@ record! {
         /// this record.
         nonce: [u8; 16],
         /// Host name for diagnostics: UTF-8, zero-padded.
-        name: [u8; 48],
+        name: [u8; 44],
+        /// With the feature `snapshot-holds`: the era of the snapshot that the client has mounted,
+        /// and holds until it is evicted; otherwise 0.
+        snapshot: U32,
         /// Host ID, stable across reboots; 0 if there is no reliable one.
         host_id: [u8; 16],
         /// The host's boot ID. A client from an earlier boot of the same host counts as fenced.

@@ -21,6 +21,7 @@ mod creation;
 mod deletion;
 mod job;
 pub(super) mod manifests;
+pub(super) mod mounts;
 mod notices;
 mod requests;
 

@@ -27,7 +27,9 @@ use outrider_hosted::mount::SNAPSHOT_XATTR;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::clock::{BootClock, SystemEntropy};
 use outrider_hosted::platform::memory::ScratchRegion;
-use outrider_hosted::sys::mountinfo::{containing_mount, mounts, resolve, status_xattr_name};
+use outrider_hosted::sys::mountinfo::{
+    MountEntry, containing_mount, mounts, resolve, status_xattr_name,
+};
 use outrider_hosted::sys::timed_call::with_timeout;
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -66,8 +68,9 @@ impl Target {
 
     /// One mount of each volume on this host, other than serverless mounts, ordered by device.
     pub(crate) fn all_mounted() -> Result<Vec<Target>, Failure> {
-        let table = mounts()
+        let mut table = mounts()
             .map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
+        table.sort_by_key(MountEntry::is_one_snapshot);
         let ours =
             table.into_iter().filter(|mount| mount.is_outrider() && !is_serverless(&mount.path));
         let mut targets: Vec<_> =

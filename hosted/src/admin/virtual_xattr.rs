@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::volume::device::system_error;
 use outrider_api::{Error, Ino, Volume, xattr};
 use outrider_core::format::snapshots::InoKind;
-use outrider_hosted::sys::mountinfo::{containing_mount, mounts, status_xattr_name};
+use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts, status_xattr_name};
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use std::path::{Path, PathBuf};
 
@@ -30,13 +30,19 @@ pub(crate) fn live_mount_of(path: &Path) -> Result<PathBuf, Failure> {
     let at = mount_of(path)?;
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
     let found = found.map_err(|errno| system_error(path, "access", &errno.into()))?;
-    if InoKind::of(Ino(found.stx_ino)) == InoKind::Live {
+    if InoKind::of(Ino(found.stx_ino)) == InoKind::Live && !is_one_snapshot(&at)? {
         return Ok(at);
     }
     Err(Failure::new(format!(
         "{} is in a snapshot, but this command describes the live volume; give a live path",
         path.display()
     )))
+}
+
+/// Whether one snapshot is mounted at `at`.
+pub(crate) fn is_one_snapshot(at: &Path) -> Result<bool, Failure> {
+    let table = mounts().map_err(|error| system_error(at, "find the mount of", &error))?;
+    Ok(containing_mount(&table, at).is_some_and(MountEntry::is_one_snapshot))
 }
 
 /// Like [`volume_of`], for such a query.

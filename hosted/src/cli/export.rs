@@ -259,6 +259,9 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
     let found = pinned.metadata().map_err(failed)?;
     let device = format!("{}:{}", rustix::fs::major(found.dev()), rustix::fs::minor(found.dev()));
     let mount = mounts.iter().find(|mount| mount.is_outrider() && mount.device == device);
+    if mount.is_some_and(MountEntry::is_one_snapshot) {
+        return Err(options.refused("it is in a mounted snapshot; give its path in .snapshots"));
+    }
     let target = target_of(mount.ok_or_else(|| options.refused("it is not in an Outrider mount"))?);
     let requester = requester(&target)?;
     if !found.is_file() {

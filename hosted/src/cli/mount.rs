@@ -118,6 +118,10 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         true => DeviceReader::volume_or_spare,
     };
     let volume = open(&DeviceReader::open(device)?)?;
+    if parsed.snapshots.top().is_some() && !parsed.serverless && !volume.has_snapshot_holds() {
+        let what = "-o snaproot needs the feature snapshot-holds; use outrider snapshot mount";
+        return Err(Failure::new(what.to_owned()));
+    }
     let failed = |error| system_error(dir, "mount at", &error);
     if !options.fake
         && let Some(old) = topmost(device, dir)
@@ -142,7 +146,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
     let lock = if is_daemon { MountLock::take(&volume, &at) } else { Ok(MountLock::default()) };
     let lock = lock.map_err(failed)?;
     if !options.fake
-        && let Some(existing) = Existing::find(device, parsed.subdir.as_deref(), &at)
+        && let Some(existing) = Existing::find(device, parsed.mounted_directory().as_deref(), &at)
     {
         return already_mounted(options, &parsed, &existing);
     }

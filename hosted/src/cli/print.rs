@@ -508,5 +508,6 @@ fn show_client(key: &ClientKey, record: &ClientRecord) -> Value {
         "boot": hex::encode(record.boot_id),
         "transaction": record.transaction.get(),
         "loan": record.loan.get(),
+        "snapshot": record.snapshot.get(),
     })
 }

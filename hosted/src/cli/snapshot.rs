@@ -10,6 +10,7 @@ mod create;
 mod diff;
 mod holds;
 mod list;
+mod mount;
 mod names;
 mod requests;
 
@@ -135,6 +136,21 @@ enum Action {
         #[command(flatten)]
         named: Named,
     },
+    /// Mount one snapshot, read-only and with the inode numbers of the live files.
+    ///
+    /// Backup programs then recognize unchanged files. DIR shows the directory that PATH's mount
+    /// shows: the whole volume, unless that has -o subdir. The mount holds the snapshot until
+    /// outrider umount, or until it has died and is evicted. This needs root, and enables the
+    /// feature snapshot-holds.
+    Mount {
+        #[command(flatten)]
+        place: Place,
+        /// The snapshot.
+        #[arg(value_parser = names::parse_name)]
+        name: SnapshotName,
+        /// The mount point.
+        dir: PathBuf,
+    },
     /// List the paths that differ between two snapshots.
     ///
     /// A line begins with + for an added path, - for a removed one, M for a modified one, or R for
@@ -163,6 +179,7 @@ impl Options {
             | Action::Hold { named, .. }
             | Action::Release { named } => Some(named.path()),
             Action::Prune { place, .. }
+            | Action::Mount { place, .. }
             | Action::Auto { place, .. }
             | Action::Diff { place, .. } => Some(&mut place.path),
             Action::List { path, .. } => path.as_mut(),
@@ -191,6 +208,9 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
         Action::Auto { place, options } => options.run(&mut Snapshots::open(&place.path)?),
         Action::Hold { named, time_s } => holds::hold(named, time_s),
         Action::Release { named } => holds::release(named),
+        Action::Mount { place, name, dir } => {
+            return mount::run(&mut Snapshots::open(&place.path)?, name, &dir);
+        }
         Action::Diff { place, options } => options.run(&place.path),
         Action::Rollback { .. } => {
             let what = "a volume is not rolled back as a whole; for a file or a tree, run outrider \

@@ -67,6 +67,7 @@ pub(super) struct Device {
     caching: Caching,
     caches_mutable_files: bool,
     is_closed: bool,
+    numbering: encode::Numbering,
     /// The connection was aborted while the file system was mounted.
     aborted: AtomicBool,
     /// The kernel writes back copies of pages, and can drop the originals before that completes.
@@ -183,7 +184,9 @@ impl Replies {
                 return self.0.refuse(id.0, errno);
             }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
-            Ok(reply) => encode::encode(&reply, format, op_buffer, ttl, &mut body),
+            Ok(reply) => {
+                encode::encode(&reply, format, op_buffer, ttl, self.0.numbering, &mut body);
+            }
         }
         self.0.write_reply(id.0, 0, &[IoSlice::new(&body)])
     }
@@ -347,6 +350,7 @@ impl Mount {
             caching: options.caching,
             caches_mutable_files: options.caches_mutable_files,
             is_closed: options.is_closed,
+            numbering: options.numbering,
             aborted: AtomicBool::new(false),
             writes_back_copies: AtomicBool::new(false),
             token,

@@ -11,12 +11,13 @@ use super::trim;
 use super::wire::{
     self, AttrOut, DirentOut, EntryOut, GetattrOut, OpenOut, StatxAttr, StatxOut, StatxTime,
 };
+use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::{
     Attr, EntryReader, Handle, ListEntry, Reply, ReplyTtl, Statfs, entry_bytes,
 };
 use outrider_core::file_locks::{FileLock, Kind};
-use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::item::{FileKind, NAME_BYTES_MAX, Time};
+use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::time::Duration;
 use zerocopy::IntoBytes;
 
@@ -24,12 +25,31 @@ use zerocopy::IntoBytes;
 /// the device, so a small one takes almost as long.
 const FILE_IO_BYTES: u32 = 128 << 10;
 
+/// The numbers in `st_ino` and `d_ino`. Node ids are always the client's, and by default these too.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Numbering {
+    offset: u64,
+}
+
+impl Numbering {
+    /// The live numbers, for the snapshot with this top directory.
+    #[must_use]
+    pub fn of_snapshot(top: Ino) -> Numbering {
+        Numbering { offset: top.0.saturating_sub(ROOT.0) }
+    }
+
+    fn show(self, ino: Ino) -> u64 {
+        ino.0.checked_sub(self.offset).unwrap_or(ino.0)
+    }
+}
+
 /// Appends the reply body. `op_buffer` is the contents of the operation's buffer.
 pub(super) fn encode(
     reply: &Reply,
     format: ReplyFormat,
     op_buffer: &[u8],
     ttl: &ReplyTtl,
+    inos: Numbering,
     body: &mut Vec<u8>,
 ) {
     if let ReplyFormat::Call(format) = format {
@@ -37,25 +57,26 @@ pub(super) fn encode(
     }
     match reply {
         Reply::Empty => {}
-        Reply::Entry(attr) => body.extend(entry(attr, ttl).as_bytes()),
+        Reply::Entry(attr) => body.extend(entry(attr, ttl, inos).as_bytes()),
         Reply::Attr(attr) if format == ReplyFormat::Statx => {
-            body.extend(statx(attr, ttl).as_bytes());
+            body.extend(statx(attr, ttl, inos).as_bytes());
         }
         Reply::Attr(attr) => {
             if let ReplyFormat::Ioctl(getter) = format {
                 return chattr::encode(attr, getter, body);
             }
             let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
-            let out = GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr) };
+            let out =
+                GetattrOut { attr_valid, attr_valid_nsec, dummy: 0, attr: attributes(attr, inos) };
             body.extend(out.as_bytes());
         }
         Reply::Opened(handle) => body.extend(opened(*handle, format).as_bytes()),
         Reply::Created(attr, handle) => {
-            body.extend(entry(attr, ttl).as_bytes());
+            body.extend(entry(attr, ttl, inos).as_bytes());
             body.extend(opened(*handle, format).as_bytes());
         }
         Reply::Bytes => match format {
-            ReplyFormat::Entries { plus } => put_entries(op_buffer, plus, ttl, body),
+            ReplyFormat::Entries { plus } => put_entries(op_buffer, plus, ttl, inos, body),
             // The kernel ignores a partial entry. Only an empty reply completes its cache.
             ReplyFormat::UncachedEnd => body.extend([0; 8]),
             ReplyFormat::Plain
@@ -85,9 +106,9 @@ pub(super) fn encode(
     }
 }
 
-fn attributes(attr: &Attr) -> AttrOut {
+fn attributes(attr: &Attr, inos: Numbering) -> AttrOut {
     AttrOut {
-        ino: attr.ino.0,
+        ino: inos.show(attr.ino),
         size: attr.size,
         blocks: attr.sectors,
         atime: attr.atime.sec,
@@ -112,9 +133,10 @@ fn attributes(attr: &Attr) -> AttrOut {
 /// `STATX_BASIC_STATS | STATX_BTIME`.
 const STATX_MASK: u32 = 0x7ff | 0x800;
 
-fn statx(attr: &Attr, ttl: &ReplyTtl) -> StatxOut {
+fn statx(attr: &Attr, ttl: &ReplyTtl, inos: Numbering) -> StatxOut {
     let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
-    let AttrOut { ino, size, blocks, mode, nlink, uid, gid, rdev, blksize, .. } = attributes(attr);
+    let AttrOut { ino, size, blocks, mode, nlink, uid, gid, rdev, blksize, .. } =
+        attributes(attr, inos);
     let time = |time: &Time| StatxTime { sec: time.sec, nsec: time.nsec, reserved: 0 };
     let attr = StatxAttr {
         mask: STATX_MASK,
@@ -144,7 +166,7 @@ fn attr_valid(attr: &Attr, ttl: &ReplyTtl) -> (u64, u32) {
     (ttl.as_secs(), ttl.subsec_nanos())
 }
 
-fn entry(attr: &Attr, ttl: &ReplyTtl) -> EntryOut {
+fn entry(attr: &Attr, ttl: &ReplyTtl, inos: Numbering) -> EntryOut {
     let (attr_valid, attr_valid_nsec) = attr_valid(attr, ttl);
     EntryOut {
         nodeid: attr.ino.0,
@@ -153,7 +175,7 @@ fn entry(attr: &Attr, ttl: &ReplyTtl) -> EntryOut {
         attr_valid,
         entry_valid_nsec: ttl.names.subsec_nanos(),
         attr_valid_nsec,
-        attr: attributes(attr),
+        attr: attributes(attr, inos),
     }
 }
 
@@ -228,25 +250,34 @@ fn statfs(numbers: &Statfs) -> wire::StatfsOut {
 
 /// In a full reply, one name gets no TTL. Its LOOKUP tells the mount that the program uses
 /// attributes, which the mount could not see otherwise.
-fn put_entries(list: &[u8], plus: bool, ttl: &ReplyTtl, body: &mut Vec<u8>) {
+fn put_entries(list: &[u8], plus: bool, ttl: &ReplyTtl, inos: Numbering, body: &mut Vec<u8>) {
     // Every walk looks up directories, and many programs skip hidden files.
     let rank = |it: &ListEntry<'_>| (it.kind != FileKind::Directory, !it.name.starts_with(b"."));
     let candidates = EntryReader::new(list).with_attrs();
     let probe = ttl.is_listing_full.then(|| candidates.max_by_key(rank)).flatten();
     let (probe, probe_ttl) = (probe.map(|it| it.next), ReplyTtl { names: Duration::ZERO, ..*ttl });
     for entry in EntryReader::new(list) {
-        put_entry(&entry, plus, if probe == Some(entry.next) { &probe_ttl } else { ttl }, body);
+        let ttl = if probe == Some(entry.next) { &probe_ttl } else { ttl };
+        put_entry(&entry, plus, ttl, inos, body);
     }
 }
 
-fn put_entry(list_entry: &ListEntry<'_>, plus: bool, ttl: &ReplyTtl, body: &mut Vec<u8>) {
+fn put_entry(
+    list_entry: &ListEntry<'_>,
+    plus: bool,
+    ttl: &ReplyTtl,
+    inos: Numbering,
+    body: &mut Vec<u8>,
+) {
     let start = body.len();
     if plus {
         // Node 0 means that the entry has no attributes.
-        body.extend(list_entry.attr.map(|attr| entry(&attr, ttl)).unwrap_or_default().as_bytes());
+        body.extend(
+            list_entry.attr.map(|attr| entry(&attr, ttl, inos)).unwrap_or_default().as_bytes(),
+        );
     }
     let head = DirentOut {
-        ino: list_entry.ino.0,
+        ino: inos.show(list_entry.ino),
         off: list_entry.next,
         namelen: list_entry.name.len() as u32,
         kind: list_entry.kind.mode() >> 12,

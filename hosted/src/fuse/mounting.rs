@@ -9,6 +9,7 @@
 //! `umount -l`, `fusermount3 -u -z` (unprivileged) and [`remove_dead_mount`] remove it.
 
 use super::Caching;
+use super::encode::Numbering;
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::mounts;
 use crate::sys::saved;
@@ -53,6 +54,8 @@ pub struct Options {
     pub source: String,
     /// The directory of the volume to mount, instead of its root. Needs root.
     pub subdir: Option<PathBuf>,
+    /// The inode numbers that programs see.
+    pub numbering: Numbering,
     /// The mount is read-only.
     pub read_only: bool,
     /// Other users may access the mount, subject to file permissions. Turn it off only for
@@ -105,6 +108,7 @@ impl Default for Options {
         Options {
             source: "outrider".to_owned(),
             subdir: None,
+            numbering: Numbering::default(),
             read_only: false,
             allow_other: true,
             is_closed: false,

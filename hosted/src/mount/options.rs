@@ -10,10 +10,11 @@ mod table;
 use super::rejoin::RejoinPolicy;
 use crate::duration;
 use crate::sys::log::{Directives, Level};
-use outrider_core::client::fs::SyncPolicy;
+use crate::sys::mountinfo::SNAPSHOT_ROOT;
+use outrider_core::client::fs::{ShownSnapshots, SyncPolicy};
 use outrider_core::format::quorum::Slot;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use table::Effect;
 pub use table::{MOUNT_OPTIONS, MountOption};
@@ -55,6 +56,8 @@ fields! {
     clones_copies: bool = true,
     /// The directory of the volume to mount, instead of its root.
     subdir: Option<PathBuf> = None,
+    /// The snapshots that the mount shows.
+    snapshots: ShownSnapshots = ShownSnapshots::All,
     /// Users other than the mounting user have access.
     allow_other: bool = true,
     /// Device files cannot be opened.
@@ -235,7 +238,7 @@ impl MountOptions {
         if options.serverless && wants_rw {
             return Err(OptionError::WritableSnapshot);
         }
-        options.read_only |= options.serverless;
+        options.read_only |= options.serverless || options.snapshots.top().is_some();
         if !options.verify && !options.read_only {
             return Err(OptionError::WritableUnverified);
         }
@@ -249,6 +252,16 @@ impl MountOptions {
             return Err(OptionError::ReadOnlyServer);
         }
         Ok(options)
+    }
+
+    /// The directory of the file system that appears at the mount point, unless that is its root.
+    #[must_use]
+    pub fn mounted_directory(&self) -> Option<PathBuf> {
+        if self.snapshots.top().is_none() {
+            return self.subdir.clone();
+        }
+        let below = self.subdir.iter().flat_map(|it| it.iter()).filter(|part| *part != "/");
+        Some(Path::new(SNAPSHOT_ROOT).iter().chain(below).collect())
     }
 
     fn take(&mut self, option: &str) -> Result<(), OptionError> {

@@ -15,6 +15,9 @@ use std::path::{Component, Path, PathBuf};
 
 pub use outrider_api::xattr::UNCHECKED_XATTR_PREFIX;
 
+/// The top directory in a mount of one snapshot, as the mount table shows it.
+pub const SNAPSHOT_ROOT: &str = "/.outrider-snapshot";
+
 /// The maximum number of symbolic links in one path; see path_resolution(7).
 const LINKS_MAX: u32 = 40;
 
@@ -51,6 +54,13 @@ impl MountEntry {
     #[must_use]
     pub fn is_outrider(&self) -> bool {
         matches!(self.kind.as_str(), "fuse.outrider" | "fuseblk.outrider")
+    }
+
+    /// Whether it is a mount of one snapshot. Its `st_ino` are those of the live files, so they do
+    /// not name its own files in a request.
+    #[must_use]
+    pub fn is_one_snapshot(&self) -> bool {
+        self.is_outrider() && !self.is_writable && self.root.starts_with(SNAPSHOT_ROOT)
     }
 }
 

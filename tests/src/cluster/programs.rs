@@ -8,7 +8,7 @@ use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;
 use outrider_core::arena::Arena;
 use outrider_core::block::Chaos;
-use outrider_core::client::fs::SyncPolicy;
+use outrider_core::client::fs::{ShownSnapshots, SyncPolicy};
 use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, ServerlessVolume};
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
@@ -148,6 +148,8 @@ pub struct MountProgram {
     pub read_only: bool,
     /// The changes that are durable before their reply.
     pub sync_policy: SyncPolicy,
+    /// The snapshots that the mount shows.
+    pub shown_snapshots: ShownSnapshots,
     /// The state for a serverless mount, which needs no server.
     pub serverless: Option<ServerlessVolume<'static>>,
     /// Whether it evicts cache entries at random.
@@ -175,6 +177,7 @@ impl MountProgram {
             read_only,
             sync_policy: SyncPolicy::None,
             host: None,
+            shown_snapshots: ShownSnapshots::All,
             serverless: None,
             timing: platform::TIMING,
             rejoins: None,
@@ -222,6 +225,7 @@ impl Program for MountProgram {
         config.machine.host = self.host.unwrap_or_default();
         config.timing = self.timing;
         config.sync_policy = self.sync_policy;
+        config.shown_snapshots = self.shown_snapshots;
         config.encrypts = self.encrypts;
         if self.sends_boot_id {
             let own = boot.addr.addr.octets();

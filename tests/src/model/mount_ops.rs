@@ -270,6 +270,7 @@ impl<'m> Mount<'m> {
             write_errors: 0,
             has_inode_locks: false,
             sync_policy: Default::default(),
+            shown_snapshots: Default::default(),
             checksum_policy: Default::default(),
             has_archive: true,
             has_metadata_quotas: false,

@@ -155,6 +155,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         SnapshotWritable | PrivateSnapshotShown | OldPrivilegesGranted => {
             Script(snapshots::access::RULES)
         }
+        HiddenSnapshotEntered => Script(snapshots::mounts::HIDDEN),
+        MountedSnapshotDeleted | SnapshotMountNotRecorded => Script(snapshots::mounts::HOLD),
+        SnapshotMountedDuringDeletion => Script(snapshots::mounts::RACE),
         OldOfflineFileOpened => Script(snapshots::access::OFFLINE),
         AbandonedCreationFreezes => Script(snapshots::failures::ABANDONED),
         HeldDataReleased => Script(snapshots::access::HELD),

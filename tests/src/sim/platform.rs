@@ -330,6 +330,7 @@ impl Platform {
             read_only: false,
             encrypts: true,
             sync_policy: Default::default(),
+            shown_snapshots: Default::default(),
             checksum_policy: ChecksumPolicy {
                 skips_verification: false,
                 unit: (nonce[0] % 2 == 1).then_some(Unit::Large),

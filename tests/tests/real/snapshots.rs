@@ -7,6 +7,7 @@ mod access;
 mod archiver;
 mod in_place;
 mod mappings;
+mod mounts;
 mod offline;
 mod rollback;
 mod scrub;
@@ -142,11 +143,12 @@ fn auto_keeps_its_snapshots_if_other_data_has_filled_the_volume() {
 fn backup_of_the_manual_reports_failures_and_deletes_only_its_own_snapshot() {
     let Some(site) = site() else { return };
     let script = include_str!("../../../docs/backup.md").split("```").nth(1).unwrap();
-    let script = script.split_once('\n').unwrap().1.replace("/data", "one");
+    let script =
+        script.split_once('\n').unwrap().1.replace("/data", "one").replace("/snap", "snap");
     std::fs::write(site.path("script"), script.replace("outrider", "$O")).unwrap();
-    site.sh("sh script; tar -xOf backup.tar ./dir/a | cmp good; ln -sf /dev/full backup.tar");
+    site.sh("sh script; tar -xOf backup.tar ./dir/a | cmp good; ln -sf /dev/full backup.tar.new");
     assert_eq!(site.sh("sh script || echo $?"), "2\n");
-    site.sh("$O snapshot create one backup");
+    site.sh("tar -xOf backup.tar ./dir/a | cmp good; $O snapshot create one backup");
     site.fails("sh script", "exists already");
     assert_eq!(site.sh("ls two/.snapshots"), "backup\n");
     site.finish();

@@ -14,6 +14,7 @@ const EXT4: Tool = Tool { program: "mkfs.ext4", package: "e2fsprogs" };
 const CURL: Tool = Tool { program: "curl", package: "curl" };
 const QEMU_IMG: Tool = Tool { program: "qemu-img", package: "qemu-utils" };
 const ZIP: Tool = Tool { program: "zip", package: "zip" };
+const BORG: Tool = Tool { program: "borg", package: "borgbackup" };
 const RESTIC: Tool = Tool { program: "restic", package: "restic" };
 const SMBD: Tool = Tool { program: "smbd", package: "samba" };
 const SMBCLIENT: Tool = Tool { program: "smbclient", package: "smbclient" };
@@ -95,7 +96,7 @@ impl Script {
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
             Script::VirtualMachine | Script::Clones => &guests::TOOLS,
-            Script::Snapshots => &[IP, POSTGRES, RESTIC, SMBD, SMBCLIENT],
+            Script::Snapshots => &[IP, POSTGRES, BORG, RESTIC, SMBD, SMBCLIENT],
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }
@@ -155,7 +156,9 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         }
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
-        Script::Snapshots => standalone(&["postgres", "restic", "samba"].map(str::to_owned)),
+        Script::Snapshots => {
+            standalone(&["postgres", "restic", "nights", "samba"].map(str::to_owned))
+        }
         Script::FsxChecksums | Script::FsxClones => standalone(&["fsx".to_owned()]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),

@@ -169,6 +169,9 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The entry with this name. Entries whose names have the same hash are adjacent.
     pub(super) fn entry(&mut self, dir: Ino, name: Name<'_>) -> Result<Option<FoundEntry>, Stop> {
+        if dir == ROOT && self.cx.shown_snapshots.top().is_some() {
+            return self.snapshot_entry(dir, name);
+        }
         let hash = name_hash(&self.fs.secret, name.bytes());
         let mut first = Key::dirent(dir, hash, 0);
         let last = Key::dirent(dir, hash, u64::MAX);
@@ -207,7 +210,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn parent(&mut self, dir: Ino) -> Result<Option<Ino>, Stop> {
         let view = self.snapshot_view(dir)?;
         match (self.kind_of(dir), view) {
-            _ if dir == ROOT => return Ok(Some(ROOT)),
+            _ if dir == ROOT || self.cx.shown_snapshots.top() == Some(dir) => return Ok(Some(dir)),
             (InoKind::Views(parent), _) => return Ok(Some(parent)),
             (_, Some(view)) if dir == view.top() => return Ok(Some(view.parent())),
             _ => {}

@@ -9,10 +9,11 @@
 //!   nothing changes a snapshot, and no read of one begins or succeeds once the mount knows it as
 //!   closing.
 //! * A real entry named `.snapshots` hides the views of its directory.
+//! * A snapshot that the mount does not [show](ShownSnapshots) cannot be entered by number either.
 //! * A program in a snapshot gains no privileges: it may have a flaw that was since corrected.
 
 use super::read::{Copied, FoundEntry};
-use super::{OpAttempt, Stop, Wait};
+use super::{OpAttempt, ROOT, Stop, Wait};
 use crate::client::op::query::Query;
 use crate::client::op::{Op, OpError, OpenAccess, Question, Verdict};
 use crate::format::Ino;
@@ -25,6 +26,38 @@ use crate::mutant;
 const SET_ID: u16 = 0o6000;
 
 const _: () = assert!(VIEW_ALIGNMENT == GROUP_KEYS);
+
+/// The snapshots that a mount shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum ShownSnapshots {
+    /// All, but private ones only to the administrator.
+    #[default]
+    All,
+    /// Those that are not private.
+    Public,
+    /// No snapshot.
+    None,
+    /// Only the view with this top directory, and no live file. Every name in the root leads to it.
+    /// The mount holds its snapshot.
+    Only(Ino),
+}
+
+impl ShownSnapshots {
+    /// The top directory, for a mount of one snapshot.
+    #[must_use]
+    pub fn top(self) -> Option<Ino> {
+        if let ShownSnapshots::Only(top) = self { Some(top) } else { None }
+    }
+
+    fn includes(self, view: &View) -> bool {
+        match self {
+            ShownSnapshots::All => true,
+            ShownSnapshots::Public => !view.is_private,
+            ShownSnapshots::None => false,
+            ShownSnapshots::Only(top) => view.top() == top,
+        }
+    }
+}
 
 /// A snapshot's position in the listing of a `.snapshots`.
 fn position(era: Era) -> u64 {
@@ -45,7 +78,8 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The views of a live directory, oldest first.
     fn views_of(&self, dir: Ino) -> Result<impl Iterator<Item = (&Snapshot, View)>, Stop> {
-        Ok(self.snapshots()?.iter().filter_map(move |it| Some((it, it.view_of(dir)?))))
+        let (all, shown) = (self.snapshots()?.iter(), self.cx.shown_snapshots);
+        Ok(all.filter_map(move |it| Some((it, it.view_of(dir).filter(|it| shown.includes(it))?))))
     }
 
     /// The view that has this inode, if it is one of a snapshot.
@@ -83,7 +117,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         else {
             return Ok(());
         };
-        let Some(view) = self.snapshot_view(ino)? else { return Ok(()) };
+        let Some(view) = self.snapshot_view(ino)? else {
+            let leads_to_top = ino == ROOT && !matches!(op, Op::Opendir { .. });
+            let is_shown = leads_to_top || self.cx.shown_snapshots.top().is_none();
+            return if is_shown { Ok(()) } else { Err(OpError::AccessDenied.into()) };
+        };
         match op {
             _ if !self.may_enter(&view)? => Err(OpError::AccessDenied.into()),
             _ if op.writes() => Err(OpError::ReadOnly.into()),
@@ -109,7 +147,10 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     fn may_enter(&self, view: &View) -> Result<bool, Stop> {
         mutant!(PrivateSnapshotShown => return Ok(true));
+        let is_shown = self.cx.shown_snapshots.includes(view);
+        mutant!(HiddenSnapshotEntered => let is_shown = true);
         Ok(match self.caller.checked {
+            _ if !is_shown => false,
             _ if !view.is_private => true,
             true => self.ask(Question::Administrator)? == Verdict::Yes,
             false => self.is_root(),
@@ -136,6 +177,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     ) -> Result<Option<FoundEntry>, Stop> {
         let is_named = |it: &str| it.as_bytes() == name.bytes();
         let ino = match self.kind_of(dir) {
+            InoKind::Live if self.cx.shown_snapshots.top().is_some() => {
+                self.views_of(dir)?.next().map(|(_, view)| view.top())
+            }
             InoKind::Live if self.cx.has_snapshots && is_named(DIRECTORY_NAME) => {
                 self.views_of(dir)?.next().map(|(_, view)| view.parent())
             }

@@ -3,7 +3,7 @@
 use super::DiscardUnit;
 use super::limits::LimitsError;
 use crate::arena::ArenaFull;
-use crate::client::fs::{ChecksumPolicy, SyncPolicy};
+use crate::client::fs::{ChecksumPolicy, ShownSnapshots, SyncPolicy};
 use crate::format::super_block::Super;
 use crate::format::wire::greeting::Machine;
 use crate::{net, quorum};
@@ -100,6 +100,8 @@ pub struct MountConfig {
     pub sync_policy: SyncPolicy,
     /// How it treats checksums.
     pub checksum_policy: ChecksumPolicy,
+    /// The snapshots that the mount shows.
+    pub shown_snapshots: ShownSnapshots,
     /// The unit in which the device frees space.
     pub discard_unit: DiscardUnit,
 }

@@ -49,6 +49,7 @@ macro_rules! context {
             sync_policy: $engine.config.sync_policy,
             has_checksums: $engine.config.volume.has_checksums(),
             checksum_policy: $engine.config.checksum_policy,
+            shown_snapshots: $engine.config.shown_snapshots,
             has_clones: $engine.config.volume.has_clones(),
             has_snapshots: $engine.config.volume.has_snapshots(),
             has_archive: $engine.config.volume.has_archive(),

@@ -206,6 +206,7 @@ impl<'m> Mount<'m> {
             ServerAnswer::FileLocks(list) => file_locks::on_messages(&list, engine)?,
             ServerAnswer::ListSnapshots(list) => self.snapshots.on_list(&list, engine)?,
             ServerAnswer::SnapshotsTime(time_ns) => self.snapshots.on_time(time_ns, engine),
+            ServerAnswer::MountSnapshot => self.snapshots.on_held(),
             ServerAnswer::Declare => self.declarations.on_recorded(engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
             ServerAnswer::Trim(loan) => self.trimmer.handle_loan(now, &loan)?,
@@ -409,9 +410,9 @@ impl<'m> Mount<'m> {
                     self.refuse(now, refusal);
                 }
             }
-            Kind::ListSnapshots | Kind::SnapshotsTime => {
-                self.snapshots.on_refused(later);
-                while error != ErrorCode::Busy
+            Kind::ListSnapshots | Kind::SnapshotsTime | Kind::MountSnapshot => {
+                let fails = self.snapshots.on_refused(error, later);
+                while fails
                     && let Some(at) = self.engine.slots.oldest_parked(|it| *it == Park::Snapshots)
                 {
                     self.fail(now, at, OpError::Io);

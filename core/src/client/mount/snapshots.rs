@@ -10,6 +10,7 @@
 //!   meanwhile.
 //! * The answer waits for the reads in progress, and for the commit of all earlier additions of
 //!   references. It waits for no lock and no loan.
+//! * A mount of one snapshot fetches no list before the leader has recorded its hold.
 
 use super::Violation;
 use super::commit::Commit;
@@ -21,8 +22,8 @@ use crate::client::op::Op;
 use crate::client::op::checksums::ChecksumOp;
 use crate::format::item::Time;
 use crate::format::snapshots::InoKind;
-use crate::format::wire::Kind;
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Pool, SnapshotList};
+use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
@@ -37,13 +38,15 @@ pub(super) struct Snapshots {
     from: u64,
     /// The answer to the request in flight counts.
     is_requested: bool,
+    /// The mount holds its one snapshot, or that is deleted.
+    is_hold_settled: bool,
     retry_at: Instant,
 }
 
 impl Snapshots {
     /// Forgets the list, and the notice of an earlier leader.
     pub(super) fn forget(&mut self, engine: &mut Engine<'_>) {
-        *self = Snapshots::default();
+        *self = Snapshots { is_hold_settled: self.is_hold_settled, ..Snapshots::default() };
         mutant!(SnapshotListCached if engine.reader.snapshots.ready().is_some() => return);
         if engine.reader.snapshots.ready().is_some() {
             // Each must check its snapshot again before the reader gets its request.
@@ -101,12 +104,20 @@ impl Snapshots {
         Ok(())
     }
 
-    /// The leader has refused the request, which is not repeated before this time.
-    pub(super) fn on_refused(&mut self, later: Instant) {
-        (self.is_requested, self.retry_at) = (false, later);
+    /// The leader has recorded the hold.
+    pub(super) fn on_held(&mut self) {
+        self.is_hold_settled = true;
     }
 
-    /// Answers the notice, and requests the list if an operation waits for it.
+    /// The leader has refused a request, and the next is not made before this time. Returns whether
+    /// the operations that wait for the list fail.
+    pub(super) fn on_refused(&mut self, error: ErrorCode, later: Instant) -> bool {
+        (self.is_requested, self.retry_at) = (false, later);
+        self.is_hold_settled |= error == ErrorCode::NotFound;
+        !matches!(error, ErrorCode::Busy | ErrorCode::NotFound)
+    }
+
+    /// Answers the notice. Requests the hold, or the list if an operation waits for it.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -124,14 +135,21 @@ impl Snapshots {
             link.answer(ticket, Ok(ClientAnswer::SnapshotsChanged));
             self.notice = None;
         }
-        if !engine.slots.waits(|park| *park == Park::Snapshots) || mount.is_quiescing {
+        let unheld = engine.config.shown_snapshots.top().filter(|_| !self.is_hold_settled);
+        let is_due = unheld.is_some() || engine.slots.waits(|park| *park == Park::Snapshots);
+        if !is_due || mount.is_quiescing {
             return Next::Idle;
         }
         if now < self.retry_at {
             return Next::At(self.retry_at);
         }
         let has_time = link.has_features(Kind::SnapshotsTime.feature());
-        if link.can_send(Kind::ListSnapshots) && (!has_time || link.can_send(Kind::SnapshotsTime)) {
+        if let Some(top) = unheld {
+            // The session takes one such request at a time.
+            link.send(&ClientRequest::MountSnapshot(top.0));
+        } else if link.can_send(Kind::ListSnapshots)
+            && (!has_time || link.can_send(Kind::SnapshotsTime))
+        {
             self.is_requested = link.send(&match engine.reader.snapshots.changed {
                 None if has_time => ClientRequest::SnapshotsTime,
                 _ => ClientRequest::ListSnapshots(self.from),

@@ -122,6 +122,7 @@ impl Rig {
             read_only,
             encrypts: true,
             sync_policy: Default::default(),
+            shown_snapshots: Default::default(),
             checksum_policy: Default::default(),
             discard_unit: super::DiscardUnit::BLOCK,
         };

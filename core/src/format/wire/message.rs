@@ -38,6 +38,7 @@ mod pin;
 mod quota;
 mod reservation;
 mod settings;
+mod snapshot_mount;
 mod snapshots;
 mod space;
 mod status;
@@ -75,6 +76,7 @@ pub use settings::{
     NodeId, OBSTACLES_MAX, Obstacle, ObstacleList, ObstacleRecord, Readiness, ReadinessRecord,
     Reason, SettingsNotice, SettingsNoticeRecord,
 };
+pub use snapshot_mount::SnapshotMount;
 pub use snapshots::{
     CreateSnapshotRecord, SNAPSHOT_LIST_MAX, SnapshotAction, SnapshotChange, SnapshotChangeRecord,
     SnapshotList,
@@ -107,7 +109,8 @@ use crate::format::ClientId;
 use crate::format::bad_block::BadBlock;
 use crate::format::bad_data::BadRange;
 use crate::format::features::{
-    INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOTS,
+    INCOMPAT_ARCHIVE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS, INCOMPAT_SNAPSHOT_HOLDS,
+    INCOMPAT_SNAPSHOTS,
 };
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
@@ -423,6 +426,19 @@ messages! {
         /// * Errors: as for [`Kind::ListSnapshots`].
         SnapshotsTime = 56, ONE.term_scoped().requires(FEATURE_SNAPSHOT_HOLDS),
             () -> (time_ns: u64);
+        /// Holds a snapshot until the client has left or is evicted.
+        ///
+        /// * Request: an inode number of one of its views.
+        /// * Reply: nothing, once the client's record has its era.
+        /// * Errors: `NotFound` if it is not ready; `Busy` if the request must be repeated later.
+        MountSnapshot = 57, ONE.term_scoped().mounted().on_volume(INCOMPAT_SNAPSHOT_HOLDS),
+            (ino: u64) -> ();
+        /// Fetches the next client that holds a snapshot.
+        ///
+        /// * Request: the first client ID.
+        /// * Reply: a `SnapshotMount`, which is all zeros at the end.
+        NextSnapshotMount = 58, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
+            (from: ClientId) -> (mount: SnapshotMount);
     }
 
     /// A request from the server.

@@ -200,6 +200,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(quota_messages());
     vectors.extend(activity_messages());
     vectors.extend(trouble_messages());
+    vectors.extend(snapshot_mount_messages());
     vectors.extend(snapshot_messages());
     vectors.extend(admin_block_messages());
     vectors.extend(waiter_messages());
@@ -442,6 +443,16 @@ fn trouble_messages() -> [(&'static str, Vec<u8>); 4] {
         ("answer reporttrouble", payload(&ServerAnswer::ReportTrouble)),
         ("request nexttrouble", payload(&ClientRequest::NextTrouble(ClientId(1)))),
         ("answer nexttrouble", payload(&ServerAnswer::NextTrouble(trouble))),
+    ]
+}
+
+fn snapshot_mount_messages() -> [(&'static str, Vec<u8>); 4] {
+    let mount = super::message::SnapshotMount::new(ClientId(2), crate::format::snapshots::Era(7));
+    [
+        ("request mountsnapshot", payload(&ClientRequest::MountSnapshot(9))),
+        ("answer mountsnapshot", payload(&ServerAnswer::MountSnapshot)),
+        ("request nextsnapshotmount", payload(&ClientRequest::NextSnapshotMount(ClientId(1)))),
+        ("answer nextsnapshotmount", payload(&ServerAnswer::NextSnapshotMount(mount))),
     ]
 }
 

@@ -61,6 +61,14 @@ macro_rules! with_snapshot_mutants {
             SnapshotWritable,
             /// Every user can read a private snapshot.
             PrivateSnapshotShown,
+            /// A snapshot that a mount does not show can be read by its inode numbers.
+            HiddenSnapshotEntered,
+            /// A mounted snapshot is deleted without force.
+            MountedSnapshotDeleted,
+            /// Only the present leader knows that a snapshot is mounted.
+            SnapshotMountNotRecorded,
+            /// A mount gets a hold on a snapshot whose deletion was admitted.
+            SnapshotMountedDuringDeletion,
             /// A set-ID program in a snapshot can be executed.
             OldPrivilegesGranted,
             /// A clone out of a snapshot does not mark the live file.

@@ -4,6 +4,7 @@ use super::Asked;
 use super::retained_files::RetainedFiles;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::file_set::FileSet;
+use crate::format::snapshots::Era;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::Readiness;
@@ -129,6 +130,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) notices: Notices,
     /// What it has been told about the snapshots.
     pub(in crate::server) snapshot_notices: SnapshotNotices,
+    /// The snapshot that it has mounted, from its request on; 0 if none.
+    pub(in crate::server) snapshot: Era,
     /// Its watch on the table of waiters.
     pub(in crate::server) watch: Watch,
 }
@@ -310,6 +313,7 @@ impl Member {
             recall: RecallState::Unknown,
             shard: 0,
             is_limits_notice_due: false,
+            snapshot: Era(0),
             watch: Watch::default(),
             notices: Notices::default(),
             snapshot_notices: SnapshotNotices::default(),

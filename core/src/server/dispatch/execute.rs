@@ -429,6 +429,7 @@ impl Server<'_> {
             Work::UpdateRecord(RecordUpdate::DuplicateMachineId) => {
                 return clients.on_machine_id_cleared(client, log);
             }
+            Work::UpdateRecord(RecordUpdate::Snapshot(_)) => ServerAnswer::MountSnapshot,
             Work::UpdateRecord(RecordUpdate::Preemptible(is_preemptible)) => {
                 if let Some(member) = clients.members.find(client) {
                     member.is_preemptible = *is_preemptible;

@@ -16,7 +16,7 @@ use crate::format::wire::message::{
     PinRequest, RootNow, ServerAnswer, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
-use crate::format::{ClientId, Seq};
+use crate::format::{ClientId, Ino, Seq};
 use crate::net::{Incoming, RequestId, ServerSessionsEvent, SessionId, Ticket};
 use crate::server::Server;
 use crate::server::admin_block::Change;
@@ -29,7 +29,7 @@ use crate::server::request::eviction::RecordUpdate;
 use crate::server::request::recall_space::on_recalled;
 use crate::server::request::table::Work;
 use crate::server::request::trim::TrimState;
-use crate::server::snapshots::on_notice_answered;
+use crate::server::snapshots::{mounts, on_notice_answered};
 use crate::server::trace::WorkStep;
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
@@ -122,6 +122,10 @@ impl Server<'_> {
             ClientRequest::Registered(it) => {
                 queue(self, Work::UpdateRecord(RecordUpdate::Preemptible(it.is_preemptible)));
             }
+            ClientRequest::MountSnapshot(ino) => match self.snapshots.on_mount(Ino(ino), member) {
+                Ok(era) => queue(self, Work::UpdateRecord(RecordUpdate::Snapshot(era))),
+                Err(error) => clients.answer(asked, Err(error)),
+            },
             ClientRequest::Farewell if member.is_some() => queue(self, Work::Farewell),
             ClientRequest::Farewell => clients.answer(asked, Ok(ServerAnswer::Farewell)),
 
@@ -226,6 +230,7 @@ impl Server<'_> {
                 let report = self.client_info.next_trouble(now, from);
                 clients.answer(asked, Ok(ServerAnswer::NextTrouble(&report)));
             }
+            ClientRequest::NextSnapshotMount(from) => mounts::report(asked, from, clients),
             ClientRequest::Holders(query) => locks.report_holders(asked, &query, clients),
             ClientRequest::Clients(from) => self.report_clients(now, asked, from),
             ClientRequest::Waits(skip) => self.report_waits(now, asked, skip),

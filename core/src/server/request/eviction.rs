@@ -13,6 +13,7 @@ use crate::format::extent::Extent;
 use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, OwnerKind, Pool, QuarantineKey, list,
 };
+use crate::format::snapshots::Era;
 use crate::format::{ClientId, CommitNo, Seq};
 use crate::mutant;
 use zerocopy::{FromBytes, IntoBytes};
@@ -97,6 +98,8 @@ pub(in crate::server) enum RecordUpdate {
     DuplicateMachineId,
     /// Whether a preempt of its host's key fences the client. Its commit confirms a registration.
     Preemptible(bool),
+    /// The client has mounted this snapshot.
+    Snapshot(Era),
 }
 
 /// Applies the update to the client's record.
@@ -110,6 +113,10 @@ pub(in crate::server) fn update_record(
         RecordUpdate::RetentionOver => record.flags |= ClientRecord::RETENTION_OVER,
         RecordUpdate::Preemptible(true) => record.flags |= ClientRecord::PREEMPTIBLE,
         RecordUpdate::Preemptible(false) => record.flags &= !ClientRecord::PREEMPTIBLE,
+        RecordUpdate::Snapshot(era) => {
+            mutant!(SnapshotMountNotRecorded => let era = Era(0));
+            record.snapshot = era.0.into();
+        }
         RecordUpdate::DuplicateMachineId => (record.host_id, record.boot_id) = ([0; 16], [0; 16]),
     }
     let mut edits = cx.store.edits();

@@ -7,6 +7,7 @@ use crate::format::quorum::{BootId, HostId};
 use crate::format::records::{
     ClientKey, ClientPart, ClientRecord, ClientState, OpenSeq, OpenSeqKey, Pool,
 };
+use crate::format::snapshots::Era;
 use crate::format::wire::greeting::Machine;
 use crate::format::{ClientId, Seq};
 use crate::mutant;
@@ -95,6 +96,7 @@ fn next_client(cx: &mut Context<'_, '_>, after: ClientId) -> Result<Option<Membe
         is_preemptible: record.flags & ClientRecord::PREEMPTIBLE != 0,
         has_journal: record.has_journal(),
         shard: record.shard.get(),
+        snapshot: Era(record.snapshot.get()),
         lent: [lent.count(), runs],
         trimming,
         ..member

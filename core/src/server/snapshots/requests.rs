@@ -7,6 +7,7 @@
 //! * A hold only becomes longer, until it is released.
 
 use super::Snapshots;
+use super::mounts::is_mounted;
 use super::notices::{PUBLISH_TIMEOUT, Version};
 use crate::format::snapshots::{Era, SnapshotState};
 use crate::format::super_block::Super;
@@ -74,7 +75,7 @@ impl Snapshots<'_> {
         answer: &ServerAnswer<'static>,
         clients: &mut Clients<'_>,
     ) {
-        match self.admit(change) {
+        match self.admit(change, clients) {
             Ok(stage) => {
                 if let Stage::Closing(_) = stage {
                     self.deleted_s = self.changed_s().max(change.time_s);
@@ -86,7 +87,7 @@ impl Snapshots<'_> {
     }
 
     /// The first stage of a change, unless it is refused.
-    fn admit(&self, change: SnapshotChange) -> Result<Stage, ErrorCode> {
+    fn admit(&self, change: SnapshotChange, clients: &Clients<'_>) -> Result<Stage, ErrorCode> {
         use SnapshotAction::{Delete, ForceDelete, Hold, Release};
         use SnapshotState::{Closing, Creating, Deleting, Ready};
         let SnapshotChange { era, action, time_s } = change;
@@ -99,7 +100,9 @@ impl Snapshots<'_> {
             (Creating, _) => Err(ErrorCode::Busy),
             (Ready, Hold) => Ok(Stage::Holding(era, until_s.max(time_s))),
             (Ready, Release) => Ok(Stage::Holding(era, 0)),
-            (Ready, Delete) if has_hold => Err(ErrorCode::InUse),
+            (Ready, Delete) if has_hold || is_mounted(era, &clients.members) => {
+                Err(ErrorCode::InUse)
+            }
             (Ready, Delete | ForceDelete) => Ok(Stage::Closing(era)),
             (Closing | Deleting, Hold | Release) => Err(ErrorCode::NotFound),
             (Closing | Deleting, Delete | ForceDelete) => Ok(Stage::Executed(Ok(self.version))),

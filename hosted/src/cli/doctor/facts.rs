@@ -6,12 +6,13 @@ use crate::daemon::mount::existing::option_list;
 use crate::volume::exclusive::holders::{device_number, servers_of};
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
-use outrider_hosted::sys::mountinfo::MountEntry;
+use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount};
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::timed_call::with_timeout;
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 /// The fencing program of a server on this host.
@@ -49,6 +50,8 @@ pub(super) struct Mount {
     pub(super) kind: String,
     /// Its options, if its process can be examined.
     pub(super) option_list: Option<String>,
+    /// nfs-ganesha has files open in it.
+    pub(super) has_ganesha: bool,
     /// Its counters and locks, for a report's file.
     pub(super) details: Value,
 }
@@ -130,7 +133,7 @@ impl Facts {
     /// The facts as they appear in a report's file.
     pub(super) fn value(&self) -> Value {
         let mount = |mount: &Mount| {
-            let Mount { path, kind, option_list, details } = mount;
+            let Mount { path, kind, option_list, details, .. } = mount;
             json!({ "path": path, "type": kind, "options": option_list, "state": details })
         };
         json!({
@@ -143,7 +146,19 @@ impl Facts {
     }
 }
 
+/// The device numbers of the file systems that nfs-ganesha exports. It keeps their roots open.
+fn ganesha_exports(table: &[MountEntry]) -> BTreeSet<String> {
+    let all = Process::all(Path::new("/proc")).map(|(_, process)| process);
+    let servers = all.filter(|it| it.read("comm").is_ok_and(|name| name == "ganesha.nfsd\n"));
+    let open = servers.flat_map(|it| it.path("fd").read_dir()).flatten().flatten();
+    open.filter_map(|fd| {
+        Some(containing_mount(table, &fd.path().read_link().ok()?)?.device.clone())
+    })
+    .collect()
+}
+
 fn mounts_of(device: &Path, mut table: Vec<MountEntry>) -> Vec<Mount> {
+    let exported = ganesha_exports(&table);
     let device = device.canonicalize().unwrap_or_else(|_| device.to_owned());
     table.retain(|entry| entry.is_outrider() && Path::new(&entry.source) == device);
     table.sort_by(|one, other| one.device.cmp(&other.device));
@@ -151,6 +166,7 @@ fn mounts_of(device: &Path, mut table: Vec<MountEntry>) -> Vec<Mount> {
     let mount = |entry: MountEntry| Mount {
         path: entry.path.display().to_string(),
         option_list: option_list(&entry),
+        has_ganesha: exported.contains(&entry.device),
         kind: entry.kind,
         details: Value::Null,
     };

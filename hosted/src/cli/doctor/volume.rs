@@ -4,6 +4,7 @@ use super::facts::{Facts, FencingProgram};
 use super::remark::{Level, Remark};
 use super::reports::{Printed, Program, Reservations, Status, parse};
 use crate::health::conditions::Severity;
+use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,6 +35,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
     remarks.extend(advice(status));
+    remarks.extend(snapdir(facts, status));
     remarks.extend(duplicate_machine_id(status));
     remarks
 }
@@ -55,6 +57,18 @@ fn state(facts: &Facts, status: &Status) -> Remark {
 fn advice(status: &Status) -> impl Iterator<Item = Remark> {
     let all = status.conditions.iter().filter(|it| it.severity == Severity::Advice.name());
     all.map(|it| Level::Note.remark("state", &format!("Advice: {}.", it.text), &it.remedy))
+}
+
+fn snapdir(facts: &Facts, status: &Status) -> impl Iterator<Item = Remark> {
+    let has_snapshots = status.has_feature("snapshots");
+    let exported = facts.mounts.iter().filter(move |it| has_snapshots && it.has_ganesha);
+    let open =
+        exported.filter(|it| it.options().is_some_and(|it| it.snapshots == ShownSnapshots::All));
+    open.map(|it| {
+        let finding =
+            format!("nfs-ganesha exports {}, and its users can read private snapshots.", it.path);
+        Level::Warning.remark("snapdir", &finding, "Mount it again with `-o snapdir=public`.")
+    })
 }
 
 fn fencing(facts: &Facts, status: &Status) -> Remark {

@@ -3,6 +3,7 @@
 use super::cell;
 use crate::admin::connection::{self, Target};
 use crate::admin::lock_holders::{Holder, query};
+use crate::admin::virtual_xattr::is_one_snapshot;
 use crate::cli::output;
 use crate::cli::output::{heading, table};
 use crate::failure::Failure;
@@ -22,6 +23,10 @@ pub(super) fn run(at: &Path, path: &Path, json: bool) -> Result<(), Failure> {
         return Err(Failure::new(format!(
             "{name} is not a regular file; only regular files have cluster-wide locks"
         )));
+    }
+    if is_one_snapshot(at)? {
+        let what = format!("{name} is in a mounted snapshot, whose locks are local; see lslocks");
+        return Err(Failure::new(what));
     }
     let target = Target::find(at)?;
     target.check_served()?;

@@ -17,6 +17,7 @@ use crate::admin::snapshot_files;
 use crate::cli::check::{CLEAN, OPERATIONAL_ERROR};
 use crate::cli::checksums::pass::{Inodes, Pass, Unverifiable, failure};
 use crate::cli::{checksums, output};
+use crate::daemon::mount::existing::hides_snapshots;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
 use outrider_api::{Error, Feed, Position, ROOT, XattrMode};
@@ -24,7 +25,7 @@ use outrider_core::format::bad_data::BadRange;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log;
-use outrider_hosted::sys::mountinfo::mounts;
+use outrider_hosted::sys::mountinfo::{containing_mount, mounts};
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -48,7 +49,7 @@ pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, 
     let source = device.canonicalize().unwrap_or_else(|_| device.clone());
     let mut table = mounts().map_err(|error| system_error(device, "find the mount of", &error))?;
     table.retain(|it| it.is_outrider() && it.source == source && it.root == Path::new("/"));
-    let why = match table.iter().max_by_key(|mount| mount.is_writable) {
+    let why = match table.iter().max_by_key(|it| (it.is_writable, !hides_snapshots(it))) {
         _ if !DeviceReader::open_with_retries(device)?.volume()?.has_checksums() => {
             "outrider enable checksums"
         }
@@ -60,6 +61,21 @@ pub(super) fn open(options: &Options, target: &Target) -> Result<Option<Files>, 
         true => output::put(format!("{line}\n").as_bytes()).map(|()| None),
         false => Err(Failure::new(line)),
     }
+}
+
+/// The warning for a mount that does not show all snapshots.
+fn omitted_snapshots(files: &Files) -> Result<Option<String>, Failure> {
+    let (at, name) = (files.volume.path(), plain(files.volume.path().display()));
+    if snapshot_files::are_hidden(&files.volume) {
+        return Ok(Some(format!(
+            "no snapshot is verified, because a real entry .snapshots in {name} hides them; \
+             rename it"
+        )));
+    }
+    let table = mounts().map_err(|error| system_error(at, "find the mount of", &error))?;
+    Ok(containing_mount(&table, at).is_some_and(hides_snapshots).then(|| {
+        format!("the snapshots that -o snapdir hides in {name} are not verified; use another mount")
+    }))
 }
 
 /// Returns the exit code and the JSON.
@@ -78,13 +94,11 @@ pub(super) fn scrub(
     if options.skips(&name, || last_ms)? {
         return Ok((CLEAN, Value::Null));
     }
-    if snapshot_files::are_hidden(volume)
+    let omission = omitted_snapshots(files)?;
+    if let Some(warning) = &omission
         && DeviceReader::open_with_retries(device)?.volume()?.has_snapshots()
     {
-        log::warn(&format!(
-            "no snapshot is verified, because a real entry .snapshots in {} hides them; rename it",
-            plain(volume.path().display())
-        ));
+        log::warn(warning);
     }
     let mut records = options.min_age.is_some();
     let mut record = |text: String| {
@@ -124,7 +138,7 @@ pub(super) fn scrub(
     snapshots::scrub(files, &mut pass, from, on_progress)?;
     if let Some(list) = bad_data {
         let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
-        let is_whole = from == 0 && !pass.has_failures() && !snapshot_files::are_hidden(volume);
+        let is_whole = from == 0 && !pass.has_failures() && omission.is_none();
         let updated = list.forget(&sound).and_then(|()| record_bad(device, &list, &pass, is_whole));
         updated.unwrap_or_else(|failure| log::warn(&failure.what));
     }

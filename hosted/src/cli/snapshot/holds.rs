@@ -23,7 +23,8 @@ pub(super) struct Holds {
 
 impl Holds {
     pub(super) fn query(snapshots: &mut Snapshots) -> Result<Holds, Failure> {
-        Ok(Holds { mounts: Vec::new(), now_s: narrow(snapshots.median_time_s()?.min(now_s())) })
+        let mounts = super::mount::list(snapshots)?;
+        Ok(Holds { mounts, now_s: narrow(snapshots.median_time_s()?.min(now_s())) })
     }
 
     /// The time by which holds end.

@@ -4,6 +4,7 @@
 //! kernel, so the program has to check that.
 
 use super::follow::topmost;
+use outrider_core::client::fs::ShownSnapshots;
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::mountinfo::MountEntry;
 use outrider_hosted::sys::mountinfo::marker::FoundMarker;
@@ -53,6 +54,11 @@ impl Existing {
         flags.all(|(flag, (is_wanted, was_given))| if is_wanted { has(flag) } else { !was_given })
             && self.options.as_ref().is_none_or(|options| essence(options) == essence(wanted))
     }
+}
+
+/// Whether a mount is known to hide snapshots from root.
+pub(crate) fn hides_snapshots(mount: &MountEntry) -> bool {
+    options_of(mount).is_some_and(|it| it.snapshots != ShownSnapshots::All)
 }
 
 fn options_of(mount: &MountEntry) -> Option<MountOptions> {

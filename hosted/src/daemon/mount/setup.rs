@@ -14,7 +14,7 @@ use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, StartE
 use outrider_core::pump::PumpLimits;
 use outrider_core::{net, quorum};
 use outrider_hal::{BLOCK_BYTES, Clock};
-use outrider_hosted::fuse::{self, Fuseblk, Mount};
+use outrider_hosted::fuse::{self, Fuseblk, Mount, Numbering};
 use outrider_hosted::mount::rejoin::handles::Handles;
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinPolicy};
 use outrider_hosted::mount::{CrashState, DataDevice, MountNode, NewClient, State};
@@ -113,6 +113,7 @@ fn node_config(config: &Config<'_>, inherited: Option<[u8; 16]>) -> Result<Mount
         read_only: config.options.read_only,
         sync_policy: config.options.sync_policy,
         checksum_policy: ChecksumPolicy { skips_verification: !config.options.verify, unit: None },
+        shown_snapshots: config.options.snapshots,
         encrypts: config.options.encrypt,
         discard_unit: discard_unit(config.device),
     })
@@ -225,10 +226,11 @@ fn closed_notice(config: &Config<'_>) -> String {
 }
 
 fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Options {
-    let options = config.options;
+    let (options, top) = (config.options, config.options.snapshots.top());
     fuse::Options {
         source: source(config.device),
-        subdir: options.subdir.clone(),
+        subdir: options.mounted_directory(),
+        numbering: top.map_or_else(Numbering::default, Numbering::of_snapshot),
         read_only: options.read_only,
         allow_other: options.allow_other,
         is_closed,
@@ -240,13 +242,14 @@ fn fuse_options(config: &Config<'_>, at: &Path, is_closed: bool) -> fuse::Option
         dirsync: options.sync_policy != SyncPolicy::None,
         fuseblk: match options.fuseblk {
             Some(true) => Fuseblk::Required,
-            None if !options.read_only => Fuseblk::Preferred,
+            // Backup programs need the same device number each time.
+            None if !options.read_only || top.is_some() => Fuseblk::Preferred,
             Some(false) | None => Fuseblk::Never,
         },
         mount_id: mount_id(config.volume, at),
         contexts: options.contexts.clone(),
         // A serverless mount has no server to arbitrate file locks.
-        file_locks: options.cluster_locks && !options.serverless,
+        file_locks: options.cluster_locks && !options.serverless && top.is_none(),
         acls: config.volume.has_acls(),
         idmap: options.idmap,
         is_restartable: is_restartable(config),

@@ -10,6 +10,7 @@
 //!   It has only symbolic links that [root follows](resolve::open).
 
 use crate::sys::host::runtime_dir;
+use crate::sys::mountinfo::SNAPSHOT_ROOT;
 use outrider_api::resolve;
 use rustix::fs::{CWD, Mode, OFlags, ResolveFlags, fstat, open, openat2};
 use rustix::io::Errno;
@@ -58,7 +59,9 @@ pub(super) fn bind(volume: &Path, subdir: &Path, target: &Path) -> rustix::io::R
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let root = open(volume, flags, Mode::empty())?;
     let relative = Path::new(".").join(subdir.strip_prefix("/").unwrap_or(subdir));
-    let beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
+    let mut beneath = ResolveFlags::BENEATH | ResolveFlags::NO_XDEV;
+    // A user's link may have been in the place of today's directory.
+    beneath.set(ResolveFlags::NO_SYMLINKS, subdir.starts_with(SNAPSHOT_ROOT));
     let resolve = |_| openat2(&root, &relative, flags, Mode::empty(), beneath);
     let dir = (0..ATTEMPTS).map(resolve).find(|dir| !matches!(dir, Err(Errno::AGAIN)));
     let dir = dir.unwrap_or(Err(Errno::AGAIN))?;
@@ -76,6 +79,14 @@ pub(super) fn bind(volume: &Path, subdir: &Path, target: &Path) -> rustix::io::R
 
 /// Explains an error of [`bind`].
 pub(super) fn explain(subdir: &Path, error: &io::Error) -> io::Error {
+    if let Ok(below) = subdir.strip_prefix(SNAPSHOT_ROOT) {
+        let what = format!(
+            "the snapshot was deleted, or its directory /{} cannot be opened: {error}; see \
+             outrider snapshot list",
+            below.display()
+        );
+        return io::Error::new(error.kind(), what);
+    }
     let what = match Errno::from_io_error(error) {
         Some(Errno::NOENT) => "does not exist in the volume; create it through another mount",
         Some(Errno::NOTDIR) => "is not a directory; name a directory of the volume",

@@ -5,8 +5,10 @@ use crate::mount::rejoin::RejoinPolicy;
 use crate::sys::log::Level;
 use crate::{duration, size};
 use outrider_api::metrics_http::parse_address;
-use outrider_core::client::fs::SyncPolicy;
+use outrider_core::client::fs::{ShownSnapshots, SyncPolicy};
+use outrider_core::format::Ino;
 use outrider_core::format::quorum::Slot;
+use outrider_core::format::snapshots::InoKind;
 use std::time::Duration;
 
 /// A mount option, with its opposite and its other names.
@@ -87,6 +89,28 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
         effect: Effect::Value(|it, _, value| {
             it.subdir = Some(unquoted(value)?.into());
             Some(())
+        }),
+    },
+    MountOption {
+        forms: &["snapdir=all", "snapdir=public", "snapdir=none"],
+        default: "snapdir=all",
+        help: "The snapshots that .snapshots has. With public, not even root can read private \
+               ones. Use that for a service that reads as root for its users. A remount does not \
+               change this.",
+        effect: Effect::Value(|it, _, value| {
+            use ShownSnapshots::{All, None, Public};
+            it.snapshots = choose(value, &[("all", All), ("public", Public), ("none", None)])?;
+            Some(())
+        }),
+    },
+    MountOption {
+        forms: &["snaproot=INODE"],
+        default: "",
+        help: "Mount the snapshot that has this inode number in the root's .snapshots. outrider \
+               snapshot mount sets this. It implies ro, and replaces snapdir.",
+        effect: Effect::Value(|it, _, value| {
+            let top = Ino(value.parse().ok()?);
+            (InoKind::of(top) == InoKind::InView).then(|| it.snapshots = ShownSnapshots::Only(top))
         }),
     },
     MountOption {
@@ -360,6 +384,7 @@ mod tests {
     fn every_form_parses() {
         let examples = [
             ("=NR", "=1"),
+            ("INODE", "562949953421313"),
             ("SECONDS", "5"),
             ("ADDRESS:PORT", "9477"),
             ("FILTER", "debug"),

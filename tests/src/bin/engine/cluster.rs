@@ -151,6 +151,7 @@ impl Cluster {
             read_only: false,
             encrypts: true,
             sync_policy: Default::default(),
+            shown_snapshots: Default::default(),
             checksum_policy: Default::default(),
             discard_unit: DiscardUnit::BLOCK,
         };

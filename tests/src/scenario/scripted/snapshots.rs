@@ -3,6 +3,7 @@
 pub mod access;
 pub mod failures;
 pub mod holds;
+pub mod mounts;
 pub mod overwrites;
 
 use super::Script;

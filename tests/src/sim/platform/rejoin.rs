@@ -31,7 +31,8 @@ impl Platform {
         entropy: &mut Rng,
     ) -> Result<(), StartError> {
         for _ in 0..times {
-            let config = Platform::config(self.mount.config().volume, entropy);
+            let mut config = Platform::config(self.mount.config().volume, entropy);
+            config.shown_snapshots = self.mount.config().shown_snapshots;
             self.next_mounts.push(Mount::carve(arena, limits, &config)?);
         }
         self.rejoin = Some(Rejoin::new(policy, Handles::default()));

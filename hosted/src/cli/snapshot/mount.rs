@@ -1,0 +1,90 @@
+//! `outrider snapshot mount`: mounting one snapshot, and listing such mounts.
+
+use super::requests::Snapshots;
+use crate::admin::connection::AdminConnection;
+use crate::admin::leader_status::client_infos;
+use crate::cli::mount::check_fuse;
+use crate::daemon::mount::background;
+use crate::failure::Failure;
+use crate::volume::device::system_error;
+use outrider_api::escape::plain;
+use outrider_core::client::fs::ROOT;
+use outrider_core::format::ClientId;
+use outrider_core::format::snapshots::{Era, SnapshotName};
+use outrider_core::format::wire::Kind;
+use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
+use outrider_hosted::fuse::mount_point;
+use outrider_hosted::sys::mountinfo::{SNAPSHOT_ROOT, containing_mount, mounts};
+use std::ffi::OsString;
+use std::path::Path;
+
+/// Mounts the snapshot, and returns the exit code.
+pub(super) fn run(
+    snapshots: &mut Snapshots,
+    name: SnapshotName,
+    dir: &Path,
+) -> Result<u8, Failure> {
+    if !rustix::process::geteuid().is_root() {
+        return Err(Failure::new(
+            "only root can mount a snapshot; read it in .snapshots".to_owned(),
+        ));
+    }
+    let view = snapshots.find(name)?.view_of(ROOT).expect("a verified snapshot has this view");
+    let mut options = format!("snaproot={},nosuid", view.top().0);
+    if view.is_private {
+        options += ",noallow_other";
+    }
+    options.extend(snapshots.mounted.as_deref().map(subdir_option).transpose()?);
+    // The feature cannot be disabled, so these mistakes are found first.
+    check_fuse()?;
+    mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
+    snapshots.enable_holds()?;
+    let mut arguments =
+        ["mount", "--background", "-o", &options, "--"].map(OsString::from).to_vec();
+    arguments.extend([snapshots.served.device.clone().into(), dir.into()]);
+    background::spawn(&arguments)
+}
+
+/// The option, if one is needed, for the directory of the volume that is mounted at `at`.
+fn subdir_option(at: &Path) -> Result<String, Failure> {
+    let table = mounts().map_err(|error| system_error(at, "find the mount of", &error))?;
+    let root = containing_mount(&table, at).and_then(|it| {
+        it.root.strip_prefix(if it.is_one_snapshot() { SNAPSHOT_ROOT } else { "/" }).ok()?.to_str()
+    });
+    match root.filter(|it| !it.contains('"')) {
+        Some("") => Ok(String::new()),
+        Some(root) => Ok(format!(",subdir=\"{root}\"")),
+        None => Err(Failure::new(format!(
+            "no mount option can name the directory that is mounted at {}; give the device, to \
+             mount the whole snapshot",
+            at.display()
+        ))),
+    }
+}
+
+/// The mounted snapshots of all hosts, each with the host and the directory.
+pub(super) fn list(snapshots: &mut Snapshots) -> Result<Vec<(Era, String)>, Failure> {
+    // The first answer tells what the leader supports.
+    let all = snapshots.ask(|it| it.space().and_then(|_| fetch(it)).map(Ok))?;
+    all.map_err(|error| snapshots.rejected(error))
+}
+
+fn fetch(connection: &mut AdminConnection<'_>) -> Result<Vec<(Era, String)>, String> {
+    let (infos, mut all, mut from) = (client_infos(connection)?, Vec::new(), ClientId(1));
+    while connection.knows(Kind::NextSnapshotMount) {
+        let next = connection.request(&ClientRequest::NextSnapshotMount(from), |it| match it {
+            ServerAnswer::NextSnapshotMount(mount) => Some(*mount),
+            _ => None,
+        })?;
+        if !(from.0..u64::MAX).contains(&next.client.get()) {
+            break;
+        }
+        let place = match infos.iter().find(|it| it.client == next.client) {
+            Some(it) => plain(String::from_utf8_lossy(&[it.host(), it.at()].join(&b':'))),
+            None => format!("client {}", next.client),
+        };
+        all.push((Era(next.era.get()), place));
+        from = ClientId(next.client.get()).next();
+    }
+    Ok(all)
+}
