@@ -15,6 +15,7 @@ mod export;
 mod fenced;
 mod findings;
 mod freeze;
+pub(crate) mod habits;
 pub(crate) mod help;
 mod ino_path;
 mod locks;

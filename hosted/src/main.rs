@@ -53,7 +53,7 @@ fn run(args: Vec<OsString>) -> u8 {
         Err(error) => return usage_error(&error, &args),
     };
     done.unwrap_or_else(|Failure { status, what }| {
-        log::error(&what);
+        log::error(&(what + &cli::habits::advice(&args)));
         status
     })
 }
@@ -170,10 +170,11 @@ fn usage_error(error: &clap::Error, args: &[OsString]) -> u8 {
         }
         _ => Vec::new(),
     };
-    let similar = match error.get(ContextKind::SuggestedSubcommand) {
-        Some(names) => format!(" (similar: {names})"),
-        None => String::new(),
-    };
+    let mut similar = cli::habits::advice(args);
+    if let Some(names) = error.get(ContextKind::SuggestedSubcommand).filter(|_| similar.is_empty())
+    {
+        similar = format!(" (similar: {names})");
+    }
     let space = if command.is_some() { " " } else { "" };
     let shown = command.unwrap_or_default();
     let missing = missing.join(" ");
