@@ -74,7 +74,7 @@ class Volume:
         compat, ro_compat, incompat, blocks = struct.unpack_from("<QQQQ", data, 128)
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
-        # Bit 7: quotas. Bit 14: clones. Bit 15: snapshots. Bit 19: their holds.
+        # Bits 7, 14, 15 and 19: quotas, clones, snapshots.
         demand(incompat & ~0xbebf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")

@@ -137,7 +137,7 @@ pub(crate) fn client_infos(
 }
 
 /// Fetches at most `count` reports of trouble. An old leader has none.
-fn troubles(
+pub(crate) fn troubles(
     connection: &mut AdminConnection<'_>,
     count: usize,
 ) -> Result<Vec<TroubleRecord>, String> {

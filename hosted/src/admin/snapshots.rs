@@ -4,8 +4,11 @@ pub(crate) mod schedule;
 pub(crate) mod space;
 
 use super::connection::{AdminConnection, LEADER_TIMEOUT};
+use crate::failure::Failure;
 use outrider_core::format::Ino;
-use outrider_core::format::snapshots::{InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotState};
+use outrider_core::format::snapshots::{
+    InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState,
+};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use std::fs::Metadata;
@@ -56,4 +59,13 @@ pub(crate) fn list(
 pub(crate) fn show_time(time_s: i64) -> String {
     let time = UNIX_EPOCH + Duration::from_secs(time_s.clamp(0, TIME_MAX_S).cast_unsigned());
     humantime::format_rfc3339_seconds(time).to_string()
+}
+
+/// The newest snapshot of this name. Older ones are being deleted.
+pub(crate) fn find(all: &[Snapshot], name: SnapshotName) -> Result<Snapshot, Failure> {
+    all.iter().rfind(|it| it.spec.name == name).copied().ok_or_else(|| missing(name))
+}
+
+pub(crate) fn missing(name: SnapshotName) -> Failure {
+    Failure::new(format!("there is no snapshot {name:?}; see outrider snapshot list"))
 }

@@ -2,7 +2,7 @@
 //!
 //! # Invariants
 //!
-//! * No deletion waits for a mount's files. So snapshots can be deleted while mounts wait for space.
+//! * No deletion needs a mount's files. So snapshots can be deleted while mounts wait for space.
 //! * All names and holds are checked before the first deletion.
 
 mod auto;
@@ -15,7 +15,7 @@ mod names;
 mod requests;
 
 use super::output;
-use crate::admin::snapshots::is_ready;
+use crate::admin::snapshots::{find, is_ready};
 use crate::failure::{Failure, USAGE};
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
@@ -146,7 +146,7 @@ enum Action {
         #[command(flatten)]
         place: Place,
         /// The snapshot.
-        #[arg(value_parser = names::parse_name)]
+        #[arg(value_parser = parse_name)]
         name: SnapshotName,
         /// The mount point.
         dir: PathBuf,
@@ -228,7 +228,7 @@ fn delete(
     wait: bool,
 ) -> Result<(), Failure> {
     let (all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
-    let old = names.iter().map(|name| names::find(&all, *name)).collect::<Result<Vec<_>, _>>()?;
+    let old = names.iter().map(|name| find(&all, *name)).collect::<Result<Vec<_>, _>>()?;
     let refusal = |it: &Snapshot, why: &str| {
         Err(Failure::new(format!(
             "the snapshot {:?} is {why}; end that with outrider snapshot release or outrider \
@@ -240,7 +240,7 @@ fn delete(
         return refusal(it, &why);
     }
     for snapshot in &old {
-        if !snapshots.delete(snapshot, &holds, force)? {
+        if !snapshots.delete(snapshot, holds.now_s(), force)? {
             return refusal(snapshot, "on hold or mounted");
         }
     }
@@ -272,7 +272,7 @@ fn prune(
 
 /// Deletes a snapshot that the caller has not named, and says so. Returns false if it stays.
 fn expire(snapshots: &mut Snapshots, old: &Snapshot, holds: &Holds) -> Result<bool, Failure> {
-    if snapshots.delete(old, holds, false)? {
+    if snapshots.delete(old, holds.now_s(), false)? {
         return say("deleted", old.spec.name).map(|()| true);
     }
     log::notice(&format!("{} stays: it is on hold or mounted", old.spec.name.as_str()));

@@ -78,8 +78,8 @@ pub use settings::{
 };
 pub use snapshot_mount::SnapshotMount;
 pub use snapshots::{
-    CreateSnapshotRecord, SNAPSHOT_LIST_MAX, SnapshotAction, SnapshotChange, SnapshotChangeRecord,
-    SnapshotList,
+    CreateSnapshotRecord, SNAPSHOT_LIST_MAX, Schedule, SnapshotAction, SnapshotChange,
+    SnapshotChangeRecord, SnapshotList,
 };
 pub use space::{
     FREED_MAX, LOAN_EXTENTS_MAX, Loan, LoanPurpose, LoanRecord, LoanRequest, LoanRequestRecord,
@@ -115,7 +115,6 @@ use crate::format::features::{
 use crate::format::file_set::FileRanges;
 use crate::format::key::KeyBytes;
 use crate::format::settings::Settings;
-use crate::format::snapshots::ScheduleRecord;
 use content::Content;
 use kind::{ONE, Properties, SHARED, messages};
 
@@ -418,7 +417,7 @@ messages! {
         /// * Errors: `Busy` if the request must be repeated later; `Io` if the admin block cannot
         ///   be read or written.
         StoreSchedule = 55, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
-            (wanted: &'p ScheduleRecord) -> (stored: &'p ScheduleRecord);
+            (wanted: Schedule<'p>) -> (stored: Schedule<'p>);
         /// Fetches the time of `.snapshots`, which rises with each change of the ready snapshots.
         ///
         /// * Request: nothing.

@@ -190,14 +190,17 @@ mod tests {
             let class = |rank| (1..).zip(&snapshots).filter(move |it| it.1.0 == rank);
             let classes = [0, 1].map(|rank| Vec::from_iter(class(rank).map(|it| Era(it.0))));
             let all = classes.concat();
-            let subset = |bits: u32| all.iter().copied().filter(move |it| bits >> (it.0 - 1) & 1 == 1);
-            let sets = (0..64).map(|bits| Vec::from_iter(subset(bits)));
+            let subset = |bits: u32| all.iter().copied().filter(move |it| bits >> it.0 & 1 == 1);
+            let sets = (0..64).map(|bits| Vec::from_iter(subset(2 * bits)));
             let enough = Vec::from_iter(sets.filter(|it| costs.freed_by(it) >= goal));
-            let dear = |set: &[Era]| Vec::from_iter(classes[1].iter().filter(|it| set.contains(it)));
+            let dear = |set: &[Era]| {
+                Vec::from_iter(classes[1].iter().filter(|it| set.contains(it)))
+            };
             let chosen = costs.choose(&classes, goal);
             prop_assert_eq!(chosen.is_none(), enough.is_empty());
             for (chosen, other) in chosen.iter().cycle().zip(&enough) {
-                prop_assert!(costs.freed_by(chosen) >= goal && chosen.iter().all(|it| all.contains(it)));
+                prop_assert!(costs.freed_by(chosen) >= goal);
+                prop_assert!(chosen.iter().all(|it| all.contains(it)));
                 prop_assert!(dear(chosen).len() <= dear(other).len());
                 prop_assert!(dear(chosen) != dear(other) || chosen.len() <= other.len());
             }

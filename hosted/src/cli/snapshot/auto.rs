@@ -69,7 +69,8 @@ fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
 
 impl Options {
     pub(super) fn run(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
-        let Rules { hourly, daily, min_free, .. } = self.rules(Rules::DEFAULT);
+        let old = Schedule::read(&snapshots.volume()?)?;
+        let Rules { hourly, daily, min_free, .. } = self.rules(old.rules());
         if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
             return Err(Failure { status: USAGE, what });
@@ -84,19 +85,31 @@ impl Options {
             let notice = closed::notice(snapshots.served.reader.name());
             return Err(Failure::new(format!("no snapshot is created or deleted: {notice}")));
         }
-        let (old, new) = self.change_schedule(snapshots)?;
-        if self.off {
-            return Ok(());
-        }
-        // A count that was only forgotten deletes nothing before the operator has seen the change.
-        let (before, mut rules) = (old.rules(), new.rules());
+        let (new, change) = self.change_schedule(snapshots, &old)?;
+        let result = if self.off { Ok(()) } else { self.follow(snapshots, old.rules(), &new) };
+        let Some(change) = change else { return result };
+        // A failure is one line.
+        let with_change = |it: Failure| Failure { what: format!("{}; {change}", it.what), ..it };
+        result.map(|()| log::notice(&change)).map_err(with_change)
+    }
+
+    fn follow(
+        &self,
+        snapshots: &mut Snapshots,
+        before: Rules,
+        new: &Schedule,
+    ) -> Result<(), Failure> {
+        // An option that was only forgotten deletes nothing before the operator sees the change.
+        let (mut rules, blocks) = (new.rules(), snapshots.served.volume.blocks());
+        let least = std::cmp::min_by_key(rules.min_free, before.min_free, |it| it.blocks(blocks));
+        rules.min_free = self.min_free.unwrap_or(least);
         rules.hourly = self.hourly.unwrap_or(rules.hourly.max(before.hourly));
         rules.daily = self.daily.unwrap_or(rules.daily.max(before.daily));
-        if rules != new.rules() && !self.once {
+        if rules != new.rules() {
             log::warn(&format!(
-                "later runs keep fewer snapshots, since an omitted count returns to its default; \
-                 to prevent that, repeat the command with --hourly {} --daily {}",
-                rules.hourly, rules.daily
+                "later runs keep fewer snapshots, since an omitted option returns to its default; \
+                 to prevent that, repeat the command with --hourly {} --daily {} --min-free {}",
+                rules.hourly, rules.daily, rules.min_free
             ));
         }
         Run::new(self, snapshots, rules, new.views())?.finish()
@@ -105,19 +118,22 @@ impl Options {
     /// The rules that follow from these options and the stored ones.
     fn rules(&self, stored: Rules) -> Rules {
         let replaces = self.hourly.or(self.daily).is_some() || self.min_free.is_some();
-        let base = if replaces { Rules::DEFAULT } else { stored };
+        let base = if replaces && !self.once { Rules::DEFAULT } else { stored };
         Rules {
             hourly: self.hourly.unwrap_or(base.hourly),
             daily: self.daily.unwrap_or(base.daily),
             min_free: self.min_free.unwrap_or(base.min_free),
-            is_private: self.how.private || base.is_private || self.once && stored.is_private,
+            is_private: self.how.private || base.is_private,
         }
     }
 
-    /// Applies the options to the schedule. Returns it as it was, and as this run uses it.
-    fn change_schedule(&self, snapshots: &mut Snapshots) -> Result<(Schedule, Schedule), Failure> {
-        let (old, device) =
-            (Schedule::read(&snapshots.volume()?)?, snapshots.served.device.clone());
+    /// Applies the options. Returns the schedule as this run uses it, and the change in words.
+    fn change_schedule(
+        &self,
+        snapshots: &mut Snapshots,
+        old: &Schedule,
+    ) -> Result<(Schedule, Option<String>), Failure> {
+        let device = snapshots.served.device.clone();
         let mut added = self.how.views(snapshots, |failure| {
             log::warn(&failure.what);
             Ok(())
@@ -140,9 +156,9 @@ impl Options {
                 false => schedule.replace(self.rules(schedule.rules()), &views, now_s()),
             }
         };
-        let mut new = old;
+        let (mut new, mut change) = (*old, None);
         edit(&mut new);
-        if new != old && !self.once {
+        if new != *old && !self.once {
             let verb = match self.dry_run {
                 true => "would change",
                 false if let Some(stored) = store(snapshots, edit)? => {
@@ -151,14 +167,14 @@ impl Options {
                 }
                 false => "cannot be stored by a leader of version 0.4, so only this run changes it",
             };
-            let [old, new] = [old, new].map(|it| it.show(&device));
-            log::notice(&format!("the schedule {verb} from {old} to {new}"));
+            let [old, new] = [old, &new].map(|it| it.show(&device));
+            change = Some(format!("the schedule {verb} from {old} to {new}"));
         }
         if added.iter().any(|dir| !new.views().contains(dir)) {
             let most = VIEWS_MAX - 1;
             log::warn(&format!("too many directories: the first {most} are used; see --no-at"));
         }
-        Ok((old, new))
+        Ok((new, change))
     }
 }
 

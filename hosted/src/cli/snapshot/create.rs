@@ -13,6 +13,7 @@ use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::random::random;
 use clap::Args;
+use outrider_api::resolve;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::{
     DIRECTORY_NAME, InoKind, SNAPSHOTS_MAX, SnapshotName, SnapshotSpec, VIEWS_MAX,
@@ -35,6 +36,8 @@ const TRIES: u32 = 3;
 const PAUSE: Duration = Duration::from_millis(500);
 /// Timeout for a lookup, which may wait for a failed host. The leader then names that host.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for the lookup of a directory of `--at`, so that a hung mount stops no schedule.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(45);
 
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -147,9 +150,13 @@ fn is_live(file: &Metadata) -> bool {
 /// The inode of a directory of this volume.
 pub(super) fn live_directory(snapshots: &Snapshots, dir: &Path) -> Result<Ino, Failure> {
     let path = dir.to_owned();
-    let found = with_timeout(LOOKUP_TIMEOUT, move || path.metadata()).flatten();
-    let found = found.map_err(|error| system_error(dir, "access", &error))?;
-    let target = Target::find(dir).ok().filter(|_| found.is_dir() && is_live(&found));
+    let look_up = move || {
+        let file = resolve::open(&path)?;
+        Ok((file.metadata()?, resolve::canonical(&file)?))
+    };
+    let found = with_timeout(VIEW_TIMEOUT, look_up).flatten();
+    let (found, path) = found.map_err(|error| system_error(dir, "access", &error))?;
+    let target = Target::find(&path).ok().filter(|_| found.is_dir() && is_live(&found));
     let volume = target.map(|it| DeviceReader::open(&it.device)?.volume()).transpose()?;
     if volume.is_some_and(|it| it.fsid() == snapshots.served.volume.fsid()) {
         return Ok(Ino(found.ino()));

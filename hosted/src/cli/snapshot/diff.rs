@@ -7,9 +7,9 @@
 mod changes;
 mod paths;
 
-use super::names::{find, parse_name};
+use super::names::parse_name;
 use crate::admin::connection::Target;
-use crate::admin::snapshots::is_ready;
+use crate::admin::snapshots::{find, is_ready};
 use crate::cli::output;
 use crate::failure::Failure;
 use crate::volume::lookups::Lookups;

@@ -5,9 +5,9 @@
 //! * A hold's time is counted from the later of this host's clock and that of most hosts, and ends
 //!   by the earlier. So one wrong clock shortens none.
 
-use super::names::{Named, missing};
+use super::names::Named;
 use super::requests::Snapshots;
-use crate::admin::snapshots::{is_ready, now_s, show_time};
+use crate::admin::snapshots::{is_ready, missing, now_s, show_time};
 use crate::failure::Failure;
 use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;

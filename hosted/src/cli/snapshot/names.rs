@@ -3,7 +3,7 @@
 use super::requests::Snapshots;
 use crate::failure::{Failure, USAGE};
 use clap::Args;
-use outrider_core::format::snapshots::{DIRECTORY_NAME, NAME_BYTES_MAX, Snapshot, SnapshotName};
+use outrider_core::format::snapshots::{DIRECTORY_NAME, NAME_BYTES_MAX, SnapshotName};
 use std::path::{Path, PathBuf};
 
 /// A volume and one of its snapshots.
@@ -52,13 +52,4 @@ pub(super) fn parse_name(text: &str) -> Result<SnapshotName, String> {
              character or two dots in a row"
         ),
     })
-}
-
-/// The newest snapshot of this name. Older ones are being deleted.
-pub(super) fn find(all: &[Snapshot], name: SnapshotName) -> Result<Snapshot, Failure> {
-    all.iter().rfind(|it| it.spec.name == name).copied().ok_or_else(|| missing(name))
-}
-
-pub(super) fn missing(name: SnapshotName) -> Failure {
-    Failure::new(format!("there is no snapshot {name:?}; see outrider snapshot list"))
 }

@@ -1,7 +1,5 @@
 //! The requests about snapshots, which are repeated while the leader is busy or changes.
 
-use super::holds::Holds;
-use super::names;
 use crate::admin::connection::{AdminConnection, Target};
 use crate::admin::leader_status::client_infos;
 use crate::admin::retries::{Retries, Setback};
@@ -93,7 +91,7 @@ impl Snapshots {
     /// The snapshot of this name that is ready.
     pub(super) fn find(&mut self, name: SnapshotName) -> Result<Snapshot, Failure> {
         let ready = self.list()?.into_iter().filter(snapshots::is_ready);
-        names::find(&Vec::from_iter(ready), name)
+        snapshots::find(&Vec::from_iter(ready), name)
     }
 
     /// Enables the feature `snapshot-holds`, or names the nodes that are too old for it.
@@ -161,11 +159,11 @@ impl Snapshots {
     pub(super) fn delete(
         &mut self,
         old: &Snapshot,
-        holds: &Holds,
+        now_s: u32,
         force: bool,
     ) -> Result<bool, Failure> {
         let action = if force { SnapshotAction::ForceDelete } else { SnapshotAction::Delete };
-        match self.change(SnapshotChange { era: old.era, action, time_s: holds.now_s() })? {
+        match self.change(SnapshotChange { era: old.era, action, time_s: now_s })? {
             Ok(()) | Err(ErrorCode::NotFound) => Ok(true),
             Err(ErrorCode::InUse) => Ok(false),
             Err(error) => Err(self.rejected(error)),

@@ -83,10 +83,13 @@ impl Content<'_> for SnapshotChange {
     }
 }
 
-impl<'p> Content<'p> for &'p ScheduleRecord {
+/// The payload that is a schedule. The leader accepts any values.
+pub type Schedule<'p> = &'p ScheduleRecord;
+
+impl<'p> Content<'p> for Schedule<'p> {
     const BYTES: Bytes = Bytes::of::<ScheduleRecord>();
 
-    fn parse(payload: &'p [u8]) -> Result<&'p ScheduleRecord, Malformed> {
+    fn parse(payload: &'p [u8]) -> Result<Schedule<'p>, Malformed> {
         exact(payload)
     }
 

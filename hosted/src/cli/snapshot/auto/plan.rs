@@ -55,6 +55,8 @@ pub(super) struct Plan {
     /// Negative while the volume's reserves are in use.
     pub(super) free: i64,
     pub(super) min_free: i64,
+    /// While calls keep failing, the free space below which that is taken as their cause.
+    pub(super) failing_below: Option<i64>,
     /// The reserve of a snapshot that is created now.
     pub(super) next_reserve: i64,
     /// The size of the reserve for overwrites.
@@ -78,7 +80,8 @@ impl Plan {
 
     /// Whether space is missing. Only then does a step depend on the held blocks.
     pub(super) fn is_short(&self) -> bool {
-        let wanted = self.min_free.max(FULL).max(self.archiver_free.unwrap_or(0));
+        let wanted =
+            self.min_free.max(FULL).max(self.archiver_free.max(self.failing_below).unwrap_or(0));
         self.min_free > 0 && self.free_after() < wanted
     }
 
@@ -128,6 +131,10 @@ impl Plan {
             (Reason::MinFree, Some((self.min_free - self.free + 1) / 2)),
             (Reason::Full, (self.free < FULL).then_some(2 * FULL - self.free)),
             (Reason::Full, self.lacks_overwrites().then_some(-self.overwrites / 2 - self.free)),
+            (
+                Reason::Full,
+                self.failing_below.filter(|it| self.free < *it).map(|it| 2 * it - self.free),
+            ),
             (Reason::Archiver, self.archiver_free.map(|it| it - self.free)),
         ];
         goals.into_iter().find_map(|(reason, goal)| {
@@ -158,6 +165,7 @@ impl Plan {
     pub(super) fn assume_deleted(&mut self, eras: &[Era]) {
         self.own.retain(|(era, _)| !eras.contains(era));
         self.free += self.costs.remove(eras);
+        self.failing_below = None;
     }
 
     /// Assumes that this hour's snapshot is created.

@@ -11,12 +11,14 @@ use super::super::requests::Snapshots;
 use super::super::{expire, say};
 use super::plan::{Plan, Reason, Step};
 use super::{Options, store};
+use crate::admin::leader_status::troubles;
 use crate::admin::pin::RootPin;
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
 use crate::admin::snapshots::space::{Costs, reserve};
 use crate::admin::snapshots::{is_ready, now_s};
 use crate::cli::archive;
 use crate::failure::Failure;
+use crate::volume::reader::Volume;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_core::store::reserves::Floors;
@@ -27,6 +29,12 @@ use std::time::Duration;
 const SKEW_MAX_S: i64 = 300;
 /// The time between the two measurements, in which the space of deleted files returns.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Mounts report failed calls for less than this, so later reports are newer than a deletion.
+const REPORT_AGE_MAX_S: u64 = 120;
+/// The most of those reports that are fetched.
+const REPORTS_MAX: usize = 64;
+/// With 1 GiB free, calls that fail ask for too much to justify a deletion.
+const FAILING_BLOCKS_MAX: u64 = 1 << 18;
 
 pub(super) struct Run<'a> {
     options: &'a Options,
@@ -164,6 +172,11 @@ impl<'a> Run<'a> {
 
     /// Measures the volume. If space is missing, that waits for the deletions in progress.
     fn measure(&mut self) -> Result<Plan, Failure> {
+        // A leader that is short of space may reuse the blocks being read.
+        self.measure_once().or_else(|_| self.measure_once())
+    }
+
+    fn measure_once(&mut self) -> Result<Plan, Failure> {
         use SnapshotState::{Closing, Deleting};
         loop {
             (self.all, self.holds) = (self.snapshots.list()?, Holds::query(self.snapshots)?);
@@ -183,20 +196,32 @@ impl<'a> Run<'a> {
         }
     }
 
+    /// Whether calls keep failing for lack of space since the last early deletion.
+    fn are_calls_failing(&mut self, volume: &Volume) -> Result<bool, Failure> {
+        let reports =
+            self.snapshots.ask(|it| it.space().and_then(|_| troubles(it, REPORTS_MAX)).map(Ok))?;
+        let reports = reports.map_err(|error| self.snapshots.rejected(error))?;
+        let early_s = Schedule::read(volume)?.0.early_s.get();
+        Ok(reports.iter().any(|it| it.refusals != 0)
+            && now_s().abs_diff(early_s) > REPORT_AGE_MAX_S)
+    }
+
     /// The plan, without the held blocks.
     fn plan(&mut self) -> Result<Plan, Failure> {
         let (space, volume) = (self.snapshots.space()?, self.snapshots.volume()?);
         let (costs, floors) =
             (Costs::new(&volume.super_block, &self.all), Floors::of(&volume.super_block));
-        let overwrites = 0_u64;
+        let overwrites = if self.snapshots.has_new_leader()? { floors.overwrites() } else { 0 };
         let common_hour = self.snapshots.median_time_s()? / HOUR_S;
+        let little = FAILING_BLOCKS_MAX.min(space.blocks / 100);
+        let is_failing = space.blocks_free < little && self.are_calls_failing(&volume)?;
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         let mut free = space.blocks_free.cast_signed();
         if free == 0 {
             // The leader does not report how much of the reserves is in use.
             let root = volume.newest_root()?;
             let unused = root.fields().free_blocks.get() + volume.lent(&root)?;
-            let floor = floors.data();
+            let floor = floors.data() - floors.overwrites() + overwrites;
             free = (unused.cast_signed() - floor.cast_signed() - costs.reserve()).min(0);
         }
         let run_blocks = volume.runs()?.iter().map(|it| it.entry.extent().len()).sum();
@@ -215,6 +240,7 @@ impl<'a> Run<'a> {
             costs,
             free,
             min_free: self.rules.min_free.blocks(space.blocks),
+            failing_below: is_failing.then_some(little.cast_signed()),
             next_reserve: reserve(&volume.super_block, run_blocks),
             overwrites: overwrites.cast_signed(),
             archiver_free: self.wait_bytes.map(|it| free_below(it).cast_signed()),

@@ -104,7 +104,7 @@ impl Items {
         };
         match self.data[side].last_mut() {
             Some((last, it)) if last.end == blocks.start && *it == distance => {
-                last.end = blocks.end
+                last.end = blocks.end;
             }
             _ => self.data[side].push((blocks, distance)),
         }

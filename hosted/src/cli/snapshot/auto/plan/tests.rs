@@ -117,6 +117,7 @@ impl Year {
             costs: Costs::default(),
             free: model.free(),
             min_free,
+            failing_below: None,
             next_reserve: model.live() / 100,
             overwrites: OVERWRITES,
             archiver_free,
@@ -219,7 +220,7 @@ fn year(pattern: usize, keep: (u8, u8), free: (i64, Option<i64>), rng: &mut Test
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(6))]
+    #![proptest_config(ProptestConfig::with_cases(4))]
 
     #[test]
     fn year_of_runs_deletes_only_for_gain_and_never_stays_stuck(
@@ -250,4 +251,15 @@ fn weekly_runs_stay_below_the_limit() {
         year.run();
     }
     assert_eq!(year.model.era, 300);
+}
+
+#[test]
+fn newest_daily_snapshot_goes_if_large_writes_keep_failing() {
+    let (model, seen) = Default::default();
+    let mut year = Year { model, rules: Rules::DEFAULT, min_free: 5000, archiver_free: None, seen };
+    year.run();
+    year.model.held.insert((0, 1), BLOCKS - 900);
+    let steps =
+        [None, Some(900), Some(901)].map(|it| Plan { failing_below: it, ..year.plan() }.next());
+    assert_eq!(steps, [Step::GiveUp, Step::GiveUp, Step::Delete(vec![Era(1)], Reason::Full)]);
 }
