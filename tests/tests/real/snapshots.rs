@@ -5,11 +5,14 @@
 
 mod access;
 mod archiver;
+mod diff;
+mod holds;
 mod in_place;
 mod mappings;
 mod mounts;
 mod offline;
 mod rollback;
+mod schedule;
 mod scrub;
 mod symlinks;
 

@@ -120,6 +120,23 @@ fn trash_yields_only_what_is_needed_although_the_space_returns_late() {
 }
 
 #[test]
+fn trash_is_not_emptied_for_space_that_a_snapshot_holds() {
+    Node::test(|node| {
+        for name in ["a", "b"] {
+            filled(node, name, "1M");
+            node.sh(&format!("head -c 40M /dev/zero >mnt/kubernetes/claims/{name}/data/f"));
+        }
+        node.sh("$O enable snapshots mnt; $O snapshot create --timeout 60 mnt s
+            cd mnt/kubernetes; mv claims/a trash/a@1; mv claims/b trash/b@2");
+        step(node, "a b");
+        filled(node, "live", "$(($(df -m --output=avail . | tail -1) - 12))M");
+        expect_left(node, "b");
+        until("it is held", || node.sh("$O df mnt").contains(", 40.").then_some(()));
+        (0..3).for_each(|_| step(node, "b"));
+    });
+}
+
+#[test]
 fn entry_stays_while_a_volume_names_it_or_the_api_server_fails() {
     for options in ["--trash-time 0s", "--trash-min-free-percent 100"] {
         Node::test(|node| {

@@ -48,3 +48,19 @@ fn agent_counts_held_space_as_free() {
     await_held(&site, "volume", 2 * released());
     site.finish();
 }
+
+#[test]
+fn schedule_frees_the_space_that_a_writer_waits_for() {
+    build("outrider-archive");
+    let Some(site) = site() else { return };
+    site.sh("mkdir store; head -c 60M /dev/zero >one/large
+        $O snapshot create one auto-2020-01-01-00; rm one/large; sync one");
+    await_held(&site, "two", 60);
+    let words = ["archive", "run", "--high=30", "--low=25", "two"];
+    let mut agent = Process::start(site.volume.command(&words).arg(site.path("store")));
+    let wait = || site.sh("$O archive wait --timeout 10ms two 2>&1 || :");
+    until("the wait names the cause", || wait().contains("snapshots keep").then_some(()));
+    site.sh("$O snapshot auto volume | grep 'deleted auto-2020'; $O archive wait --timeout 1m two");
+    agent.kill();
+    site.finish();
+}

@@ -11,7 +11,8 @@ use std::path::PathBuf;
 /// The size of a new volume. It is small, so that its blocks are reused often.
 pub(super) const VOLUME_MIB: u64 = 256;
 /// The features that mkfs does not enable by default.
-pub(super) const FEATURES: &str = "quotas,wire-encryption,clones,snapshots,metadata-quotas";
+pub(super) const FEATURES: &str =
+    "quotas,wire-encryption,clones,snapshots,snapshot-holds,metadata-quotas";
 
 /// Starts a program on a host, and returns a socket with its input and output.
 pub(super) type Connector = Box<dyn Fn(usize) -> io::Result<OwnedFd> + Send + Sync>;

@@ -51,7 +51,8 @@ impl Soak<'_> {
         drop(held);
         let clone = format!(
             "cd $MOUNT; mkdir -p {clones}; outrider clone {old}/Data0 {clones}/old
-            outrider clone load/Data0 {clones}/live; cmp {old}/Data0 {clones}/old"
+            outrider clone load/Data0 {clones}/live; cmp {old}/Data0 {clones}/old
+            outrider snapshot hold . {name}"
         );
         self.run(host, &clone)?;
         self.copies.snapshots.push((old, digest));
@@ -82,7 +83,12 @@ impl Soak<'_> {
     fn delete_snapshot(&mut self, host: usize, index: usize) -> Result<(), Failure> {
         let (dir, _) = self.copies.snapshots.remove(index);
         let name = dir.split('/').nth(1).expect("it is in .snapshots");
-        self.run(host, &format!("outrider snapshot delete --wait $MOUNT {name}"))
+        let script = format!(
+            "outrider snapshot delete $MOUNT {name} 2>&1 | grep 'on hold' &&
+            outrider snapshot release $MOUNT {name} &&
+            outrider snapshot delete --wait $MOUNT {name}"
+        );
+        self.run(host, &script)
     }
 
     fn verify_copies(&self) -> Result<(), Failure> {

@@ -1,0 +1,65 @@
+//! The stored schedule, and its rule for space.
+
+use super::{await_held, site};
+use crate::checksums::Site;
+use crate::cli::json::compare;
+use crate::clones::fill;
+
+fn schedule(site: &Site) -> String {
+    site.sh("$O snapshot list two | sed -n 's/^schedule: //p'").trim().to_owned()
+}
+
+/// The automatic snapshots of January 2020.
+fn old(site: &Site) -> String {
+    site.sh("echo $(ls two/.snapshots | sed -n s/^auto-2020-01-//p)").trim().to_owned()
+}
+
+#[test]
+fn only_options_without_once_change_the_schedule() {
+    let Some(site) = site() else { return };
+    site.sh("mkdir one/other; for day in $(seq 10 27); do
+            $O snapshot create one auto-2020-01-$day-00; done
+        $O snapshot auto one --hourly 0 --daily 30 --min-free 9M --private --at one/dir 2>&1 |
+            grep 'changes from none to'
+        $O snapshot auto two --at two/other; $O snapshot auto one --once --daily 40
+        $O snapshot auto -n one --hourly 0 --daily 1 | grep 'would delete auto-2020-01-10-00'
+        $O snapshot prune -n one --prefix auto --keep 0 | grep 'would delete'
+        $O snapshot delete one $(ls one/.snapshots | grep -v 2020); $O snapshot auto volume
+        ls two/dir/.snapshots/*/a two/other/.snapshots; $O snapshot list one | grep 'y, private'");
+    let all = "--hourly 0 --daily 30 --min-free 9MiB --private --at /dir --at /other";
+    assert_eq!(schedule(&site), all);
+    assert_eq!(compare(&["snapshot", "list"], &site.path("one"), &[])["schedule"]["daily"], 30);
+    site.sh("$O snapshot auto one --hourly 0 --no-at one/dir 2>&1 | grep 'keep fewer'");
+    assert_eq!(schedule(&site), "--hourly 0 --daily 14 --min-free 5% --at /other");
+    assert!(old(&site).starts_with("10-00 11-00"));
+    site.sh("$O snapshot auto one; $O snapshot auto --off one");
+    assert_eq!((&old(&site)[..5], &schedule(&site)[..]), ("14-00", ""));
+    site.finish();
+}
+
+#[test]
+fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
+    let Some(site) = site() else { return };
+    site.sh("new() { $O snapshot create one auto-2020-01-$1; }
+        large() { head -c 20M /dev/zero >one/large; new $1; rm one/large; sync one; }
+        new 01-00; large 02-00; large 03-00; new 03-01; large 03-02; new 03-03");
+    await_held(&site, "volume", 60);
+    let auto = "$O snapshot auto one --min-free $(($(df -m --output=avail one | tail -1) + 10))M";
+    site.sh(auto);
+    assert_eq!(old(&site), "01-00 02-00 03-00 03-01 03-03");
+    site.sh("$O status two | grep 'degraded.*early 1 snapshot (auto-2020-01-03-02)'");
+    let forget = "$O snapshot delete --wait one $(ls one/.snapshots | grep -v 2020)";
+    for (mib, works) in [(40, true), (20, false)] {
+        site.sh(forget);
+        await_held(&site, "one", mib);
+        assert_eq!(site.sh(&format!("{auto} || echo failed")) != "failed\n", works);
+        assert_eq!(old(&site), "01-00 03-00 03-01 03-03");
+    }
+    site.sh("$O status two | grep 'no snapshot could be created since .* for lack of space'");
+    fill(&site.volume);
+    site.sh("$O snapshot auto one --min-free 0 || :; ls two/.snapshots/auto-2020-01-03-00
+        $O snapshot auto one --min-free 5%; cp good two/new");
+    assert_eq!(old(&site), "01-00 03-01 03-03");
+    assert!(!site.sh("$O status two").contains("no snapshot could"));
+    site.finish();
+}
