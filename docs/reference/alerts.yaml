@@ -180,6 +180,18 @@ groups:
         annotations:
           summary: "Reading one block took 0.5 s on this host."
           remedy: "Check the device and the path to it."
+      - alert: OutriderSnapshotsDeletedEarly
+        expr: outrider_condition{condition="snapshots-deleted-early"} > 0
+        for: 1m
+        annotations:
+          summary: "The schedule has deleted snapshots for lack of space within the last day."
+          remedy: "Delete files, enlarge the volume, or keep fewer snapshots."
+      - alert: OutriderSnapshotFailed
+        expr: outrider_condition{condition="snapshot-failed"} > 0
+        for: 15m
+        annotations:
+          summary: "The last run of the schedule could not create its snapshot."
+          remedy: "Run `outrider snapshot auto`, and follow its advice."
       - alert: OutriderClockSkew
         expr: outrider_condition{condition="clock-skew"} > 0
         for: 15m
@@ -192,3 +204,9 @@ groups:
         annotations:
           summary: "No scrub has finished for 45 days."
           remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`."
+      - alert: OutriderSnapshotMissed
+        expr: outrider_condition{condition="snapshot-missed"} > 0
+        for: 1m
+        annotations:
+          summary: "No host has run the schedule of snapshots in the last whole hour, or day."
+          remedy: "Check `outrider-snapshot@.timer`, or run `outrider snapshot auto --off`."

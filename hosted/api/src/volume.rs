@@ -153,7 +153,7 @@ impl Volume {
         self.optional_bytes(SAVED_XATTR)
     }
 
-    /// The bytes that only snapshots hold, likewise. `None` without the feature `snapshots`.
+    /// The bytes that snapshots hold or reserve, likewise. `None` without the feature `snapshots`.
     pub fn bytes_held(&self) -> Result<Option<u64>> {
         self.optional_bytes(HELD_XATTR)
     }
