@@ -24,6 +24,7 @@ use node::Node;
 use outrider_api::owner::{path_of, versions};
 use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume, resolve};
 use outrider_core::format::snapshots::InoKind;
+use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
 use std::ffi::OsStr;
 use std::fs::File;
@@ -87,6 +88,9 @@ fn clone(options: &Options) -> node::Result<()> {
     if from.symlink_metadata().is_ok_and(|it| it.is_symlink() && kind_of(&it) == InoKind::InView) {
         return Err("a symlink in a snapshot may lead to live files; copy it with cp -a".into());
     }
+    if passes_mounted_snapshot(from).map_err(|error| format!("cannot list mounts: {error}"))? {
+        return Err("the source is in a mounted snapshot; give its path in .snapshots".into());
+    }
     let source = Node::at(from)?;
     if !(source.stat.is_file() || source.stat.is_dir() && options.recursive) {
         return Err("the source is not a regular file; for a directory, add -r".into());
@@ -109,6 +113,14 @@ fn clone(options: &Options) -> node::Result<()> {
         }
         None => clone_file(&open_volume(&dir, &source)?, &source, &dir, name).map_err(explain),
     }
+}
+
+/// Whether a path leads into a mount of one snapshot, from which a symlink may lead to live files.
+fn passes_mounted_snapshot(path: &Path) -> io::Result<bool> {
+    let table = mounts()?;
+    // The resolution of the path reports what cannot be found here.
+    let mut dirs = path.ancestors().filter_map(|it| Path::new(".").join(it).canonicalize().ok());
+    Ok(dirs.any(|dir| containing_mount(&table, &dir).is_some_and(MountEntry::is_one_snapshot)))
 }
 
 /// Clones a file without its attributes.

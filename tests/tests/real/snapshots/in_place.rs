@@ -2,7 +2,9 @@
 
 use super::rollback::digest;
 use super::site;
+use crate::cli::offline_data::try_sh;
 use crate::clones::AS_USER;
+use crate::needs::skip;
 use rustix::fs::{XattrFlags, setxattr};
 
 const EXCHANGE: &str = "clone -r --replace one/.snapshots/s/dir one/dir";
@@ -48,6 +50,9 @@ fn quotas_judge_the_result_and_deleted_projects_get_their_limits_back() {
         assert_eq!(state(), old, "{change}");
         site.sh("$O snapshot delete one s; $O snapshot create one s");
     }
+    site.sh("cd one/dir; rm -r sub; mkdir sub
+        $O clone -r --replace --in-place ../.snapshots/s/dir/sub sub");
+    assert_eq!(site.sh(limits), old.1);
     site.sh("rm one/dir/a; $O quota set one/dir --bytes 4M");
     let old = state();
     site.fails(&format!("$O {EXCHANGE}"), "by 1 MiB");
@@ -71,5 +76,23 @@ fn user_needs_no_room_for_unchanged_files_and_offline_ones_stay() {
     }
     site.fails(&format!("echo 2 | tee one/dir/b one/dir/staged; $O {IN_PLACE}"), "offline data");
     assert_eq!(site.sh("cat two/dir/b"), "2\n");
+    site.finish();
+}
+
+#[test]
+fn symlink_that_replaces_a_directory_during_the_rollback_is_not_followed() {
+    let Some(site) = site() else { return };
+    if !try_sh(site.volume.dir(), "strace true").status.success() {
+        return skip("strace");
+    }
+    site.sh("cd one; mkdir dir/sub other; $O snapshot create . s; touch dir/sub/b other/b ../log");
+    let script = format!(
+        "strace -f -o log -e fsync --inject=fsync:signal=STOP:when=1 $O {IN_PLACE} &
+        timeout 60 sh -c 'until grep stopped log; do sleep 0.05; done'
+        rm -r one/dir/sub; ln -s ../other one/dir/sub; read pid rest <log; kill -CONT $pid; wait $!"
+    );
+    site.fails(&script, "replaced meanwhile");
+    site.sh(&format!("$O {IN_PLACE}; rm two/other/b"));
+    assert_eq!(digest(&site, "two/dir"), digest(&site, "two/.snapshots/s/dir"));
     site.finish();
 }

@@ -36,6 +36,10 @@ fn root_follows_only_its_own_symlinks_and_sources_stay_in_their_snapshots() {
         site.fails(&script, "leaves its snapshot");
     }
     site.fails("cd one/.snapshots/s; $O clone up/a ../../new", "leaves its snapshot");
+    site.fails(
+        "$O snapshot mount one s at 2>&1; trap '$O umount at' EXIT; $O clone at/absolute/a one/new",
+        "in a mounted snapshot",
+    );
     site.fails("$O clone one/loop one/new", "Too many levels");
     site.sh(&format!(
         "$O clone one/.snapshots/s/safe/link/a one/absolute/b; {AS_USER} clone one/user/a one/user/c
