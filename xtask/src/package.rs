@@ -117,7 +117,7 @@ fn verify(dir: &Path, name: &str, unit: &str) -> Result<(), Failure> {
     }
 }
 
-/// Builds the archive. It has no directory entries, so a `/usr/sbin` that is a symlink stays one.
+/// Builds the archive. It lists no parent directories, so a symlink at `/usr/sbin` stays one.
 fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let path = dir.join(format!("outrider-{}-{}.tar.xz", version(), std::env::consts::ARCH));
     let list = dir.join("files");
@@ -125,6 +125,7 @@ fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--xz", "--owner=0", "--group=0", "--numeric-owner", "--directory"]);
     tar.arg(tree.root()).arg("--file").arg(&path).arg("--files-from").arg(&list);
+    tar.arg(tree::SETTINGS);
     run_quietly("tar", &mut tar)?;
     Ok(path)
 }

@@ -27,3 +27,4 @@ if [ -d /run/udev ]; then udevadm trigger --subsystem-match=block || :; fi
 if [ -e /proc/self/mountinfo ]; then /usr/bin/outrider reload --all || :; fi
 
 %files -f @FILES@
+%dir /etc/outrider-snapshot

@@ -51,6 +51,8 @@ const COMPLETIONS: [(&str, &str); 4] = [
     ("zsh", "usr/share/zsh/site-functions/_outrider"),
 ];
 
+/// The empty directory for the options of the snapshot timer.
+pub(super) const SETTINGS: &str = "etc/outrider-snapshot";
 const SYSTEMD: &str = "usr/lib/systemd/system";
 const MANUALS: &str = "usr/share/man";
 const DOCUMENTS: &str = "usr/share/doc/outrider";
@@ -87,6 +89,8 @@ impl Tree {
             let script = read(&root().join("xtask/packaging").join(name))?;
             write(&at.join(dir).join(name), script, 0o755)?;
         }
+        fs::create_dir_all(at.join(SETTINGS)).map_err(|error| failed(at, error))?;
+        chmod(&at.join("etc"), "755")?;
         let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
         tree.put(&format!("{SYSTEMD}/plocate-updatedb.service.d/50-outrider.conf"), drop_in)?;
         let rule = read(&root().join("hosted/src/cli/probe/outrider.rules"))?;

@@ -170,6 +170,36 @@ fn tune_changes_the_client_limit() {
 }
 
 #[test]
+fn habits_of_other_tools_are_accepted_or_get_the_right_command() {
+    let dir = tempfile::tempdir().unwrap();
+    for (typed, answer) in [
+        ("scrub start", "outrider scrub --data PATH"),
+        ("scrub start -B none", "outrider scrub --data PATH"),
+        ("checksums on none", "outrider checksums add -r"),
+        ("quota enable none", "outrider enable quotas"),
+        ("checksums add --idle 1w --rate 100M/s none", "No such file"),
+        ("scrub --rate 100MB/s none", "write 100M"),
+    ] {
+        let said = sh(dir.path(), &format!("! $O {typed} 2>&1"));
+        assert!(said.contains(answer) && said.lines().count() == 1, "{typed}: {said}");
+    }
+}
+
+#[test]
+fn generators_protect_the_backslashes_of_escaped_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let packaging = concat!(env!("CARGO_MANIFEST_DIR"), "/../xtask/packaging");
+    let script = format!(
+        r"echo IMAGE=/a >'a\x2db.conf'
+        export OUTRIDER_ARCHIVE_SETTINGS=. OUTRIDER_EXPORT_SETTINGS=.
+        for it in archive export; do sh '{packaging}'/outrider-$it-generator .; done
+        cat *'@a\x2db.service.d/00-settings.conf'"
+    );
+    let expected = "[Service]\nEnvironmentFile=\nEnvironmentFile=./a\\\\x2db.conf\n";
+    assert_eq!(sh(dir.path(), &script), expected.repeat(2));
+}
+
+#[test]
 fn generator_orders_the_scrub_after_all_outrider_mounts() {
     if !try_sh(Path::new("/"), "systemd-escape --version").status.success() {
         return skip("systemd");
