@@ -20,9 +20,10 @@ from guest import Failure
 from hosts import Cluster, Stopwatch, Storage
 from image import KERNELS, Image
 from incidents import INCIDENTS as FAULTS, Incident
+from timers import TIMERS
 from upgrades import UPGRADES, upgrade_from
 
-INCIDENTS = FAULTS | UPGRADES | SERVICES
+INCIDENTS = FAULTS | UPGRADES | SERVICES | TIMERS
 
 
 def parse() -> argparse.Namespace:
@@ -32,7 +33,7 @@ def parse() -> argparse.Namespace:
     add("incidents", nargs="*", metavar="INCIDENT", help=f"all, or: {', '.join(INCIDENTS)}")
     add("--disk", choices=["virtio", "iscsi", "nvme"], default="virtio", help="the shared disk")
     add("--multipath", action="store_true", help="two paths to an iSCSI or NVMe disk")
-    add("--hosts", type=int, choices=[2, 3], default=2, help="each runs a server and a mount")
+    add("--hosts", type=int, choices=[1, 2, 3], default=2, help="each runs a server and a mount")
     add("--cores", type=int, default=1, help="of each guest")
     add("--kernel", choices=list(KERNELS), default="stable", help="the hosts' Debian kernel")
     add("--accel", choices=["tcg", "kvm"], default="tcg", help="QEMU's accelerator")
@@ -41,6 +42,7 @@ def parse() -> argparse.Namespace:
     add("--compare", type=int, metavar="ROUNDS", help="benchmark beside OCFS2 and GFS2")
     add("--upgrade-from", type=Path, metavar="PACKAGE", help="upgrade a cluster of this package")
     add("--package", type=Path, help="install this Debian package, instead of building one")
+    add("--dev", action="store_true", help="package the tests' build, and build no server image")
     add("--program", type=Path, help="replace the package's program with this one")
     add("--server-image", type=Path, help="use this server image, instead of building it")
     add("--directory", type=Path, required=True, help="for the image and the logs")
@@ -57,6 +59,8 @@ def parse() -> argparse.Namespace:
             parser.error(f"{name} needs {lacking}")
     if options.upgrade_from and not options.upgrade_from.is_file():
         parser.error(f"{options.upgrade_from} is not a file")
+    if options.hosts == 1 and (options.upgrade_from or set(options.incidents) - set(TIMERS)):
+        parser.error("only the incident timers runs on one host")
     if virtio and options.multipath:
         parser.error("--multipath needs --disk iscsi or --disk nvme")
     if options.compare is not None and (options.compare < 1 or options.hosts != 2):

@@ -39,10 +39,11 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         tools.need_all(TOOLS.iter().chain([&ISCSI_DRIVER]))?;
         python.env("HOSTS", build_test_program("hosts")?);
         if !has("--server-image") {
-            python.arg("--server-image").arg(image::build()?);
+            let image = if has("--dev") { "/dev/null".into() } else { image::build()? };
+            python.arg("--server-image").arg(image);
         }
         if !has("--package") {
-            python.arg("--package").arg(package::uncompressed(tools, false)?);
+            python.arg("--package").arg(package::uncompressed(tools, has("--dev"))?);
         }
     }
     succeed("the guests", &mut python)
