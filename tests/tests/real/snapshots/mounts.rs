@@ -24,7 +24,7 @@ fn mounted_snapshot_has_the_live_numbers_and_is_held() {
         ("$O snapshot mount one u snap", "no snapshot"),
         ("$O ino-path 1 snap", "in a snapshot"),
         ("$O export add --read-only snap/dir/a socket", "in a mounted snapshot"),
-        ("$O clone snap/dir/a one/b", "not in one mount"),
+        ("$O clone snap/dir/a one/b", "in a mounted snapshot"),
     ] {
         site.fails(command, message);
     }
