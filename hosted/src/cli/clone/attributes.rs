@@ -37,8 +37,13 @@ impl Attributes {
 
     /// Whether an inode has them, apart from the access time.
     pub(super) fn are_on(&self, node: &Node) -> Result<bool> {
-        let [own, other] = [&self.stat, &node.stat]
-            .map(|it| (it.mode(), it.uid(), it.gid(), it.mtime(), it.mtime_nsec()));
+        let [own, other] = [&self.stat, &node.stat].map(|it| (it.mtime(), it.mtime_nsec()));
+        Ok(own == other && self.are_on_except_times(node)?)
+    }
+
+    /// The same apart from all times.
+    pub(super) fn are_on_except_times(&self, node: &Node) -> Result<bool> {
+        let [own, other] = [&self.stat, &node.stat].map(|it| (it.mode(), it.uid(), it.gid()));
         Ok(own == other && self.xattrs == Attributes::of(node)?.xattrs)
     }
 
@@ -71,8 +76,12 @@ impl Attributes {
 
     /// Gives them to a regular file or a directory, instead of those that it has.
     pub(super) fn restore(&self, to: &Node) -> Result<()> {
+        if self.are_on_except_times(to)? {
+            return set_times(to, &self.stat);
+        }
         close(to)?;
-        clear_xattrs(to)?;
+        // A quota may not let a removed one be set again.
+        clear_xattrs(to, |name| self.xattrs.contains_key(name))?;
         self.give(to)
     }
 }
@@ -83,10 +92,10 @@ pub(super) fn close(node: &Node) -> Result<()> {
     node.check(fs::chmod(node.path(), mode))
 }
 
-/// Removes its ACLs and other extended attributes, except for its security labels.
-pub(super) fn clear_xattrs(node: &Node) -> Result<()> {
+/// Removes its ACLs and other extended attributes, except for security labels and those to keep.
+pub(super) fn clear_xattrs(node: &Node, keeps: impl Fn(&[u8]) -> bool) -> Result<()> {
     for name in xattr_names(node)? {
-        if name == CAPABILITIES || !name.starts_with(b"security.") {
+        if !keeps(&name) && (name == CAPABILITIES || !name.starts_with(b"security.")) {
             node.check(if_permitted(fs::removexattr(node.path(), &name[..])))?;
         }
     }

@@ -4,16 +4,18 @@
 //!
 //! * Nothing in a tree changes before all clones are durable, and the result is known to fit. An
 //!   administrator's clones are in no project until then.
-//! * Each file of a tree is whole at all times, old or new.
-//! * A directory is closed to other users while it changes, because the permissions of each state
-//!   may protect entries that those of the other would expose.
+//! * Each file of a tree is whole at all times, old or new. While a single file is not, a clone of
+//!   its source exists, which outlasts the snapshot.
+//! * A directory whose permissions change is closed to other users meanwhile, because those of each
+//!   state may protect entries that those of the other would expose. So is the top, which a
+//!   failure opens again unless its permissions change.
 //! * No progress is stored. A repeated command plans again from what it finds.
 
 use super::attributes::{Attributes, close, set_times};
 use super::limits::{Growth, Projects, project_of};
 use super::node::{Node, Result};
 use super::plan::{Key, Plan};
-use super::staging::{Staging, TREE, create};
+use super::staging::{LINKS, Staging, TREE, create};
 use super::unchanged::{Comparison, is_offline};
 use super::{Cloning, replaced};
 use outrider_api::quota::Account;
@@ -25,13 +27,26 @@ use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::fs::{MetadataExt, chown};
 
-/// Makes a target, which has this name, equal to a source of its type.
-pub(super) fn replace(volume: &Volume, source: &Node, target: &Node, name: &OsStr) -> Result<()> {
+/// Makes a target, which has this name in `dir`, equal to a source of its type.
+pub(super) fn replace(
+    volume: &Volume,
+    source: &Node,
+    target: &Node,
+    (dir, name): (&Node, &OsStr),
+) -> Result<()> {
     let comparison = &Comparison::new(volume, source)?;
-    if source.stat.is_file() {
-        return overwrite(comparison, source, target);
-    }
     let root = comparison.is_admin.then(|| Node::at(volume.path())).transpose()?;
+    if source.stat.is_file() {
+        let (home, number) = (root.as_ref().unwrap_or(dir), target.stat.ino().to_string());
+        let staging = begin(volume, root.as_ref(), home, number.as_ref())?;
+        let done = overwrite(comparison, source, target, &staging);
+        return match (done, staging.dir.child(TREE)?) {
+            (Err(why), Some(it)) => {
+                Err(format!("{why}; {} has the source's data", it.shown.display()))
+            }
+            (done, _) => done.and(staging.remove()),
+        };
+    }
     let staging = begin(volume, root.as_ref(), target, name)?;
     let (mut projects, mut times) = (Projects::new(comparison), &target.stat);
     let check = || replaced::check(target, &staging.name, true);
@@ -45,7 +60,15 @@ pub(super) fn replace(volume: &Volume, source: &Node, target: &Node, name: &OsSt
         // A program may have begun to use the target during the build.
         check()?;
         times = &source.stat;
-        uninterrupted(|| update.apply())
+        let attributes = Attributes::of(source)?;
+        let may_reopen = attributes.are_on_except_times(target)?;
+        uninterrupted(|| match close(target).and_then(|()| update.apply()) {
+            Err(why) if may_reopen => {
+                let reopened = attributes.restore(&target.refreshed()?);
+                Err(reopened.err().iter().fold(why, |why, more| format!("{why}; {more}")))
+            }
+            done => done,
+        })
     });
     let removed = staging.remove().and_then(|()| set_times(target, times));
     done?;
@@ -56,7 +79,11 @@ pub(super) fn replace(volume: &Volume, source: &Node, target: &Node, name: &OsSt
 
 fn uninterrupted(change: impl FnOnce() -> Result<()>) -> Result<()> {
     let done = signals::deferred(change).map_err(|error| error.to_string())?;
-    done.map_err(|why| format!("{why}; the target may be partly replaced, so repeat the command"))
+    done.map_err(|why| {
+        format!(
+            "{why}; the target may be partly replaced, so keep the source and repeat the command"
+        )
+    })
 }
 
 /// Begins a staging directory in the target. An administrator, for which the mount's `root` is
@@ -121,7 +148,10 @@ impl Update<'_> {
             if geteuid().is_root() && dir.stat.uid() != change.attributes.stat.uid() {
                 dir.check(chown(dir.path(), Some(0), None))?;
             }
-            close(&dir)?;
+            let may_write = geteuid().is_root() || dir.stat.mode() & 0o700 == 0o700;
+            if !may_write || !change.attributes.are_on_except_times(&dir)? {
+                close(&dir)?;
+            }
             for (name, key) in &change.puts {
                 if self.plan.placed.contains_key(key) {
                     dir.remove(name)?;
@@ -135,14 +165,15 @@ impl Update<'_> {
             change.removals.iter().try_for_each(|name| dir.remove(name))?;
         }
         // Links and attributes can count against quotas, so they follow all deletions.
-        for (dir, name, file) in links {
+        let linked = links.into_iter().map(|(dir, name, file)| {
             let (dir, file) = (self.find(dir)?, self.find(file)?);
-            file.check(fs::linkat(CWD, file.path(), &dir.fd, name, AtFlags::SYMLINK_FOLLOW))?;
-        }
-        for (seen, attributes) in &self.plan.adjusted {
-            attributes.restore(&self.target.find_again(seen)?)?;
-        }
-        changes.iter().try_for_each(|change| change.attributes.restore(&self.find(change.key)?))
+            file.check(fs::linkat(CWD, file.path(), &dir.fd, name, AtFlags::SYMLINK_FOLLOW))
+        });
+        let files =
+            self.plan.adjusted.iter().map(|(at, it)| it.restore(&self.target.find_again(at)?));
+        let dirs = changes.iter().map(|it| it.attributes.restore(&self.find(it.key)?));
+        // One failure must not leave the other directories closed.
+        linked.chain(files).chain(dirs).fold(Ok(()), Result::and)
     }
 
     fn find(&self, key: Key) -> Result<Node> {
@@ -165,7 +196,12 @@ impl Update<'_> {
 }
 
 /// Gives a single file the data and the attributes of the source.
-fn overwrite(comparison: &Comparison<'_>, source: &Node, target: &Node) -> Result<()> {
+fn overwrite(
+    comparison: &Comparison<'_>,
+    source: &Node,
+    target: &Node,
+    staging: &Staging<'_>,
+) -> Result<()> {
     replaced::check(target, "", true)?;
     let (attributes, volume) = (Attributes::of(source)?, comparison.volume);
     // A user may have put another's file at the name, or may have this one open.
@@ -175,11 +211,13 @@ fn overwrite(comparison: &Comparison<'_>, source: &Node, target: &Node) -> Resul
             "it has other names or another owner, or would get privileges; omit --in-place",
         );
     }
-    let is_changed = !comparison.is_unchanged(source, target)?;
-    if is_changed && is_offline(source)? {
+    if comparison.is_unchanged(source, target)? {
+        return attributes.restore(target).and_then(|()| staging.sync());
+    }
+    if is_offline(source)? {
         return source.check(Err(Error::Offline));
     }
-    if is_changed && comparison.is_admin {
+    if comparison.is_admin {
         let (mut growth, stat) = (Growth::default(), &target.stat);
         let project = Account::project(project_of(target)?);
         for account in [project, Account::user(stat.uid()), Account::group(stat.gid())] {
@@ -188,16 +226,22 @@ fn overwrite(comparison: &Comparison<'_>, source: &Node, target: &Node) -> Resul
         }
         growth.check(volume)?;
     }
-    let source = source.check(source.open())?;
+    let file =
+        target.while_writable(|| target.check(File::options().write(true).open(target.path())))?;
+    // The clone of an earlier command stays until this one is complete.
+    let dir = &staging.dir;
+    dir.remove(LINKS)?;
+    source.check(create(volume, source, dir, LINKS.as_ref()))?;
+    dir.check(fs::renameat(&dir.fd, LINKS, &dir.fd, TREE))?;
+    staging.sync()?;
+    let cloning = Cloning { volume, source: dir.check(dir.existing(TREE)?.open())?, target: file };
     uninterrupted(|| {
-        close(target)?;
-        let file =
-            target.check(File::options().write(true).truncate(is_changed).open(target.path()))?;
-        let cloning = Cloning { volume, source, target: file };
-        if is_changed {
-            target.check(cloning.fill())?;
+        if !attributes.are_on_except_times(target)? {
+            close(target)?;
         }
-        attributes.restore(target)?;
+        target.check(cloning.target.set_len(0))?;
+        target.check(cloning.fill())?;
+        attributes.restore(&target.refreshed()?)?;
         target.check(cloning.target.sync_all())
     })
 }

@@ -63,11 +63,15 @@ impl Node {
         self.check(self.child(name)?.ok_or(Errno::NOENT))
     }
 
+    /// The same inode with its present attributes.
+    pub(super) fn refreshed(&self) -> Result<Node> {
+        let (fd, stat) = (self.check(self.fd.try_clone())?, self.check(self.fd.metadata())?);
+        Ok(Node { fd, stat, shown: self.shown.clone(), depth: self.depth })
+    }
+
     /// The inode at a path below it, which may be empty.
     pub(super) fn descend(&self, path: &Path) -> Result<Node> {
-        let (fd, stat) = (self.check(self.fd.try_clone())?, self.check(self.fd.metadata())?);
-        let top = Node { fd, stat, shown: self.shown.clone(), depth: self.depth };
-        path.iter().try_fold(top, |dir, name| dir.existing(name))
+        path.iter().try_fold(self.refreshed()?, |dir, name| dir.existing(name))
     }
 
     /// The same for an inode that was at that path before.
@@ -133,15 +137,15 @@ impl Node {
         self.stat.uid() == geteuid().as_raw()
     }
 
-    /// Makes a change for which the caller needs to write this directory, if it is the owner.
-    pub(super) fn while_writable(&self, change: impl FnOnce() -> Result<()>) -> Result<()> {
+    /// Makes a change for which the caller needs to write this inode, if it is the owner.
+    pub(super) fn while_writable<T>(&self, change: impl FnOnce() -> Result<T>) -> Result<T> {
         let mode = Mode::from_raw_mode(self.check(self.fd.metadata())?.mode());
-        if geteuid().is_root() || !self.stat.is_dir() || !self.is_own() || mode.contains(Mode::WUSR)
-        {
+        if geteuid().is_root() || !self.is_own() || mode.contains(Mode::WUSR) {
             return change();
         }
         self.check(fs::chmod(self.path(), mode | Mode::WUSR))?;
-        change().and(self.check(fs::chmod(self.path(), mode)))
+        let (done, restored) = (change(), self.check(fs::chmod(self.path(), mode)));
+        done.and_then(|it| restored.map(|()| it))
     }
 
     /// Removes an entry, if it exists, with all that is below it in this mount.

@@ -21,6 +21,7 @@ use std::time::Duration;
 /// In the staging directory: the clone, and later what it has replaced.
 pub(super) const TREE: &str = "tree";
 /// There too: the clones of files with several names, by the inode numbers of their sources.
+/// For a single file, its clone until that is complete.
 pub(super) const LINKS: &str = "links";
 /// There too: the file that the command locks.
 const LOCK: &str = "lock";
@@ -80,7 +81,7 @@ impl<'a> Staging<'a> {
     /// Removes all clones, and a default ACL that new ones would inherit.
     pub(super) fn empty(&self) -> Result<()> {
         [TREE, LINKS].iter().try_for_each(|name| self.dir.remove(name))?;
-        clear_xattrs(&self.dir)
+        clear_xattrs(&self.dir, |_| false)
     }
 
     pub(super) fn remove(&self) -> Result<()> {

@@ -29,7 +29,7 @@ pub(super) fn clone(
     if let Some(target) = target {
         check_pair(source, target, options.force)?;
         if replaced::keeps_inode(target, options.in_place)? {
-            return in_place::replace(&open_volume(target, source)?, source, target, name);
+            return in_place::replace(&open_volume(target, source)?, source, target, (dir, name));
         }
     }
     let volume = &open_volume(dir, source)?;

@@ -92,7 +92,28 @@ fn symlink_that_replaces_a_directory_during_the_rollback_is_not_followed() {
         rm -r one/dir/sub; ln -s ../other one/dir/sub; read pid rest <log; kill -CONT $pid; wait $!"
     );
     site.fails(&script, "replaced meanwhile");
+    assert_eq!(site.sh("stat -c %a two/dir"), "777\n");
     site.sh(&format!("$O {IN_PLACE}; rm two/other/b"));
     assert_eq!(digest(&site, "two/dir"), digest(&site, "two/.snapshots/s/dir"));
+    site.finish();
+}
+
+#[test]
+fn failed_rollback_of_one_file_changes_nothing_or_leaves_a_clone() {
+    let Some(site) = site() else { return };
+    site.sh("cp /bin/sh one/dir; chown -R 9:9 one/dir; $O snapshot create one s
+        echo new >one/dir/a; echo >>one/dir/sh; $O quota set --user 9 --bytes 1M one");
+    let roll_back = |it| format!("clone --replace --in-place one/.snapshots/s/dir/{it} one/dir/");
+    site.fails(&format!("one/dir/sh -c '$O {}; exit'", roll_back("sh")), "Text file busy");
+    let as_user = format!("{AS_USER} {}", roll_back("a"));
+    site.fails(&as_user, "quotas");
+    assert_eq!(site.sh("cd two/dir; cat a; stat -c %a sh; ls -A"), "new\n755\na\nsh\n");
+    site.sh("rm one/dir/sh; $O quota set --user 9 --bytes 3M one");
+    site.fails(&as_user, "has the source's data");
+    site.sh(&format!(
+        "cmp good two/dir/.outrider-clone-*/tree
+        $O quota set --user 9 --bytes 9M one; {as_user}; cmp good two/dir/a"
+    ));
+    assert_eq!(site.sh("ls -A two/dir"), "a\n");
     site.finish();
 }
