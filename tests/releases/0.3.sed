@@ -1,13 +1,5 @@
-# upgrade.md: JSON reports have more fields
-/let mut there = named(section(args\[0\]));/a \
-let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
-assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
-there = today;
-s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
-/let page = include_str/s,docs/reference/json,today/reference/json,
-
 # upgrade.md: `--version` lists more features
-s/inode-locks, wire-encryption";/inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas, snapshot-holds";/
+s/inode-locks, wire-encryption";/inode-locks, wire-encryption, clones, snapshots, checksums, metadata-quotas";/
 
 # upgrade.md: A new volume has `checksums`, so older releases refuse it unless `mkfs` gets `--compat`
 # The release's independent reader refuses it too. The tests keep the default, with today's reader.

@@ -1,0 +1,18 @@
+# upgrade.md: JSON reports have more fields
+/let mut there = named(section(args\[0\]));/a \
+let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
+assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
+there = today;
+s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
+/let page = include_str/s,docs/reference/json,today/reference/json,
+
+# upgrade.md: `--version` lists more features
+s/checksums, metadata-quotas";/checksums, metadata-quotas, snapshot-holds";/
+
+# upgrade.md: On a full volume with snapshots, overwrites fail only when their reserve is used up
+/^fn python(program: &str) -> String/,${
+s,\$O snapshot create,head -c 8M /dev/zero >one/ballast; &,
+s,^ *fill(&site.volume);,& site.sh("EXHAUST");,
+s,^meanwhile(.*filler.*,&\nmeanwhile("EXHAUST"),
+s,EXHAUST,for _ in 1 2 3; do dd if=/dev/zero of=one/ballast bs=4K conv=notrunc || sync one; done,
+}
