@@ -1,4 +1,9 @@
 //! The schedule of the automatic snapshots that a volume stores, and the results of its runs.
+//!
+//! # Invariants
+//!
+//! * The admin block can be lost, and a leader of version 0.4 does not write it. The defaults would
+//!   then delete the history. So the token of each automatic snapshot repeats the counts.
 
 use super::show_time;
 use crate::failure::Failure;
@@ -6,7 +11,7 @@ use crate::size;
 use crate::volume::paths::Paths;
 use crate::volume::reader::Volume;
 use outrider_api::plural::plural;
-use outrider_core::format::snapshots::{ScheduleRecord, SnapshotName};
+use outrider_core::format::snapshots::{ScheduleRecord, Snapshot, SnapshotName};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_hosted::sys::escape::plain;
 use serde_json::{Value, json};
@@ -16,6 +21,8 @@ use std::time::UNIX_EPOCH;
 
 pub(crate) const HOUR_S: i64 = 3600;
 pub(crate) const DAY_HOURS: i64 = 24;
+/// The first bytes of a token that has rules.
+const TOKEN_TAG: [u8; 2] = *b"au";
 const PREFIX: &str = "auto-";
 const PPM_PER_PERCENT: f64 = 10_000.0;
 
@@ -90,6 +97,42 @@ impl Rules {
     pub(crate) fn period_hours(self) -> i64 {
         if self.hourly == 0 { DAY_HOURS } else { 1 }
     }
+
+    /// The token of a snapshot: the tag, the counts, whether `min_free` is 0, and 31 random bits.
+    pub(crate) fn token(self, random: [u8; 4]) -> u64 {
+        let flagged = random[0] & !1 | u8::from(self.min_free.blocks(1) == 0);
+        let [first, second] = TOKEN_TAG;
+        u64::from_le_bytes([
+            first,
+            second,
+            self.hourly,
+            self.daily,
+            flagged,
+            random[1],
+            random[2],
+            random[3],
+        ])
+    }
+
+    /// The rules under which a snapshot was created. They keep at least as much as the defaults,
+    /// because another token can have the tag by chance.
+    fn of(snapshot: &Snapshot) -> Option<Rules> {
+        let [first, second, hourly, daily, flagged, ..] = snapshot.spec.token.to_le_bytes();
+        let usual = Rules::DEFAULT;
+        let hourly = hourly.max(usual.hourly.min(u8::MAX - daily));
+        let daily = daily.max(usual.daily.min(u8::MAX - hourly));
+        let min_free = if flagged & 1 == 1 { MinFree::Share(0) } else { usual.min_free };
+        let is_valid = [first, second] == TOKEN_TAG && hourly.checked_add(daily).is_some();
+        is_valid.then_some(Rules { hourly, daily, min_free, is_private: snapshot.spec.is_private })
+    }
+}
+
+impl fmt::Display for Rules {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Rules { hourly, daily, min_free, is_private } = *self;
+        let private = if is_private { " --private" } else { "" };
+        write!(f, "--hourly {hourly} --daily {daily} --min-free {min_free}{private}")
+    }
 }
 
 /// Whether a run has left its hour with a snapshot.
@@ -111,6 +154,17 @@ impl Schedule {
 
     pub(crate) fn is_set(&self) -> bool {
         self.0.since_s != 0
+    }
+
+    /// The same, or without a schedule that under which the newest of these snapshots was created.
+    pub(crate) fn or_recovered(mut self, all: &[Snapshot], now_s: i64) -> Schedule {
+        let mut own = all.iter().rev().filter(|it| hour_of(it.spec.name).is_some());
+        if !self.is_set()
+            && let Some((rules, it)) = own.find_map(|it| Some((Rules::of(it)?, it)))
+        {
+            self.replace(rules, &it.spec.views()[1..], now_s);
+        }
+        self
     }
 
     /// The stored rules, or else the defaults.
@@ -190,10 +244,7 @@ impl Schedule {
         if !self.is_set() {
             return "none".to_owned();
         }
-        let Rules { hourly, daily, min_free, is_private } = self.rules();
-        let mut text = format!("--hourly {hourly} --daily {daily} --min-free {min_free}");
-        text.extend(is_private.then_some(" --private"));
-        let mut paths = Paths::new(device);
+        let (mut text, mut paths) = (self.rules().to_string(), Paths::new(device));
         for dir in self.views() {
             let path = paths.of(dir).map_or_else(|| format!("(inode {})", dir.0), plain);
             text.extend([" --at ", &path]);

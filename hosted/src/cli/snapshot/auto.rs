@@ -11,16 +11,17 @@ mod run;
 
 use super::create::{self, live_directory};
 use super::requests::Snapshots;
-use crate::admin::snapshots::now_s;
 use crate::admin::snapshots::schedule::{DAY_HOURS, HOUR_S, MinFree, Rules, Schedule};
+use crate::admin::snapshots::{is_ready, now_s};
 use crate::cli::freeze::ANSWER_MARGIN;
 use crate::failure::{Failure, USAGE};
 use crate::volume::closed;
 use crate::volume::paths::Paths;
+use crate::volume::random::random;
 use clap::Args;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
-use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, VIEWS_MAX};
+use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, Snapshot, VIEWS_MAX};
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_hosted::duration;
 use outrider_hosted::sys::log;
@@ -69,8 +70,9 @@ fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
 
 impl Options {
     pub(super) fn run(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
-        let old = Schedule::read(&snapshots.volume()?)?;
-        let Rules { hourly, daily, min_free, .. } = self.rules(old.rules());
+        let (old, all) = (Schedule::read(&snapshots.volume()?)?, snapshots.list()?);
+        let before = old.or_recovered(&all, now_s()).rules();
+        let Rules { hourly, daily, min_free, .. } = self.rules(before);
         if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
             return Err(Failure { status: USAGE, what });
@@ -85,8 +87,8 @@ impl Options {
             let notice = closed::notice(snapshots.served.reader.name());
             return Err(Failure::new(format!("no snapshot is created or deleted: {notice}")));
         }
-        let (new, change) = self.change_schedule(snapshots, &old)?;
-        let result = if self.off { Ok(()) } else { self.follow(snapshots, old.rules(), &new) };
+        let (new, change) = self.change_schedule(snapshots, &old, &all)?;
+        let result = if self.off { Ok(()) } else { self.follow(snapshots, before, &new) };
         let Some(change) = change else { return result };
         // A failure is one line.
         let with_change = |it: Failure| Failure { what: format!("{}; {change}", it.what), ..it };
@@ -99,20 +101,21 @@ impl Options {
         before: Rules,
         new: &Schedule,
     ) -> Result<(), Failure> {
-        // An option that was only forgotten deletes nothing before the operator sees the change.
+        // An option that was only forgotten does no harm before the operator sees the change.
         let (mut rules, blocks) = (new.rules(), snapshots.served.volume.blocks());
         let least = std::cmp::min_by_key(rules.min_free, before.min_free, |it| it.blocks(blocks));
         rules.min_free = self.min_free.unwrap_or(least);
         rules.hourly = self.hourly.unwrap_or(rules.hourly.max(before.hourly));
         rules.daily = self.daily.unwrap_or(rules.daily.max(before.daily));
+        rules.is_private |= before.is_private;
         if rules != new.rules() {
             log::warn(&format!(
-                "later runs keep fewer snapshots, since an omitted option returns to its default; \
-                 to prevent that, repeat the command with --hourly {} --daily {} --min-free {}",
-                rules.hourly, rules.daily, rules.min_free
+                "later runs keep fewer snapshots or create public ones, since an omitted option \
+                 returns to its default; to prevent that, repeat the command with {rules}"
             ));
         }
-        Run::new(self, snapshots, rules, new.views())?.finish()
+        let token = if self.once { before } else { new.rules() }.token(random()?);
+        Run::new(self, snapshots, rules, new.views(), token)?.finish()
     }
 
     /// The rules that follow from these options and the stored ones.
@@ -132,24 +135,20 @@ impl Options {
         &self,
         snapshots: &mut Snapshots,
         old: &Schedule,
+        all: &[Snapshot],
     ) -> Result<(Schedule, Option<String>), Failure> {
         let device = snapshots.served.device.clone();
-        let mut added = self.how.views(snapshots, |failure| {
-            log::warn(&failure.what);
-            Ok(())
-        })?;
-        let removed = self.no_at.iter().map(|dir| live_directory(snapshots, dir));
-        let (mut removed, mut paths) =
-            (removed.collect::<Result<Vec<Ino>, _>>()?, Paths::new(&device));
-        added.retain(|dir| *dir != ROOT && !removed.contains(dir));
-        if old.views().len() + added.len() >= VIEWS_MAX {
-            let others = old.views().into_iter().filter(|dir| !added.contains(dir));
-            removed.extend(others.filter(|dir| paths.exists(*dir) == Some(false)));
-        }
+        let (added, removed) = self.changed_views(snapshots, old, all)?;
         let edit = |schedule: &mut Schedule| {
+            *schedule = schedule.or_recovered(all, now_s());
             let mut views = Vec::new();
             for dir in schedule.views().iter().chain(&added).filter(|it| !removed.contains(it)) {
                 views.extend((!views.contains(dir)).then_some(dir));
+            }
+            while views.len() >= VIEWS_MAX
+                && let Some(oldest) = views.iter().position(|it| !added.contains(it))
+            {
+                views.remove(oldest);
             }
             match self.off {
                 true => schedule.clear(),
@@ -172,9 +171,40 @@ impl Options {
         }
         if added.iter().any(|dir| !new.views().contains(dir)) {
             let most = VIEWS_MAX - 1;
-            log::warn(&format!("too many directories: the first {most} are used; see --no-at"));
+            log::warn(&format!("too many directories: the first {most} are used"));
         }
         Ok((new, change))
+    }
+
+    /// The directories that join the schedule, and those that leave it.
+    fn changed_views(
+        &self,
+        snapshots: &Snapshots,
+        old: &Schedule,
+        all: &[Snapshot],
+    ) -> Result<(Vec<Ino>, Vec<Ino>), Failure> {
+        let mut added = self.how.views(snapshots, |failure| {
+            log::warn(&failure.what);
+            Ok(())
+        })?;
+        let named = self.no_at.iter().map(|dir| live_directory(snapshots, dir));
+        let named = named.filter_map(|it| it.inspect_err(|it| log::warn(&it.what)).ok());
+        let (mut removed, mut paths) =
+            (Vec::from_iter(named), Paths::new(&snapshots.served.device));
+        added.retain(|dir| *dir != ROOT && !removed.contains(dir));
+        // A directory that is in no snapshot yet may not be committed.
+        let is_known = |dir: &Ino| all.iter().any(|it| is_ready(it) && it.view_of(*dir).is_some());
+        for dir in old.views().into_iter().filter(is_known) {
+            if paths.exists(dir) == Some(false) {
+                log::warn(&format!(
+                    "a directory of the schedule (inode {}) was deleted; if another has taken its \
+                     place, add that with --at",
+                    dir.0
+                ));
+                removed.push(dir);
+            }
+        }
+        Ok((added, removed))
     }
 }
 

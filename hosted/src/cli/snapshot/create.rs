@@ -59,8 +59,8 @@ impl Options {
     /// `outrider snapshot create`.
     pub(super) fn run(&self, mut named: Named) -> Result<(), Failure> {
         let (mut snapshots, name) = named.open()?;
-        let views = self.views(&snapshots, Err)?;
-        if !self.create(&mut snapshots, name, &views, self.private)? {
+        let (views, token) = (self.views(&snapshots, Err)?, u64::from_le_bytes(random()?));
+        if !self.create(&mut snapshots, (name, token), &views, self.private)? {
             return Err(Failure::new(format!(
                 "the snapshot {name:?} exists already; choose another name, or delete it"
             )));
@@ -81,12 +81,12 @@ impl Options {
     pub(super) fn create(
         &self,
         snapshots: &mut Snapshots,
-        name: SnapshotName,
+        (name, token): (SnapshotName, u64),
         views: &[Ino],
         is_private: bool,
     ) -> Result<bool, Failure> {
         let _waiting = Waiting::on("all clients to commit their changes");
-        let mut spec = SnapshotSpec::new(name, u64::from_le_bytes(random()?), now_s());
+        let mut spec = SnapshotSpec::new(name, token, now_s());
         // The files of a closed volume may have the data of other users.
         spec.is_private = is_private || snapshots.served.volume.is_closed();
         let spec =

@@ -37,7 +37,14 @@ pub(super) fn run(
     options.extend(snapshots.mounted.as_deref().map(subdir_option).transpose()?);
     // The feature cannot be disabled, so these mistakes are found first.
     check_fuse()?;
-    mount_point(dir).map_err(|error| system_error(dir, "mount at", &error))?;
+    let failed = |error| system_error(dir, "mount at", &error);
+    let at = mount_point(dir).map_err(failed)?;
+    if mounts().map_err(failed)?.iter().any(|it| it.is_outrider() && it.path == at) {
+        return Err(Failure::new(format!(
+            "a volume or a snapshot is already mounted at {}; unmount it, or give another path",
+            dir.display()
+        )));
+    }
     snapshots.enable_holds()?;
     let mut arguments =
         ["mount", "--background", "-o", &options, "--"].map(OsString::from).to_vec();

@@ -21,6 +21,7 @@ fn mounted_snapshot_has_the_live_numbers_and_is_held() {
         ("touch snap/dir/a", "Read-only"),
         ("$O snapshot delete one s", "/snap"),
         ("$O snapshot mount one t snap", "already mounted"),
+        ("$O snapshot mount one t one", "already mounted"),
         ("$O snapshot mount one u snap", "no snapshot"),
         ("$O ino-path 1 snap", "in a snapshot"),
         ("$O export add --read-only snap/dir/a socket", "in a mounted snapshot"),

@@ -63,3 +63,21 @@ fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
     assert!(!site.sh("$O status two").contains("no snapshot could"));
     site.finish();
 }
+
+#[test]
+fn lost_schedule_comes_back_and_deleted_directories_leave_it() {
+    let Some(site) = site() else { return };
+    site.sh("mkdir one/gone; $O snapshot auto one --daily 90 --min-free 0 --private --at one/gone
+        $O snapshot auto one --off; $O snapshot auto one");
+    assert_eq!(schedule(&site), "--hourly 24 --daily 90 --min-free 0% --private --at /gone");
+    site.sh("rmdir one/gone; $O snapshot create one s
+        $O snapshot auto one --no-at one/gone 2>&1 | grep 'was deleted'
+        $O snapshot prune one --prefix auto --keep 0
+        $O snapshot auto one --min-free 2% 2>&1 | grep 'with .* 90 --min-free 2% --private$'
+        $O snapshot list one | grep '^auto.*private'");
+    assert_eq!(schedule(&site), "--hourly 24 --daily 14 --min-free 2%");
+    site.sh("cd one; mkdir $(seq 32); $O snapshot auto . $(seq -f --at=%g 31)
+        $O snapshot auto . --at 32; $O snapshot create . t");
+    assert!(schedule(&site).contains("% --at /2 ") && schedule(&site).ends_with("/32"));
+    site.finish();
+}

@@ -41,6 +41,8 @@ pub(super) struct Run<'a> {
     snapshots: &'a mut Snapshots,
     rules: Rules,
     views: Vec<Ino>,
+    /// The token of the new snapshot.
+    token: u64,
     /// The usage at which `archive wait` waits.
     wait_bytes: Option<u64>,
     /// The snapshots as of the last measurement.
@@ -56,10 +58,11 @@ impl<'a> Run<'a> {
         snapshots: &'a mut Snapshots,
         rules: Rules,
         views: Vec<Ino>,
+        token: u64,
     ) -> Result<Run<'a>, Failure> {
         let (holds, (all, refused)) = (Holds::query(snapshots)?, Default::default());
         let wait_bytes = archive::wait_bytes(&snapshots.served.device);
-        Ok(Run { options, snapshots, rules, views, wait_bytes, all, holds, refused })
+        Ok(Run { options, snapshots, rules, views, token, wait_bytes, all, holds, refused })
     }
 
     pub(super) fn finish(mut self) -> Result<(), Failure> {
@@ -97,8 +100,12 @@ impl<'a> Run<'a> {
                 }
                 Step::Create => {
                     let (name, how) = (name_of(plan.hour), &self.options.how);
-                    let is_new =
-                        how.create(self.snapshots, name, &self.views, self.rules.is_private)?;
+                    let is_new = how.create(
+                        self.snapshots,
+                        (name, self.token),
+                        &self.views,
+                        self.rules.is_private,
+                    )?;
                     return if is_new { say("created", name) } else { Ok(()) };
                 }
                 Step::GiveUp => return Err(self.lack_of_space(plan)),
@@ -132,7 +139,9 @@ impl<'a> Run<'a> {
             }
         };
         Failure::new(format!(
-            "{what}, so no snapshot is created; delete files or snapshots, or lower --min-free"
+            "{what}, so no snapshot is created; delete files or snapshots, or lower --min-free \
+             and repeat the other options of {}",
+            self.rules
         ))
     }
 
