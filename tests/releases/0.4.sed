@@ -13,6 +13,6 @@ s/checksums, metadata-quotas";/checksums, metadata-quotas, snapshot-holds";/
 /^fn python(program: &str) -> String/,${
 s,\$O snapshot create,head -c 8M /dev/zero >one/ballast; &,
 s,^ *fill(&site.volume);,& site.sh("EXHAUST");,
-s,^meanwhile(.*filler.*,&\nmeanwhile("EXHAUST"),
+s,^meanwhile(.*>>one/filler.*,&\nmeanwhile("EXHAUST"),
 s,EXHAUST,for _ in 1 2 3; do dd if=/dev/zero of=one/ballast bs=4K conv=notrunc || sync one; done,
 }
