@@ -32,7 +32,7 @@ pub(crate) struct QueueSizes {
 impl QueueSizes {
     pub(crate) const LARGE: QueueSizes = QueueSizes { receive: 128, send: 64 };
     /// For a machine that has hardly enough memory, and so has small TCP windows.
-    pub(crate) const SMALL: QueueSizes = QueueSizes { receive: 64, send: 16 };
+    pub(crate) const SMALL: QueueSizes = QueueSizes { receive: 32, send: 16 };
 
     /// An upper bound of the memory for the frames and their records.
     pub(crate) fn bytes(self) -> usize {
