@@ -12,7 +12,7 @@
 //!   entry has listed yet, can be reused directly.
 //! * A task that finds a pool empty fails only on the refusal of a loan request made after that:
 //!   see [`need`].
-//! * After a loan for overwrites, all data blocks in the pool serve only [`DataUse::Overwrite`]. A
+//! * After a loan for overwrites, all data blocks in the pool serve only `DataUse::Overwrite`. A
 //!   later loan for growth ends that: it proves that the reserve is full without them.
 //! * Nothing is allocated or freed unless it fits in one transaction together with the extents of
 //!   the transaction in flight: if that one fails, the next must list both.

@@ -2,6 +2,7 @@
 
 use super::site;
 use crate::clones::fill;
+use crate::process::until;
 
 const USER: &str = "setpriv --reuid 7 --regid 7 --clear-groups";
 
@@ -62,9 +63,11 @@ fn snapdir_hides_snapshots_from_root_and_doctor_asks_for_it() {
     site.fails("stat public/.snapshots/secret", "No such file");
     site.fails("stat none/.snapshots", "No such file");
     site.sh("$O scrub --data --rate 1T public 2>&1 | grep 'snapdir hides'");
-    let said = site.sh("ln -s /bin/sh ganesha.nfsd
-        ./ganesha.nfsd -c '$O doctor volume; :' 3<one 4<public | grep -c 'nfs-ganesha exports'");
-    assert_eq!(said, "1\n");
+    site.sh("ln -s /bin/sh ganesha.nfsd");
+    // On a busy host, doctor may give up on the processes, and says so.
+    let doctor = || site.sh("./ganesha.nfsd -c '$O doctor volume; :' 3<one 4<public");
+    let said = until("doctor warns", || Some(doctor()).filter(|it| it.contains("nfs-ganesha")));
+    assert_eq!(said.matches("nfs-ganesha exports").count(), 1, "{said}");
     public.stop();
     none.stop();
     site.finish();

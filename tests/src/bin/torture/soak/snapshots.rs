@@ -84,7 +84,7 @@ impl Soak<'_> {
         let (dir, _) = self.copies.snapshots.remove(index);
         let name = dir.split('/').nth(1).expect("it is in .snapshots");
         let script = format!(
-            "outrider snapshot delete $MOUNT {name} 2>&1 | grep 'on hold' &&
+            "(! outrider snapshot delete $MOUNT {name} 2>&1) | grep 'on hold' &&
             outrider snapshot release $MOUNT {name} &&
             outrider snapshot delete --wait $MOUNT {name}"
         );
