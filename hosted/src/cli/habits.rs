@@ -26,6 +26,11 @@ const HABITS: &[(&str, &[&str], &str)] = &[
     ("quota", &["rescan"], "run outrider quota scan PATH"),
     ("quota", &["show", "status", "get"], "run outrider quota list PATH"),
     ("quota", &["limit"], "run outrider quota set DIR --bytes SIZE"),
+    (
+        "snapshot",
+        &["rollback", "restore", "revert"],
+        "outrider clone -r --replace MOUNT/.snapshots/NAME/DIR MOUNT/DIR rolls a tree back",
+    ),
     ("trim", &["start"], "run outrider trim PATH"),
 ];
 

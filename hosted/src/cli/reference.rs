@@ -90,8 +90,7 @@ fn section(command: &Command, name: &str, level: usize) -> String {
         text += &format!("\nSee {}.\n", links.join(" and "));
     }
     text = format!("{}\n\n", text.trim_end().replace("\n\n\n", "\n\n"));
-    let actions =
-        command.get_subcommands().filter(|it| it.get_name() != "help" && !it.is_hide_set());
+    let actions = command.get_subcommands().filter(|action| action.get_name() != "help");
     text.extend(actions.map(|it| section(it, &format!("{name} {}", it.get_name()), level + 1)));
     text
 }

@@ -16,7 +16,7 @@ mod requests;
 
 use super::output;
 use crate::admin::snapshots::{find, is_ready};
-use crate::failure::{Failure, USAGE};
+use crate::failure::Failure;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use holds::Holds;
@@ -24,7 +24,6 @@ use names::{Named, parse_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::log;
 use requests::Snapshots;
-use std::ffi::OsString;
 use std::path::PathBuf;
 
 /// Keep the whole volume as it is at one instant.
@@ -162,13 +161,6 @@ enum Action {
         #[command(flatten)]
         options: diff::Options,
     },
-    /// Name the command that restores files.
-    #[command(hide = true, aliases = ["restore", "revert"])]
-    Rollback {
-        /// Ignored.
-        #[arg(allow_hyphen_values = true)]
-        _arguments: Vec<OsString>,
-    },
 }
 
 impl Options {
@@ -183,7 +175,6 @@ impl Options {
             | Action::Auto { place, .. }
             | Action::Diff { place, .. } => Some(&mut place.path),
             Action::List { path, .. } => path.as_mut(),
-            Action::Rollback { .. } => None,
         }
     }
 }
@@ -212,11 +203,6 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
             return mount::run(&mut Snapshots::open(&place.path)?, name, &dir);
         }
         Action::Diff { place, options } => options.run(&place.path),
-        Action::Rollback { .. } => {
-            let what = "a volume is not rolled back as a whole; for a file or a tree, run outrider \
-                        clone -r --replace MOUNT/.snapshots/NAME/DIR MOUNT/DIR";
-            Err(Failure { status: USAGE, what: what.to_owned() })
-        }
     };
     done.map(|()| 0)
 }
