@@ -739,7 +739,7 @@ impl<'m> Voter<'m> {
         // Let the other voters claim first.
         if self.config.voters.count() > 1 {
             let wait = self.config.timing.observe() + self.draw(ms(self.config.timing.renew_ms));
-            self.claim_from = now.plus(wait);
+            self.claim_from = self.claim_from.max(now.plus(wait));
         }
     }
 

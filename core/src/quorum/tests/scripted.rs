@@ -710,6 +710,23 @@ fn voter_that_is_migrated_in_any_phase_leads() {
 }
 
 #[test]
+fn repeated_reports_of_one_migration_end_one_term() {
+    // QEMU's intervals, and those of a busy host.
+    for (voters, late_ms) in [(1, 0), (1, 200), (1, 600), (3, 0), (3, 600)] {
+        let mut memory = Memory::new(1);
+        let mut sim = Sim::new(&mut memory, voters, 20);
+        sim.start(0);
+        sim.run_until_leader();
+        for interval_ms in [50, 150, 250, 350, 20_000] {
+            sim.migrate(0);
+            sim.run_until(sim.now + (interval_ms + late_ms) * MS);
+        }
+        let outcome = (sim.leader(), sim.terms_elected());
+        assert_eq!(outcome, (Some(0), 2), "{voters} voters, {late_ms} ms late");
+    }
+}
+
+#[test]
 fn idle_request_rate_matches_estimate() {
     let mut memory = Memory::new(3);
     let mut sim = Sim::new(&mut memory, 3, 16);

@@ -16,8 +16,9 @@ use crate::mutant;
 use core::time::Duration;
 use outrider_hal::Instant;
 
-/// The wait before a claim. A platform can report one restore several times in quick succession.
-const CLAIM_DELAY: Duration = Duration::from_millis(400);
+/// The wait before a claim. A platform can report one restore several times, and each report would
+/// end a new term. QEMU leaves up to 350 ms between two, and more on a busy host.
+const CLAIM_DELAY: Duration = Duration::from_secs(1);
 
 /// Whether the voter's memory has been compared with the device since it was restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +44,9 @@ impl Voter<'_> {
                 self.scan.restart_observation(self.config.slot, now);
                 self.phase = Phase::Watching { since: Some(now) };
             }
+            // A claim that was scheduled after an earlier report would come too soon.
+            Phase::Following { .. } => self.phase = Phase::Following { claim_at: None },
             Phase::Watching { since: None }
-            | Phase::Following { .. }
             | Phase::Draining { .. }
             | Phase::Resigning { .. }
             | Phase::Stopping { .. }
