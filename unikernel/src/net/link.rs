@@ -59,6 +59,7 @@ pub(super) struct Link<'m, D> {
     /// The time of the next announcement, and its number. Number 0 is the probe.
     announcing: Option<(Instant, u8)>,
     listener: ipv6::Listener,
+    router_search: ipv6::RouterSearch,
     conflict: Option<(IpAddr, Mac)>,
     next_conflict_at: Instant,
 }
@@ -75,6 +76,7 @@ impl<'m, D: Device> Link<'m, D> {
             now: Instant(0),
             announcing: Some((Instant(0), 0)),
             listener: ipv6::Listener::default(),
+            router_search: ipv6::RouterSearch::default(),
             conflict: None,
             next_conflict_at: Instant(0),
         }
@@ -130,6 +132,7 @@ impl<'m, D: Device> Link<'m, D> {
         }
         let announcing = self.announcing.take_if(|(at, _)| *at <= now);
         self.step_listener(announcing.is_some());
+        self.step_router_search(announcing.is_some());
         let Some((_, number)) = announcing else { return };
         for own in self.routes.own() {
             match own.addr {
@@ -146,7 +149,7 @@ impl<'m, D: Device> Link<'m, D> {
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         let announcing = self.announcing.map(|(at, _)| at);
         let times = [announcing, self.neighbours.poll_timeout(), self.listener.poll_timeout()];
-        times.into_iter().flatten().min()
+        times.into_iter().flatten().chain(self.router_solicitation_at()).min()
     }
 
     /// Copies the next frame from the card.

@@ -83,6 +83,11 @@ impl Routes {
         self.routers.iter().find(|(_, end)| now < *end).map(|(addr, _)| (*addr).into())
     }
 
+    /// The time from which there is no advertised router.
+    pub(super) fn routers_end(&self) -> Instant {
+        self.routers.iter().map(|(_, end)| *end).max().unwrap_or_default()
+    }
+
     /// Makes the router in use the last choice.
     pub(super) fn try_next_router(&mut self, now: Instant) {
         self.routers.retain(|(_, end)| now < *end);

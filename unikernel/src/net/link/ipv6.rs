@@ -25,6 +25,17 @@ const ROUTER_ALERT: [u8; 8] = [58, 0, 5, 2, 0, 0, 1, 0];
 const MLD_V1_BYTES: usize = 24;
 /// The time for which a querier of version 1 is remembered (RFC 3810, 9.12).
 const MLD_V1_LIFETIME: Duration = Duration::from_secs(260);
+/// The first wait for a router, and how often it doubles. RFC 7559 lets it grow to an hour, in
+/// which other networks might not reach the server.
+const ROUTER_RETRY: Duration = Duration::from_secs(4);
+const ROUTER_DOUBLINGS_MAX: u8 = 4;
+
+/// The backoff of router solicitations, which go on while there is no router (RFC 7559).
+#[derive(Debug, Default)]
+pub(super) struct RouterSearch {
+    not_before: Instant,
+    doublings: u8,
+}
 
 /// The state of multicast listener discovery.
 #[derive(Debug, Default)]
@@ -120,6 +131,10 @@ impl<D: Device> Link<'_, D> {
                 if from.is_unicast_link_local() =>
             {
                 self.routes.on_router(self.now, from, self.now.plus(router_lifetime.into()));
+                if self.routes.router(self.now).is_some() {
+                    let not_before = self.now.plus(ROUTER_RETRY);
+                    self.router_search = RouterSearch { not_before, doublings: 0 };
+                }
                 self.merge(from.into(), mac(lladdr), lladdr.is_some());
                 if let Some(mtu) = mtu.filter(|mtu| *mtu as usize >= IPV6_MIN_MTU) {
                     self.mtu.set_advertised(mtu.try_into().ok());
@@ -170,7 +185,7 @@ impl<D: Device> Link<'_, D> {
         Some(())
     }
 
-    /// Answers a query when that is due. With `joins`, reports the groups and asks for routers.
+    /// Answers a query when that is due. With `joins`, reports the groups.
     pub(super) fn step_listener(&mut self, joins: bool) {
         let is_asked = self.listener.report_at.take_if(|at| *at <= self.now).is_some();
         if !(joins || is_asked) || !self.routes.has_ipv6() {
@@ -187,10 +202,24 @@ impl<D: Device> Link<'_, D> {
             let report: Vec<u8, 28> = head.iter().copied().chain(group.octets()).collect();
             self.send_icmp(from, to_group(to), &ROUTER_ALERT, &report);
         }
-        if joins {
-            let message = NdiscRepr::RouterSolicit { lladdr: self.lladdr() };
-            self.send_discovery(from, to_group(ALL_ROUTERS), &message);
+    }
+
+    pub(super) fn router_solicitation_at(&self) -> Option<Instant> {
+        self.routes.has_ipv6().then(|| self.router_search.not_before.max(self.routes.routers_end()))
+    }
+
+    /// Asks for routers when that is due. With `joins`, asks at once and restarts the backoff.
+    pub(super) fn step_router_search(&mut self, joins: bool) {
+        if !self.router_solicitation_at().is_some_and(|at| joins || at <= self.now) {
+            return;
         }
+        let doublings = if joins { 0 } else { self.router_search.doublings };
+        // The hardware address spreads the solicitations of several hosts.
+        let wait = (ROUTER_RETRY + Duration::from_millis(self.mac.0[5].into())) * (1 << doublings);
+        let doublings = ROUTER_DOUBLINGS_MAX.min(doublings + 1);
+        self.router_search = RouterSearch { not_before: self.now.plus(wait), doublings };
+        let message = NdiscRepr::RouterSolicit { lladdr: self.lladdr() };
+        self.send_discovery(link_local(self.mac), to_group(ALL_ROUTERS), &message);
     }
 
     fn send_discovery(&mut self, from: Ipv6Addr, to: (Ipv6Addr, Mac), message: &NdiscRepr<'_>) {

@@ -1,10 +1,12 @@
-//! Tests of neighbours, announcements and the MTU.
+//! Tests of neighbours, routers, announcements and the MTU.
 
 extern crate std;
 
 use super::{LIMITS, Node, at, connected, millis, node, node_of, node_with, syn, talk};
 use crate::net::{NetLimits, NetNotice};
 use crate::options::Mac;
+use core::net::Ipv6Addr;
+use core::ops::Range;
 use embedded_io::Write;
 use outrider_hal::Network;
 use proptest::prelude::{any, proptest};
@@ -82,6 +84,52 @@ fn segments_follow_the_given_mtu() {
         node.stream(stream).unwrap().write(&[1; 4000]).unwrap();
         assert_eq!(exchange(node, 50, []).iter().map(Vec::len).max(), Some(1414));
     }
+}
+
+/// A router's advertisement to all nodes.
+fn advertisement(lifetime_s: u8) -> Vec<u8> {
+    let ethernet = [0x33, 0x33, 0, 0, 0, 1, 2, 0, 0, 0, 0, 7, 0x86, 0xdd];
+    let [from, to] = ["fe80::7", "ff02::1"].map(|it| it.parse::<Ipv6Addr>().unwrap().octets());
+    let (ip, icmp) = ([0x60, 0, 0, 0, 0, 16, 58, 255], [134, 0, 0, 0, 64, 0, 0, lifetime_s]);
+    let mut frame = [&ethernet[..], &ip, &from, &to, &icmp, &[0; 8]].concat();
+    seal(&mut frame);
+    frame
+}
+
+/// The seconds in which the stack solicits routers, if only its own timer wakes it.
+fn solicitations(node: &mut Node, seconds: Range<u64>, mut frame: Option<Vec<u8>>) -> Vec<u64> {
+    let (mut times, mut ms) = (Vec::new(), seconds.start * 1000);
+    while ms < seconds.end * 1000 {
+        let sent = exchange(node, ms, frame.take());
+        times.extend(sent.iter().filter(|it| it.get(54) == Some(&133)).map(|_| ms / 1000));
+        let next = node.poll_timeout().map_or(u64::MAX, |at| at.0.div_ceil(1_000_000));
+        assert!(ms < next, "the timer is still due");
+        ms = next;
+    }
+    times
+}
+
+#[test]
+fn routers_are_solicited_with_a_backoff_that_restarts_with_the_link() {
+    let mut server = node(2);
+    assert_eq!(solicitations(&mut server, 0..200, None), [0, 0, 2, 6, 14, 30, 62, 126, 190]);
+    server.ip().announce(millis(200_000));
+    assert_eq!(solicitations(&mut server, 200..220, None), [200, 202, 206, 214]);
+    let mut only_ipv4 = node_of(2, LIMITS, "ip=10.0.0.2/24").unwrap();
+    assert_eq!(solicitations(&mut only_ipv4, 0..200, None), []);
+}
+
+#[test]
+fn routers_are_solicited_again_when_the_last_expires_or_withdraws() {
+    let mut server = node(2);
+    solicitations(&mut server, 0..70, None);
+    let mut after =
+        |lifetime_s, seconds| solicitations(&mut server, seconds, Some(advertisement(lifetime_s)));
+    assert_eq!(after(30, 70..120), [100, 104, 112]);
+    assert_eq!(after(200, 120..300), []);
+    assert_eq!(after(0, 300..305), [300, 304]);
+    // A router that offers no route neither ends nor restarts the backoff.
+    assert_eq!(after(0, 305..330), [312, 328]);
 }
 
 /// Gives a changed frame valid checksums, so that it reaches the parsers.
