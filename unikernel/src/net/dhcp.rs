@@ -11,6 +11,7 @@
 //! * The stack has an address only while its lease lasts.
 //! * It never has another address than its first, which the server has published.
 //! * A message is repeated with the same transaction id, so a slow server's answer counts.
+//! * A request for an offer has the `secs` of the last discover, by which relays choose servers.
 
 mod lease;
 
@@ -74,6 +75,8 @@ pub(super) struct Dhcp {
     sent: u32,
     began: Instant,
     send_at: Instant,
+    /// The field `secs` of the last message.
+    secs: u16,
     first: Option<Lease>,
     /// The result of the last exchange, and the one that was reported last.
     current: LeaseEvent,
@@ -90,6 +93,7 @@ impl Dhcp {
             sent: 0,
             began: now,
             send_at: now,
+            secs: 0,
             first: None,
             current: LeaseEvent::Lost,
             reported: LeaseEvent::Lost,
@@ -143,6 +147,9 @@ impl Dhcp {
         if self.sent == 0 {
             self.began = now;
         }
+        if let State::Selecting | State::Bound { .. } = self.state {
+            self.secs = now.since(self.began).as_secs().try_into().unwrap_or(u16::MAX);
+        }
         self.sent = self.sent.saturating_add(1);
         Some(self.packet(now, mtu))
     }
@@ -162,7 +169,7 @@ impl Dhcp {
         let message = DhcpRepr {
             message_type,
             transaction_id: self.transaction,
-            secs: now.since(self.began).as_secs().try_into().unwrap_or(u16::MAX),
+            secs: self.secs,
             client_hardware_address: EthernetAddress(self.mac.0),
             client_ip: from,
             your_ip: none,

@@ -12,8 +12,9 @@ use smoltcp::wire::Ipv4Packet;
 use std::string::ToString;
 use std::vec::Vec;
 
-/// The offsets in a frame of the source address, the offered address and the options.
+/// The offsets in a frame of the source address, `secs`, the offered address and the options.
 const SOURCE: usize = 26;
+const SECS: usize = 42 + 8;
 const OFFERED: usize = 42 + 16;
 const OPTIONS: usize = 42 + 240;
 
@@ -158,4 +159,27 @@ fn client_backs_off_and_takes_a_late_offer() {
     outgoing.clear();
     client.stack.poll(millis(29_900));
     assert_eq!(client.stack.device_mut().outgoing[0][OPTIONS + 2], 3, "a request");
+}
+
+#[test]
+fn request_repeats_the_seconds_of_its_discover_and_a_renewal_counts_its_own() {
+    let mut client = Client::new();
+    // Returns the type and `secs` of the message that is due.
+    let mut message_at = |seconds: u64, is_answered: bool| {
+        client.stack.poll(millis(seconds * 1000));
+        let Port { incoming, outgoing } = client.stack.device_mut();
+        let sent = outgoing.drain(..).rfind(|frame| frame.len() > OPTIONS).unwrap();
+        incoming.extend(answer(&sent, &[]).filter(|_| is_answered));
+        (sent[OPTIONS + 2], u16::from_be_bytes([sent[SECS], sent[SECS + 1]]))
+    };
+    assert_eq!([message_at(1, false), message_at(8, true)], [(1, 0), (1, 7)]);
+    assert_eq!([message_at(9, false), message_at(13, true)], [(3, 7); 2]);
+    // The renewal begins after 10 s, and is broadcast after 18 s. The lease ends after 20 s.
+    let mut seconds = Vec::new();
+    for ms in (13_000..=33_000).step_by(500) {
+        client.stack.poll(millis(ms));
+        let sent = client.stack.device_mut().outgoing.drain(..);
+        seconds.extend(sent.filter(|frame| frame.len() > OPTIONS).map(|frame| frame[SECS + 1]));
+    }
+    assert_eq!(seconds, [8, 0]);
 }
