@@ -108,17 +108,20 @@ fn file_that_another_host_exports_or_locks_is_not_released() {
     site.finish();
 }
 
+/// Calls the hook for a domain with the export `web`. Returns its output.
+fn hook(site: &Site, operation: &str) -> String {
+    let call = format!(
+        "export OUTRIDER_EXPORT_SETTINGS=. OUTRIDER_EXPORT_SOCKETS=run
+        printf \"  <source type='unix' path='%s'/>\\n\" other/db.sock run/web.sock |
+            sh '{PACKAGING}/outrider-libvirt-hook' web {operation} - 2>&1 || echo failed"
+    );
+    script(site, &call)
+}
+
 #[test]
 fn libvirt_hook_adds_and_removes_the_exports_of_a_domain() {
     let Some(site) = Site::new() else { return };
-    let hook = |operation: &str| {
-        let call = format!(
-            "export OUTRIDER_EXPORT_SETTINGS=. OUTRIDER_EXPORT_SOCKETS=run
-            printf \"  <source type='unix' path='%s'/>\\n\" other/db.sock run/web.sock |
-                sh '{PACKAGING}/outrider-libvirt-hook' web {operation} - 2>&1 || echo failed"
-        );
-        script(&site, &call)
-    };
+    let hook = |operation| hook(&site, operation);
     assert!(hook("prepare begin").ends_with("set IMAGE in ./web.conf\nfailed\n"));
     fs::write(site.path("web.conf"), "IMAGE=\"one/image\"\nOPTIONS=--serial web\n").unwrap();
     // libvirt would take output of the first two as a new definition of the domain.
@@ -128,5 +131,28 @@ fn libvirt_hook_adds_and_removes_the_exports_of_a_domain() {
     assert_eq!(site.listed("one")["serial"], "web");
     assert_eq!([hook("release end"), hook("release end")], ["", ""]);
     assert!(site.listed("one").is_null());
+    site.finish();
+}
+
+#[test]
+fn libvirt_hook_reads_settings_as_systemd_does() {
+    let Some(site) = Site::new() else { return };
+    site.sh("mv one/image 'one/my image'");
+    for (line, serial) in [
+        (r#"OPTIONS=--serial "web""#, "web"),
+        ("OPTIONS=--serial='web  1'", "web  1"),
+        (r#"OPTIONS="--serial \"it's\"""#, "it's"),
+        (r#"OPTIONS='--serial "a b"c'"#, "a bc"),
+        (r"OPTIONS=--serial a\\ b\c", "a bc"),
+        ("OPTIONS=--serial \\\n  continued", "continued"),
+        ("OPTIONS='--serial\nIMAGE=a'", "IMAGE=a"),
+        ("OPTIONS=--bad\n OPTIONS = --serial last \r\n# OPTIONS='--bad", "last"),
+        ("OPTIONS=--serial $HOME;`id`*", "$HOME;`id`*"),
+    ] {
+        fs::write(site.path("web.conf"), format!("IMAGE=one/my\\ image \n{line}")).unwrap();
+        assert_eq!(hook(&site, "prepare begin"), "", "{line}");
+        assert_eq!(site.listed("one")["serial"], serial);
+        assert_eq!(hook(&site, "release end"), "");
+    }
     site.finish();
 }
