@@ -222,6 +222,9 @@ groups:
       - alert: OutriderDriverCallsFail
         expr: increase(outrider_csi_calls_total{code!="Ok"}[5m]) > 0
         for: 15m
+      - alert: OutriderControllerTaskFails
+        expr: outrider_csi_task_failing > 0
+        for: 15m
       - alert: OutriderMountPodDeleted
         expr: outrider_csi_stopping_mounts > 0
         for: 15m

@@ -62,6 +62,18 @@ controller:
   tolerations: []
   requests: {cpu: 10m, memory: 32Mi}
 
+# The controller verifies the volume every 30 days, and adds missing checksums.
+scrub:
+  enabled: true
+  # Further arguments of `outrider scrub`, such as --rate=100M.
+  options: []
+
+# The controller runs `outrider snapshot auto`. The volume needs the feature `snapshots`.
+snapshots:
+  enabled: false
+  # Its arguments, such as --hourly=48. Without any, it follows the schedule on the volume.
+  options: []
+
 storageClass:
   create: true
   # Default: the release's name.

@@ -5,7 +5,7 @@ use crate::kubernetes::api::Endpoint;
 use crate::kubernetes::objects::check_unused;
 use crate::rollout::Rollout;
 use crate::state::State;
-use crate::{node, server, supervisor};
+use crate::{node, process, server, supervisor};
 use clap::Parser;
 use outrider_hosted::sys::log;
 use std::path::PathBuf;
@@ -71,6 +71,8 @@ enum Command {
     },
     #[command(hide = true)]
     TryProgram { pid: String, program: PathBuf },
+    #[command(hide = true)]
+    Background { arguments: Vec<String> },
 }
 
 /// Runs the command in this process's arguments.
@@ -95,6 +97,12 @@ pub fn run() -> ExitCode {
             endpoint.connect().and_then(|api| check_unused(&api, &driver))
         }
         Command::TryProgram { pid, program } => node::upgrade::try_program(&pid, &program),
+        Command::Background { arguments } => {
+            let Err(error) = process::exec_background(&arguments);
+            log::error(error.message());
+            // As a shell does. For a scrub, 1 would count as success.
+            return ExitCode::from(126);
+        }
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

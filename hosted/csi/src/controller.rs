@@ -1,4 +1,4 @@
-//! The controller: it creates, expands and deletes claims, and empties the trash.
+//! The controller: it creates, expands and deletes claims, empties the trash, and runs timers.
 //!
 //! It watches the API server itself, and calls the functions of its CSI Controller service.
 
@@ -10,6 +10,7 @@ mod provisioner;
 mod purge;
 mod service;
 mod table;
+mod timers;
 pub(crate) mod trash;
 mod watch;
 
@@ -49,6 +50,8 @@ pub(crate) struct Options {
     nodes: Nodes,
     #[command(flatten)]
     retention: Retention,
+    #[command(flatten)]
+    timers: timers::Timers,
     /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
     #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
@@ -56,7 +59,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: Options) -> Result<()> {
     let Options { state, driver, retention, .. } = options;
-    options.metrics.map(crate::metrics::serve).transpose()?;
+    options.metrics.map(|at| crate::metrics::serve(at, String::new)).transpose()?;
+    options.timers.start(&state);
     let controller = Arc::new(Controller::new(state));
     let api = (!options.no_watch).then(|| options.endpoint.connect()).transpose()?;
     let purge = Purge::new(Arc::clone(&controller), api.clone(), &retention);

@@ -4,7 +4,8 @@ use crate::error::Result;
 use outrider_api::metrics_http;
 use outrider_hosted::sys::log;
 use prometheus::{
-    IntCounterVec, IntGauge, TextEncoder, register_int_counter_vec, register_int_gauge,
+    IntCounterVec, IntGauge, IntGaugeVec, TextEncoder, register_int_counter_vec,
+    register_int_gauge, register_int_gauge_vec,
 };
 use std::net::SocketAddr;
 use std::sync::LazyLock;
@@ -22,6 +23,12 @@ pub(crate) static UNPROTECTED_TARGETS: LazyLock<IntGauge> = LazyLock::new(|| {
 });
 pub(crate) static STOPPING_MOUNTS: LazyLock<IntGauge> =
     LazyLock::new(|| gauge("outrider_csi_stopping_mounts", "Deleted mount pods that still run"));
+pub(crate) static OUTDATED_MOUNTS: LazyLock<IntGauge> =
+    LazyLock::new(|| gauge("outrider_csi_outdated_mounts", "Mount pods of an earlier template"));
+static TASK_FAILING: LazyLock<IntGaugeVec> = LazyLock::new(|| {
+    register_int_gauge_vec!("outrider_csi_task_failing", "1 if its last run has failed", &["task"])
+        .expect("the name is unique")
+});
 pub(crate) static FAILING_OBJECTS: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("outrider_csi_failing_objects", "Claims and volumes whose last change has failed")
 });
@@ -35,12 +42,18 @@ fn gauge(name: &str, help: &str) -> IntGauge {
     register_int_gauge!(name, help).expect("the name is unique")
 }
 
-/// Serves the metrics from a new thread.
-pub(crate) fn serve(address: SocketAddr) -> Result<()> {
+/// Shows the result of one of the controller's periodic tasks.
+pub(crate) fn record_task(name: &str, result: Result<()>) -> Result<()> {
+    TASK_FAILING.with_label_values(&[name]).set(result.is_err().into());
+    result
+}
+
+/// Serves the metrics from a new thread, followed by the lines of `more`.
+pub(crate) fn serve(address: SocketAddr, more: impl Fn() -> String + Send + 'static) -> Result<()> {
     let listener = metrics_http::listen(address, log::notice).map_err(Status::internal)?;
-    let page = || {
+    let page = move || {
         let text = TextEncoder::new().encode_to_string(&prometheus::gather());
-        text.map(String::into_bytes).map_err(|error| error.to_string())
+        text.map(|text| (text + &more()).into_bytes()).map_err(|error| error.to_string())
     };
     std::thread::spawn(move || metrics_http::run(&listener, page));
     Ok(())

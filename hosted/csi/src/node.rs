@@ -43,14 +43,17 @@ pub(crate) struct Options {
     /// Let kubelet give all files of a claim to a pod's fsGroup, and not only the top directory.
     #[arg(long, env = "OUTRIDER_RECURSIVE_FS_GROUP")]
     recursive_fs_group: bool,
-    /// Serve the driver's metrics at this address and port. A port alone listens on 127.0.0.1.
+    /// Serve the metrics of the driver and of the read-only mount at this address and port. A port
+    /// alone listens on 127.0.0.1.
     #[arg(long, value_parser = outrider_api::metrics_http::parse_address)]
     metrics: Option<SocketAddr>,
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
     let Options { state, driver, node, socket, recursive_fs_group, metrics } = options;
-    metrics.map(crate::metrics::serve).transpose()?;
+    if let (Some(at), state) = (metrics, state.clone()) {
+        crate::metrics::serve(at, move || read_only::metrics(&state))?;
+    }
     let info = PluginInfo {
         kind: "CSIPlugin".to_owned(),
         name: driver.clone(),

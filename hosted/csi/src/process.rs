@@ -3,9 +3,13 @@
 use crate::error::{Context, Result};
 use outrider_api::polling::Polling;
 use outrider_hosted::sys::{log, priority};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::process::{
+    Pid, Signal, kill_process, set_parent_process_death_signal, setpriority_process,
+};
 use serde::de::DeserializeOwned;
 use signal_hook::consts::{SIGINT, SIGTERM};
+use std::convert::Infallible;
+use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::Arc;
@@ -17,6 +21,7 @@ use tonic::Status;
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before a step that has failed is repeated.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(2);
+const BACKGROUND_NICE: i32 = 10;
 
 /// The path of the `outrider` beside this program.
 pub(crate) fn outrider_path() -> Result<PathBuf> {
@@ -28,6 +33,20 @@ pub(crate) fn outrider(arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(outrider_path()?);
     command.args(arguments);
     Ok(command)
+}
+
+/// The same at a low priority. It ends with the thread that starts it.
+pub(crate) fn background(arguments: &[&str]) -> Command {
+    let mut command = Command::new("/proc/self/exe");
+    command.args(["background", "--"]).args(arguments);
+    command
+}
+
+/// The start of such a process.
+pub(crate) fn exec_background(arguments: &[String]) -> Result<Infallible> {
+    set_parent_process_death_signal(Some(Signal::TERM)).cannot("follow the parent process")?;
+    setpriority_process(None, BACKGROUND_NICE).cannot("lower the priority")?;
+    Err(outrider(&[])?.args(arguments).exec()).cannot("run outrider")
 }
 
 /// Runs a command, and returns its output. The error has what it printed.

@@ -26,6 +26,26 @@ pub(crate) struct Features {
     pub(crate) incompat: u64,
 }
 
+/// `outrider print DEVICE alloc`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct PrintedAlloc {
+    pub(crate) alloc: Alloc,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Alloc {
+    /// In the order of their blocks.
+    pub(crate) shared: Vec<SharedRange>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct SharedRange {
+    pub(crate) blkno: u64,
+    pub(crate) blocks: u64,
+    /// The number of live extents that map each block.
+    pub(crate) count: u64,
+}
+
 /// `outrider reserve status`.
 #[derive(Debug, Deserialize)]
 pub(crate) struct Reservations {
@@ -36,6 +56,13 @@ pub(crate) struct Reservations {
 #[derive(Debug, Deserialize)]
 pub(crate) struct ClusterStatus {
     pub(crate) leader: Leader,
+    pub(crate) voters: Vec<Voter>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Voter {
+    pub(crate) endpoint: Option<std::net::SocketAddr>,
+    pub(crate) host: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -47,6 +74,7 @@ pub(crate) struct Leader {
 pub(crate) struct Client {
     pub(crate) client: u64,
     pub(crate) standing: String,
+    pub(crate) host: String,
     pub(crate) host_name: Option<String>,
 }
 

@@ -8,16 +8,20 @@
 //! # Invariants
 //!
 //! * A pod that has been ready is not deleted, and no pod is deleted by force.
+//! * No mount is labelled as updated while its successor could not start with its options.
 //! * A pod keeps its [`REVISION`], so that it also counts as updated after a rollback.
 
 use crate::error::{ErrorLog, Result};
 use crate::kubernetes::api::{Api, Endpoint};
-use crate::kubernetes::objects::{is_terminating, items, text};
-use crate::metrics::STOPPING_MOUNTS;
+use crate::kubernetes::events::Events;
+use crate::kubernetes::objects::{is_terminating, items, readiness, text};
+use crate::metrics::{OUTDATED_MOUNTS, STOPPING_MOUNTS, record_task};
 use crate::process::RETRY_DELAY;
+use crate::supervisor::check_options;
 use outrider_hosted::sys::log;
 use serde_json::{Value, json};
 use std::time::Duration;
+use tonic::Status;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 /// Outside a rollout, the mount pods are listed once in this many steps.
@@ -27,9 +31,13 @@ const REVISION: &str = "controller-revision-hash";
 /// A DaemonSet also counts a pod as updated if this label equals its [`TEMPLATE_GENERATION`].
 const POD_GENERATION: &str = "pod-template-generation";
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+/// Collections, by the path of their group and their name.
+const PODS: [&str; 2] = ["/api/v1", "pods"];
+const REVISIONS: [&str; 2] = ["/apis/apps/v1", "controllerrevisions"];
 
 pub(crate) struct Rollout {
     api: Api,
+    events: Events,
     namespace: String,
     release: String,
 }
@@ -37,7 +45,8 @@ pub(crate) struct Rollout {
 impl Rollout {
     pub(crate) fn new(endpoint: &Endpoint, release: String) -> Result<Rollout> {
         let api = endpoint.connect()?;
-        Ok(Rollout { namespace: api.namespace()?, api, release })
+        let events = Events::new(api.clone(), &format!("{release}-controller"));
+        Ok(Rollout { namespace: api.namespace()?, api, events, release })
     }
 
     /// Takes the steps in a new thread.
@@ -45,8 +54,8 @@ impl Rollout {
         std::thread::spawn(move || {
             let mut errors = ErrorLog::default();
             for step in (0..STEPS_PER_COUNT).cycle() {
-                let counted = if step == 0 { self.count_stopping() } else { Ok(()) };
-                errors.check(self.step().and(counted));
+                let counted = if step == 0 { self.count_mounts() } else { Ok(()) };
+                errors.check(record_task("rollout", self.step().and(counted)));
                 std::thread::sleep(INTERVAL);
             }
         });
@@ -82,29 +91,56 @@ impl Rollout {
 
     fn update_mounts(&self) -> Result<()> {
         let Some(set) = self.workload("daemonsets", "mount")? else { return Ok(()) };
+        let generation = &set["metadata"]["annotations"][TEMPLATE_GENERATION];
+        let containers = items(&set["spec"]["template"]["spec"]["containers"]);
+        let arguments = containers.iter().flat_map(|it| items(&it["args"]));
+        let mut lists = arguments.filter_map(|it| text(it).strip_prefix("--options="));
+        if let Err(error) = lists.try_for_each(check_options) {
+            return self.refuse_template(generation, &error).and(Err(error));
+        }
         if set["status"]["updatedNumberScheduled"] == set["status"]["currentNumberScheduled"] {
             return Ok(());
         }
-        let generation = &set["metadata"]["annotations"][TEMPLATE_GENERATION];
         for pod in self.outdated("mount", POD_GENERATION, generation)? {
             if was_never_ready(&pod) {
                 self.delete(&pod)?;
             } else if readiness(&pod)["status"] == "True" {
-                let label = json!({ "metadata": { "labels": { POD_GENERATION: generation } } });
-                self.api.patch(&self.path(&pod), &pod, label)?;
+                self.label(&pod, generation)?;
             }
+        }
+        self.count_mounts()
+    }
+
+    /// Gives each mount pod an event. An earlier controller may have labelled it as updated.
+    fn refuse_template(&self, generation: &Value, error: &Status) -> Result<()> {
+        for mut pod in self.list(PODS, "mount")? {
+            if pod["metadata"]["labels"][POD_GENERATION] == *generation {
+                self.label(&pod, &Value::Null)?;
+            }
+            pod["kind"] = "Pod".into();
+            self.events.warn(&pod, "InvalidMountOptions", error.message())?;
         }
         Ok(())
     }
 
-    fn count_stopping(&self) -> Result<()> {
-        STOPPING_MOUNTS.set(self.pods("mount")?.iter().map(is_terminating).map(i64::from).sum());
+    fn label(&self, pod: &Value, generation: &Value) -> Result<()> {
+        let label = json!({ "metadata": { "labels": { POD_GENERATION: generation } } });
+        self.api.patch(&self.path(pod), pod, label).map(drop)
+    }
+
+    fn count_mounts(&self) -> Result<()> {
+        let pods = self.list(PODS, "mount")?;
+        STOPPING_MOUNTS.set(pods.iter().map(is_terminating).map(i64::from).sum());
+        let revisions = self.list(REVISIONS, "mount")?;
+        let hash = |object: &Value| object["metadata"]["labels"][REVISION].clone();
+        let current = revisions.iter().max_by_key(|it| it["revision"].as_u64()).map(hash);
+        OUTDATED_MOUNTS.set(pods.iter().map(|it| i64::from(Some(hash(it)) != current)).sum());
         Ok(())
     }
 
     /// A component's workload, if its status is that of its current template.
     fn workload(&self, kind: &str, component: &str) -> Result<Option<Value>> {
-        let Rollout { api, namespace, release } = self;
+        let Rollout { api, namespace, release, .. } = self;
         let set =
             api.get(&format!("/apis/apps/v1/namespaces/{namespace}/{kind}/{release}-{component}"))?;
         Ok(set.filter(|it| it["status"]["observedGeneration"] == it["metadata"]["generation"]))
@@ -112,15 +148,15 @@ impl Rollout {
 
     /// A component's pods in which a label lacks its current value.
     fn outdated(&self, component: &str, label: &str, current: &Value) -> Result<Vec<Value>> {
-        let mut pods = if current.is_string() { self.pods(component)? } else { Vec::new() };
+        let mut pods = if current.is_string() { self.list(PODS, component)? } else { Vec::new() };
         pods.retain(|pod| pod["metadata"]["labels"][label] != *current && !is_terminating(pod));
         Ok(pods)
     }
 
-    fn pods(&self, component: &str) -> Result<Vec<Value>> {
-        let Rollout { api, namespace, release } = self;
+    fn list(&self, [group, kind]: [&str; 2], component: &str) -> Result<Vec<Value>> {
+        let Rollout { api, namespace, release, .. } = self;
         let list = api.get(&format!(
-            "/api/v1/namespaces/{namespace}/pods?labelSelector=app.kubernetes.io/name=outrider,\
+            "{group}/namespaces/{namespace}/{kind}?labelSelector=app.kubernetes.io/name=outrider,\
              app.kubernetes.io/instance={release},app.kubernetes.io/component={component}"
         ))?;
         Ok(items(&list.unwrap_or_default()["items"]).to_vec())
@@ -136,12 +172,6 @@ impl Rollout {
     fn path(&self, pod: &Value) -> String {
         format!("/api/v1/namespaces/{}/pods/{}", self.namespace, text(&pod["metadata"]["name"]))
     }
-}
-
-/// The condition `Ready`, or null.
-fn readiness(pod: &Value) -> &Value {
-    let found = items(&pod["status"]["conditions"]).iter().find(|it| it["type"] == "Ready");
-    found.unwrap_or(&Value::Null)
 }
 
 /// Whether the condition has been false since kubelet first saw the pod. Times in UTC sort as text.

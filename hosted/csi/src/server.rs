@@ -6,7 +6,8 @@
 //! * Only an operator confirms that a predecessor is fenced, and by its id. A deleted pod or node
 //!   proves nothing.
 //! * After SIGTERM the last server stays while the volume has mounts, unless its StatefulSet waits
-//!   for this pod to end.
+//!   for this pod to end. If its node shuts down and another can take the pod, it stays only for
+//!   that node's mounts.
 
 mod evicted_mounts;
 mod pod;
@@ -17,7 +18,7 @@ use crate::error::{Context, ErrorLog, Result};
 use crate::process::{
     POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer, output, outrider, report, terminate,
 };
-use crate::reports::{Reservations, Server, Servers};
+use crate::reports::{ClusterStatus, Reservations, Server, Servers};
 use crate::volume::device;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::log;
@@ -159,10 +160,13 @@ impl Service {
         // The end of its input stops even the last server.
         let input = child.stdin.take();
         match self.pod.clone().filter(|_| stop.is_requested()) {
-            Some(pod) => drop(thread::spawn(move || {
-                pod.wait_until_dismissed();
-                drop(input);
-            })),
+            Some(pod) => {
+                let options = Arc::clone(&self.options);
+                thread::spawn(move || {
+                    pod.wait_until_dismissed(|| options.has_local_mounts());
+                    drop(input);
+                });
+            }
             None => drop(input),
         }
         let status = terminate(&mut child)?;
@@ -187,14 +191,23 @@ fn unfenced_id(message: &str) -> Option<&str> {
 fn unfenced(slot: u8, id: &str) -> Status {
     Status::failed_precondition(format!(
         "the last server of slot {slot} did not stop cleanly on another node, and may still \
-         write; to release the slot, make sure that its node is off, and run helm upgrade with \
-         --reuse-values --set-string fenced.{slot}={id}"
+         write; that node releases the slot when it returns. Otherwise make sure that it is off, \
+         and run helm upgrade with --reuse-values --set-string fenced.{slot}={id}"
     ))
 }
 
 impl Options {
     fn address(&self) -> SocketAddr {
         SocketAddr::new(self.ip, self.port)
+    }
+
+    /// Whether a mount of this node still needs a server.
+    fn has_local_mounts(&self) -> Result<bool> {
+        let ClusterStatus { leader, voters } = report(&mut self.slot.command(&["status"])?)?;
+        let own = voters.into_iter().find(|it| it.endpoint == Some(self.address()));
+        let unknown = || Status::unavailable("no slot has the address of this server");
+        let host = own.and_then(|it| it.host).ok_or_else(unknown)?;
+        Ok(leader.mounts.iter().any(|it| it.host == host && it.standing != "evicted"))
     }
 
     fn spawn(&self, slot: u8) -> Result<Child> {

@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use std::fs::{self, File};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use tonic::Status;
 use uuid::Uuid;
 
 pub(crate) const PUBLISH_LOCK: &str = "publish.lock";
@@ -95,6 +96,11 @@ impl State {
         Ok(locked.map(|()| file))
     }
 
+    /// Delays the unmount until the file is closed. UNAVAILABLE if the mount is to stop.
+    pub(crate) fn lock_publishing(&self) -> Result<File> {
+        self.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)?.ok_or_else(stopping)
+    }
+
     /// Atomically replaces the installed `outrider`, if `check` accepts the copy. The caller
     /// holds [`INSTALL_LOCK`].
     pub(crate) fn install(
@@ -112,4 +118,8 @@ impl State {
         fs::rename(&new, self.program()).cannot(&action)?;
         sync(&bin)
     }
+}
+
+pub(crate) fn stopping() -> Status {
+    Status::unavailable("the mount of this node is stopping")
 }

@@ -12,6 +12,7 @@
 //! * No error ends the process while the mount is alive.
 
 mod connection;
+mod crashed_servers;
 mod mount;
 
 use crate::error::{Context, ErrorLog, Result, unless};
@@ -19,9 +20,12 @@ use crate::process::{POLL_INTERVAL, RETRY_DELAY, Stop, exempt_from_oom_killer};
 use crate::state::{PUBLISH_LOCK, SUPERVISOR_LOCK, State};
 use crate::volume::device;
 use connection::in_use;
+use crashed_servers::CrashedServers;
 use mount::Mount;
+pub(crate) use mount::check_options;
 use rustix::fs::{FlockOperation, rmdir};
 use rustix::io::Errno;
+use std::fs::File;
 use std::ops::ControlFlow;
 use std::path::PathBuf;
 
@@ -35,6 +39,9 @@ pub(crate) struct Options {
     /// Mount options, which follow nodev,nosuid,noserver=wait.
     #[arg(long, default_value = "")]
     options: String,
+    /// Release the slots of servers that were killed on this node, and do not restart here.
+    #[arg(long, env = "OUTRIDER_RELEASE_SLOTS")]
+    release_slots: bool,
 }
 
 struct Supervisor {
@@ -42,6 +49,8 @@ struct Supervisor {
     stop: Stop,
     writable: Mount,
     read_only: Mount,
+    /// Held from the last target's end, which tells the controller to end its use of the mount.
+    publish_lock: Option<File>,
 }
 
 pub(crate) fn run(options: Options) -> Result<()> {
@@ -50,8 +59,12 @@ pub(crate) fn run(options: Options) -> Result<()> {
     let _lock = options.state.lock(SUPERVISOR_LOCK, FlockOperation::LockExclusive)?;
     exempt_from_oom_killer();
     let (writable, read_only) = (Mount::writable(&options), Mount::read_only(&options));
-    let mut supervisor =
-        Supervisor { state: options.state, stop: Stop::catch()?, writable, read_only };
+    let (state, stop) = (options.state, Stop::catch()?);
+    if options.release_slots {
+        let servers = CrashedServers { state: state.clone(), device: options.device };
+        std::thread::spawn(move || servers.watch());
+    }
+    let mut supervisor = Supervisor { state, stop, writable, read_only, publish_lock: None };
     let mut errors = ErrorLog::default();
     loop {
         if errors.check(supervisor.step()) == Some(ControlFlow::Break(())) {
@@ -78,11 +91,15 @@ impl Supervisor {
         writable.and(read_only)?;
         // Without this first check, the lock would make publishing fail now and then.
         if let Err(in_use) = self.check_unused() {
+            self.publish_lock = None;
             return self.start_read_only().and(Err(in_use));
         }
-        let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockExclusive)?;
-        let _lock = lock.ok_or_else(in_use)?;
-        self.check_unused()?;
+        if self.publish_lock.is_none() {
+            let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockExclusive)?;
+            let lock = lock.ok_or_else(in_use)?;
+            self.check_unused()?;
+            self.publish_lock = Some(lock);
+        }
         if !(self.read_only.stop()? && self.writable.stop()?) {
             return Ok(ControlFlow::Continue(()));
         }

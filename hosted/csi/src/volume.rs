@@ -16,6 +16,7 @@
 //! * A change is durable before it is reported, also if an earlier call has made it.
 
 pub(crate) mod claims;
+mod clones;
 pub(crate) mod device;
 pub(crate) mod dir;
 pub(crate) mod id;

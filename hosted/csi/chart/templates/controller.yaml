@@ -66,6 +66,13 @@ spec:
             - name: OUTRIDER_TRASH_MIN_FREE_PERCENT
               value: {{ quote .Values.controller.trashMinFreePercent }}
             {{- end }}
+            {{- range $task, $default := dict "scrub" true "snapshots" false }}
+            {{- $values := get $.Values $task | default dict }}
+            {{- if dig "enabled" $default $values }}
+            - name: OUTRIDER_{{ upper $task }}
+              value: {{ $values.options | default list | toJson | quote }}
+            {{- end }}
+            {{- end }}
             {{- with $labels }}
             - {name: OUTRIDER_NODE_LABELS, value: {{ join "," . | quote }}}
             {{- end }}
@@ -73,7 +80,7 @@ spec:
             - name: state
               mountPath: {{ include "outrider.state" . }}
               mountPropagation: HostToContainer
-            # For `outrider enable`, which finds the leader on the disk.
+            # Commands find the leader on the disk, and the scrub reads it.
             - {name: dev, mountPath: /dev}
       volumes:
         - name: dev

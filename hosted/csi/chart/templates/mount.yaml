@@ -46,7 +46,11 @@ spec:
             {{- with $options }}
             - {{ print "--options=" (join "," .) | quote }}
             {{- end }}
-          env: {{- include "outrider.env" . | nindent 12 }}
+          env:
+            {{- include "outrider.env" . | nindent 12 }}
+            {{- if .Values.server.replicas }}
+            - {name: OUTRIDER_RELEASE_SLOTS, value: "true"}
+            {{- end }}
           # No liveness probe: a restart of this container breaks the claims of its node.
           readinessProbe:
             exec:

@@ -56,7 +56,11 @@ spec:
               mountPropagation: HostToContainer
             - {name: registry, mountPath: {{ quote $registry }}}
             - {name: pods, mountPath: {{ quote $pods }}, mountPropagation: Bidirectional}
+            # For the metrics of the read-only mount.
+            - {name: dev, mountPath: /dev}
       volumes:
+        - name: dev
+          hostPath: {path: /dev, type: Directory}
         {{- include "outrider.stateVolume" . | nindent 8 }}
         - name: registry
           hostPath: {path: {{ quote $registry }}, type: Directory}

@@ -11,6 +11,8 @@ rules:
 {{ include "outrider.role" (list . "controller") }}
 rules:
   - {apiGroups: [apps], resources: [daemonsets, statefulsets], verbs: [get]}
+  - {apiGroups: [apps], resources: [controllerrevisions], verbs: [list]}
+  # RBAC cannot limit this to the release's pods.
   - {apiGroups: [""], resources: [pods], verbs: [list, patch, delete]}
   - apiGroups: [""]
     resources: [configmaps]
@@ -25,6 +27,8 @@ rules:
 {{ include "outrider.account" (list . "server") }}
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
+  # To find out whether the pod's node is shutting down, and another can take the pod.
+  - {apiGroups: [""], resources: [nodes], verbs: [get, list]}
 ---
 {{ include "outrider.role" (list . "server") }}
 rules:

@@ -8,6 +8,7 @@
 //!   directory's name, is `Released`, and has the policy `Delete`. Its finalizer stays until then.
 //! * That name comes from the claim's UID, so a new claim never gets the files of an old one.
 //! * The last claim of a PersistentVolume is recorded before its directory moves to the trash.
+//! * Each PersistentVolume of the driver that has a writable access mode gets one as its first.
 
 use super::copies::Copies;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
@@ -47,6 +48,7 @@ pub(super) enum Change {
     RemoveFinalizer,
     /// For a volume that is bound to another claim than the one it was created for.
     RecordOwner,
+    SortModes,
 }
 
 impl Change {
@@ -56,6 +58,7 @@ impl Change {
             Change::Provision => Some("ProvisioningFailed"),
             Change::Expand => Some("VolumeResizeFailed"),
             Change::Delete => Some("VolumeFailedDelete"),
+            Change::SortModes => Some("VolumeIsReadOnly"),
             Change::AddFinalizer | Change::RemoveFinalizer | Change::RecordOwner => None,
         }
     }
@@ -94,8 +97,12 @@ impl Provisioner {
                 _ => (size? < requested(object).ok()?.required_bytes).then_some(Change::Expand),
             };
         }
-        if !is_own(PROVISIONED_BY) || spec["csi"]["driver"] != self.driver {
+        if spec["csi"]["driver"] != self.driver {
             return None;
+        }
+        let sort = objects::hides_writable_mode(spec).then_some(Change::SortModes);
+        if !is_own(PROVISIONED_BY) {
+            return sort;
         }
         let deletes = spec["persistentVolumeReclaimPolicy"] == "Delete";
         let has_finalizer = items(&metadata["finalizers"]).contains(&FINALIZER.into());
@@ -109,7 +116,7 @@ impl Provisioner {
         };
         let uid = spec["claimRef"]["uid"].as_str();
         let is_rebound = uid.is_some_and(|uid| metadata["name"] != format!("pvc-{uid}"));
-        change.or(is_rebound.then_some(Change::RecordOwner))
+        change.or(sort).or(is_rebound.then_some(Change::RecordOwner))
     }
 
     /// Makes the change that the object at this path asks for. A failure becomes an event of it.
@@ -125,6 +132,10 @@ impl Provisioner {
             }
             Change::Delete => lock.and_then(|_lock| self.delete(&object)),
             Change::RecordOwner => lock.and_then(|_lock| self.record_owner(&object)),
+            Change::SortModes => {
+                let spec = json!({ "accessModes": objects::sorted_modes(&object["spec"]) });
+                self.api.patch(path, &object, json!({ "spec": spec })).map(drop)
+            }
             Change::AddFinalizer | Change::RemoveFinalizer => {
                 self.set_finalizer(&object, change == Change::AddFinalizer).map(drop)
             }

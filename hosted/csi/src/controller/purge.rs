@@ -11,7 +11,7 @@ use crate::error::{ErrorLog, Result};
 use crate::kubernetes::api::Api;
 use crate::kubernetes::objects::{Holders, holders};
 use crate::metrics::TRASH_ENTRIES;
-use crate::volume::pressure::Pressure;
+use crate::volume::pressure::{self, Pressure};
 use crate::volume::trash::{Entry, Expiry, INTERVAL_MAX, Trash};
 use crate::volume::{Lock, Mounted, metadata_quotas};
 use outrider_hosted::sys::log;
@@ -107,14 +107,18 @@ impl Purge {
         }
         self.measure_at = now + (low_for / 10).min(INTERVAL_MAX);
         let _lock = volume.lock(Lock::Removal)?;
+        let began = Instant::now();
         let shortage = self.pressure.measure(volume)?;
+        // A search for clones in a large trash must leave the mount to the pods.
+        self.measure_at = self.measure_at.max(began + began.elapsed() * 4);
         let wanted = shortage.choose(|_| true);
         if wanted.is_empty() {
             return Ok(());
         }
-        let holders = self.holders(&wanted)?;
+        let (holders, space) = (self.holders(&wanted)?, pressure::describe(volume)?);
         for entry in shortage.choose(|entry| !holders.contains_key(&entry.claim)) {
-            log::warn(&format!("the volume is nearly full, so {} expires early", entry.name()));
+            let name = entry.name();
+            log::warn(&format!("the volume is nearly full, so {name} expires early; {space}"));
             trash.expire_if_present(entry)?;
             (self.low_since, self.measure_at) = (None, now);
         }

@@ -33,6 +33,12 @@ pub(crate) fn is_terminating(object: &Value) -> bool {
     !object["metadata"]["deletionTimestamp"].is_null()
 }
 
+/// The condition `Ready` of a pod or a node, or null.
+pub(crate) fn readiness(object: &Value) -> &Value {
+    let found = items(&object["status"]["conditions"]).iter().find(|it| it["type"] == "Ready");
+    found.unwrap_or(&Value::Null)
+}
+
 /// The path of a PersistentVolumeClaim or a PersistentVolume.
 pub(crate) fn path(object: &Value) -> String {
     let name = text(&object["metadata"]["name"]);
@@ -67,10 +73,7 @@ pub(crate) fn persistent_volume(
     mut spec: Value,
 ) -> Value {
     let driver = &class["provisioner"];
-    // Kubelet passes only the first mode to the driver, so that must be the widest.
-    if let Some(modes) = spec["accessModes"].as_array_mut() {
-        modes.sort_by_key(|mode| (mode != "ReadWriteMany", mode == "ReadOnlyMany"));
-    }
+    spec["accessModes"] = sorted_modes(&spec);
     spec["storageClassName"] = class["metadata"]["name"].clone();
     spec["persistentVolumeReclaimPolicy"] = class["reclaimPolicy"].clone();
     spec["mountOptions"] = class["mountOptions"].clone();
@@ -81,6 +84,18 @@ pub(crate) fn persistent_volume(
         metadata["finalizers"] = json!([FINALIZER]);
     }
     json!({ "apiVersion": "v1", "kind": "PersistentVolume", "metadata": metadata, "spec": spec })
+}
+
+/// The field `accessModes` with the widest first, since kubelet passes only that to the driver.
+pub(crate) fn sorted_modes(spec: &Value) -> Value {
+    let mut modes = items(&spec["accessModes"]).to_vec();
+    modes.sort_by_key(|mode| (mode != "ReadWriteMany", mode == "ReadOnlyMany"));
+    modes.into()
+}
+
+/// Whether only the order of its modes makes a PersistentVolume read-only.
+pub(crate) fn hides_writable_mode(spec: &Value) -> bool {
+    spec["accessModes"][0] == "ReadOnlyMany" && sorted_modes(spec)[0] != "ReadOnlyMany"
 }
 
 /// The field `capacity` for a whole number of blocks. The API server chooses the largest unit.

@@ -5,7 +5,7 @@
 
 use crate::error::{Context, Result};
 use crate::metrics::UNPROTECTED_TARGETS;
-use crate::process::POLL_INTERVAL;
+use crate::process::{POLL_INTERVAL, output, outrider};
 use crate::state::State;
 use crate::volume::Mounted;
 use outrider_api::polling::Polling;
@@ -33,6 +33,22 @@ pub(super) fn open(state: &State) -> Result<Option<Mounted>> {
     state.volume().map(Some).map_err(|error| {
         Status::unavailable(format!("{}; see the log of this node's mount pod", error.message()))
     })
+}
+
+/// The mount's own metrics, if it exists. A port of its own would be a target that is mostly down.
+pub(super) fn metrics(state: &State) -> String {
+    let page = state.read_only().mount().and_then(|mount| {
+        mount.map_or(Ok(String::new()), |it| output(outrider(&["metrics"])?.arg(it.path)))
+    });
+    let page = page.unwrap_or_else(|error| {
+        log::warn(&format!("cannot read the read-only mount's metrics: {}", error.message()));
+        r#"outrider_mount_works{state="unknown"} 0"#.to_owned()
+    });
+    let is_own = |line: &&str| {
+        let named = line.trim_start_matches("# HELP ").trim_start_matches("# TYPE ");
+        named.starts_with("outrider_mount_")
+    };
+    page.lines().filter(is_own).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Every later supervisor gives its mounts [`CLIENTS_VARIABLE`].

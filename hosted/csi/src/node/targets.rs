@@ -7,7 +7,7 @@
 //!   It removes no file.
 //! * Kubelet repeats each publish. For a current target, that too sends no request to the mount.
 //! * A dead target is covered, not detached: a container that started in between would write to
-//!   the node's own disk.
+//!   the node's own disk. So is a read-only one whose volume has become writable.
 
 use super::bind::bind;
 use super::read_only::{self, Unprotected};
@@ -15,13 +15,13 @@ use crate::error::{Context, Result, unless};
 use crate::grpc::access::Access;
 use crate::grpc::in_progress::InProgress;
 use crate::messages::{Empty, NodePublishVolumeRequest, TargetRequest};
-use crate::state::{PUBLISH_LOCK, State};
+use crate::state::{State, stopping};
 use crate::volume::claims;
 use crate::volume::dir::Dir;
 use crate::volume::id::{Source, TOP};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve};
-use rustix::fs::{FlockOperation, Mode, OFlags, ResolveFlags, mkdir, openat2, rmdir};
+use rustix::fs::{Mode, OFlags, ResolveFlags, mkdir, openat2, rmdir};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use std::path::{Component, Path, PathBuf};
@@ -53,19 +53,21 @@ impl Targets {
         // With `readonly`, kubelet also tells the container runtime.
         let needs_superblock = access.is_read_only && !request.readonly;
         access.is_read_only |= request.readonly;
-        let source = Source::parse(&request.volume_id, self.state.uuid())?;
         let _call = self.calls.begin(&target.to_string_lossy())?;
-        if !self.is_published(&source, &target, access).unwrap_or(false) {
-            let is_repeated = mount_at(&target)?.is_some();
-            self.create(&source, &target, access, needs_superblock).map_err(|error| {
-                // After a final error, kubelet may delete its record of a target that is in use.
-                let is_final = !is_repeated || error.code() == Code::AlreadyExists;
-                if is_final { error } else { Status::unavailable(error.message()) }
-            })?;
+        let published = Source::parse(&request.volume_id, self.state.uuid()).and_then(|source| {
+            match self.is_published(&source, &target, access) {
+                Ok(true) => Ok(()),
+                Ok(false) | Err(_) => self.create(&source, &target, access, needs_superblock),
+            }
+        });
+        if let Err(error) = published {
+            // After a final error, kubelet may delete its record of a target that is in use.
+            let is_final = error.code() == Code::AlreadyExists || mount_at(&target)?.is_none();
+            return Err(if is_final { error } else { Status::unavailable(error.message()) });
         }
-        if needs_superblock {
-            self.unprotected.update(&target, mount_at(&target)?.is_some_and(|it| it.is_writable));
-        }
+        let is_unprotected =
+            needs_superblock && mount_at(&target)?.is_some_and(|it| it.is_writable);
+        self.unprotected.update(&target, is_unprotected);
         Ok(Empty {})
     }
 
@@ -76,17 +78,18 @@ impl Targets {
         access: Access,
         needs_superblock: bool,
     ) -> Result<()> {
-        let lock = self.state.lock(PUBLISH_LOCK, FlockOperation::NonBlockingLockShared)?;
-        let _lock = lock.ok_or_else(stopping)?;
+        let _lock = self.state.lock_publishing()?;
         let volume = self.state.volume()?;
         volume.check_open()?;
         let mut data = claims::open(&volume, source)?;
         if self.is_published(source, target, access)? {
             return Ok(());
         }
-        if let (Source::Claim(_), Some(group), false) = (source, access.group, access.is_read_only)
-        {
-            claims::assign_group(&volume, &data, group)?;
+        if let Source::Claim(name) = source {
+            claims::restore_limits(&volume, std::slice::from_ref(name))?;
+            if let Some(group) = access.group.filter(|_| !access.is_read_only) {
+                claims::assign_group(&volume, &data, group)?;
+            }
         }
         if needs_superblock && let Some(volume) = read_only::open(&self.state)? {
             data = claims::open(&volume, source)?;
@@ -114,6 +117,8 @@ impl Targets {
         let table = table()?;
         match table.iter().rfind(|it| it.path == target) {
             Some(it) if (is_of_source(it) || is_renamed(it)) && has_flags(it) => Ok(true),
+            // The controller has sorted the volume's access modes.
+            Some(it) if is_of_source(it) && has(it, "ro") && !access.is_read_only => Ok(false),
             // A target of an earlier mount of this node is dead, and is covered.
             Some(it) if !it.is_outrider() || devices.contains(&it.device) => {
                 Err(Status::already_exists(format!("{target:?} has {:?} ({})", it.root, it.flags)))
@@ -174,10 +179,6 @@ fn cover_subpaths(dead: &MountEntry, data: &Dir, access: Access) -> Result<()> {
         }
     }
     Ok(())
-}
-
-fn stopping() -> Status {
-    Status::unavailable("the mount of this node is stopping")
 }
 
 fn table() -> Result<Vec<MountEntry>> {

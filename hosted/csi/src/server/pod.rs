@@ -4,11 +4,15 @@ use super::record::{ConfigMap, Record};
 use crate::error::{ErrorLog, Result};
 use crate::kubernetes::api::Api;
 use crate::kubernetes::events::Events;
+use crate::kubernetes::nodes::{NODES, can_run, is_shutting_down};
 use crate::kubernetes::objects::is_terminating;
-use crate::process::RETRY_DELAY;
 use serde_json::Value;
 use std::sync::mpsc::{SyncSender, sync_channel};
+use std::time::Duration;
 use tonic::{Code, Status};
+
+/// Kubelet may give the critical pods of a node only a few seconds to shut down.
+const DISMISSAL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An [`ErrorLog`] whose errors also become events of the pod.
 pub(super) struct Warnings {
@@ -47,29 +51,48 @@ impl Pod {
         Ok(Pod { api, namespace, name: name.to_owned(), driver, record })
     }
 
-    /// Returns when the pod is deleted while its StatefulSet stays: in a rolling restart, a drain
-    /// or a change of scale. No successor can start before this pod has ended.
-    pub(super) fn wait_until_dismissed(&self) {
+    /// Returns when even the last server should stop, because its StatefulSet starts a successor
+    /// only after this pod has ended.
+    pub(super) fn wait_until_dismissed(&self, has_local_mounts: impl Fn() -> Result<bool>) {
         let mut errors = ErrorLog::default();
         loop {
-            let is_dismissed = self.is_dismissed().or_else(|error| match error.code() {
+            let is_deleted = self.is_deleted().or_else(|error| match error.code() {
                 // A rollback to the chart of version 0.3 leaves this right. An uninstall does not.
                 Code::PermissionDenied => Ok(!self.record()?.object.is_null()),
                 _ => Err(error),
             });
+            let is_dismissed = is_deleted
+                .and_then(|is_deleted| Ok(is_deleted || self.will_move()? && !has_local_mounts()?));
             if errors.check(is_dismissed) == Some(true) {
                 return;
             }
-            std::thread::sleep(RETRY_DELAY);
+            std::thread::sleep(DISMISSAL_INTERVAL);
         }
     }
 
-    fn is_dismissed(&self) -> Result<bool> {
-        let stays = |object: Option<Value>| object.is_some_and(|it| !is_terminating(&it));
+    /// Whether this is a rolling restart, a drain or a change of scale.
+    fn is_deleted(&self) -> Result<bool> {
+        Ok(!stays(self.object()?) && self.is_replaced()?)
+    }
+
+    /// Whether kubelet is shutting the node down, and another node can run the successor.
+    fn will_move(&self) -> Result<bool> {
+        let pod = self.object()?.unwrap_or_default();
+        let Some(name) = pod["spec"]["nodeName"].as_str() else { return Ok(false) };
+        let own = self.api.get(&format!("{NODES}/{name}"))?;
+        let mut has_place = false;
+        if own.is_some_and(|it| is_shutting_down(&it)) && self.is_replaced()? {
+            self.api.list(NODES, |node| has_place |= can_run(node, &pod))?;
+        }
+        Ok(has_place)
+    }
+
+    /// Whether the StatefulSet outlasts this pod.
+    fn is_replaced(&self) -> Result<bool> {
         let set = self.name.rsplit_once('-').map_or("", |(set, _)| set);
         let set = format!("/apis/apps/v1/namespaces/{}/statefulsets/{set}", self.namespace);
         // The deletion of a namespace begins with its pods.
-        Ok(!stays(self.object()?) && stays(self.api.get(&set)?) && stays(self.get("")?))
+        Ok(stays(self.api.get(&set)?) && stays(self.get("")?))
     }
 
     /// Starts a thread that turns errors into events, so that no restart waits for the API server.
@@ -101,4 +124,8 @@ impl Pod {
     fn get(&self, path: &str) -> Result<Option<Value>> {
         self.api.get(&format!("/api/v1/namespaces/{}{path}", self.namespace))
     }
+}
+
+fn stays(object: Option<Value>) -> bool {
+    object.is_some_and(|it| !is_terminating(&it))
 }

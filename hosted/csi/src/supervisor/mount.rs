@@ -7,6 +7,7 @@ use crate::process::{output, outrider, outrider_path, terminate};
 use crate::state::{INSTALL_LOCK, State};
 use crate::volume::device;
 use outrider_hosted::fuse::abort_if_stranded;
+use outrider_hosted::mount::MountOptions;
 use outrider_hosted::sys::host::CLIENTS_VARIABLE;
 use outrider_hosted::sys::log;
 use rustix::fs::FlockOperation;
@@ -18,6 +19,16 @@ use tonic::Status;
 /// The options that only one mount of a node can have, or only a writable one.
 const WRITABLE_ONLY: [&str; 6] =
     ["rw", "discard", "metrics", "quorum_slot_nr", "fence", "courtesy_ms"];
+
+/// Fails if a mount pod with these options would never become ready.
+pub(crate) fn check_options(list: &str) -> Result<()> {
+    let why = match MountOptions::parse(list, false) {
+        Ok(options) if !options.remount && options.mounted_directory().is_none() => return Ok(()),
+        Ok(_) => "the driver needs a new mount of the whole volume".to_owned(),
+        Err(error) => error.to_string(),
+    };
+    Err(Status::invalid_argument(format!("correct the value mount.options: {why}")))
+}
 
 pub(super) struct Mount {
     /// Its name in the log.
@@ -34,7 +45,7 @@ pub(super) struct Mount {
 }
 
 impl Mount {
-    pub(super) fn writable(Options { state, device, options }: &Options) -> Mount {
+    pub(super) fn writable(Options { state, device, options, .. }: &Options) -> Mount {
         Mount {
             name: "mount",
             state: state.clone(),

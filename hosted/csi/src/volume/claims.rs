@@ -4,6 +4,8 @@
 //!
 //! * A claim exists once it has its [`Record`]. That is written after its limits are durable, so
 //!   no pod gets a directory without them. A retry completes a directory that has no record.
+//! * A copy of a claim, as from a backup, has the record without the limits. It gets them before
+//!   it is published.
 //! * `Record::bytes` never falls, and is never above the limit.
 //! * Version 0.3 can read every record. It ignores the fields that it does not know.
 
@@ -13,6 +15,8 @@ use super::metadata_quotas;
 use super::mounted::{Lock, Mounted};
 use crate::error::{Context, Result, had_space};
 use crate::process::{output, outrider};
+use outrider_api::quota::nesting::{self, Nested};
+use outrider_api::quota::place::UNFINISHED;
 use outrider_hosted::sys::log;
 use rustix::fs::{Gid, Mode, fchmod, fchown, fstat};
 use serde::{Deserialize, Serialize};
@@ -80,6 +84,35 @@ pub(crate) fn expand(volume: &Mounted, name: &Name, bytes: u64) -> Result<u64> {
     store(&claim, &open(volume, &source)?, &Record { bytes, ..record })?;
     log::notice(&format!("expanded claim {} to {bytes} bytes", name.as_str()));
     Ok(bytes)
+}
+
+/// Gives those of the claims that lack their limits the recorded ones. A limit that an operator has
+/// changed stays. A claim that fails does not stop the others.
+pub(crate) fn restore_limits(volume: &Mounted, names: &[Name]) -> Result<()> {
+    let calls = volume.calls()?;
+    let stored = calls.limits().cannot("read the quotas")?;
+    let projects = nesting::projects(&stored.into_iter().collect());
+    let unlimited = |name| -> Result<Option<(Dir, Record)>> {
+        let Some((claim, record)) = find(volume, name)? else { return Ok(None) };
+        let Some(data) = claim.find(DATA)? else { return Ok(None) };
+        let stat = calls.ino_of(&data).and_then(|ino| calls.stat(ino));
+        let stat = stat.cannot(format!("examine {:?}", data.path()))?;
+        let holds =
+            |it: &Nested| it.top == stat.ino && it.whole[0] > 0 && it.place & UNFINISHED == 0;
+        Ok((!projects.get(&stat.project).is_some_and(holds)).then_some((data, record)))
+    };
+    let restore = |name| {
+        if unlimited(name)?.is_none() {
+            return Ok(());
+        }
+        // The claim may have been expanded or deleted meanwhile.
+        let _lock = volume.lock(Lock::Claims)?;
+        let Some((data, record)) = unlimited(name)? else { return Ok(()) };
+        set_limits(&data, &record)?;
+        log::notice(&format!("restored the limit of {} bytes on {:?}", record.bytes, data.path()));
+        Ok(())
+    };
+    names.iter().map(restore).fold(Ok(()), Result::and)
 }
 
 /// Replaces the owner of a claim, if that exists. This also succeeds on a full volume.
@@ -166,12 +199,16 @@ fn check_size(volume: &Mounted, bytes: u64) -> Result<()> {
 
 /// Sets the limits, and then the record.
 fn store(claim: &Dir, data: &Dir, record: &Record) -> Result<()> {
+    set_limits(data, record)?;
+    claim.set_attribute(RECORD, record)?;
+    claim.sync()
+}
+
+fn set_limits(data: &Dir, record: &Record) -> Result<()> {
     let inodes = (record.bytes / record.settings.bytes_per_inode.max(1)).max(INODES_MIN);
     // Several nodes can exceed a limit a little, and so a slightly higher one too.
     let mut set = outrider(&["quota", "set", "--force"])?;
     set.args([format!("--bytes={}", record.bytes), format!("--inodes={inodes}")]);
     output(set.arg(data.path()))?;
-    data.sync()?;
-    claim.set_attribute(RECORD, record)?;
-    claim.sync()
+    data.sync()
 }

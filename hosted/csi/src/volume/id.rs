@@ -3,9 +3,11 @@
 //! # Invariants
 //!
 //! * A [`Name`] is one file name, and different texts give different names.
-//! * A static volume is neither above nor below the driver's own directory.
+//! * A static volume is neither above nor below the driver's own directory, or a snapshot's copy
+//!   of that.
 
 use crate::error::Result;
+use outrider_core::format::snapshots::DIRECTORY_NAME;
 use std::path::PathBuf;
 use tonic::Status;
 use uuid::Uuid;
@@ -87,8 +89,10 @@ impl Source {
         }
         let parts: Vec<&str> = rest.trim_end_matches('/').split('/').collect();
         let is_odd = |part: &&str| matches!(*part, "" | "." | "..") || part.contains('\0');
-        if parts[0] == TOP || parts.iter().any(is_odd) {
-            let why = format!("{id:?} needs a plain path below the root and outside /{TOP}");
+        if shows_claims(&parts) || parts.iter().any(is_odd) {
+            let why = format!(
+                "{id:?} needs a plain path below the root and outside /{TOP}, also in a snapshot"
+            );
             return Err(Status::invalid_argument(why));
         }
         Ok(Source::Static(parts.iter().collect()))
@@ -101,4 +105,12 @@ impl Source {
             Source::Static(path) => path.clone(),
         }
     }
+}
+
+/// Whether a path from the root is above or below [`TOP`], in the live volume or in a snapshot.
+fn shows_claims(parts: &[&str]) -> bool {
+    matches!(
+        parts,
+        [TOP, ..] | [DIRECTORY_NAME] | [DIRECTORY_NAME, _] | [DIRECTORY_NAME, _, TOP, ..]
+    )
 }

@@ -103,7 +103,7 @@ impl Mounted {
     }
 
     /// The calls that are not those of POSIX.
-    pub(super) fn calls(&self) -> Result<Volume> {
+    pub(crate) fn calls(&self) -> Result<Volume> {
         // `ino_of` fails if the path now has another mount.
         let volume =
             Volume::open(self.root.path()).and_then(|it| it.ino_of(&self.root).map(|_| it));

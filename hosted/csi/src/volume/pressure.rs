@@ -7,14 +7,17 @@
 //! * Space that a removed claim has yet to return counts as free. The quota accounts show it, so
 //!   this also holds after a restart, and for the removals of another controller.
 //! * So does what snapshots cost. Otherwise each removal that they hold would cause another.
+//! * Blocks that live files share count for no entry. Those that only entries share count once, for
+//!   the newest.
 //! * No entry is chosen that the others make unnecessary.
 
+use super::clones::Clones;
 use super::id::{DATA, EXPIRED, TOP, TRASH};
 use super::mounted::Mounted;
 use super::trash::Entry;
 use crate::error::{Context, Result};
 use outrider_api::quota::{AccountKind, Usage};
-use outrider_api::{BLOCK_BYTES, Ino, ROOT, Space};
+use outrider_api::{BLOCK_BYTES, Ino, ROOT, Space, Volume};
 use std::collections::HashMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -35,7 +38,7 @@ pub(crate) struct Pressure {
 pub(crate) struct Shortage {
     space: Space,
     bytes_free_min: u64,
-    /// The entries with their bytes, oldest first.
+    /// The entries with the bytes that they would free, oldest first.
     entries: Vec<(Entry, u64)>,
 }
 
@@ -64,7 +67,7 @@ impl Pressure {
             }
             let path = calls.paths(top).cannot(format!("find project {}", state.account.id))?.pop();
             if let Some(path) = path.filter(|it| !it.starts_with(Path::new(TOP).join(EXPIRED))) {
-                entries.extend(entry_at(&path).map(|entry| (entry, bytes)));
+                entries.extend(entry_at(&path).map(|entry| ((entry, bytes), top)));
                 continue;
             }
             let since = self.returning_since.get(&top.0).copied().unwrap_or_else(Instant::now);
@@ -77,17 +80,42 @@ impl Pressure {
         // In this order, space that returns meanwhile is counted twice, and is not missed.
         let mut space = space(volume)?;
         space.bytes_free = space.bytes_free.saturating_add(bytes_returning);
-        entries.sort_by_key(|(entry, _)| (entry.deleted_at().is_none(), entry.deleted_at()));
-        Ok(Shortage { space, bytes_free_min: self.bytes_free_min(space), entries })
+        entries.sort_by_key(|((entry, _), _)| (entry.deleted_at().is_none(), entry.deleted_at()));
+        let (entries, tops): (_, Vec<_>) = entries.into_iter().unzip();
+        let mut shortage = Shortage { space, bytes_free_min: self.bytes_free_min(space), entries };
+        // The search for clones reads the whole trash, and can only lower its figures.
+        if !shortage.choose(|_| true).is_empty() && bytes_saved(&calls)? > 0 {
+            let mut clones = Clones::read(volume)?;
+            for ((_, bytes), top) in shortage.entries.iter_mut().zip(tops) {
+                *bytes = clones.drop_tree(top, *bytes)?;
+            }
+        }
+        Ok(shortage)
     }
 }
 
 /// The volume's space as it would be without snapshots.
 fn space(volume: &Mounted) -> Result<Space> {
     let calls = volume.calls()?;
-    let held = calls.bytes_held().cannot("read the space of snapshots")?.unwrap_or(0);
+    let held = bytes_held(&calls)?;
     let space = calls.space().cannot("read the free space")?;
     Ok(Space { bytes_free: space.bytes_free.saturating_add(held), ..space })
+}
+
+/// The volume's space, for the log.
+pub(crate) fn describe(volume: &Mounted) -> Result<String> {
+    let calls = volume.calls()?;
+    let free = calls.space().cannot("read the free space")?.bytes_free;
+    let [free, held, saved] = [free, bytes_held(&calls)?, bytes_saved(&calls)?].map(|it| it >> 20);
+    Ok(format!("free: {free} MiB, held by snapshots: {held} MiB, saved by clones: {saved} MiB"))
+}
+
+fn bytes_held(calls: &Volume) -> Result<u64> {
+    Ok(calls.bytes_held().cannot("read the space of snapshots")?.unwrap_or(0))
+}
+
+fn bytes_saved(calls: &Volume) -> Result<u64> {
+    Ok(calls.bytes_saved().cannot("read the space of clones")?.unwrap_or(0))
 }
 
 fn bytes(usage: Usage) -> u64 {

@@ -115,6 +115,9 @@ impl Store {
                 let metadata = json!({ "continue": next, "resourceVersion": version });
                 Ok(json!({ "kind": kind, "items": page, "metadata": metadata }).to_string())
             }
+            "GET" if query.starts_with("labelSelector=") => {
+                Ok(json!({ "items": Vec::from_iter(all) }).to_string())
+            }
             "GET" => old.map(Value::to_string),
             "PATCH" if is_current("metadata")? => Ok(self.apply(path, body)),
             "DELETE" if is_current("preconditions")? => {

@@ -2,6 +2,7 @@
 
 use crate::node::{DRIVER, Node, OTHER_UUID, UUID, driver, size};
 use crate::plugin::{MIB, Plugin, capability, fails, range};
+use outrider_cluster::process::until;
 use outrider_csi::messages::*;
 use std::{fs, io, thread};
 use tonic::Code;
@@ -176,5 +177,28 @@ fn claims_fit_a_quota_on_the_root_and_inherit_no_acl() {
             rustix::fs::getxattr(node.data("a"), DEFAULT, &mut [0; 99]),
             Err(rustix::io::Errno::NODATA)
         );
+    });
+}
+
+#[test]
+fn copy_of_a_claim_gets_its_limits_or_is_not_published() {
+    Node::test(|node| {
+        node.controller.create("a").unwrap();
+        node.controller.process.kill();
+        node.sh("cd mnt/kubernetes/claims; mkdir a/data/sub
+            for copy in b c; do cp -a a $copy; done; $O quota set --bytes 2M a/data");
+        let (id, target) = (format!("{UUID}/b"), node.path("t"));
+        node.sh("$O quota set --bytes 2500K mnt");
+        node.plugin.publish(&id, &target).unwrap_err();
+        node.sh("$O quota set --bytes 100M mnt");
+        node.plugin.publish(&id, &target).unwrap();
+        let error = fs::write(target.join("sub/file"), vec![1; 2 << 20]).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::QuotaExceeded);
+        node.plugin.unpublish(&id, &target).unwrap();
+
+        // The controller finds one that is not published again, and keeps an operator's limit.
+        node.restart_controller("--no-watch");
+        until("the limit", || (size(&node.data("c")) == MIB).then_some(()));
+        assert_eq!(size(&node.data("a")), 2 * MIB);
     });
 }

@@ -1,9 +1,9 @@
 //! The server pod: when it formats the disk, when it refuses, its slots and its end.
 
 use crate::api_server::{ApiServer, VOLUMES};
-use crate::node::{DRIVER, OTHER_UUID, PROGRAM, UUID, has_machine_id};
+use crate::node::{DRIVER, OTHER_UUID, PROGRAM, UUID, driver, has_machine_id, supervisor};
 use outrider_cluster::namespace::unshared;
-use outrider_cluster::process::{Process, until, unused_port};
+use outrider_cluster::process::{Process, program, until, unused_port};
 use outrider_cluster::volume::Volume;
 use outrider_core::format::Block;
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};
@@ -61,6 +61,25 @@ impl Site {
         self.api.apply(&format!("{NAMESPACE}/pods/server-{ordinal}"), &pod);
         let options = format!("{FORMAT} --pod server-0 --fenced-dir .");
         self.start(&options.replace("-0", &format!("-{ordinal}")))
+    }
+
+    /// Starts a mount with another machine id.
+    fn mount_on_another_node(&self) -> Process {
+        let script = r#"printf '%032x\n' 7 >id; mount --bind id /etc/machine-id
+            mkdir far; exec "$0" mount -f "$1" far"#;
+        let mut sh = unshared("sh");
+        sh.current_dir(self.volume.dir()).args(["-ec", script]).arg(program());
+        let mut mount = Process::start(sh.arg(self.volume.device()));
+        mount.expect_line("is mounted at");
+        mount
+    }
+
+    fn set_node(&self, name: &str, is_shutting_down: bool) {
+        let (status, message) =
+            if is_shutting_down { ("False", "node is shutting down") } else { ("True", "") };
+        let ready = json!({ "type": "Ready", "status": status, "message": message });
+        let node = json!({ "status": { "conditions": [ready] } });
+        self.api.apply(&format!("/api/v1/nodes/{name}"), &node);
     }
 
     fn await_ready(&self, slot: &str) {
@@ -191,6 +210,59 @@ fn last_server_stays_for_a_mount_unless_its_pod_is_replaced() {
     write();
     mount.stop();
     assert!(server.wait().success());
+    site.volume.check();
+}
+
+#[test]
+fn last_server_leaves_a_node_that_shuts_down_after_its_mounts_if_another_stays() {
+    let Some(site) = Site::new() else { return };
+    site.api.apply(NAMESPACE, &json!({}));
+    site.api.apply(SET, &json!({}));
+    let pod = json!({ "spec": { "nodeName": "own" } });
+    site.api.apply(&format!("{NAMESPACE}/pods/server-0"), &pod);
+    let mut server = site.start_pod(0);
+    site.await_ready("0");
+    let mut far = site.mount_on_another_node();
+    let stays = || {
+        site.api.store().requests.clear();
+        let looks =
+            || site.api.store().requests.iter().filter(|it| it.ends_with("nodes/own")).count();
+        until("a whole decision", || (looks() > 1).then_some(()));
+        site.await_ready("0");
+    };
+    site.set_node("own", false);
+    site.set_node("other", false);
+    server.signal(Signal::TERM);
+    stays();
+    site.set_node("other", true);
+    site.set_node("own", true);
+    stays();
+    let (local, _) = site.volume.mount("mnt");
+    site.set_node("other", false);
+    stays();
+    local.stop();
+    assert!(server.wait().success());
+
+    let mut successor = site.start_pod(0);
+    site.await_ready("0");
+    far.stop();
+    successor.stop();
+    site.volume.check();
+}
+
+#[test]
+fn mount_pod_releases_the_slot_of_a_server_that_was_killed_on_its_node() {
+    let Some(site) = Site::new() else { return };
+    site.volume.format(1, &["-U", UUID, "-O", "quotas"]).unwrap();
+    site.volume.serve().kill();
+    let mut pod = Process::start(supervisor(&site.volume).env("OUTRIDER_RELEASE_SLOTS", "true"));
+    pod.expect_line("released slot 0");
+    assert_eq!(site.volume.status()["voters"][0]["state"], "stopped");
+    let mut server = site.volume.serve();
+    let mut ready = driver(&site.volume, "mount-ready");
+    until("the mount", || ready.output().unwrap().status.success().then_some(()));
+    pod.stop();
+    server.stop();
     site.volume.check();
 }
 

@@ -12,5 +12,7 @@ mod plugin;
 mod provisioner;
 mod requests;
 mod retained;
+mod rollout;
 mod targets;
+mod timers;
 mod trash;

@@ -4,6 +4,8 @@ use crate::plugin::Plugin;
 use outrider_cluster::process::{Process, program, until};
 use outrider_cluster::volume::Volume;
 use rustix::process::{Pid, Signal};
+use std::io::{Write, read_to_string};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -117,4 +119,12 @@ impl Node {
 /// The size that `df` shows.
 pub(crate) fn size(path: &Path) -> i64 {
     rustix::fs::statvfs(path).map(|it| it.f_blocks * it.f_frsize).unwrap().cast_signed()
+}
+
+/// The value of the first sample that begins with this text, in the metrics at a local port.
+pub(crate) fn metric(port: u16, start: &str) -> Option<u64> {
+    let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
+    stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
+    let page = read_to_string(stream).unwrap();
+    page.lines().find(|line| line.starts_with(start))?.rsplit(' ').next()?.parse().ok()
 }

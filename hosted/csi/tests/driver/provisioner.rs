@@ -190,3 +190,22 @@ fn without_a_server_each_pending_claim_gets_an_event() {
         until("both volumes", || api.get(VOLUME).and(api.get(&format!("{VOLUMES}/pvc-second"))));
     });
 }
+
+#[test]
+fn writable_mode_comes_first_in_every_volume_of_the_driver() {
+    Node::test(|node| {
+        let api = start(node, &request("1Mi"));
+        until("a volume", || api.get(VOLUME));
+        let path = |name| format!("{VOLUMES}/{name}");
+        for (name, driver) in [("foreign", "other"), ("pvc-7", DRIVER), ("static", DRIVER)] {
+            let modes = ["ReadOnlyMany", "ReadWriteOnce"];
+            let spec = json!({ "accessModes": modes, "csi": { "driver": driver } });
+            api.apply(&path(name), &json!({ "spec": spec }));
+        }
+        let modes = |name| api.get(&path(name)).unwrap()["spec"]["accessModes"].take();
+        for name in ["pvc-7", "static"] {
+            until(name, || (modes(name) == json!(["ReadWriteOnce", "ReadOnlyMany"])).then_some(()));
+        }
+        assert_eq!(modes("foreign")[0], "ReadOnlyMany");
+    });
+}

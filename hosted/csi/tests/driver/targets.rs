@@ -1,7 +1,8 @@
 //! The Node service, and what a pod can do with its target.
 
-use crate::node::{Node, UUID};
-use crate::plugin::{MIB, capability, fails};
+use crate::node::{Node, UUID, driver, metric};
+use crate::plugin::{MIB, Plugin, capability, fails};
+use outrider_cluster::process::{until, unused_port};
 use outrider_csi::messages::access_mode::*;
 use rustix::process::Signal;
 use tonic::Code;
@@ -158,5 +159,63 @@ fn read_only_target_without_a_second_mount_gives_a_warning() {
         node.plugin.process.stop();
         assert!(!node.plugin.socket.0.exists());
         mount.stop();
+    });
+}
+
+#[test]
+fn read_only_target_becomes_writable_with_its_volume() {
+    Node::test(|node| {
+        let (id, target) = (node.controller.create("a").unwrap(), node.path("t"));
+        node.plugin.publish_read_only(&id, &target);
+        for _ in 0..2 {
+            node.plugin.publish(&id, &target).unwrap();
+            assert_eq!(node.sh("touch t/f; findmnt -n t | wc -l"), "2");
+        }
+        node.plugin.unpublish(&id, &target).unwrap();
+    });
+}
+
+#[test]
+fn static_volume_shows_no_claims_of_a_snapshot() {
+    Node::test(|node| {
+        node.controller.create("a").unwrap();
+        node.sh("mkdir mnt/set; $O enable snapshots mnt
+            $O snapshot create --timeout 60 mnt s --at mnt/set");
+        let (id, target) = (|path: &str| format!("{UUID}:/{path}"), node.path("t"));
+        for below in ["", "/", "/s", "/s/kubernetes", "/s/kubernetes/claims/a/data"] {
+            let id = id(&format!(".snapshots{below}"));
+            fails(node.plugin.publish(&id, &target), Code::InvalidArgument);
+        }
+        for path in [".snapshots/s/set", "set/.snapshots"] {
+            node.plugin.publish(&id(path), &target).unwrap();
+            node.plugin.unpublish(&id(path), &target).unwrap();
+        }
+        // Kubelet must keep its record of a target that an earlier version has published.
+        node.sh("mkdir t; mount --bind mnt/.snapshots t");
+        fails(node.plugin.publish(&id(".snapshots"), &target), Code::Unavailable);
+        node.plugin.unpublish(&id(".snapshots"), &target).unwrap();
+    });
+}
+
+#[test]
+fn plugin_reports_the_checksum_errors_of_the_read_only_mount() {
+    const ERRORS: &str = r#"outrider_mount_events_total{event="checksum_errors""#;
+    Node::test(|node| {
+        let (port, target) = (unused_port(), node.path("t"));
+        let mut command = driver(&node.volume, &format!("node --node n --metrics {port}"));
+        let plugin = Plugin::start(&mut command, node.path("m"));
+        assert_eq!(metric(port, "outrider_mount_"), None);
+        let (writer, _) = node.volume.mount("writer");
+        node.sh("mkdir writer/set; yes pattern | head -c 1M >writer/set/f");
+        writer.stop();
+        node.sh("at=$(grep -abom 20000 pattern volume | tail -1 | cut -d: -f1)
+            printf bad | dd of=volume bs=1 seek=$at conv=notrunc,fsync");
+        let id = format!("{UUID}:/set");
+        plugin.publish_read_only(&id, &target);
+        node.sh("! cat t/f >/dev/null");
+        assert!(until("the counter", || metric(port, ERRORS)) > 0);
+        assert_eq!(metric(port, "outrider_up"), None);
+        plugin.unpublish(&id, &target).unwrap();
+        node.sh("rm mnt/set/f");
     });
 }

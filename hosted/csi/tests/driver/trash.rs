@@ -137,6 +137,26 @@ fn trash_is_not_emptied_for_space_that_a_snapshot_holds() {
 }
 
 #[test]
+fn clones_expire_early_only_if_their_blocks_return() {
+    Node::test(|node| {
+        for name in ["a", "b", "c", "source"] {
+            filled(node, name, "4K");
+        }
+        // The oldest entry shares its blocks with a live claim, and the others with each other.
+        node.sh("$O enable clones mnt; cd mnt/kubernetes/claims; mkdir a/data/sub
+            for name in source b; do head -c 40M /dev/urandom >$name/data/g; done
+            $O clone source/data/g a/data/sub/g; ln a/data/sub/g a/data/link
+            $O clone b/data/g c/data/g; mv a ../trash/a@1; mv b ../trash/b@2; mv c ../trash/c@3");
+        step(node, "a b c");
+        filled(node, "live", "$(($(df -m --output=avail . | tail -1) - 12))M");
+        let first = node.controller.process.expect_line("expires early");
+        assert!(first.contains("saved by clones: 80 MiB") && !first.contains("a@1"), "{first}");
+        expect_left(node, "a");
+        (0..2).for_each(|_| step(node, "a"));
+    });
+}
+
+#[test]
 fn entry_stays_while_a_volume_names_it_or_the_api_server_fails() {
     for options in ["--trash-time 0s", "--trash-min-free-percent 100"] {
         Node::test(|node| {

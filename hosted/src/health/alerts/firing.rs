@@ -39,6 +39,7 @@ const FAULTS: &[(&str, &str, Course)] = &[
     ("ReloadPending", "outrider_csi_reload_pending", RISES),
     ("ClaimsFail", "outrider_csi_failing_objects", RISES),
     ("DriverCallsFail", "outrider_csi_calls_total{code='Internal'}", GROWS),
+    ("ControllerTaskFails", "outrider_csi_task_failing{task='scrub'}", RISES),
     ("MountPodDeleted", "outrider_csi_stopping_mounts", RISES),
     ("ReadOnlyNotEnforced", "outrider_csi_unprotected_targets", RISES),
 ];
