@@ -43,11 +43,14 @@ class Node:
                         found.append(int(process.name))
         return found
 
+    def first_process(self, pod: api.Object) -> str:
+        """The node's pid of the process that kubelet signals."""
+        name = pod["status"]["containerStatuses"][0]["containerID"].split("/")[-1]
+        return self.sh(f"cat /run/containerd/io.containerd.runtime.v2.task/k8s.io/{name}/init.pid")
+
     def container(self, pod: api.Object) -> list[str]:
         """The node's pids of a pod's container. Without cgroups, its mount namespace tells."""
-        name = pod["status"]["containerStatuses"][0]["containerID"].split("/")[-1]
-        first = f"/run/containerd/io.containerd.runtime.v2.task/k8s.io/{name}/init.pid"
-        return self.sh(f"pgrep --nslist mnt --ns $(cat {first})").split()
+        return self.sh(f"pgrep --nslist mnt --ns {self.first_process(pod)}").split()
 
     def signal(self, pids: list[str], *signals: str) -> None:
         """Sends each signal to those of the processes that still exist."""

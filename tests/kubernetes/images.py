@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,6 @@ from commands import HERE, ROOT, run
 
 BUSYBOX = "busybox:stable"
 NEXT = "localhost/outrider:next"
-OLD = "localhost/outrider:old"
 
 
 def unpack(archive: Path, root: Path) -> tuple[str, dict[str, Any]]:
@@ -30,14 +30,15 @@ def unpack(archive: Path, root: Path) -> tuple[str, dict[str, Any]]:
     return entry["annotations"]["io.containerd.image.name"], config
 
 
-def add_old(archive: Path, commit: str, state: Path) -> Path:
-    """Adds the image of an earlier release. Returns a directory with its files and its `chart`."""
-    root, chart = state / "old", state / "chart.tar"
-    pack(root, OLD, unpack(archive, root)[1])
+def add_old(archive: Path, commit: str, state: Path) -> tuple[str, Path]:
+    """Adds the image of a release. Returns its name, and a directory with its files and `chart`."""
+    tag = re.sub(r"\W", "-", f"old-{commit}")
+    name, root, chart = f"localhost/outrider:{tag}", state / tag, state / "chart.tar"
+    pack(root, name, unpack(archive, root)[1])
     git = ["git", "-c", f"safe.directory={ROOT}", "archive", f"--output={chart}"]
     run(*git, f"{commit}:hosted/csi", "chart", cwd=ROOT)
     run("tar", "-xf", chart, "-C", root)
-    return root
+    return name, root
 
 
 def build(archive: Path, state: Path) -> dict[str, Path]:

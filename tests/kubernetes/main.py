@@ -27,8 +27,7 @@ def parse() -> argparse.Namespace:
     add("--keep", action="store_true", help="stay until Ctrl-C")
     add("--minutes", type=int, required=True, help="the duration of `faults`")
     add("--image", type=Path, required=True, help="the driver's OCI archive")
-    add("--old-image", type=Path, help="that of the release from which `upgrade` starts")
-    add("--old-commit", help="the commit of that release")
+    add("--old", nargs=2, action="append", default=[], help="a release's commit and its archive")
     add("--directory", type=Path, required=True, help="for the tools, the state and the logs")
     add("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
@@ -43,8 +42,7 @@ def run_checks(options: argparse.Namespace) -> int:
     names = options.checks or ([] if options.keep else list(CHECKS))
     cluster, status = Cluster(options.directory / "state", options.directory), 0
     release = Release(cluster, images.build(options.image, cluster.state), options.minutes)
-    if options.old_image:
-        release.old = images.add_old(options.old_image, options.old_commit, cluster.state)
+    release.old = dict(images.add_old(Path(at), it, cluster.state) for it, at in options.old)
     try:
         cluster.start()
         for name in names:

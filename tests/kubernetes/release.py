@@ -1,7 +1,7 @@
 """The Helm release `outrider` and its volume, as the checks pass them on to each other."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import api
@@ -9,7 +9,6 @@ import pods
 from cluster import Cluster, Node
 from commands import ROOT, Word, expect, run, wait
 from disk import DEVICE
-from images import OLD
 
 CHART = ROOT / "hosted/csi/chart"
 OWN_PODS = "namespaces/outrider/pods"
@@ -29,6 +28,17 @@ def delete_mount_pods(*options: str) -> None:
 
 def own_pods(component: str) -> list[api.Object]:
     return api.items(f"{OWN_PODS}?labelSelector=app.kubernetes.io/component={component}")
+
+
+def metrics(pod: api.Object) -> str:
+    ports = {it["name"]: it["containerPort"] for it in pod["spec"]["containers"][0]["ports"]}
+    path = f"{OWN_PODS}/{pod['metadata']['name']}:{ports['metrics']}/proxy/metrics"
+    return wait(path, lambda: api.request("GET", path), 20)
+
+
+def wait_metric(component: str, text: str) -> None:
+    """Waits until a ready pod of the component has this text in its metrics."""
+    wait(text, lambda: any(text in metrics(it) for it in own_pods(component) if api.is_ready(it)))
 
 
 def trash(*words: str) -> str:
@@ -51,8 +61,8 @@ class Release:
     images: dict[str, Path]
     # The duration of the check `faults`.
     minutes: int
-    # The files of version 0.3, if a check needs them.
-    old: Path = Path()
+    # The files of earlier releases by their images, if a check needs them.
+    old: dict[str, Path] = field(default_factory=dict)
 
     @property
     def outrider(self) -> Path:
@@ -90,7 +100,7 @@ class Release:
 
     def wait_running(self, image: str) -> None:
         """Waits until every mount and server runs the image's program."""
-        program = (self.images | {OLD: self.old / "usr/bin/outrider"})[image].read_bytes()
+        program = (self.images.get(image) or self.old[image] / "usr/bin/outrider").read_bytes()
 
         def runs_it(node: Node, command: str) -> bool:
             found = node.processes("outrider", command)

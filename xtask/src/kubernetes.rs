@@ -7,8 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
 
-/// The commit of version 0.3, from which the check `upgrade` starts.
-const OLD: &str = "8372550c";
+/// The commits of versions 0.3 and 0.4, from which the check `upgrade` starts.
+const RELEASES: [&str; 2] = ["8372550c", "4a21a7e8"];
 
 const TOOLS: [Tool; 5] = [
     PYTHON,
@@ -21,8 +21,8 @@ const TOOLS: [Tool; 5] = [
 #[derive(clap::Args)]
 pub(crate) struct Options {
     /// The checks to run: values, page, claims, access, isolation, metrics, postgres, faults,
-    /// container, shutdown, uninstall, wiped, external, corrected, upgrade, lost, numbers. Default:
-    /// all, or none with `--keep`.
+    /// container, shutdown, uninstall, wiped, external, corrected, upgrade, replacement, lost,
+    /// numbers. Default: all, or none with `--keep`.
     checks: Vec<String>,
     /// Leave the cluster running until Ctrl-C, with the chart installed or as a failure left it.
     #[arg(long)]
@@ -33,9 +33,12 @@ pub(crate) struct Options {
     /// Take `outrider` and `outrider-csi` from this directory, instead of building them.
     #[arg(long, value_name = "DIR", conflicts_with = "dev")]
     programs: Option<PathBuf>,
-    /// The same for the programs of version 0.3, which the check `upgrade` needs.
+    /// A release from whose chart and programs the check `upgrade` starts. Can be repeated.
+    #[arg(long, value_name = "COMMIT", default_values = RELEASES)]
+    from: Vec<String>,
+    /// Take the programs of such a release from this directory. Can be repeated, in the same order.
     #[arg(long, value_name = "DIR")]
-    old_programs: Option<PathBuf>,
+    old_programs: Vec<PathBuf>,
     /// Duration of the check `faults`, which injects each fault at least once.
     #[arg(long, default_value_t = 10)]
     minutes: u32,
@@ -54,10 +57,12 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
     python.arg("-B").arg(root().join("tests/kubernetes/main.py"));
     let runs_all = options.checks.is_empty() && !options.keep;
     if runs_all || options.checks.iter().any(|check| check == "upgrade") {
-        let old = options.old_programs.clone();
-        let old = old.map_or_else(|| build_commit(OLD, true, &oci::PROGRAMS), Ok)?;
-        python.arg("--old-image").arg(oci::archive(&dir.join("old"), &old)?);
-        python.args(["--old-commit", OLD]);
+        for (index, commit) in options.from.iter().enumerate() {
+            let old = options.old_programs.get(index).cloned();
+            let old = old.map_or_else(|| build_commit(commit, true, &oci::PROGRAMS), Ok)?;
+            let archive = oci::archive(&dir.join(format!("old-{index}")), &old)?;
+            python.args(["--old", commit]).arg(archive);
+        }
     }
     python.arg("--image").arg(oci::archive(&dir, &programs)?).arg("--directory").arg(dir);
     python.arg(format!("--minutes={}", options.minutes)).args(options.keep.then_some("--keep"));

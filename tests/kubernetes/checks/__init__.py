@@ -3,7 +3,7 @@
 from typing import Callable
 
 from checks import claims, faults, isolation, lifecycle, metrics, numbers, outages, page, postgres
-from checks import upgrades, values
+from checks import replacement, upgrades, values
 from release import Release
 
 CHECKS: dict[str, Callable[[Release], None]] = {
@@ -22,6 +22,7 @@ CHECKS: dict[str, Callable[[Release], None]] = {
     "external": lifecycle.check_external,
     "corrected": upgrades.check_corrected,
     "upgrade": upgrades.check,
+    "replacement": replacement.check,
     "lost": outages.check_lost,
     "numbers": numbers.check,
 }

@@ -1,22 +1,33 @@
-"""The ports that the PodMonitor scrapes serve the metrics that the alerts use."""
+"""The controller runs its timers, and the scraped ports serve the metrics that the alerts use."""
 
 import re
 
 import api
+from checks.upgrades import change
 from commands import expect_equal, wait
-from pods import MOUNT
-from release import CHART, OWN_PODS, Release, kubectl
+from pods import MOUNT, create_claim, create_pod, pod_spec
+from release import CHART, OWN_PODS, Release, kubectl, metrics, wait_metric
 
 
 def check(release: Release) -> None:
     release.ensure()
-    # The metrics of a scrub appear after the first.
-    kubectl("exec", "ds/outrider-mount", "--", "outrider", "scrub", MOUNT)
+    wait_metric("controller", 'outrider_csi_task_failing{task="scrub"} 0')
+    create_claim("set", accessModes=["ReadOnlyMany"])
+    create_pod("reader", pod_spec("set", "n1")).ready()
+    wait_metric("node", 'outrider_mount_works{state="mounted"')
+
+    outrider = ["exec", "ds/outrider-mount", "--", "outrider"]
+    kubectl(*outrider, "enable", "snapshots", MOUNT)
+    change("snapshots.enabled=true,snapshots.options={--timeout=30}", "--wait")
+    wait("a snapshot", lambda: "auto-" in kubectl(*outrider, "snapshot", "list", MOUNT), interval=2)
+
+    # A leader has the metrics of a scrub after the first in its term.
+    kubectl(*outrider, "scrub", MOUNT)
     served: set[str] = set()
     for pod in api.items(OWN_PODS):
-        ports = {it["name"]: it["containerPort"] for it in pod["spec"]["containers"][0]["ports"]}
-        path = f"{OWN_PODS}/{pod['metadata']['name']}:{ports['metrics']}/proxy/metrics"
-        text = wait(path, lambda: api.request("GET", path), 20)
-        served.update(re.findall(r"^(?:# TYPE )?(outrider_\w+)", text, re.MULTILINE))
+        if "deletionTimestamp" not in pod["metadata"]:
+            served.update(re.findall(r"^(?:# TYPE )?(outrider_\w+)", metrics(pod), re.MULTILINE))
     used = set(re.findall(r"outrider_\w+", (CHART / "alerts.yaml").read_text()))
     expect_equal("metrics that no pod serves", used - served, set())
+    # Later checks count the mounts.
+    release.discard()

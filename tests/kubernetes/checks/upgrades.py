@@ -1,14 +1,15 @@
-"""Helm's verbs with `--wait`: after a failed install, and from and to version 0.3."""
+"""Helm's verbs with `--wait`: after a failed install, and from and to earlier releases."""
 
 import json
 import time
+from pathlib import Path
 
 import api
 from commands import expect, expect_equal, expect_refusal, run, wait
 from disk import DEVICE
-from images import NEXT, OLD
-from pods import create_claim, create_pod, pod_spec
-from release import CHART, Release, helm, own_pods
+from images import NEXT
+from pods import create_claim, create_pod, pod_spec, volume_of
+from release import CHART, Release, helm, own_pods, wait_metric
 from writers import Writers
 
 
@@ -33,16 +34,31 @@ def check_corrected(release: Release) -> None:
     change("server.options={--typo}")
     wait("a failing server", lambda: "has exited" in api.warnings("outrider-server-1"))
     helm("rollback", "outrider", "--wait")
+    typo = ["mount.options={typo}", "--wait", "--timeout=20s"]
+    expect_refusal("UPGRADE FAILED", change, *typo)
+    mount = own_pods("mount")[0]["metadata"]["name"]
+    wait("an event with the option", lambda: "unknown mount option typo" in api.warnings(mount))
+    change("mount.options={datacache=128}", "--wait")
     pod.sh("touch /data/file; sync /data/file")
     release.discard()
 
 
 def check(release: Release) -> None:
+    for image, files in release.old.items():
+        print(f"  from {image}")
+        check_from(release, image, files / "chart")
+
+
+def check_from(release: Release, image: str, chart: Path) -> None:
     release.discard()
-    release.install(f"format=true,image={OLD},server.replicas=1", release.old / "chart")
-    helm("upgrade", "outrider", release.old / "chart", "--reuse-values", "--set=server.replicas=2")
+    release.install(f"format=true,image={image},server.replicas=1", chart)
+    helm("upgrade", "outrider", chart, "--reuse-values", "--set=server.replicas=2")
     release.wait_ready()
     create_claim("set", accessModes=["ReadOnlyMany"])
+    create_claim("both")
+    modes = json.dumps({"spec": {"accessModes": ["ReadOnlyMany", "ReadWriteMany"]}})
+    run("kubectl", "patch", "pv", volume_of("both"), "--patch", modes)
+    earlier = create_pod("earlier", pod_spec("both", "n2")).ready()
     writers, mounts = Writers(release.cluster), mount_containers()
 
     def expect_undisturbed(step: str, start: float) -> None:
@@ -57,6 +73,12 @@ def check(release: Release) -> None:
     expect_undisturbed("upgrade", start)
     create_pod("reader", pod_spec("set", "n1")).sh("ls /data")
     create_claim("later")
+    create_pod("both", pod_spec("both", "n1")).sh("touch /data/file")
+    earlier.sh("ls /data/file")
+    expect("AlreadyExists" not in api.warnings("earlier"), "a repeated publish has failed")
+    earlier.delete()
+    wait_metric("controller", 'outrider_csi_task_failing{task="scrub"} 0')
+    wait_metric("controller", "outrider_csi_outdated_mounts 2")
 
     # The only server must make way for its successor, also when a rollback has taken its rights.
     start = time.monotonic()
@@ -65,7 +87,7 @@ def check(release: Release) -> None:
     start = time.monotonic()
     for revision in "1", "2":
         helm("rollback", "outrider", revision, "--wait")
-    release.wait_running(OLD)
+    release.wait_running(image)
     expect_undisturbed("rollback", start)
     create_pod("later", pod_spec("later", "n2")).sh("touch /data/file")
     writers.stop()

@@ -18,6 +18,7 @@ REFUSED = {
     "fenced.1=12": "want string",
     "storageClass.mountOptions={suid}": "must be one of",
     f"kubeletDir=/{'k' * 68}": "kubeletDir is too long",
+    "scrub.enable=false": "'enable' not allowed",
     "metrics.podMonitor=true": "need metrics.enabled",
 }
 # Values, and a part of the manifests.
@@ -29,6 +30,8 @@ ACCEPTED = {
     "node.recursiveFsGroup=true": "requiresRepublish: false",
     "storageClass.mountOptions={noatime}": '["noatime"]',
     "controller.trashMinFreePercent=0": 'value: "0"',
+    "scrub.options={--rate=9M}": r'"[\"--rate=9M\"]"',
+    "snapshots.enabled=true": "OUTRIDER_SNAPSHOTS",
     "reservations=true": "--reservations",
     "fenced.1=12ab": '{"1":"12ab"}',
     "mount.idmap=true,mount.seLinuxContext=u:r:t:s0": r"--options=idmap,context=\"u:r:t:s0\"",
@@ -51,6 +54,8 @@ def check(_: Release) -> None:
     for values, text in ACCEPTED.items():
         expect(text in manifests, f"{values} does not give {text}")
     run("kubectl", "create", "--dry-run=server", "-f", "-", stdin=manifests)
+    for name in "OUTRIDER_SCRUB", "OUTRIDER_SNAPSHOTS":
+        expect(name not in render("scrub.enabled=false"), f"the controller has {name}")
     manifests = render("metrics.enabled=true,metrics.podMonitor=true,metrics.prometheusRule=true")
     for text in "kind: PodMonitor", "alert: OutriderDown":
         expect(text in manifests, f"the manifests lack {text}")
