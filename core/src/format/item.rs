@@ -46,6 +46,9 @@ pub const SYMLINK_BYTES_MAX: u64 = 4095;
 /// Maximum length of an extended attribute's value, in bytes.
 pub const XATTR_BYTES_MAX: usize = 65536;
 
+/// The extended attribute of a disk image to which a guest has written through an export.
+pub const EXPORT_MARK: &[u8] = b"trusted.outrider.export";
+
 /// Maximum file size, in bytes.
 pub const FILE_BYTES_MAX: u64 = i64::MAX as u64;
 
@@ -89,12 +92,13 @@ record! {
         /// passes it on. Otherwise 0.
         checksum_unit: u8,
         /// Bit 0: a truncation to `size` is in progress, and extents past it remain to be removed.
-        /// Bit 1: the space reserved past EOF was explicitly preallocated. On volumes with bit 0 of
-        /// `incompat`, bit 2: immutable; bit 3: append-only. On volumes with bit 9, bit 4: the
-        /// file is sealed. On volumes with bit 7, bit 5: the inode is counted in the usage of its
-        /// accounts. On volumes with bit 16, bit 6: the file's checksums are on; bit 7: the file or
-        /// directory is excluded from checksums. On volumes with bit 14, bit 8: fallocate(2) has
-        /// reserved space for the file since it was last truncated to size 0.
+        /// Bit 1: the space reserved past EOF, or all of an exported image, was explicitly
+        /// preallocated. On volumes with bit 0 of `incompat`, bit 2: immutable; bit 3: append-only.
+        /// On volumes with bit 9, bit 4: the file is sealed. On volumes with bit 7, bit 5: the
+        /// inode is counted in the usage of its accounts. On volumes with bit 16, bit 6: the file's
+        /// checksums are on; bit 7: the file or directory is excluded from checksums. On volumes
+        /// with bit 14, bit 8: fallocate(2) has reserved space for the file since it was last
+        /// truncated to size 0.
         flags: U32,
         /// Size of a file or symlink target in bytes. For a directory, the total length of its
         /// entries' names.
@@ -316,7 +320,8 @@ pub struct Inode {
     pub permissions: u16,
     /// A truncation is in progress.
     pub truncating: bool,
-    /// The space reserved past EOF was explicitly preallocated.
+    /// The space reserved past EOF, or all of a file with an [`EXPORT_MARK`], was explicitly
+    /// preallocated.
     pub preallocated: bool,
     /// fallocate(2) has reserved space for it, so a copy does not share its blocks.
     pub allocated: bool,

@@ -431,6 +431,10 @@ with_snapshot_mutants! {
     PausedGuestUnlocks,
     /// A guest continues on an image that another has written to meanwhile.
     FormerOwnerResumes,
+    /// A guest migrates onto the file that has replaced its image.
+    GuestArrivesOnReplacement,
+    /// A guest that boots is refused for the locks of a dead host.
+    DeadOwnerRefusesGuest,
     /// A guest continues after a crash that may have lost its writes.
     GuestOutlastsLostWrites,
     /// A guest continues on another host, although the previous one has not synced its writes.

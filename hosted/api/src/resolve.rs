@@ -21,8 +21,8 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// As in Linux.
-const SYMLINKS_MAX: usize = 40;
+/// The most symlinks in a path, as in Linux.
+pub const SYMLINKS_MAX: usize = 40;
 /// The bits of a mode that let other users write. An ACL that does so sets the group's.
 const OTHERS_WRITE: u32 = 0o022;
 const STICKY: u32 = 0o1000;
@@ -171,21 +171,24 @@ pub fn is_in_volume(dir: &File) -> io::Result<bool> {
     }
 }
 
-/// Whether only root can have put a symlink at its path in the mount. A user may rename what root
-/// owns, so the directories above count too.
+/// Whether only root can have put a symlink of this owner at its path in a mount. `dirs` has the
+/// owner and the mode of each directory, from the symlink's up to the mount's top: a user may
+/// rename what root owns.
+pub fn is_roots_symlink(owner: u32, dirs: impl IntoIterator<Item = (u32, u32)>) -> bool {
+    let is_safe = |(above, (uid, mode)): (usize, (u32, u32))| {
+        uid == 0 && (mode & OTHERS_WRITE == 0 || above > 0 && mode & STICKY != 0)
+    };
+    owner == 0 && dirs.into_iter().enumerate().all(is_safe)
+}
+
+/// The same for an open symlink and its directory.
 fn is_only_roots(dir: &File, link: &File) -> io::Result<bool> {
-    let mut below = dir.metadata()?;
-    if (link.metadata()?.uid(), below.uid(), below.mode() & OTHERS_WRITE) != (0, 0, 0) {
-        return Ok(false);
-    }
-    let mut above = entry(dir, "..")?;
+    let (mut below, mut above, mut dirs) = (dir.metadata()?, entry(dir, "..")?, Vec::new());
     loop {
+        dirs.push((below.uid(), below.mode()));
         let found = above.metadata()?;
         if found.dev() != below.dev() || found.ino() == below.ino() {
-            return Ok(true);
-        }
-        if found.uid() != 0 || found.mode() & OTHERS_WRITE != 0 && found.mode() & STICKY == 0 {
-            return Ok(false);
+            return Ok(is_roots_symlink(link.metadata()?.uid(), dirs));
         }
         (below, above) = (found, entry(&above, "..")?);
     }

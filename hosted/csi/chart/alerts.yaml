@@ -69,7 +69,7 @@ groups:
       - alert: OutriderFileDataCorrupt
         expr: increase(outrider_mount_events_total{event="checksum_errors"}[1d]) > 0
       - alert: OutriderExportStalled
-        expr: outrider_mount_exports{state=~"lost|blocked|no_space"} > 0
+        expr: outrider_mount_exports{state=~"lost|blocked|no_space|outdated|stuck"} > 0
         for: 1m
         annotations:
           summary: "An export on this host cannot serve, or failed a request within 10 minutes."

@@ -111,10 +111,14 @@ impl MountHealth {
             let lines = counters.lines().filter(|line| line.starts_with(prefix));
             lines.filter_map(|line| line.split_once(' ')?.1.parse::<u64>().ok()).sum::<u64>()
         };
-        let (exports, failed_exports) = (
-            sum("exports."),
-            sum("exports.lost") + sum("exports.blocked") + sum("exports.no_space"),
-        );
+        let failing = [
+            "exports.lost",
+            "exports.blocked",
+            "exports.no_space",
+            "exports.outdated",
+            "exports.stuck",
+        ];
+        let (exports, failed_exports) = (sum("exports."), failing.into_iter().map(sum).sum());
         MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt }
     }
 }

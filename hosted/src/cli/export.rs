@@ -7,6 +7,7 @@
 //! * `add` never ends an export that has a guest. Repeated, it neither opens nor syncs the image.
 
 mod owner;
+mod path;
 
 use super::output::{self, heading, table};
 use super::reload::{Target, all_targets, is_of_version_0_3, target_at, target_of};
@@ -17,8 +18,11 @@ use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_api::resolve;
 use outrider_core::format::Ino;
+use outrider_core::format::item::EXPORT_MARK;
 use outrider_hosted::mount::disks::request::SECTOR;
-use outrider_hosted::mount::disks::{Call, Discard, NoSpace, SERIAL_BYTES_MAX, Settings, Spec};
+use outrider_hosted::mount::disks::{
+    self, Call, Discard, ImagePath, NoSpace, SERIAL_BYTES_MAX, Settings, Spec,
+};
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
@@ -48,9 +52,11 @@ pub(crate) struct Options {
 enum Action {
     /// Export a file on a new socket, to which only its owner has access.
     ///
-    /// The command can be repeated: with the same file and settings, it only applies --owner. It
-    /// replaces an export that is lost, has other settings, or whose image has been replaced,
-    /// unless a virtual machine is connected.
+    /// The export names the path: each virtual machine that connects gets the file that is there.
+    ///
+    /// The command can be repeated. For the same file, it applies the path, --owner and --no-space.
+    /// It replaces an export that is lost or has other settings, unless a virtual machine is
+    /// connected.
     Add(AddOptions),
     /// End an export, make its writes durable, and delete its socket.
     Remove {
@@ -85,9 +91,10 @@ struct AddOptions {
     /// Give the socket to this user instead of the caller. A group gets access too.
     #[arg(long, value_name = "USER[:GROUP]", value_parser = Owner::parse)]
     owner: Option<Owner>,
-    /// What a write does without space or quota.
-    #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
-    no_space: NoSpace,
+    /// What a write does without space or quota. By default it fails, unless the image is reserved
+    /// and needs space only because of a snapshot or a clone.
+    #[arg(long, value_enum, value_name = "ACTION")]
+    no_space: Option<NoSpace>,
     /// What the guest's discards do to the image's blocks.
     #[arg(long, value_enum, default_value_t, value_name = "ACTION")]
     discard: Discard,
@@ -110,7 +117,8 @@ const OLD_MOUNT: &str = "the mount runs version 0.3, which lacks --serial, --no-
 impl AddOptions {
     fn settings(&self) -> Settings {
         let AddOptions { ref serial, no_space, discard, sync_first_writes, .. } = *self;
-        Settings { serial: serial.clone(), no_space, discard, sync_first_writes }
+        Settings { serial: serial.clone(), discard, sync_first_writes, ..Settings::default() }
+            .with_no_space(no_space)
     }
 
     fn refused(&self, why: &str) -> Failure {
@@ -119,23 +127,32 @@ impl AddOptions {
 
     /// Whether the mount that has reported this export would ignore a setting.
     fn is_too_new_for(&self, export: &Value) -> bool {
-        is_of_version_0_3(export) && self.settings() != Settings::default()
+        is_of_version_0_3(export) && self.settings().are_too_new_for_0_3()
     }
 
-    /// Whether a reported export has these settings, as far as its version knows them.
+    /// Whether a reported export has these settings, as far as its version knows them and cannot
+    /// change them.
     fn matches(&self, export: &Value) -> bool {
         let serial = self.serial.clone().unwrap_or_else(|| export["ino"].to_string());
         let wanted = Settings { serial: Some(serial), ..self.settings() };
+        let fits = |found: Settings| {
+            found.with_no_space(self.no_space) == wanted
+                && (can_change(export) || found.no_space == wanted.no_space)
+        };
         export["read_only"] == self.read_only
             && export["shared"] == self.shared
-            && (is_of_version_0_3(export)
-                || serde_json::from_value(export.clone()).ok() == Some(wanted))
+            && (is_of_version_0_3(export) || serde_json::from_value(export.clone()).is_ok_and(fits))
     }
 
     fn apply_owner(&self) -> Result<(), Failure> {
         let applied = self.owner.map_or(Ok(()), |owner| owner.apply(&self.socket));
         applied.map_err(|error| system_error(&self.socket, "change the owner of", &error))
     }
+}
+
+/// Whether the mount that has reported this export knows [`Call::Change`].
+fn can_change(export: &Value) -> bool {
+    export.get("path").is_some()
 }
 
 fn parse_serial(text: &str) -> Result<String, String> {
@@ -205,7 +222,9 @@ pub(super) fn write_table(text: &mut String, exports: &[Value]) {
     }
     table(text, &rows);
     for export in exports {
-        for (field, what) in [("reason", "all requests fail"), ("last_error", "last error")] {
+        for (field, what) in
+            [("reason", "all requests fail"), ("problem", "problem"), ("last_error", "last error")]
+        {
             if let Some((socket, why)) = export["socket"].as_str().zip(export[field].as_str()) {
                 *text += &plain(format!("{socket}: {what}: {why}").as_bytes());
                 text.push('\n');
@@ -274,10 +293,21 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
         return Err(options.refused(why));
     }
     let link = Process::current().path(&format!("fd/{}", pinned.as_raw_fd()));
+    let path = path::choose(&options.file, (&pinned, ino), mounts, &requester).map_err(failed)?;
     let mut outdated = None;
     if let Some(export) = find(&target, &name)? {
-        outdated = difference(options, &export, ino, &link.read_link().map_err(failed)?)?;
+        let canonical = link.read_link().map_err(failed)?;
+        outdated = difference(options, &export, ino, (&canonical, path.as_ref()))?;
         if outdated.is_none() {
+            let is_same = export["path"] == json!(path.as_ref().map(ImagePath::text))
+                && export["problem"].is_null()
+                && serde_json::from_value(export.clone())
+                    .is_ok_and(|it: Settings| it.given_no_space() == options.no_space);
+            if can_change(&export) && !is_same {
+                let change =
+                    Call::Change { socket: name, new_path: path, no_space: options.no_space };
+                requester.call(&change).map_err(|why| options.refused(&why))?;
+            }
             return options.apply_owner();
         }
     }
@@ -301,13 +331,12 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
         warn(&format!("earlier writes to {file} that were not flushed may be lost: {error}"));
     }
     let spec = Spec {
-        ino,
-        file: pinned.into(),
+        target: disks::Target { ino, file: pinned.into(), path, is_successor: false }.into(),
         listener: listen(options, &name)?,
         socket: name,
         is_read_only: options.read_only,
         is_shared: options.shared,
-        settings: options.settings(),
+        settings: options.settings().into(),
     };
     start(options, &requester, spec).or_else(|why| delete_if_stale(&options.socket).and(Err(why)))
 }
@@ -321,13 +350,17 @@ fn difference(
     options: &AddOptions,
     export: &Value,
     ino: Ino,
-    path: &Path,
+    (canonical, path): (&Path, Option<&ImagePath>),
 ) -> Result<Option<&'static str>, Failure> {
     let file = export["file"].as_str().unwrap_or_default();
     if options.is_too_new_for(export) {
         Err(options.refused(OLD_MOUNT))
     } else if export["ino"] != ino.0 {
-        match file.strip_suffix(" (deleted)").unwrap_or(file) == path.to_string_lossy() {
+        let had_name =
+            file.strip_suffix(" (deleted)").unwrap_or(file) == canonical.to_string_lossy();
+        // An export whose path gives no image may get another.
+        let is_unusable = !export["problem"].is_null();
+        match had_name || is_unusable || path.is_some_and(|path| export["path"] == path.text()) {
             true => Ok(Some("has the image that was at this path before")),
             false => Err(options.refused(&format!(
                 "{} exists already, and exports {file}; remove that export, or use another socket",
@@ -353,7 +386,9 @@ fn open_image(options: &AddOptions, link: &Path, bytes: u64) -> Result<File, Fai
     let opened = File::options().read(true).write(!options.read_only).open(link).map_err(failed)?;
     let mut magic = [0; 4];
     opened.read_exact_at(&mut magic, 0).map_err(failed)?;
-    if magic == *b"QFI\xfb" && !options.force {
+    // A guest can write these bytes to its raw disk.
+    let has_had_guest = || rustix::fs::fgetxattr(&opened, EXPORT_MARK, &mut [0u8; 0]).is_ok();
+    if magic == *b"QFI\xfb" && !options.force && !has_had_guest() {
         return Err(options.refused("it is a qcow2 image; convert it with qemu-img convert -O raw"));
     }
     Ok(opened)

@@ -18,8 +18,8 @@ pub(super) fn failing(observations: &Observations<'_>) -> Vec<String> {
     let describe = |LocalMount { at, health }: &LocalMount| {
         matches!(health, MountHealth::Responsive { failed_exports: 1.., .. }).then(|| {
             format!(
-                "the mount at {} has an export that is lost, blocked or without space; see \
-                 `outrider export list` and the mount's log",
+                "the mount at {} has an export that is lost, blocked, stuck, outdated or without \
+                 space; see `outrider export list` and the mount's log",
                 at.display()
             )
         })
@@ -29,8 +29,12 @@ pub(super) fn failing(observations: &Observations<'_>) -> Vec<String> {
 
 /// What is wrong with a reported export at this time, with the remedy.
 fn problem(export: &Value, clock_ms: u64) -> Option<String> {
-    let what = match (export["state"].as_str()?, export["reason"].as_str()) {
-        (state @ ("lost" | "blocked"), Some(reason)) => format!("is {state}: {reason}"),
+    let state = export["state"].as_str()?;
+    let problem = export["problem"].as_str().filter(|_| state != "blocked");
+    let what = match (state, export["reason"].as_str().or(problem)) {
+        ("lost" | "blocked" | "outdated" | "stuck", Some(reason)) => {
+            format!("is {state}: {reason}")
+        }
         ("lost", None) => "is lost; stop its guest, and add the export again".to_owned(),
         ("blocked", None) => {
             "is blocked; `outrider locks --holders` shows the other user of its image".to_owned()
@@ -65,5 +69,9 @@ mod tests {
         }
         export["reason"] = "why".into();
         assert_eq!(problem(&export, 0).unwrap(), "the export /run/a is blocked: why");
+        for state in ["lost", "outdated", "stuck"] {
+            let export = json!({ "socket": "/run/a", "state": state, "problem": "why" });
+            assert_eq!(problem(&export, 0).unwrap(), format!("the export /run/a is {state}: why"));
+        }
     }
 }

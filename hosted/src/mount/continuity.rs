@@ -25,3 +25,8 @@ pub use crash_state::CrashState;
 pub use open_file::{FileState, OpenFile, Usage};
 pub use record::{Record, WaitingOp};
 pub use state::State;
+
+use outrider_core::client::op::Handle;
+
+/// The handle of a lock that belongs to no open file. An eviction ends it, and loses no file.
+pub(super) const NO_FILE: Handle = Handle(u64::MAX);

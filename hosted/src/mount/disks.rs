@@ -16,20 +16,24 @@
 //! * Only the export's thread uses guest memory. It trusts nothing there, and nothing from the
 //!   socket: an error ends that connection.
 //! * A guest's requests run only while its export has the image's [`ownership`].
-//! * A connection outlasts a reload and a crash of the process. Its guest's requests fail if an
-//!   acknowledged write may be lost.
+//! * A connection outlasts a reload, a crash of the process and an eviction. Its guest's requests
+//!   fail if an acknowledged write may be lost.
+//! * A new connection gets the file that is at the export's `path`, or is closed.
 
+mod calls;
 mod connection;
 mod image;
 mod in_flight;
 mod ledger;
 mod mappings;
 pub mod ownership;
+mod path;
 mod peer;
 mod reload;
 pub mod request;
 mod settings;
 mod share;
+mod spec;
 mod start;
 mod store;
 mod unsynced;
@@ -38,19 +42,18 @@ mod worker;
 use crate::mount::control::latency::Latency;
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
-use crate::sys::bundle::{self, Slot};
+use crate::sys::bundle::Slot;
 use crate::sys::log;
-use crate::sys::procfs::Process;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
 use outrider_core::format::wire::message::{ExportRecord, TrafficRecord};
 use ownership::Refusal;
-use serde::{Deserialize, Serialize};
+pub use path::ImagePath;
 use serde_json::{Value, json};
 pub use settings::{Discard, NoSpace, SERIAL_BYTES_MAX, Settings};
+pub use spec::{Call, Spec, Target};
 use std::collections::BTreeMap;
-use std::os::fd::{AsRawFd, OwnedFd};
-use std::os::unix::net::{UnixListener, UnixStream};
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -60,62 +63,6 @@ use zerocopy::FromZeros;
 
 /// Most exports of one mount.
 pub const EXPORTS_MAX: usize = 128;
-
-/// What is exported, and how. Its keys cross releases, in calls and in reloads.
-#[derive(Debug, Serialize, Deserialize)]
-pub struct Spec {
-    /// The file.
-    #[serde(with = "InoNumber")]
-    pub ino: Ino,
-    /// An `O_PATH` descriptor of it, which keeps the mount busy. Closing it sends no request.
-    #[serde(with = "bundle::descriptor")]
-    pub file: OwnedFd,
-    /// The socket's absolute path, which names the export.
-    pub socket: String,
-    /// The socket.
-    #[serde(with = "bundle::descriptor")]
-    pub listener: UnixListener,
-    /// The guest cannot write.
-    #[serde(rename = "read_only")]
-    pub is_read_only: bool,
-    /// Others may use the file at the same time.
-    #[serde(rename = "shared")]
-    pub is_shared: bool,
-    /// The further settings. Version 0.3 omits and ignores them.
-    #[serde(default)]
-    pub settings: Settings,
-}
-
-impl Spec {
-    fn serial(&self) -> String {
-        self.settings.serial.clone().unwrap_or_else(|| self.ino.0.to_string())
-    }
-}
-
-#[derive(Serialize, Deserialize)]
-#[serde(remote = "Ino")]
-struct InoNumber(u64);
-
-/// A command's call to a mount, which may be of another release.
-#[derive(Debug, Serialize, Deserialize)]
-#[serde(untagged, expecting = "the mount does not know this request; run outrider reload")]
-pub enum Call {
-    /// Reports all exports.
-    List {
-        /// Always true.
-        list: bool,
-    },
-    /// Removes an export.
-    Remove {
-        /// Its socket.
-        #[serde(rename = "remove")]
-        socket: String,
-        /// A virtual machine may be connected.
-        force: bool,
-    },
-    /// Adds an export.
-    Add(Spec),
-}
 
 /// What an export is doing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -129,10 +76,15 @@ enum State {
     Lost,
     /// A request waits for space or quota.
     NoSpace,
+    /// Its path does not lead to its file.
+    Outdated,
+    /// A call of its ownership keeps failing.
+    Stuck,
 }
 
 /// The names of the states, in their order.
-const STATES: [&str; 6] = ["listening", "connected", "running", "blocked", "lost", "no_space"];
+const STATES: [&str; 8] =
+    ["listening", "connected", "running", "blocked", "lost", "no_space", "outdated", "stuck"];
 
 /// What is counted.
 #[derive(Debug, Clone, Copy)]
@@ -177,6 +129,8 @@ struct Control {
     is_forced: bool,
     /// The client's state has changed.
     must_check: bool,
+    /// The path has changed.
+    has_new_path: bool,
     /// Those that await the result of the removal.
     removers: Vec<Sender<Result<(), String>>>,
 
@@ -185,6 +139,8 @@ struct Control {
     is_at_rest: bool,
     state: State,
     refusal: Option<Refusal>,
+    /// Why it is lost, outdated or stuck.
+    problem: Option<String>,
     /// Why a request has last failed, and when, in milliseconds since the Unix epoch.
     last_error: Option<(&'static str, u64)>,
     /// A crash of the process would lose an acknowledged write.
@@ -230,12 +186,13 @@ impl Export {
     }
 
     fn report(&self) -> Value {
-        let link = Process::current().path(&format!("fd/{}", self.spec.file.as_raw_fd()));
-        let control = locked(&self.control);
+        let (serial, settings) = (self.spec.serial(), locked(&self.spec.settings).clone());
+        let (control, target) = (locked(&self.control), locked(&self.spec.target));
         let mut report = json!({
             "socket": self.spec.socket,
-            "file": link.read_link().unwrap_or_default().to_string_lossy(),
-            "ino": self.spec.ino.0,
+            "path": target.path.as_ref().map(ImagePath::text),
+            "file": target.name(),
+            "ino": target.ino.0,
             "size": control.opened.map(|(_, size)| size),
             "read_only": self.spec.is_read_only,
             "shared": self.spec.is_shared,
@@ -243,10 +200,12 @@ impl Export {
             "reason": control.refusal.map(|refusal| refusal.to_string()),
             "last_error": control.last_error.map(|(why, _)| why),
             "last_error_ms": control.last_error.map(|(_, at_ms)| at_ms),
-            "serial": self.spec.serial(),
-            "no_space": self.spec.settings.no_space,
-            "discard": self.spec.settings.discard,
-            "sync_first_writes": self.spec.settings.sync_first_writes,
+            "problem": control.problem,
+            "serial": serial,
+            "never_waits": settings.never_waits,
+            "no_space": settings.no_space,
+            "discard": settings.discard,
+            "sync_first_writes": settings.sync_first_writes,
             "reserved": control.keeps_blocks,
             "unsynced": control.is_unsynced,
         });
@@ -266,6 +225,7 @@ fn explain(error: Option<OpError>) -> &'static str {
         Some(OpError::NotPermitted) => "the file is immutable or append-only",
         Some(OpError::Offline(_) | OpError::NoData) => "its data is offline",
         Some(OpError::Interrupted) => "the volume has no server",
+        Some(OpError::Stale) => "its snapshot has been deleted",
         Some(_) => "see outrider status",
     }
 }
@@ -294,11 +254,17 @@ struct Table {
     earlier: [u64; EVENTS.len()],
 }
 
+impl Table {
+    fn find(&self, socket: &str) -> Result<&Arc<Export>, &'static str> {
+        self.all.iter().find(|export| export.spec.socket == socket).ok_or("it is not exported")
+    }
+}
+
 const RELOADING: &str = "the mount is being reloaded; try again";
 
 impl DiskExports {
     /// Drops an export whose thread ends, and then reports that.
-    fn forget(requests: &image::Requests, export: Arc<Export>, result: &Result<(), String>) {
+    fn forget(requests: &calls::Requests, export: Arc<Export>, result: &Result<(), String>) {
         let mut table = locked(&requests.disks().0);
         table.all.retain(|other| !Arc::ptr_eq(other, &export));
         table.save();
@@ -318,8 +284,7 @@ impl DiskExports {
     /// Removes an export, and waits until its writes are durable. One with a peer needs `force`.
     fn remove(&self, socket: &str, force: bool) -> Result<(), String> {
         let (table, (sender, removed)) = (locked(&self.0), channel());
-        let export = table.all.iter().find(|export| export.spec.socket == socket);
-        export.ok_or("it is not exported")?.ask(|control| {
+        table.find(socket)?.ask(|control| {
             if table.is_paused {
                 return Err(RELOADING);
             }
@@ -332,6 +297,39 @@ impl DiskExports {
         })?;
         drop(table);
         removed.recv().map_err(|error| error.to_string())?
+    }
+
+    /// Changes what can change while a guest runs.
+    fn change(
+        &self,
+        socket: &str,
+        path: Option<ImagePath>,
+        no_space: Option<NoSpace>,
+    ) -> Result<(), String> {
+        let table = Some(locked(&self.0)).filter(|table| !table.is_paused).ok_or(RELOADING)?;
+        let export = table.find(socket)?;
+        let settings = locked(&export.spec.settings).with_no_space(no_space);
+        *locked(&export.spec.settings) = settings;
+        if path.is_some() {
+            locked(&export.spec.target).path = path;
+            export.ask(|control| control.has_new_path = true);
+        }
+        table.save();
+        Ok(())
+    }
+
+    /// Records that an export has changed to the file that is now at its path.
+    fn note_file(&self, export: &Export, ino: Ino) {
+        let mut target = locked(&export.spec.target);
+        (target.ino, target.is_successor) = (ino, true);
+        match target.path.as_ref().expect("the file was found by a path").top() {
+            Ok(top) => target.file = top.0,
+            Err(error) => export.warn(&format!("its former file keeps its space: {error}")),
+        }
+        let (socket, name) = (&export.spec.socket, target.name());
+        drop(target);
+        log::notice(&format!("export {socket}: changed to the file that is now at {name}"));
+        locked(&self.0).save();
     }
 
     /// Starts to remove all exports, and refuses new ones.
@@ -375,7 +373,9 @@ impl DiskExports {
     pub(in crate::mount) fn traffic(&self) -> Vec<ExportRecord> {
         let mut files = BTreeMap::new();
         for export in &locked(&self.0).all {
-            let traffic = files.entry(export.spec.ino.0).or_insert_with(TrafficRecord::new_zeroed);
+            let traffic = files
+                .entry(locked(&export.spec.target).ino.0)
+                .or_insert_with(TrafficRecord::new_zeroed);
             let count = |event: Event| export.counts[event as usize].load(Ordering::Relaxed);
             traffic.bytes_read += count(Event::BytesRead);
             traffic.bytes_written += count(Event::BytesWritten);

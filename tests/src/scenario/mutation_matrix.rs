@@ -63,6 +63,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         ImageUnlockedUnsynced
         | PausedGuestUnlocks
         | FormerOwnerResumes
+        | GuestArrivesOnReplacement
+        | DeadOwnerRefusesGuest
         | GuestOutlastsLostWrites
         | GuestArrivesAfterLostWrites => Script(scripted::owners::ONE_OWNER),
         ReadIntoWrite | DiskWriteOutlivesLock | DiskWriteOutlivesClaim | DiskWritesOvertake => {

@@ -3,8 +3,10 @@
 
 mod clones;
 mod crashes;
+mod evictions;
 mod guest;
 mod images;
+mod paths;
 mod qemu;
 mod service;
 mod states;
@@ -269,6 +271,16 @@ fn written_guest_pages_are_logged() {
 }
 
 #[test]
+fn only_a_started_queue_interrupts() {
+    let Some(site) = Site::new() else { return };
+    let guest = Guest::on(&site.export("one", &[]));
+    assert!(guest.interrupts_through_new_descriptor());
+    guest.stop();
+    assert!(!guest.interrupts_through_new_descriptor());
+    site.finish();
+}
+
+#[test]
 fn bad_input_ends_only_its_connection() {
     let Some(mut site) = Site::new() else { return };
     let socket = site.export("one", &[]);
@@ -331,6 +343,11 @@ fn second_guest_is_refused_unless_the_disk_is_shared() {
     until("the lock is free", || (!has_holder()).then_some(()));
     site.volume.succeeds(&["reload", "two"]);
     assert_eq!(second.run(WRITE, 0, &[2; 512]), IOERR);
+    // It has never read the image, and so tries again when its queues restart.
+    second.stop();
+    second.start_queues();
+    second.run(WRITE, 0, &[2; 512]).unwrap();
+    drop(second);
     let mut first = Guest::on(&socket);
     first.run(WRITE, 0, &[1; 512]).unwrap();
     site.volume.succeeds(&["export", "remove", "-f", "two.sock"]);
@@ -351,27 +368,6 @@ fn quota_and_freeze_apply_to_a_guest() {
     assert!(site.sh("cat two/image") == vec![0; SIZE as usize] && !guest.is_idle());
     site.volume.succeeds(&["thaw", "two"]);
     assert_eq!(guest.finish().iter().flatten().count(), 16);
-    site.finish();
-}
-
-#[test]
-fn eviction_fails_all_requests_until_the_export_is_added_again() {
-    let volume = Volume::of_voters("256M", 1, 11_000);
-    let Some(mut site) = volume.and_then(|it| Site::on(it, None, "nowatchdog")) else { return };
-    let socket = site.export("one", &[]);
-    let mut guest = Guest::on(&socket);
-    guest.run(WRITE, 0, &[1; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
-    site.one.process.signal(Signal::STOP);
-    site.server.expect_line("evicted");
-    guest.send(&[(WRITE, 0, vec![2; 4096])]);
-    site.one.process.signal(Signal::CONT);
-    assert_eq!(guest.finish(), [IOERR]);
-    site.one.process.expect_line("rejoined");
-    site.await_state("one", "lost");
-    site.volume.succeeds(&["reload", "one"]);
-    assert_eq!([READ, WRITE].map(|kind| guest.run(kind, 0, &[2; 4096])), [IOERR; 2]);
-    site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
-    assert_eq!(Guest::on(&site.export("one", &[])).run(READ, 0, &[0; 4096]), Ok(vec![1; 4096]));
     site.finish();
 }
 

@@ -7,10 +7,12 @@
 use super::offline::named;
 use super::read::value_buf;
 use super::{OpAttempt, ROOT, Stop};
-use crate::client::op::query::{Link, NameRecord, PathWriter, Query, StatRecord};
+use crate::client::op::query::{
+    ALLOCATED, Link, NameRecord, PREALLOCATED, PathWriter, Query, StatRecord,
+};
 use crate::client::op::{OpError, Reply};
 use crate::format::Ino;
-use crate::format::item::Dirent;
+use crate::format::item::{Dirent, Inode, Name};
 use crate::format::key::{ItemKey, Key};
 use crate::lock::Mode;
 use zerocopy::IntoBytes;
@@ -24,7 +26,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             | Query::Refuse(_)
             | Query::AwaitWaiters { .. } => Err(OpError::NotSupported.into()),
             Query::Path { ino, from } => self.path(*ino, *from),
-            Query::Names { .. } | Query::Children { .. } if !self.is_root() => {
+            Query::Names { .. } | Query::Children { .. } | Query::Entry(_) if !self.is_root() => {
                 Err(OpError::NotPermitted.into())
             }
             Query::Names { ino, from } => {
@@ -40,7 +42,18 @@ impl OpAttempt<'_, '_, '_, '_> {
             Query::Stat { ino } => self.stat(*ino),
             Query::Allocated(ino) => {
                 self.lock_inodes(&[(*ino, Mode::Read)])?;
-                Ok(Reply::Count(self.inode(*ino)?.allocated.into()))
+                let Inode { allocated, preallocated, .. } = self.inode(*ino)?;
+                Ok(Reply::Count(
+                    u32::from(allocated) * ALLOCATED + u32::from(preallocated) * PREALLOCATED,
+                ))
+            }
+            Query::Entry(dir) => {
+                let buffer = self.buffer.take().ok_or(OpError::Invalid)?;
+                let name = buffer.buf.get(..buffer.len).ok_or(OpError::Invalid)?;
+                let name = Name::parse(name).map_err(OpError::from)?;
+                self.lock_inodes(&[(*dir, Mode::Read)])?;
+                self.directory(*dir)?;
+                Ok(Reply::Offset(self.entry(*dir, name)?.ok_or(OpError::NotFound)?.ino.0))
             }
         }
     }

@@ -7,10 +7,11 @@ use super::{OpAttempt, Stop, Wait, ZeroStage};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{FallocateMode, Handle, OpError, Reply, Whence};
 use crate::format::Ino;
-use crate::format::item::{FILE_BYTES_MAX, Mapping};
+use crate::format::item::{EXPORT_MARK, FILE_BYTES_MAX, Mapping, XattrName};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 use crate::mutant;
+use core::ops::Range;
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn fallocate(
@@ -74,8 +75,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         // A range that reaches EOF covers the rest of the last block.
         let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
         let inner = (FileBlock(at.div_ceil(BLOCK)), (upto / BLOCK).checked_sub(1).map(FileBlock));
-        let grows = matches!(mode, FallocateMode::Allocate | FallocateMode::Zero);
-        if grows {
+        if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
             self.clear_tail(ino, inode.size, end)?;
         }
         match mode {
@@ -99,16 +99,37 @@ impl OpAttempt<'_, '_, '_, '_> {
                 result => result?,
             }
         }
+        self.finish_fallocate(ino, at..end, mode)
+    }
+
+    /// Updates the inode after the extents of these bytes.
+    fn finish_fallocate(
+        &mut self,
+        ino: Ino,
+        Range { start, end }: Range<u64>,
+        mode: FallocateMode,
+    ) -> Result<Reply, Stop> {
+        let zeroes = matches!(mode, FallocateMode::Zero | FallocateMode::ZeroKeepSize);
         let inode = self.file(ino)?;
         let mut new = inode;
-        if grows {
+        if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
             new.size = new.size.max(end);
         } else if mode != FallocateMode::PunchHole {
-            new.preallocated |= last.0 * BLOCK >= new.size;
+            new.preallocated |= (end - 1) / BLOCK * BLOCK >= new.size;
         }
         // Guests and qemu-img zero ranges within an image, and mean to reserve nothing.
         let reserves = mode != FallocateMode::PunchHole && (!zeroes || end > inode.size);
         new.allocated |= self.cx.has_clones && reserves;
+        if reserves && start == 0 && end >= inode.size && inode.next_xattr_id > 0 {
+            // The counts of blocks cannot tell this from an image that its guest has filled.
+            let mark = XattrName::parse(EXPORT_MARK).expect("the name is valid");
+            new.preallocated |= self.find_xattr(ino, mark)?.is_some();
+        }
+        if self.counts_unwritten(&inode) {
+            // The range may have speculative preallocation, which was not counted.
+            let in_range = u32::try_from(self.task.fallocate().unwritten.0).unwrap_or(u32::MAX);
+            new.unwritten_blocks = new.unwritten_blocks.max(in_range);
+        }
         new.data_version += 1;
         self.touch(&mut new);
         if !self.is_root() {
@@ -186,12 +207,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Reserves blocks for all holes in a range.
+    /// Reserves blocks for all holes in a range, and counts its unwritten blocks.
     fn fill_holes(&mut self, ino: Ino, first: FileBlock, last: FileBlock) -> Result<(), Stop> {
+        let version = self.file(ino)?.data_version;
+        if self.task.fallocate().unwritten.1 != version {
+            self.task.fallocate().unwritten = (0, version);
+        }
         let mut at = first.max(FileBlock(self.task.fallocate().filled));
         while at <= last {
             match self.extent(ino, at)? {
-                Some(extent) if extent.first() <= at => at = FileBlock(extent.last.0 + 1),
+                Some(extent) if extent.first() <= at => {
+                    if let Mapping::Reserved(_) = extent.mapping {
+                        self.task.fallocate().unwritten.0 += extent.last.min(last).0 + 1 - at.0;
+                    }
+                    at = FileBlock(extent.last.0 + 1);
+                }
                 Some(extent) => {
                     let end = FileBlock(last.0.min(extent.first().0 - 1));
                     self.fill_hole(ino, at, end, None)?;

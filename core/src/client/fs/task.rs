@@ -133,6 +133,9 @@ pub(super) struct FallocateTask {
     pub(super) shared: u64,
     /// The block below which those holes are filled.
     pub(super) filled: u64,
+    /// The unwritten blocks of the range below that block, and the file's data version for which
+    /// they are counted. A freeze pauses the task, and others may then write before it continues.
+    pub(super) unwritten: (u64, u64),
     /// Whether enough blocks are free, once the mount has answered.
     pub(super) has_space: Option<bool>,
     /// The error to fail with after its blocks have been freed.

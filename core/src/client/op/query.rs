@@ -133,12 +133,21 @@ impl Link {
     }
 }
 
+/// The bit for [`Inode::allocated`](crate::format::item::Inode::allocated).
+pub const ALLOCATED: u32 = 1;
+/// The bit for [`Inode::preallocated`](crate::format::item::Inode::preallocated).
+pub const PREALLOCATED: u32 = 2;
+
 /// A query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Query {
-    /// A [`Count`](super::Reply::Count) of 1 if fallocate(2) has reserved space for this file on a
-    /// volume with clones, or else of 0.
+    /// What fallocate(2) has recorded in this file: a [`Count`](super::Reply::Count) with the bits
+    /// [`ALLOCATED`] and [`PREALLOCATED`].
     Allocated(Ino),
+    /// The inode number of this directory's entry whose name is in the buffer, as an
+    /// [`Offset`](super::Reply::Offset). Unlike a lookup, it neither locks that inode nor keeps it
+    /// in use. Root only.
+    Entry(Ino),
     /// A [`Page`] of the inodes between two positions of a feed. Root only, because it bypasses
     /// directory permissions.
     Walk {

@@ -11,6 +11,7 @@
 mod message;
 mod protocol;
 mod queue;
+mod queues;
 
 use super::in_flight::Taken;
 use super::ledger::Ledger;
@@ -18,7 +19,9 @@ use super::mappings::{Mappings, SavedMappings};
 use super::request::{Command, Disk, DiskRequest, Status};
 use crate::sys::bundle::{self, Fd};
 use message::Message;
-use queue::{QueueSetup, StartedQueue};
+use queue::StartedQueue;
+pub(super) use queues::Layout;
+use queues::Queues;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use serde::{Deserialize, Serialize};
 use std::io::{self, Error};
@@ -49,9 +52,9 @@ pub(super) struct Setup {
     protocol: u64,
     /// The socket for requests to the peer.
     channel: Option<Fd>,
-    /// The disk's size when the peer last read it, or 0.
+    /// The disk's size when the peer last read it, or 0: QEMU does not when it connects again.
     known_size: u64,
-    queues: Vec<QueueSetup>,
+    queues: Queues,
 }
 
 /// A connection for another process. The sender only borrows its [`Setup`].
@@ -88,10 +91,11 @@ impl Connection {
     /// Continues a connection, with the requests that `ledger` has in flight as the next ones. A
     /// kick wakes the waiter of `epoll`, with the token 0.
     pub(super) fn restore(
-        SavedConnection { setup, mappings }: SavedConnection,
+        SavedConnection { mut setup, mappings }: SavedConnection,
         ledger: &Ledger,
         epoll: Arc<OwnedFd>,
     ) -> io::Result<Connection> {
+        setup.queues.load()?;
         let (mut mappings, mut started) = (Mappings::restore(mappings)?, Vec::new());
         mappings.is_logging = setup.features >> LOG_ALL & 1 == 1;
         for (index, queue) in setup.queues.iter().enumerate() {
@@ -111,7 +115,8 @@ impl Connection {
         Ok(connection)
     }
 
-    pub(super) fn save(&self) -> io::Result<SavedConnection<&Setup>> {
+    pub(super) fn save(&mut self, layout: Layout) -> io::Result<SavedConnection<&Setup>> {
+        self.setup.queues.store(layout)?;
         Ok(SavedConnection { setup: &self.setup, mappings: self.mappings.save()? })
     }
 

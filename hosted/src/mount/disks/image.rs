@@ -1,4 +1,4 @@
-//! The open file of an export, and the calls that its [`Ownership`] and its size need.
+//! The open file of an export, and the calls that its [`Ownership`], its size and its path need.
 //!
 //! # Invariants
 //!
@@ -6,36 +6,29 @@
 //!   volume is frozen, or has no server.
 //! * The disk's size only grows while a guest is connected.
 
+mod opening;
+
+use super::calls::{READER, Requests, WRITER, can_pass, request};
 use super::ledger::Ledger;
-use super::ownership::{Call, Claim, OpenImage, Ownership, nanoseconds};
+use super::ownership::{Call, Ownership, nanoseconds};
+use super::path::Lookups;
 use super::request::Disk;
 use super::unsynced::{Covered, Unsynced};
-use super::{Discard, Export};
-use crate::fuse::{Buffer, errno, wall_clock};
-use crate::mount::inbox::Notice;
-use crate::mount::{Client, Dispatcher, MountNode};
+use super::{Discard, Export, NoSpace, State};
+use crate::fuse::errno;
 use crate::platform::clock::BootClock;
-use crate::platform::node;
-use crate::platform::wait::wait;
 use crate::sync::locked;
-use outrider_core::client::mount::MountState;
-use outrider_core::client::op::{
-    Caller, Handle, Op, OpBuffer, OpError, OpenAccess, OpenHow, Reply, Request, RequestId,
-};
+use outrider_core::client::op::{Caller, Handle, Op, OpError, Reply, RequestId};
+use outrider_core::format::Ino;
 use outrider_hal::{Clock, Instant};
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 /// How often the owner of an image looks at its size.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
-/// Room for the value of an attribute.
-const VALUE_BYTES: usize = 256;
-/// The caller of an export's own requests. Permissions were checked when it was added.
-pub(super) const EXPORTER: Caller = Caller::checked(0, 0, 0);
-
-pub(super) type Requests = Dispatcher<node::Handle<MountNode>>;
+/// How long a call may keep failing before the export counts as stuck.
+const STUCK_AFTER: Duration = Duration::from_secs(10);
 
 /// An exported file.
 pub(super) struct Image {
@@ -43,6 +36,10 @@ pub(super) struct Image {
     pub(super) export: Arc<Export>,
     pub(super) ledger: Ledger,
     pub(super) unsynced: Unsynced,
+    pub(super) lookups: Lookups,
+    ino: Ino,
+    /// The error that cannot pass, for which the file is lost or is about to be.
+    loss: Option<OpError>,
     /// `None` once the file is lost.
     open: Option<(Handle, Ownership)>,
     size: u64,
@@ -55,15 +52,21 @@ pub(super) struct Image {
     calling: Option<(RequestId, Option<Covered>)>,
     /// The number of the mount's evictions when the ownership began.
     evictions: u64,
+    /// The mount's count of failed flushes when this process opened the file, or 0.
+    flushes_failed: u64,
 }
 
 impl Image {
     pub(super) fn new(requests: Arc<Requests>, export: Arc<Export>) -> io::Result<Image> {
+        let ino = locked(&export.spec.target).ino;
         Ok(Image {
             requests,
             ledger: Ledger::map(&export.store.ledger)?,
             export,
             unsynced: Unsynced::default(),
+            lookups: Lookups::default(),
+            ino,
+            loss: None,
             open: None,
             size: 0,
             has_holes: true,
@@ -72,7 +75,12 @@ impl Image {
             measuring: None,
             calling: None,
             evictions: 0,
+            flushes_failed: 0,
         })
+    }
+
+    pub(super) fn ino(&self) -> Ino {
+        self.ino
     }
 
     /// The open file, unless it is lost.
@@ -98,101 +106,84 @@ impl Image {
 
     /// Whether a discard leaves its blocks reserved.
     pub(super) fn keeps_blocks(&self) -> bool {
-        match self.export.spec.settings.discard {
-            Discard::Auto => self.owner().is_some_and(Ownership::is_reserved),
+        match locked(&self.export.spec.settings).discard {
+            Discard::Auto => self.owner().is_some_and(|owner| owner.reserved_bytes() > 0),
             Discard::Free => false,
             Discard::Keep => true,
         }
     }
 
-    /// Whether a block was unallocated at the last measurement.
-    pub(super) fn has_holes(&self) -> bool {
-        self.has_holes
+    /// Whether zeroing a range could need new blocks: for holes, or in place of shared ones.
+    pub(super) fn may_lack_blocks(&self) -> bool {
+        self.has_holes || self.owner().is_some_and(|owner| owner.image().has_clones)
+    }
+
+    /// Whether a request at this offset waits after it has failed for lack of space or quota.
+    pub(super) fn waits_after(&self, error: OpError, at: u64) -> bool {
+        let may_be_shared = |it: &Ownership| it.image().has_clones && at < it.reserved_bytes();
+        match locked(&self.export.spec.settings).given_no_space() {
+            Some(action) => action == NoSpace::Wait,
+            None => error == OpError::NoSpace && self.owner().is_some_and(may_be_shared),
+        }
+    }
+
+    /// The state of an export that is lost, stuck or outdated, with the cause and the remedy.
+    pub(super) fn problem(&self, now: Instant, has_peer: bool) -> Option<(State, String)> {
+        let Some(owner) = self.owner() else {
+            let why = match self.loss? {
+                OpError::Stale => "its file or its snapshot has been deleted".to_owned(),
+                error => format!("its file cannot be used: {}", errno(error)),
+            };
+            return Some((State::Lost, format!("{why}; stop its guest, and remove the export")));
+        };
+        if let Some((error, _)) = owner.failure().filter(|it| now.since(it.1) >= STUCK_AFTER) {
+            let why = errno(error);
+            let what =
+                format!("it cannot lock, examine or sync its file: {why}; see the mount's log");
+            return Some((State::Stuck, what));
+        }
+        let what = match self.lookups.found()? {
+            Ok(ino) if ino == self.ino || !has_peer => return None,
+            Ok(_) => "its guest has the file that was at its path before, and must not migrate; \
+                      start QEMU again to use the new one"
+                .to_owned(),
+            Err(why) => {
+                format!("{why}; correct that, or add the export again with the image's path")
+            }
+        };
+        Some((State::Outdated, what))
     }
 
     pub(super) fn disk(&self) -> Disk {
         Disk { size: self.size, is_read_only: self.export.spec.is_read_only }
     }
 
+    /// The caller of the export's own requests.
+    pub(super) fn caller(&self) -> Caller {
+        if self.export.spec.is_read_only { READER } else { WRITER }
+    }
+
     /// Starts an operation.
     pub(super) fn submit(&self, op: Op) -> RequestId {
-        self.submit_as(EXPORTER, op, &[])
+        self.submit_as(self.caller(), op, &[])
     }
 
     fn submit_as(&self, caller: Caller, op: Op, payload: &[u8]) -> RequestId {
-        let buffer = match op {
-            Op::Getxattr { .. } => Some(Buffer::new(VALUE_BYTES)),
-            Op::Setxattr { .. } => Some(Buffer::copy(payload)),
-            _ => None,
-        };
-        let (buffer, now) = (buffer.map(|buf| OpBuffer { buf, len: payload.len() }), wall_clock());
-        if matches!(op, Op::Write { .. } | Op::Fallocate { .. }) {
-            self.ledger.note_mtime(nanoseconds(now));
+        let request = request(caller, op, payload);
+        if matches!(request.op, Op::Write { .. } | Op::Fallocate { .. }) {
+            self.ledger.note_mtime(nanoseconds(request.now));
         }
-        self.requests.submit_internal(&self.export.inbox, Request { caller, now, op, buffer })
+        self.requests.submit_internal(&self.export.inbox, request)
     }
 
-    /// Waits for a result. No request of a guest may be in flight, and other results are dropped.
-    fn call(&mut self, caller: Caller, op: Op) -> Result<Reply, OpError> {
-        (self.measuring, self.calling) = (None, None);
-        let is_opening = matches!(op, Op::Getattr { .. } | Op::Open { .. });
-        let (id, inbox) = (self.submit_as(caller, op, &[]), &self.export.inbox);
-        loop {
-            if let Some((_, Notice::Done(result, _))) =
-                inbox.take().into_iter().find(|(other, _)| *other == id)
-            {
-                // The sleep may have taken a wake-up that was meant for the thread's main loop.
-                inbox.waker.wake();
-                return result;
-            }
-            if is_opening && locked(&self.export.control).is_removed {
-                self.requests.cancel(id);
-            }
-            if inbox.may_sleep() {
-                // Check again, whatever ended the wait.
-                let _ = wait(&inbox.waker, &[], BootClock.now(), None);
-            }
-        }
-    }
-
-    /// Continues with a file that is open, or lost.
-    pub(super) fn inherit(&mut self, open: Option<(Handle, Claim)>, size: u64) {
-        let Export { spec, is_serverless, .. } = &*self.export;
-        let has_clones = self.requests.client().with(|node, _| node.config().volume.has_clones());
-        self.open = open.map(|(handle, claim)| {
-            let image = OpenImage {
-                ino: spec.ino,
-                handle,
-                pid: std::process::id(),
-                is_writable: !spec.is_read_only,
-                is_shared: spec.is_shared,
-                is_serverless: *is_serverless,
-                has_clones,
-            };
-            (handle, Ownership::new(image, claim, RandomState::new().hash_one(0)))
-        });
-        (self.size, self.calling, self.evictions) = (size, None, self.count_evictions());
-        locked(&self.export.control).opened = self.handle().map(|handle| (handle, size));
-    }
-
-    fn count_evictions(&self) -> u64 {
-        self.requests.client().with(|node, _| node.rejoin().counters().evictions)
-    }
-
-    /// Opens the file, for a guest with this claim.
-    pub(super) fn open(&mut self, caller: Caller, claim: Claim) -> Result<(), String> {
-        let (ino, is_read_only) = (self.export.spec.ino, self.export.spec.is_read_only);
-        let failed = |answer: Result<Reply, OpError>| {
-            format!("the mount cannot open it: {}", errno(answer.err().unwrap_or(OpError::Io)))
-        };
-        let answer = self.call(EXPORTER, Op::Getattr { ino });
-        let Ok(Reply::Attr(attr)) = answer else { return Err(failed(answer)) };
-        // A handle for both could be mapped, for which the mount makes provisions.
-        let how = OpenHow::new(if is_read_only { OpenAccess::Read } else { OpenAccess::Write });
-        let answer = self.call(caller, Op::Open { ino, how });
-        let Ok(Reply::Opened(handle)) = answer else { return Err(failed(answer)) };
-        self.inherit(Some((handle, claim)), attr.size.max(self.size));
-        Ok(())
+    /// Continues to resolve the path, if that is due.
+    pub(super) fn look_up(&mut self, now: Instant) {
+        let Image { requests, export, lookups, .. } = self;
+        lookups.step(
+            now,
+            || locked(&export.spec.target).walk(),
+            |op, payload| requests.submit_internal(&export.inbox, request(READER, op, payload)),
+        );
     }
 
     /// Takes the file's present size as that of a new guest's disk.
@@ -201,8 +192,13 @@ impl Image {
     }
 
     /// Whether that size is not known yet.
-    pub(super) fn awaits_size(&self) -> bool {
+    fn awaits_size(&self) -> bool {
         self.awaits_size && self.open.is_some()
+    }
+
+    /// Whether a new peer's messages can be answered.
+    pub(super) fn is_ready(&self) -> bool {
+        !self.awaits_size() && !self.owner().is_some_and(Ownership::is_probing)
     }
 
     /// When the next measurement begins. Only the owner repeats it: on another host, it would take
@@ -217,7 +213,8 @@ impl Image {
         let is_due = self.measure_at().is_some_and(|at| at <= now);
         if is_due {
             self.measure_at = now.plus(MEASURE_INTERVAL);
-            self.measuring = Some(self.submit(Op::Getattr { ino: self.export.spec.ino }));
+            self.describe_again();
+            self.measuring = Some(self.submit(Op::Getattr { ino: self.ino }));
         }
         is_due
     }
@@ -236,7 +233,7 @@ impl Image {
         let covered =
             matches!(call, Call::Op(Op::Fsync { .. }, _)).then(|| self.unsynced.covered());
         let id = match call {
-            Call::Op(op, payload) => self.submit_as(EXPORTER, op, &payload),
+            Call::Op(op, payload) => self.submit_as(self.caller(), op, &payload),
             Call::Lock(command, lock) => {
                 self.requests.lock_internal(&self.export.inbox, command, &lock)
             }
@@ -247,11 +244,17 @@ impl Image {
     /// When a call or a measurement is due without another event.
     pub(super) fn poll_timeout(&self, now: Instant) -> Option<Instant> {
         let sync_at = self.unsynced.sync_at().filter(|at| *at > now);
-        [self.owner()?.poll_timeout(), self.measure_at(), sync_at].into_iter().flatten().min()
+        let call_at = self.owner().and_then(Ownership::poll_timeout);
+        [call_at, self.measure_at(), sync_at, self.lookups.poll_timeout()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     fn calls(&self) -> impl Iterator<Item = RequestId> {
-        self.measuring.into_iter().chain(self.calling.map(|(id, _)| id))
+        [self.measuring, self.calling.map(|(id, _)| id), self.lookups.calling()]
+            .into_iter()
+            .flatten()
     }
 
     pub(super) fn is_calling(&self) -> bool {
@@ -270,78 +273,48 @@ impl Image {
         result: Result<Reply, OpError>,
         bytes: &[u8],
     ) {
+        let now = BootClock.now();
+        if self.lookups.calling() == Some(id) {
+            return match result {
+                Err(OpError::Interrupted) if !self.requests.is_failing() => {
+                    self.lookups.forget_call();
+                }
+                result => self.lookups.handle_answer(now, result, bytes),
+            };
+        }
+        let calling = self.calling.take_if(|(other, _)| *other == id);
+        let is_measurement = self.measuring.take_if(|other| *other == id).is_some();
+        // After an eviction, the next ownership repeats the call.
+        if (calling.is_none() && !is_measurement) || (result.is_err() && self.notices_eviction()) {
+            return;
+        }
         let Some((_, owner)) = &mut self.open else { return };
+        // After an error the disk keeps its size, and the guest's requests meet the error too.
+        let is_first = is_measurement && std::mem::take(&mut self.awaits_size);
         if let Ok(Reply::Attr(attr)) = result {
             // A claim that lacks the locks has its own copy of this.
             self.ledger.note_mtime(nanoseconds(attr.mtime));
             self.has_holes = attr.sectors < attr.size / 512;
+            self.size = if is_first { attr.size } else { attr.size.max(self.size) };
+            if is_measurement {
+                owner.handle_measurement(&attr);
+            }
         }
-        if let Some((_, covered)) = self.calling.take_if(|(other, _)| *other == id) {
+        let mut error = result.err();
+        if let Some((_, covered)) = calling {
             covered
                 .filter(|_| result.is_ok())
                 .into_iter()
                 .for_each(|it| self.unsynced.note_sync(it));
-            owner.handle_answer(BootClock.now(), result, bytes);
+            owner.handle_answer(now, result, bytes);
+            error = owner.failure().map(|(error, _)| error);
             if let Some(error) = owner.poll_warning() {
                 self.export.warn(&format!("cannot record the file's writer: {}", errno(error)));
             }
-        } else if self.measuring.take_if(|other| *other == id).is_some() {
-            // After an error the disk keeps its size, and the guest's requests meet the error too.
-            let is_first = std::mem::take(&mut self.awaits_size);
-            if let Ok(Reply::Attr(attr)) = result {
-                self.size = if is_first { attr.size } else { attr.size.max(self.size) };
-            }
         }
-    }
-
-    /// Handles an eviction. It ends the locks, and loses a writable file. If `may_reopen`, that is
-    /// opened again for a guest that has lost nothing.
-    pub(super) fn check_client(&mut self, may_reopen: bool) {
-        let Some((handle, owner)) = &self.open else { return };
-        let is_lost = self.requests.client().with(|node, _| {
-            let has_failed =
-                matches!(Client::state(node), MountState::Evicted | MountState::Refused);
-            has_failed || node.rejoin().handles().is_lost(*handle)
-        });
-        let claim = owner.claim().clone().without_locks(self.ledger.mtime_max(), false);
-        if is_lost {
-            let reopens = may_reopen && (owner.is_idle() || self.export.spec.is_read_only);
-            self.release();
-            if !reopens || self.open(EXPORTER, claim).is_err() {
-                self.export.warn(
-                    "all requests fail after the eviction, and unflushed writes are lost; stop the \
-                     guest, and then add the export again",
-                );
-            }
-        } else if self.evictions != self.count_evictions() {
-            self.inherit(Some((*handle, claim)), self.size);
+        if error.is_some_and(|error| !can_pass(error)) {
+            self.loss = error;
+            self.export.ask(|control| control.must_check = true);
         }
-    }
-
-    /// Makes the writes durable, and closes the file.
-    pub(super) fn close(&mut self) -> Result<(), String> {
-        let (ino, writes) = (self.export.spec.ino, !self.export.spec.is_read_only);
-        let handle = self.handle().filter(|_| writes);
-        let synced =
-            handle.map(|handle| self.call(EXPORTER, Op::Fsync { ino, handle, data_only: false }));
-        if self.owner().is_some_and(Ownership::has_dirty_mark) {
-            self.export.warn("its guest must boot again: the end of its writes is not recorded");
-        }
-        let has_failed = self.with_owner(Ownership::take_sync_error) == Some(true);
-        self.release();
-        match has_failed || synced.is_some_and(|synced| synced.is_err()) {
-            true => {
-                Err("it is removed, but writes that the guest has not flushed may be lost".into())
-            }
-            false => Ok(()),
-        }
-    }
-
-    /// Closes the file, which ends its locks.
-    fn release(&mut self) {
-        let ino = self.export.spec.ino;
-        // This fails only in a client that has ended.
-        let _ = self.handle().map(|handle| self.call(EXPORTER, Op::Release { ino, handle }));
-        self.inherit(None, self.size);
     }
 }

@@ -22,10 +22,11 @@ use super::ownership::Ownership;
 use super::request::{Buffers, Command, DiskRequest, SECTOR, Status};
 use super::share::Share;
 use super::unsynced::Covered;
-use super::{Event, NoSpace, SERIAL_BYTES_MAX};
+use super::{Event, SERIAL_BYTES_MAX};
 use crate::fuse::Buffer;
 use crate::mount::inbox::Notice;
 use crate::platform::io_ring::{IoRing, RingTransfer};
+use crate::sync::locked;
 use outrider_core::client::op::{
     Direction, FallocateMode, IO_BYTES_MAX, IoRange, Op, OpError, Place, Reply, RequestId,
     Transfer, WriteAt,
@@ -136,7 +137,7 @@ impl RingTransfer for Part {
 pub(super) struct InFlight {
     running: BTreeMap<RequestId, Box<Running>>,
     /// The requests without an operation: they wait for space or for the image's mark, or have been
-    /// withdrawn.
+    /// withdrawn or met an eviction.
     waiting: Vec<Taken>,
     retry_at: Option<Instant>,
     /// The number of requests that have lacked space, and have not ended.
@@ -238,7 +239,7 @@ impl InFlight {
             image.with_owner(Ownership::want_write);
             return self.waiting.push(taken);
         }
-        let (spec, ino) = (&image.export.spec, image.export.spec.ino);
+        let (spec, ino) = (&image.export.spec, image.ino());
         let len = (data.bytes() - done).min(IO_BYTES_MAX as usize) as u32;
         let op = match if taken.is_syncing { Command::Flush } else { *command } {
             Command::Read(at) => Op::Read { ino, handle, at: at + done as u64, len },
@@ -247,8 +248,10 @@ impl InFlight {
                 Op::Write { ino, handle, at, len, clear_setid: true, sync: None }
             }
             Command::Flush => Op::Fsync { ino, handle, data_only: true },
-            // Zeroing would also allocate the holes.
-            Command::Zero { is_discard: true, .. } if image.keeps_blocks() && image.has_holes() => {
+            // A discard is only a hint, and must not take space.
+            Command::Zero { is_discard: true, .. }
+                if image.keeps_blocks() && image.may_lack_blocks() =>
+            {
                 return self.end(image, taken, Status::Ok);
             }
             Command::Zero { at, len, frees, .. } => {
@@ -329,7 +332,7 @@ impl InFlight {
             }
         }
         if std::mem::take(&mut self.has_written) {
-            image.requests.note_internal_writes(image.export.spec.ino);
+            image.requests.note_internal_writes(image.ino());
         }
         self.ring.as_mut().is_none_or(IoRing::submit)
     }
@@ -387,7 +390,11 @@ impl InFlight {
         if changes_map {
             image.unsynced.note_change(now);
         }
-        let waits_for_space = image.export.spec.settings.no_space == NoSpace::Wait;
+        let (at, is_discard) = match taken.request.command {
+            Command::Write(at) => (at, false),
+            Command::Zero { at, is_discard, .. } => (at, is_discard && !taken.is_syncing),
+            _ => (0, false),
+        };
         match result {
             Ok(Reply::Count(count @ 1..)) => {
                 let end = taken.done + count as usize;
@@ -410,11 +417,15 @@ impl InFlight {
             }
             Ok(Reply::Empty) => self.acknowledge(image, taken),
             // A sync reports a lost write only once.
-            Err(error) if is_withdrawn && !(taken.is_syncing && error == OpError::Io) => {
+            Err(error)
+                if image.notices_eviction()
+                    || is_withdrawn && !(taken.is_syncing && error == OpError::Io) =>
+            {
                 self.retry_at.get_or_insert(now);
                 self.waiting.push(taken);
             }
-            Err(error @ (OpError::NoSpace | OpError::Quota)) if waits_for_space => {
+            Err(OpError::NoSpace | OpError::Quota) if is_discard => self.acknowledge(image, taken),
+            Err(error @ (OpError::NoSpace | OpError::Quota)) if image.waits_after(error, at) => {
                 if self.without_space == 0 {
                     image.export.log_wait(error);
                 }
@@ -429,7 +440,7 @@ impl InFlight {
     /// Ends a request that has been executed, after a sync if it needs one.
     fn acknowledge(&mut self, image: &mut Image, taken: Taken) {
         if taken.request.command.writes() {
-            let syncs_map = image.export.spec.settings.sync_first_writes;
+            let syncs_map = locked(&image.export.spec.settings).sync_first_writes;
             if taken.is_write_through || (syncs_map && image.unsynced.has_changes()) {
                 return self.begin(image, Taken { is_syncing: true, ..taken });
             }

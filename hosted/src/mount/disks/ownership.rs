@@ -18,102 +18,34 @@
 //! * All acknowledged writes are durable before the mark is clean, and before an unlock.
 //! * A guest that has been without the locks continues only if the generation is one of
 //!   `claim.generations`. The modification time also shows writers that leave no mark.
-//! * A guest that comes from another connection continues only if the mark is clean.
+//! * A guest that comes from another connection continues only if the mark is clean, and if it
+//!   cannot have had another file. A guest has the lock of its path from before its first request
+//!   until it disconnects, and a migration's destination connects before that.
+//! * A guest that boots is refused for another's locks only if they outlast a recovery window.
 
 mod claim;
 mod mark;
+mod steps;
 
 use claim::Guest;
 pub use claim::{Claim, Peer, Refusal};
-use mark::Mark;
 pub use mark::nanoseconds;
-use outrider_core::client::op::query::Query;
-use outrider_core::client::op::{Attr, Handle, Op, OpError, Reply, XattrMode};
-use outrider_core::file_locks::client::LockCommand;
-use outrider_core::file_locks::{Family, File, FileLock, Kind, Owner, Span};
-use outrider_core::format::{ClientId, Ino};
+use mark::{Mark, is_full};
+use outrider_core::client::op::query::{ALLOCATED, PREALLOCATED};
+use outrider_core::client::op::{Attr, OpError, Reply};
+use outrider_core::file_locks::Kind;
 use outrider_core::mutant;
 use outrider_hal::Instant;
 use std::collections::VecDeque;
 use std::time::Duration;
+pub use steps::{Call, OpenImage};
+use steps::{DENIES_WRITES, HANDS_OVER, IS_EXPORTED, Stage, Step, TEST_PATH, UNLOCK, WRITES};
 
-/// How long a guest waits for the locks.
+/// How long a holder that responds may take to hand the locks over.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause before a call is repeated, and the same after [`LOCK_TIMEOUT`].
 const RETRY: Duration = Duration::from_millis(20);
 const SLOW_RETRY: Duration = Duration::from_millis(500);
-
-/// QEMU locks this byte of an image while it writes.
-const WRITES: u64 = 101;
-/// QEMU locks this byte while it lets no other process write.
-const DENIES_WRITES: u64 = 201;
-/// The source of a migration locks this byte, so that a booting guest lets the destination go
-/// first.
-const HANDS_OVER: u64 = 300;
-/// Every export locks this byte, so that the image's data is not released.
-const IS_EXPORTED: u64 = 301;
-
-/// An open image.
-#[derive(Debug, Clone, Copy)]
-pub struct OpenImage {
-    /// The file.
-    pub ino: Ino,
-    /// Its handle, which also owns the locks.
-    pub handle: Handle,
-    /// The process that is shown as their holder.
-    pub pid: u32,
-    /// The guest may write.
-    pub is_writable: bool,
-    /// Others may write at the same time.
-    pub is_shared: bool,
-    /// It is on a serverless mount, which has no writers, and no server for locks.
-    pub is_serverless: bool,
-    /// Its volume has the feature `clones`.
-    pub has_clones: bool,
-}
-
-/// A call of the client.
-#[derive(Debug, Clone)]
-#[expect(clippy::large_enum_variant, reason = "it is passed on at once, and never kept")]
-pub enum Call {
-    /// An operation, with its payload.
-    Op(Op, Vec<u8>),
-    /// A request about a file lock.
-    Lock(LockCommand, FileLock),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Stage {
-    Unlocked,
-    Reading,
-    Writing,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Step {
-    /// A shared lock that only informs others. A conflict is no failure.
-    Announce(u64),
-    Lock(u64),
-    /// Requires that no other has locked this byte.
-    Test(u64),
-    /// Looks for an owner of version 0.3, which locks the first of two such bytes alone.
-    Probe(u64),
-    Unlock(u64, u64),
-    Stat,
-    /// Asks whether fallocate(2) has reserved the image.
-    ReadAllocated,
-    ReadMark,
-    WriteMark(Mark),
-    Sync,
-    /// A sync that covers no write of this guest, which must therefore not get its error.
-    TrySync,
-    /// A delay, without a call.
-    Pause,
-    /// The end of a plan, without a call.
-    Enter(Stage),
-}
-
-const UNLOCK: Step = Step::Unlock(WRITES, DENIES_WRITES);
 
 /// The ownership of one export.
 #[derive(Debug)]
@@ -133,14 +65,15 @@ pub struct Ownership {
     mark: Mark,
     attr: Option<Attr>,
     reserved_sectors: u64,
-    /// The image may be a clone, whose blocks reserve nothing.
-    may_share: bool,
-    must_probe: bool,
+    /// The last answer to [`Step::ReadAllocated`].
+    allocation: u32,
     wants_write: bool,
     /// A sync must precede a clean mark and an unlock.
     owes_sync: bool,
     /// The last sync has failed.
     is_sync_failing: bool,
+    /// The error of the call that is being repeated, and when that first failed.
+    failure: Option<(OpError, Instant)>,
     warning: Option<OpError>,
 }
 
@@ -163,11 +96,11 @@ impl Ownership {
             mark: Mark::default(),
             attr: None,
             reserved_sectors: 0,
-            may_share: false,
-            must_probe: false,
+            allocation: 0,
             wants_write: false,
             owes_sync: false,
             is_sync_failing: false,
+            failure: None,
             warning: None,
         }
     }
@@ -200,8 +133,10 @@ impl Ownership {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let is_resuming = self.claim.is_owner && self.stage == Stage::Unlocked;
-        let is_expected = self.claim.expected_until.is_some();
-        self.claim.guest != Guest::Running && !self.owes_sync && !is_resuming && !is_expected
+        self.claim.guest != Guest::Running
+            && !self.owes_sync
+            && !is_resuming
+            && !self.claim.is_expected()
     }
 
     /// Whether it has the image, and the mark would refuse its guest on another connection.
@@ -213,24 +148,63 @@ impl Ownership {
     /// Whether the guest has left, and the mark may still become clean.
     #[must_use]
     pub fn is_leaving(&self) -> bool {
-        self.claim.has_left && self.stage != Stage::Unlocked && !self.is_sync_failing
+        self.claim.has_left && self.stage != Stage::Unlocked && !self.is_failing()
     }
 
-    /// Whether the image's blocks were allocated other than by a guest's writes.
+    /// Whether a new peer's messages must wait, so that its migration cannot end before the tests.
     #[must_use]
-    pub fn is_reserved(&self) -> bool {
-        self.reserved_sectors > 0
+    pub fn is_probing(&self) -> bool {
+        self.claim.must_probe && !self.is_failing()
     }
 
-    /// A peer has connected.
-    pub fn handle_connect(&mut self, peer: Peer) {
-        (self.claim.peer, self.must_probe) = (peer, self.image.is_writable);
+    fn is_failing(&self) -> bool {
+        self.is_sync_failing || self.failure.is_some()
+    }
+
+    /// The error of the call that is being repeated, and when that first failed.
+    #[must_use]
+    pub fn failure(&self) -> Option<(OpError, Instant)> {
+        self.failure
+    }
+
+    /// The bytes at the image's start that were allocated other than by a guest's writes.
+    #[must_use]
+    pub fn reserved_bytes(&self) -> u64 {
+        self.reserved_sectors.saturating_mul(512)
+    }
+
+    /// The image, as it was last described.
+    #[must_use]
+    pub fn image(&self) -> &OpenImage {
+        &self.image
+    }
+
+    /// The image's path or its volume's settings may have changed.
+    pub fn handle_change(&mut self, image: OpenImage) {
+        self.image = image;
+    }
+
+    /// The export has read the image's attributes.
+    pub fn handle_measurement(&mut self, attr: &Attr) {
+        let may_be_reserved = is_full(attr) && self.reserved_sectors < attr.size / 512;
+        if may_be_reserved && self.may_read() && self.plan.is_empty() {
+            self.plan =
+                [Step::Stat, Step::ReadAllocated, Step::Reserve { is_unwritten: false }].into();
+        }
+    }
+
+    /// A peer has connected. It `had_other_file` on an earlier connection, as far as is known.
+    pub fn handle_connect(&mut self, peer: Peer, had_other_file: bool) {
+        (self.claim.peer, self.claim.must_probe) = (peer, true);
+        self.claim.may_have_had_other = had_other_file;
     }
 
     /// A queue runs. `has_history` means that one has started at a position other than 0.
     pub fn handle_start(&mut self, has_history: bool) {
         if self.claim.guest == Guest::New {
             self.claim.has_history = has_history;
+        } else if self.claim.guest != Guest::Running && self.claim.is_booting() {
+            self.claim.refusal.take_if(|refusal| *refusal == Refusal::Locked);
         }
         self.claim.guest = Guest::Running;
     }
@@ -289,16 +263,26 @@ impl Ownership {
                 self.plan = self.decide(now).into();
             }
             let step = *self.plan.front()?;
-            if let Some(call) = self.call_for(step) {
+            if let Step::LockPath(id) = step {
+                self.claim.path_id = Some(id);
+            }
+            if let Some(call) = self.image.call_for(step) {
                 self.is_calling = true;
                 return Some(call);
             }
             self.plan.pop_front();
-            if let Step::Enter(stage) = step {
-                self.enter(stage);
-            } else if step == Step::Pause {
-                self.retry_at =
-                    Some(now.plus(if self.is_overdue(now) { SLOW_RETRY } else { RETRY }));
+            match step {
+                Step::Enter(stage) => self.enter(stage),
+                Step::EndProbes => self.claim.must_probe = false,
+                Step::UnlockPath(_) => self.claim.path_id = None,
+                Step::Reserve { is_unwritten } => {
+                    self.attr.take().into_iter().for_each(|attr| self.reserve(&attr, is_unwritten));
+                }
+                Step::Pause => {
+                    let pause = if self.is_overdue(now) { SLOW_RETRY } else { RETRY };
+                    self.retry_at = Some(now.plus(pause));
+                }
+                _ => {}
             }
         }
         None
@@ -313,14 +297,19 @@ impl Ownership {
             self.claim.refusal = None;
             return vec![Step::Sync, UNLOCK];
         }
+        match (self.claim.path_id, self.image.path_id.filter(|_| self.claim.has_owned())) {
+            (Some(held), wanted) if wanted != Some(held) => return vec![Step::UnlockPath(held)],
+            (None, Some(wanted)) => return vec![Step::LockPath(wanted)],
+            _ => {}
+        }
         match self.stage {
             Stage::Unlocked if self.claim.has_left && !self.claim.is_owner => {
-                let Claim { peer, guest, has_history, has_sync_error, .. } = self.claim;
-                self.claim = Claim { peer, guest, has_history, has_sync_error, ..Claim::default() };
+                self.claim = self.claim.for_next_guest();
                 vec![Step::Unlock(WRITES, HANDS_OVER)]
             }
-            Stage::Unlocked if std::mem::take(&mut self.must_probe) => {
-                vec![Step::Probe(DENIES_WRITES), Step::Probe(WRITES)]
+            Stage::Unlocked if self.claim.must_probe => {
+                let probes = [Step::Probe(DENIES_WRITES), Step::Probe(WRITES), Step::EndProbes];
+                [&TEST_PATH[..], &probes].concat()
             }
             Stage::Unlocked if self.claim.refusal.is_none() && (runs || self.claim.is_owner) => {
                 self.plan_acquisition(now)
@@ -329,8 +318,13 @@ impl Ownership {
             Stage::Reading if std::mem::take(&mut self.claim.is_handing_over) => {
                 vec![Step::Unlock(HANDS_OVER, HANDS_OVER)]
             }
-            Stage::Reading if std::mem::take(&mut self.wants_write) => {
+            Stage::Reading if self.wants_write => {
                 let mark = Mark { is_dirty: true, peer: self.claim.peer.id, ..self.own_mark() };
+                if self.mark == Mark::default() && !self.image.is_shared {
+                    // fallocate(2) records a reservation only from the first mark on.
+                    let reserve = Step::Reserve { is_unwritten: true };
+                    return vec![Step::WriteMark(mark), Step::Stat, Step::ReadAllocated, reserve];
+                }
                 vec![Step::WriteMark(mark), Step::Sync, Step::Enter(Stage::Writing)]
             }
             Stage::Unlocked | Stage::Reading | Stage::Writing => Vec::new(),
@@ -340,10 +334,12 @@ impl Ownership {
     fn plan_acquisition(&mut self, now: Instant) -> Vec<Step> {
         self.waits_since.get_or_insert(now);
         let writes = if self.image.is_writable { Step::Lock(WRITES) } else { Step::Test(WRITES) };
-        let mut plan = vec![Step::Lock(DENIES_WRITES), writes];
+        let mut plan = if self.claim.is_arriving() { TEST_PATH.to_vec() } else { Vec::new() };
+        plan.extend([Step::Lock(DENIES_WRITES), writes]);
         if self.claim.is_booting() && !self.is_overdue(now) {
             plan.push(Step::Test(HANDS_OVER));
         }
+        plan.extend(self.image.path_id.map(Step::LockPath));
         plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadAllocated, Step::ReadMark]);
         let has_kept_locks = self.claim.expected_until.is_some()
             || (self.claim.is_owner && self.claim.mtimes.is_none());
@@ -399,7 +395,8 @@ impl Ownership {
                 let was_owner = self.claim.expected_until.take().is_some() || self.claim.is_owner;
                 self.owes_sync = was_owner && self.image.is_writable;
                 (self.claim.is_owner, self.claim.mtimes, self.waits_since) = (true, None, None);
-                self.reserved_sectors = self.mark.reserved_sectors_of(&attr, self.may_share);
+                self.reserved_sectors = self.mark.reserved_sectors_of(&attr);
+                self.reserve(&attr, !self.mark.is_as_left(&attr));
             }
             // The guest goes on waiting, for as long as the holder of the locks changes nothing.
             Stage::Unlocked => {
@@ -414,18 +411,26 @@ impl Ownership {
         self.stage = stage;
     }
 
+    /// Takes an image without holes as reserved, if fallocate(2) has recorded that, or if another
+    /// program than a guest `has_filled` it. A clone is thin: its blocks reserve nothing.
+    fn reserve(&mut self, attr: &Attr, has_filled: bool) {
+        let may_share = self.image.has_clones && self.allocation & ALLOCATED == 0;
+        if is_full(attr) && !may_share && (has_filled || self.allocation & PREALLOCATED != 0) {
+            self.reserved_sectors = attr.sectors;
+        }
+    }
+
     /// Why the guest must not have the image whose locks it has just got, if so.
     fn judge(&self, attr: &Attr) -> Option<Refusal> {
-        let Claim { peer, has_history, expected_until, ignores_mark, .. } = self.claim;
-        let has_arrived = has_history
-            && !self.claim.has_owned()
-            && expected_until.is_none()
-            && !ignores_mark
-            && self.image.is_writable;
+        let Claim { peer, ignores_mark, may_have_had_other, .. } = self.claim;
+        mutant!(GuestArrivesOnReplacement => let may_have_had_other = false);
+        let has_arrived = self.claim.is_arriving() && !ignores_mark && self.image.is_writable;
         mutant!(GuestArrivesAfterLostWrites => let has_arrived = false);
         // A migration's source that reconnects looks like a destination in all other respects.
         let is_superseded = peer.reconnects && ![0, peer.id].contains(&self.mark.peer);
-        if self.is_changed(attr) || (has_arrived && is_superseded) {
+        if self.claim.is_arriving() && may_have_had_other {
+            Some(Refusal::Deleted)
+        } else if self.is_changed(attr) || (has_arrived && is_superseded) {
             Some(Refusal::Changed)
         } else if has_arrived && self.mark.is_dirty {
             Some(Refusal::LostWrites)
@@ -451,42 +456,6 @@ impl Ownership {
         self.waits_since.is_some_and(|since| now.since(since) >= LOCK_TIMEOUT)
     }
 
-    /// The call of a step, unless this kind of export has no use for it.
-    fn call_for(&self, step: Step) -> Option<Call> {
-        let OpenImage { ino, handle, pid, is_writable, is_shared, is_serverless, has_clones } =
-            self.image;
-        let lock = |command, kind, first, last| {
-            let file = File { ino, family: Family::Fcntl };
-            let (owner, span) = (Owner { client: ClientId(0), id: handle.0 }, Span { first, last });
-            let lock = FileLock { file, owner, kind, span, pid, handle: handle.0 };
-            let is_needed = !is_serverless && (!is_shared || first == IS_EXPORTED);
-            is_needed.then_some(Call::Lock(command, lock))
-        };
-        let kind = if is_writable { Kind::Exclusive } else { Kind::Shared };
-        let plain = |op| Call::Op(op, Vec::new());
-        match step {
-            Step::Announce(HANDS_OVER) if !is_writable => None,
-            Step::Announce(byte) => lock(LockCommand::Try, Kind::Shared, byte, byte),
-            Step::Lock(byte) => lock(LockCommand::Try, kind, byte, byte),
-            Step::Test(byte) | Step::Probe(byte) => {
-                lock(LockCommand::Test, Kind::Exclusive, byte, byte)
-            }
-            Step::Unlock(first, last) => lock(LockCommand::Unlock, kind, first, last),
-            Step::Stat => Some(plain(Op::Getattr { ino })),
-            Step::ReadAllocated => has_clones.then(|| plain(Op::Query(Query::Allocated(ino)))),
-            Step::ReadMark | Step::WriteMark(_) if is_shared => None,
-            Step::ReadMark => Some(plain(Op::Getxattr { ino, name: Mark::name() })),
-            Step::WriteMark(mark) => {
-                let op = Op::Setxattr { ino, name: Mark::name(), mode: XattrMode::Any };
-                Some(Call::Op(op, mark.emit()))
-            }
-            Step::Sync | Step::TrySync => {
-                is_writable.then(|| plain(Op::Fsync { ino, handle, data_only: false }))
-            }
-            Step::Pause | Step::Enter(_) => None,
-        }
-    }
-
     /// Takes the result of the last call, and the bytes that it has read. An interrupted call is
     /// repeated.
     ///
@@ -497,8 +466,14 @@ impl Ownership {
         assert!(std::mem::take(&mut self.is_calling), "there was no call");
         let step = self.plan.pop_front().expect("a call has a step");
         self.is_sync_failing = step == Step::Sync && result.is_err();
+        let earlier = self.failure.take();
+        let failure = result.err().map(|error| (error, earlier.map_or(now, |(_, since)| since)));
         match (step, result) {
-            (_, Err(OpError::Interrupted)) => self.repeat(now, step),
+            (_, Err(OpError::Interrupted)) => self.repeat(now, step, earlier),
+            (Step::TestPath { .. }, Ok(Reply::FileLock(lock))) => {
+                self.claim.may_have_had_other |= lock.is_some();
+            }
+            (Step::UnlockPath(_), Ok(_)) => self.claim.path_id = None,
             (Step::Lock(_), Err(OpError::Again))
             | (Step::Test(_), Ok(Reply::FileLock(Some(_)))) => {
                 self.on_conflict(now, step);
@@ -508,7 +483,7 @@ impl Ownership {
             }
             (Step::Probe(_), _) => self.claim.ignores_mark &= result == Ok(Reply::FileLock(None)),
             (Step::Stat, Ok(Reply::Attr(attr))) => self.attr = Some(attr),
-            (Step::ReadAllocated, Ok(reply)) => self.may_share = reply == Reply::Count(0),
+            (Step::ReadAllocated, Ok(Reply::Count(bits))) => self.allocation = bits,
             (Step::ReadMark, Ok(_)) => self.mark = Mark::parse(bytes),
             (Step::ReadMark, Err(OpError::NoData | OpError::Range)) => self.mark = Mark::default(),
             // A reserved image must be writable on a volume that is too full for a first mark.
@@ -516,18 +491,19 @@ impl Ownership {
             (Step::Sync, Ok(_)) => self.owes_sync &= self.stage == Stage::Writing,
             (Step::Sync, Err(_)) => {
                 self.claim.has_sync_error = true;
-                self.repeat(now, step);
+                self.repeat(now, step, failure);
             }
             (Step::Announce(IS_EXPORTED), Err(_)) => self.announce_at = Some(now.plus(SLOW_RETRY)),
             (Step::Announce(_) | Step::TrySync, _) | (_, Ok(_)) => {}
             (_, Err(_)) if self.is_overdue(now) && !self.claim.is_owner => {
                 self.refuse(Refusal::Locked);
             }
-            (_, Err(_)) => self.repeat(now, step),
+            (_, Err(_)) => self.repeat(now, step, failure),
         }
     }
 
-    fn repeat(&mut self, now: Instant, step: Step) {
+    fn repeat(&mut self, now: Instant, step: Step, failure: Option<(OpError, Instant)>) {
+        self.failure = failure;
         self.plan.push_front(step);
         self.retry_at = Some(now.plus(RETRY));
     }
@@ -535,14 +511,16 @@ impl Ownership {
     fn on_conflict(&mut self, now: Instant, step: Step) {
         // No lock is kept during the pause, in which the rightful owner may need it.
         self.plan = [UNLOCK, Step::Pause].into();
-        if self.is_overdue(now) && step != Step::Test(HANDS_OVER) {
+        if !self.is_overdue(now) || step == Step::Test(HANDS_OVER) {
+            return;
+        }
+        let timeout = LOCK_TIMEOUT + self.image.recovery;
+        mutant!(DeadOwnerRefusesGuest => let timeout = LOCK_TIMEOUT);
+        if !self.claim.is_booting() {
             // The holder may be this guest's crashed mount, or the other end of its migration.
-            match !self.claim.is_booting() {
-                true => {
-                    self.plan.extend([Step::Stat, Step::ReadMark, Step::Enter(Stage::Unlocked)]);
-                }
-                false => self.refuse(Refusal::Locked),
-            }
+            self.plan.extend([Step::Stat, Step::ReadMark, Step::Enter(Stage::Unlocked)]);
+        } else if self.waits_since.is_some_and(|since| now.since(since) >= timeout) {
+            self.refuse(Refusal::Locked);
         }
     }
 }

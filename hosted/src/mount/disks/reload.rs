@@ -1,11 +1,11 @@
 //! The exports in a reload, to which the rules of [`saved`] apply, and after a crash.
 
-use super::image::Requests;
+use super::calls::Requests;
 use super::ledger::Ledger;
 use super::start::raise_file_limit;
 use super::store::Store;
 use super::worker::Origin;
-use super::{DiskExports, Export, Settings, Spec, Table};
+use super::{DiskExports, Export, Spec, Table};
 use crate::mount::continuity::Record;
 use crate::sync::locked;
 use crate::sys::bundle::{Bundle, Fd, Slot};
@@ -73,7 +73,8 @@ impl DiskExports {
     /// The record with which a program learns whether it can take over the exports.
     pub(in crate::mount) fn record(&self) -> Option<Record> {
         let is_at_risk = |export: &&Arc<Export>| {
-            export.spec.settings != Settings::default() || locked(&export.control).peer.is_some()
+            let is_too_new = locked(&export.spec.settings).are_too_new_for_0_3();
+            is_too_new || locked(&export.control).peer.is_some()
         };
         let all = &locked(&self.0).all;
         let (count, at_risk) = (all.len() as u64, all.iter().filter(is_at_risk).count() as u64);

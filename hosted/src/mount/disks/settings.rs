@@ -13,10 +13,34 @@ pub struct Settings {
     pub serial: Option<String>,
     /// What a request does without space or quota.
     pub no_space: NoSpace,
+    /// `Fail` was given, and so also applies to the shared blocks of a reserved image.
+    #[serde(default)]
+    pub never_waits: bool,
     /// What a discard does to the blocks.
     pub discard: Discard,
     /// A request is acknowledged only when a crash of the mount's process cannot lose it.
     pub sync_first_writes: bool,
+}
+
+impl Settings {
+    /// These settings with this value of `--no-space`.
+    #[must_use]
+    pub fn with_no_space(&self, given: Option<NoSpace>) -> Settings {
+        let (no_space, never_waits) = (given.unwrap_or_default(), given == Some(NoSpace::Fail));
+        Settings { no_space, never_waits, ..self.clone() }
+    }
+
+    /// The value of `--no-space`, if it was given.
+    #[must_use]
+    pub fn given_no_space(&self) -> Option<NoSpace> {
+        (self.never_waits || self.no_space == NoSpace::Wait).then_some(self.no_space)
+    }
+
+    /// Whether version 0.3, which has neither settings nor shared blocks, would behave otherwise.
+    #[must_use]
+    pub fn are_too_new_for_0_3(&self) -> bool {
+        *self != Settings { never_waits: self.never_waits, ..Settings::default() }
+    }
 }
 
 /// What a request does without space or quota.

@@ -1,16 +1,19 @@
 //! The start of an export: by a command, or after a reload or a crash.
 
-use super::image::Requests;
+use super::calls::Requests;
 use super::store::Store;
 use super::worker::{Origin, Worker};
-use super::{Call, DiskExports, EXPORTS_MAX, Export, RELOADING, Spec};
+use super::{Call, DiskExports, EXPORTS_MAX, Export, ImagePath, RELOADING, Spec};
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
 use crate::sys::bundle::Bundle;
+use crate::sys::mountinfo::mounts;
 use outrider_core::client::op::Caller;
+use outrider_core::format::Ino;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use std::io;
+use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 
@@ -28,6 +31,14 @@ impl DiskExports {
             Call::List { .. } => Ok(locked(&disks.0).all.iter().map(|it| it.report()).collect()),
             Call::Remove { socket, force } => disks.remove(&socket, force).map(Value::from),
             Call::Add(spec) => DiskExports::add(requests, spec, caller),
+            Call::Change { socket, new_path, no_space } => {
+                disks.change(&socket, new_path, no_space).map(Value::from)
+            }
+            Call::Resolve { resolve, expected } => {
+                let is_found = resolve.leads_to(Ino(expected), requests);
+                requests.drop_reference(resolve);
+                is_found.map(Value::from).map_err(|error| error.to_string())
+            }
         }
     }
 
@@ -47,6 +58,12 @@ impl DiskExports {
         store: Store,
         origin: Origin,
     ) -> Result<Arc<Export>, String> {
+        let mut target = locked(&spec.target);
+        if target.path.is_none() {
+            // The command, or the previous process, was of an older version.
+            target.path = ImagePath::of_file(target.file.as_fd(), &mounts().unwrap_or_default());
+        }
+        drop(target);
         let mut table = locked(&requests.disks().0);
         if table.is_paused || table.is_closed {
             return Err(if table.is_closed { "the mount is ending" } else { RELOADING }.to_owned());
@@ -54,7 +71,7 @@ impl DiskExports {
         if table.all.len() >= EXPORTS_MAX {
             return Err(format!("a mount has at most {EXPORTS_MAX} exports; remove one"));
         }
-        if table.all.iter().any(|export| export.spec.socket == spec.socket) {
+        if table.find(&spec.socket).is_ok() {
             return Err(format!("{} is exported already; remove that export first", spec.socket));
         }
         let spawn = || -> io::Result<Arc<Export>> {

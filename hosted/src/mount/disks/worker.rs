@@ -7,14 +7,16 @@
 //! * The ledger says that the saved state is outdated before the connection changes. The state is
 //!   saved again before the ownership makes a call, and before the thread sleeps.
 
+mod accepting;
 mod continuity;
 
+use super::calls::Requests;
 use super::connection::{Connection, SavedConnection, is_open};
-use super::image::{Image, Requests};
+use super::image::Image;
 use super::in_flight::{BATCH, InFlight};
 use super::mappings::has_faulted;
 use super::ownership::{Claim, Ownership, Refusal};
-use super::peer::identify;
+use super::peer::LastGuest;
 use super::{Export, State};
 use crate::platform::clock::BootClock;
 use crate::platform::wait::wait;
@@ -80,6 +82,11 @@ pub(super) struct Worker {
     added_at: Option<u64>,
     /// The listener has a connection.
     has_caller: bool,
+    /// The path is being resolved for that connection, or has been.
+    is_resolving: bool,
+    last_guest: Option<LastGuest>,
+    /// The last connection was ended by its peer.
+    has_peer_left: bool,
     /// Since when something waits for the requests in flight.
     drains_since: Option<Instant>,
     /// When the next turn is due without an event.
@@ -103,6 +110,9 @@ impl Worker {
         let (peer, has_caller, drains_since, due_at, saved_claim) = Default::default();
         let is_unsaved = true;
         Ok(Worker {
+            last_guest: LastGuest::of(image.export.spec.id()),
+            is_resolving: false,
+            has_peer_left: false,
             image,
             in_flight,
             epoll,
@@ -121,6 +131,9 @@ impl Worker {
         if self.begin(origin) {
             while self.turn() {}
         }
+        if self.has_peer_left {
+            self.with_last_guest(LastGuest::delete);
+        }
         self.image.check_client(false);
         self.image.close()
     }
@@ -128,11 +141,16 @@ impl Worker {
     /// Does what is due, and waits for more. Returns false if the export is removed.
     fn turn(&mut self) -> bool {
         let (requests, now) = (Arc::clone(&self.image.requests), BootClock.now());
-        let control = locked(&self.image.export.control);
+        let mut control = locked(&self.image.export.control);
         let (is_paused, is_removed) = (control.is_paused, control.is_removed);
         let orders = Orders { is_paused, is_removed, must_check: control.must_check };
-        let is_forced = control.is_forced;
+        let (is_forced, has_new_path) =
+            (control.is_forced, std::mem::take(&mut control.has_new_path));
         drop(control);
+        if has_new_path {
+            self.image.lookups.restart();
+            self.image.describe_again();
+        }
         let (must_drain, access) = (self.must_drain(orders), self.access());
         requests.batch(|| self.serve(now, must_drain));
         self.drains_since = must_drain.then(|| self.drains_since.unwrap_or(now));
@@ -142,19 +160,22 @@ impl Worker {
         }
         if !is_paused && !is_removed {
             self.accept(now);
+            self.image.look_up(now);
             self.handle_messages(now);
             if self.image.measure(now)
                 && let Some(peer) = &self.peer
             {
                 peer.connection.announce_size(self.image.disk().size);
             }
+        } else if let Some(lookup) = self.image.lookups.calling() {
+            requests.cancel(lookup);
         }
         let stops_calls = match is_removed {
             true => is_forced && waited >= REMOVE_AFTER,
             false => is_paused && waited >= WITHDRAW_AFTER,
         };
         self.call(now, stops_calls);
-        self.publish();
+        self.publish(now);
         if self.in_flight.is_empty() && !self.image.is_calling() {
             if is_removed && (stops_calls || !self.image.owner().is_some_and(Ownership::is_leaving))
             {
@@ -184,10 +205,12 @@ impl Worker {
         is_paused || is_removed || must_check || self.peer.as_ref().is_some_and(waits)
     }
 
-    /// Whether the guest's requests can run or fail, and whether its writes can.
-    fn access(&self) -> [bool; 2] {
+    /// Whether the guest's requests can run or fail, whether its writes can, and whether its peer
+    /// can be answered.
+    fn access(&self) -> [bool; 3] {
         let (refuses, owner) = (self.image.refuses(), self.image.owner());
-        [Ownership::may_read, Ownership::may_write].map(|may| refuses || owner.is_some_and(may))
+        let can = |may: fn(&Ownership) -> bool| refuses || owner.is_some_and(may);
+        [can(Ownership::may_read), can(Ownership::may_write), self.image.is_ready()]
     }
 
     /// Takes new requests, advances all, and returns those that have ended to the guest.
@@ -263,7 +286,7 @@ impl Worker {
     }
 
     /// Tells other threads what the export is doing.
-    fn publish(&self) {
+    fn publish(&self, now: Instant) {
         let (owner, peer) = (self.image.owner(), self.peer.as_ref().map(|it| &it.connection));
         let refusal = owner.and_then(|owner| owner.claim().refusal());
         let state = match (owner, peer, refusal) {
@@ -274,12 +297,22 @@ impl Worker {
             _ if self.in_flight.lacks_space() => State::NoSpace,
             _ => State::Running,
         };
+        let (worse, problem) = self.image.problem(now, peer.is_some()).unzip();
+        let state = match (state, worse) {
+            (State::Blocked, Some(State::Stuck)) => State::Stuck,
+            (State::Lost | State::Blocked | State::NoSpace, _) | (_, None) => state,
+            (_, Some(worse)) => worse,
+        };
+        let keeps_blocks = self.image.keeps_blocks();
         let mut control = locked(&self.image.export.control);
-        (control.state, control.keeps_blocks) = (state, self.image.keeps_blocks());
+        (control.state, control.keeps_blocks) = (state, keeps_blocks);
+        let news = (control.problem != problem).then(|| problem.clone()).flatten();
+        control.problem = problem;
         control.is_unsynced = self.image.unsynced.is_at_risk();
         control.opened = self.image.handle().map(|handle| (handle, self.image.disk().size));
         let is_new = std::mem::replace(&mut control.refusal, refusal) != refusal;
         drop(control);
+        news.inspect(|problem| self.image.export.warn(problem));
         if let Some(refusal) = refusal.filter(|_| is_new) {
             self.image.export.warn(&format!("all requests of this guest fail: {refusal}"));
         }
@@ -287,6 +320,7 @@ impl Worker {
 
     /// Does nothing until the pause ends, or the client has changed.
     fn rest(&mut self) {
+        self.save_for_reload();
         let export = &self.image.export;
         loop {
             let mut control = locked(&export.control);
@@ -322,29 +356,6 @@ impl Worker {
         }
     }
 
-    /// Accepts a connection, and closes it if there is a peer.
-    fn accept(&mut self, now: Instant) {
-        // A peer that has left is dropped first.
-        let has_left = |peer: &Peer| peer.is_ending || !is_open(peer.connection.socket());
-        if !self.has_caller || self.peer.as_ref().is_some_and(has_left) {
-            return;
-        }
-        match self.image.export.spec.listener.accept() {
-            Ok((socket, _)) if self.peer.is_none() => {
-                let peer = identify(&socket, self.added_at).unwrap_or_default();
-                self.image.with_owner(|owner| owner.handle_connect(peer));
-                self.image.measure_again();
-                if let Err(error) = self.connect(SavedConnection::new(socket)) {
-                    self.image.export.warn(&format!("cannot accept a connection: {error}"));
-                }
-            }
-            Ok(_) => {}
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.has_caller = false,
-            Err(_) => return self.due_by(Some(now.plus(RETRY))),
-        }
-        self.due_by(Some(now));
-    }
-
     fn connect(&mut self, saved: SavedConnection) -> io::Result<()> {
         self.note_change();
         let copy = saved.socket().try_clone()?;
@@ -375,7 +386,7 @@ impl Worker {
         let Some(Peer { connection, is_readable: true, is_ending: false }) = &self.peer else {
             return Ok(false);
         };
-        if self.image.awaits_size() || (connection.needs_drain() && !self.in_flight.is_empty()) {
+        if !self.image.is_ready() || (connection.needs_drain() && !self.in_flight.is_empty()) {
             return Ok(false);
         }
         if connection.is_running() && !connection.keeps_running() {
@@ -404,6 +415,7 @@ impl Worker {
     fn disconnect(&mut self) {
         if let Some(peer) = self.peer.take() {
             self.note_change();
+            self.has_peer_left = !is_open(peer.connection.socket());
             // The saved state has a copy of the socket. These fail only if the peer has left.
             let _ = epoll::delete(&self.epoll, peer.connection.socket());
             let _ = peer.connection.socket().shutdown(Shutdown::Both);

@@ -4,11 +4,12 @@
 //! # Invariants
 //!
 //! * A guest that may use the image finds in it exactly what it remembers.
-//! * The rightful guest gets the image, unless a crash may have lost its writes.
+//! * The rightful guest gets the image, unless a crash may have lost its writes. It does
+//!   after the death of the last owner's host too.
 
 use super::Script;
 use super::calls::{File, begin_with, call, create_named, fsync, open, outcome};
-use super::journals::stage::{OTHER, WRITER};
+use super::journals::stage::{OTHER, WRITER, pair};
 use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
@@ -16,14 +17,18 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::{Op, SetAttr, SyncScope, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
-use outrider_hosted::mount::disks::ownership::{Call, Claim, OpenImage, Ownership};
+use outrider_hosted::mount::disks::ownership::{Call, Claim, OpenImage, Ownership, Peer};
+use std::time::Duration;
 
 /// Guests boot, write, pause, migrate and exit at random, while their mounts reload and crash.
+/// Then the image is replaced, and a host dies.
 pub const ONE_OWNER: Script =
     Script { name: "an image has one owner", run: || (0..6).try_for_each(one_owner) };
 
 const BLOCKS: usize = 16;
 const STEPS: u8 = 40;
+/// The default, which is longer than a guest waits for a holder that responds.
+const RECOVERY: Duration = Duration::from_secs(30);
 
 struct Export {
     file: File,
@@ -50,16 +55,24 @@ fn ownership(File { ino, handle, .. }: File, claim: Claim, rng: &mut Rng) -> Own
         is_shared: false,
         is_serverless: false,
         has_clones: false,
+        recovery: RECOVERY,
+        path_id: Some(1 << 47),
+        export_id: 1,
     };
     Ownership::new(image, claim, rng.below(u64::MAX))
 }
 
-fn one_owner(seed: u64) -> Result<(), Violation> {
-    let (mut stage, mut rng) = (Cluster::new(&[])?, Rng::new(seed));
-    let file = create_named(&mut stage.world, WRITER, "image")?;
+fn create_image(stage: &mut Cluster, name: &str) -> Result<File, Violation> {
+    let file = create_named(&mut stage.world, WRITER, name)?;
     let set = SetAttr { size: Some((BLOCKS * BLOCK_BYTES) as u64), ..SetAttr::default() };
     call(&mut stage.world, WRITER, Op::Setattr { ino: file.ino, handle: None, set })?;
-    call(&mut stage.world, WRITER, fsync(file))?;
+    call(&mut stage.world, WRITER, fsync(file)).map(|_| file)
+}
+
+fn one_owner(seed: u64) -> Result<(), Violation> {
+    let mut stage = pair(15).each_server(|it| it.timing.recovery = RECOVERY).start()?;
+    let mut rng = Rng::new(seed);
+    let file = create_image(&mut stage, "image")?;
     let exports = [file, open(&mut stage.world, OTHER, file)?].map(|file| {
         let owner = ownership(file, Claim::default(), &mut rng);
         Export { file, owner, memory: None, is_unsynced: false }
@@ -76,6 +89,8 @@ fn one_owner(seed: u64) -> Result<(), Violation> {
             _ => site.exit(at)?,
         }
     }
+    site.replace_image()?;
+    site.lose_host()?;
     site.stage.audit_volume()
 }
 
@@ -88,7 +103,8 @@ impl Site {
         let end = world.clock(host).plus(3 * MINUTE);
         while world.clock(host) < end {
             if self.rng.below(30) == 0 {
-                *owner = ownership(*file, owner.claim().clone(), &mut self.rng);
+                *owner =
+                    Ownership::new(*owner.image(), owner.claim().clone(), self.rng.below(u64::MAX));
             }
             let id = match owner.poll_call(world.clock(host)) {
                 Some(Call::Op(op, payload)) => {
@@ -154,6 +170,54 @@ impl Site {
         self.stage.require("the write succeeds", matches!(written, Some(Ok(_)))).map(|()| true)
     }
 
+    fn connect(&mut self, at: usize) -> Result<(), Violation> {
+        self.exports[at].owner.handle_connect(Peer::default(), false);
+        self.settle(at)
+    }
+
+    /// Ends all guests, and boots one.
+    fn boot_alone(&mut self, at: usize) -> Result<(), Violation> {
+        (0..2).try_for_each(|at| self.exit(at))?;
+        self.connect(at)?;
+        self.rightful = Some(at);
+        self.run(at, 1).map(drop)
+    }
+
+    fn change_file(&mut self, at: usize, new: File) -> Result<(), Violation> {
+        let Export { file, owner, .. } = &mut self.exports[at];
+        *file = open(&mut self.stage.world, file.host, new)?;
+        *owner = ownership(*file, Claim::default(), &mut self.rng);
+        self.settle(at)
+    }
+
+    /// A guest migrates to an export that has found another file at the path. Its source has exited
+    /// when it arrives. The next guest has the new file, and migrates with it.
+    fn replace_image(&mut self) -> Result<(), Violation> {
+        self.boot_alone(0)?;
+        let new = create_image(&mut self.stage, "restored")?;
+        self.change_file(1, new)?;
+        self.connect(1)?;
+        self.stop(0, true)?;
+        self.exports[1].memory = self.exports[0].memory.clone();
+        self.exit(0)?;
+        self.run(1, 2)?;
+        self.change_file(0, new)?;
+        self.boot_alone(1)?;
+        self.migrate(1, 3)
+    }
+
+    /// The owner's host dies, and its guest boots on the other at once.
+    fn lose_host(&mut self) -> Result<(), Violation> {
+        self.boot_alone(0)?;
+        self.connect(1)?;
+        self.stage.world.crash(self.exports[0].file.host);
+        self.exports[1].owner.handle_start(false);
+        self.settle(1)?;
+        self.stage
+            .require("a dead host's guest gets its image", self.exports[1].owner.may_read())?;
+        self.stage.boot()
+    }
+
     fn stop(&mut self, at: usize, is_migrating: bool) -> Result<(), Violation> {
         self.exports[at].owner.handle_stop(is_migrating);
         self.settle(at)
@@ -181,6 +245,7 @@ impl Site {
     fn migrate(&mut self, from: usize, byte: u8) -> Result<(), Violation> {
         let (to, crash) = (1 - from, self.rng.below(3));
         self.exit(to)?;
+        self.connect(to)?;
         if crash == 0 {
             self.crash(from)?;
         }

@@ -78,3 +78,22 @@ fn clone_is_a_thin_image_whose_writes_need_space() {
     assert_eq!(site.listed("one")["reserved"], true);
     site.finish();
 }
+
+#[test]
+fn reserved_image_waits_for_the_space_that_sharing_needs_unless_told_to_fail() {
+    let Some(site) = site() else { return };
+    site.sh(&format!("fallocate -l {SIZE} one/image"));
+    let (mut guest, (kind, at, data)) =
+        (Guest::on(&site.export("one", &[])), range(DISCARD, 0, SIZE, 0));
+    guest.run(WRITE, 0, &[1; 512]).unwrap();
+    fill(&site.volume);
+    guest.run(kind, at, &data).unwrap();
+    site.export("one", &["--no-space", "fail"]);
+    assert_eq!(guest.run(WRITE, SIZE / 2, &[2; 4096]), IOERR);
+    site.export("one", &[]);
+    guest.send(&[(WRITE, SIZE / 2, vec![2; 4096])]);
+    site.await_state("one", "no_space");
+    site.sh("rm one/filler");
+    assert_eq!(guest.finish(), [Ok(vec![2; 4096])]);
+    site.finish();
+}

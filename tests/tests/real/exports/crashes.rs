@@ -11,6 +11,8 @@ fn guest_outlasts_a_crash_with_requests_in_flight() {
     let Some(site) = Site::new() else { return };
     let mut guest = Guest::on(&site.export("one", &["--sync-first-writes"]));
     let (mut model, mut rng) = (vec![0; SIZE as usize], Rng::new(2));
+    // So many are saved in groups.
+    guest.add_queue(40);
     for round in 0..6 {
         let expected = send_random(&mut guest, &mut model, &mut rng);
         if round == 3 {

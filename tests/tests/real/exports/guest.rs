@@ -99,6 +99,12 @@ impl Guest {
             mmap_handle: self.log.as_raw_fd(),
         };
         front.set_log_base(0, Some(log)).unwrap();
+        self.connection = Some((front, socket));
+        self.start_queues();
+    }
+
+    pub(super) fn start_queues(&self) {
+        let mut front = self.connection.as_ref().unwrap().0.clone();
         for queue in 0..2 {
             let [desc_table_addr, avail_ring_addr, used_ring_addr] =
                 rings(queue).map(|at| BASE + at);
@@ -114,7 +120,19 @@ impl Guest {
             front.set_vring_kick(queue, &self.kick).unwrap();
             front.set_vring_enable(queue, true).unwrap();
         }
-        self.connection = Some((front, socket));
+    }
+
+    /// Sets up a further queue with this index, which stays stopped.
+    pub(super) fn add_queue(&self, index: usize) {
+        let mut front = self.connection.as_ref().unwrap().0.clone();
+        front.get_queue_num().unwrap();
+        front.set_vring_num(index, 1).unwrap();
+    }
+
+    pub(super) fn interrupts_through_new_descriptor(&self) -> bool {
+        let call = EventFd::new(nix::libc::EFD_CLOEXEC | nix::libc::EFD_NONBLOCK).unwrap();
+        self.connection.as_ref().unwrap().0.set_vring_call(0, &call).unwrap();
+        call.read().is_ok()
     }
 
     /// Stops the queues, which must have no request in flight afterwards.

@@ -3,7 +3,8 @@
 use super::guest::{DISCARD, Guest, IDENTIFY, READ, WRITE};
 use super::{IOERR, SIZE, Site, range};
 use crate::needs::Need;
-use crate::process::Process;
+use crate::process::{Process, until};
+use crate::volume::Volume;
 use std::os::unix::fs::MetadataExt;
 use std::process::{Command, Stdio};
 
@@ -25,17 +26,36 @@ fn guests_wait_for_a_qemu_that_writes_to_the_file() {
 }
 
 #[test]
-fn only_a_running_guest_keeps_a_replaced_image() {
-    let Some(site) = Site::new() else { return };
+fn fallocate_reserves_a_sparse_copy_and_an_image_in_use() {
+    let Some(site) = Volume::make("256M").and_then(|it| Site::on(it, None, "rw")) else { return };
     let socket = site.export("one", &[]);
-    let mut guest = Guest::on(&socket);
-    guest.run(WRITE, 0, &[1; 512]).unwrap();
-    site.sh("cp two/image two/restored && mv two/restored two/image");
-    guest.run(WRITE, 0, &[2; 512]).unwrap();
-    drop(guest);
-    let mut guest = Guest::on(&socket);
-    assert_eq!(guest.run(READ, 0, &[0; 512]), IOERR);
-    assert!(site.listed("one")["reason"].as_str().unwrap().contains("deleted or replaced"));
+    for earlier in [None, Some(READ), Some(WRITE)] {
+        // Speculative preallocation stays in its hole.
+        site.sh("truncate -s 8M one/new; dd if=/dev/zero of=one/new bs=1M count=5 conv=notrunc
+            mv one/new one/image");
+        let mut guest = earlier.map(|_| Guest::on(&socket));
+        guest
+            .iter_mut()
+            .zip(earlier)
+            .for_each(|(it, kind)| _ = it.run(kind, 0, &[1; 512]).unwrap());
+        site.sh("fallocate -l 9M two/image");
+        for _ in 0..2 {
+            let mut guest = guest.take().unwrap_or_else(|| Guest::on(&socket));
+            guest.run(WRITE, 0, &[1; 512]).unwrap();
+            until("it is reserved", || (site.listed("one")["reserved"] == true).then_some(()));
+            let (kind, at, data) = range(DISCARD, 0, SIZE, 0);
+            guest.run(kind, at, &data).unwrap();
+            assert_eq!(site.path("two/image").metadata().unwrap().blocks() * 512, 9 << 20);
+        }
+    }
+    site.finish();
+}
+
+#[test]
+fn raw_image_is_exported_whatever_its_guest_has_written() {
+    let Some(site) = Site::new() else { return };
+    Guest::on(&site.export("one", &[])).run(WRITE, 0, &b"QFI\xfb".repeat(128)).unwrap();
+    site.export("two", &[]);
     site.finish();
 }
 

@@ -9,8 +9,11 @@ use super::{SIZE, Site};
 use crate::faulty_device::{Fault, FaultyDevice};
 use crate::process::{Process, until};
 use crate::volume::Volume;
-use Event::{Crash, Eviction, FailedWrite, Freeze, LeaderChange, NoSpace, Reload, SecondGuest};
-use Outcome::{AllFail, GoesOn, WriteFails, WriteWaits};
+use Event::{
+    Crash, DeadHost, Deleted, Eviction, FailedWrite, Freeze, Grown, LeaderChange, Moved, NoSpace,
+    Reload, Replaced, SecondGuest,
+};
+use Outcome::{BootsElsewhere, GoesOn, KeepsOldFile, WriteFails, WriteWaits};
 use State::{Migrated, MigratingIn, MigratingOut, Paused, Rebooting, Running};
 use outrider_tests::trials::trials;
 use rustix::process::Signal;
@@ -38,6 +41,15 @@ enum Event {
     NoSpace,
     /// It never gets the disk.
     SecondGuest,
+    /// Another file is renamed to the image's path. `paths` has the guests that connect later.
+    Replaced,
+    /// The image is moved aside, and another file is created at its path.
+    Moved,
+    Deleted,
+    /// The guest writes to the new part.
+    Grown,
+    /// The mount ends without a report, and so does its QEMU.
+    DeadHost,
 }
 
 /// What the guest sees. In every case, its flushed writes stay, and the source of a migration never
@@ -49,20 +61,27 @@ enum Outcome {
     WriteWaits,
     /// The writes through `one` fail, and nothing else on that host.
     WriteFails,
-    /// Unflushed writes may be lost, so it must not continue, on any host.
-    AllFail,
+    /// It goes on, and its export is outdated.
+    KeepsOldFile,
+    /// It is started on `two` at once, and gets its disk after the eviction.
+    BootsElsewhere,
 }
 
 const STATES: [State; 6] = [Running, Paused, Rebooting, MigratingOut, MigratingIn, Migrated];
-const TABLE: [(Event, [Outcome; STATES.len()]); 8] = [
+const TABLE: [(Event, [Outcome; STATES.len()]); 13] = [
     (Reload, [GoesOn; 6]),
     (Crash, [GoesOn; 6]),
     (LeaderChange, [GoesOn; 6]),
     (Freeze, [WriteWaits; 6]),
-    (Eviction, [AllFail, GoesOn, GoesOn, AllFail, GoesOn, GoesOn]),
+    (Eviction, [GoesOn; 6]),
     (FailedWrite, [WriteFails, WriteFails, WriteFails, WriteFails, WriteFails, GoesOn]),
     (NoSpace, [WriteWaits; 6]),
     (SecondGuest, [GoesOn; 6]),
+    (Replaced, [KeepsOldFile; 6]),
+    (Moved, [KeepsOldFile; 6]),
+    (Deleted, [KeepsOldFile; 6]),
+    (Grown, [GoesOn; 6]),
+    (DeadHost, [BootsElsewhere, BootsElsewhere, BootsElsewhere, BootsElsewhere, GoesOn, GoesOn]),
 ];
 
 /// The contents of block 0, which the guest has flushed. Blocks 1 and 2 follow it on the device.
@@ -99,7 +118,7 @@ impl Cell {
         let volume = Volume::with("128M", 1, &options)?;
         qemu::version()?;
         let device = (event == FailedWrite).then(|| FaultyDevice::thin(&volume.device()));
-        let options = if event == Eviction { "nowatchdog" } else { "rw" };
+        let options = if matches!(event, Eviction | DeadHost) { "nowatchdog" } else { "rw" };
         let site = Site::on(volume, device.as_ref().map(FaultyDevice::path), options)?;
         site.sh("fallocate -l 64K one/image && chown 4711 one/image");
         let options: &[&str] = if event == NoSpace { &["--no-space", "wait"] } else { &[] };
@@ -196,13 +215,41 @@ impl Cell {
                 let write = second.send(WRITE, 0, 0xbd);
                 self.second = Some((second, write));
             }
+            Replaced => drop(site.sh("truncate -s 1M two/new && mv two/new two/image")),
+            Moved => drop(site.sh("mv two/image two/moved && truncate -s 1M two/image")),
+            Deleted => drop(site.sh("rm two/image")),
+            Grown => {
+                site.sh(&format!("truncate -s {} two/image", 2 * SIZE));
+                until("it is measured", || {
+                    (site.listed(self.mount)["size"] == 2 * SIZE).then_some(())
+                });
+            }
+            DeadHost => self.lose_host(),
         }
+    }
+
+    fn lose_host(&mut self) {
+        let site = &mut self.site;
+        // Afterwards `two` needs nothing of the dead host but the end of its file locks.
+        let socket = site.export("two", &[]);
+        site.sh("ls -l two");
+        let client = site.volume.leader()["mounts"][0]["client"].to_string();
+        site.one.process.kill();
+        (self.other, self.state) = (None, Running);
+        if self.mount == "one" {
+            (self.guest, self.mount) = (Qemu::on(&socket), "two");
+        }
+        assert_eq!(self.guest.run(READ, 0, 0), Some(FLUSHED));
+        site.server.expect_line("evicted");
+        // Only a client that could overwrite the image is left to be fenced.
+        site.volume.outrider(&["fenced", "two", &client]);
     }
 
     fn end(&mut self, event: Event) {
         let site = &self.site;
         match event {
-            Reload | Crash | LeaderChange | Eviction => {}
+            Reload | Crash | LeaderChange | Eviction | Grown | DeadHost => {}
+            Replaced | Moved | Deleted => site.await_state(self.mount, "outdated"),
             Freeze => site.volume.succeeds(&["thaw", "two"]),
             FailedWrite => {
                 site.sh("truncate -s 1M one/other");
@@ -230,15 +277,14 @@ impl Cell {
 
     fn verify(&mut self, requests: &Requests, outcome: Outcome) {
         let Requests { reads, write, block, mount } = requests;
-        let works = outcome != AllFail;
         for read in reads {
-            assert_eq!(self.guest.finish(*read), works.then_some(FLUSHED), "a read on {mount}");
+            assert_eq!(self.guest.finish(*read), Some(FLUSHED), "a read on {mount}");
         }
-        let is_written = works && (outcome, *mount) != (WriteFails, "one");
+        let is_written = (outcome, *mount) != (WriteFails, "one");
         assert_eq!(self.guest.finish(*write).is_some(), is_written, "the write on {mount}");
-        assert_eq!(self.guest.run(READ, *block, 9), works.then_some(7 * u8::from(is_written)));
-        assert_eq!(self.guest.run(READ, UNFLUSHED, 9), works.then_some(2), "an acknowledged write");
-        assert_eq!(self.guest.run(FLUSH, 0, 0).is_some(), works);
+        assert_eq!(self.guest.run(READ, *block, 9), Some(7 * u8::from(is_written)));
+        assert_eq!(self.guest.run(READ, UNFLUSHED, 9), Some(2), "an acknowledged write");
+        self.guest.run(FLUSH, 0, 0).unwrap();
     }
 
     /// Ends the guest, and continues the source of its migration by mistake.
@@ -249,8 +295,15 @@ impl Cell {
             source.ask("cont");
             assert_eq!(source.finish(write), None, "the source has written again");
         }
+        if event == Deleted {
+            return;
+        }
         let image = self.site.sh("head -c 64K two/image");
-        assert_eq!([image[0], image[QUEUED as usize * 4096]], [FLUSHED, 0]);
+        if matches!(event, Replaced | Moved) {
+            assert!(image == [0; 64 << 10], "the guest has written to the new file");
+        } else {
+            assert_eq!([image[0], image[QUEUED as usize * 4096]], [FLUSHED, 0]);
+        }
         if event == Crash {
             self.site.finish_after_crash();
         }
@@ -260,8 +313,15 @@ impl Cell {
 fn run(state: State, event: Event) {
     let Some(mut cell) = Cell::new(state, event) else { return };
     let outcome = TABLE.iter().find(|(it, _)| *it == event).unwrap().1[state as usize];
-    let first = if event == NoSpace { 1000 } else { 1 };
+    let first = match event {
+        NoSpace => 1000,
+        Grown => SIZE / 4096,
+        _ => 1,
+    };
+    let (name, mount) = (format!("{state:?} and {event:?}"), cell.mount);
     cell.begin(event);
+    assert_eq!(cell.mount != mount, outcome == BootsElsewhere);
+    let state = cell.state;
     let before = (state != Rebooting).then(|| cell.send(first));
     if let Some(Requests { reads, write, .. }) = before.as_ref().filter(|_| state != Paused) {
         let ending = reads.iter().chain((outcome != WriteWaits).then_some(write));
@@ -277,7 +337,7 @@ fn run(state: State, event: Event) {
     cell.end(event);
     all.iter().for_each(|requests| cell.verify(requests, outcome));
     cell.finish(event);
-    println!("counted: {state:?} and {event:?}: {outcome:?}");
+    println!("counted: {name}: {outcome:?}");
 }
 
 /// The nightly run has all cells. `OUTRIDER_TEST_CELLS=Paused-Crash` selects by a part of the name.
@@ -320,6 +380,31 @@ fn failed_write_fails_alone() {
 #[test]
 fn rebooting_guest_keeps_its_disk() {
     run(Rebooting, SecondGuest);
+}
+
+#[test]
+fn guest_of_a_dead_host_boots_on_another() {
+    run(Running, DeadHost);
+}
+
+#[test]
+fn destination_knows_of_growth_before_the_first_request() {
+    let Some(mut cell) = Cell::new(MigratingOut, Grown) else { return };
+    cell.begin(Grown);
+    cell.guest.stop_for_migration();
+    let requests = cell.send(SIZE / 4096);
+    cell.switch_over();
+    cell.verify(&requests, GoesOn);
+}
+
+#[test]
+fn guest_sees_its_image_grow_after_it_has_connected_again() {
+    let Some(mut cell) = Cell::new(Running, Grown) else { return };
+    cell.site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
+    cell.site.export("one", &[]);
+    cell.guest.run(WRITE, 0, 1).unwrap();
+    cell.begin(Grown);
+    until("the guest has the new size", || (cell.guest.capacity() == 2 * SIZE).then_some(()));
 }
 
 #[test]

@@ -10,7 +10,7 @@
 //! * A release is never interrupted, because the kernel does not repeat it.
 
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
-use crate::mount::continuity::{FileState, OpenFile, Usage};
+use crate::mount::continuity::{FileState, NO_FILE, OpenFile, Usage};
 use crate::mount::dispatch::internal::is_internal;
 use outrider_core::client::mount::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
@@ -121,7 +121,7 @@ impl<'m> Rejoin<'m> {
         self.observe(mount);
         let handle = Handle(lock.handle);
         // The test before a release has no open file.
-        if is_internal(id) && (want, lock.handle) == (LockCommand::Test, 0) {
+        if handle == NO_FILE || is_internal(id) && (want, lock.handle) == (LockCommand::Test, 0) {
             let route = if self.is_between_clients() { Route::Hold } else { Route::Client(None) };
             return self.follow_lock_route(mount, id, (want, lock), route);
         }

@@ -3,7 +3,7 @@
 use super::super::mappings::{REGIONS_MAX, Region};
 use super::super::request::{SECTOR, ZEROED_SECTORS_MAX};
 use super::message::{Message, malformed, send_message};
-use super::queue::{QueueSetup, StartedQueue, eventfd};
+use super::queue::{StartedQueue, eventfd};
 use super::{Connection, Disk, LOG_ALL, PROTOCOL_FEATURES, Setup};
 use outrider_hal::BLOCK_BYTES;
 use std::io::{self, Error};
@@ -107,7 +107,7 @@ impl Connection {
         if matches!(message.request()?, Request::SET_MEM_TABLE | Request::REM_MEM_REG) {
             self.started
                 .iter()
-                .for_each(|it| self.setup.queues[it.index].base = it.queue.next_avail());
+                .for_each(|it| self.setup.queues.change(it.index).base = it.queue.next_avail());
         }
         match message.request()? {
             // No field of the configuration is writable, and no error is signalled.
@@ -162,9 +162,7 @@ impl Connection {
     ) -> io::Result<Option<Vec<u8>>> {
         let (index, rings) = (queue_index(request, message)?, self.rings(message));
         let stopped = self.queue_to_stop(message).map(|at| self.started.swap_remove(at));
-        let queues = &mut self.setup.queues;
-        queues.resize_with(queues.len().max(index + 1), QueueSetup::default);
-        let (queue, value) = (&mut queues[index], message.field::<u32>(4)?);
+        let (queue, value) = (self.setup.queues.change(index), message.field::<u32>(4)?);
         queue.base = stopped.map_or(queue.base, |it| it.queue.next_avail());
         match request {
             Request::GET_VRING_BASE => {
@@ -179,15 +177,17 @@ impl Connection {
                 let [_, used, _] = *queue.rings.insert(rings?);
                 queue.used_log = if value & 1 == 1 { message.field(32)? } else { used };
             }
-            Request::SET_VRING_CALL => {
-                queue.call = message.files.pop().map(eventfd).transpose()?;
-                // An interrupt through the previous descriptor may be lost.
-                queue.interrupt();
-            }
+            Request::SET_VRING_CALL => queue.call = message.files.pop().map(eventfd).transpose()?,
             _ => unreachable!("no other request has a queue"),
         }
         if !self.started.iter().any(|it| it.index == index) {
             self.started.extend(StartedQueue::new((index, queue), &self.mappings, &self.epoll)?);
+        }
+        // An interrupt through the previous descriptor may be lost. A stopped queue must send none.
+        if matches!(request, Request::SET_VRING_CALL | Request::SET_VRING_KICK)
+            && self.started.iter().any(|it| it.index == index)
+        {
+            queue.interrupt();
         }
         Ok(None)
     }
@@ -202,11 +202,11 @@ impl Connection {
         }
     }
 
-    /// Has the peer read the disk's size again, if it knows another. QEMU ignores that while the
-    /// guest is stopped, so the caller repeats it.
+    /// Has the peer read the disk's size again, unless it has read this one. QEMU ignores that
+    /// while the guest is stopped, so the caller repeats it.
     pub(in super::super) fn announce_size(&self, size: u64) {
-        if let Setup { channel: Some(channel), known_size: known @ 1.., .. } = &self.setup
-            && *known != size
+        if let Setup { channel: Some(channel), known_size, .. } = &self.setup
+            && *known_size != size
             && self.is_running()
         {
             // A peer that does not read this channel keeps the old size.

@@ -26,11 +26,11 @@ pub(super) enum Guest {
 /// The reason why all requests of a guest fail until it disconnects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Refusal {
-    /// The image could not be locked.
+    /// The image could not be locked. A guest that boots tries again when its queues restart.
     Locked,
     /// The image was changed while this guest did not have its locks.
     Changed,
-    /// The image has no name any more.
+    /// The image has no name any more, or the guest may have had another file.
     Deleted,
     /// Writes that were acknowledged to this guest may be lost.
     LostWrites,
@@ -45,7 +45,9 @@ impl fmt::Display for Refusal {
             Refusal::Changed => {
                 "another user has changed the file since this guest had it; stop this guest"
             }
-            Refusal::Deleted => "the file has been deleted or replaced; add the export again",
+            Refusal::Deleted => {
+                "the file has been deleted or replaced since the guest began; start QEMU again"
+            }
             Refusal::LostWrites => {
                 "a crash or an eviction may have lost unflushed writes; start QEMU again"
             }
@@ -69,6 +71,12 @@ pub struct Claim {
     pub(super) guest: Guest,
     /// Its queues did not start at 0, so it has used the image through another connection.
     pub(super) has_history: bool,
+    /// It has connected, and the locks of other exports are still to be tested.
+    #[serde(default)]
+    pub(super) must_probe: bool,
+    /// It, or a guest that it cannot be told from, has got another file for the image's path.
+    #[serde(default)]
+    pub(super) may_have_had_other: bool,
     /// The connection has ended. The fields above are then about the next one.
     pub(super) has_left: bool,
     /// When it connected, the owner was of version 0.3, which leaves an earlier mark as it is.
@@ -86,6 +94,8 @@ pub struct Claim {
     pub(super) refusal: Option<Refusal>,
     /// The time until which a guest from before a reload is expected.
     pub(super) expected_until: Option<u64>,
+    /// The path whose lock the export may hold.
+    pub(super) path_id: Option<u64>,
 }
 
 impl Claim {
@@ -104,13 +114,52 @@ impl Claim {
     #[must_use]
     pub fn without_locks(mut self, mtime_max: i64, was_unsynced: bool) -> Claim {
         mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
-        self.is_handing_over = false;
+        (self.is_handing_over, self.path_id) = (false, None);
         if self.is_owner && was_unsynced {
             (self.is_owner, self.refusal) = (false, Some(Refusal::LostWrites));
         } else if self.is_owner {
             self.mtimes.get_or_insert(i64::MIN..=mtime_max);
         }
         self
+    }
+
+    /// The claim once all is done for a guest that has left.
+    pub(super) fn for_next_guest(&self) -> Claim {
+        let Claim { peer, guest, has_history, must_probe, may_have_had_other, .. } = *self;
+        let (has_sync_error, path_id) = (self.has_sync_error, self.path_id);
+        Claim {
+            peer,
+            guest,
+            has_history,
+            must_probe,
+            may_have_had_other,
+            has_sync_error,
+            path_id,
+            ..Claim::default()
+        }
+    }
+
+    /// The path whose lock the export may hold.
+    #[must_use]
+    pub fn path_id(&self) -> Option<u64> {
+        self.path_id
+    }
+
+    /// The connected peer, if its guest has had the image.
+    #[must_use]
+    pub fn user(&self) -> Option<Peer> {
+        (self.has_owned() && !self.has_left).then_some(self.peer)
+    }
+
+    /// Whether a guest from before a reload of version 0.3 has yet to get the image back.
+    #[must_use]
+    pub fn is_expected(&self) -> bool {
+        self.expected_until.is_some()
+    }
+
+    /// Whether the guest remembers contents from a connection that this export does not know.
+    pub(super) fn is_arriving(&self) -> bool {
+        self.has_history && !self.has_owned() && !self.is_expected()
     }
 
     /// Whether the guest has ever had the image.

@@ -4,9 +4,7 @@
 //! so a full volume still allows a mark to be replaced.
 
 use outrider_core::client::op::{Attr, XattrNameBuf};
-use outrider_core::format::item::Time;
-
-const NAME: &[u8] = b"trusted.outrider.export";
+use outrider_core::format::item::{EXPORT_MARK, Time};
 
 /// A time in nanoseconds, as marks and claims have it.
 #[must_use]
@@ -31,7 +29,7 @@ pub(super) struct Mark {
 
 impl Mark {
     pub(super) fn name() -> XattrNameBuf {
-        XattrNameBuf::parse(NAME).expect("the name is valid")
+        XattrNameBuf::parse(EXPORT_MARK).expect("the name is valid")
     }
 
     /// A value that is too short counts as no mark.
@@ -53,16 +51,18 @@ impl Mark {
         words.map(u64::to_le_bytes).concat()
     }
 
-    /// The space that its image has reserved now. One that only guests have filled is still thin,
-    /// and so is one that `may_share` its blocks: keeping those at a discard would take new space.
-    pub(super) fn reserved_sectors_of(self, attr: &Attr, may_share: bool) -> u64 {
-        let is_as_left = self.is_dirty || self.mtime == nanoseconds(attr.mtime);
-        if !is_as_left && !may_share && attr.sectors >= attr.size / 512 {
-            attr.sectors
-        } else if attr.sectors >= self.reserved_sectors {
-            self.reserved_sectors
-        } else {
-            0
-        }
+    /// Whether the image's last writer was a guest, or may have been.
+    pub(super) fn is_as_left(self, attr: &Attr) -> bool {
+        self.is_dirty || self.mtime == nanoseconds(attr.mtime)
     }
+
+    /// The recorded reservation, unless the image has lost blocks since.
+    pub(super) fn reserved_sectors_of(self, attr: &Attr) -> u64 {
+        if attr.sectors >= self.reserved_sectors { self.reserved_sectors } else { 0 }
+    }
+}
+
+/// Whether an image has no holes.
+pub(super) fn is_full(attr: &Attr) -> bool {
+    attr.sectors >= attr.size / 512
 }

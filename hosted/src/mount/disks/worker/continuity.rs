@@ -4,8 +4,7 @@
 //! notices neither: QEMU cannot reconnect safely while its guest is paused or migrates.
 
 use super::super::State;
-use super::super::connection::{SavedConnection, Setup};
-use super::super::image::EXPORTER;
+use super::super::connection::{Layout, SavedConnection, Setup};
 use super::super::ownership::{Claim, Ownership};
 use super::super::peer::thread_start;
 use super::Worker;
@@ -58,12 +57,26 @@ impl Worker {
         if !std::mem::take(&mut self.is_unsaved) && claim == self.saved_claim.as_ref() {
             return;
         }
+        if let Some(user) = claim.and_then(Claim::user)
+            && self.saved_claim.as_ref().and_then(Claim::user) != Some(user)
+        {
+            self.with_last_guest(|last| last.record(user, self.image.ino()));
+        }
         self.saved_claim = claim.cloned();
-        let store = || {
+        self.store(Layout::Grouped);
+    }
+
+    /// Saves it in the layout that all releases read.
+    pub(super) fn save_for_reload(&mut self) {
+        self.store(Layout::Whole);
+    }
+
+    fn store(&mut self, layout: Layout) {
+        let mut store = || {
             self.image.export.store.state.replace(&Bundle::of(&Saved {
                 size: self.image.disk().size,
-                claim: claim.cloned(),
-                connection: self.peer.as_ref().map(|it| it.connection.save()).transpose()?,
+                claim: self.saved_claim.clone(),
+                connection: self.peer.as_mut().map(|it| it.connection.save(layout)).transpose()?,
                 transfers: self.in_flight.probe().map(Fd::copy).transpose()?,
             })?)
         };
@@ -145,7 +158,7 @@ impl Worker {
         transfers.iter().for_each(|probe| self.await_transfers(probe));
         let ledger = &self.image.ledger;
         let claim = claim.map(|it| it.without_locks(ledger.mtime_max(), ledger.is_unsynced()));
-        let opened = claim.map_or(Ok(()), |claim| self.image.open(EXPORTER, claim));
+        let opened = claim.map_or(Ok(()), |claim| self.image.open(self.image.caller(), claim));
         locked(&self.image.export.control).peer = None;
         // Even without the file, the connection is needed to fail the guest's requests.
         connection.map_or(Ok(()), |connection| self.connect(connection))?;

@@ -1,0 +1,63 @@
+//! Guests whose mount is evicted.
+
+use super::guest::{FLUSH, Guest, READ, WRITE};
+use super::{IOERR, Site};
+use crate::volume::Volume;
+use rustix::process::Signal;
+
+/// A guest on `one`, which has flushed a block of ones.
+fn site(options: &str) -> Option<(Site, Guest)> {
+    let site = Site::on(Volume::of_voters("256M", 1, 11_000)?, None, options)?;
+    let mut guest = Guest::on(&site.export("one", &[]));
+    guest.run(WRITE, 0, &[1; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
+    Some((site, guest))
+}
+
+#[test]
+fn guest_goes_on_unless_another_has_changed_its_image() {
+    let Some((mut site, mut guest)) = site("nowatchdog") else { return };
+    for is_changed in [false, true] {
+        site.one.process.signal(Signal::STOP);
+        site.server.expect_line("evicted");
+        site.sh(if is_changed { "touch -m -d tomorrow two/image" } else { "ls -l two" });
+        guest.send(&[0, 4 << 20].map(|at| (WRITE, at, vec![2 + u8::from(is_changed); 4096])));
+        site.one.process.signal(Signal::CONT);
+        assert!(guest.finish().iter().all(|result| result.is_err() == is_changed));
+        assert_eq!(guest.run(FLUSH, 0, &[]).is_err(), is_changed);
+        assert_eq!(site.sh("head -c 1 two/image; tail -c 4M two/image | head -c 1"), [2, 2]);
+    }
+    site.finish();
+}
+
+#[test]
+fn guest_that_has_lost_a_write_fails_and_the_next_finds_the_flushed_ones() {
+    let Some((mut site, mut guest)) = site("nowatchdog,nojournal") else { return };
+    // Without a journal and a server, no sync ends.
+    site.server.kill();
+    guest.run(WRITE, 4096, &[2; 4096]).unwrap();
+    site.one.process.signal(Signal::STOP);
+    site.server = site.volume.serve();
+    site.server.expect_line("evicted");
+    guest.send(&[(WRITE, 0, vec![2; 4096])]);
+    site.one.process.signal(Signal::CONT);
+    assert_eq!(guest.finish(), [IOERR]);
+    site.one.process.expect_line("rejoined");
+    site.await_state("one", "lost");
+    site.volume.succeeds(&["reload", "one"]);
+    assert_eq!([READ, WRITE].map(|kind| guest.run(kind, 0, &[2; 4096])), [IOERR; 2]);
+    drop(guest);
+    let mut guest = Guest::on(&site.path("one.sock"));
+    assert_eq!(guest.run(READ, 0, &[0; 4096]), Ok(vec![1; 4096]));
+    guest.run(FLUSH, 0, &[]).unwrap();
+}
+
+#[test]
+fn all_requests_fail_if_the_mount_does_not_rejoin() {
+    let Some((mut site, mut guest)) = site("nowatchdog,rejoin=never") else { return };
+    site.one.process.signal(Signal::STOP);
+    site.server.expect_line("evicted");
+    guest.send(&[(WRITE, 0, vec![2; 4096])]);
+    site.one.process.signal(Signal::CONT);
+    assert_eq!(guest.finish(), [IOERR]);
+    site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
+}
