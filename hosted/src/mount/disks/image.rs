@@ -7,6 +7,7 @@
 //! * The disk's size only grows while a guest is connected.
 
 mod opening;
+mod times;
 
 use super::calls::{READER, Requests, WRITER, can_pass, request};
 use super::ledger::Ledger;
@@ -24,6 +25,7 @@ use outrider_hal::{Clock, Instant};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
+use times::Times;
 
 /// How often the owner of an image looks at its size.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(1);
@@ -42,6 +44,7 @@ pub(super) struct Image {
     loss: Option<OpError>,
     /// `None` once the file is lost.
     open: Option<(Handle, Ownership)>,
+    times: Times,
     size: u64,
     has_holes: bool,
     /// The next measurement is the first for a new connection.
@@ -68,6 +71,7 @@ impl Image {
             ino,
             loss: None,
             open: None,
+            times: Times::default(),
             size: 0,
             has_holes: true,
             awaits_size: false,
@@ -164,14 +168,19 @@ impl Image {
     }
 
     /// Starts an operation.
-    pub(super) fn submit(&self, op: Op) -> RequestId {
+    pub(super) fn submit(&mut self, op: Op) -> RequestId {
         self.submit_as(self.caller(), op, &[])
     }
 
-    fn submit_as(&self, caller: Caller, op: Op, payload: &[u8]) -> RequestId {
-        let request = request(caller, op, payload);
-        if matches!(request.op, Op::Write { .. } | Op::Fallocate { .. }) {
-            self.ledger.note_mtime(nanoseconds(request.now));
+    fn submit_as(&mut self, caller: Caller, op: Op, payload: &[u8]) -> RequestId {
+        let mut request = request(caller, op, payload);
+        match request.op {
+            Op::Getattr { .. } => self.times.note_request(request.now),
+            Op::Write { .. } | Op::Fallocate { .. } | Op::Setxattr { .. } => {
+                request.now = self.times.for_change(request.now, self.ledger.mtime_max());
+                self.ledger.note_mtime(nanoseconds(request.now));
+            }
+            _ => {}
         }
         self.requests.submit_internal(&self.export.inbox, request)
     }
@@ -293,7 +302,8 @@ impl Image {
         let is_first = is_measurement && std::mem::take(&mut self.awaits_size);
         if let Ok(Reply::Attr(attr)) = result {
             // A claim that lacks the locks has its own copy of this.
-            self.ledger.note_mtime(nanoseconds(attr.mtime));
+            self.ledger.note_mtime(nanoseconds(attr.mtime).max(nanoseconds(attr.ctime)));
+            self.times.note_answer();
             self.has_holes = attr.sectors < attr.size / 512;
             self.size = if is_first { attr.size } else { attr.size.max(self.size) };
             if is_measurement {

@@ -131,7 +131,7 @@ impl Ledger {
         self.store(IS_UNSYNCED, is_unsynced.into());
     }
 
-    /// The latest modification time, in nanoseconds, that the image can have had under its locks.
+    /// The latest mtime or ctime, in nanoseconds, that the image can have had under its locks.
     pub(super) fn mtime_max(&self) -> i64 {
         self.load(MTIME_MAX).cast_signed()
     }

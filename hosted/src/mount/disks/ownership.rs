@@ -19,8 +19,8 @@
 //! * A guest that has been without the locks continues only if the generation is one of
 //!   `claim.generations`. The modification time also shows writers that leave no mark.
 //! * A guest that comes from another connection continues only if the mark is clean, and if it
-//!   cannot have had another file. A guest has the lock of its path from before its first request
-//!   until it disconnects, and a migration's destination connects before that.
+//!   cannot have had another file. A guest has the lock of its path for as long as it is connected,
+//!   and a migration's destination connects before its source has left.
 //! * A guest that boots is refused for another's locks only if they outlast a recovery window.
 
 mod claim;
@@ -60,6 +60,8 @@ pub struct Ownership {
     /// When the export is announced again, since another lock has prevented that.
     announce_at: Option<Instant>,
     waits_since: Option<Instant>,
+    /// Since when only a migration's source has kept a booting guest waiting.
+    yields_since: Option<Instant>,
     next_generation: u64,
     /// The image's mark and attributes, as last seen. A guest that runs outdates the attributes.
     mark: Mark,
@@ -83,15 +85,22 @@ impl Ownership {
     pub fn new(image: OpenImage, claim: Claim, random: u64) -> Ownership {
         // A reload may have come just before the unlock.
         let unlock = (!claim.is_owner && claim.expected_until.is_none()).then_some(UNLOCK);
+        // Or before the path was locked.
+        let lock_path = claim.path_lock.map(Step::LockPath);
         Ownership {
             image,
             claim,
             stage: Stage::Unlocked,
-            plan: unlock.into_iter().chain([Step::Announce(IS_EXPORTED)]).collect(),
+            plan: unlock
+                .into_iter()
+                .chain(lock_path)
+                .chain([Step::Announce(IS_EXPORTED)])
+                .collect(),
             is_calling: false,
             retry_at: None,
             announce_at: None,
             waits_since: None,
+            yields_since: None,
             next_generation: random,
             mark: Mark::default(),
             attr: None,
@@ -195,7 +204,7 @@ impl Ownership {
 
     /// A peer has connected. It `had_other_file` on an earlier connection, as far as is known.
     pub fn handle_connect(&mut self, peer: Peer, had_other_file: bool) {
-        (self.claim.peer, self.claim.must_probe) = (peer, true);
+        (self.claim.peer, self.claim.is_connected, self.claim.must_probe) = (peer, true, true);
         self.claim.may_have_had_other = had_other_file;
     }
 
@@ -223,7 +232,7 @@ impl Ownership {
     pub fn handle_disconnect(&mut self) {
         self.handle_stop(false);
         self.claim.has_left |= self.claim.guest != Guest::New;
-        self.claim.guest = Guest::New;
+        (self.claim.guest, self.claim.is_connected) = (Guest::New, false);
     }
 
     /// A request waits for [`may_write`](Self::may_write).
@@ -263,8 +272,8 @@ impl Ownership {
                 self.plan = self.decide(now).into();
             }
             let step = *self.plan.front()?;
-            if let Step::LockPath(id) = step {
-                self.claim.path_id = Some(id);
+            if let Step::LockPath(lock) = step {
+                self.claim.path_lock = Some(lock);
             }
             if let Some(call) = self.image.call_for(step) {
                 self.is_calling = true;
@@ -274,7 +283,7 @@ impl Ownership {
             match step {
                 Step::Enter(stage) => self.enter(stage),
                 Step::EndProbes => self.claim.must_probe = false,
-                Step::UnlockPath(_) => self.claim.path_id = None,
+                Step::UnlockPath(_) => self.claim.path_lock = None,
                 Step::Reserve { is_unwritten } => {
                     self.attr.take().into_iter().for_each(|attr| self.reserve(&attr, is_unwritten));
                 }
@@ -297,8 +306,9 @@ impl Ownership {
             self.claim.refusal = None;
             return vec![Step::Sync, UNLOCK];
         }
-        match (self.claim.path_id, self.image.path_id.filter(|_| self.claim.has_owned())) {
-            (Some(held), wanted) if wanted != Some(held) => return vec![Step::UnlockPath(held)],
+        let wanted = self.image.path_id.zip(self.claim.user(self.image.ino));
+        match (self.claim.path_lock, wanted.map(|(id, (_, ino))| [id, ino.0])) {
+            (Some(held), wanted) if wanted != Some(held) => return vec![Step::UnlockPath(held[0])],
             (None, Some(wanted)) => return vec![Step::LockPath(wanted)],
             _ => {}
         }
@@ -332,14 +342,16 @@ impl Ownership {
     }
 
     fn plan_acquisition(&mut self, now: Instant) -> Vec<Step> {
+        self.yields_since = self.waits_since.and(self.yields_since);
         self.waits_since.get_or_insert(now);
         let writes = if self.image.is_writable { Step::Lock(WRITES) } else { Step::Test(WRITES) };
         let mut plan = if self.claim.is_arriving() { TEST_PATH.to_vec() } else { Vec::new() };
         plan.extend([Step::Lock(DENIES_WRITES), writes]);
-        if self.claim.is_booting() && !self.is_overdue(now) {
+        if self.claim.is_booting()
+            && self.yields_since.is_none_or(|at| now.since(at) < LOCK_TIMEOUT)
+        {
             plan.push(Step::Test(HANDS_OVER));
         }
-        plan.extend(self.image.path_id.map(Step::LockPath));
         plan.extend([Step::Announce(IS_EXPORTED), Step::Stat, Step::ReadAllocated, Step::ReadMark]);
         let has_kept_locks = self.claim.expected_until.is_some()
             || (self.claim.is_owner && self.claim.mtimes.is_none());
@@ -441,10 +453,9 @@ impl Ownership {
 
     fn is_changed(&self, attr: &Attr) -> bool {
         mutant!(FormerOwnerResumes => return false);
-        let Claim { generations, mtimes, .. } = &self.claim;
         !self.image.is_shared
-            && (generations.is_some_and(|known| !known.contains(&self.mark.generation))
-                || mtimes.as_ref().is_some_and(|known| !known.contains(&nanoseconds(attr.mtime))))
+            && (self.claim.generations.is_some_and(|known| !known.contains(&self.mark.generation))
+                || self.claim.has_foreign_times(attr))
     }
 
     fn refuse(&mut self, refusal: Refusal) {
@@ -473,7 +484,7 @@ impl Ownership {
             (Step::TestPath { .. }, Ok(Reply::FileLock(lock))) => {
                 self.claim.may_have_had_other |= lock.is_some();
             }
-            (Step::UnlockPath(_), Ok(_)) => self.claim.path_id = None,
+            (Step::UnlockPath(_), Ok(_)) => self.claim.path_lock = None,
             (Step::Lock(_), Err(OpError::Again))
             | (Step::Test(_), Ok(Reply::FileLock(Some(_)))) => {
                 self.on_conflict(now, step);
@@ -511,7 +522,9 @@ impl Ownership {
     fn on_conflict(&mut self, now: Instant, step: Step) {
         // No lock is kept during the pause, in which the rightful owner may need it.
         self.plan = [UNLOCK, Step::Pause].into();
-        if !self.is_overdue(now) || step == Step::Test(HANDS_OVER) {
+        self.yields_since =
+            (step == Step::Test(HANDS_OVER)).then(|| self.yields_since.unwrap_or(now));
+        if !self.is_overdue(now) || self.yields_since.is_some() {
             return;
         }
         let timeout = LOCK_TIMEOUT + self.image.recovery;

@@ -8,6 +8,9 @@ mod lookups;
 mod walk;
 
 use super::calls::{READER, Requests, await_result, request};
+use crate::fuse::Filesystem;
+use crate::mount::Client;
+use crate::mount::continuity::NO_FILE;
 use crate::mount::inbox::Inbox;
 use crate::sys::bundle::Fd;
 use crate::sys::mountinfo::{MountEntry, containing_mount};
@@ -16,7 +19,7 @@ use blake2::{Blake2s256, Digest};
 pub(super) use lookups::Lookups;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::LIVE_INOS;
-use rustix::fs::{AtFlags, Mode, OFlags, Statx, StatxFlags};
+use rustix::fs::{AtFlags, FileType, Mode, OFlags, Statx, StatxFlags};
 use serde::{Deserialize, Serialize};
 use std::ffi::{OsStr, OsString};
 use std::io;
@@ -60,9 +63,10 @@ impl ImagePath {
         })
     }
 
-    /// The path without symlinks under which the kernel has last known an open file.
+    /// The path without symlinks under which the kernel has last known an open regular file.
     #[must_use]
     pub fn of_file(file: BorrowedFd<'_>, mounts: &[MountEntry]) -> Option<ImagePath> {
+        cached_stat(file).filter(|it| FileType::from_raw_mode(it.stx_mode.into()).is_file())?;
         let name = name_of(file).ok()?;
         let name = name.as_os_str().as_bytes();
         let name = name.strip_suffix(b" (deleted)").unwrap_or(name);
@@ -112,6 +116,14 @@ impl ImagePath {
     }
 }
 
+/// Ends the locks that the exports with the `chosen` ids have on paths.
+pub(super) fn unlock_paths(requests: &Requests, chosen: impl Fn(u64) -> bool) {
+    let locks = requests.client().with(|node, _| Client::file_locks(node));
+    for lock in locks.iter().filter(|it| it.handle == NO_FILE.0 && chosen(it.owner.id)) {
+        requests.handle_close(lock.file.ino, lock.owner.id);
+    }
+}
+
 /// The kernel's name for an open file.
 pub(super) fn name_of(file: BorrowedFd<'_>) -> io::Result<PathBuf> {
     Process::current().path(&format!("fd/{}", file.as_raw_fd())).read_link()
@@ -124,5 +136,5 @@ pub(super) fn hash(bytes: &[u8]) -> u64 {
 
 fn cached_stat(file: impl AsFd) -> Option<Statx> {
     let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
-    rustix::fs::statx(file, "", flags, StatxFlags::INO | StatxFlags::MNT_ID).ok()
+    rustix::fs::statx(file, "", flags, StatxFlags::TYPE | StatxFlags::INO | StatxFlags::MNT_ID).ok()
 }

@@ -2,6 +2,7 @@
 
 use super::calls::Requests;
 use super::ledger::Ledger;
+use super::path::unlock_paths;
 use super::start::raise_file_limit;
 use super::store::Store;
 use super::worker::Origin;
@@ -118,6 +119,9 @@ impl DiskExports {
             };
             (0..count).for_each(|_| report(start_next()));
         }
+        // Version 0.4 keeps the locks of the exports that it removes.
+        let ids: Vec<u64> = locked(&requests.disks().0).all.iter().map(|it| it.spec.id()).collect();
+        unlock_paths(requests, |id| !ids.contains(&id));
         if let Some(slot) = crashed {
             let table = raise_file_limit().and_then(|()| slot.read()?.parse::<SavedTable>());
             report(table.and_then(|SavedTable { exports }| {

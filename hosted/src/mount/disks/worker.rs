@@ -421,13 +421,18 @@ impl Worker {
             let _ = peer.connection.socket().shutdown(Shutdown::Both);
             locked(&self.image.export.control).peer = None;
             self.image.ledger.clear();
-            self.image.with_owner(Ownership::handle_disconnect);
+            if self.image.with_owner(Ownership::handle_disconnect).is_none() {
+                self.image.unlock_path();
+            }
         }
     }
 
     /// Handles an eviction, or the new client after it.
     fn check(&mut self) {
         self.image.check_client(true);
+        if self.peer.is_none() && self.image.owner().is_none() {
+            self.image.unlock_path();
+        }
         if let Some(Err(error)) = self.peer.as_ref().map(|it| it.connection.mappings.unlock()) {
             self.image.export.warn(&format!("guest memory stays locked: {error}"));
         }

@@ -3,6 +3,7 @@
 use super::pending::RequestKind;
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::{Buffer, token};
+use crate::mount::continuity::NO_FILE;
 use crate::mount::control::status::{
     COUNTERS_XATTR, EXPORT_LATENCIES_XATTR, FILE_LOCKS_XATTR, FileLockCounts, LATENCIES_XATTR,
     LOCKS_XATTR, PID_XATTR, READ_ONLY_XATTR, SNAPSHOT_XATTR, SPACE_XATTR, STATFS_XATTR,
@@ -91,7 +92,9 @@ impl<H: ClientHandle> Dispatcher<H> {
         let text = if let Some(skip) = locks {
             report_locks(&self.client.with(|client, _| client.locks()), skip)
         } else if let Some(skip) = file_locks {
-            report_file_locks(&self.client.with(|client, _| client.file_locks()), skip)
+            let mut locks = self.client.with(|client, _| client.file_locks());
+            locks.retain(|lock| lock.handle != NO_FILE.0);
+            report_file_locks(&locks, skip)
         } else if let Some(skip) = exports {
             self.export_latencies(skip)
         } else if name == LATENCIES_XATTR {

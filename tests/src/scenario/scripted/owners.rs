@@ -89,6 +89,7 @@ fn one_owner(seed: u64) -> Result<(), Violation> {
             _ => site.exit(at)?,
         }
     }
+    site.migrate_past_second_guest()?;
     site.replace_image()?;
     site.lose_host()?;
     site.stage.audit_volume()
@@ -98,9 +99,13 @@ impl Site {
     /// Makes an export's calls until it has none, or has waited for minutes. Its mount may be
     /// reloaded between any two.
     fn settle(&mut self, at: usize) -> Result<(), Violation> {
+        self.make_calls(at, 3 * MINUTE)
+    }
+
+    fn make_calls(&mut self, at: usize, how_long: Duration) -> Result<(), Violation> {
         let Export { file, owner, is_unsynced, .. } = &mut self.exports[at];
         let (world, host) = (&mut self.stage.world, file.host);
-        let end = world.clock(host).plus(3 * MINUTE);
+        let end = world.clock(host).plus(how_long);
         while world.clock(host) < end {
             if self.rng.below(30) == 0 {
                 *owner =
@@ -183,6 +188,17 @@ impl Site {
         self.run(at, 1).map(drop)
     }
 
+    /// A second guest has waited for a while when the first stops for a migration.
+    fn migrate_past_second_guest(&mut self) -> Result<(), Violation> {
+        self.boot_alone(0)?;
+        self.exports[1].owner.handle_start(false);
+        self.make_calls(1, 15 * SECOND)?;
+        self.stop(0, true)?;
+        self.make_calls(1, 8 * SECOND)?;
+        self.stage
+            .require("the image is kept for the destination", !self.exports[1].owner.may_read())
+    }
+
     fn change_file(&mut self, at: usize, new: File) -> Result<(), Violation> {
         let Export { file, owner, .. } = &mut self.exports[at];
         *file = open(&mut self.stage.world, file.host, new)?;
@@ -191,7 +207,7 @@ impl Site {
     }
 
     /// A guest migrates to an export that has found another file at the path. Its source has exited
-    /// when it arrives. The next guest has the new file, and migrates with it.
+    /// when it arrives. Then it migrates back. The next guest migrates with the new file.
     fn replace_image(&mut self) -> Result<(), Violation> {
         self.boot_alone(0)?;
         let new = create_image(&mut self.stage, "restored")?;
@@ -202,6 +218,10 @@ impl Site {
         self.exit(0)?;
         self.run(1, 2)?;
         self.change_file(0, new)?;
+        self.connect(0)?;
+        self.exports[0].memory = self.exports[1].memory.clone();
+        self.exit(1)?;
+        self.run(0, 2)?;
         self.boot_alone(1)?;
         self.migrate(1, 3)
     }

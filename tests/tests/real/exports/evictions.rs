@@ -16,16 +16,29 @@ fn site(options: &str) -> Option<(Site, Guest)> {
 #[test]
 fn guest_goes_on_unless_another_has_changed_its_image() {
     let Some((mut site, mut guest)) = site("nowatchdog") else { return };
-    for is_changed in [false, true] {
-        site.one.process.signal(Signal::STOP);
-        site.server.expect_line("evicted");
-        site.sh(if is_changed { "touch -m -d tomorrow two/image" } else { "ls -l two" });
-        guest.send(&[0, 4 << 20].map(|at| (WRITE, at, vec![2 + u8::from(is_changed); 4096])));
-        site.one.process.signal(Signal::CONT);
-        assert!(guest.finish().iter().all(|result| result.is_err() == is_changed));
-        assert_eq!(guest.run(FLUSH, 0, &[]).is_err(), is_changed);
-        assert_eq!(site.sh("head -c 1 two/image; tail -c 4M two/image | head -c 1"), [2, 2]);
+    // Each of the others has its modification time set to the present, or to the past.
+    let mut others = ["now", "yesterday"].map(|name| {
+        site.sh(&format!("truncate -s 1M one/{name}"));
+        site.volume.succeeds(&["export", "add", &format!("one/{name}"), name]);
+        let mut other = Guest::on(&site.path(name));
+        other.run(WRITE, 0, &[1; 4096]).and(other.run(FLUSH, 0, &[])).unwrap();
+        other
+    });
+    site.one.process.signal(Signal::STOP);
+    site.server.expect_line("evicted");
+    site.sh("ls -l two; for it in now yesterday; do touch -cm -d $it two/$it; done");
+    guest.send(&[0, 4 << 20].map(|at| (WRITE, at, vec![2; 4096])));
+    for other in &mut others {
+        other.send(&[(WRITE, 0, vec![2; 4096])]);
     }
+    site.one.process.signal(Signal::CONT);
+    assert!(guest.finish().iter().all(Result::is_ok));
+    guest.run(FLUSH, 0, &[]).unwrap();
+    assert!(others.map(|mut other| other.finish()) == [[IOERR], [IOERR]]);
+    assert_eq!(
+        site.sh("cd two; tail -c 4M image | head -qc 1 - image now yesterday"),
+        [2, 2, 1, 1]
+    );
     site.finish();
 }
 

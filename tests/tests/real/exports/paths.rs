@@ -73,6 +73,12 @@ fn guest_keeps_its_file_and_never_continues_on_the_replacement() {
             guest.connect(&site.export(mount, options));
             assert_eq!(first_byte(&mut guest), None, "{options:?} on {mount}");
             assert!(site.listed(mount)["reason"].as_str().unwrap().contains("replaced"));
+            site.volume.succeeds(&["export", "add", "one/image", "third.sock"]);
+            guest.stop();
+            guest.connect(&site.path("third.sock"));
+            assert_eq!(first_byte(&mut guest), None, "after a further migration");
+            drop(guest);
+            site.volume.succeeds(&["export", "remove", "third.sock"]);
         }
     }
     site.finish();
@@ -139,10 +145,15 @@ fn export_of_a_deleted_snapshot_is_lost_and_can_be_removed() {
     first_byte(&mut guest).unwrap();
     site.volume.succeeds(&["snapshot", "delete", "--wait", "two", "s"]);
     assert_eq!(guest.run(READ, 0, &[0; 512]), IOERR);
-    drop(guest);
     site.await_state("one", "lost");
     assert!(site.listed("one")["problem"].as_str().unwrap().contains("snapshot has been deleted"));
     site.volume.succeeds(&["reload", "one"]);
+    site.volume.succeeds(&["snapshot", "create", "two", "s"]);
+    site.volume.succeeds(&["export", "add", "--read-only", "two/.snapshots/s/image", "two.sock"]);
+    guest.stop();
+    guest.connect(&site.path("two.sock"));
+    assert_eq!(first_byte(&mut guest), None);
+    site.await_state("one", "listening");
     site.volume.succeeds(&["export", "remove", "one.sock"]);
     site.finish();
 }

@@ -8,10 +8,11 @@
 
 use super::super::calls::await_result;
 use super::super::ownership::{Claim, OpenImage, Ownership};
+use super::super::path::unlock_paths;
 use super::super::unsynced::Unsynced;
 use super::super::{Export, State};
 use super::Image;
-use crate::fuse::{Filesystem, errno};
+use crate::fuse::errno;
 use crate::mount::Client;
 use crate::sync::locked;
 use outrider_core::client::mount::MountState;
@@ -91,12 +92,13 @@ impl Image {
         // A handle for both could be mapped, for which the mount makes provisions.
         let access =
             if self.export.spec.is_read_only { OpenAccess::Read } else { OpenAccess::Write };
-        let Reply::Opened(handle) =
-            self.call(caller, Op::Open { ino, how: OpenHow::new(access) })?
-        else {
+        // Only a guest's requests wait for offline data, since those can be withdrawn.
+        let how = OpenHow { nonblocking: access.writes(), ..OpenHow::new(access) };
+        let Reply::Opened(handle) = self.call(caller, Op::Open { ino, how })? else {
             return Err(OpError::Io);
         };
         self.flushes_failed = self.count_failed_flushes();
+        self.times.note_answer();
         Ok((handle, attr.size))
     }
 
@@ -118,6 +120,7 @@ impl Image {
             return false;
         };
         self.release();
+        self.unlock_path();
         (self.ino, self.loss) = (ino, None);
         self.inherit(Some((handle, Claim::default())), size);
         self.requests.disks().note_file(&self.export, ino);
@@ -182,6 +185,7 @@ impl Image {
         }
         let has_failed = self.with_owner(Ownership::take_sync_error) == Some(true);
         self.release();
+        self.unlock_path();
         match has_failed || synced.is_some_and(|synced| synced.is_err()) {
             true => {
                 Err("it is removed, but writes that the guest has not flushed may be lost".into())
@@ -190,13 +194,16 @@ impl Image {
         }
     }
 
-    /// Closes the file, and ends all locks.
+    /// Ends the lock of the path, which a guest keeps even if its file is lost.
+    pub(in super::super) fn unlock_path(&self) {
+        let own = self.export.spec.id();
+        unlock_paths(&self.requests, |export_id| export_id == own);
+    }
+
+    /// Closes the file, which ends its locks.
     fn release(&mut self) {
         let ino = self.ino;
         self.cancel_calls();
-        if let Some(id) = self.owner().and_then(|owner| owner.claim().path_id()) {
-            self.requests.handle_close(Ino(id), self.export.spec.id());
-        }
         // This fails only in a client that has ended.
         let _ = self.handle().map(|handle| self.call(self.caller(), Op::Release { ino, handle }));
         self.unsynced = Unsynced::default();

@@ -1,5 +1,8 @@
 //! A guest's claim on its image: the part of the ownership that outlasts a reload and a crash.
 
+use super::mark::nanoseconds;
+use outrider_core::client::op::Attr;
+use outrider_core::format::Ino;
 use outrider_core::mutant;
 use outrider_hal::Instant;
 use serde::{Deserialize, Serialize};
@@ -71,6 +74,8 @@ pub struct Claim {
     pub(super) guest: Guest,
     /// Its queues did not start at 0, so it has used the image through another connection.
     pub(super) has_history: bool,
+    #[serde(default)]
+    pub(super) is_connected: bool,
     /// It has connected, and the locks of other exports are still to be tested.
     #[serde(default)]
     pub(super) must_probe: bool,
@@ -94,8 +99,8 @@ pub struct Claim {
     pub(super) refusal: Option<Refusal>,
     /// The time until which a guest from before a reload is expected.
     pub(super) expected_until: Option<u64>,
-    /// The path whose lock the export may hold.
-    pub(super) path_id: Option<u64>,
+    /// The path whose lock the export may hold, and the byte.
+    pub(super) path_lock: Option<[u64; 2]>,
 }
 
 impl Claim {
@@ -109,12 +114,12 @@ impl Claim {
         }
     }
 
-    /// The claim after a crash or an eviction has ended its locks. The image's modification time
-    /// was at most `mtime_max` then. `was_unsynced` means that acknowledged writes may be lost.
+    /// The claim after a crash or an eviction has ended its locks. The image's times were at most
+    /// `mtime_max` then. `was_unsynced` means that acknowledged writes may be lost.
     #[must_use]
     pub fn without_locks(mut self, mtime_max: i64, was_unsynced: bool) -> Claim {
         mutant!(GuestOutlastsLostWrites => let was_unsynced = false);
-        (self.is_handing_over, self.path_id) = (false, None);
+        (self.is_handing_over, self.path_lock) = (false, None);
         if self.is_owner && was_unsynced {
             (self.is_owner, self.refusal) = (false, Some(Refusal::LostWrites));
         } else if self.is_owner {
@@ -126,7 +131,7 @@ impl Claim {
     /// The claim once all is done for a guest that has left.
     pub(super) fn for_next_guest(&self) -> Claim {
         let Claim { peer, guest, has_history, must_probe, may_have_had_other, .. } = *self;
-        let (has_sync_error, path_id) = (self.has_sync_error, self.path_id);
+        let Claim { is_connected, has_sync_error, path_lock, .. } = *self;
         Claim {
             peer,
             guest,
@@ -134,7 +139,8 @@ impl Claim {
             must_probe,
             may_have_had_other,
             has_sync_error,
-            path_id,
+            is_connected,
+            path_lock,
             ..Claim::default()
         }
     }
@@ -142,13 +148,28 @@ impl Claim {
     /// The path whose lock the export may hold.
     #[must_use]
     pub fn path_id(&self) -> Option<u64> {
-        self.path_id
+        self.path_lock.map(|[id, _]| id)
     }
 
-    /// The connected peer, if its guest has had the image.
+    /// The connected peer, and the file whose contents its guest remembers: the image `ino`, or 0
+    /// if that may be another. Such a guest is refused wherever it goes next.
     #[must_use]
-    pub fn user(&self) -> Option<Peer> {
-        (self.has_owned() && !self.has_left).then_some(self.peer)
+    pub fn user(&self, ino: Ino) -> Option<(Peer, Ino)> {
+        let has_owned = self.has_owned() && !self.has_left;
+        let may_have_history = self.guest == Guest::New || self.has_history;
+        let is_foreign = self.may_have_had_other && may_have_history && !has_owned;
+        // Version 0.4 does not record the connection.
+        let is_there = self.is_connected || self.guest != Guest::New;
+        is_there.then_some((self.peer, if is_foreign { Ino(0) } else { ino }))
+    }
+
+    /// Whether the image's times show a writer while the guest was without the locks.
+    pub(super) fn has_foreign_times(&self, attr: &Attr) -> bool {
+        self.mtimes.as_ref().is_some_and(|known| {
+            // Without a lower bound, a copy that keeps its times shows only in the change time.
+            let ctime = (*known.start() == i64::MIN).then_some(attr.ctime);
+            !ctime.into_iter().chain([attr.mtime]).all(|time| known.contains(&nanoseconds(time)))
+        })
     }
 
     /// Whether a guest from before a reload of version 0.3 has yet to get the image back.

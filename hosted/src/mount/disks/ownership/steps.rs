@@ -71,9 +71,9 @@ pub(super) enum Step {
     /// Looks for an owner of version 0.3, which locks the first of two such bytes alone.
     Probe(u64),
     Unlock(u64, u64),
-    /// Tells other hosts which file a guest has got for the path with this id, by a shared lock on
-    /// the byte at the file's inode number.
-    LockPath(u64),
+    /// Tells other hosts which file a guest has got for a path, by a shared lock. It has the
+    /// path's id, and the file's inode number as the byte.
+    LockPath([u64; 2]),
     UnlockPath(u64),
     /// Looks for a guest that has got another file for the image's path.
     TestPath {
@@ -127,7 +127,7 @@ impl OpenImage {
                 lock(LockCommand::Test, Kind::Exclusive, byte, byte)
             }
             Step::Unlock(first, last) => lock(LockCommand::Unlock, kind, first, last),
-            Step::LockPath(id) => lock_path(LockCommand::Try, Kind::Shared, id, ino.0, ino.0),
+            Step::LockPath([id, at]) => lock_path(LockCommand::Try, Kind::Shared, id, at, at),
             Step::UnlockPath(id) => lock_path(LockCommand::Unlock, Kind::Shared, id, 0, u64::MAX),
             Step::TestPath { above } => {
                 let (first, last) = if above { (ino.0 + 1, u64::MAX) } else { (0, ino.0 - 1) };

@@ -57,10 +57,11 @@ impl Worker {
         if !std::mem::take(&mut self.is_unsaved) && claim == self.saved_claim.as_ref() {
             return;
         }
-        if let Some(user) = claim.and_then(Claim::user)
-            && self.saved_claim.as_ref().and_then(Claim::user) != Some(user)
+        let user = |claim: Option<&Claim>| claim?.user(self.image.ino());
+        if let Some((peer, ino)) =
+            user(claim).filter(|it| Some(*it) != user(self.saved_claim.as_ref()))
         {
-            self.with_last_guest(|last| last.record(user, self.image.ino()));
+            self.with_last_guest(|last| last.record(peer, ino));
         }
         self.saved_claim = claim.cloned();
         self.store(Layout::Grouped);
@@ -132,6 +133,10 @@ impl Worker {
     fn continue_after_reload(&mut self, handle: Option<Handle>) -> io::Result<()> {
         let Saved { size, claim, connection, .. } =
             self.image.export.store.state.read()?.parse()?;
+        // Version 0.4 keeps the lock of a path, but drops it from the claim.
+        if claim.as_ref().is_some_and(|claim| claim.path_id().is_none()) {
+            self.image.unlock_path();
+        }
         self.image.inherit(handle.zip(claim), size);
         self.inherit_risk(self.image.ledger.is_unsynced());
         connection.map_or(Ok(()), |connection| self.connect(connection))
