@@ -82,3 +82,16 @@ fn first_write_fails_without_a_server_if_the_mount_does_not_wait() {
     site.server.kill();
     assert_eq!(guest.run(WRITE, 0, &[1; 4096]), IOERR);
 }
+
+#[test]
+fn export_whose_sync_keeps_failing_is_stuck() {
+    let (volume, options) = (Volume::of_voters("256M", 1, 11_000), "nojournal,noserver=eio:1");
+    let Some(mut site) = volume.and_then(|it| Site::on(it, None, options)) else { return };
+    let mut guest = Guest::on(&site.export("one", &[]));
+    guest.run(WRITE, 0, &[1; 4096]).unwrap();
+    site.server.kill();
+    guest.run(WRITE, 4096, &[2; 4096]).unwrap();
+    site.await_state("one", "stuck");
+    site.server = site.volume.serve();
+    site.await_state("one", "running");
+}
