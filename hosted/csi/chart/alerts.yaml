@@ -203,7 +203,7 @@ groups:
         for: 60m
         annotations:
           summary: "No scrub has finished for 45 days."
-          remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`."
+          remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the controller's log."
       - alert: OutriderSnapshotMissed
         expr: outrider_condition{condition="snapshot-missed"} > 0
         for: 1m

@@ -69,9 +69,10 @@ scrub:
   options: []
 
 # The controller runs `outrider snapshot auto`. The volume needs the feature `snapshots`.
-snapshots:
+autoSnapshots:
   enabled: false
-  # Its arguments, such as --hourly=48. Without any, it follows the schedule on the volume.
+  # Its arguments, such as --hourly=48. They replace the whole schedule that is stored on the
+  # volume, including --private. Without any, it follows that schedule.
   options: []
 
 storageClass:

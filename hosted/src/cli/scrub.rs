@@ -44,6 +44,8 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 ///
 /// With --all, the exit codes are ORed. A usage error gives 2. The rate is at least 64K.
 #[derive(Debug, Args)]
+// An operator's options follow those of the timer, and must be able to change them.
+#[command(args_override_self = true)]
 pub(crate) struct Options {
     /// Report as JSON.
     #[arg(long, conflicts_with_all = ["all", "min_age"])]

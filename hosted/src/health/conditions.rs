@@ -327,7 +327,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         name: "scrub-overdue",
         severity: Severity::Advice,
         summary: "No scrub has finished for 45 days.",
-        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`.",
+        remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the \
+                 controller's log.",
         alert: Alert::AfterMinutes(60),
         check: WithLeader(|seen, leader| Vec::from_iter(bad_blocks::overdue(seen, leader))),
     },

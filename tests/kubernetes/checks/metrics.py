@@ -18,7 +18,7 @@ def check(release: Release) -> None:
 
     outrider = ["exec", "ds/outrider-mount", "--", "outrider"]
     kubectl(*outrider, "enable", "snapshots", MOUNT)
-    change("snapshots.enabled=true,snapshots.options={--timeout=30}", "--wait")
+    change("autoSnapshots.enabled=true,autoSnapshots.options={--timeout=30}", "--wait")
     wait("a snapshot", lambda: "auto-" in kubectl(*outrider, "snapshot", "list", MOUNT), interval=2)
 
     # A leader has the metrics of a scrub after the first in its term.

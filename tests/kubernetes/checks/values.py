@@ -31,7 +31,7 @@ ACCEPTED = {
     "storageClass.mountOptions={noatime}": '["noatime"]',
     "controller.trashMinFreePercent=0": 'value: "0"',
     "scrub.options={--rate=9M}": r'"[\"--rate=9M\"]"',
-    "snapshots.enabled=true": "OUTRIDER_SNAPSHOTS",
+    "autoSnapshots.enabled=true": "OUTRIDER_AUTO_SNAPSHOTS",
     "reservations=true": "--reservations",
     "fenced.1=12ab": '{"1":"12ab"}',
     "mount.idmap=true,mount.seLinuxContext=u:r:t:s0": r"--options=idmap,context=\"u:r:t:s0\"",
@@ -54,7 +54,7 @@ def check(_: Release) -> None:
     for values, text in ACCEPTED.items():
         expect(text in manifests, f"{values} does not give {text}")
     run("kubectl", "create", "--dry-run=server", "-f", "-", stdin=manifests)
-    for name in "OUTRIDER_SCRUB", "OUTRIDER_SNAPSHOTS":
+    for name in "OUTRIDER_SCRUB", "OUTRIDER_AUTO_SNAPSHOTS":
         expect(name not in render("scrub.enabled=false"), f"the controller has {name}")
     manifests = render("metrics.enabled=true,metrics.podMonitor=true,metrics.prometheusRule=true")
     for text in "kind: PodMonitor", "alert: OutriderDown":

@@ -66,10 +66,10 @@ spec:
             - name: OUTRIDER_TRASH_MIN_FREE_PERCENT
               value: {{ quote .Values.controller.trashMinFreePercent }}
             {{- end }}
-            {{- range $task, $default := dict "scrub" true "snapshots" false }}
+            {{- range $task, $default := dict "scrub" true "autoSnapshots" false }}
             {{- $values := get $.Values $task | default dict }}
             {{- if dig "enabled" $default $values }}
-            - name: OUTRIDER_{{ upper $task }}
+            - name: OUTRIDER_{{ snakecase $task | upper }}
               value: {{ $values.options | default list | toJson | quote }}
             {{- end }}
             {{- end }}

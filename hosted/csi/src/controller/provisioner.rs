@@ -8,7 +8,8 @@
 //!   directory's name, is `Released`, and has the policy `Delete`. Its finalizer stays until then.
 //! * That name comes from the claim's UID, so a new claim never gets the files of an old one.
 //! * The last claim of a PersistentVolume is recorded before its directory moves to the trash.
-//! * Each PersistentVolume of the driver that has a writable access mode gets one as its first.
+//! * Each PersistentVolume of the driver that has a writable access mode gets one as its first,
+//!   unless it is bound to a claim that only reads.
 
 use super::copies::Copies;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
@@ -132,7 +133,11 @@ impl Provisioner {
             }
             Change::Delete => lock.and_then(|_lock| self.delete(&object)),
             Change::RecordOwner => lock.and_then(|_lock| self.record_owner(&object)),
+            Change::SortModes if self.has_reading_claim(&object)? => {
+                lock.and_then(|_lock| self.record_owner(&object))
+            }
             Change::SortModes => {
+                log::notice(&format!("{path}: putting its writable access mode first"));
                 let spec = json!({ "accessModes": objects::sorted_modes(&object["spec"]) });
                 self.api.patch(path, &object, json!({ "spec": spec })).map(drop)
             }
@@ -223,6 +228,21 @@ impl Provisioner {
     fn own_directory(&self, volume: &Value) -> Option<Name> {
         let name = Name::encode(text(&volume["metadata"]["name"])).ok()?;
         objects::directory(volume, self.controller.state().uuid()).filter(|it| *it == name)
+    }
+
+    /// Whether a PersistentVolume's claim has no writable access mode.
+    fn has_reading_claim(&self, volume: &Value) -> Result<bool> {
+        let reference = &volume["spec"]["claimRef"];
+        let Some((namespace, name)) =
+            reference["namespace"].as_str().zip(reference["name"].as_str())
+        else {
+            return Ok(false);
+        };
+        let path = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}");
+        Ok(self
+            .api
+            .get(&path)?
+            .is_some_and(|it| objects::sorted_modes(&it["spec"])[0] == "ReadOnlyMany"))
     }
 
     fn record_owner(&self, volume: &Value) -> Result<()> {

@@ -3,9 +3,9 @@
 //! # Invariants
 //!
 //! * A task is due when the controller starts. The volume records what was done, so a restart or a
-//!   second controller repeats no scrub and no snapshot.
-//! * No command outlives the controller, or keeps a mount that is to stop. It starts again with the
-//!   next mount.
+//!   second controller repeats no snapshot, and no scrub that has ended.
+//! * No command outlives the controller, or keeps a mount that is to stop. An interrupted scrub
+//!   continues within [`SCRUB_INTERVAL`].
 
 use crate::error::{Context, ErrorLog, Result};
 use crate::metrics::record_task;
@@ -34,7 +34,8 @@ pub(super) struct Timers {
     #[arg(long, env = "OUTRIDER_SCRUB", value_name = "LIST", value_parser = parse_arguments)]
     scrub: Option<Arguments>,
     /// Run outrider snapshot auto every five minutes, with this JSON list of arguments.
-    #[arg(long, env = "OUTRIDER_SNAPSHOTS", value_name = "LIST", value_parser = parse_arguments)]
+    #[arg(long, env = "OUTRIDER_AUTO_SNAPSHOTS", value_name = "LIST")]
+    #[arg(value_parser = parse_arguments)]
     snapshots: Option<Arguments>,
 }
 

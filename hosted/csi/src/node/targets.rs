@@ -85,9 +85,9 @@ impl Targets {
         if self.is_published(source, target, access)? {
             return Ok(());
         }
-        if let Source::Claim(name) = source {
+        if let (Source::Claim(name), false) = (source, access.is_read_only) {
             claims::restore_limits(&volume, std::slice::from_ref(name))?;
-            if let Some(group) = access.group.filter(|_| !access.is_read_only) {
+            if let Some(group) = access.group {
                 claims::assign_group(&volume, &data, group)?;
             }
         }

@@ -5,7 +5,7 @@
 //! * A claim exists once it has its [`Record`]. That is written after its limits are durable, so
 //!   no pod gets a directory without them. A retry completes a directory that has no record.
 //! * A copy of a claim, as from a backup, has the record without the limits. It gets them before
-//!   it is published.
+//!   it is published for writing.
 //! * `Record::bytes` never falls, and is never above the limit.
 //! * Version 0.3 can read every record. It ignores the fields that it does not know.
 
@@ -95,20 +95,26 @@ pub(crate) fn restore_limits(volume: &Mounted, names: &[Name]) -> Result<()> {
     let unlimited = |name| -> Result<Option<(Dir, Record)>> {
         let Some((claim, record)) = find(volume, name)? else { return Ok(None) };
         let Some(data) = claim.find(DATA)? else { return Ok(None) };
-        let stat = calls.ino_of(&data).and_then(|ino| calls.stat(ino));
-        let stat = stat.cannot(format!("examine {:?}", data.path()))?;
+        let project_of = |dir: &Dir| {
+            let stat = calls.ino_of(dir).and_then(|ino| calls.stat(ino));
+            stat.map(|it| it.project).cannot(format!("examine {:?}", dir.path()))
+        };
+        // A copy inherits its project. An operator may have given several claims a common one.
+        let (own, inherited) = (project_of(&data)?, project_of(&claim)?);
         let holds =
-            |it: &Nested| it.top == stat.ino && it.whole[0] > 0 && it.place & UNFINISHED == 0;
-        Ok((!projects.get(&stat.project).is_some_and(holds)).then_some((data, record)))
+            |it: &Nested| own != inherited && it.whole != [0; 2] && it.place & UNFINISHED == 0;
+        Ok((!projects.get(&own).is_some_and(holds)).then_some((data, record)))
     };
     let restore = |name| {
-        if unlimited(name)?.is_none() {
-            return Ok(());
-        }
+        let Some((data, earlier)) = unlimited(name)? else { return Ok(()) };
+        // This walks the whole tree, so it must not have the lock of all claims.
+        set_limits(&data, &earlier)?;
         // The claim may have been expanded or deleted meanwhile.
         let _lock = volume.lock(Lock::Claims)?;
-        let Some((data, record)) = unlimited(name)? else { return Ok(()) };
-        set_limits(&data, &record)?;
+        let Some((_, record)) = find(volume, name)? else { return Ok(()) };
+        if record.bytes != earlier.bytes {
+            set_limits(&data, &record)?;
+        }
         log::notice(&format!("restored the limit of {} bytes on {:?}", record.bytes, data.path()));
         Ok(())
     };

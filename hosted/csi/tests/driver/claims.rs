@@ -190,6 +190,8 @@ fn copy_of_a_claim_gets_its_limits_or_is_not_published() {
         let (id, target) = (format!("{UUID}/b"), node.path("t"));
         node.sh("$O quota set --bytes 2500K mnt");
         node.plugin.publish(&id, &target).unwrap_err();
+        node.plugin.publish_read_only(&id, &target);
+        node.plugin.unpublish(&id, &target).unwrap();
         node.sh("$O quota set --bytes 100M mnt");
         node.plugin.publish(&id, &target).unwrap();
         let error = fs::write(target.join("sub/file"), vec![1; 2 << 20]).unwrap_err();
@@ -200,5 +202,21 @@ fn copy_of_a_claim_gets_its_limits_or_is_not_published() {
         node.restart_controller("--no-watch");
         until("the limit", || (size(&node.data("c")) == MIB).then_some(()));
         assert_eq!(size(&node.data("a")), 2 * MIB);
+    });
+}
+
+#[test]
+fn common_project_and_limit_of_inodes_alone_stay() {
+    Node::test(|node| {
+        let ids = ["a", "b", "c"].map(|name| node.controller.create(name).unwrap());
+        node.controller.process.kill();
+        node.sh("cd mnt/kubernetes/claims; for it in a b; do $O quota project $it/data 500; done
+            $O quota set --project 500 --bytes 9M .; $O quota set --bytes none c/data");
+        for id in &ids {
+            node.plugin.publish(id, &node.path("t")).unwrap();
+            assert!(size(&node.path("t")) >= 9 * MIB, "{id}");
+            node.plugin.unpublish(id, &node.path("t")).unwrap();
+        }
+        node.restart_controller("--no-watch");
     });
 }

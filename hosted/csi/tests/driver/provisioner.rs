@@ -197,7 +197,13 @@ fn writable_mode_comes_first_in_every_volume_of_the_driver() {
         let api = start(node, &request("1Mi"));
         until("a volume", || api.get(VOLUME));
         let path = |name| format!("{VOLUMES}/{name}");
-        for (name, driver) in [("foreign", "other"), ("pvc-7", DRIVER), ("static", DRIVER)] {
+        let reader = json!({ "spec": { "accessModes": ["ReadOnlyMany"] } });
+        api.apply(&CLAIM.replace("files", "reader"), &reader);
+        let reference = json!({ "namespace": "team", "name": "reader" });
+        api.apply(&path("bound"), &json!({ "spec": { "claimRef": reference } }));
+        for (name, driver) in
+            [("bound", DRIVER), ("foreign", "other"), ("pvc-7", DRIVER), ("static", DRIVER)]
+        {
             let modes = ["ReadOnlyMany", "ReadWriteOnce"];
             let spec = json!({ "accessModes": modes, "csi": { "driver": driver } });
             api.apply(&path(name), &json!({ "spec": spec }));
@@ -206,6 +212,6 @@ fn writable_mode_comes_first_in_every_volume_of_the_driver() {
         for name in ["pvc-7", "static"] {
             until(name, || (modes(name) == json!(["ReadWriteOnce", "ReadOnlyMany"])).then_some(()));
         }
-        assert_eq!(modes("foreign")[0], "ReadOnlyMany");
+        assert_eq!(["bound", "foreign"].map(|name| modes(name)[0].take()), ["ReadOnlyMany"; 2]);
     });
 }

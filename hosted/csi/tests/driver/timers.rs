@@ -14,7 +14,7 @@ fn fails(node: &mut Node, task: &str, arguments: &str) -> bool {
 fn metadata_and_data_are_scrubbed() {
     Node::test(|node| {
         assert!(fails(node, "scrub", r#"["--typo"]"#));
-        assert!(!fails(node, "scrub", "[]"));
+        assert!(!fails(node, "scrub", r#"["--min-age=7"]"#));
         assert_eq!(node.sh("$O scrub --min-age 1 --data mnt | grep -c skipped"), "2");
     });
 }
