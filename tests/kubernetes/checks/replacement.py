@@ -116,7 +116,8 @@ def shutdown_that_kills(release: Release, _: api.Object, __: Node) -> None:
 def lost_node(release: Release, pod: api.Object, node: Node) -> None:
     """Nothing of the driver runs on the node until there is a leader again."""
     mount, is_alone = mount_on(node), len(own_pods("server")) == 1
-    kubectl("delete", "events", "--all")
+    # `--all` sends a request for each event, which takes minutes after the other checks.
+    kubectl("delete", "--raw", "/api/v1/namespaces/outrider/events")
     kubectl("cordon", node.name)
     signal_kubelet(node, "STOP")
     node.signal(node.container(mount) + node.container(pod), "STOP", "KILL")
