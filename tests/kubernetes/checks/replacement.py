@@ -52,7 +52,7 @@ def set_status(name: str, **status: object) -> None:
 
 def wait_successor(pod: api.Object) -> None:
     path, uid = f"{OWN_PODS}/{name_of(pod)}", pod["metadata"]["uid"]
-    wait(f"a new {name_of(pod)}", lambda: api.get(path)["metadata"]["uid"] != uid)
+    wait(f"a new {name_of(pod)}", lambda: bool(api.get(path)["metadata"]["uid"] != uid))
 
 
 def fail(pod: api.Object) -> None:
