@@ -377,6 +377,12 @@ with_snapshot_mutants! {
     GraceEndsBeforeReplyApplied,
     /// A readahead block is used although its file's lock was released in the meantime.
     ReadaheadOutlivesLock,
+    /// A readahead block is used although it was written while it was being read.
+    ReadaheadOutlivesWrite,
+    /// A block is used although its readahead has failed.
+    FailedReadaheadUsed,
+    /// A read of several ranges succeeds although one of them has failed.
+    FailedRangeIgnored,
     /// A lock is released while the zeros of a failed request are still in write-behind.
     ZeroingLeavesLockClean,
     /// A write to part of a pending block discards the bytes that are pending.

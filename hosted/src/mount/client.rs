@@ -11,12 +11,14 @@ use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::TrimRequest;
 use outrider_core::lock::client::View;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use std::cell::Cell;
+use std::ops::Range;
 use std::time::Duration;
 
 /// The operations that the dispatcher needs. [`Mount`] documents each.
@@ -35,6 +37,11 @@ pub trait Client {
 
     /// Resumes a request in flight.
     fn resume(&mut self, now: Instant, id: RequestId, resume: Resume);
+
+    /// The extents of these blocks of a request's file, and the first block that is not mapped.
+    fn map_ahead(&mut self, _: Instant, _: RequestId, blocks: Range<u64>) -> (Vec<Extent>, u64) {
+        (Vec::new(), blocks.end)
+    }
 
     /// Reports whether write-behind has pending writes.
     fn note_write_behind(&mut self, has_pending: bool);
@@ -175,6 +182,12 @@ impl Client for MountNode {
 
     fn resume(&mut self, now: Instant, id: RequestId, resume: Resume) {
         self.rejoin.resume(&mut self.mount, now, id, resume);
+    }
+
+    fn map_ahead(&mut self, now: Instant, id: RequestId, blocks: Range<u64>) -> (Vec<Extent>, u64) {
+        let mut extents = Vec::new();
+        let mapped = Mount::map_ahead(self, now, id, blocks, &mut |it| extents.push(it));
+        (extents, mapped)
     }
 
     fn note_write_behind(&mut self, has_pending: bool) {

@@ -21,6 +21,8 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use vm_memory::VolatileSlice;
 
+pub(crate) mod batch;
+
 /// A transfer of consecutive bytes, which owns its buffers.
 pub(crate) trait RingTransfer: Send + 'static {
     /// Its position on the device, in bytes.

@@ -18,6 +18,8 @@ pub enum Detector {
     Seed(&'static Scenario, u64),
     /// The core's test of this name, which activates the mutant itself.
     Core(&'static str),
+    /// Likewise a unit test of `hosted`.
+    Hosted(&'static str),
     /// Likewise a test of this package, built with mutants. Its name ends with `_caught`.
     Test(&'static str),
 }
@@ -25,7 +27,7 @@ pub enum Detector {
 /// The detector of a mutant.
 #[must_use]
 pub fn detector(mutant: Mutant) -> Detector {
-    use Detector::{Core, Script, Seed, Test};
+    use Detector::{Core, Hosted, Script, Seed, Test};
     use Mutant::*;
     match mutant {
         AbortedWriteLeavesLockClean => Script(aborted_writes::FAILED),
@@ -412,6 +414,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         | MergedWriteIsOverwrite
         | TwoWritesOfBlockInFlight
         | PatchInFlightDropped => Test("write_behind_mutants_are_caught"),
+        ReadaheadOutlivesWrite | FailedReadaheadUsed => Hosted("readahead_mutants_are_caught"),
+        FailedRangeIgnored => Hosted("ignored_range_is_caught"),
         LostPageReadAgain => Test("lost_page_read_again_caught"),
         LateListingDropIgnored => Test("late_listing_drop_mutant_caught"),
         TransactionBeforeFlush => Test("missing_flush_mutants_are_caught"),

@@ -10,7 +10,7 @@ use crate::needs::Need;
 use crate::volume::Volume;
 use outrider_cluster::slow_disk::{Counts, HEARTBEAT_BLOCKS, SlowDisk};
 use outrider_tests::sim::rng::Rng;
-use rustix::fs::OFlags;
+use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
@@ -220,6 +220,104 @@ fn cold_small_files_share_reads_in_any_order() {
         assert!(fs::read_dir(&there).unwrap().count() > names.len());
         let open = |nth: u64| File::open(there.join(names[nth as usize].to_string())).unwrap();
         assert!(site.count(1000, |nth| read(&open(nth), 0, BLOCK)).waits <= 250);
+        other.stop();
+    });
+}
+
+const PAGE: u64 = 2 * BLOCK;
+
+fn page(number: u64, version: u64) -> Vec<u8> {
+    (number << 16 | version).to_le_bytes().repeat(PAGE as usize / 8)
+}
+
+/// Writes the pages of `file` in random order, so that each is an extent. Returns its contents.
+fn fragment(site: &Site, mib: u64) -> Vec<u8> {
+    let file = site.file("file", 0, OFlags::empty());
+    file.set_len(mib * MIB).unwrap();
+    for number in shuffled(mib * MIB / PAGE) {
+        file.write_all_at(&page(number, 0), number * PAGE).unwrap();
+    }
+    file.sync_all().unwrap();
+    Vec::from_iter((0..mib * MIB / PAGE).map(|number| page(number, 0))).concat()
+}
+
+fn expect(file: &File, contents: &[u8], at: u64, bytes: u64) {
+    let mut data = vec![0; bytes as usize];
+    file.read_exact_at(&mut data, at).unwrap();
+    assert!(data == contents[at as usize..][..data.len()], "wrong data at {at}");
+}
+
+#[test]
+fn ranges_of_an_uncached_read_are_in_flight_together() {
+    on_slow_disk(|site| {
+        let contents = fragment(site, 1);
+        let mut options = File::options();
+        options.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
+        let file = options.open(site.at.join("file")).unwrap();
+        let counts = site.count(MIB / READ_BYTES, |nth| {
+            site.disk.stall(STALL);
+            expect(&file, &contents, nth * READ_BYTES, READ_BYTES);
+        });
+        assert!(counts.reads >= 80 && counts.waits <= 32);
+    });
+}
+
+#[test]
+fn fragmented_file_is_read_ahead_with_buffers_of_any_size() {
+    on_slow_disk(|site| {
+        let contents = fragment(site, 16);
+        for bytes in [PAGE, READ_BYTES, MIB] {
+            let (other, there) = site.volume.mount_with(&bytes.to_string(), "metacache=256");
+            let file = File::open(there.join("file")).unwrap();
+            let counts = site.count(16 * MIB / bytes, |nth| {
+                site.disk.stall(STALL);
+                expect(&file, &contents, nth * bytes, bytes);
+            });
+            assert!(counts.reads >= 16 * 80, "the file is fragmented");
+            assert!(counts.waits <= 16 * 4 && counts.blocks_read <= 20 * MIB / BLOCK);
+            drop(file);
+            other.stop();
+        }
+    });
+}
+
+#[test]
+fn random_reads_of_a_fragmented_file_start_no_readahead() {
+    on_slow_disk(|site| {
+        let contents = fragment(site, 16);
+        let (other, there) = site.volume.mount("two");
+        let file = File::open(there.join("file")).unwrap();
+        let counts = site.count(4, |nth| expect(&file, &contents, (12 - 4 * nth) * MIB, MIB));
+        assert!(counts.blocks_read <= 8 * MIB / BLOCK);
+        drop(file);
+        other.stop();
+    });
+}
+
+#[test]
+fn sequential_reader_sees_changes_within_its_readahead() {
+    on_slow_disk(|site| {
+        let (mut contents, mut rng) = (fragment(site, 8), Rng::new(3));
+        let (other, there) = site.volume.mount_with("two", "datacache=0");
+        let open = |at: &PathBuf| File::options().read(true).write(true).open(at.join("file"));
+        let [local, remote] = [&there, &site.at].map(|at| open(at).unwrap());
+        for nth in 0..7 * MIB / READ_BYTES {
+            expect(&local, &contents, nth * READ_BYTES, READ_BYTES);
+            let writer = if nth % 16 == 15 { &remote } else { &local };
+            let mut ahead = || (nth + 1) * READ_BYTES + rng.below(MIB / PAGE) * PAGE;
+            let [punched, moved, overwritten] = [(); 3].map(|()| ahead());
+            for at in [punched, moved] {
+                let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+                fallocate(writer, punch, at, PAGE).unwrap();
+                contents[at as usize..][..PAGE as usize].fill(0);
+            }
+            for at in [moved, overwritten] {
+                let data = page(at / PAGE, nth + 1);
+                writer.write_all_at(&data, at).unwrap();
+                contents[at as usize..][..data.len()].copy_from_slice(&data);
+            }
+        }
+        drop((local, remote));
         other.stop();
     });
 }

@@ -164,6 +164,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/sys/fitrim.rs",
     "hosted/src/platform/generation.rs",
     "hosted/src/platform/io_ring.rs",
+    "hosted/src/platform/io_ring/batch.rs",
     "hosted/src/fuse/device/clone.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",

@@ -17,6 +17,7 @@ use crate::client::op::{Request, Statfs};
 use crate::client::reader::Reader;
 use crate::client::transaction::Transactions;
 use crate::file_locks::client::FileLockClient;
+use crate::format::extent::Extent;
 use crate::format::journal::JournalOwner;
 use crate::format::key::NameSecret;
 use crate::format::{ClientId, CommitNo};
@@ -24,6 +25,7 @@ use crate::lock::client::{Class, LockClient, OpId, Revocation};
 use crate::mutant;
 use crate::node::Next;
 use crate::trace::{TraceEvent, Tracer};
+use core::ops::Range;
 use outrider_hal::Instant;
 
 /// Borrows the [`Context`] of one operation attempt from the engine's fields.
@@ -145,6 +147,19 @@ impl<'m> Engine<'m> {
         };
         self.slots.wake_busy(at, blocked_on);
         step
+    }
+
+    /// Maps blocks of the file of the operation in a slot, for readahead.
+    pub(super) fn map_ahead(
+        &mut self,
+        now: Instant,
+        at: usize,
+        blocks: Range<u64>,
+        on_extent: &mut dyn FnMut(Extent),
+    ) -> u64 {
+        let mut cx = context!(self, now, at as u32);
+        let body = self.slots.body(at);
+        self.fs.map_ahead(&mut cx, (&mut body.task, &body.request), blocks, on_extent)
     }
 
     /// Runs a forget. It never waits, so it needs no slot, and uses a reserved operation id.

@@ -12,12 +12,14 @@ use crate::fair_share::LimitReached;
 use crate::file_locks::FileLock;
 use crate::file_locks::client::{CallId, LockCommand, RequestsFull};
 use crate::format::bad_block::BadBlock;
+use crate::format::extent::Extent;
 use crate::format::wire::message::{ClientInfo, ExportRecord, Preempt, TrafficRecord, TrimRequest};
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::kernel_cache::Invalidation;
 use crate::mutant;
 use crate::node::Next;
 use crate::reservation::{Mode, Passage, Registration};
+use core::ops::Range;
 use core::time::Duration;
 use outrider_hal::Instant;
 
@@ -114,6 +116,27 @@ impl<'m> Mount<'m> {
             }
         };
         Some((id, answer))
+    }
+
+    /// Passes on the device extents of these file blocks, in file order, for readahead. The file is
+    /// that of a read or write whose transfer is in flight, and which therefore holds its lock.
+    ///
+    /// It never waits. It stops at an item that is not cached, begins to load that, and returns
+    /// the first block that it has not mapped. The extents are only a hint: the file may lose them
+    /// at any time.
+    pub fn map_ahead(
+        &mut self,
+        now: Instant,
+        id: RequestId,
+        blocks: Range<u64>,
+        on_extent: &mut dyn FnMut(Extent),
+    ) -> u64 {
+        let is_transferring = |at: &usize| self.engine.slots.stage(*at) == Stage::Transferring;
+        let slot = self.engine.slots.find(id).filter(is_transferring);
+        let Some(at) = slot.filter(|_| self.may_submit()) else { return blocks.start };
+        let mapped = self.engine.map_ahead(now, at, blocks.clone(), on_extent);
+        self.next |= Next::again_if(mapped < blocks.end);
+        mapped
     }
 
     /// Resumes a request after the platform has done what an answer asked for, or interrupts it.

@@ -10,7 +10,9 @@ use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::{Accepted, Data, Finished, Job};
 use crate::sync::locked;
 use outrider_core::client::op::{Direction, RequestId, Resume, Transfer};
+use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, IoError};
+use std::ops::Range;
 
 /// From this many requests in flight, a thread for each small read costs more than io_uring.
 const BUSY_REQUESTS: usize = 2;
@@ -23,9 +25,14 @@ impl<H: ClientHandle> Dispatcher<H> {
         if transfer.direction == Direction::Zero {
             return self.begin_zeroing(id, transfer);
         }
-        let mut ino = None;
+        let (mut ino, mut read_len) = (None, None);
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
             ino = pending.ino;
+            if let (RequestKind::Read { at, len, .. }, Some(first)) =
+                (&pending.kind, transfer.ranges.first())
+            {
+                read_len = at.checked_sub(first.at).map(|widened| widened + u64::from(*len));
+            }
             if transfer.direction != Direction::Sum {
                 self.coherence.begin_transfer(id, &pending.tracked);
                 pending.copying.iter_mut().for_each(|copying| copying.note_transfer(&transfer));
@@ -46,7 +53,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 self.begin_sums(id, &transfer, base, &data);
                 let job = Job { id, ino, transfer, base, data };
                 match job.data {
-                    Data::Read(_) => self.begin_read(job),
+                    Data::Read(_) => self.begin_read(job, read_len),
                     Data::Write(_) | Data::Zeros(_) => self.begin_write(job),
                 }
             }
@@ -70,17 +77,26 @@ impl<H: ClientHandle> Dispatcher<H> {
         if is_internal(id) {
             // If an acknowledged write failed, the whole mount would have to withdraw.
             self.workers.start(job);
-        } else if let Some(Accepted(left)) = self.workers.write(job) {
+        } else if let Some(Accepted(left)) = self.workers.write(job, &self.mapper(id)) {
             return self.end_transfer(id, left, Ok(()));
         }
         Answers::new()
     }
 
-    /// Starts the transfer of a read that has its buffer.
-    fn begin_read(&self, job: Job) -> Answers {
+    /// Maps blocks of a request's file for readahead, during its transfer.
+    fn mapper(&self, id: RequestId) -> impl Fn(Range<u64>) -> (Vec<Extent>, u64) {
+        move |blocks| self.client.with(|client, now| client.map_ahead(now, id, blocks))
+    }
+
+    /// Starts the transfer of a read that has its buffer. A request's first transfer comes with the
+    /// number of bytes from its start to the end of the request.
+    fn begin_read(&self, job: Job, len: Option<u64>) -> Answers {
         let (id, replies) = (job.id, self.replies.get());
         let is_busy =
             replies.is_some_and(|at| at.count_in_flight() >= BUSY_REQUESTS + self.waiters.count());
+        if let Some(len) = len {
+            self.workers.read_ahead(&job, len, is_busy, &self.mapper(id));
+        }
         match self.workers.read(job, is_busy, || replies.is_some_and(Replies::hand_off)) {
             Some((data, result)) => self.end_transfer(id, Some(data), result),
             None => Answers::new(),

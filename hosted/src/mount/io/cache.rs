@@ -19,10 +19,12 @@
 use crate::mount::buffers::PoolBuf;
 use crate::platform::memory::zeroed;
 use crate::sync::{locked, unpoisoned};
+use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
+use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
 use std::collections::BTreeMap;
-use std::io::{self, IoSliceMut};
+use std::io;
 use std::ops::Range;
 use std::slice::ChunksMut;
 use std::sync::{Condvar, Mutex, MutexGuard};
@@ -51,6 +53,21 @@ pub(in crate::mount) enum Presence {
     Unused,
     /// All were used before, so their neighbours need no readahead.
     Used,
+}
+
+/// Consecutive blocks that are being read ahead.
+#[derive(Debug)]
+pub(in crate::mount) struct Fetch {
+    pub(in crate::mount) first: BlockNo,
+    /// Positions in `Slots::all`, with their memory.
+    slots: Vec<(usize, PoolBuf)>,
+}
+
+impl Fetch {
+    /// The buffer of each block.
+    pub(in crate::mount) fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
+        self.slots.iter_mut().map(|(_, bytes)| &mut **bytes)
+    }
 }
 
 /// The place of one block.
@@ -134,6 +151,27 @@ impl Slots {
         self.set_position(blkno, at as u32);
         Some(at)
     }
+
+    /// Takes the slots for [`DataCache::fetch`], except those that are being read already.
+    fn begin_fetches(&mut self, extents: &[Extent], epochs: Epochs, area: Area) -> Vec<Fetch> {
+        let mut fetches = Vec::<Fetch>::new();
+        for extent in extents {
+            let all = extent.start().0..extent.end().0;
+            let mut missing = all.filter(|blkno| self.find(*blkno, epochs.since).is_none());
+            let Some(first) = missing.next() else { continue };
+            for blkno in first..=missing.next_back().unwrap_or(first) {
+                let Some(at) = self.place(blkno, area) else { return fetches };
+                let slot = &mut self.all[at];
+                let Some(bytes) = slot.bytes.take() else { continue };
+                (slot.epoch, slot.is_used) = (Some(epochs.now), false);
+                match fetches.last_mut().filter(|it| it.first.0 + it.slots.len() as u64 == blkno) {
+                    Some(last) => last.slots.push((at, bytes)),
+                    None => fetches.push(Fetch { first: BlockNo(blkno), slots: vec![(at, bytes)] }),
+                }
+            }
+        }
+        fetches
+    }
 }
 
 /// The data cache of one mount.
@@ -169,39 +207,30 @@ impl DataCache {
         file_bytes <= (self.main_blocks * BLOCK_BYTES / 2) as u64
     }
 
-    /// Loads these chunks, from their first block that is not cached to their last. `read` returns
-    /// whether it has filled all buffers.
+    /// Loads each extent, from its first block that is not cached to its last. `read` returns
+    /// whether it has filled the buffers of each fetch.
     pub(in crate::mount) fn fetch(
         &self,
-        chunks: Range<u64>,
+        extents: &[Extent],
         (epochs, area): (Epochs, Area),
-        read: impl FnOnce(BlockNo, &mut [IoSliceMut<'_>]) -> bool,
+        read: impl FnOnce(&mut [Fetch]) -> Vec<bool>,
     ) {
         // A smaller area would evict what is about to be read.
         let area = if self.main_blocks < STREAMING_BLOCKS { Area::Streaming } else { area };
-        let mut slots = self.slots();
-        let all = chunks.start * CHUNK_BLOCKS..chunks.end * CHUNK_BLOCKS;
-        let mut missing = all.filter(|blkno| slots.find(*blkno, epochs.since).is_none());
-        let Some(first) = missing.next() else { return };
-        let last = missing.next_back().unwrap_or(first);
-        let take = |blkno| {
-            let at = slots.place(blkno, area)?;
-            let slot = &mut slots.all[at];
-            let bytes = slot.bytes.take()?;
-            (slot.epoch, slot.is_used) = (Some(epochs.now), false);
-            Some((at, bytes))
-        };
-        let mut taken: Vec<_> = (first..=last).map_while(take).collect();
-        drop(slots);
-        if taken.is_empty() {
+        let mut fetches = self.slots().begin_fetches(extents, epochs, area);
+        if fetches.is_empty() {
             return;
         }
-        let mut parts: Vec<_> = taken.iter_mut().map(|(_, at)| IoSliceMut::new(at)).collect();
-        let is_read = read(BlockNo(first), &mut parts);
+        let results = read(&mut fetches);
+        assert_eq!(results.len(), fetches.len(), "each fetch has a result");
         let mut slots = self.slots();
-        for (at, bytes) in taken {
-            slots.all[at].bytes = Some(bytes);
-            slots.all[at].epoch.take_if(|_| !is_read);
+        for (fetch, is_read) in fetches.into_iter().zip(results) {
+            mutant!(FailedReadaheadUsed => let is_read = true);
+            for (at, bytes) in fetch.slots {
+                mutant!(ReadaheadOutlivesWrite => slots.all[at].epoch = Some(epochs.now));
+                slots.all[at].bytes = Some(bytes);
+                slots.all[at].epoch.take_if(|_| !is_read);
+            }
         }
         drop(slots);
         self.arrived.notify_all();
@@ -278,7 +307,10 @@ impl DataCache {
 
 #[cfg(test)]
 mod tests {
-    use super::{Area, BLOCK_BYTES, BlockNo, CHUNKS, DataCache, Epoch, Epochs, Presence};
+    use super::{
+        Area, BLOCK_BYTES, BlockNo, CHUNK_BLOCKS, CHUNKS, DataCache, Epoch, Epochs, Extent, Fetch,
+        Presence,
+    };
 
     const EPOCHS: Epochs = Epochs { since: Epoch(1), now: Epoch(2) };
     const STREAM: (Epochs, Area) = (EPOCHS, Area::Streaming);
@@ -290,20 +322,59 @@ mod tests {
         buf[..done].iter().step_by(BLOCK_BYTES).copied().collect()
     }
 
+    fn chunks(first: u64, count: u64) -> [Extent; 1] {
+        [Extent::new(BlockNo(first * CHUNK_BLOCKS), count * CHUNK_BLOCKS)]
+    }
+
+    /// Fills each block with its number.
+    fn number(fetches: &mut [Fetch]) {
+        for fetch in fetches {
+            (fetch.first.0..).zip(fetch.buffers()).for_each(|(at, block)| block.fill(at as u8));
+        }
+    }
+
+    /// Fetches extents that touch, overlap, are written meanwhile, and fail.
+    fn scattered_fetch_is_exact() -> bool {
+        let cache = DataCache::new(0).unwrap();
+        let extents = [10, 12, 12, 20, 30, 40].map(|first| Extent::new(BlockNo(first), 2));
+        cache.fetch(&extents, STREAM, |fetches| {
+            number(fetches);
+            cache.invalidate(BlockNo(21), BLOCK_BYTES);
+            cache.fetch(&extents, STREAM, |_| panic!("the blocks are in flight"));
+            vec![true, true, false, true]
+        });
+        let cached = [10, 20, 30, 40].map(|first| copy(&cache, first, 1));
+        cached == [vec![10, 11, 12, 13], vec![20], vec![], vec![40, 41]]
+    }
+
+    #[test]
+    fn scattered_fetch_omits_written_and_unreadable_blocks() {
+        assert!(scattered_fetch_is_exact());
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn readahead_mutants_are_caught() {
+        use outrider_core::mutant::{Mutant, activate};
+        for mutant in [Mutant::ReadaheadOutlivesWrite, Mutant::FailedReadaheadUsed] {
+            activate(Some(mutant));
+            assert!(!scattered_fetch_is_exact(), "{mutant:?}");
+        }
+    }
+
     #[test]
     fn cached_block_is_served_unless_it_may_be_stale() {
         let cache = DataCache::new(0).unwrap();
         let copy = |first, since| copy(&cache, first, since);
-        cache.fetch(1..3, STREAM, |first, parts| {
-            let blocks = parts.iter_mut().flat_map(|part| part.chunks_mut(BLOCK_BYTES));
-            blocks.zip(first.0..).for_each(|(block, number)| block.fill(number as u8));
+        cache.fetch(&chunks(1, 2), STREAM, |fetches| {
+            number(fetches);
             assert!(copy(62, 1).is_empty(), "the fetch is in flight");
             cache.invalidate(BlockNo(40), BLOCK_BYTES);
             cache.keep(BlockNo(40), &[0; BLOCK_BYTES], Epoch(2));
-            true
+            vec![true]
         });
-        cache.fetch(2..3, STREAM, |_, _| panic!("the chunk is already cached"));
-        cache.fetch(3..4, STREAM, |_, _| false);
+        cache.fetch(&chunks(2, 1), STREAM, |_| panic!("the chunk is already cached"));
+        cache.fetch(&chunks(3, 1), STREAM, |_| vec![false]);
         assert_eq!([copy(62, 2), copy(41, 2)], [[62, 63, 64, 65], [41, 42, 43, 44]]);
         assert_eq!(copy(94, 2), [94, 95]);
         assert!(copy(62, 3).is_empty() && copy(40, 2).is_empty());
@@ -319,7 +390,8 @@ mod tests {
         let cache = DataCache::new(4 * BLOCK_BYTES).unwrap();
         cache.keep(BlockNo(30), &[1; 4 * BLOCK_BYTES], Epoch(1));
         cache.keep(BlockNo(30), &[5; 2 * BLOCK_BYTES], Epoch(5));
-        (10..10 + 3 * CHUNKS as u64).for_each(|at| cache.fetch(at..at + 1, STREAM, |_, _| true));
+        (10..10 + 3 * CHUNKS as u64)
+            .for_each(|at| cache.fetch(&chunks(at, 1), STREAM, |_| vec![true]));
         assert_eq!([copy(&cache, 30, 1), copy(&cache, 30, 5)], [vec![5, 5, 1, 1], vec![5, 5]]);
     }
 

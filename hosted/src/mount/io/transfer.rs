@@ -6,13 +6,15 @@
 //!   goes to the device as [images](crate::platform::write_behind::image).
 //! * A read takes the images of its pending blocks first. A block that has none then is current in
 //!   the cache and on the device, since a write updates those before it ends.
+//! * The device reads of one transfer are in flight together.
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
 //! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
 
-use super::cache::{Area, CHUNK_BLOCKS, DataCache};
+use super::cache::{Area, DataCache};
 use crate::fuse::Buffer;
 use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
+use crate::platform::io_ring::batch::{BatchRead, BatchReader};
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
 use crate::platform::write_behind::blocks::Caching;
@@ -20,10 +22,11 @@ use crate::platform::write_behind::image::{Image, Memory, WriteData, slices};
 use outrider_core::client::op::{IoRange, Place, Transfer};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
+use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use outrider_repair::SharedOverlay;
 use partial::OldBlocks;
-use rustix::io::{preadv, pwritev, retry_on_intr};
+use rustix::io::{pwritev, retry_on_intr};
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -54,10 +57,18 @@ pub struct DataDevice {
     pub(in crate::mount) has_write_behind: bool,
     /// For the images that exist only during a write to the device.
     memory: Memory,
+    batches: BatchReader,
     overlay: Option<Arc<SharedOverlay>>,
     barrier: Arc<WriteBarrier>,
     /// Set once writes may go through io_uring.
     pub(in crate::mount) async_writer: OnceLock<Arc<AsyncWriter>>,
+}
+
+/// Consecutive blocks of a read that must come from the device.
+struct Uncached<'a> {
+    first: BlockNo,
+    bytes: &'a mut [u8],
+    is_kept: bool,
 }
 
 /// Rounds a file offset down to a block boundary. A read buffer starts with the whole block that
@@ -99,6 +110,7 @@ impl DataDevice {
             write_behind: Arc::default(),
             has_write_behind: false,
             memory: Memory::default(),
+            batches: BatchReader::default(),
             overlay: None,
             barrier: Arc::default(),
             async_writer: OnceLock::new(),
@@ -177,11 +189,6 @@ impl DataDevice {
         epochs.into_iter().for_each(|epochs| self.cache.keep(block, bytes, epochs.now));
     }
 
-    /// Whether the extent is within the device.
-    pub(in crate::mount) fn contains(&self, extent: &Extent) -> bool {
-        self.reaches(extent.end().0)
-    }
-
     /// The device offset and length of a transfer, if it is one contiguous range of blocks.
     pub(in crate::mount) fn contiguous_range(&self, transfer: &Transfer) -> Option<(u64, usize)> {
         let [range @ IoRange { place: Place::Blocks(first), .. }] = transfer.ranges[..] else {
@@ -207,15 +214,15 @@ impl DataDevice {
         }
     }
 
-    /// Loads chunks into the cache.
-    pub(in crate::mount) fn read_ahead(&self, chunks: Range<u64>, into: (Epochs, Area)) {
-        let chunks = chunks.start..chunks.end.min(self.blocks() / CHUNK_BLOCKS);
-        if self.is_overlaid(chunks.start * CHUNK_BLOCKS..chunks.end * CHUNK_BLOCKS) {
-            return;
-        }
-        self.cache.fetch(chunks, into, |first, parts| {
-            let bytes = parts.iter().map(|part| part.len()).sum();
-            preadv(&self.file, parts, first.0 * BLOCK as u64) == Ok(bytes)
+    /// Loads extents into the cache.
+    pub(in crate::mount) fn read_ahead(&self, mut extents: Vec<Extent>, into: (Epochs, Area)) {
+        extents.retain(|it| self.ring_offset(it.start(), it.len() as usize * BLOCK).is_some());
+        extents.sort_unstable_by_key(Extent::start);
+        self.cache.fetch(&extents, into, |fetches| {
+            let reads = fetches
+                .iter_mut()
+                .map(|it| BatchRead::new(it.first.0 * BLOCK as u64, it.buffers()));
+            self.batches.read(&self.file, self.blocks(), reads.collect())
         });
     }
 
@@ -228,17 +235,35 @@ impl DataDevice {
         buf: &mut [u8],
     ) -> Result<(), IoError> {
         let (epochs, is_admitted) = (transfer.epochs, self.cache.admits(transfer.file_bytes));
-        self.fill(&transfer.ranges, base, buf, |range, block, bytes, is_current| {
+        let mut missing = Vec::new();
+        self.fill(&transfer.ranges, base, buf, |range, block, bytes| {
             let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
-            let (block, rest) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
-            self.read_blocks(block, rest)?;
-            self.keep(
-                block,
-                rest,
-                epochs.filter(|_| is_current && (is_admitted || is_kept(range))),
-            );
+            if done < bytes.len() {
+                let (first, bytes) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
+                missing.push(Uncached { first, bytes, is_kept: is_admitted || is_kept(range) });
+            }
             Ok(())
-        })
+        })?;
+        self.read_together(&mut missing)?;
+        for part in missing.iter().filter(|part| part.is_kept) {
+            self.keep(part.first, part.bytes, epochs);
+        }
+        Ok(())
+    }
+
+    /// Reads parts that are within the device.
+    fn read_together(&self, parts: &mut [Uncached<'_>]) -> Result<(), IoError> {
+        let suits = |it: &Uncached<'_>| self.ring_offset(it.first, it.bytes.len()).is_some();
+        if parts.len() <= 1 || !parts.iter().all(suits) {
+            return parts.iter_mut().try_for_each(|it| self.read_blocks(it.first, it.bytes));
+        }
+        let reads =
+            parts.iter_mut().map(|it| BatchRead::new(it.first.0 * BLOCK as u64, [&mut *it.bytes]));
+        let results = self.batches.read(&self.file, self.blocks(), reads.collect());
+        mutant!(FailedRangeIgnored => return Ok(()));
+        // A blocking read completes a short read, or reports the error.
+        let mut failed = parts.iter_mut().zip(results).filter(|(_, is_complete)| !is_complete);
+        failed.try_for_each(|(it, _)| self.read_blocks(it.first, it.bytes))
     }
 
     /// Serves a read from the cache without blocking. Returns whether all of it was cached.
@@ -248,45 +273,43 @@ impl DataDevice {
         base: u64,
         buf: &mut [u8],
     ) -> bool {
-        let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes, _| {
+        let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes| {
             let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
         copied.is_ok()
     }
 
-    /// Fills a read buffer from pending images, and by `read`. Its last argument is false if what
-    /// it reads is outdated in part.
-    fn fill(
+    /// Fills a read buffer with zeros and pending images, and passes each other part to `read`.
+    fn fill<'a>(
         &self,
         ranges: &[IoRange],
         base: u64,
-        buf: &mut [u8],
-        read: impl Fn(&IoRange, BlockNo, &mut [u8], bool) -> Result<(), IoError>,
+        mut buf: &'a mut [u8],
+        mut read: impl FnMut(&IoRange, BlockNo, &'a mut [u8]) -> Result<(), IoError>,
     ) -> Result<(), IoError> {
+        let mut take =
+            |blocks: u64| buf.split_off_mut(..blocks as usize * BLOCK).ok_or(IoError::OutOfRange);
+        let mut position = base / BLOCK as u64;
         for range in ranges {
-            let from = block_start(range.at).checked_sub(block_start(base));
-            let from = from.ok_or(IoError::OutOfRange)? as usize;
-            let to = from + range.blocks() as usize * BLOCK;
-            let bytes = buf.get_mut(from..to).ok_or(IoError::OutOfRange)?;
+            let start = range.at / BLOCK as u64;
+            take(start.checked_sub(position).ok_or(IoError::OutOfRange)?)?;
+            position = start + range.blocks();
             let Place::Blocks(first) = range.place else {
-                bytes.fill(0);
+                take(range.blocks())?.fill(0);
                 continue;
             };
-            self.offset(first, to - from)?;
-            let mut needed = first.0..first.0 + range.blocks();
-            let images = self.write_behind.images(needed.clone());
-            let pending = images.iter().map(|(at, _)| *at);
-            pending.clone().for_each(|at| needed.start += u64::from(at == needed.start));
-            pending.rev().for_each(|at| needed.end -= u64::from(at + 1 == needed.end));
-            let offset = |at: u64| (at - first.0) as usize * BLOCK;
-            if !needed.is_empty() {
-                let is_current = !images.iter().any(|(at, _)| needed.contains(at));
-                let part = &mut bytes[offset(needed.start)..offset(needed.end)];
-                read(range, BlockNo(needed.start), part, is_current)?;
+            self.offset(first, range.blocks() as usize * BLOCK)?;
+            let (mut next, end) = (first.0, first.0 + range.blocks());
+            for (at, image) in self.write_behind.images(next..end) {
+                if next < at {
+                    read(range, BlockNo(next), take(at - next)?)?;
+                }
+                take(1)?.copy_from_slice(image.bytes());
+                next = at + 1;
             }
-            for (at, image) in &images {
-                bytes[offset(*at)..][..BLOCK].copy_from_slice(image.bytes());
+            if next < end {
+                read(range, BlockNo(next), take(end - next)?)?;
             }
         }
         Ok(())
@@ -437,6 +460,26 @@ mod tests {
         device.read(&uncached(&io_ranges(kinds, at, len)), at, &mut buf).unwrap();
         let from = (at - block_start(at)) as usize;
         buf[from..from + len as usize].to_vec()
+    }
+
+    /// Reads eight ranges, of which the device has lost the last.
+    fn read_with_unreadable_range() -> Result<(), IoError> {
+        let (device, _dir) = device();
+        device.file.set_len(14 * BLOCK as u64).unwrap();
+        let transfer = uncached(&io_ranges(&[2; 8], 0, 8 * BLOCK as u64));
+        device.read(&transfer, 0, &mut Buffer::new(8 * BLOCK))
+    }
+
+    #[test]
+    fn unreadable_range_fails_its_transfer() {
+        assert!(read_with_unreadable_range().is_err());
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn ignored_range_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::FailedRangeIgnored));
+        assert!(read_with_unreadable_range().is_ok());
     }
 
     #[test]

@@ -15,7 +15,7 @@
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
 //!   the lease is renewed, and fail if it is lost permanently. Until then they can be withdrawn.
 
-use super::cache::{Area, Presence};
+use super::cache::Area;
 use super::streams::Streams;
 use super::transfer::partial::{OldBlocks, partial_blocks};
 use super::transfer::{DataDevice, caching, extents};
@@ -30,15 +30,17 @@ use crate::sys::log;
 use coalescing::CoalesceTimer;
 use outrider_core::client::op::{BlockCopy, IoRange, Place, RequestId, Transfer};
 use outrider_core::format::Ino;
+use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
 use outrider_hal::{BLOCK_BYTES, BlockNo, Clock, Instant, IoError};
+use readahead::MapAhead;
 use ring::{Entry, Ring};
 use sleepers::Sleepers;
 use std::collections::VecDeque;
-use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 mod coalescing;
+mod readahead;
 mod ring;
 mod sleepers;
 
@@ -94,8 +96,8 @@ enum Work {
     Partial(Job),
     /// Blocks of write-behind. They are never in the queue.
     Blocks(Batch),
-    /// Chunks to read ahead.
-    Readahead(Range<u64>, (Epochs, Area)),
+    /// Extents to read ahead together.
+    Readahead(Vec<Extent>, (Epochs, Area)),
 }
 
 /// Number of I/O workers, and so the queue depth of blocking writes on the device.
@@ -107,8 +109,6 @@ const SCAN_MAX: usize = 64;
 /// This many ready blocks, or pending extents, end the delay of writes.
 const DELAYED_BLOCKS_MAX: usize = 256;
 const DELAYED_EXTENTS_MAX: usize = 64;
-/// Most chunks in one readahead transfer.
-const READAHEAD_CHUNKS_MAX: u64 = 16;
 
 /// The time until which I/O may be issued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -216,36 +216,6 @@ impl IoPool {
         Some(job)
     }
 
-    /// Queues readahead for this transfer, unless the queue is already long.
-    fn read_ahead(&self, transfer: &Transfer) {
-        let Some(epochs) = transfer.epochs else { return };
-        let into = (epochs, self.device.area(transfer));
-        let is_small_file = transfer.file_bytes <= SMALL_BYTES_MAX as u64;
-        for extent in extents(&transfer.ranges).filter(|at| self.device.contains(at)) {
-            let bytes = extent.len() as usize * BLOCK_BYTES;
-            let presence = self.device.cache.presence(extent.start(), bytes, epochs.since);
-            if presence == Presence::Used
-                || transfer.direction.reads() && self.device.has_pending(transfer)
-            {
-                continue;
-            }
-            let mut jobs = self.jobs();
-            if jobs.waiting.len() >= SCAN_MAX {
-                return;
-            }
-            let mut chunks = jobs.streams.on_read(extent, epochs);
-            if chunks.is_empty() && is_small_file && presence == Presence::Missing {
-                chunks = jobs.streams.on_small_file_miss(extent, epochs);
-            }
-            drop(jobs);
-            for first in chunks.clone().step_by(READAHEAD_CHUNKS_MAX as usize) {
-                let work =
-                    Work::Readahead(first..chunks.end.min(first + READAHEAD_CHUNKS_MAX), into);
-                self.enqueue(work);
-            }
-        }
-    }
-
     /// Executes a read on the calling thread and returns its result, or queues it and returns
     /// `None`. It runs inline if it is small and cached, or if `may_wait` allows blocking. Small
     /// reads go to io_uring while the mount `is_busy`.
@@ -255,7 +225,6 @@ impl IoPool {
         is_busy: bool,
         may_wait: impl FnOnce() -> bool,
     ) -> Option<(Data, Result<(), IoError>)> {
-        self.read_ahead(&job.transfer);
         if let Job { transfer, base, data: Data::Read(buf), .. } = &mut job
             && self.deadline().allows_io()
         {
@@ -290,7 +259,7 @@ impl IoPool {
 
     /// Accepts a write for write-behind, after which it counts as complete, or queues it and
     /// returns `None`.
-    pub(in crate::mount) fn write(&self, job: Job) -> Option<Accepted> {
+    pub(in crate::mount) fn write(&self, job: Job, map: MapAhead<'_>) -> Option<Accepted> {
         if !self.device.has_write_behind || job.transfer.copy.is_some() {
             self.start(job);
             return None;
@@ -307,7 +276,7 @@ impl IoPool {
             if !job.transfer.is_initializing()
                 && ranges.iter().all(|range| range.len as usize <= SMALL_BYTES_MAX)
             {
-                self.read_ahead(&job.transfer);
+                self.read_ahead(&job, 0, false, map);
             }
             self.enqueue(Work::Partial(job));
         } else {
@@ -522,7 +491,9 @@ impl IoPool {
                 Work::Sync(job) | Work::Partial(job) => {
                     on_done(job.id, Some(job.data), Err(IoError::Device));
                 }
-                Work::Readahead(chunks, into) if is_allowed => self.device.read_ahead(chunks, into),
+                Work::Readahead(extents, into) if is_allowed => {
+                    self.device.read_ahead(extents, into);
+                }
                 Work::Readahead(..) => {}
                 Work::Blocks(batch) => {
                     if self.write_batch(batch, is_allowed, &on_lost) {
@@ -635,7 +606,7 @@ impl IoPool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Data, IoPool, Job};
+    use super::{Arc, Data, Ino, IoPool, Job};
     use crate::fuse::Buffer;
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
@@ -671,10 +642,14 @@ mod tests {
             ranges: io_ranges.into_iter().collect(),
             epochs,
             extends: false,
-            file_bytes: 0,
+            file_bytes: (BLOCKS * BLOCK_BYTES) as u64,
             sums: None,
             copy: None,
         }
+    }
+
+    fn map(blocks: std::ops::Range<u64>) -> (Vec<Extent>, u64) {
+        (vec![Extent::between(BlockNo(blocks.start), BlockNo(blocks.end))], blocks.end)
     }
 
     /// No worker runs, so the first write stays pending.
@@ -702,7 +677,8 @@ mod tests {
             }
         };
         let (transfer, data) = (write(0, None), Data::Write(Buffer::copy(&[1; BLOCK_BYTES])));
-        assert!(pool.write(Job { id: RequestId(0), ino: None, transfer, base: 0, data }).is_some());
+        let job = Job { id: RequestId(0), ino: None, transfer, base: 0, data };
+        assert!(pool.write(job, &map).is_some());
 
         assert_eq!(pool.execute(redirect(0, 2)).2, Ok(()));
         let expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
@@ -751,7 +727,14 @@ mod tests {
                         false if len % 2 == 0 => (at % 300 + BLOCK_BYTES - 100, len % 200 + 1),
                         false => (at, len),
                     };
-                    pool.read_ahead(&transfer(Direction::Read, &fresh, at, len));
+                    let ahead = Job {
+                        id: RequestId(0),
+                        ino: Some(Ino(number as u64 / 8)),
+                        transfer: transfer(Direction::Read, &fresh, at, len),
+                        base: at as u64,
+                        data: Data::Read(&mut []),
+                    };
+                    pool.read_ahead(&ahead, (BLOCKS * BLOCK_BYTES) as u64, false, &map);
                     if writes {
                         let bytes = vec![number as u8; len];
                         let transfer = transfer(Direction::Write, &fresh, at, len);
@@ -763,7 +746,7 @@ mod tests {
                         let mut accepted = None;
                         match number.is_multiple_of(23) {
                             true => pool.start(job),
-                            false => accepted = pool.write(job),
+                            false => accepted = pool.write(job, &map),
                         }
                         if accepted.is_none() {
                             assert_eq!(receiver.recv().unwrap().1, Ok(()));

@@ -391,6 +391,7 @@ mod matrix {
     /// Runs a mutant's detector. Returns a description of the catch, if there is one.
     fn catch(mutant: &str, detector: Detector, options: &Options) -> Option<String> {
         match detector {
+            Detector::Hosted(test) => Some(format!("left to the unit test {test}")),
             Detector::Core(test) => Some(format!("left to the core's test {test}")),
             Detector::Test(test) => Some(format!("left to the test {test}")),
             Detector::Seed(scenario, seed) => search(mutant, scenario.name, seed),

@@ -37,7 +37,7 @@ fn scripts_fail_with_their_mutants() {
     for mutant in Mutant::ALL {
         match detector(*mutant) {
             Detector::Script(_) => by_scripts += 1,
-            Detector::Core(_) | Detector::Test(_) => by_tests += 1,
+            Detector::Core(_) | Detector::Hosted(_) | Detector::Test(_) => by_tests += 1,
             Detector::Seed(..) => {}
         }
     }
@@ -61,12 +61,14 @@ fn sources(at: &Path, text: &mut String) {
 
 #[test]
 fn mutation_matrix_names_existing_tests() {
-    let (mut core, mut here) = (String::new(), String::new());
+    let (mut core, mut hosted, mut here) = Default::default();
+    sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../hosted/src"), &mut hosted);
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/src"), &mut core);
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("tests"), &mut here);
     for mutant in Mutant::ALL {
         let (text, test) = match detector(*mutant) {
             Detector::Core(test) => (&core, test),
+            Detector::Hosted(test) => (&hosted, test),
             Detector::Test(test) => (&here, test),
             Detector::Script(_) | Detector::Seed(..) => continue,
         };

@@ -1,12 +1,13 @@
 //! Reads of file data.
 
 use super::{BLOCK, IoRanges};
-use crate::client::fs::{OpAttempt, Stop, TransferState, Wait};
+use crate::client::fs::{Context, Fs, OpAttempt, Stop, Task, TransferState, Wait};
 use crate::client::op::archive::WaitKind;
 use crate::client::op::{
-    Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply,
+    Direction, Handle, IO_BYTES_MAX, IO_RANGES_MAX, IoRange, OpError, Place, Reply, Request,
 };
 use crate::format::checksums::Unit;
+use crate::format::extent::Extent;
 use crate::format::item::{FileExtent, Inode, Mapping, Written};
 use crate::format::key::FileBlock;
 use crate::format::{BlockNo, Ino};
@@ -14,6 +15,9 @@ use crate::lock::Mode;
 use crate::lock::client::Class;
 use crate::mutant;
 use core::ops::Range;
+
+/// Most cache misses that are filled in one call of [`Fs::map_ahead`]. Each gives a block of items.
+const FILLS_AHEAD: u32 = 32;
 
 /// The device block of file block `block`, in an extent that starts at device block `at`.
 fn block_at(extent: &FileExtent, at: BlockNo, block: FileBlock) -> BlockNo {
@@ -30,6 +34,33 @@ fn add(ranges: &mut IoRanges, at: u64, end: u64, place: Place) -> bool {
         return true;
     }
     ranges.push(IoRange { at, len, place }).is_ok()
+}
+
+impl<'m> Fs<'m> {
+    /// See [`Mount::map_ahead`](crate::client::mount::Mount::map_ahead). The task is not changed.
+    pub(in crate::client) fn map_ahead(
+        &mut self,
+        cx: &mut Context<'_, 'm>,
+        (task, request): (&mut Task, &Request<&mut [u8]>),
+        blocks: Range<u64>,
+        on_extent: &mut dyn FnMut(Extent),
+    ) -> u64 {
+        let is_locked = |ino: &Ino| task.held.contains(&cx.locks.lock_of(*ino));
+        let Some(ino) = request.op.subject().filter(is_locked) else { return blocks.start };
+        let (caller, now, fills) = (&request.caller, request.now, FILLS_AHEAD);
+        let mut attempt = OpAttempt { fs: self, cx, task, caller, now, buffer: None, fills };
+        let (mut from, end) = (blocks.start, blocks.end.min(u64::MAX / BLOCK));
+        // The read that needs a missing item waits for it, and reports its error.
+        while from < end
+            && let Ok((place, to)) = attempt.map_range(ino, from * BLOCK, end * BLOCK, true)
+        {
+            if let Place::Blocks(first) = place {
+                on_extent(Extent::new(first, to / BLOCK - from));
+            }
+            from = to / BLOCK;
+        }
+        from
+    }
 }
 
 impl OpAttempt<'_, '_, '_, '_> {

@@ -41,7 +41,7 @@ impl DataDevice {
         let mut read = |part: Range<usize>| {
             let place = Place::Blocks(copy.from.plus((part.start / BLOCK) as u64));
             let old = IoRange { at: part.start as u64, len: part.len() as u32, place };
-            self.fill(&[old], 0, &mut blocks, |_, block, bytes, _| {
+            self.fill(&[old], 0, &mut blocks, |_, block, bytes| {
                 let cached =
                     transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, true));
                 let done = cached.unwrap_or(0);
