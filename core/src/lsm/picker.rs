@@ -49,10 +49,12 @@
 //! # Idle compaction
 //!
 //! A tombstone and the item that it hides both take space until they are merged. On a busy volume
-//! that happens as levels fill up. On a volume that is idle after many deletions no level fills up,
-//! so the picker can be asked for an *idle compaction*, which reclaims space although no level has
-//! too many runs. It is picked like any other, except that the newest level comes first, because
-//! tombstones must travel down to the items that they hide. It is declined unless
+//! that happens as levels fill up, or in a purge; see the `purge` module.
+//!
+//! On a volume that is idle after many deletions no level fills up, so the picker can be asked for
+//! an *idle compaction*, which reclaims space although no level has too many runs. It is picked
+//! like any other, except that the newest level comes first, because tombstones must travel down to
+//! the items that they hide. It is declined unless
 //!
 //! * the tombstones of the uppers, multiplied by the requested *rewrite ratio*, are at least as
 //!   many as all items of the inputs; or
@@ -110,7 +112,7 @@
 //! By 2 the runs of each level stay disjoint. By 3 a dropped tombstone has nothing to hide, even if
 //! other compactions finish in the meantime. One pick is completed before the next begins, so the
 //! later one always sees the inputs of the earlier one as busy. All of this applies to idle
-//! compactions too.
+//! compactions and purges too.
 //!
 //! A pick is made in steps, and the manifest may change between them. The picker must not select a
 //! run while missing an older one that was added at a position that it had already scanned. It
@@ -119,6 +121,7 @@
 
 mod cursor;
 mod intra_l0;
+mod purge;
 
 use super::manifest::{self, CHANGE_MAX, Change, Manifest, Rank, Run};
 use super::range::KeyRange;
@@ -134,6 +137,7 @@ use crate::mutant;
 use cursor::{Candidates, Cursors, Verdict};
 use heapless::Vec;
 use intra_l0::IntraL0;
+use purge::Purge;
 
 /// Maximum number of uppers.
 pub const UPPERS_MAX: usize = 24;
@@ -383,6 +387,8 @@ enum Phase {
     Idle(u8),
     /// Searching this level for a run that qualifies for idle compaction.
     IdleUpper(u8),
+    /// Continuing the purge.
+    Purge,
 }
 
 /// The compaction picker; see the module documentation.
@@ -392,8 +398,10 @@ pub struct Picker {
     bounds: Bounds,
     /// The deepest non-empty level when the pick began.
     deepest: u8,
-    /// The rewrite ratio, if an idle compaction is being picked.
+    /// The rewrite ratio, if an idle compaction or a part of a purge is being picked.
     idle_ratio: Option<u64>,
+    is_purging: bool,
+    purge: Purge,
     /// The position in each level at which the search for an upper starts.
     cursors: Cursors,
     /// The candidates examined for this pick, and whether one has been selected.
@@ -433,6 +441,8 @@ impl Picker {
             bounds: Bounds::NONE,
             deepest: 0,
             idle_ratio: None,
+            is_purging: false,
+            purge: Purge::new(),
             cursors: Cursors::new(),
             candidates: Candidates::none(),
             decided: false,
@@ -457,7 +467,7 @@ impl Picker {
     /// Selects idle compaction with this rewrite ratio, or normal compaction with `None`. Effective
     /// from the next [`begin`](Self::begin).
     pub fn set_idle_ratio(&mut self, sweep: Option<u64>) {
-        self.idle_ratio = sweep;
+        (self.idle_ratio, self.is_purging) = (sweep, false);
     }
 
     /// Starts a pick.
@@ -467,8 +477,9 @@ impl Picker {
         self.picked.uppers.clear();
         self.picked.lowers.clear();
         (self.picked.tail_after, self.picked.drop_tombstones) = (None, false);
-        (self.obstacle, self.sinking) = (None, None);
+        (self.obstacle, self.sinking, self.scanned) = (None, None, 0);
         self.phase = match self.idle_ratio {
+            Some(_) if self.is_purging => Phase::Purge,
             Some(_) => Phase::Idle(0),
             None => Phase::Level(DEEPEST),
         };
@@ -509,6 +520,7 @@ impl Picker {
             Phase::Lowers => self.find_lower(field, cache, pins)?,
             Phase::Deeper(level) => self.check_deeper(level, field, cache, pins)?,
             Phase::Chosen => PickProgress::Choice,
+            Phase::Purge => self.step_purge(field, cache, pins)?,
             Phase::Sink => self.step_sink(field, cache, pins)?,
             Phase::Idle(level) => self.enter_idle_level(level, field),
             Phase::IdleUpper(level) => {
@@ -615,6 +627,10 @@ impl Picker {
         let level = self.picked.target - 1;
         self.phase = match (level, self.idle_ratio) {
             _ if self.sinking.is_some() => Phase::Sink,
+            _ if self.is_purging => {
+                self.purge.pass(&self.picked);
+                Phase::Purge
+            }
             (0, Some(_)) => Phase::Idle(1),
             // Level 0 has no other candidates.
             (0, None) => match self.obstacle {
@@ -739,6 +755,8 @@ impl Picker {
                     return Ok(self.sink(run, sinking.level));
                 }
                 self.obstacle.get_or_insert(run);
+            } else if self.is_purging {
+                return Ok(self.await_run(&run));
             }
             return Ok(self.decline());
         }
@@ -816,6 +834,7 @@ impl Picker {
             }
         }
         self.phase = Phase::Chosen;
+        self.purge.on_picked(&self.picked, self.is_purging);
         Ok(PickProgress::Choice)
     }
 

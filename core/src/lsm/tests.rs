@@ -7,6 +7,7 @@ mod bad_blocks;
 mod cursor;
 mod heads;
 mod idle_compaction;
+mod purge;
 
 use super::KeyRange;
 use super::build::{BuildSpace, Refused, RunBuilder, blocks_for, filter_blocks};
@@ -74,6 +75,8 @@ pub(crate) struct Shared {
     choosing: Cell<bool>,
     /// If set, the next pick is an idle compaction with this `rewrite_ratio`.
     idle_ratio: Cell<Option<u64>>,
+    /// A purge that is due takes the next pick.
+    purges: Cell<bool>,
     pub(crate) picker: RefCell<Picker>,
     pub(crate) merges: Cell<u64>,
     merged_items: Cell<u64>,
@@ -247,6 +250,9 @@ pub(crate) fn compact(shared: Rc<Shared>, mut rng: Rng) -> Op<World> {
                     let mut picker = shared.picker.borrow_mut();
                     if !core::mem::replace(&mut started, true) {
                         picker.set_idle_ratio(shared.idle_ratio.get());
+                        if shared.purges.get() && picker.is_purge_due(|run| busy.contains(&run)) {
+                            picker.set_purge();
+                        }
                         picker.begin(&field);
                     }
                     match picker.step(&field, cache, pins)? {
@@ -368,6 +374,7 @@ impl Shared {
             segment: Cell::new(SEGMENT_BLOCKS),
             choosing: Cell::default(),
             idle_ratio: Cell::default(),
+            purges: Cell::default(),
             picker: RefCell::new(Picker::new(Policy::STANDARD)),
             merges: Cell::default(),
             merged_items: Cell::default(),

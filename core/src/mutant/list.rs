@@ -636,6 +636,8 @@ with_snapshot_mutants! {
     DirtyWithoutRunIds,
     /// A loan that finds no space starts no compaction.
     GarbageKept,
+    /// Tombstones accumulate on a volume that is never idle.
+    TombstonesNotPurged,
     /// Short free extents are not used for runs.
     FragmentsUnused,
     /// Speculative preallocation is neither limited nor reclaimed.

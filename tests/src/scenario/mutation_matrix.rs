@@ -388,7 +388,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         ForgetBeforeClosed => Core("volume_is_closed_before_commits_are_forgotten"),
         HeadIgnored => Core("voters_do_not_write_to_device_with_foreign_label"),
         StaleCloneTrusted | ReusedCloneTrusted => Test("trusted_stale_clones_are_caught"),
+        TombstonesNotPurged => Core("garbage_without_purges_is_caught"),
         RepairAdoptsHeldRun
+        | ProtectionAssumed
         | SnapshotDroppedUnasked
         | CorruptSnapshotHoldsNothing
         | ReusedSnapshotStaysPublic => Test("careless_repairs_of_snapshots_are_caught"),

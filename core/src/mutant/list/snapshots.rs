@@ -11,6 +11,8 @@ macro_rules! with_snapshot_mutants {
             SharedRunFreed,
             /// The deletion of a snapshot frees what others hold.
             SweepIgnoresOthers,
+            /// Repair calls a volume clean although a snapshot's blocks can be overwritten.
+            ProtectionAssumed,
             /// No space is reserved for deleting files under a snapshot.
             FloorNotRaised,
             /// Overwrites of shared data get no blocks from their reserve.

@@ -16,6 +16,9 @@
 //! enough deleted data, or when a loan finds no space (see [`reclaim`](super::reclaim)). The
 //! rewrite of a run with a bad block takes precedence over these, and is always local.
 //!
+//! The picker's purge of tombstones takes turns with the levels. It pauses while snapshots exist
+//! and space is tight, because they would keep its inputs.
+//!
 //! # Invariants
 //!
 //! * No two compactions share an input: the inputs of running and starting jobs are busy. A picked
@@ -94,6 +97,8 @@ enum Stage {
 pub(in crate::server) enum Trigger {
     /// Some level has too many runs.
     Levels,
+    /// Tombstones may have accumulated.
+    Purge,
     /// The volume is idle: drop deleted items, with this ratio.
     Idle(u64),
     /// Space is needed: drop deleted items at once, with this ratio.
@@ -135,6 +140,7 @@ pub(in crate::server) struct Planner<'m> {
     stage: Stage,
     /// Its index in the request table.
     place: Option<usize>,
+    /// The reason for the current pick. Between picks, it tells whose turn it was last.
     trigger: Trigger,
     executor: Executor,
     /// The client that it lends to was removed, or has reset its compaction state.
@@ -209,6 +215,7 @@ impl<'m> Planner<'m> {
         (self.has_executor, self.idle) = (true, IdleSchedule::NEW);
         (self.is_tight, self.reclaim) = (false, Reclaim::default());
         self.unreadable.clear();
+        self.picker.as_deref_mut().expect("carved").abandon_purge();
     }
 
     /// The inputs of all compactions, with `own` those of the local one; and the number of upper
@@ -249,7 +256,11 @@ impl<'m> Planner<'m> {
         // Only durable runs can be compacted, so the others must not count towards the trigger.
         let durable = store.root().map_or(0, |root| root.fields().level_runs[0].get());
         level_runs[0] = level_runs[0].min(durable);
-        if self.is_wanted(&level_runs, own) {
+        let is_wanted = self.is_wanted(&level_runs, own);
+        if !(is_wanted && self.trigger == Trigger::Purge) && self.is_purge_due(store, own) {
+            return Ok(Trigger::Purge);
+        }
+        if is_wanted {
             return Ok(Trigger::Levels);
         }
         let idle = self.idle.due(now).map(Trigger::Idle);
@@ -259,6 +270,13 @@ impl<'m> Planner<'m> {
             return Err(self.postpone(now));
         }
         Ok(aim)
+    }
+
+    fn is_purge_due(&self, store: &Store<'_>, own: &[Run]) -> bool {
+        let picker = self.picker.as_deref().expect("carved");
+        picker.is_purge_due(|run| self.busy(own).0.contains(&run))
+            && self.reclaim.ratio().is_none()
+            && !(self.is_tight && store.floors().snapshots() > 0)
     }
 
     /// Postpones a due compaction that cannot begin now.
@@ -316,11 +334,12 @@ impl<'m> Planner<'m> {
     pub(in crate::server) fn begin(&mut self, place: usize, aim: Trigger, executor: Executor) {
         (self.stage, self.place, self.not_before) = (Stage::Starting, Some(place), None);
         (self.trigger, self.executor, self.is_cancelled) = (aim, executor, false);
-        let ratio = match aim {
-            Trigger::Levels | Trigger::Rewrite(_) => None,
-            Trigger::Idle(ratio) | Trigger::Reclaim(ratio) => Some(ratio),
-        };
-        self.picker.as_deref_mut().expect("carved").set_idle_ratio(ratio);
+        let picker = self.picker.as_deref_mut().expect("carved");
+        match aim {
+            Trigger::Levels | Trigger::Rewrite(_) => picker.set_idle_ratio(None),
+            Trigger::Idle(ratio) | Trigger::Reclaim(ratio) => picker.set_idle_ratio(Some(ratio)),
+            Trigger::Purge => picker.set_purge(),
+        }
     }
 
     /// Begins to pick for a local compaction.
@@ -368,6 +387,7 @@ impl<'m> Planner<'m> {
         }
         self.idle.on_nothing();
         self.reclaim.abandon();
+        self.picker.as_deref_mut().expect("carved").abandon_purge();
         (self.not_before, self.is_failing) = (Some(now.plus(pause)), true);
     }
 
@@ -447,8 +467,12 @@ impl<'m> Planner<'m> {
                 Trigger::Levels => self.not_before = Some(now.plus(PICKER_POLL_INTERVAL)),
                 Trigger::Idle(_) => self.idle.on_nothing(),
                 Trigger::Reclaim(ratio) => self.reclaim.on_nothing(ratio),
-                // The next check of its block asks again.
-                Trigger::Rewrite(_) => {}
+                // It keeps its turn, or the levels could always take its runs first.
+                Trigger::Purge if self.picker.as_deref().is_some_and(Picker::is_purge_blocked) => {
+                    self.trigger = Trigger::Levels;
+                }
+                // The next check of its block asks again. A purge keeps its own position.
+                Trigger::Rewrite(_) | Trigger::Purge => {}
             },
             (Stage::Declined, _) => {
                 self.defer(now);
