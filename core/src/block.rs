@@ -370,6 +370,15 @@ impl<'m> Cache<'m> {
         }
     }
 
+    /// The same for a node of a current tree. Returns whether it has begun a read.
+    pub fn hint_node(&mut self, at: BlockRef) -> bool {
+        let reads = self.make_way(at);
+        if reads {
+            self.start_read(at, Magic::Btree, 0);
+        }
+        reads
+    }
+
     /// Whether this block is not cached and a spare frame can take it. Evicts an unused block of
     /// another version from its address, which has been reused since.
     fn make_way(&mut self, at: BlockRef) -> bool {

@@ -751,3 +751,41 @@ fn invalid_roots_are_rejected() {
     let nowhere = TreeRoot { node: BlockRef::NONE, ..good };
     assert_eq!(open(nowhere), Err(Corruption::Mismatch));
 }
+
+#[test]
+fn scan_reads_the_leaves_of_a_node_together() {
+    let limits = limits(1, 3, &mut || 100, 1);
+    let setup = Setup {
+        limits,
+        commit_blocks: 400,
+        chaos: false,
+        write_errors: 0,
+        ..setup(&mut Rng::new(1), 1)
+    };
+    let mut rig = Rig::new(setup, World::new(1), 1);
+    for n in 0..100_000 / VALUE_BYTES_MAX as u64 {
+        let (key, value) = (n.to_be_bytes().to_vec(), std::vec![0; VALUE_BYTES_MAX]);
+        assert!(
+            rig.submit(
+                n,
+                updates([Update { tree: 0, what: UpdateKind::Put, key, value }].into(), n)
+            )
+        );
+        rig.settle();
+    }
+    rig.commit();
+    let (disk, durable) = rig.crash();
+    let mut rig = Rig::open(setup, disk, durable, 1);
+    assert!(
+        rig.submit(0, Box::new(|world, cache, pins| world.trees[0].read_ahead(&[0], cache, pins)))
+    );
+    rig.settle();
+    (0..200).for_each(|_| rig.turn());
+    for key in rig.world.models[0].clone().into_keys() {
+        assert!(rig.submit(0, reads(0, key)));
+        rig.settle();
+    }
+    // Only the root and the first leaf are waited for.
+    assert!(rig.counts.reads > 25);
+    assert_eq!(rig.counts.waits_block, 2);
+}

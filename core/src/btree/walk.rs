@@ -8,6 +8,9 @@ use crate::format::block::Magic;
 use crate::format::btree::{BlockRef, HEIGHT_MAX, KEY_BYTES_MAX, Node};
 use heapless::Vec;
 
+/// The leaves that a scan reads together.
+const AHEAD_LEAVES: usize = 64;
+
 /// An item of a tree. Valid until the cache is used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Item<'c> {
@@ -140,6 +143,27 @@ impl Tree {
             from = Some(owned(node(cache, parent).key(slot)));
             pins.drop_to(mark);
         }
+    }
+
+    /// For a scan: if the leaf after that of `key` is not cached, prefetches it together with its
+    /// next siblings. Leaves nothing pinned.
+    pub fn read_ahead(
+        &self,
+        key: &[u8],
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<(), Stop> {
+        let mark = pins.mark();
+        if let [.., parent, _] = &self.walk(Probe::At(key), cache, pins)?[..] {
+            let next = parent.slot + 1;
+            for slot in (next..node(cache, parent.frame).count()).take(AHEAD_LEAVES) {
+                if !cache.hint_node(node(cache, parent.frame).child(slot)) && slot == next {
+                    break;
+                }
+            }
+        }
+        pins.drop_to(mark);
+        Ok(())
     }
 
     /// Returns the items from `key` to the end of the leaf that holds the result of

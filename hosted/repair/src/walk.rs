@@ -151,6 +151,11 @@ impl Walk {
         self.0.pop()
     }
 
+    /// The nodes that are known to follow, in order.
+    pub fn ahead(&self) -> impl Iterator<Item = &Place> {
+        self.0.iter().rev()
+    }
+
     /// Returns the records of a verified leaf, or queues the children of an inner node.
     pub fn enter<'b>(
         &mut self,

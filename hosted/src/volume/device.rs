@@ -46,6 +46,7 @@ use std::io::{self, ErrorKind, IoSliceMut};
 use std::os::unix::fs::{FileExt, FileTypeExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Once, OnceLock};
+use std::thread;
 use std::time::Duration;
 use uuid::Uuid;
 
@@ -205,6 +206,27 @@ impl DeviceReader {
                 "block {blkno} of {name} is unreadable: {error}; {UNREADABLE_REMEDY}"
             )))),
         }
+    }
+
+    /// Reads blocks concurrently. For each `None`, the caller must use [`read`](Self::read), which
+    /// knows the overlay, retries and reports errors.
+    pub(super) fn read_ahead(&self, blknos: &[BlockNo]) -> Vec<Option<Box<Block>>> {
+        if blknos.len() < 2 || self.overlay.is_some() || self.check_up().is_err() {
+            return vec![None; blknos.len()];
+        }
+        let file = &self.file;
+        let read = |blkno: &BlockNo| {
+            let (mut block, at) = (Box::new(Block::ZERO), blkno.0.checked_mul(BLOCK_BYTES as u64)?);
+            file.read_exact_at(&mut block.0, at).is_ok().then_some(block)
+        };
+        thread::scope(|scope| {
+            let spawn = |blkno| thread::Builder::new().spawn_scoped(scope, move || read(blkno));
+            let threads = Vec::from_iter(blknos.iter().map(spawn));
+            threads
+                .into_iter()
+                .map(|it| it.ok()?.join().expect("a panic ends the process"))
+                .collect()
+        })
     }
 
     /// Repeats a read that the device has failed, and returns whether it has succeeded. Otherwise

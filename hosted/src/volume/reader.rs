@@ -24,8 +24,11 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
 use outrider_repair::walk::{Place, Tree, Walk};
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
+
+/// The nodes of a tree that are read together.
+const AHEAD_NODES: usize = 64;
 
 /// A volume opened for offline reading.
 pub(crate) struct Volume {
@@ -131,13 +134,24 @@ impl Volume {
 
     fn each_below(&self, top: &TreeRoot, tree: Tree, each: &mut Each<'_>) -> Result<(), Failure> {
         let (mut walk, mut last) = (Walk::new(tree, top), Vec::new());
-        let mut visited = HashSet::new();
+        let (mut visited, mut ahead) = (HashSet::new(), HashMap::new());
         while let Some(place) = walk.pop() {
             let corrupt = |what| self.corrupt(place.blkno(), what);
             if !visited.insert(place.blkno().0) {
                 return Err(corrupt(Corruption::Order));
             }
-            let block = self.node(&place)?;
+            if !ahead.contains_key(&place.blkno().0) {
+                let next =
+                    [&place].into_iter().chain(walk.ahead()).take(AHEAD_NODES).map(Place::blkno);
+                let next = Vec::from_iter(next.filter(|it| !ahead.contains_key(&it.0)));
+                ahead.extend(next.iter().map(|it| it.0).zip(self.device.read_ahead(&next)));
+            }
+            let block = match ahead.remove(&place.blkno().0).flatten() {
+                Some(it) if place.open(&it, &self.super_block.volume(), place.blkno()).is_ok() => {
+                    it
+                }
+                Some(_) | None => self.node(&place)?,
+            };
             for (key, value) in walk.enter(&place, Node::new(&block)) {
                 if !last.is_empty() && key <= &last[..] {
                     return Err(corrupt(Corruption::Order));

@@ -77,6 +77,7 @@ impl Deletions {
         let from = BlockKey::at(*self.sweep.get_or_insert(BlockNo(0)));
         let (mut unheld, mut next) = (Vec::<SharedExtent, RECORDS_MAX>::new(), None);
         let (trees, cache) = (&cx.store.trees, &mut cx.store.cache);
+        trees.shared.read_ahead(from.as_bytes(), cache, cx.pins)?;
         for item in trees.shared.leaf_from(from.as_bytes(), cache, cx.pins)? {
             let corrupt = |what| Error::Corrupt { blkno: item.leaf, what };
             let record =
