@@ -10,12 +10,14 @@ use outrider_hal::{Block, BlockOp, BlockRequest, Completion, IoError};
 
 /// Returns the number of inodes if the volume is clean, and otherwise the first findings.
 /// `run_blocks` scales the progress. With `has_corrupt_snapshots`, their bad blocks do not count.
+/// With `are_snapshots_protected`, the blocks of their files are not checked again.
 pub(crate) fn check(
     device: &mut dyn Device,
     volume: &Super,
     meter: &mut Meter<'_>,
     run_blocks: u64,
     has_corrupt_snapshots: bool,
+    are_snapshots_protected: bool,
 ) -> Result<u64, Vec<Finding>> {
     // The checker reads runs twice.
     meter.begin(Phase::Check, 2 * run_blocks);
@@ -25,7 +27,9 @@ pub(crate) fn check(
     let padding = memory.as_ptr().addr().next_multiple_of(REGION_ALIGN) - memory.as_ptr().addr();
     let mut arena = Arena::new(&mut memory[padding..]).expect("the region is aligned");
     let mut check = Check::carve(&mut arena, volume).expect("the region was measured");
-    check.include_snapshot_data();
+    if !are_snapshots_protected {
+        check.include_snapshot_data();
+    }
     let mut buffer = Vec::new();
     loop {
         while check.step() == More::Yes {}

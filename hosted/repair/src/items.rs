@@ -42,14 +42,13 @@ mod survey;
 mod tags;
 mod totals;
 mod tree;
-mod twins;
 mod usage;
 mod view;
 mod work;
 mod xattrs;
 
+pub(crate) use holes::Holes;
 pub(crate) use input::{Input, ItemBlocks, Plan, Source};
-pub(crate) use twins::each_written;
 
 use crate::error::Error;
 use crate::report::{Note, NoteKind};

@@ -15,6 +15,7 @@ use crate::fixed::{Fixed, find_super};
 use crate::items::{self, Input, Plan, Source};
 use crate::options::{Meter, Options, Phase};
 use crate::overlay::{Origin, Overlay};
+use crate::protection;
 use crate::reader::{self, Reader};
 use crate::report::{Change, Note, NoteKind, Outcome, Report};
 use crate::run::Run;
@@ -126,8 +127,13 @@ impl Request<'_> {
             }
             let has_corrupt = state.snapshots.has_corrupt();
             let may_be_done = self.may_be_done(cx, &state);
-            let checked = may_be_done
-                .then(|| check(cx.device, &cx.volume, cx.meter, run_blocks, has_corrupt));
+            let is_protected = match fixed.root.as_ref().filter(|_| may_be_done) {
+                Some(root) => protection::is_proven(cx, root.fields(), &state)?,
+                None => false,
+            };
+            let checked = may_be_done.then(|| {
+                check(cx.device, &cx.volume, cx.meter, run_blocks, has_corrupt, is_protected)
+            });
             if let Some(Ok(inodes)) = checked {
                 cx.notes.clear();
                 state.snapshots.note_corrupt(cx);
@@ -160,12 +166,14 @@ impl Request<'_> {
             let build =
                 Build { fixed: &fixed, goal: self.goal, cluster_key, unwritable: &self.unwritable };
             let built = build.run(cx, overlay, state, plan)?;
+            // The new holds are checked by other code than that which has derived them.
             let checked = check(
                 &mut overlay.over(cx.device),
                 &built.volume,
                 cx.meter,
                 run_blocks,
                 has_corrupt,
+                false,
             );
             checked.map_err(|findings| rejection(findings, overlay))?;
             let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();

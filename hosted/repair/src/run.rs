@@ -73,6 +73,8 @@ pub(crate) struct Run {
     pub(crate) range: KeyRange,
     /// The positions of the readable item blocks.
     pub(crate) blocks: Vec<u16>,
+    /// The positions of those that have keys of extents.
+    pub(crate) extent_blocks: Vec<u16>,
     /// The item block that was computed from the parity block.
     pub(crate) recovered: Option<(BlockNo, Box<Block>)>,
     /// The ranges in which it may have had items that cannot be read.
@@ -111,6 +113,7 @@ impl Run {
             entry: *entry,
             range: KeyRange::ALL,
             blocks: Vec::new(),
+            extent_blocks: Vec::new(),
             recovered: None,
             holes: Vec::new(),
             filter: Vec::new(),
@@ -271,6 +274,9 @@ impl Run {
                     ItemKey::MetaSeq { seq, .. } => self.seq_max = self.seq_max.max(seq.0),
                     ItemKey::Inode(ino) => self.ino_max = self.ino_max.max(ino.0),
                     ItemKey::Extent { last, .. } => {
+                        if self.extent_blocks.last() != Some(&at) {
+                            self.extent_blocks.push(at);
+                        }
                         if let Value::Bytes(value) = value
                             && let Ok(Mapping::Data(data)) =
                                 FileExtent::parse(last, value).map(|it| it.mapping)
@@ -373,6 +379,37 @@ impl Run {
                 let key = Key::from(*key);
                 if ItemKey::parse(&key).is_ok() && !self.is_in_hole(&key) {
                     all.push((key, owned(value)));
+                }
+            }
+        }
+        Ok(all)
+    }
+
+    /// Reads the keys of extents outside the holes from these readable blocks, each with its extent
+    /// unless that is deleted.
+    pub(crate) fn extents(
+        &self,
+        cx: &mut Context<'_, '_>,
+        positions: &[u16],
+    ) -> Result<Vec<(Key, Option<FileExtent>)>, Error> {
+        let mut all = Vec::new();
+        for adjacent in positions.chunk_by(|a, b| a + 1 == *b) {
+            let mut blocks = vec![Block::ZERO; adjacent.len()];
+            read_each(cx.device, self.at(adjacent[0]).blkno, &mut blocks);
+            cx.meter.advance(blocks.len() as u64);
+            for (at, block) in adjacent.iter().zip(&blocks) {
+                let items = self.reopen(block, &cx.volume.volume(), *at)?;
+                for (key, value) in (0..items.count()).map(|nth| items.get(nth)) {
+                    let key = Key::from(*key);
+                    if let Ok(ItemKey::Extent { last, .. }) = ItemKey::parse(&key)
+                        && !self.is_in_hole(&key)
+                    {
+                        // An invalid value lies in a hole.
+                        all.push(match value {
+                            Value::Bytes(value) => (key, FileExtent::parse(last, value).ok()),
+                            Value::Tombstone => (key, None),
+                        });
+                    }
                 }
             }
         }

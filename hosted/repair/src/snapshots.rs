@@ -12,13 +12,13 @@
 use crate::block_map::BlockMap;
 use crate::context::Context;
 use crate::error::Error;
+use crate::extent_versions::{Age, Listing};
 use crate::holdings::Counters;
-use crate::items;
 use crate::options::Phase;
-use crate::reader::{self, Reader};
 use crate::report::NoteKind;
 use crate::run::{self, Record, Run};
 use crate::snapshot_data::SnapshotData;
+use crate::snapshot_extents::{Mapped, SnapshotExtents};
 use crate::tree;
 use crate::walk::Tree;
 use crate::writer::Writer;
@@ -38,8 +38,12 @@ use zerocopy::IntoBytes;
 
 type RunKey = (BlockNo, RunId);
 
-fn key_of(entry: &ManifestEntry) -> RunKey {
+pub(crate) fn key_of(entry: &ManifestEntry) -> RunKey {
     (entry.extent().start(), entry.run())
+}
+
+pub(crate) fn age_of(key: &ManifestKey) -> Age {
+    (key.level, if key.level == 0 { !key.order.get() } else { 0 })
 }
 
 /// A ready snapshot.
@@ -190,6 +194,12 @@ impl Snapshots {
         }
     }
 
+    /// The runs of each snapshot that is kept.
+    pub(crate) fn listings(&self) -> Vec<Listing<'_>> {
+        let placed = |(key, entry): &Record| (age_of(key), &self.runs[&key_of(entry)]);
+        self.ready.iter().map(|it| it.manifest.iter().map(placed).collect()).collect()
+    }
+
     /// Finds the blocks of the snapshots' files. `metadata` has the live runs that stay.
     pub(crate) fn map_data(
         &mut self,
@@ -198,29 +208,18 @@ impl Snapshots {
         metadata: &BlockMap,
         not_data: Option<&BlockMap>,
     ) -> Result<(), Error> {
-        let (blocks, name_key) = (cx.volume.blocks(), cx.volume.fields().name_key);
-        let live_blocks: u64 = live.iter().map(|run| run.entry.blocks()).sum();
-        for snapshot in &mut self.ready {
-            let placed = |(key, entry): &Record| {
-                let run = self.runs[&key_of(entry)].clone();
-                Run { level: key.level, order: Some(key.order.get()), ..run }
-            };
-            let mut runs: Vec<Run> = snapshot.manifest.iter().map(placed).collect();
-            runs.sort_by_key(Run::age);
-            runs.extend_from_slice(live);
-            let sources: Vec<_> = runs.iter().map(reader::source).collect();
-            let (own, twins) = sources.split_at(snapshot.manifest.len());
-            cx.meter.begin(Phase::Items, snapshot.record.run_blocks + live_blocks);
-            let (mut mapped, mut cloned) = (BlockMap::new(blocks), BlockMap::new(blocks));
-            let reader = Reader::new(cx, &runs);
-            items::each_written(reader, own, twins, name_key, |extent, needs_flag| {
-                mapped.insert(extent);
-                if needs_flag {
-                    cloned.insert(extent);
-                }
+        if self.ready.is_empty() {
+            return Ok(());
+        }
+        let (blocks, live) =
+            (cx.volume.blocks(), live.iter().map(|run| (run.age(), run)).collect());
+        let extents = SnapshotExtents::read(cx, self.listings(), live, |_, _| ())?;
+        for (position, snapshot) in self.ready.iter_mut().enumerate() {
+            let Mapped { all: mapped, cloned } = extents.of(position);
+            for extent in mapped.set_extents(cx.area()) {
                 snapshot.is_overwritten |= metadata.overlaps(extent);
                 self.may_be_reused |= not_data.is_some_and(|it| it.overlaps(extent));
-            })?;
+            }
             let mut intact = self.runs.values().filter(|run| run.bad.is_empty());
             snapshot.is_overwritten |= intact.any(|run| mapped.overlaps(run.entry.extent()));
             if !snapshot.is_overwritten {

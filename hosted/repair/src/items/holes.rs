@@ -36,7 +36,7 @@ pub(super) fn between(first: Key, last: Key) -> KeyRange {
 }
 
 /// The holes of all runs, as a partition of the key space.
-pub(super) struct Holes<'a> {
+pub(crate) struct Holes<'a> {
     sources: &'a [Source],
     name_key: [u8; 16],
     /// The first key of each interval, starting with [`Key::MIN`].
@@ -46,7 +46,7 @@ pub(super) struct Holes<'a> {
 }
 
 impl<'a> Holes<'a> {
-    pub(super) fn new(sources: &'a [Source], name_key: [u8; 16]) -> Holes<'a> {
+    pub(crate) fn new(sources: &'a [Source], name_key: [u8; 16]) -> Holes<'a> {
         let all = sources.iter().flat_map(|source| &source.holes);
         let bounds = all.flat_map(|hole| [Some(hole.first()), hole.last().next()]).flatten();
         let mut starts: Vec<Key> = bounds.chain([Key::MIN]).collect();
@@ -90,7 +90,7 @@ impl<'a> Holes<'a> {
     }
 
     /// Whether a version of this age is uncertain or, without an age, an absence.
-    pub(super) fn is_uncertain(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
+    pub(crate) fn is_uncertain(&self, key: &Key, age: Option<(u8, u64)>) -> bool {
         mutant!(UncertainTakenAsCertain => return false);
         let mut sources = self.covering[self.interval(key)].iter().map(|at| &self.sources[*at]);
         sources.any(|source| age.is_none_or(|age| source.age < age) && self.admits(source, key))

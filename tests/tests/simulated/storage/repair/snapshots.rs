@@ -3,6 +3,7 @@
 use super::disk::{Disk, contents, contents_of, restores, root, runs, spoiled};
 use super::power_cuts::repair_resumes;
 use outrider_core::check::Id;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::item::{FileExtent, Mapping, Written};
 use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
@@ -188,6 +189,19 @@ fn file_that_could_overwrite_a_snapshot_becomes_shared() {
     assert!(are_exposed_snapshots_private());
 }
 
+/// Whether blocks that are held only for a snapshot that lacks them are held for the right one.
+fn is_wrong_hold_corrected() -> bool {
+    let mut layout = layout();
+    layout.put_hold(Extent::new(BlockNo(HELD_DATA), 10), 1, 2);
+    let mut disk = Disk::new(&layout.image());
+    disk.repair_cleanly().is_ok() && disk.is_written()
+}
+
+#[test]
+fn hold_for_the_wrong_snapshot_is_corrected() {
+    assert!(is_wrong_hold_corrected());
+}
+
 #[test]
 fn extent_that_a_snapshot_has_elsewhere_becomes_cloned() {
     // The older snapshot has these blocks in file 40, from its first block on.
@@ -221,7 +235,8 @@ fn interrupted_repair_of_snapshots_can_be_run_again() {
 #[test]
 fn careless_repairs_of_snapshots_are_caught() {
     use outrider_core::mutant::{Mutant, activate};
-    let rules: [(Mutant, fn() -> bool); 4] = [
+    let rules: [(Mutant, fn() -> bool); 5] = [
+        (Mutant::ProtectionAssumed, is_wrong_hold_corrected),
         (Mutant::RepairAdoptsHeldRun, is_held_run_ignored),
         (Mutant::SnapshotDroppedUnasked, || {
             is_refused(&spoiled(&good(), [Tree::Snapshots.leaf().0]))
