@@ -4,7 +4,7 @@ use crate::call::emit_checksums;
 use crate::error::{Error, Result};
 use crate::volume::Volume;
 use outrider_core::client::op::checksums::{
-    CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumOp, ChecksumRecord,
+    CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumOp, ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
 use outrider_core::format::Ino;
 use std::ops::Range;
@@ -36,6 +36,32 @@ pub struct Checksums {
     pub added: u64,
     /// The units that do not match their checksums.
     pub corrupt: Vec<Range<u64>>,
+    /// The pieces with protected data that were shown or verified. Only root gets them, and a mount
+    /// of version 0.4 reports none.
+    pub pieces: Vec<Piece>,
+}
+
+/// A part of a file that one call verifies.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Piece {
+    /// Its place in the file.
+    pub bytes: Range<u64>,
+    /// Other files may share its first extent.
+    pub is_cloned: bool,
+    /// A hash of its unit, its device addresses and its checksums. Pieces of a volume that have the
+    /// same digest verify alike. The function may change with the mount's version.
+    pub digest: u128,
+}
+
+impl Piece {
+    fn new(record: &PieceRecord) -> Piece {
+        Piece {
+            bytes: record.at.get()..record.at.get().saturating_add(record.len.get().into()),
+            is_cloned: record.flags.get() & PIECE_CLONED != 0,
+            digest: u128::from_le_bytes(record.digest),
+        }
+    }
 }
 
 impl Volume {
@@ -55,6 +81,7 @@ impl Volume {
     }
 
     /// The state of a whole open file or directory. This needs no privilege, and reads no data.
+    /// It lists no pieces.
     pub fn checksums_of(&self, file: impl AsFd) -> Result<Checksums> {
         let (ino, action) = (self.ino_of(&file)?, ChecksumAction::Show);
         let show =
@@ -66,12 +93,15 @@ impl Volume {
             all.unprotected = all.unprotected.saturating_add(part.unprotected);
             all.next = part.next;
         }
+        all.pieces.clear();
         Ok(all)
     }
 
     fn call_checksums(&self, fd: BorrowedFd<'_>, op: &ChecksumOp) -> Result<Checksums> {
         let (_, bytes) = self.part(fd, 0, |token| Ok(emit_checksums(op, token)))?;
-        let (record, _) = ChecksumRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
+        let (record, rest) =
+            ChecksumRecord::read_from_prefix(&bytes).map_err(|_| Error::Malformed)?;
+        let pieces = <[PieceRecord]>::ref_from_bytes(rest).map_err(|_| Error::Malformed)?;
         Ok(Checksums {
             next: Some(record.next.get()).filter(|next| *next != u64::MAX),
             size: record.size.get(),
@@ -82,6 +112,7 @@ impl Volume {
             unprotected: record.unprotected.get(),
             added: record.added.get(),
             corrupt: record.corrupt_units().collect(),
+            pieces: pieces.iter().map(Piece::new).collect(),
         })
     }
 }

@@ -6,6 +6,8 @@
 //! * A file that needs no change gets no write lock.
 //! * A file keeps its unit unless all of its checksums have just matched.
 
+pub(crate) mod digests;
+
 use super::throttle::Pace;
 use outrider_api::checksums::ChecksumAction::{self, Add, Off, Show, Verify};
 use outrider_api::checksums::{Checksums, PIECE_BYTES, Unit};
@@ -32,6 +34,8 @@ pub(crate) struct Found {
     /// In order, with adjacent ranges merged.
     pub(crate) corrupt: Vec<Range<u64>>,
     pub(crate) unreadable: Vec<Range<u64>>,
+    /// The sum of the digests of the pieces.
+    pub(crate) digest: u128,
 }
 
 impl Found {
@@ -48,6 +52,7 @@ impl Found {
     /// Adds a later part of the same file.
     fn append(&mut self, later: Found) {
         self.add_counts(&later);
+        self.digest = self.digest.wrapping_add(later.digest);
         for (all, new) in
             [(&mut self.corrupt, later.corrupt), (&mut self.unreadable, later.unreadable)]
         {
@@ -83,22 +88,7 @@ impl Files {
 
     pub(crate) fn verify(&self, ino: Ino, found: &mut Found) -> Result<()> {
         let size = self.step(ino, 0..0, Show, found)?.size;
-        let len = size.div_ceil(STREAMS).next_multiple_of(STREAM_BYTES_MIN);
-        let verify = |number: u64| {
-            let mut part = Found::default();
-            (self.walk(ino, number * len..size.min((number + 1) * len), Verify, &mut part), part)
-        };
-        thread::scope(|scope| {
-            let others = (1..STREAMS).filter(|number| number * len < size);
-            let others: Vec<_> = others.map(|number| scope.spawn(move || verify(number))).collect();
-            let others = others.into_iter().map(|it| it.join().expect("a panic ends the process"));
-            let mut outcome = Ok(());
-            for (result, part) in [verify(0)].into_iter().chain(others) {
-                found.append(part);
-                outcome = outcome.and(result);
-            }
-            outcome
-        })
+        in_streams(size, found, |bytes, part| self.verify_range(ino, bytes, part))
     }
 
     pub(crate) fn verify_range(
@@ -186,7 +176,8 @@ impl Files {
         let mut reply = self.volume.checksums(ino, bytes, action)?;
         let Checksums { protected, unprotected, added, .. } = reply;
         let corrupt = std::mem::take(&mut reply.corrupt);
-        found.append(Found { protected, unprotected, added, corrupt, unreadable: Vec::new() });
+        let (unreadable, digest) = (Vec::new(), digests::sum(&reply.pieces));
+        found.append(Found { protected, unprotected, added, corrupt, unreadable, digest });
         let read = if action == Verify { protected } else { added }.next_multiple_of(BLOCK_BYTES);
         self.bytes_read.fetch_add(read, Ordering::Relaxed);
         let pause = self.rate.map(|rate| locked(&self.pace).take(Instant::now(), read, rate));
@@ -212,4 +203,28 @@ impl Files {
         found.append(Found { unreadable: vec![piece], ..Found::default() });
         Ok(high * PIECE_BYTES)
     }
+}
+
+/// Does `work` on the parts of a file of this size concurrently.
+fn in_streams(
+    size: u64,
+    found: &mut Found,
+    work: impl Fn(Range<u64>, &mut Found) -> Result<()> + Sync,
+) -> Result<()> {
+    let len = size.div_ceil(STREAMS).next_multiple_of(STREAM_BYTES_MIN);
+    let verify = |number: u64| {
+        let mut part = Found::default();
+        (work(number * len..size.min((number + 1) * len), &mut part), part)
+    };
+    thread::scope(|scope| {
+        let others = (1..STREAMS).filter(|number| number * len < size);
+        let others: Vec<_> = others.map(|number| scope.spawn(move || verify(number))).collect();
+        let others = others.into_iter().map(|it| it.join().expect("a panic ends the process"));
+        let mut outcome = Ok(());
+        for (result, part) in [verify(0)].into_iter().chain(others) {
+            found.append(part);
+            outcome = outcome.and(result);
+        }
+        outcome
+    })
 }

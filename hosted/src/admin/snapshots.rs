@@ -5,6 +5,7 @@ pub(crate) mod space;
 
 use super::connection::{AdminConnection, LEADER_TIMEOUT};
 use crate::failure::Failure;
+use crate::volume::reader::Volume;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::{
     InoKind, SNAPSHOTS_MAX, Snapshot, SnapshotName, SnapshotState,
@@ -68,4 +69,11 @@ pub(crate) fn find(all: &[Snapshot], name: SnapshotName) -> Result<Snapshot, Fai
 
 pub(crate) fn missing(name: SnapshotName) -> Failure {
     Failure::new(format!("there is no snapshot {name:?}; see outrider snapshot list"))
+}
+
+/// The snapshots that are ready, oldest first.
+pub(crate) fn ready(volume: &Volume) -> Result<Vec<Snapshot>, Failure> {
+    // A busy leader may overwrite the blocks being read; the retry uses a newer root.
+    let read = || volume.snapshots(&volume.confirmed_root()?);
+    Ok(read().or_else(|_| read())?.into_iter().filter(is_ready).collect())
 }

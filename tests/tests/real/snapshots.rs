@@ -5,6 +5,7 @@
 
 mod access;
 mod archiver;
+mod costs;
 mod diff;
 mod holds;
 mod in_place;

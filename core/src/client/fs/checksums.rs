@@ -124,6 +124,8 @@ pub(super) struct ChecksumTask {
     /// The reply of a command so far, and the number of its pieces.
     record: Option<ChecksumRecord>,
     pieces: u32,
+    /// The pieces that have a record in its buffer.
+    described: u32,
     /// Its last transfer of a piece, and the file of that.
     piece_read: Option<(Ino, PieceRead)>,
     /// The units that have matched last. A step needs at most a range, and its ends in two files.

@@ -2,6 +2,8 @@
 //!
 //! Each does a bounded amount of work, and replies with a [`ChecksumRecord`] in its buffer
 //! ([`Reply::Bytes`](super::Reply::Bytes)). The caller goes on from [`ChecksumRecord::next`].
+//! For root, `Show` and `Verify` append a [`PieceRecord`] for each piece with protected data, if
+//! the buffer has room for one. They then end when it is full.
 //!
 //! # Invariants
 //!
@@ -23,6 +25,8 @@ pub const CHECKSUMS_ON: u32 = 1;
 pub const CHECKSUMS_EXCLUDED: u32 = 2;
 /// In [`ChecksumRecord::flags`]: the inode is a directory.
 pub const CHECKSUMS_DIRECTORY: u32 = 4;
+/// In [`PieceRecord::flags`]: other files may share its first extent.
+pub const PIECE_CLONED: u32 = 1;
 
 crate::record! {
     /// The state of an inode after an operation, and the data that the operation has passed.
@@ -45,6 +49,19 @@ crate::record! {
         corrupt_from: U64,
         /// One bit for each unit, lowest first, which is set if it does not match its checksum.
         corrupt: [u8; 32],
+    }
+
+    /// A part of a file that one transfer verifies.
+    pub struct PieceRecord [32] {
+        /// Its offset.
+        at: U64,
+        /// Its length in bytes.
+        len: U32,
+        /// [`PIECE_CLONED`].
+        flags: U32,
+        /// A hash of its unit, its device addresses and its checksums. Pieces of a volume that have
+        /// the same digest verify alike, whatever their files and offsets are.
+        digest: [u8; 16],
     }
 }
 

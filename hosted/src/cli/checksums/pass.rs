@@ -45,7 +45,19 @@ impl Inodes {
         self.0.get(&(ino.0 / 64)).is_some_and(|word| word >> (ino.0 % 64) & 1 == 1)
     }
 
-    fn iter(&self) -> impl Iterator<Item = Ino> {
+    pub(in crate::cli) fn set(&mut self, ino: Ino, is_member: bool) {
+        if is_member {
+            self.insert(ino);
+        } else if let Some(word) = self.0.get_mut(&(ino.0 / 64)) {
+            *word &= !(1 << (ino.0 % 64));
+        }
+    }
+
+    pub(in crate::cli) fn count(&self) -> u64 {
+        self.0.values().map(|word| u64::from(word.count_ones())).sum()
+    }
+
+    pub(in crate::cli) fn iter(&self) -> impl Iterator<Item = Ino> {
         self.0.iter().flat_map(|(index, word)| {
             (0..64).filter(move |bit| word >> bit & 1 == 1).map(move |bit| Ino(index * 64 + bit))
         })
@@ -112,6 +124,12 @@ impl Pass {
         &self.reported
     }
 
+    /// Counts files that need no work, and their bytes without checksums.
+    pub(in crate::cli) fn count_unchanged(&mut self, files: u64, unprotected: u64) {
+        self.files += files;
+        self.totals.unprotected += unprotected;
+    }
+
     /// Whether an error has kept it from finishing some file.
     pub(in crate::cli) fn has_failures(&self) -> bool {
         self.failed > 0
@@ -168,7 +186,7 @@ impl Pass {
         work: impl Fn(Ino, &mut Found) -> Result<(), Error> + Sync,
         mut on_progress: impl FnMut(u64),
     ) -> Result<(), Failure> {
-        let total = self.files + inodes.iter().count() as u64;
+        let total = self.files + inodes.count();
         let (rest, begun) = (Mutex::new(inodes.iter()), Mutex::new(BTreeSet::new()));
         let take = || locked(&rest).next().inspect(|ino| _ = locked(&begun).insert(ino.0));
         let next = || {

@@ -11,6 +11,7 @@
 use super::{Options, snapshots};
 use crate::admin::bad_blocks::last_scrub_ms;
 use crate::admin::bad_data::BadData;
+use crate::admin::checksums::digests::Digests;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::admin::snapshot_files;
@@ -116,11 +117,11 @@ pub(super) fn scrub(
         return Ok((CLEAN, Value::Null));
     }
     let inodes = list(files, from).map_err(&failure)?;
-    let mut pass = Pass::new(options.json);
+    let (mut pass, known) = (Pass::new(options.json), Digests::new());
     let bad_data = BadData::open(device).inspect_err(|failure| log::warn(&failure.what)).ok();
     let listed = bad_data.as_ref().map(|list| &list.entries);
     let work = |ino, found: &mut Found| {
-        files.verify(ino, found)?;
+        files.scrub(ino, &known, found)?;
         let is_sound = found.is_sound() && listed.is_some_and(|it| !it.contains_key(&ino));
         let idle_s = options.add_idle.filter(|_| found.unprotected > 0 && is_sound);
         match idle_s.map(|_| files.add(ino, None, idle_s, found)) {
@@ -135,7 +136,7 @@ pub(super) fn scrub(
         }
     };
     pass.run(files, &inodes, work, &mut on_progress)?;
-    snapshots::scrub(files, &mut pass, from, on_progress)?;
+    snapshots::scrub(device, files, &known, &mut pass, from, on_progress)?;
     if let Some(list) = bad_data {
         let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
         let is_whole = from == 0 && !pass.has_failures() && omission.is_none();

@@ -6,62 +6,196 @@
 //!   their inode numbers, so one number is the position of the whole scrub.
 //! * A range is left out only if the file's version in the previous snapshot was found sound, and
 //!   has the same blocks there, all with checksums. So each corrupt version is reported.
-//! * A later version proves nothing, nor does the live file: its checksums may have been added
-//!   after the data went bad.
+//! * A later version proves nothing, nor does the live file, unless it has the same [`Digests`]:
+//!   its checksums may have been added after the data went bad.
+//! * A sound file whose items are those of the previous snapshot costs no request. If the two
+//!   cannot be compared on the device, the snapshot's directories are walked instead.
 
+use crate::admin::checksums::digests::Digests;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::snapshot_files;
+use crate::admin::snapshots::ready;
 use crate::cli::checksums::pass::{Inodes, Pass, failure};
 use crate::failure::Failure;
+use crate::volume::lookups::Lookups;
 use outrider_api::checksums::Unit;
 use outrider_api::{BLOCK_BYTES, Error, Extent, ExtentKind, FileKind, Ino, ROOT};
+use outrider_core::format::item::Inode;
+use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::snapshots::View;
+use outrider_hosted::sync::locked;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
+use outrider_repair::walk::Tree;
 use std::ops::Range;
+use std::path::Path;
+use std::sync::Mutex;
 
 const UNIT_BYTES: u64 = Unit::Large.bytes();
 
+/// The regular files of a snapshot, by their live numbers.
+#[derive(Clone, Default)]
+struct Contents {
+    top: Ino,
+    files: Inodes,
+    /// `files` lacks none.
+    is_complete: bool,
+    /// Those that are not known to be sound.
+    unverified: Inodes,
+    /// Those of the others that have data without checksums, and the bytes of that.
+    unprotected: Inodes,
+    unprotected_bytes: u64,
+}
+
 /// Adds the snapshots' files from this inode on to a pass.
 pub(super) fn scrub(
+    device: &Path,
     files: &Files,
+    known: &Digests,
     pass: &mut Pass,
     from: u64,
     mut on_progress: impl FnMut(u64),
 ) -> Result<(), Failure> {
     let tops = snapshot_files::tops(&files.volume).map_err(failure(files.volume.path()))?;
-    let (mut older_top, mut verified) = (ROOT, Inodes::default());
-    for (top, _) in &tops[tops.partition_point(|(top, _)| top.0 <= from).saturating_sub(1)..] {
+    let mut older = Contents::default();
+    for (top, path) in &tops[tops.partition_point(|(top, _)| top.0 <= from).saturating_sub(1)..] {
+        let mut on_listing = || on_progress(top.0.max(from));
+        let derived = older.next(device, files, *top, &mut on_listing).unwrap_or_else(|failure| {
+            log::warn(&format!(
+                "all files of {} are visited: {}",
+                plain(path.display()),
+                failure.what
+            ));
+            None
+        });
+        let contents = derived.map_or_else(|| Contents::walk(files, pass, *top, on_listing), Ok)?;
         let mut inodes = Inodes::default();
-        for (dir, listed) in snapshot_files::walk(&files.volume, *top) {
-            on_progress(top.0.max(from));
-            for (ino, _, kind) in listed.iter().flatten() {
-                if *kind == FileKind::Regular && ino.0 >= from {
-                    inodes.insert(*ino);
-                }
-            }
-            pass.note(files, dir, listed.map(drop), &Found::default())?;
-        }
-        let reported = pass.reported().clone();
+        let shown = contents.unverified.iter().map(|ino| contents.shown(ino));
+        shown.filter(|ino| ino.0 >= from).for_each(|ino| inodes.insert(ino));
+        let unchanged = contents.files.count() - contents.unverified.count();
+        pass.count_unchanged(unchanged, contents.unprotected_bytes);
+        let contents = Mutex::new(contents);
         let work = |ino: Ino, found: &mut Found| {
-            let older = Ino(older_top.0 + (ino.0 - top.0));
-            let is_sound = verified.contains(older) && !reported.contains(older);
-            verify(files, ino, is_sound.then_some(older), found)
+            let twin = locked(&contents).twin(ino);
+            match older.files.contains(twin) && !older.unverified.contains(twin) {
+                true => verify_changes(files, known, ino, older.shown(twin), found)?,
+                false => files.scrub(ino, known, found)?,
+            }
+            locked(&contents).on_verified(twin, found);
+            Ok(())
         };
         pass.run(files, &inodes, work, &mut on_progress)?;
-        (older_top, verified) = (*top, inodes);
+        older = std::mem::take(&mut locked(&contents));
     }
     Ok(())
 }
 
+impl Contents {
+    /// Lists a snapshot through the mount.
+    fn walk(
+        files: &Files,
+        pass: &mut Pass,
+        top: Ino,
+        mut on_progress: impl FnMut(),
+    ) -> Result<Contents, Failure> {
+        let mut new = Contents { top, is_complete: true, ..Contents::default() };
+        for (dir, listed) in snapshot_files::walk(&files.volume, top) {
+            on_progress();
+            for (ino, ..) in listed.iter().flatten().filter(|it| it.2 == FileKind::Regular) {
+                new.files.insert(new.twin(*ino));
+            }
+            new.is_complete &= listed.is_ok();
+            pass.note(files, dir, listed.map(drop), &Found::default())?;
+        }
+        Ok(Contents { unverified: new.files.clone(), ..new })
+    }
+
+    /// Derives a later snapshot from the items that differ. `None` if this one is incomplete, or if
+    /// either has been deleted.
+    fn next(
+        &self,
+        device: &Path,
+        files: &Files,
+        top: Ino,
+        mut on_progress: impl FnMut(),
+    ) -> Result<Option<Contents>, Failure> {
+        if !self.is_complete {
+            return Ok(None);
+        }
+        let lookups = Lookups::open(device, None)?;
+        let all = ready(&lookups.volume)?;
+        let view = |top| View::find(&all, top).filter(|it| it.twin(top) == ROOT);
+        let [Some(old), Some(new)] = [self.top, top].map(view) else { return Ok(None) };
+        let [old, new] =
+            [old, new].map(|it| lookups.manifest(&it.manifest, Tree::SnapshotManifest));
+        let (mut next, mut changed) = (Contents { top, ..self.clone() }, Inodes::default());
+        let inodes = Key::inode(Ino(0))..=Key::inode(Ino(u64::MAX));
+        lookups.diff([&old?, &new?], inodes, |key, values| {
+            on_progress();
+            match ItemKey::parse(key)? {
+                ItemKey::Inode(ino) => {
+                    let [old, new] = values.map(|it| it.map(Inode::parse).transpose());
+                    let [old, new] = [old?, new?].map(|inode| {
+                        let file = inode.filter(|it| it.kind == FileKind::Regular && it.nlink > 0);
+                        file.map(|it| (it.size, it.checksums))
+                    });
+                    if old != new {
+                        changed.insert(ino);
+                        next.files.set(ino, new.is_some());
+                    }
+                }
+                ItemKey::Extent { ino, .. } | ItemKey::Checksums { ino, .. } => changed.insert(ino),
+                _ => {}
+            }
+            Ok(())
+        })?;
+        for ino in changed.iter() {
+            next.unverified.set(ino, next.files.contains(ino));
+            if self.unprotected.contains(ino) {
+                on_progress();
+                let mut old = Found::default();
+                files.count(self.shown(ino), &mut old).map_err(failure(files.volume.path()))?;
+                next.unprotected.set(ino, false);
+                next.unprotected_bytes = next.unprotected_bytes.saturating_sub(old.unprotected);
+            }
+        }
+        Ok(Some(next))
+    }
+
+    fn on_verified(&mut self, twin: Ino, found: &Found) {
+        if found.is_sound() {
+            self.unverified.set(twin, false);
+            self.unprotected.set(twin, found.unprotected > 0);
+            self.unprotected_bytes += found.unprotected;
+        }
+    }
+
+    /// The number under which the mount shows one of its inodes.
+    fn shown(&self, twin: Ino) -> Ino {
+        Ino(self.top.0.wrapping_add(twin.0).wrapping_sub(ROOT.0))
+    }
+
+    fn twin(&self, shown: Ino) -> Ino {
+        Ino(shown.0.wrapping_sub(self.top.0).wrapping_add(ROOT.0))
+    }
+}
+
 /// Verifies the data of a file that a sound older version does not cover.
-fn verify(files: &Files, ino: Ino, older: Option<Ino>, found: &mut Found) -> Result<(), Error> {
+fn verify_changes(
+    files: &Files,
+    known: &Digests,
+    ino: Ino,
+    older: Ino,
+    found: &mut Found,
+) -> Result<(), Error> {
     let mut own = files.volume.extents(ino)?;
     own.retain(|it| it.kind == ExtentKind::Online);
     // After an error, as for a deleted snapshot, this file's own data is read.
-    let known = older.and_then(|it| files.volume.extents(it).ok()).unwrap_or_default();
-    let left = subtract(&own, &known, |Range { start, end }| {
-        let bytes = start * BLOCK_BYTES..end * BLOCK_BYTES;
-        older.is_some_and(|it| files.is_protected(it, bytes) == Ok(true))
+    let covered = files.volume.extents(older).unwrap_or_default();
+    let left = subtract(&own, &covered, |Range { start, end }| {
+        files.is_protected(older, start * BLOCK_BYTES..end * BLOCK_BYTES) == Ok(true)
     });
-    ranges(&left).into_iter().try_for_each(|bytes| files.verify_range(ino, bytes, found))
+    ranges(&left).into_iter().try_for_each(|bytes| files.scrub_range(ino, bytes, known, found))
 }
 
 fn end(extent: &Extent) -> u64 {

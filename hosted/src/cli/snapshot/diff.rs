@@ -9,11 +9,10 @@ mod paths;
 
 use super::names::parse_name;
 use crate::admin::connection::Target;
-use crate::admin::snapshots::{find, is_ready};
+use crate::admin::snapshots::{find, ready};
 use crate::cli::output;
 use crate::failure::Failure;
 use crate::volume::lookups::Lookups;
-use crate::volume::reader::Volume;
 use changes::{Change, Changes};
 use clap::Args;
 use outrider_core::format::Ino;
@@ -89,12 +88,6 @@ impl Options {
             false => lines.iter().map(text).collect(),
         }))
     }
-}
-
-fn ready(volume: &Volume) -> Result<Vec<Snapshot>, Failure> {
-    // A busy leader may overwrite the blocks being read; the retry uses a newer root.
-    let read = || volume.snapshots(&volume.confirmed_root()?);
-    Ok(read().or_else(|_| read())?.into_iter().filter(is_ready).collect())
 }
 
 fn lines(changes: &[Change], mut old: Paths<'_>, mut new: Paths<'_>) -> Result<Vec<Line>, Failure> {

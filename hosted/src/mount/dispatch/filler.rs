@@ -113,7 +113,8 @@ impl Filler {
             }
             // The dispatcher does the transfers, since they only compute sums.
             if let Some((_, Notice::Done(result, bytes))) = self.inbox.take().into_iter().next() {
-                return result.and(ChecksumRecord::read_from_bytes(&bytes).or(Err(OpError::Io)));
+                let record = ChecksumRecord::read_from_prefix(&bytes).map(|(record, _)| record);
+                return result.and(record.or(Err(OpError::Io)));
             }
         }
     }

@@ -54,8 +54,9 @@ impl Workload for ChecksumCalls {
             world.with(*host, |at: &mut Platform, _| {
                 if let Some((_, id)) = last.filter(|(then, _)| *then == boots) {
                     let Some(result) = at.take(id) else { return };
-                    let record =
-                        result.ok().and_then(|it| ChecksumRecord::read_from_bytes(&it.data).ok());
+                    let record = result
+                        .ok()
+                        .and_then(|it| Some(ChecksumRecord::read_from_prefix(&it.data).ok()?.0));
                     self.added.add(record.is_some_and(|it| it.added.get() > 0).into());
                 }
                 *last = Some((boots, at.call(call)));

@@ -48,6 +48,38 @@ fn held_data_is_read_once_and_each_corrupt_version_is_named() {
 }
 
 #[test]
+fn each_clone_of_a_corrupt_block_is_named_unless_its_checksum_matches() {
+    let Some(site) = site() else { return };
+    site.sh("for f in b c d e f; do $O clone one/dir/a one/$f; done; sync one");
+    corrupt(&site.volume, "one/b", MIB, |block| block[9] ^= 1);
+    site.sh("cd one; for f in dir/a b c d; do $O checksums off $f; $O checksums add $f; done
+        $O snapshot create . s; $O snapshot create . t; rm e; $O snapshot create . u");
+    let mut paths = reported(&site, &[]);
+    paths.sort();
+    let paths = paths.join(" ").replace(".snapshots/", "");
+    assert_eq!(paths, "s/e s/f t/e t/f u/f f");
+    site.finish();
+}
+
+#[test]
+fn totals_include_the_unchanged_files_of_each_snapshot() {
+    let Some(site) = site() else { return };
+    site.sh("cd one; cp ../good b; cp ../good c; $O checksums off b c; $O snapshot create . s
+        $O snapshot create . t; exec 3<b; rm b; $O snapshot create . u
+        $O checksums add c; cp ../good d; $O snapshot create . v");
+    let from = format!("--from={}", site.sh("stat -c %i one/.snapshots/s").trim());
+    let data = site.scrub("two", &[&from]);
+    let totals = ["files", "protected_bytes", "unprotected_bytes"].map(|it| &data[it]);
+    assert_eq!(json!(totals), json!([3 + 3 + 2 + 3, 6 * MIB, 10 * MIB]));
+    // This data was new in the last snapshot, or only its checksums were.
+    for name in ["one/c", "one/d"] {
+        corrupt(&site.volume, name, 0, |block| block[9] ^= 1);
+    }
+    assert_eq!(reported(&site, &[&from]).len(), 2);
+    site.finish();
+}
+
+#[test]
 fn scrub_warns_of_hidden_snapshots() {
     let Some(site) = site() else { return };
     let warns = || site.sh("$O scrub --data one 2>&1").contains("no snapshot is verified");

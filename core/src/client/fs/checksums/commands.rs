@@ -12,15 +12,17 @@ use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::checksums::{
     CHECKSUMS_DIRECTORY, CHECKSUMS_EXCLUDED, CHECKSUMS_ON, ChecksumAction, ChecksumOp,
-    ChecksumRecord,
+    ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
-use crate::client::op::{OpError, Reply};
+use crate::client::op::{OpError, Place, Reply};
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, Unit};
 use crate::format::item::{FileKind, Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::lock::Mode;
 use crate::mutant;
+use core::hash::Hasher;
+use siphasher::sip128::{Hasher128, SipHasher13};
 use zerocopy::{FromZeros, IntoBytes};
 
 /// The pieces that one operation passes without reading them.
@@ -67,14 +69,63 @@ impl OpAttempt<'_, '_, '_, '_> {
             flags: flags.into(),
             ..*self.checksum_record()
         };
+        let len = self.checksum_reply_bytes();
         let buffer = self.buffer.as_mut().ok_or(OpError::Range)?;
         record.write_to_prefix(buffer.buf).map_err(|_| OpError::Range)?;
-        buffer.len = size_of::<ChecksumRecord>();
+        buffer.len = len;
         Ok(Reply::Bytes)
     }
 
     fn checksum_record(&mut self) -> &mut ChecksumRecord {
         self.task.checksums.record.get_or_insert_with(ChecksumRecord::new_zeroed)
+    }
+
+    /// The length of the reply so far.
+    fn checksum_reply_bytes(&self) -> usize {
+        size_of::<ChecksumRecord>()
+            + self.task.checksums.described as usize * size_of::<PieceRecord>()
+    }
+
+    /// The place of the reply's next piece, unless the buffer is full.
+    fn next_piece_record(&mut self) -> Option<&mut [u8]> {
+        let at = self.checksum_reply_bytes();
+        self.buffer.as_mut()?.buf.get_mut(at..at + size_of::<PieceRecord>())
+    }
+
+    /// The record of a piece, if the reply is to have one. A digest tells of the file's content,
+    /// which other callers than root may not be allowed to read.
+    fn describe_piece(
+        &mut self,
+        op: &ChecksumOp,
+        piece: &Piece,
+        is_cloned: bool,
+    ) -> Result<Option<PieceRecord>, Stop> {
+        if op.writes()
+            || piece.protected == 0
+            || !self.is_root()
+            || self.next_piece_record().is_none()
+        {
+            return Ok(None);
+        }
+        let units = piece.unit.touched(&piece.bytes);
+        let loaded = self.load_checksums(op.ino, &units)?;
+        let mut hasher = SipHasher13::new();
+        hasher.write_u64(piece.unit.bytes());
+        hasher.write_usize(piece.ranges.len());
+        for range in &piece.ranges {
+            hasher.write_u32(range.len);
+            hasher.write_u64(match range.place {
+                Place::Blocks(blkno) => blkno.0,
+                Place::Hole | Place::Unwritten(_) => 0,
+            });
+        }
+        units.for_each(|number| hasher.write_u64(loaded.get(number).map_or(u64::MAX, u64::from)));
+        Ok(Some(PieceRecord {
+            at: piece.bytes.start.into(),
+            len: ((piece.bytes.end - piece.bytes.start) as u32).into(),
+            flags: if is_cloned { PIECE_CLONED } else { 0 }.into(),
+            digest: hasher.finish128().as_bytes(),
+        }))
     }
 
     fn turn_on(
@@ -129,15 +180,22 @@ impl OpAttempt<'_, '_, '_, '_> {
                 return Ok(None);
             }
             let Some(extent) = self.extent(op.ino, FileBlock(at / BLOCK))? else { return Ok(None) };
-            if self.task.checksums.pieces >= PIECES_MAX {
+            let is_full = self.task.checksums.described > 0 && self.next_piece_record().is_none();
+            if is_full || self.task.checksums.pieces >= PIECES_MAX {
                 return Ok(Some(at));
             }
             let (next, weight) = match extent.mapping {
                 Mapping::Data(_) if extent.first().0 * BLOCK > at => (extent.first().0 * BLOCK, 0),
-                Mapping::Data(_) => {
+                Mapping::Data(data) => {
                     let bytes = at - at % unit.bytes()..end;
                     let piece = self.map_piece((op.ino, inode), unit, bytes)?;
-                    (piece.bytes.end, self.pass_piece(op, inode, &piece)?)
+                    let record = self.describe_piece(op, &piece, data.is_cloned)?;
+                    let weight = self.pass_piece(op, inode, &piece)?;
+                    if let Some((record, place)) = record.zip(self.next_piece_record()) {
+                        place.copy_from_slice(record.as_bytes());
+                        self.task.checksums.described += 1;
+                    }
+                    (piece.bytes.end, weight)
                 }
                 Mapping::Reserved(_) | Mapping::Offline | Mapping::OfflineReserved(_) => {
                     ((extent.last.0 + 1) * BLOCK, 1)

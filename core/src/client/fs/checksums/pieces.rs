@@ -35,7 +35,7 @@ pub(super) type CorruptUnits = [u8; (PIECE_BYTES / BLOCK / 8) as usize];
 pub(super) struct Piece {
     pub(super) unit: Unit,
     pub(super) bytes: Range<u64>,
-    ranges: IoRanges,
+    pub(super) ranges: IoRanges,
     pub(super) protected: u64,
     pub(super) unprotected: u64,
     /// The data cache may serve its first read.

@@ -208,7 +208,7 @@ impl Pair {
         action: ChecksumAction,
     ) -> Result<ChecksumRecord, Violation> {
         let done = call(&mut self.stage.world, WRITER, checksum_op(self.files[0].ino, action))?;
-        Ok(ChecksumRecord::read_from_bytes(&done.data).expect("a record"))
+        Ok(ChecksumRecord::read_from_prefix(&done.data).expect("a record").0)
     }
 
     /// Requires that this many bytes of the first file have no checksum.
