@@ -82,8 +82,8 @@ impl Sequence {
     fn window_end(&self, share: u64) -> Option<u64> {
         let Range { start, end } = self.last;
         let window = share.min(2 * (end - self.first));
-        // Few large reads are cheaper, so wait until a quarter of the window is consumed.
-        let is_due = self.requested <= end + window * 3 / 4;
+        // Few large reads are cheaper, so wait until over a quarter of the window is consumed.
+        let is_due = self.requested < end + window * 3 / 4;
         (self.reads >= SEQUENTIAL_MIN && is_due && window >= end - start)
             .then(|| (end + window).next_multiple_of(CHUNK_BLOCKS))
     }
@@ -262,6 +262,18 @@ mod tests {
         let [file, device] = requested(|at| [at / 2, at % 2, at, 1]);
         assert_once_within_window(&device, 0);
         assert!(file.is_empty());
+    }
+
+    #[test]
+    fn reads_of_a_quarter_window_share_their_readahead() {
+        let (mut streams, len) = (Streams::default(), CHUNKS as u64 / 8 * CHUNK_BLOCKS);
+        let starts_readahead = |nth: &u64| {
+            let (at, epochs) = (nth * len, Epochs { since: Epoch(1), now: Epoch(1) });
+            let (blocks, extents) = (at..at + len, &[Extent::new(BlockNo(at), len)]);
+            let read = Read { ino: Ino(1), ahead_from: blocks.end, blocks, extents, epochs };
+            matches!(streams.on_read(&read), Window::File(blocks) if !blocks.is_empty())
+        };
+        assert_eq!((0..100).filter(starts_readahead).count(), 49);
     }
 
     #[test]
