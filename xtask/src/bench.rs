@@ -1,9 +1,11 @@
 //! The `bench` task: selection of benchmarks, and those that start processes or guests.
 
+mod ageing;
 mod boot;
 mod failover;
 mod idle;
 mod image;
+mod local_fs;
 mod mount;
 mod repair;
 mod script;
@@ -13,6 +15,7 @@ use crate::guests;
 use crate::stress::simulate;
 use crate::tools::{Failure, GETFATTR, Profile, Tools, root, wants_help};
 
+const AGEING: &str = "ageing";
 const BOOT: &str = "boot";
 const CREATE: &str = "create";
 const DIRECTORY: &str = "directory";
@@ -31,7 +34,7 @@ const SERVER: &str = "server";
 
 /// Whether the arguments ask for help, and name no benchmark that has a help of its own.
 pub(crate) fn wants_general_help(arguments: &[String]) -> bool {
-    let with_help = [DIRECTORY, DISKS, ENGINE, IMAGE, MOUNT, PEERS, QUOTAS, REPAIR, SCALE];
+    let with_help = [AGEING, DIRECTORY, DISKS, ENGINE, IMAGE, MOUNT, PEERS, QUOTAS, REPAIR, SCALE];
     wants_help(arguments) && !with_help.contains(&arguments[0].as_str())
 }
 
@@ -40,6 +43,7 @@ pub(crate) fn wants_general_help(arguments: &[String]) -> bool {
 pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
     // Only options may follow these names.
     match names.split_first().map(|(name, rest)| (name.as_str(), rest)) {
+        Some((AGEING, options)) => return ageing::run(tools, options),
         Some((DIRECTORY, options)) => return script::run(tools, "large_directory.py", options),
         Some((DISKS, options)) => return script::run(tools, "disk_speed.py", options),
         Some((ENGINE, options)) => return simulate::engine(options),

@@ -120,8 +120,8 @@ enum Task {
         /// The benchmarks. `block-open`, `create` and `boot` run by default. The others are
         /// `crowd`, `server`, `locks`, `engine` (`--inodes N`, `--alone`, `--dir DIR`,
         /// `--seed SEED`, `--reads`, `--creates`), `failover` (`--kills N`, `--qemu`), `idle`
-        /// (`--seconds N`), `directory`, `disks`, `image`, `mount`, `peers`, `quotas`, `repair`
-        /// and `scale` (see their `--help`).
+        /// (`--seconds N`), `ageing`, `directory`, `disks`, `image`, `mount`, `peers`, `quotas`,
+        /// `repair` and `scale` (see their `--help`).
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },

@@ -38,12 +38,20 @@ pub struct Counts {
 /// The device, detached on drop.
 pub struct SlowDisk {
     device: LoopDevice,
+    _file: Option<FuseDisk>,
     shared: Shared,
 }
 
 impl SlowDisk {
     /// A disk of zeros. Transfers in its first `ignored_blocks` are neither counted nor stalled.
     pub fn new(mib: u64, ignored_blocks: u64) -> Result<SlowDisk, Failure> {
+        // A killed process then leaves no mount behind.
+        SlowDisk::named(mib, ignored_blocks).map(|disk| SlowDisk { _file: None, ..disk })
+    }
+
+    /// The same, with a backing file that keeps its path. mkfs.btrfs tells loop devices apart by
+    /// that path, which is `/` for every detached file.
+    pub fn named(mib: u64, ignored_blocks: u64) -> Result<SlowDisk, Failure> {
         let shared = Shared::default();
         let mount = || {
             let image = File::from(memfd_create("slow-disk", MemfdFlags::CLOEXEC)?);
@@ -52,7 +60,8 @@ impl SlowDisk {
             FuseDisk::mount(image, queues)
         };
         let file = mount().map_err(|error| Failure(format!("cannot make a slow disk: {error}")))?;
-        Ok(SlowDisk { device: LoopDevice::attach(file.path(), &["--direct-io=on"])?, shared })
+        let device = LoopDevice::attach(file.path(), &["--direct-io=on"])?;
+        Ok(SlowDisk { device, _file: Some(file), shared })
     }
 
     /// The block device.
@@ -63,6 +72,16 @@ impl SlowDisk {
     /// The requests since the last call.
     pub fn take_counts(&self) -> Counts {
         std::mem::take(&mut self.shared.lock().counts)
+    }
+
+    /// The requests since the last [`take_counts`](Self::take_counts).
+    pub fn counts(&self) -> Counts {
+        self.shared.lock().counts
+    }
+
+    /// Turns the time of a transfer off, or on again. Without it, [`Counts::waits`] means nothing.
+    pub fn set_instant(&self, is_instant: bool) {
+        self.shared.lock().is_instant = is_instant;
     }
 
     /// Completes no transfer for this long from now, instead of any earlier stall.
@@ -77,6 +96,7 @@ impl SlowDisk {
 #[derive(Default)]
 struct State {
     counts: Counts,
+    is_instant: bool,
     stalled_until: Option<Instant>,
 }
 
@@ -117,14 +137,14 @@ impl Behaviour for Queues {
     }
 
     fn deliver(&mut self, _: &[u8], reply: Reply) {
-        let counts = &mut self.shared.lock().counts;
+        let State { counts, is_instant, .. } = &mut *self.shared.lock();
         let (blocks, transfers, total) = match self.admitted.take() {
             Some(Request::Read(it)) => (it, &mut counts.reads, &mut counts.blocks_read),
             Some(Request::Write(it)) => (it, &mut counts.writes, &mut counts.blocks_written),
             Some(Request::Flush) => return counts.flushes += 1,
             None => return,
         };
-        let due = Instant::now() + LATENCY;
+        let due = Instant::now() + if *is_instant { Duration::ZERO } else { LATENCY };
         let transfer = Transfer { due, position: self.chain + 1, _reply: reply };
         if blocks.start < self.ignored_blocks {
             return self.ignored.push_back(transfer);

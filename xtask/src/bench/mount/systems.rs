@@ -5,11 +5,11 @@
 
 use super::cpu::CpuUsage;
 use super::profile::Profile;
+use crate::bench::local_fs::LocalFs;
 use crate::interrupt::Interrupt;
 use crate::tools::{Failure, mounted_below, succeed};
 use crate::wait::until;
 use clap::ValueEnum;
-use outrider_cluster::loop_device::LoopDevice;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
 use outrider_cluster::slow_disk::{HEARTBEAT_BLOCKS, SlowDisk};
@@ -64,8 +64,8 @@ pub(super) struct System {
 
 enum Kind {
     Outrider(Cluster),
-    Passthrough { program: PathBuf, process: Option<Process>, disk: Disk },
-    Ext4 { disk: Disk },
+    Passthrough { program: PathBuf, process: Option<Process>, disk: LocalFs },
+    Ext4 { disk: LocalFs },
 }
 
 impl System {
@@ -95,7 +95,7 @@ impl System {
     /// ext4 with default mount options.
     pub(super) fn ext4(name: &str, speed: Speed, dir: &Path) -> Result<System, Failure> {
         let (path, slow) = speed.make(dir, 0)?;
-        let disk = Disk::new(&path, dir)?;
+        let disk = ext4(&path, dir)?;
         let dirs = vec![disk.dir.clone()];
         Ok(System { name: name.to_owned(), dirs, below: None, kind: Kind::Ext4 { disk }, slow })
     }
@@ -108,7 +108,7 @@ impl System {
         dir: &Path,
     ) -> Result<System, Failure> {
         let (path, slow) = speed.make(dir, 0)?;
-        let disk = Disk::new(&path, dir)?;
+        let disk = ext4(&path, dir)?;
         let mut system = System {
             name: name.to_owned(),
             dirs: vec![dir.join("passed")],
@@ -213,50 +213,12 @@ fn end(process: &mut Option<Process>) {
     }
 }
 
-/// An ext4 file system on a loop device.
-struct Disk {
-    device: PathBuf,
-    /// The device, if it is over a backing file.
-    _attached: Option<LoopDevice>,
-    dir: PathBuf,
-    mounted: bool,
-}
-
-impl Disk {
-    fn new(path: &Path, dir: &Path) -> Result<Disk, Failure> {
-        // Enough inodes for the tree, which are not initialized during the measurements.
-        let options = ["-q", "-N", "400000", "-E", "nodiscard,lazy_itable_init=0"];
-        succeed("mkfs.ext4", Command::new("mkfs.ext4").args(options).arg(path))?;
-        let attach = || LoopDevice::attach(path, &["--direct-io=on"]);
-        let attached = path.is_file().then(attach).transpose()?;
-        let device = attached.as_ref().map_or(path, |it| &it.0).to_owned();
-        let mut disk = Disk { device, _attached: attached, dir: dir.join("mnt"), mounted: false };
-        fs::create_dir(&disk.dir).map_err(|error| fail(&disk.dir, &error))?;
-        disk.mount()?;
-        Ok(disk)
-    }
-
-    fn mount(&mut self) -> Result<(), Failure> {
-        succeed("mount", Command::new("mount").arg(&self.device).arg(&self.dir))?;
-        self.mounted = true;
-        Ok(())
-    }
-
-    fn unmount(&mut self) -> Result<(), Failure> {
-        if self.mounted {
-            succeed("umount", Command::new("umount").arg(&self.dir))?;
-            self.mounted = false;
-        }
-        Ok(())
-    }
-}
-
-impl Drop for Disk {
-    fn drop(&mut self) {
-        if let Err(Failure(what)) = self.unmount() {
-            eprintln!("xtask: cannot release {}: {what}", self.device.display());
-        }
-    }
+/// Makes and mounts ext4.
+fn ext4(path: &Path, dir: &Path) -> Result<LocalFs, Failure> {
+    // Enough inodes for the tree, which are not initialized during the measurements.
+    let options = ["-q", "-N", "400000", "-E", "nodiscard,lazy_itable_init=0"];
+    succeed("mkfs.ext4", Command::new("mkfs.ext4").args(options).arg(path))?;
+    LocalFs::new(path, dir, "defaults")
 }
 
 /// Creates a directory with a backing file, and returns the file's path.
