@@ -16,6 +16,7 @@ use programs::MountProgram;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub mod aged;
 mod builder;
 pub mod handle;
 pub mod programs;

@@ -1,6 +1,7 @@
 //! The builder of simulated clusters: servers, clients, features and faults.
 
 use super::Cluster;
+use super::aged::age;
 use crate::check::Violation;
 use crate::cluster::programs::{MountProgram, ServerProgram};
 use crate::cluster::volume::{BLOCKS, formatted_as};
@@ -27,6 +28,7 @@ pub struct Builder<'c> {
     blocks: u64,
     features: u64,
     device: Option<(DiskImage, Super)>,
+    is_aged: bool,
     server_changes: Vec<Change<'c, ServerProgram>>,
     mount_changes: Vec<Change<'c, MountProgram>>,
 }
@@ -43,6 +45,7 @@ impl<'c> Builder<'c> {
             blocks: BLOCKS,
             features: INCOMPAT_DEFAULT,
             device: None,
+            is_aged: false,
             server_changes: Vec::new(),
             mount_changes: Vec::new(),
         }
@@ -71,6 +74,11 @@ impl<'c> Builder<'c> {
     /// Uses this device and its super block in place of a new volume.
     pub fn on(self, device: (DiskImage, Super)) -> Self {
         Builder { device: Some(device), ..self }
+    }
+
+    /// Sets whether the volume is [aged](super::aged) first.
+    pub fn aged(self, is_aged: bool) -> Self {
+        Builder { is_aged, ..self }
     }
 
     /// Injects these faults at rates that the seed draws, on up to three hosts at once.
@@ -114,8 +122,10 @@ impl<'c> Builder<'c> {
     /// Makes the cluster. Its hosts boot within the first second.
     #[must_use]
     pub fn build(mut self) -> Cluster {
-        let (image, volume) =
+        let device =
             self.device.unwrap_or_else(|| formatted_as(self.servers, self.blocks, self.features));
+        let (image, volume) =
+            if self.is_aged { age(device, self.root.fork("ageing")) } else { device };
         let mut world = World::with_injector(&self.root, self.injector, image);
         let add_server = |me| {
             let mut server = ServerProgram::new(me, volume);

@@ -33,6 +33,7 @@ use std::time::Duration;
 use users::{Log, MountChecker, Users};
 use vanishing::CompactionCrashes;
 
+pub mod ageing;
 pub mod applications;
 pub mod archive;
 pub mod export;
@@ -108,7 +109,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
     let courtesy = Duration::from_secs(courtesy);
     let cluster =
         cluster.each_server(move |it| (it.recalls, it.timing.courtesy) = (recalls, courtesy));
-    let mut cluster = cluster.servers(SERVERS).build();
+    let mut cluster = cluster.servers(SERVERS).aged(!strict && ageing::is_aged(seed)).build();
     let volume = cluster.volume;
     let mut limits = MountLimits::small();
     if !strict && Rng::new(seed).fork("limits").below(4) == 0 {
@@ -162,6 +163,7 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
         world.add_workload(keepers);
     }
     if !strict {
+        ageing::add_readers(world, seed, &cluster.mounts);
         world.add_workload(CompactionCrashes::new(Rng::new(seed).fork("vanishing")));
     }
     cluster.world

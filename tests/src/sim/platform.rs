@@ -40,6 +40,7 @@ use std::time::Duration;
 use write_behind::WriteBehind;
 
 mod block_cache;
+mod readahead;
 mod rejoin;
 pub mod reload;
 mod write_behind;
@@ -517,6 +518,7 @@ impl Platform {
                 }
                 Answer::Transfer(transfer) => {
                     running.begin_transfer(&transfer);
+                    readahead::map_ahead(&mut self.mount, now, RequestId(id), &transfer);
                     let is_deferred = match self.write_fault {
                         None => id.is_multiple_of(2),
                         Some(fault) => fault != WriteFault::Unanswered,

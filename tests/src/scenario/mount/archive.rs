@@ -85,6 +85,7 @@ pub(super) fn cluster(events: Rules, seed: u64, has_faults: bool) -> (World, Vec
         .servers(SERVERS)
         .mounts(MOUNTS)
         .features(schedule.features())
+        .aged(super::ageing::is_aged(seed))
         .injector(|root| FaultInjector::swarm(root, promise))
         .each_mount(|it| (it.limits, it.evicts_at_random) = (limits, evicts_at_random))
         .build();
@@ -93,6 +94,7 @@ pub(super) fn cluster(events: Rules, seed: u64, has_faults: bool) -> (World, Vec
     world.add_checker(LateWriteChecker);
     world.add_checker(VolumeChecker::new(volume));
     world.add_checker(ChecksumChecker::new(volume));
+    super::ageing::add_readers(&mut world, seed, &hosts);
     (world, hosts)
 }
 
