@@ -276,7 +276,7 @@ fn run_cluster_test(
     let (needs, programs): (&[Need], Vec<&Tool>) = match task {
         _ if task == BOOTS.1 => (&[Need::Mounts, Need::Taps], boots::needed_tools().collect()),
         _ if task == SOAK.1 => {
-            (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP, &SQLITE])
+            (&[Need::Mounts, Need::LoopDevices], vec![&QEMU, &IP, &PGREP, &PYTHON, &SQLITE])
         }
         _ => (&[], options.contains(&"--qemu").then_some(&QEMU).into_iter().collect()),
     };

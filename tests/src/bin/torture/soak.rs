@@ -2,11 +2,12 @@
 //! [`hosts`] that are [`processes`] or [`guests`], with every feature on.
 //!
 //! ```text
-//!   start -> ( work, event, recovery, audit )* -> recount -> delete all -> unmount -> check
+//!   start -> age -> ( work, event, recovery, audit )* -> recount -> delete all -> unmount -> check
 //! ```
 //!
 //! This process opens no file of the volume, so no fault can block it.
 
+mod ageing;
 mod ending;
 mod events;
 mod guests;
@@ -245,6 +246,8 @@ impl<'a> Soak<'a> {
         let (options, work) = (self.options, Arc::clone(&self.work));
         let every = Duration::try_from_secs_f64(options.every).map_err(Failure::new)?;
         let steps = schedule(options.events(), self.rng.fork("schedule"));
+        self.age()?;
+        let aged = Instant::now();
         work.watch(self.hosts.script_connector(health::STATUS));
         work.start(&self.rng, options.rate);
         self.recover()?;
@@ -254,8 +257,9 @@ impl<'a> Soak<'a> {
             // The workers overwrite their files, which would otherwise stay without checksums.
             let host = rng.below(self.clients.len() as u64) as usize;
             self.run(host, "outrider checksums add -r --idle 0 $MOUNT/load")?;
+            self.run(host, ageing::VERIFY)?;
             self.renew_copies(host, &mut rng)?;
-            if self.begun.elapsed().as_secs_f64() >= options.minutes * 60.0 {
+            if aged.elapsed().as_secs_f64() >= options.minutes * 60.0 {
                 break;
             }
         }

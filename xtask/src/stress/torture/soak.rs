@@ -2,8 +2,8 @@
 
 use super::Options;
 use crate::tools::{
-    Failure, IP, PGREP, Profile, QEMU, SQLITE, Tools, build_program, build_test_program, cargo,
-    find, succeed, target,
+    Failure, IP, PGREP, PYTHON, Profile, QEMU, SQLITE, Tools, build_program, build_test_program,
+    cargo, find, succeed, target,
 };
 use crate::{guests, image, package};
 use std::path::PathBuf;
@@ -84,7 +84,7 @@ pub(super) fn command(tools: &Tools, options: &Options, hosts: &str) -> Result<C
         command.arg(file(soak.package.as_ref(), || package::uncompressed(tools, *dev))?);
     } else {
         tools.need_mounts()?;
-        tools.need_all(&[IP, QEMU, PGREP, SQLITE])?;
+        tools.need_all(&[IP, QEMU, PGREP, PYTHON, SQLITE])?;
     }
     match (!soak.no_fsx).then(|| fsx(tools)) {
         None => {}

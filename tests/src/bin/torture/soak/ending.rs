@@ -45,7 +45,7 @@ impl Soak<'_> {
         self.say(self.hosts.sh(0, "outrider scrub --data --rate 1G $MOUNT")?.trim());
         hosts.clone().try_for_each(|host| self.run(host, NO_CHECKSUM_ERRORS))?;
         self.recount()?;
-        self.run(0, "outrider check $DEVICE; rm -rf $MOUNT/load $MOUNT/clones")?;
+        self.run(0, "outrider check $DEVICE; rm -rf $MOUNT/load $MOUNT/clones $MOUNT/aged")?;
         self.recount()?;
         for host in hosts {
             let has_failed = self.work.failing[host].has_held_since(0);
