@@ -265,16 +265,16 @@ fn ranges_of_an_uncached_read_are_in_flight_together() {
 #[test]
 fn fragmented_file_is_read_ahead_with_buffers_of_any_size() {
     on_slow_disk(|site| {
-        let contents = fragment(site, 16);
+        let contents = fragment(site, 24);
         for bytes in [PAGE, READ_BYTES, MIB] {
             let (other, there) = site.volume.mount_with(&bytes.to_string(), "metacache=256");
             let file = File::open(there.join("file")).unwrap();
-            let counts = site.count(16 * MIB / bytes, |nth| {
+            let counts = site.count(24 * MIB / bytes, |nth| {
                 site.disk.stall(STALL);
                 expect(&file, &contents, nth * bytes, bytes);
             });
-            assert!(counts.reads >= 16 * 80, "the file is fragmented");
-            assert!(counts.waits <= 16 * 4 && counts.blocks_read <= 20 * MIB / BLOCK);
+            assert!(counts.reads >= 24 * 80, "the file is fragmented");
+            assert!(counts.waits <= 24 * 4 && counts.blocks_read <= 28 * MIB / BLOCK);
             drop(file);
             other.stop();
         }
