@@ -17,6 +17,7 @@ mod device_costs;
 mod exports;
 mod failure;
 mod fuse;
+mod garbage;
 mod harness;
 mod posix;
 mod snapshots;
