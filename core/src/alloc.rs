@@ -6,6 +6,7 @@
 //!   for both and applied to both at once.
 //! * Free extents are disjoint and never adjacent: a freed extent is merged with its neighbours.
 //! * [`free_blocks`](FreeSpace::free_blocks) changes only in the same apply step as the trees.
+//! * `long.blocks` is the sum of the long extents whose keys by length are above `long.next`.
 //! * A double free is detected during planning and changes nothing. The same holds for a wrong
 //!   count in the root, once it would exceed `volume_blocks` or drop below zero.
 //!
@@ -26,6 +27,9 @@ use zerocopy::{FromBytes, IntoBytes};
 pub const BY_BLOCK: TreeKind = TreeKind(1);
 /// Node kind of the tree by length.
 pub const BY_LENGTH: TreeKind = TreeKind(2);
+/// Length from which a free extent is long. The smallest compaction fits into the number of long
+/// extents that one change of the manifest can name. Shorter extents are fragments.
+pub const LONG_BLOCKS: u64 = 32;
 
 /// The free extents of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,6 +38,27 @@ pub struct FreeSpace {
     by_length: Tree,
     free_blocks: u64,
     volume_blocks: u64,
+    long: LongCount,
+}
+
+/// A running count of the blocks in long extents. It is not stored: each leader counts from the
+/// longest extent down, as far as it needs to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LongCount {
+    blocks: u64,
+    /// The highest length and last block that are not counted. `None` if all are.
+    next: Option<(u64, u64)>,
+}
+
+impl LongCount {
+    const NOT_BEGUN: LongCount = LongCount { blocks: 0, next: Some((u64::MAX, 0)) };
+
+    /// The blocks of those of these extents that the count covers.
+    fn of(&self, extents: &[Option<Extent>]) -> u64 {
+        let counted =
+            extents.iter().flatten().filter(|it| Some((it.len(), it.last().0)) > self.next);
+        counted.map(Extent::len).filter(|len| *len >= LONG_BLOCKS).sum()
+    }
 }
 
 /// A planned change that replaces some free extents with others. One walk over it drives both the
@@ -55,6 +80,7 @@ impl FreeSpace {
             by_length: Tree::empty(BY_LENGTH),
             free_blocks: 0,
             volume_blocks,
+            long: LongCount::NOT_BEGUN,
         }
     }
 
@@ -65,6 +91,7 @@ impl FreeSpace {
             by_length: Tree::open(BY_LENGTH, &root.free_by_length)?,
             free_blocks: root.free_blocks.get(),
             volume_blocks,
+            long: LongCount::NOT_BEGUN,
         })
     }
 
@@ -127,24 +154,63 @@ impl FreeSpace {
         self.find_up_to(LengthKey::at_least(blocks), cache, pins)
     }
 
-    /// The free blocks in extents of at least `length` blocks. Counting stops at `enough`, so it
-    /// visits at most `enough / length + 1` extents.
-    pub fn count_long(
+    /// The shortest free extent that has this many blocks before `end`.
+    pub fn find_before(
         &self,
-        length: u64,
+        blocks: u64,
+        end: BlockNo,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<Option<Extent>, Stop> {
+        let mut least = blocks;
+        loop {
+            match self.find(least, cache, pins)?.filter(|it| it.len() >= least) {
+                // The others of its length lie after it.
+                Some(late) if late.start().plus(blocks) > end => least = late.len() + 1,
+                found => return Ok(found),
+            }
+        }
+    }
+
+    /// The longest free extent with fewer than this many blocks that begins before `end`.
+    pub fn find_shorter_before(
+        &self,
+        blocks: u64,
+        end: BlockNo,
+        cache: &mut Cache<'_>,
+        pins: &mut Pins<'_>,
+    ) -> Result<Option<Extent>, Stop> {
+        let mut key = LengthKey::at_least(blocks);
+        loop {
+            match self.find_up_to(key, cache, pins)? {
+                Some(late) if late.start() >= end => {
+                    key = LengthKey::of(&Extent::new(BlockNo(end.0 - 1), late.len()));
+                }
+                found => return Ok(found),
+            }
+        }
+    }
+
+    /// The free blocks in long extents. A result of at least `enough` may omit some.
+    pub fn count_long(
+        &mut self,
         enough: u64,
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<u64, Stop> {
-        let (mut count, mut key) = (0, LengthKey::at_least(u64::MAX));
-        while count < enough
-            && let Some(extent) = self.find_up_to(key, cache, pins)?
-            && extent.len() >= length
-        {
-            count += extent.len();
-            key = LengthKey { last: (extent.last().0 - 1).into(), ..LengthKey::of(&extent) };
+        while let Some((blocks, last)) = self.long.next.filter(|_| self.long.blocks < enough) {
+            let key = LengthKey { blocks: blocks.into(), last: last.into() };
+            let found = self.find_up_to(key, cache, pins)?.filter(|it| it.len() >= LONG_BLOCKS);
+            self.long.blocks += found.map_or(0, |it| it.len());
+            self.long.next = found.map(|it| (it.len(), it.last().0 - 1));
         }
-        Ok(count)
+        Ok(self.long.blocks)
+    }
+
+    /// The free blocks in long extents, if they have been so few that all were counted.
+    #[must_use]
+    pub fn long_blocks(&self) -> Option<u64> {
+        self.long.next.is_none().then_some(self.long.blocks)
     }
 
     /// The extent with the highest key by length that is not above this one.
@@ -258,6 +324,8 @@ impl FreeSpace {
             Ok::<(), Infallible>(())
         });
         self.free_blocks = change.free_blocks;
+        self.long.blocks = (self.long.blocks + self.long.of(&change.new))
+            .saturating_sub(self.long.of(&change.old));
     }
 
     /// Calls `each` with the tree, key and edit of every key that the change affects.

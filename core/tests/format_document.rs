@@ -115,6 +115,7 @@ const PAYLOADS: &[(&str, &str)] = &[
     ("Settings", "wire/message/settings.rs"),
     ("Quotas", "wire/message/quota.rs"),
     ("Trimming", "wire/message/trim.rs"),
+    ("Unsharing", "wire/message/unshare.rs"),
     ("Waiters", "wire/message/waiter.rs"),
     ("Reservations", "wire/message/reservation.rs"),
     ("Fencing", "wire/message/fenced.rs"),

@@ -120,6 +120,12 @@ groups:
         annotations:
           summary: "Calls on a mount keep failing for lack of space, whatever `df` shows."
           remedy: "Delete files or snapshots, or enlarge the device and run `outrider resize`."
+      - alert: OutriderFragmented
+        expr: outrider_condition{condition="fragmented"} > 0
+        for: 15m
+        annotations:
+          summary: "Too little space is free in long extents, so creating files can fail."
+          remedy: "Delete the oldest snapshots or large files, or enlarge the volume."
       - alert: OutriderMountBroken
         expr: outrider_condition{condition="mount-broken"} > 0
         for: 1m

@@ -9,6 +9,7 @@ pub(crate) mod connection;
 pub(crate) mod leader_status;
 pub(crate) mod local_mounts;
 pub(crate) mod lock_holders;
+pub(crate) mod long_extents;
 pub(crate) mod metrics;
 pub(crate) mod pin;
 pub(crate) mod quotas;

@@ -79,6 +79,7 @@ mod table;
 mod tag_queries;
 mod tags;
 mod task;
+mod unsharing;
 mod xattrs;
 
 pub use changes::change_needs;
@@ -119,6 +120,7 @@ use retained::Retained;
 use seals::Pending;
 use table::Table;
 use task::{AncestorWalk, Loading, Purpose, RenamePair, TransferState, ZeroStage};
+use unsharing::{UnsharePauses, Unsharing};
 
 /// The root directory.
 pub const ROOT: Ino = Ino(1);
@@ -231,6 +233,8 @@ pub enum Wait {
     Account,
     /// The leader's list of snapshots.
     Snapshots,
+    /// The leader's answer whether cloned blocks are still shared.
+    Unshare,
     /// The result of a check that this many blocks are free: see [`Task::set_has_space`].
     Space(u64),
 }
@@ -290,6 +294,7 @@ pub struct Fs<'m> {
     evidence: Evidence<'m>,
     last_transfers: LastTransfers,
     redirects: Redirects,
+    unshare_pauses: UnsharePauses,
     prealloc: Prealloc<'m>,
     walks: Walks<'m>,
     changes: Changes<'m>,
@@ -326,6 +331,7 @@ impl<'m> Fs<'m> {
             evidence: Evidence::carve(arena)?,
             last_transfers: LastTransfers::default(),
             redirects: Redirects::default(),
+            unshare_pauses: UnsharePauses::default(),
             prealloc: Prealloc::carve(arena, limits.handles)?,
             walks: Walks::carve(arena)?,
             changes,
@@ -438,6 +444,7 @@ impl<'m> Fs<'m> {
     fn release_claims(&mut self, cx: &mut Context<'_, 'm>, task: &mut Task) {
         self.redirects.cancel(cx.op, cx.blocks);
         task.checksums.on_unclaimed();
+        task.unsharing = Unsharing::default();
         let other = task.other_claim.take().map(|ino| (ino, true));
         for (ino, exclusive) in task.claim.take().into_iter().chain(other) {
             task.note_released(ino);

@@ -133,6 +133,7 @@ mod status;
 mod trace;
 mod trimmer;
 mod trouble;
+mod unsharing;
 mod waiters;
 mod write_errors;
 

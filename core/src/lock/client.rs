@@ -392,6 +392,8 @@ pub struct LockClient<'m> {
     refresh: u64,
     /// Block copies from earlier epochs are invalid under every lock.
     copies_since: Epoch,
+    /// The same for single files, by the remainder of their inode numbers.
+    file_copies_since: [Epoch; epochs::FILE_EPOCHS],
     table: Table<'m>,
     locks: LazyVec<'m, Lock>,
     /// For each held lock, the inodes that its grant does not cover.
@@ -448,6 +450,7 @@ impl<'m> LockClient<'m> {
             durable: Seq(0),
             refresh: 0,
             copies_since: Epoch(0),
+            file_copies_since: [Epoch(0); epochs::FILE_EPOCHS],
             table: Table::carve(arena, locks)?,
             locks: arena.lazy(locks)?,
             excluded: arena.lazy(locks)?,

@@ -818,8 +818,6 @@ with_snapshot_mutants! {
     ShortWriteUnprotects,
     /// A corrupt unit fails the write-back of its sound neighbours.
     WritebackFailsWhole,
-    /// A redirect is widened over units that have checksums.
-    RedirectCopiesProtected,
     /// A redirect copies a block without verifying it.
     RedirectUnverified,
     /// A write of a guest leaves the checksum of a unit whose hole it fills.
@@ -842,10 +840,14 @@ with_snapshot_mutants! {
     TailZeroedInPlace,
     /// A redirect whose transfer has failed maps its new blocks.
     SwapBeforeData,
-    /// Other requests may use the blocks that a redirect copies.
-    RedirectClaimsNarrow,
-    /// A redirect drops blocks that are being read.
-    RedirectWidensOverRead,
+    /// A cloned extent keeps its flag when its other owners are gone.
+    ClonedForEver,
+    /// The leader unshares blocks that have several references.
+    SharedBlocksUnshared,
+    /// A mount unshares blocks while its addition to them is not committed.
+    UnsharedBeforeAddition,
+    /// A long deletion or truncation does not give way to a revoke.
+    RemovalKeepsLock,
     /// The loss of a redirected write counts as that of an overwrite.
     RedirectNotInitializing,
     /// A redirect of part of a block copies nothing.

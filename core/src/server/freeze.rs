@@ -20,6 +20,7 @@
 //!   submits no I/O. It still grants locks, which needs neither.
 //! * A freeze succeeds only if every client with a record has stopped writing. No new client is
 //!   recorded meanwhile.
+//! * For a snapshot, no client is asked to stop writing while another writes back mapped pages.
 //! * A freeze ends on each node by its own clock. It is not durable, and ends with the term.
 //! * A thaw reports success only on evidence from after its arrival: this leader was still frozen,
 //!   each client has answered that it was too, and a claim check shows no later leader. The
@@ -243,7 +244,7 @@ impl Freeze {
         send_report(clients, asked, report);
     }
 
-    /// Handles a client's answer to the request to stop writing.
+    /// Handles a client's answer to the request to stop writing, or to write back its pages.
     pub(super) fn on_quiesced(
         &mut self,
         client: ClientId,
@@ -252,10 +253,15 @@ impl Freeze {
         log: &mut Log<'_>,
     ) {
         let member = clients.members.find(client);
-        let Some(member) = member.filter(|member| member.quiescence == Quiescence::Asked) else {
+        let Some(member) = member
+            .filter(|it| matches!(it.quiescence, Quiescence::Asked | Quiescence::WritingBack))
+        else {
             return;
         };
         match error {
+            None if member.quiescence == Quiescence::WritingBack => {
+                member.quiescence = Quiescence::WrittenBack;
+            }
             None => member.quiescence = Quiescence::Quiet,
             Some(ErrorCode::Stopping) => member.quiescence = Quiescence::Departing,
             Some(_) => self.end(FreezeReport::new(FreezeResult::Expired, [client]), clients, log),
@@ -297,7 +303,7 @@ impl Freeze {
         if let Some((asked, request)) = self.queued.take_if(|_| !self.is_creating) {
             self.on_freeze(now, asked, &request, clients);
         }
-        if self.phase == Phase::Draining {
+        if self.phase == Phase::Draining && self.write_back_pages(now, clients) {
             self.quiesce_clients(now, clients);
         }
         if self.phase == Phase::Settling && is_settled {
@@ -343,6 +349,8 @@ impl Freeze {
                     |member: &Member| member.is_mounted() && member.quiescence != Quiescence::Quiet;
                 let is_silent =
                     |member: &Member| is_awaited(member) && !clients.is_connected(member.client);
+                let is_slow =
+                    |it: &Member| is_awaited(it) && it.quiescence != Quiescence::WrittenBack;
                 let is_old = |member: &Member| is_awaited(member) && !member.can_freeze;
                 // The leader may have recorded a client whose greeting came before the freeze.
                 let is_late =
@@ -352,10 +360,31 @@ impl Freeze {
                     .or_else(|| any(FreezeResult::Silent, &is_silent))
                     .or_else(|| any(FreezeResult::Unsupported, &is_old))
                     .or_else(|| any(FreezeResult::Unconfirmed, &is_late))
-                    .or_else(|| is_expired.then(|| named(FreezeResult::Expired, &is_awaited)))
+                    .or_else(|| is_expired.then(|| named(FreezeResult::Expired, &is_slow)))
                     .or_else(|| is_abandoned.then(|| FreezeResult::Interrupted.into()))
             }
         }
+    }
+
+    /// Asks the clients to write back their pages for a snapshot. Returns whether all have.
+    fn write_back_pages(&self, now: Instant, clients: &mut Clients<'_>) -> bool {
+        let request = ServerRequest::WriteBack(self.remaining_ms(now).into());
+        let takes_part =
+            |it: &&mut Member| self.is_for_snapshot && it.is_mounted() && it.can_write_back;
+        let mut is_done = true;
+        for member in clients.members.all_mut().iter_mut().filter(takes_part) {
+            if member.quiescence == Quiescence::Running
+                && let Some(session) = clients.sessions.find(member.client)
+                && clients.sessions.request(session, &request).is_ok()
+            {
+                member.quiescence = Quiescence::WritingBack;
+            }
+            is_done &= matches!(
+                member.quiescence,
+                Quiescence::WrittenBack | Quiescence::Asked | Quiescence::Quiet
+            );
+        }
+        is_done
     }
 
     /// Asks the clients to stop writing, and notices when all have.
@@ -365,7 +394,7 @@ impl Freeze {
         for member in clients.members.all_mut().iter_mut().filter(|it| self.includes(it)) {
             let is_mounted = member.is_mounted();
             if is_mounted
-                && member.quiescence == Quiescence::Running
+                && matches!(member.quiescence, Quiescence::Running | Quiescence::WrittenBack)
                 && let Some(session) = clients.sessions.find(member.client)
                 && clients.sessions.request(session, &request).is_ok()
             {
@@ -405,7 +434,10 @@ fn send_report(clients: &mut Clients<'_>, asked @ (_, ticket): Asked, report: Fr
 fn release_clients(members: &mut Members<'_>) {
     for member in members.all_mut() {
         member.quiescence = match member.quiescence {
-            Quiescence::Asked | Quiescence::Quiet => Quiescence::ReleaseDue,
+            Quiescence::WritingBack
+            | Quiescence::WrittenBack
+            | Quiescence::Asked
+            | Quiescence::Quiet => Quiescence::ReleaseDue,
             Quiescence::Departing => Quiescence::Running,
             other => other,
         };
@@ -415,4 +447,9 @@ fn release_clients(members: &mut Members<'_>) {
 /// Whether the client that greets on this connection can take part in a freeze.
 pub(super) fn can_freeze(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
     sessions.knows(stream, Kind::Quiesce) == Some(true)
+}
+
+/// Whether it can write back its pages in a step before that.
+pub(super) fn can_write_back(stream: StreamId, sessions: &ServerSessions<'_>) -> bool {
+    sessions.knows(stream, Kind::WriteBack) == Some(true)
 }

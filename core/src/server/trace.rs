@@ -231,6 +231,7 @@ fn work_name(work: &Work) -> &'static str {
         Work::Transaction { .. } => "transaction",
         Work::Declare => "declaration",
         Work::Shard(_) => "shard",
+        Work::Unshare(..) => "unshare",
         Work::Farewell => "farewell",
         Work::Evict(_) => "eviction",
         Work::UpdateRecord(_) => "update-client",

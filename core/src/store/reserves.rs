@@ -30,13 +30,12 @@ use crate::format::super_block::Super;
 use crate::format::wire::message::LoanPurpose;
 use crate::mutant;
 
+pub use crate::alloc::LONG_BLOCKS;
+
 /// Blocks of the largest compaction: thirteen segments, and waste at the ends of its outputs.
 pub const MERGE_BLOCKS_MAX: u64 = 14 * SEGMENT_BLOCKS;
 /// Blocks of the smallest compaction that always exists: two full runs, and the same waste.
 pub const MERGE_BLOCKS_MIN: u64 = 2 * SEGMENT_BLOCKS + SEGMENT_BLOCKS / 2;
-/// Length from which a free extent is long. The smallest compaction fits into the number of long
-/// extents that one change of the manifest can name. Shorter extents are fragments.
-pub const LONG_BLOCKS: u64 = 32;
 /// The shortest extent that is used for a run: index, filter and two blocks of items.
 pub const RUN_BLOCKS_MIN: u64 = 4;
 /// The largest reserve for the transactions of deletes: full ones, of a few clients.
@@ -96,11 +95,17 @@ impl Floors {
         Floors { snapshots: 2 * run_blocks, ..self }
     }
 
-    /// The floors for the space in long extents. Counting those takes a walk, so these floors do
-    /// not grow with snapshots.
+    /// The floors for the space in long extents. Fragments can serve snapshots and overwrites, so
+    /// these floors leave out their reserves.
     #[must_use]
     pub fn for_long_extents(self) -> Floors {
         Floors { snapshots: 0, overwrites: 0, ..self }
+    }
+
+    /// The blocks that must be free in long extents for a loan of runs for this purpose.
+    #[must_use]
+    pub fn long(self, purpose: LoanPurpose) -> u64 {
+        long_floor(self.for_long_extents().runs(purpose))
     }
 
     /// The reserve that ends with the last snapshot.
@@ -171,8 +176,8 @@ pub fn long_floor(floor: u64) -> u64 {
     floor.saturating_sub(2 * RESERVE_TARGET)
 }
 
-/// The first block of the zone that runs use first and file data last. Files take the lowest free
-/// blocks, so the reserves lie in this zone, between runs, and compaction keeps them long.
+/// The first block of the zone that runs use first and file data last. So the reserves
+/// lie in this zone, between runs, and compaction keeps them long.
 #[must_use]
 pub fn run_zone(volume_blocks: u64) -> BlockNo {
     let floor = Floors::new(volume_blocks, false).data();

@@ -6,7 +6,7 @@
 
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
-use crate::admin::snapshots;
+use crate::admin::{long_extents, snapshots};
 use outrider_core::format::ClientId;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
@@ -36,6 +36,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) health: Option<Health>,
     /// The reports of the clients that are in trouble, by client ID.
     pub(crate) troubles: Vec<TroubleRecord>,
+    /// The blocks that are missing in long free extents.
+    pub(crate) long_shortage: Option<u64>,
     /// Oldest first, or why the leader cannot list them.
     pub(crate) snapshots: Result<Vec<Snapshot>, ErrorCode>,
     /// The connection over which this status came was encrypted.
@@ -79,6 +81,8 @@ impl LeaderStatus {
         let bad_blocks = BadBlockList::query(&mut connection)?;
         let health = health(&mut connection)?;
         let troubles = troubles(&mut connection, clients.len())?;
+        let are_failing = troubles.iter().any(|it| it.refusals != 0);
+        let long_shortage = long_extents::shortage(&mut connection, volume, are_failing)?;
         let snapshots = match volume.has_snapshots() {
             true => snapshots::list(&mut connection)?,
             false => Ok(Vec::new()),
@@ -92,6 +96,7 @@ impl LeaderStatus {
             bad_blocks,
             health,
             troubles,
+            long_shortage,
             snapshots,
             is_encrypted: connection.is_encrypted(),
         })

@@ -158,6 +158,14 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(trouble::refusals),
     },
     Condition {
+        name: "fragmented",
+        severity: Severity::Degraded,
+        summary: "Too little space is free in long extents, so creating files can fail.",
+        remedy: "Delete the oldest snapshots or large files, or enlarge the volume.",
+        alert: Alert::AfterMinutes(15),
+        check: WithLeader(|_, leader| Vec::from_iter(space::fragmented(leader))),
+    },
+    Condition {
         name: "mount-broken",
         severity: Severity::Degraded,
         summary: "A mount on this host is dead, hung or evicted, or has lost open files.",

@@ -39,6 +39,16 @@ pub(super) fn nearly_full(answer: &LeaderStatus) -> Option<String> {
         .then(|| format!("the volume is nearly full ({left} free): delete files{}", held(answer)))
 }
 
+/// Reports a shortage of long free extents.
+pub(super) fn fragmented(answer: &LeaderStatus) -> Option<String> {
+    let missing = size::show(answer.long_shortage?.saturating_mul(BLOCK_BYTES as u64));
+    Some(format!(
+        "the free space is too fragmented for metadata, so creating files can fail: delete at \
+         least {missing} of large files, or enlarge the device and run `outrider resize`{}",
+        held(answer)
+    ))
+}
+
 /// The further remedy for a lack of space, if there are snapshots.
 pub(super) fn held(answer: &LeaderStatus) -> String {
     if answer.snapshots.as_ref().is_ok_and(Vec::is_empty) {

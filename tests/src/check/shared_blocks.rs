@@ -4,7 +4,7 @@
 //!
 //! * In every state that a crash can leave, the table, the queue and the journals give each block
 //!   as many references as extents map it. Only a clone out of a snapshot raises a count
-//!   of 0, and only with snapshots may a cloned extent lack a record.
+//!   of 0. A block without a record has one reference.
 //! * The blocks of an extent that is not cloned have no count.
 //! * No write or discard is in flight to a block of a durable cloned extent.
 
@@ -102,9 +102,7 @@ pub fn census(image: &DiskImage, volume: &Super) -> Result<(Counts, u64), String
             return Err(format!("block {block} is counted, but {key} is not cloned"));
         }
     }
-    if root.fields().era != 0 {
-        mapped.keys().for_each(|block| _ = counts.0.entry(*block).or_insert(1));
-    }
+    mapped.keys().for_each(|block| _ = counts.0.entry(*block).or_insert(1));
     counts.0.retain(|_, count| *count > 0);
     if counts.0 == mapped {
         return Ok((counts, all.len() as u64));

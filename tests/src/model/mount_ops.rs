@@ -672,7 +672,12 @@ impl<'m> World<'m> {
             Wait::Durable | Wait::Synced { .. } => {
                 self.mounts[at].transaction.is_none() && !self.mounts[at].wants_durable
             }
-            Wait::Lock(_) | Wait::Account | Wait::Declared | Wait::Fence | Wait::Snapshots => false,
+            Wait::Lock(_)
+            | Wait::Account
+            | Wait::Declared
+            | Wait::Fence
+            | Wait::Snapshots
+            | Wait::Unshare => false,
         }
     }
 
@@ -712,6 +717,7 @@ impl<'m> World<'m> {
                 }
                 6
             }
+            Wait::Unshare => unreachable!("the volume has no clones"),
             Wait::Snapshots => unreachable!("the volume has no snapshots"),
             Wait::Declared | Wait::Fence => unreachable!("no leader reports retained files"),
             Wait::Account => unreachable!("the volume has no quotas"),

@@ -123,7 +123,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         PartialUnitUnverified | CorruptUnitUnprotected | RemappedUnitUnverified => {
             Script(bad_data::STAYS_DETECTED)
         }
-        RedirectCopiesProtected | RedirectUnverified => Script(bad_data::REDIRECTED),
+        RedirectUnverified => Script(bad_data::REDIRECTED),
         ShortWriteUnprotects => Script(bad_data::NO_SPACE),
         WritebackFailsWhole => Script(bad_data::WRITEBACK),
         DiskWriteKeepsChecksum => Script(bad_data::GUEST),
@@ -139,7 +139,10 @@ pub fn detector(mutant: Mutant) -> Detector {
             Script(clones::POWER_CUTS)
         }
         DropsMerged | CloneKeepsChecksum => Script(clones::RANDOM),
-        RedirectClaimsNarrow | RedirectWidensOverRead => Script(clones::NEIGHBOURS),
+        ClonedForEver | SharedBlocksUnshared | UnsharedBeforeAddition => {
+            Script(clones::ageing::UNSHARED)
+        }
+        RemovalKeepsLock => Script(clones::ageing::LONG_REMOVAL),
         SourceLockClean => Script(clones::failures::TEMPLATE_DELETED),
         ReferencesNotRestored | RedirectNotInitializing => Script(clones::failures::FLUSH_FAILS),
         SwapBeforeData => Script(clones::failures::BAD_BLOCKS),

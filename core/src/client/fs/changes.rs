@@ -9,6 +9,7 @@
 use super::pools::admission::{Attempts, Effect};
 use super::quotas::Charges;
 use super::read::{FoundEntry, fill, value_buf};
+use super::seals::Waiting;
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
@@ -65,6 +66,7 @@ pub(super) struct Changes<'m> {
     pub(super) charges: Charges,
     /// The files that the change makes [pending](super::seals).
     pending: Vec<Ino, 2>,
+    waiting: Waiting,
 }
 
 impl<'m> Changes<'m> {
@@ -76,6 +78,7 @@ impl<'m> Changes<'m> {
             len: 0,
             charges: Charges::default(),
             pending: Vec::new(),
+            waiting: Waiting::InPlace,
         })
     }
 
@@ -83,6 +86,7 @@ impl<'m> Changes<'m> {
         self.entries.clear();
         self.charges.clear();
         self.pending.clear();
+        self.waiting = Waiting::InPlace;
         self.len = 0;
     }
 
@@ -92,6 +96,12 @@ impl<'m> Changes<'m> {
 
     /// Has writes to this file wait until the change is durable.
     pub(super) fn make_pending(&mut self, ino: Ino) {
+        self.make_pending_in_place(ino);
+        self.waiting = Waiting::All;
+    }
+
+    /// The same only for the writes that are not redirected.
+    pub(super) fn make_pending_in_place(&mut self, ino: Ino) {
         if !self.pending.contains(&ino) {
             self.pending.push(ino).expect("a change concerns the data of at most two files");
         }
@@ -309,7 +319,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         drop(edits);
         self.record_charges();
         while let Some(ino) = self.fs.changes.pending.pop() {
-            self.note_pending(ino);
+            self.note_pending(ino, self.fs.changes.waiting);
         }
         for entry in self.fs.changes.entries.iter().filter(|entry| !entry.key.is_quota()) {
             let name = LockName::covering(&entry.key).expect("other items are under a lock");

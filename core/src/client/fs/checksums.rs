@@ -47,6 +47,8 @@ use pieces::PieceRead;
 /// The overwritten files that a mount remembers, and for how long.
 const OVERWRITTEN_MAX: usize = 64;
 const OVERWRITTEN_FOR: Duration = Duration::from_secs(60);
+/// From this many such files on, their overwrites share syncs.
+const OVERWRITTEN_MANY: usize = 4;
 /// The mismatches that wait for the log, and those that are not logged again.
 const MISMATCHES_MAX: usize = 16;
 
@@ -102,6 +104,11 @@ impl<'m> Checksums<'m> {
     fn overwritten(&self, now: Instant) -> impl Iterator<Item = &Overwritten> {
         let recent = self.overwritten.iter().filter(move |(_, at)| now < at.plus(OVERWRITTEN_FOR));
         recent.map(|(file, _)| file)
+    }
+
+    /// Whether many files have lost checksums lately, as under a tag editor.
+    pub(super) fn are_many_overwritten(&self, now: Instant) -> bool {
+        self.overwritten(now).count() >= OVERWRITTEN_MANY
     }
 
     fn note_mismatch(&mut self, mismatch: Mismatch) {

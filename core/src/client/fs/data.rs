@@ -20,12 +20,12 @@
 //! 3. Verify the other bytes of their units, and remove the checksums in which the bytes count.
 //!    That can make the file *pending*.
 //! 4. Pass the barrier, [`await_writable`](OpAttempt::await_writable), which clears a seal and
-//!    waits until the file is not pending.
+//!    waits until the file is not pending. A redirected overwrite does not wait for step 3.
 //! 5. Zero the bytes past EOF that become part of the file, and transfer the data.
 //!
 //! Step 3 may follow the barrier only if the operation writes none of those bytes, as in a
-//! truncation. [`start_transfer`](OpAttempt::start_transfer) asserts that no write goes to a
-//! pending file.
+//! truncation. [`start_transfer`](OpAttempt::start_transfer) asserts that no write goes to the
+//! blocks of a pending file.
 
 use super::access::{may_add, may_alter};
 use super::map::{Change, PATCH_MAX, Patch};
@@ -80,14 +80,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         bytes: u64,
     ) -> Stop {
         assert!(
-            direction == Direction::Read || !self.is_pending(ino) || mutant::is_any_active(),
+            direction == Direction::Read
+                || self.fs.redirects.contains(self.cx.op)
+                || !self.is_pending(ino)
+                || mutant::is_any_active(),
             "no task writes to a pending file"
         );
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         self.task.has_transferred = true;
-        let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
+        let epochs = self.cx.locks.epochs(ino);
         let copy = self.fs.redirects.copy(self.cx.op);
         self.task.transfer =
             Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None, copy });
@@ -142,7 +145,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         {
             self.await_fence(ino)?;
         }
-        self.finish_truncation(ino)?;
+        match at {
+            // A revoke waits for write-back.
+            WriteAt::Mapped(_) => self.finish_truncation(ino)?,
+            _ => self.finish_earlier_truncation(ino)?,
+        }
         self.file(ino)
     }
 
@@ -190,7 +197,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         self.verify_if_short_of_space((ino, inode), &rest)?;
         self.prepare_checksums(ino, inode, rest, is_disk)?;
-        self.await_writable(ino, inode)?;
+        if inode.sealed || end > inode.size {
+            self.await_writable(ino, inode)?;
+        }
         self.free_skipped(ino, inode.size, start)?;
         self.fs.table.note_written(ino);
         self.clear_tail(ino, inode.size, start)
@@ -199,7 +208,6 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Records the transfer of a write that has ended, if any, and requests the next.
     fn transfer_write(&mut self, write: &Write, inode: &Inode) -> Result<(), Stop> {
         let Write { ino, bytes: Range { start, end }, .. } = *write;
-        let mut may_widen = end <= inode.size;
         loop {
             let from = start + u64::from(self.task.progress);
             let can_end_short = write.may_be_short && from > start;
@@ -212,8 +220,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 TransferState::Idle if from >= end => return Ok(()),
                 TransferState::Idle => {
                     // The last transfer may have cost the file a checksum.
-                    self.await_not_pending(ino)?;
-                    return match self.allocate(write, from, may_widen) {
+                    self.await_redirectable(ino)?;
+                    return match self.allocate(write, from) {
                         Ok((ranges, to)) => Err(self.start_write(write, inode, ranges, from..to)),
                         Err(Stop::Fail(_)) if can_end_short => Ok(()),
                         Err(stop) => Err(stop),
@@ -229,13 +237,8 @@ impl OpAttempt<'_, '_, '_, '_> {
                 }
                 TransferState::Failed(bytes) => {
                     self.note_failed_write(ino, from..from + u64::from(bytes))?;
-                    let was_widened = self.fs.redirects.is_widened(self.cx.op);
                     self.fs.redirects.cancel(self.cx.op, self.cx.blocks);
-                    if !was_widened {
-                        return if can_end_short { Ok(()) } else { Err(OpError::Io.into()) };
-                    }
-                    // An unreadable neighbour must not fail the write.
-                    may_widen = false;
+                    return if can_end_short { Ok(()) } else { Err(OpError::Io.into()) };
                 }
             }
             self.task.transfer_state = TransferState::Idle;
@@ -283,12 +286,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Maps as much of a write, from this offset on, as fits in one transfer. Holes get blocks.
-    fn allocate(
-        &mut self,
-        write: &Write,
-        from: u64,
-        may_widen: bool,
-    ) -> Result<(IoRanges, u64), Stop> {
+    fn allocate(&mut self, write: &Write, from: u64) -> Result<(IoRanges, u64), Stop> {
         let Write { ino, handle, bytes: Range { end, .. }, is_disk, .. } = *write;
         let admitted = self.admit_write(ino, from, end)?;
         let end = admitted.unwrap_or(end);
@@ -320,10 +318,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                 break;
             }
             let to = end.min((extent.last.0 + 1) * BLOCK);
-            let range = self.writable((ino, &extent), at..to, write.usage, may_widen)?;
+            let range = self.writable((ino, &extent), at..to, write.usage)?;
             ranges.push(range).expect("it is not full");
             at += u64::from(range.len);
-            if extent.mapping.is_shared(self.cx.horizon) {
+            if self.fs.redirects.contains(self.cx.op) {
                 // The file's charge stays the same.
                 return Ok((ranges, at));
             }
@@ -608,7 +606,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         self.await_fence(ino)?;
-        self.finish_truncation(ino)?;
+        self.finish_earlier_truncation(ino)?;
         let inode = self.file(ino)?;
         if size != 0 && size != inode.size {
             self.require_online(ino, &inode, WaitKind::Resize)?;
@@ -703,7 +701,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.declare(ino)?;
                 let size = self.file(ino)?.size;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
-                let range = self.writable((ino, &extent), at..end, DataUse::Growth, false)?;
+                let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
                 let range = IoRanges::from_iter([range]);
                 (self.task.wiped, self.task.zeroing) = (true, Some(ino));
                 Err(self.start_transfer((ino, size), Direction::Zero, range, 0))
@@ -715,11 +713,23 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
     }
 
-    /// Continues the task's own truncation, which a freeze may have paused.
+    /// Continues the task's own truncation, which a freeze or a revoke may have paused.
     pub(super) fn resume_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
-        self.finish_truncation(ino)
+        // An evicted client may have written meanwhile. The next writer waits for it, and goes on.
+        if self.is_retained(ino)? { Ok(()) } else { self.finish_truncation(ino) }
+    }
+
+    /// Finishes the truncation of another task, and can pause as that one did. The task must not
+    /// have begun its own changes.
+    pub(super) fn finish_earlier_truncation(&mut self, ino: Ino) -> Result<(), Stop> {
+        if self.find_inode(ino)?.is_some_and(|inode| inode.truncating) {
+            self.task.removes_in_steps = true;
+            self.finish_truncation(ino)?;
+        }
+        self.task.removes_in_steps = false;
+        Ok(())
     }
 
     /// Frees the extents and checksums past EOF of a file that is being truncated, in steps.
@@ -745,7 +755,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             self.apply_patch(ino, &inode, new, &patch)?;
             if reached < last {
-                self.task.note_long_removal();
+                self.yield_removal(ino)?;
             }
         }
     }

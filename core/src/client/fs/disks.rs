@@ -43,15 +43,9 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// Lets other tasks use the file during the last transfer of a write to these bytes. A partial
     /// block at EOF is the exception: a write past it zeroes its tail.
-    pub(super) fn share_claim(&mut self, ino: Ino, size: u64, bytes: (u64, u32)) {
-        let (at, len) = self.fs.redirects.span(self.cx.op, bytes);
+    pub(super) fn share_claim(&mut self, ino: Ino, size: u64, (at, len): (u64, u32)) {
         let has_tail = (at + u64::from(len)).next_multiple_of(BLOCK) > size;
-        // A redirect that has failed is repeated under the claim that it has.
-        let is_exclusive = self.task.claim == Some((ino, true));
-        if is_exclusive
-            && !has_tail
-            && self.fs.last_transfers.add(self.cx.op, ino, Direction::Write, (at, len))
-        {
+        if !has_tail && self.fs.last_transfers.add(self.cx.op, ino, Direction::Write, (at, len)) {
             self.fs.table.share_claim(ino);
             self.task.claim = Some((ino, false));
             self.task.note_released(ino);

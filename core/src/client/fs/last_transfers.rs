@@ -60,11 +60,6 @@ impl LastTransfers {
         self.0.iter().any(|listed| listed.op == op && listed.direction == Direction::Write)
     }
 
-    /// Whether a listed task has one of these blocks.
-    pub(super) fn overlaps(&self, ino: Ino, blocks: &Range<u64>) -> bool {
-        self.0.iter().any(|listed| listed.ino == ino && listed.overlaps(blocks))
-    }
-
     /// Whether a listed write has a block of these bytes.
     pub(super) fn is_written(&self, ino: Ino, at: u64, len: u32) -> bool {
         mutant!(ReadIntoWrite => return false);

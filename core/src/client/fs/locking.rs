@@ -1,5 +1,6 @@
 //! Lock acquisition by tasks: local inode claims, and cluster locks in rank order.
 
+use super::unsharing::Unsharing;
 use super::{HOLDS_MAX, OpAttempt, Stop, Wait};
 use crate::client::op::{Op, OpError};
 use crate::format::item::{FileKind, Inode};
@@ -7,6 +8,7 @@ use crate::format::key::IndexKind;
 use crate::format::{Ino, Seq};
 use crate::lock::client::{Acquired, Class, Refused};
 use crate::lock::{LockName, Mode, Scope};
+use crate::mutant;
 use heapless::Vec;
 
 /// The locks to acquire in one call.
@@ -217,6 +219,31 @@ impl OpAttempt<'_, '_, '_, '_> {
     fn release(&mut self, name: &LockName) {
         self.cx.locks.release(self.cx.now, self.cx.op, name);
         self.task.held.retain(|held| held != name);
+        if matches!(name.scope(), Scope::Group(_) | Scope::Inode(_)) {
+            self.task.unsharing = Unsharing::default();
+        }
+    }
+
+    /// Called between the changes that remove a file's items, of which it can have millions. A
+    /// deletion or a truncation gives way to a revoke there, as it does to a freeze.
+    pub(super) fn yield_removal(&mut self, ino: Ino) -> Result<(), Stop> {
+        if self.task.resized && self.task.opened.is_none() {
+            // If the file were deleted during a pause, Linux would truncate its successor.
+            let Ok(handle) = self.fs.table.open(ino, self.caller.uid) else { return Ok(()) };
+            self.task.opened = Some(handle);
+        }
+        self.task.note_long_removal();
+        mutant!(RemovalKeepsLock => return Ok(()));
+        let is_revoked = |held: &LockName| {
+            matches!(held.scope(), Scope::Group(_) | Scope::Inode(_))
+                && !self.cx.locks.is_settled(held)
+        };
+        if self.task.is_long_removal() && self.task.held.iter().any(is_revoked) {
+            self.fs.release_locks(self.cx, self.task);
+            self.claim(ino, true)?;
+            self.lock_inodes(&[(ino, Mode::Write)])?;
+        }
+        Ok(())
     }
 }
 

@@ -35,6 +35,8 @@ pub enum Change {
     Map(Written),
     /// Marks written blocks as cloned.
     Share,
+    /// Removes that mark.
+    Unshare,
     /// Frees written blocks, and marks them as offline.
     Release,
     /// Unmaps offline blocks.
@@ -116,6 +118,7 @@ impl Patch {
             Change::Write
             | Change::Unwrite
             | Change::Share
+            | Change::Unshare
             | Change::Free
             | Change::Release
             | Change::Punch => None,
@@ -166,8 +169,8 @@ impl Patch {
                     ..extent
                 });
             }
-            (Change::Share, Mapping::Data(data)) => {
-                let mapping = Mapping::Data(Written { is_cloned: true, ..data });
+            (Change::Share | Change::Unshare, Mapping::Data(data)) => {
+                let mapping = Mapping::Data(Written { is_cloned: change == Change::Share, ..data });
                 self.push(FileExtent { mapping, ..extent });
             }
             (Change::Unwrite, Mapping::Data(data @ Written { at, .. })) => {
@@ -190,6 +193,7 @@ impl Patch {
                 Change::Write
                 | Change::Unwrite
                 | Change::Share
+                | Change::Unshare
                 | Change::Fill(_)
                 | Change::Release
                 | Change::Punch,

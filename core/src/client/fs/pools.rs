@@ -475,8 +475,7 @@ impl<'m> BlockPool<'m> {
         self.free.room()
     }
 
-    /// Removes up to `wanted` blocks to return to the leader: the highest, which would be used
-    /// last.
+    /// Removes up to `wanted` blocks to return to the leader: the highest.
     pub fn give_back(&mut self, wanted: u64) -> Option<Extent> {
         let last = self.free.extents().last()?;
         let (_, given) = last.split(last.len().saturating_sub(wanted));
@@ -510,7 +509,8 @@ impl<'m> BlockPool<'m> {
             || self.references.uncommitted().iter().any(|it| it.pool == Pool::Drop)
     }
 
-    /// The extent that an allocation of up to `wanted` blocks would get.
+    /// The extent that an allocation of up to `wanted` blocks would get: the start of the shortest
+    /// that has so many, or else the longest.
     pub(in crate::client) fn peek(&self, wanted: u64) -> Option<Extent> {
         self.peek_for_overwrite(wanted).filter(|_| !self.is_reserve())
     }
@@ -518,7 +518,9 @@ impl<'m> BlockPool<'m> {
     /// The same for an overwrite of shared data.
     pub(super) fn peek_for_overwrite(&self, wanted: u64) -> Option<Extent> {
         let can = !self.is_closed && self.used.room() > self.aside;
-        self.free.extents().first().filter(|_| can).map(|first| first.split(wanted).0)
+        let misfit = |it: &&Extent| (wanted.saturating_sub(it.len()), it.len());
+        let best = self.free.extents().iter().min_by_key(misfit);
+        best.filter(|_| can).map(|best| best.split(wanted).0)
     }
 
     /// Allocates the extent that `peek` returned.
@@ -687,7 +689,8 @@ mod tests {
         (0..3).for_each(|at| blocks.take(run(100 + 10 * at, 10)));
         blocks.put_back(run(115, 5));
         assert_eq!(blocks.used.extents(), [run(100, 15), run(120, 10)]);
-        assert_eq!(blocks.peek(10), Some(run(115, 5)));
+        let found = [5, 10, 30].map(|wanted| blocks.peek(wanted).unwrap());
+        assert_eq!(found, [run(115, 5), run(130, 10), run(130, 20)]);
         blocks.take(run(115, 5));
         assert_eq!(blocks.used.extents(), [run(100, 30)]);
         blocks.used.cut();

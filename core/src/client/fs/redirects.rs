@@ -4,14 +4,16 @@
 //!   shared --set aside--> one transfer copies and writes --one change--> new blocks, and a drop
 //! ```
 //!
+//! So are the first small overwrites of data with checksums, which would otherwise wait until the
+//! removal of those is durable.
+//!
 //! # Invariants
 //!
 //! * No write to a shared extent's blocks begins: see [`writable`](OpAttempt::writable).
 //! * The file keeps its old blocks until all new ones are on the device. So a failure, a crash and
 //!   a lack of space leave the old data.
-//! * No other task transfers the file blocks of a redirect, including those that it only copies.
-//! * A redirect is not widened over a unit with a checksum, so a bad read cannot make a sound
-//!   neighbour corrupt. The one such unit that it can copy, at EOF, is verified first.
+//! * A redirect takes only the blocks of its write, so it reads only those that change in part.
+//!   The one unit with a checksum that it can copy, at EOF, is verified first.
 
 use super::data::BLOCK;
 use super::disks::AVAILABLE_MIN;
@@ -29,8 +31,8 @@ use crate::mutant;
 use core::ops::Range;
 use heapless::Vec;
 
-/// An overwrite is widened to multiples of this many blocks, 64 KiB, which limits fragmentation.
-const WIDENED_BLOCKS: u64 = 16;
+/// The longest write that is redirected only to save a sync.
+const SMALL_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Clone, Copy)]
 struct Redirect {
@@ -39,7 +41,6 @@ struct Redirect {
     /// The old blocks, if any of their bytes are needed.
     from: Option<BlockNo>,
     to: Extent,
-    is_widened: bool,
 }
 
 /// The redirects in progress: at most one for each task, which has a claim.
@@ -56,17 +57,9 @@ impl Redirects {
         self.of(op).and_then(|it| Some(BlockCopy { from: it.from?, to: it.to }))
     }
 
-    /// The offset and length of a write, together with the blocks that it redirects.
-    pub(super) fn span(&self, op: OpId, (at, len): (u64, u32)) -> (u64, u32) {
-        mutant!(RedirectClaimsNarrow => return (at, len));
-        let Some(Redirect { first, to, .. }) = self.of(op) else { return (at, len) };
-        let start = at.min(first.0 * BLOCK);
-        (start, ((first.0 + to.len()) * BLOCK - start) as u32)
-    }
-
-    /// Whether the task has a redirect that covers more blocks than its write.
-    pub(super) fn is_widened(&self, op: OpId) -> bool {
-        self.of(op).is_some_and(|it| it.is_widened)
+    /// Whether the task has a redirect.
+    pub(super) fn contains(&self, op: OpId) -> bool {
+        self.of(op).is_some()
     }
 
     /// Ends the task's redirect, if it has one, after the file has mapped its new blocks.
@@ -90,28 +83,50 @@ impl Redirects {
 }
 
 impl OpAttempt<'_, '_, '_, '_> {
-    /// The place to write these bytes of an extent. If that is shared, this begins a redirect,
-    /// which may take fewer of them, and must be the only range of its transfer.
+    /// The place to write these bytes of an extent. If they must not change there, this begins a
+    /// redirect, which may take fewer of them, and must be the only range of its transfer.
     pub(super) fn writable(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
         usage: DataUse,
-        may_widen: bool,
     ) -> Result<IoRange, Stop> {
         let skip = bytes.start / BLOCK - extent.first().0;
         let is_shared = extent.mapping.is_shared(self.cx.horizon);
-        mutant!(SharedOverwritten if may_widen => let is_shared = false);
+        mutant!(SharedOverwritten if usage == DataUse::Overwrite => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
+        if is_shared || self.saves_sync((ino, extent), &bytes)? {
+            return self.redirect((ino, extent), bytes, usage);
+        }
+        self.await_not_pending(ino)?;
         let place = match extent.mapping {
-            Mapping::Data(_) if is_shared => {
-                return self.redirect((ino, extent), bytes, usage, may_widen);
-            }
             Mapping::Data(data) => Place::Blocks(data.at.plus(skip)),
             Mapping::Reserved(at) => Place::Unwritten(at.plus(skip)),
             Mapping::Offline | Mapping::OfflineReserved(_) => return Err(OpError::Io.into()),
         };
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
+    }
+
+    /// Whether these bytes are redirected because their file is pending. That fragments the file,
+    /// so it is done only for a few small writes, and while many files can share the sync.
+    fn saves_sync(
+        &mut self,
+        (ino, extent): (Ino, &FileExtent),
+        bytes: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        if !self.is_pending(ino) || !matches!(extent.mapping, Mapping::Data(_)) {
+            return Ok(false);
+        }
+        let (inode, blocks) = (self.file(ino)?, bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK);
+        // A write-back leaves the checksum of a corrupt unit, which a redirect cannot copy.
+        Ok(!self.has_checksums((ino, &inode), bytes)?
+            && bytes.end - bytes.start <= SMALL_BYTES
+            && self.fs.checksums.are_many_overwritten(self.cx.now)
+            && !inode.checksums.is_often_overwritten()
+            && self.cx.volume.blocks_available >= AVAILABLE_MIN
+            && self.cx.blocks.runs.admits(Effect::Grows)
+            && self.cx.blocks.peek(blocks).is_some_and(|run| run.len() == blocks)
+            && self.fs.pending.admit_redirect(ino))
     }
 
     /// Fails a write whose first redirect has no space, before it removes any checksum.
@@ -125,11 +140,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         if self.cx.has_clones
             && inode.checksums.is_on
             && self.task.is_at_start()
-            && self
-                .extent(ino, block)?
-                .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first() <= block)
+            && let Some(extent) = self.extent(ino, block)?
+            && extent.mapping.is_shared(self.cx.horizon)
+            && extent.first() <= block
         {
-            self.peek_new_blocks(1, usage)?;
+            self.unshare_or((ino, &extent), block, |it| it.peek_new_blocks(1, usage))?;
         }
         Ok(())
     }
@@ -141,15 +156,19 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(());
         }
         let block = FileBlock(if zeroes { at / BLOCK } else { at.div_ceil(BLOCK) });
-        let extent = self.extent(ino, block.min(FileBlock::MAX))?;
-        if extent
-            .is_some_and(|it| it.mapping.is_shared(self.cx.horizon) && it.first().0 * BLOCK < at)
+        let block = block.min(FileBlock::MAX);
+        if let Some(extent) = self.extent(ino, block)?
+            && extent.mapping.is_shared(self.cx.horizon)
+            && extent.first().0 * BLOCK < at
         {
             mutant!(RedirectUsesReserve if at.is_multiple_of(BLOCK) => return Ok(()));
-            self.await_admission(Effect::Converts)?;
-            if zeroes && !at.is_multiple_of(BLOCK) {
-                self.peek_blocks(1)?;
-            }
+            self.unshare_or((ino, &extent), block, |it| {
+                it.await_admission(Effect::Converts)?;
+                if zeroes && !at.is_multiple_of(BLOCK) {
+                    it.peek_blocks(1)?;
+                }
+                Ok(())
+            })?;
         }
         Ok(())
     }
@@ -173,46 +192,30 @@ impl OpAttempt<'_, '_, '_, '_> {
         (ino, extent): (Ino, &FileExtent),
         bytes: Range<u64>,
         usage: DataUse,
-        may_widen: bool,
     ) -> Result<IoRange, Stop> {
         assert!(self.fs.redirects.of(self.cx.op).is_none(), "a task has one transfer");
         if self.fs.redirects.0.is_full() {
             return Err(Wait::Blocks.into());
         }
-        let narrow = bytes.start / BLOCK..bytes.end.div_ceil(BLOCK);
-        let wide = (narrow.start - narrow.start % WIDENED_BLOCKS).max(extent.first().0)
-            ..narrow.end.next_multiple_of(WIDENED_BLOCKS).min(extent.last.0 + 1);
-        let run = self.peek_new_blocks(wide.end - wide.start, usage)?;
-        let is_idle = !self.fs.last_transfers.overlaps(ino, &wide);
-        mutant!(RedirectWidensOverRead => let is_idle = true);
+        let first = FileBlock(bytes.start / BLOCK);
+        let blocks = bytes.end.div_ceil(BLOCK) - first.0;
+        let to = self.unshare_or((ino, extent), first, |it| it.peek_new_blocks(blocks, usage))?;
         let inode = self.file(ino)?;
-        let is_protected =
-            self.has_checksums((ino, &inode), &(wide.start * BLOCK..wide.end * BLOCK))?;
-        let verifies = is_protected;
+        let verifies = self.has_checksums((ino, &inode), &bytes)?;
         mutant!(RedirectUnverified => let verifies = false);
         if verifies {
             self.require_sound((ino, &inode), &bytes)?;
         }
-        mutant!(RedirectCopiesProtected => let is_protected = false);
-        let is_widened = may_widen
-            && !is_protected
-            && is_idle
-            && wide != narrow
-            && run.len() == wide.end - wide.start
-            && self.cx.volume.blocks_available >= AVAILABLE_MIN;
-        let blocks = if is_widened { wide } else { narrow };
-        let (to, _) = run.split(blocks.end - blocks.start);
-        let whole = blocks.start * BLOCK..(blocks.start + to.len()) * BLOCK;
+        let whole = first.0 * BLOCK..(first.0 + to.len()) * BLOCK;
         let bytes = bytes.start..bytes.end.min(whole.end);
 
         let copies = bytes != whole;
-        mutant!(CopiedBytesZeroed if !is_widened => let copies = false);
+        mutant!(CopiedBytesZeroed => let copies = false);
         let old = extent.mapping.blkno().filter(|_| copies);
-        let from = old.map(|old| old.plus(blocks.start - extent.first().0));
-        let (op, first) = (self.cx.op, FileBlock(blocks.start));
-        self.fs.redirects.0.push(Redirect { op, first, from, to, is_widened }).expect("not full");
+        let from = old.map(|old| old.plus(first.0 - extent.first().0));
+        self.fs.redirects.0.push(Redirect { op: self.cx.op, first, from, to }).expect("not full");
         self.cx.blocks.set_aside(to);
-        let at = to.start().plus(bytes.start / BLOCK - blocks.start);
+        let at = to.start();
         let place = if copies { Place::Blocks(at) } else { Place::Unwritten(at) };
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
     }

@@ -22,6 +22,8 @@
 //! * A file is *pending* from such a change until that is durable, also if its task ends. So is a
 //!   file that has got another's blocks, or has lost a [checksum](super::checksums). No task writes
 //!   to a pending file. Other clients and a reloaded mount need no list: they begin after a commit.
+//! * The exception is a [redirect](super::redirects) in a file that has only lost checksums. The
+//!   old blocks stay as they are, and the new ones are mapped after the removal.
 //! * A file is sealed only while no write to it can be in flight: under its exclusive claim and
 //!   its write lock, and not while it is [retained](super::retained). So no evicted client can
 //!   write to a sealed file.
@@ -34,15 +36,43 @@ use crate::mutant;
 use heapless::Vec;
 
 /// Pending files at one time. A further one waits for the sync of the others.
-const PENDING_MAX: usize = 32;
+const PENDING_MAX: usize = 256;
+/// The writes to a pending file that are redirected to save its sync.
+const REDIRECTS_MAX: u8 = 16;
 
-/// The pending files, each with the edit count that must become durable.
+/// The writes that wait while a file is pending.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Waiting {
+    InPlace,
+    All,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PendingFile {
+    ino: Ino,
+    /// The edit count that must become durable.
+    edits: u64,
+    waiting: Waiting,
+    redirects: u8,
+}
+
+/// The pending files, in the order of their `edits`.
 #[derive(Debug, Default)]
-pub(super) struct Pending(Vec<(Ino, u64), PENDING_MAX>);
+pub(super) struct Pending(Vec<PendingFile, PENDING_MAX>);
 
 impl Pending {
     pub(super) fn forget(&mut self, ino: Ino) {
-        self.0.retain(|(file, _)| *file != ino);
+        self.0.retain(|it| it.ino != ino);
+    }
+
+    fn find(&mut self, ino: Ino) -> Option<&mut PendingFile> {
+        self.0.iter_mut().rfind(|it| it.ino == ino)
+    }
+
+    /// Counts a redirect that saves this file's sync, unless it has had too many.
+    pub(super) fn admit_redirect(&mut self, ino: Ino) -> bool {
+        let file = self.find(ino).filter(|it| it.redirects < REDIRECTS_MAX);
+        file.map(|it| it.redirects += 1).is_some()
     }
 }
 
@@ -97,6 +127,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         if is_pending { Err(SYNC.into()) } else { Ok(()) }
     }
 
+    /// The part of that barrier that applies to a redirect too.
+    pub(super) fn await_redirectable(&mut self, ino: Ino) -> Result<(), Stop> {
+        let waits = self.fs.pending.find(ino).is_some_and(|it| it.waiting == Waiting::All);
+        if waits { self.await_not_pending(ino) } else { Ok(()) }
+    }
+
     /// Sets or clears a seal. That leaves the content, so the task can still be aborted.
     fn put_seal(&mut self, ino: Ino, old: &Inode, new: Inode, data: bool) -> Result<(), Stop> {
         let changed = self.task.changed;
@@ -113,7 +149,7 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     pub(super) fn is_pending(&mut self, ino: Ino) -> bool {
         self.forget_synced();
-        self.fs.pending.0.iter().any(|(file, _)| *file == ino)
+        self.fs.pending.find(ino).is_some()
     }
 
     /// Waits until this many more files can be pending.
@@ -123,16 +159,20 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Makes a file pending until all changes so far are durable.
-    pub(super) fn note_pending(&mut self, ino: Ino) {
-        self.fs.pending.forget(ino);
-        let pending = &mut self.fs.pending.0;
-        pending.push((ino, self.cx.items.edits())).expect("room was reserved in this attempt");
+    pub(super) fn note_pending(&mut self, ino: Ino, waiting: Waiting) {
+        let (pending, edits) = (&mut self.fs.pending, self.cx.items.edits());
+        let file = match pending.find(ino) {
+            Some(old) => PendingFile { edits, waiting: waiting.max(old.waiting), ..*old },
+            None => PendingFile { ino, edits, waiting, redirects: 0 },
+        };
+        pending.forget(ino);
+        pending.0.push(file).expect("room was reserved in this attempt");
     }
 
     fn forget_synced(&mut self) {
-        if !self.fs.pending.0.is_empty() {
+        if self.fs.pending.0.first().is_some_and(|it| it.edits <= self.edits_synced()) {
             let synced = self.edits_synced();
-            self.fs.pending.0.retain(|(_, edits)| *edits > synced);
+            self.fs.pending.0.retain(|it| it.edits > synced);
         }
     }
 

@@ -28,7 +28,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.claim(ino, true)?;
         self.lock_inodes(&[(ino, Mode::Write)])?;
         self.await_fence(ino)?;
-        self.finish_truncation(ino)?;
+        self.finish_earlier_truncation(ino)?;
         let inode = self.file(ino)?;
         if len == 0 {
             return Err(OpError::Invalid.into());

@@ -10,6 +10,7 @@ use super::pools::admission::Attempts;
 use super::pools::need::Since;
 use super::quotas::QuotaTask;
 use super::sync_policy::HeldReply;
+use super::unsharing::Unsharing;
 use crate::client::op::{BlockSums, FileState, Handle, Op, OpError, Reply, Transfer, WriteAt};
 use crate::format::Ino;
 use crate::format::key::Key;
@@ -206,7 +207,7 @@ pub struct Task {
     /// The new size is set; extents past it may still have to be removed.
     pub(super) resized: bool,
     /// It deletes or truncates a file whose items do not fit in one change.
-    removes_in_steps: bool,
+    pub(super) removes_in_steps: bool,
     /// The inode that the directory entry named in an earlier attempt.
     pub(super) last_found: Option<Ino>,
     pub(super) transfer_state: TransferState,
@@ -238,6 +239,7 @@ pub struct Task {
     pub(super) is_first_call: bool,
     pub(super) quota: QuotaTask,
     pub(super) checksums: ChecksumTask,
+    pub(super) unsharing: Unsharing,
     /// The period of the declaration in which it began to write file data.
     pub(super) period: Option<usize>,
     /// The file has no offline block before this one, while a search for one is in progress.
@@ -305,6 +307,11 @@ impl Task {
             // instead.
             let _ = self.released.push(ino);
         }
+    }
+
+    /// The question of `Wait::Unshare`.
+    pub(in crate::client) fn unsharing(&mut self) -> &mut Unsharing {
+        &mut self.unsharing
     }
 
     /// Records the end of the transfer.

@@ -50,6 +50,7 @@ impl Cause {
             | Park::Inos
             | Park::Blocks
             | Park::Declared
+            | Park::Unshare
             | Park::Snapshots
             | Park::Frozen
             | Park::Account

@@ -8,7 +8,8 @@
 //!      +---------------------------------------------------------------- Quiet <-+ flight: answer
 //! ```
 //!
-//! Pages come first, because their write-back needs ordinary writes to proceed.
+//! Pages come first, because their write-back needs ordinary writes to proceed. After the request
+//! `WriteBack`, the mount answers at the end of that phase, and stays in it until `Quiesce`.
 //!
 //! # Invariants
 //!
@@ -27,8 +28,8 @@ use super::link::Link;
 use super::ops::aborts;
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, Reply};
-use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ClientAnswer;
+use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
@@ -89,7 +90,8 @@ impl Freeze {
         self.phase != Phase::Running
     }
 
-    /// Handles the leader's request to stop writing for at most `ms` milliseconds.
+    /// Handles the leader's request to stop writing, or only to write back its pages, for at most
+    /// `ms` milliseconds.
     pub(super) fn on_quiesce(
         &mut self,
         now: Instant,
@@ -151,17 +153,18 @@ impl Freeze {
             Phase::Running => return Next::Idle,
             _ if mount.has_ended() => self.forget(engine, link),
             _ if self.until <= now => self.end(engine, link),
+            Phase::Pages if self.asked.is_none() => return Next::At(self.until),
             Phase::Pages => {
                 let is_idle = self.hold_back_all(now, engine);
                 mutant!(FreezeIgnoresPages if is_idle => {
-                    self.phase = Phase::Draining;
+                    self.end_pages(link);
                     return Next::Again;
                 });
                 let has_pages = engine.locks.write_back_pages(now);
                 if has_pages || !is_idle {
                     return Next::At(self.until);
                 }
-                self.phase = Phase::Draining;
+                self.end_pages(link);
             }
             Phase::Draining => {
                 if !self.hold_back_all(now, engine) || !is_committed(engine) {
@@ -178,6 +181,14 @@ impl Freeze {
             Phase::Stopping | Phase::Quiet => return Next::At(self.until),
         }
         Next::Again
+    }
+
+    /// Called when no page can be dirty.
+    fn end_pages(&mut self, link: &mut Link<'_>) {
+        match self.asked.take_if(|ticket| ticket.kind() == Kind::WriteBack) {
+            Some(ticket) => link.answer(ticket, Ok(ClientAnswer::WriteBack)),
+            None => self.phase = Phase::Draining,
+        }
     }
 
     /// Holds back every operation that must wait for the thaw and can. Returns whether no other is

@@ -16,7 +16,7 @@ use super::orphans::Orphans;
 use super::scans::Scans;
 use super::slots::Park;
 use super::space::Space;
-use super::{Lifecycle, Mount, Violation, orphans};
+use super::{Lifecycle, Mount, Violation, orphans, unsharing};
 use crate::client::op::{self, OpError};
 use crate::client::transaction::Durable;
 use crate::format::file_set::FileSet;
@@ -93,6 +93,7 @@ impl<'m> Mount<'m> {
                         self.engine.compactor.handle_new_leader();
                         self.freeze.forget(&mut self.engine, &mut self.link);
                         self.snapshots.forget(&mut self.engine);
+                        unsharing::on_answer(Err(ErrorCode::Busy), &mut self.engine.slots);
                         self.trimmer.handle_new_leader();
                         self.bad_blocks.on_new_leader();
                         file_locks::on_new_leader(&mut self.engine, &self.link);
@@ -206,6 +207,7 @@ impl<'m> Mount<'m> {
             ServerAnswer::FileLocks(list) => file_locks::on_messages(&list, engine)?,
             ServerAnswer::ListSnapshots(list) => self.snapshots.on_list(&list, engine)?,
             ServerAnswer::SnapshotsTime(time_ns) => self.snapshots.on_time(time_ns, engine),
+            ServerAnswer::Unshare(it) => unsharing::on_answer(Ok(it.blocks), &mut engine.slots),
             ServerAnswer::MountSnapshot => self.snapshots.on_held(),
             ServerAnswer::Declare => self.declarations.on_recorded(engine),
             ServerAnswer::Registered => self.reservation.on_registered(now, true, engine),
@@ -418,6 +420,7 @@ impl<'m> Mount<'m> {
                     self.fail(now, at, OpError::Io);
                 }
             }
+            Kind::Unshare => unsharing::on_answer(Err(error), &mut self.engine.slots),
             Kind::Declare => self.declarations.on_refused(later),
             Kind::Trim => self.trimmer.on_refused(now, error),
             // These are sent again.
@@ -439,7 +442,8 @@ impl<'m> Mount<'m> {
 
     /// Sends the requests that are due. One for which the session has no room waits for an answer.
     pub(super) fn step_requests(&mut self, now: Instant) -> Next {
-        let (mount, mut next) = (self.conditions(), Next::Idle);
+        let (mount, mut next) =
+            (self.conditions(), unsharing::step(&mut self.engine.slots, &mut self.link));
         if !self.link.is_up() {
             return next;
         }
@@ -493,7 +497,7 @@ fn read_request(
         ServerRequest::Recall => Received::Recall,
         ServerRequest::LimitsChanged(root) => Received::LimitsChanged(root),
         ServerRequest::SnapshotsChanged(root) => Received::SnapshotsChanged(root),
-        ServerRequest::Quiesce(ms) => Received::Quiesce(ms),
+        ServerRequest::Quiesce(ms) | ServerRequest::WriteBack(ms) => Received::Quiesce(ms),
         ServerRequest::Unfreeze => Received::Unfreeze,
         ServerRequest::SettingsNotify(notice) => Received::Settings(notice),
         ServerRequest::Preempt(preempt) => Received::Preempt(preempt),

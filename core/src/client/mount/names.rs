@@ -30,7 +30,7 @@ fn park_name(park: &Park) -> &'static str {
         Park::Busy => "other-request",
         Park::Inos => "inode-numbers",
         Park::Blocks | Park::Space { .. } => "space",
-        Park::Statfs | Park::Feed { .. } => "server",
+        Park::Statfs | Park::Unshare | Park::Feed { .. } => "server",
         Park::Frozen => "thaw",
         Park::Account => "quota",
         Park::Waiters | Park::Watch { .. } => "waiter-query",

@@ -75,6 +75,8 @@ pub(super) enum Park {
     Account,
     /// The leader's list of snapshots.
     Snapshots,
+    /// The leader's answer whether cloned blocks are still shared.
+    Unshare,
     /// Fresh statfs figures.
     Statfs,
     /// Statfs figures that show `blocks` free blocks, at most until `until`.
@@ -642,6 +644,7 @@ impl<'m> Slots<'m> {
             Wait::Account => Park::Account,
             Wait::Declared => Park::Declared,
             Wait::Fence => Park::Fence,
+            Wait::Unshare => Park::Unshare,
             Wait::Snapshots => Park::Snapshots,
             Wait::Space(_) => unreachable!("handled by await_space"),
         };

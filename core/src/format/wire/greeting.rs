@@ -178,6 +178,11 @@ pub const FEATURE_TROUBLE: u64 = 1 << 22;
 pub const FEATURE_SNAPSHOT_HOLDS: u64 = 1 << 23;
 /// In [`Hello::features`]: a loan request may be for overwrites of shared data.
 pub const FEATURE_OVERWRITES: u64 = 1 << 24;
+/// In [`Hello::features`]: the leader tells which cloned blocks have one owner, and how many blocks
+/// are free in long extents.
+pub const FEATURE_SPACE_QUERIES: u64 = 1 << 25;
+/// In [`Hello::features`]: a mount writes back its mapped pages in a step before a freeze.
+pub const FEATURE_WRITE_BACK: u64 = 1 << 26;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

@@ -44,6 +44,7 @@ mod space;
 mod status;
 mod trim;
 mod trouble;
+mod unshare;
 mod waiter;
 
 pub use activity::{
@@ -93,6 +94,7 @@ pub use status::{
 };
 pub use trim::{TRIM_EXTENTS_MAX, TrimLoan, TrimLoanRecord, TrimRequest, TrimRequestRecord};
 pub use trouble::TroubleRecord;
+pub use unshare::UnshareRecord;
 #[cfg(test)]
 pub(super) use waiter::samples as waiter_samples;
 pub use waiter::{
@@ -102,7 +104,8 @@ pub use waiter::{
 use super::greeting::{
     FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
     FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS,
-    FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_WATCH,
+    FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_SPACE_QUERIES, FEATURE_TRIM,
+    FEATURE_TROUBLE, FEATURE_WATCH, FEATURE_WRITE_BACK,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -438,6 +441,19 @@ messages! {
         /// * Reply: a `SnapshotMount`, which is all zeros at the end.
         NextSnapshotMount = 58, ONE.term_scoped().for_admin().requires(FEATURE_SNAPSHOT_HOLDS),
             (from: ClientId) -> (mount: SnapshotMount);
+        /// Asks which blocks of a cloned extent have one reference, and removes their record.
+        ///
+        /// * Request: an `UnshareRecord` with the extent, and a block of it.
+        /// * Reply: an `UnshareRecord` with such blocks around that one, once the removal is
+        ///   durable. It has none if that block is shared.
+        Unshare = 59, ONE.term_scoped().mounted().requires(FEATURE_SPACE_QUERIES),
+            (cloned: UnshareRecord) -> (unshared: UnshareRecord);
+        /// Asks how much space is free in extents of at least 32 blocks.
+        ///
+        /// * Request: nothing.
+        /// * Reply: the blocks, or 2^64 - 1 if they have not been scarce in this term.
+        LongBlocks = 60, ONE.term_scoped().for_admin().requires(FEATURE_SPACE_QUERIES),
+            () -> (blocks: u64);
     }
 
     /// A request from the server.
@@ -520,6 +536,12 @@ messages! {
         /// * Reply: nothing, once the client's reads of snapshots have ended, and its additions of
         ///   references are committed.
         SnapshotsChanged = 142, ONE.term_scoped(), (root: ManifestRoot) -> ();
+        /// Asks the client to write back its mapped pages. `Quiesce` or `Unfreeze` follows.
+        ///
+        /// * Request: the milliseconds after which pages can become dirty again.
+        /// * Reply: nothing, once no page can be dirty.
+        /// * Errors: as for `Quiesce`.
+        WriteBack = 143, ONE.term_scoped().requires(FEATURE_WRITE_BACK), (ms: u64) -> ();
         /// Requests a compaction. [`Kind::Compacted`] reports the result.
         ///
         /// * Request: a `CompactRecord`, the `CompactRunRecord`s of the upper runs and of the lower

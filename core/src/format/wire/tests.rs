@@ -201,6 +201,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(activity_messages());
     vectors.extend(trouble_messages());
     vectors.extend(snapshot_mount_messages());
+    vectors.extend(space_and_write_back_messages());
     vectors.extend(snapshot_messages());
     vectors.extend(admin_block_messages());
     vectors.extend(waiter_messages());
@@ -453,6 +454,19 @@ fn snapshot_mount_messages() -> [(&'static str, Vec<u8>); 4] {
         ("answer mountsnapshot", payload(&ServerAnswer::MountSnapshot)),
         ("request nextsnapshotmount", payload(&ClientRequest::NextSnapshotMount(ClientId(1)))),
         ("answer nextsnapshotmount", payload(&ServerAnswer::NextSnapshotMount(mount))),
+    ]
+}
+
+fn space_and_write_back_messages() -> [(&'static str, Vec<u8>); 6] {
+    let blocks = crate::format::extent::Extent::new(crate::format::BlockNo(0x1000), 0x20);
+    let record = super::message::UnshareRecord { blocks, blkno: 0x1003.into() };
+    [
+        ("request unshare", payload(&ClientRequest::Unshare(record))),
+        ("answer unshare", payload(&ServerAnswer::Unshare(record))),
+        ("request longblocks", payload(&ClientRequest::LongBlocks)),
+        ("answer longblocks", payload(&ServerAnswer::LongBlocks(9))),
+        ("request writeback", payload(&ServerRequest::WriteBack(7))),
+        ("answer writeback", payload(&ClientAnswer::WriteBack)),
     ]
 }
 

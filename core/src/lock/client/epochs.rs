@@ -13,6 +13,9 @@ use crate::format::Ino;
 use crate::lock::Scope;
 use crate::mutant;
 
+/// The files whose copies are invalidated separately. A prime, since groups begin at powers of two.
+pub(super) const FILE_EPOCHS: usize = 509;
+
 /// An interval of a mount's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct Epoch(pub u64);
@@ -59,12 +62,16 @@ impl LockClient<'_> {
         lock.mode.reads().then_some(InodeGrant { name, first, slot, epoch: Epoch(lock.refresh) })
     }
 
-    /// The valid epochs for blocks of files under a lock that is in use.
+    /// The valid epochs for the blocks of a file whose lock is in use.
     #[must_use]
-    pub fn epochs(&self, name: &LockName) -> Option<Epochs> {
-        let granted = Epoch(self.locks[self.table.find(name)? as usize].refresh);
+    pub fn epochs(&self, ino: Ino) -> Option<Epochs> {
+        let granted = Epoch(self.locks[self.table.find(&self.lock_of(ino))? as usize].refresh);
         mutant!(ReadaheadOutlivesLock => let granted = Epoch(0));
-        Some(Epochs { since: granted.max(self.copies_since), now: Epoch(self.refresh) })
+        let remapped = self.file_copies_since[ino.0 as usize % FILE_EPOCHS];
+        Some(Epochs {
+            since: granted.max(self.copies_since).max(remapped),
+            now: Epoch(self.refresh),
+        })
     }
 
     /// The current epoch.
@@ -84,6 +91,12 @@ impl LockClient<'_> {
     pub fn inherit(&mut self, earlier: &LockClient<'_>) {
         self.refresh = earlier.refresh + 1;
         self.invalidations = earlier.invalidations + 1;
+    }
+
+    /// Invalidates the copies of a file, because it has got the blocks of another.
+    pub fn invalidate_copies_of(&mut self, ino: Ino) {
+        self.refresh += 1;
+        self.file_copies_since[ino.0 as usize % FILE_EPOCHS] = Epoch(self.refresh);
     }
 
     /// Invalidates all copies, because file data has changed without the platform's knowledge.

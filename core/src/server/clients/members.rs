@@ -106,6 +106,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) fence_waiter: Option<Asked>,
     /// Its version takes part in a freeze.
     pub(in crate::server) can_freeze: bool,
+    /// Its version writes back its pages in a step of their own.
+    pub(in crate::server) can_write_back: bool,
     /// Its version reports its activity.
     pub(in crate::server) reports_activity: bool,
     /// The query that gets its next such report.
@@ -171,6 +173,10 @@ pub(in crate::server) struct SnapshotNotices {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::server) enum Quiescence {
     Running,
+    /// It was asked to write back its mapped pages.
+    WritingBack,
+    /// It has done that.
+    WrittenBack,
     /// It was asked to stop writing.
     Asked,
     /// It has answered that its farewell is on the way.
@@ -303,6 +309,7 @@ impl Member {
             is_preemptible: false,
             fence_waiter: None,
             can_freeze: false,
+            can_write_back: false,
             reports_activity: false,
             activity_waiter: None,
             forwarded: Forwarded::default(),

@@ -6,7 +6,7 @@ use crate::lsm::picker::Bounds;
 use crate::mutant;
 use crate::server::request::Context;
 use crate::store::finalize::{FREE_MIN, RESERVE_TARGET};
-use crate::store::reserves::{Floors, LONG_BLOCKS, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, long_floor};
+use crate::store::reserves::{Floors, MERGE_BLOCKS_MAX, MERGE_BLOCKS_MIN, long_floor};
 
 /// A volume is fragmented if it has this many free blocks in fragments, and few in long extents.
 const FRAGMENT_BLOCKS_MIN: u64 = 4 * SEGMENT_BLOCKS;
@@ -43,13 +43,13 @@ pub(super) struct SpaceBudget {
 impl SpaceBudget {
     pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<SpaceBudget, Stop> {
         let floors = cx.store.floors().for_long_extents();
-        let (space, cache) = (&cx.store.trees.free, &mut cx.store.cache);
+        let (space, cache) = (&mut cx.store.trees.free, &mut cx.store.cache);
         let enough = floors.data() + 2 * MERGE_BLOCKS_MAX;
         let longest = space.find(cx.volume_blocks, cache, cx.pins)?;
         Ok(SpaceBudget {
             floors,
             free: space.free_blocks(),
-            long: space.count_long(LONG_BLOCKS, enough, cache, cx.pins)?,
+            long: space.count_long(enough, cache, cx.pins)?,
             longest: longest.map_or(0, |extent| extent.len()),
         })
     }

@@ -34,6 +34,10 @@ impl Server<'_> {
                 (slot.loan.commit == CommitNo(0) && self.is_drain_behind())
                     || self.waits_for_space(now, &slot.loan)
             }
+            Work::Unshare(_, queued) => {
+                let (references, trees) = (&self.requests.references, &self.store.trees);
+                references.is_progressing(trees) && !references.has_applied(queued, trees)
+            }
             // What was freed before a trim is part of it.
             Work::Trim(_) => {
                 self.requests.needs_drain(&self.store.trees)

@@ -38,6 +38,7 @@ use crate::server::request::freed::free_quarantined;
 use crate::server::request::greeting::greet;
 use crate::server::request::load::load;
 use crate::server::request::loan::{loan, loan_answer, parse_loan_request};
+use crate::server::request::references::unshare::unshare;
 use crate::server::request::replay::Replayed;
 use crate::server::request::table::{Slot, Stage, Work};
 use crate::server::request::transaction::{Opened, parse_transaction, transaction};
@@ -170,6 +171,7 @@ impl Server<'_> {
             | Work::Transaction { .. }
             | Work::Declare
             | Work::Shard(_)
+            | Work::Unshare(..)
             | Work::Farewell
             | Work::UpdateRecord(_)
             | Work::Configure
@@ -196,6 +198,8 @@ impl Server<'_> {
             | Work::PickCompaction
             | Work::Snapshots
             | Work::LocalCompaction => self.answer(now, index),
+            // The client changes nothing for this answer.
+            Work::Unshare(answer, _) if answer.blocks.is_empty() => self.answer(now, index),
             Work::CheckBlock if self.bad_blocks.has_found_bad() => {
                 self.on_corrupt_block(now, index);
             }
@@ -207,6 +211,7 @@ impl Server<'_> {
             | Work::Transaction { .. }
             | Work::Declare
             | Work::Shard(_)
+            | Work::Unshare(..)
             | Work::Farewell
             | Work::Compacted { .. }
             | Work::CompactReady { .. }
@@ -359,6 +364,10 @@ impl Server<'_> {
                 Ok(progress)
             }
             Work::Declare => declaration::declare(&mut cx, client, payload),
+            Work::Unshare(request, queued) if references.has_applied(*queued, &cx.store.trees) => {
+                unshare(&mut cx, request)
+            }
+            Work::Unshare(..) => Err(Halt::Refuse(ErrorCode::Io)),
             Work::Shard(assigned) => shard::assign(&mut cx, client, members, assigned),
             Work::Farewell => {
                 let progress = farewell(&mut cx, client, members.open_seq(client))?;
@@ -400,6 +409,7 @@ impl Server<'_> {
                 root: commits.root(),
             }),
             Work::Declare => ServerAnswer::Declare,
+            Work::Unshare(answer, _) => ServerAnswer::Unshare(*answer),
             Work::Shard(shard) => ServerAnswer::Shard(ShardGrant {
                 shard: *shard,
                 ino_next: self.store.trees.next_ino,
@@ -528,6 +538,7 @@ impl Server<'_> {
             | Work::Transaction { .. }
             | Work::Declare
             | Work::Shard(_)
+            | Work::Unshare(..)
             | Work::Compacted { .. }
             | Work::CompactReady { .. } => {}
         }

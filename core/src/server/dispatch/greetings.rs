@@ -7,7 +7,7 @@ use crate::mutant;
 use crate::server::Server;
 use crate::server::clients::activity::reports_activity;
 use crate::server::clients::members::{Member, MemberState};
-use crate::server::freeze::can_freeze;
+use crate::server::freeze::{can_freeze, can_write_back};
 use crate::server::request::table::{Stage, Work};
 use crate::server::settings::SettingsState;
 use outrider_hal::{Instant, StreamId};
@@ -128,6 +128,7 @@ impl Server<'_> {
         if let Some(member) = self.clients.members.find(client) {
             member.owes_file_locks &=
                 self.clients.sessions.knows(stream, Kind::FileLocks) == Some(true);
+            member.can_write_back = can_write_back(stream, &self.clients.sessions);
             member.can_freeze = can_freeze(stream, &self.clients.sessions);
             member.reports_activity = reports_activity(stream, &self.clients.sessions);
         }

@@ -115,6 +115,10 @@ impl Server<'_> {
             }
             ClientRequest::Trim(request) => queue(self, Work::Trim(TrimState::new(request))),
             ClientRequest::Shard => queue(self, Work::Shard(Shard::FIRST)),
+            ClientRequest::Unshare(request) => {
+                let queued = store.current_commit();
+                queue(self, Work::Unshare(request, queued));
+            }
             ClientRequest::Compacted(_) => queue(self, Work::Compacted { failed: None }),
             ClientRequest::CompactReady(ready) => {
                 queue(self, Work::CompactReady { at_once: ready.at_once });
@@ -216,6 +220,10 @@ impl Server<'_> {
                 let root = RootNow { root: commits.root(), seq_stable: commits.stable(), seq_open };
                 clients.answer(asked, Ok(ServerAnswer::Root(root)));
             }
+            ClientRequest::LongBlocks => {
+                let blocks = store.trees.free.long_blocks().unwrap_or(u64::MAX);
+                clients.answer(asked, Ok(ServerAnswer::LongBlocks(blocks)));
+            }
             ClientRequest::GetSettings => {
                 clients.answer(asked, Ok(ServerAnswer::GetSettings(*volume.settings())));
             }
@@ -279,7 +287,9 @@ impl Server<'_> {
             (_, Some(ClientAnswer::Recall(blocks))) => on_recalled(now, client, blocks, members),
             (Kind::Recall, _) => on_recalled(now, client, 0, members),
             (Kind::Compact, _) => self.compactions.on_answer(now, client, name, error, members),
-            (Kind::Quiesce, _) => self.freeze.on_quiesced(client, error, clients, log),
+            (Kind::Quiesce | Kind::WriteBack, _) => {
+                self.freeze.on_quiesced(client, error, clients, log);
+            }
             (Kind::Unfreeze, _) => self.freeze.on_unfrozen(client, error, clients, log),
             (_, Some(ClientAnswer::ReportActivity(it))) => clients.on_activity(client, Some(it)),
             (Kind::ReportActivity, _) => clients.on_activity(client, None),

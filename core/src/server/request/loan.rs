@@ -28,7 +28,7 @@ use crate::format::{BlockNo, ClientId, CommitNo, Ino, RunId};
 use crate::lock::GROUP_KEYS;
 use crate::mutant;
 use crate::store::loans::EXTENTS_HIGH;
-use crate::store::reserves::{LONG_BLOCKS, long_floor, run_zone};
+use crate::store::reserves::{long_floor, run_zone};
 use heapless::Vec;
 use outrider_hal::Instant;
 use zerocopy::IntoBytes;
@@ -210,7 +210,7 @@ fn take(
     let commit = cx.commit();
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
     let floors = cx.store.floors();
-    let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
+    let (trees, cache, pins) = (&mut cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     let loans = &mut loans[at];
     loans.read(client, pool, trees, cache, pins)?;
     // On a fragmented volume, the request moves on to the next pool after `TAKES_MAX` extents.
@@ -222,7 +222,7 @@ fn take(
         false if pool == Pool::Data => {
             let lent = state.lent.iter().filter(|it| it.pool == pool as u8);
             let lent = lent.map(|it| u64::from(it.count.get())).sum();
-            place_data(state.purpose, (wanted, lent), floors, trees, cache, pins)?
+            place_data(state.purpose, (wanted, lent), loans.extents(), floors, trees, cache, pins)?
         }
         false => place_run(state.purpose, wanted, floors, trees, cache, pins)?,
     };
@@ -275,9 +275,9 @@ fn take_journal(
     let Scratch { loans, answer, .. } = &mut *cx.scratch;
     let floors = cx.store.floors();
     let floor = floors.for_long_extents().data();
-    let (trees, cache, pins) = (&cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
+    let (trees, cache, pins) = (&mut cx.store.trees, &mut cx.store.cache, &mut *cx.pins);
     let enough = long_floor(floor) + u64::from(request.journal_blocks);
-    let long = trees.free.count_long(LONG_BLOCKS, enough, cache, pins)?;
+    let long = trees.free.count_long(enough, cache, pins)?;
     let spare = trees.free.free_blocks().saturating_sub(floors.data());
     let wanted = u64::from(request.journal_blocks).min(spare / JOURNAL_PART);
     let wanted = wanted.min(long.saturating_sub(long_floor(floor)));

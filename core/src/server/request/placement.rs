@@ -5,13 +5,16 @@
 //! * A loan leaves the [floor](crate::store::reserves) of its purpose free, and the corresponding
 //!   long floor free in long extents.
 //! * Fragments are lent for new metadata only while the long extents still hold the reserve for
-//!   deletes. The fragments that remain may be too short for any run.
+//!   deletes. The fragments that remain may be too short for any run. Held blocks count towards
+//!   that reserve, because deleting snapshots needs no space and frees them.
+//! * While there are fragments, file data leaves long extents in proportion to the metadata.
 
 use super::{find_for_run, part_for_run};
 use crate::block::{Cache, Pins};
 use crate::error::Stop;
 use crate::format::extent::Extent;
 use crate::format::layout::FIRST_BLKNO;
+use crate::format::run::SEGMENT_BLOCKS;
 use crate::format::wire::message::LoanPurpose;
 use crate::mutant;
 use crate::store::reserves::{Floors, LONG_BLOCKS, RUN_BLOCKS_MIN, long_floor, run_zone};
@@ -23,37 +26,66 @@ const UNSTATED_PIECE_MIN: u64 = 16;
 /// A free extent, and the part of it that is lent.
 pub(super) type Placed = Option<(Extent, Extent)>;
 
-/// Up to `wanted` blocks for file data: the best fit if it lies before the zone for runs, else the
-/// first extent of the volume. The loan has `lent` blocks so far.
+/// For small files, a client gets one extent below each of these lengths, and of at least a quarter
+/// of it.
+const SHORT_LENGTHS: [u64; 5] = [1024, 256, 64, 16, 4];
+/// It gets none while it has this many extents, nor beside one that is not this many times longer.
+const SHORT_MAX: usize = 8;
+
+/// Up to `wanted` blocks for file data: the best fit before the zone for runs, else the longest
+/// extent there. The loan has `lent` blocks so far, and the client has the `borrowed` extents.
 pub(super) fn place_data(
     purpose: LoanPurpose,
     (wanted, lent): (u64, u64),
+    borrowed: &[Extent],
     floors: Floors,
-    trees: &Trees,
+    trees: &mut Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
-    let free = &trees.free;
-    let (floor, zone) = (floors.for_long_extents().data(), run_zone(free.volume_blocks()));
+    let kept = kept_for_metadata(floors, trees);
+    let (zone, free) = (run_zone(trees.free.volume_blocks()), &mut trees.free);
     let mut wanted = wanted.min(floors.spare_for_data(purpose, free.free_blocks(), lent));
     if wanted == 0 {
         return Ok(None);
     }
-    let mark = pins.mark();
-    let best = free.find(wanted, cache, pins)?;
-    let mut found = match best.filter(|best| best.start().0 + best.len().min(wanted) <= zone.0) {
-        Some(best) => Some(best),
-        None => free.find_at(FIRST_BLKNO, cache, pins)?,
+    let long = free.count_long(kept + wanted, cache, pins)?;
+    if long < kept + LONG_BLOCKS {
+        let early = free.find_shorter_before(LONG_BLOCKS, zone, cache, pins)?;
+        if let Some(whole) = early.or(free.find_shorter(LONG_BLOCKS, cache, pins)?) {
+            return Ok(Some((whole, whole.split(wanted).0)));
+        }
+        wanted = wanted.min(long.saturating_sub(floors.long(LoanPurpose::Grow)));
+    } else {
+        wanted = wanted.min(long - kept);
+    }
+    let mut found = free.find_before(wanted, zone, cache, pins)?;
+    if found.is_none() {
+        found = free.find_shorter_before(u64::MAX, zone, cache, pins)?;
+    }
+    let Some(whole) = found.filter(|_| wanted > 0) else {
+        let first = free.find_at(FIRST_BLKNO, cache, pins)?.filter(|_| wanted > 0);
+        return Ok(first.map(|whole| (whole, whole.split(wanted).0)));
     };
-    pins.drop_to(mark);
-    if found.is_some_and(|found| found.len() >= LONG_BLOCKS) {
-        let long = free.count_long(LONG_BLOCKS, long_floor(floor) + wanted, cache, pins)?;
-        match long.saturating_sub(long_floor(floor)) {
-            0 => found = free.find_shorter(LONG_BLOCKS, cache, pins)?,
-            spare => wanted = wanted.min(spare),
+    let (part, _) = whole.split(wanted.min(zone.0 - whole.start().0));
+    for limit in SHORT_LENGTHS.into_iter().filter(|it| it * SHORT_MAX as u64 <= part.len()) {
+        let fits = |it: &Extent| (limit / 4..limit).contains(&it.len());
+        if borrowed.len() < SHORT_MAX
+            && !borrowed.iter().any(fits)
+            && let Some(short) = free.find_shorter_before(limit, zone, cache, pins)?.filter(fits)
+        {
+            return Ok(Some((short, short)));
         }
     }
-    Ok(found.map(|whole| (whole, whole.split(wanted).0)))
+    Ok(Some((whole, part)))
+}
+
+/// The blocks in long extents that file data takes last: all reserves, and room to rewrite the runs
+/// once. Short runs count as whole segments, so that room is at most a quarter of the free space.
+fn kept_for_metadata(floors: Floors, trees: &Trees) -> u64 {
+    let runs = trees.level_runs.iter().fold(0, |sum: u64, it| sum.saturating_add(*it));
+    long_floor(floors.data())
+        + runs.saturating_mul(SEGMENT_BLOCKS).min(trees.free.free_blocks() / 4)
 }
 
 /// Up to `wanted` blocks for runs.
@@ -61,13 +93,13 @@ pub(super) fn place_run(
     purpose: LoanPurpose,
     wanted: u64,
     floors: Floors,
-    trees: &Trees,
+    trees: &mut Trees,
     cache: &mut Cache<'_>,
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
     let wanted = wanted.min(trees.free.free_blocks().saturating_sub(floors.runs(purpose)));
     let floors = floors.for_long_extents();
-    let (free, floor) = (&trees.free, floors.runs(purpose));
+    let (free, floor) = (&mut trees.free, floors.runs(purpose));
     let piece_min = match purpose {
         LoanPurpose::Unstated => wanted.clamp(1, UNSTATED_PIECE_MIN),
         LoanPurpose::Prefetch
@@ -80,12 +112,13 @@ pub(super) fn place_run(
     if wanted < piece_min {
         return Ok(None);
     }
-    let long = free.count_long(LONG_BLOCKS, floor + wanted, cache, pins)?;
+    let long = free.count_long(floor + wanted, cache, pins)?;
     let grows = matches!(purpose, LoanPurpose::Prefetch | LoanPurpose::Grow);
     let long_spare = long.saturating_sub(long_floor(floor));
     // Growth leaves the long extents between the two floors to compactions while it can.
     if long_spare < piece_min || (grows && long < floor) {
-        let keeps_reserve = long >= long_floor(floors.runs(LoanPurpose::Convert));
+        let keeps_reserve = long >= floors.long(LoanPurpose::Delete)
+            && long.saturating_add(trees.held_blocks) >= floors.long(LoanPurpose::Convert);
         let fragment = free.find_shorter(LONG_BLOCKS, cache, pins)?;
         let fragment = fragment.filter(|found| found.len() >= piece_min);
         if let Some(whole) = fragment.filter(|_| keeps_reserve || !grows) {

@@ -11,6 +11,7 @@
 
 mod recount;
 pub(in crate::server) mod runs;
+pub(in crate::server) mod unshare;
 
 use super::freed::has_budget;
 use super::freed_regions::FreedRegions;

@@ -15,6 +15,7 @@ use crate::block::{Cache, Pins, RequestId};
 use crate::format::account::Shard;
 use crate::format::records::QuarantineKey;
 use crate::format::wire::greeting::Machine;
+use crate::format::wire::message::UnshareRecord;
 use crate::format::wire::{ErrorCode, PAYLOAD_BYTES_MAX};
 use crate::format::{ClientId, CommitNo, Seq};
 use crate::quorum::CheckToken;
@@ -61,6 +62,8 @@ pub(in crate::server) enum Work {
     Declare,
     /// Assigns a shard, which is known once it is executed.
     Shard(Shard),
+    /// Unshares blocks, after the additions and drops up to this commit.
+    Unshare(UnshareRecord, CommitNo),
     /// A farewell.
     Farewell,
     /// An eviction.

@@ -182,8 +182,8 @@ fn spare(cx: &mut Context<'_, '_>, whole: Extent, wanted: u64) -> Result<u64, St
         return Ok(wanted);
     }
     let floor = long_floor(cx.store.floors().for_long_extents().data());
-    let (free, cache) = (&cx.store.trees.free, &mut cx.store.cache);
-    let long = free.count_long(LONG_BLOCKS, floor + wanted, cache, cx.pins)?;
+    let (free, cache) = (&mut cx.store.trees.free, &mut cx.store.cache);
+    let long = free.count_long(floor + wanted, cache, cx.pins)?;
     Ok(wanted.min(long.saturating_sub(floor)))
 }
 

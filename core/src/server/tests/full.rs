@@ -209,6 +209,28 @@ fn reserve_of_full_volume_stays_unfragmented() {
     assert!(rig.store.trees.free.free_blocks() + 200 > rig.store.floors().lend());
 }
 
+#[test]
+fn loan_is_long_among_holes_and_long_extents_stay_counted() {
+    let mut rig = Rig::new(7);
+    let (client, _) = rig.greet();
+    let files = rig.take(1000).unwrap();
+    for first in (0..1000).step_by(100) {
+        let hole = |at: u64| Extent::new(files.start().plus(first + 4 * at + 1), 2);
+        rig.put_freed(&Vec::from_iter((0..25).map(hole)));
+    }
+    rig.drain_freed();
+    for number in 1..4 {
+        let lent = rig.borrow(client, number, [1000, 0]).unwrap();
+        assert!(lent.iter().any(|it| it.count > 900), "{lent:?}");
+        // The client keeps the hole that it gets for small files.
+        assert_eq!(lent.iter().filter(|it| it.count < 4).count(), usize::from(number == 1));
+        rig.run(|cx| cx.store.trees.free.count_long(u64::MAX, &mut cx.store.cache, cx.pins))
+            .unwrap();
+        let long = rig.free().iter().map(Extent::len).filter(|len| *len >= 32).sum();
+        assert_eq!(rig.store.trees.free.long_blocks(), Some(long));
+    }
+}
+
 /// With several lists of scattered extents per commit, each is free a few commits later.
 #[test]
 fn draining_keeps_up_with_freed_extents() {

@@ -11,7 +11,7 @@ use crate::volume::reader::Volume;
 use outrider_core::format::references::SharedExtent;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
-use outrider_core::store::reserves::Floors;
+use outrider_core::store::reserves::{Floors, LONG_BLOCKS};
 use outrider_repair::walk::Tree;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,11 +38,21 @@ impl Costs {
 
     /// Adds their held blocks, for which it reads the whole table.
     pub(crate) fn read_held(&mut self, volume: &Volume) -> Result<(), Failure> {
+        self.read_extents(volume, 0)
+    }
+
+    /// The same for only the blocks in long extents.
+    pub(crate) fn read_long(&mut self, volume: &Volume) -> Result<(), Failure> {
+        self.read_extents(volume, LONG_BLOCKS)
+    }
+
+    fn read_extents(&mut self, volume: &Volume, least: u64) -> Result<(), Failure> {
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
             let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;
             let blocks = record.held_blocks().cast_signed();
-            record.hold.iter().for_each(|it| self.add_held(it.birth, it.death, blocks));
+            let hold = record.hold.filter(|_| record.extent.len() >= least);
+            hold.iter().for_each(|it| self.add_held(it.birth, it.death, blocks));
             Ok(())
         })
     }

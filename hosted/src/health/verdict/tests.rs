@@ -76,6 +76,7 @@ fn answer() -> LeaderStatus {
         bad_blocks: None,
         health: None,
         troubles: Vec::new(),
+        long_shortage: None,
         snapshots: Ok(Vec::new()),
         is_encrypted: true,
     }

@@ -1,5 +1,6 @@
 //! Scripts for clones: their contents, counts and checksums through every kind of change.
 
+pub mod ageing;
 pub mod failures;
 pub mod features;
 
@@ -81,8 +82,7 @@ const SEQUENCES: &[(&[Step], u64)] = &[
     (&[Resize(LARGE + 10), SHARE_ALL], 18),
     (&[Move(0, BLOCK, 2 * LARGE), Write(2 * LARGE, 1)], 16),
     (&[Resize(0), Write(0, 9), Swap, Resize(0), SHARE_ALL, Swap, Resize(0), Commit], 0),
-    // Without checksums, the redirects are widened.
-    (&[Checksums(Off), Write(100, 1), Fsync, Swap, Checksums(Off), Write(LARGE, BLOCK)], 0),
+    (&[Checksums(Off), Write(100, 1), Fsync, Swap, Checksums(Off), Write(LARGE, BLOCK)], 16),
 ];
 
 /// The power fails at every write of each sequence, also in the middle of a block.
@@ -198,7 +198,7 @@ fn one_instant() -> Result<(), Violation> {
     Ok(())
 }
 
-/// A guest's writes to one piece wait for each other, and leave the blocks of a read alone.
+/// A guest's writes to neighbouring blocks overlap, and leave the blocks of a read alone.
 pub const NEIGHBOURS: Script =
     Script { name: "neighbours of a redirect are in flight", run: neighbours };
 
@@ -223,7 +223,7 @@ fn neighbours() -> Result<(), Violation> {
         pair.compare()?;
         let is_kept = pair.blkno(0)? == before;
         pair.stage.require("only the block of a read stays", is_kept == reads)?;
-        pair.stage.require("other pieces proceed", transfers == Some(2 + usize::from(reads)))?;
+        pair.stage.require("all proceed", transfers == Some(3))?;
         finish(pair)?;
     }
     Ok(())

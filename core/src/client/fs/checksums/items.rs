@@ -3,14 +3,13 @@
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::pools::admission::Effect;
 use crate::client::fs::read::value_buf;
-use crate::client::fs::{OpAttempt, Purpose, Stop};
+use crate::client::fs::{OpAttempt, Stop};
 use crate::client::items::key::key_bytes;
 use crate::client::op::SUMMED_BYTES_MAX;
 use crate::format::checksums::{ChecksumItem, ChecksumState, ITEM_UNITS};
 use crate::format::item::{Inode, Mapping};
 use crate::format::key::{FileBlock, Key};
 use crate::format::{BLOCK_BYTES, BlockNo, Ino};
-use crate::lock::Mode;
 use core::ops::Range;
 use heapless::Vec;
 use zerocopy::IntoBytes;
@@ -191,20 +190,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             if units.is_empty() {
                 break;
             }
-            self.task.note_long_removal();
-            if self.task.purpose == Purpose::Delete(ino) {
-                self.yield_deletion(ino)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// A large file has millions of items, so its deletion gives way to a revoke.
-    fn yield_deletion(&mut self, ino: Ino) -> Result<(), Stop> {
-        if !self.cx.locks.is_settled(&self.cx.locks.lock_of(ino)) {
-            self.fs.release_locks(self.cx, self.task);
-            self.claim(ino, true)?;
-            self.lock_inodes(&[(ino, Mode::Write)])?;
+            self.yield_removal(ino)?;
         }
         Ok(())
     }

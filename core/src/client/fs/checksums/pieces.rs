@@ -121,7 +121,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 Err(OpError::Io.into())
             }
             Some((_, PieceRead::Succeeded | PieceRead::Failed)) | None => {
-                let epochs = self.cx.locks.epochs(&self.cx.locks.lock_of(ino));
+                let epochs = self.cx.locks.epochs(ino);
                 self.task.transfer = Some(Transfer {
                     direction: Direction::Sum,
                     ranges: piece.ranges.clone(),

@@ -174,8 +174,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let mut units = unit.touched(bytes);
         while !units.is_empty() {
             if self.plan_removal(ino, &mut units)? {
-                self.fs.changes.make_pending(ino);
-                // A write to such a file waits for a sync anyway.
+                self.fs.changes.make_pending_in_place(ino);
+                // Such a file needs a sync anyway.
                 if !inode.sealed && !self.is_pending(ino) {
                     self.task.checksums.margins = margins(inode, unit, &unit.touched(bytes));
                     self.count_removal(ino, inode)?;
@@ -242,7 +242,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let (byte, bit) = piece.bit(number);
             stored.filter(|_| corrupt[byte] & bit != 0)
         })? {
-            self.fs.changes.make_pending(ino);
+            self.fs.changes.make_pending_in_place(ino);
         }
         self.apply_invisible(Effect::Frees).map(|()| units.end)
     }

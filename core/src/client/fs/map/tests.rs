@@ -55,9 +55,17 @@ fn changed(change: Change, mapping: Mapping) -> Option<Mapping> {
         (Change::Release, Mapping::Data(_)) => Some(Mapping::Offline),
         (Change::Write, Mapping::Reserved(at)) => Some(Mapping::Data(Written::exclusive(at))),
         (Change::Unwrite, Mapping::Data(it)) => (!it.is_cloned).then_some(Mapping::Reserved(it.at)),
+        (Change::Unshare, Mapping::Data(it)) => {
+            Some(Mapping::Data(Written { is_cloned: false, ..it }))
+        }
         (Change::Share, Mapping::Data(it)) => Some(Mapping::Data(Written::cloned(it.at))),
         (
-            Change::Write | Change::Unwrite | Change::Share | Change::Fill(_) | Change::Release,
+            Change::Write
+            | Change::Unwrite
+            | Change::Share
+            | Change::Unshare
+            | Change::Fill(_)
+            | Change::Release,
             mapping,
         ) => Some(mapping),
     }

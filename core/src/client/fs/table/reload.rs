@@ -26,6 +26,7 @@ impl Fs<'_> {
             evidence: _,
             last_transfers: _,
             redirects: _,
+            unshare_pauses: _,
             walks: _,
             changes: _,
             accounts: _,

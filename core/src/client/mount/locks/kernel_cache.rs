@@ -112,7 +112,7 @@ pub(crate) fn reply_ttl(
     }
     let epochs = match result {
         Ok(Reply::Entry(attr) | Reply::Created(attr, _) | Reply::Attr(attr)) => {
-            engine.locks.epochs(&engine.locks.lock_of(attr.ino))
+            engine.locks.epochs(attr.ino)
         }
         _ => None,
     };

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! * A record stays until its blocks are freed, also at the count 1. So an addition finds no gaps
-//!   within a cloned extent, and needs at most two more records.
+//! * A record stays until its blocks are freed or unshared, also at the count 1. So an addition
+//!   seldom finds a gap within a cloned extent, and otherwise needs at most two more records.
 //! * Records of a count above 1 are never merged. So the drop of a whole extent splits only a
 //!   record whose blocks it frees, and without snapshots deleting a file needs no space.
 //! * Blocks whose birth is below the horizon are held at their last drop. Their death is the era at

@@ -23,6 +23,8 @@ pub(super) enum Reason {
     Expired,
     MinFree,
     Full,
+    /// Metadata needs their long extents.
+    Fragmented,
     /// `archive wait` waits for their space.
     Archiver,
 }
@@ -57,6 +59,8 @@ pub(super) struct Plan {
     pub(super) min_free: i64,
     /// While calls keep failing, the free space below which that is taken as their cause.
     pub(super) failing_below: Option<i64>,
+    /// The space that is missing in long extents, and what the snapshots hold in such.
+    pub(super) long_shortage: Option<(i64, Costs)>,
     /// The reserve of a snapshot that is created now.
     pub(super) next_reserve: i64,
     /// The size of the reserve for overwrites.
@@ -82,7 +86,7 @@ impl Plan {
     pub(super) fn is_short(&self) -> bool {
         let wanted =
             self.min_free.max(FULL).max(self.archiver_free.max(self.failing_below).unwrap_or(0));
-        self.min_free > 0 && self.free_after() < wanted
+        self.min_free > 0 && (self.free_after() < wanted || self.long_shortage.is_some())
     }
 
     pub(super) fn next(&self) -> Step {
@@ -137,14 +141,21 @@ impl Plan {
             ),
             (Reason::Archiver, self.archiver_free.map(|it| it - self.free)),
         ];
-        goals.into_iter().find_map(|(reason, goal)| {
-            let goal = goal.filter(|it| *it > 0)?;
-            let chosen = match reason == Reason::MinFree {
-                true => self.costs.without_reserves().choose(&classes[..2], goal),
-                false => self.costs.choose(&classes, goal),
-            };
-            Some(Step::Delete(chosen?, reason))
-        })
+        goals
+            .into_iter()
+            .find_map(|(reason, goal)| {
+                let goal = goal.filter(|it| *it > 0)?;
+                let chosen = match reason == Reason::MinFree {
+                    true => self.costs.without_reserves().choose(&classes[..2], goal),
+                    false => self.costs.choose(&classes, goal),
+                };
+                Some(Step::Delete(chosen?, reason))
+            })
+            .or_else(|| {
+                let (goal, costs) = self.long_shortage.as_ref()?;
+                let usable = if self.failing_below.is_some() { &classes } else { &classes[..2] };
+                Some(Step::Delete(costs.choose(usable, *goal)?, Reason::Fragmented))
+            })
     }
 
     /// Whether the reserve for overwrites is nearly used up too.
@@ -165,7 +176,7 @@ impl Plan {
     pub(super) fn assume_deleted(&mut self, eras: &[Era]) {
         self.own.retain(|(era, _)| !eras.contains(era));
         self.free += self.costs.remove(eras);
-        self.failing_below = None;
+        (self.failing_below, self.long_shortage) = (None, None);
     }
 
     /// Assumes that this hour's snapshot is created.

@@ -12,6 +12,7 @@ use super::super::{expire, say};
 use super::plan::{Plan, Reason, Step};
 use super::{Options, store};
 use crate::admin::leader_status::troubles;
+use crate::admin::long_extents;
 use crate::admin::pin::RootPin;
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
 use crate::admin::snapshots::space::{Costs, reserve};
@@ -109,9 +110,10 @@ impl<'a> Run<'a> {
                     return if is_new { say("created", name) } else { Ok(()) };
                 }
                 Step::GiveUp => return Err(self.lack_of_space(plan)),
-                Step::Delete(_, Reason::MinFree | Reason::Full | Reason::Archiver)
-                    if !is_dry_run && measured_before.as_ref() != Some(&plan.own) =>
-                {
+                Step::Delete(
+                    _,
+                    Reason::MinFree | Reason::Full | Reason::Fragmented | Reason::Archiver,
+                ) if !is_dry_run && measured_before.as_ref() != Some(&plan.own) => {
                     measured_before = Some(plan.own.clone());
                     std::thread::sleep(PAUSE);
                 }
@@ -151,6 +153,7 @@ impl<'a> Run<'a> {
             Reason::Expired => return,
             Reason::MinFree => &format!("to keep {} free", self.rules.min_free),
             Reason::Full => "because the volume is full",
+            Reason::Fragmented => "because the free space is too fragmented for metadata",
             Reason::Archiver => "because outrider archive wait needs their space",
         };
         log::warn(&format!("snapshots must go early {why}"));
@@ -196,7 +199,11 @@ impl<'a> Run<'a> {
             let begun =
                 self.all.iter().copied().filter(|it| matches!(it.state, Closing | Deleting));
             match &Vec::from_iter(begun)[..] {
-                [] => plan.costs.read_held(&self.snapshots.volume()?)?,
+                [] => {
+                    let volume = self.snapshots.volume()?;
+                    plan.costs.read_held(&volume)?;
+                    plan.long_shortage.iter_mut().try_for_each(|it| it.1.read_long(&volume))?;
+                }
                 begun => self.snapshots.await_removal(begun)?,
             }
             if self.snapshots.list()? == self.all {
@@ -223,7 +230,12 @@ impl<'a> Run<'a> {
         let overwrites = if self.snapshots.has_new_leader()? { floors.overwrites() } else { 0 };
         let common_hour = self.snapshots.median_time_s()? / HOUR_S;
         let little = FAILING_BLOCKS_MAX.min(space.blocks / 100);
-        let is_failing = space.blocks_free < little && self.are_calls_failing(&volume)?;
+        let are_failing = self.are_calls_failing(&volume)?;
+        let shortage = self
+            .snapshots
+            .ask(|it| long_extents::shortage(it, &volume.super_block, are_failing).map(Ok))?;
+        let shortage = shortage.map_err(|error| self.snapshots.rejected(error))?;
+        let is_failing = are_failing && (space.blocks_free < little || shortage.is_some());
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         let mut free = space.blocks_free.cast_signed();
         if free == 0 {
@@ -246,6 +258,7 @@ impl<'a> Run<'a> {
             others: ready.count() - own.len(),
             own,
             protected: held.map(|it| it.era).chain(self.refused.iter().copied()).collect(),
+            long_shortage: shortage.map(|it| (it.cast_signed(), costs.without_reserves())),
             costs,
             free,
             min_free: self.rules.min_free.blocks(space.blocks),

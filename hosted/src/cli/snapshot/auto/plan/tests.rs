@@ -118,6 +118,7 @@ impl Year {
             free: model.free(),
             min_free,
             failing_below: None,
+            long_shortage: None,
             next_reserve: model.live() / 100,
             overwrites: OVERWRITES,
             archiver_free,
@@ -262,4 +263,18 @@ fn newest_daily_snapshot_goes_if_large_writes_keep_failing() {
     let steps =
         [None, Some(900), Some(901)].map(|it| Plan { failing_below: it, ..year.plan() }.next());
     assert_eq!(steps, [Step::GiveUp, Step::GiveUp, Step::Delete(vec![Era(1)], Reason::Full)]);
+}
+
+#[test]
+fn shortage_of_long_extents_costs_the_newest_daily_snapshot_only_if_that_ends_failures() {
+    let (model, seen) = Default::default();
+    let mut year = Year { model, rules: Rules::DEFAULT, min_free: 5000, archiver_free: None, seen };
+    year.run();
+    let mut held = year.plan().costs.without_reserves();
+    held.add_held(Era(0), Era(1), 900);
+    let steps = [(900, None), (901, Some(1)), (900, Some(1))].map(|(missing, failing_below)| {
+        let long_shortage = Some((missing, held.clone()));
+        Plan { long_shortage, failing_below, ..year.plan() }.next()
+    });
+    assert_eq!(steps, [Step::Done, Step::Done, Step::Delete(vec![Era(1)], Reason::Fragmented)]);
 }
