@@ -149,7 +149,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         CloneThroughLostHandle => Script(clones::failures::LOCK_LOST),
         RetainedFileCloned => Script(clones::failures::RETAINED),
         HeldBlocksFreed | SharedRunFreed | SweepIgnoresOthers | SnapshotListCached
-        | EntryNotRelocated | BirthsJoined | DeathAtFirstSnapshot => Script(snapshots::RANDOM),
+        | EntryNotRelocated | DeathAtFirstSnapshot => Script(snapshots::RANDOM),
+        BirthsJoined => Script(snapshots::ADJACENT),
         TwinNotFlagged | MoveNotFlagged | MoveResetsBirth => Script(snapshots::RESTORED),
         LaterRunCopied | CompactionDuringCopy => Core("copy_of_a_manifest_skips_later_runs"),
         ThawBeforeEra => Script(snapshots::ONE_INSTANT),

@@ -202,6 +202,7 @@ pub const ALL: &[Script] = &[
     clones::features::PART_MOVED,
     clones::features::FULL,
     snapshots::RANDOM,
+    snapshots::ADJACENT,
     snapshots::RESTORED,
     snapshots::ONE_INSTANT,
     snapshots::LONG_TRUNCATION,

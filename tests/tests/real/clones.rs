@@ -249,7 +249,7 @@ fn clones_have_the_checksums_of_their_source() {
         assert_eq!(site.show(name), json!(["on", unit, 0]), "{name}");
     }
     corrupt(&site.volume, "one/a", MIB + BLOCK, |block| block[9] ^= 1);
-    // The write copies its corrupt neighbour, which must stay detectable.
+    // The corrupt neighbour of a write must stay detectable.
     site.sh("dd if=good of=two/b bs=4K seek=256 count=1 conv=notrunc");
     for name in ["a", "b", "large/b"] {
         site.fails(&format!("cat two/{name} >/dev/null"), "Input/output error");

@@ -201,6 +201,20 @@ fn random() -> Result<(), Violation> {
     Ok(())
 }
 
+/// Adjacent blocks are first written before and after a snapshot. Only the older one is shared.
+pub const ADJACENT: Script =
+    Script { name: "adjacent blocks have different births", run: adjacent };
+
+fn adjacent() -> Result<(), Violation> {
+    let mut pair = Pair::on(start(plan())?, Unit::Small)?;
+    pair.run(&[Zero(0, 2 * BLOCK), Write(0, BLOCK)])?;
+    create(&mut pair.stage, "s")?;
+    let content = pair.contents[0].clone();
+    pair.run(&[Write(BLOCK, BLOCK), Write(0, BLOCK), Commit])?;
+    compare_old(&mut pair.stage, "s/one", &content)?;
+    finish(pair)
+}
+
 /// A file is restored and the snapshot deleted. Then the live owner of those blocks overwrites
 /// them.
 pub const RESTORED: Script =
