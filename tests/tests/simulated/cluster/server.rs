@@ -125,7 +125,7 @@ fn cursor(world: &World) -> Option<(HostId, u64)> {
 
 #[test]
 fn run_allocation_cursor_survives_failover() {
-    let mut world = quiet(4, &[]);
+    let mut world = quiet(5, &[]);
     let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
     for turn in 1..=6000 {
         assert_eq!(world.run_until(10 * MILLI, |_| false), Ok(false));
