@@ -115,6 +115,9 @@ pub trait Client {
     /// Completes [`Task::InvalidateAll`].
     fn caches_invalidated(&mut self) {}
 
+    /// Completes [`Task::DropSnapshotPages`].
+    fn snapshot_pages_dropped(&mut self, _number: u64) {}
+
     /// Completes [`Task::Inquire`].
     fn resolve(&mut self, _inquiry: &Inquiry, _is_holder: bool) {}
 
@@ -266,6 +269,10 @@ impl Client for MountNode {
 
     fn caches_invalidated(&mut self) {
         self.rejoin.all_invalidated();
+    }
+
+    fn snapshot_pages_dropped(&mut self, number: u64) {
+        Mount::snapshot_pages_dropped(self, number);
     }
 
     fn resolve(&mut self, inquiry: &Inquiry, is_holder: bool) {

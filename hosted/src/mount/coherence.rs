@@ -32,6 +32,7 @@ use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneOp;
 use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::{InoKind, Snapshot};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
@@ -133,6 +134,8 @@ pub enum Action {
     Invalidated(Invalidation),
     /// Report that [`Coherence::invalidate_all`] is complete.
     AllInvalidated,
+    /// Report that [`Coherence::drop_snapshot_pages`] with this number is complete.
+    SnapshotPagesDropped(u64),
 }
 
 /// Work that can block in the kernel.
@@ -201,7 +204,7 @@ pub struct Outcome<'a> {
 pub struct PagePolicy {
     /// The most that a read-only open may use.
     pub most: Caching,
-    /// Whether that includes files that are neither immutable nor opened to be run.
+    /// Whether that includes files that are not immutable, in a snapshot or opened to be run.
     pub caches_mutable_files: bool,
 }
 
@@ -379,6 +382,7 @@ impl Coherence {
         }
         let open = |ino, handle, access| {
             let is_stable = access == OpenAccess::Execute
+                || InoKind::of(ino) == InoKind::InView
                 || outcome.ttl.file_state.is_some_and(|file| file.immutable);
             let most = match policy.most {
                 // Through the cache, each page would wait by itself.
@@ -526,6 +530,12 @@ impl Coherence {
     /// changed their blocks.
     pub fn drop_clean_pages(&self) -> Option<Action> {
         locked(&self.pages).drop_clean()
+    }
+
+    /// Drops the pages of all snapshots but the `kept` ones. The client already fails their reads.
+    /// Ends with [`Action::SnapshotPagesDropped`].
+    pub fn drop_snapshot_pages(&self, kept: &[Snapshot], number: u64) -> Action {
+        locked(&self.pages).drop_snapshots(kept, Action::SnapshotPagesDropped(number))
     }
 
     /// Invalidates everything, because another client will replace the one that it was cached

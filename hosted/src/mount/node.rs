@@ -38,7 +38,8 @@ impl NewClient {
         Mount::carve(&mut measure, limits, config)?;
         let region = measured_region(&measure).map_err(|_| StartError::Memory)?;
         let memory = Mapping::of(region);
-        let mount = Mount::carve(&mut Arena::new(region)?, limits, config)?;
+        let mut mount = Mount::carve(&mut Arena::new(region)?, limits, config)?;
+        mount.follow_snapshot_pages();
         Ok(NewClient { mount, memory, limits: *limits })
     }
 }
@@ -88,6 +89,9 @@ impl MountNode {
 
     /// [`Rejoin::poll_task`], and the client's own tasks.
     pub fn poll_task(&mut self) -> Option<Task> {
+        if let Some((number, kept)) = self.mount.poll_snapshot_pages() {
+            return Some(Task::DropSnapshotPages { kept: kept.to_vec(), number });
+        }
         self.rejoin.poll_task(&self.mount).or_else(|| self.mount.poll_staged().map(Task::Retry))
     }
 

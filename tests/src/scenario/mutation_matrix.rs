@@ -173,6 +173,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         DrainBeforeLoad => Script(snapshots::failures::RECORDS_LOST),
         DeletionNotResumed | RecordRemovedEarly => Script(snapshots::failures::LEADER_DIES),
         UnconfirmedSnapshotKept => Script(snapshots::failures::PARTITIONED),
+        PagesOutliveSnapshot => Script(snapshots::failures::CACHED),
         RetainedFileInSnapshot => Script(snapshots::failures::HOST_DIES),
         ClosedWithoutAnswers | NoticeAnsweredBeforeCommit | NoticeAnsweredDuringRead => {
             Script(snapshots::failures::IN_USE)

@@ -12,6 +12,7 @@ mod in_place;
 mod mappings;
 mod mounts;
 mod offline;
+mod pages;
 mod rollback;
 mod schedule;
 mod scrub;

@@ -6,34 +6,52 @@
 //! * A notice and a new leader make the list unknown, and void the request for it that is in
 //!   flight.
 //! * The time of `.snapshots` is fetched before the list, so no older list is shown with it.
-//! * The list stays unknown until the notice is answered, so no read of a snapshot begins
-//!   meanwhile.
+//! * The list stays unknown until the reads in progress at a notice have ended, so no read of a
+//!   snapshot begins meanwhile.
 //! * The answer waits for the reads in progress, and for the commit of all earlier additions of
 //!   references. It waits for no lock and no loan.
+//! * If the kernel may have pages of snapshots, the answer then waits for the new list, and until
+//!   the pages of the snapshots that it lacks are dropped. A page read keeps its page locked while
+//!   it waits for the list, so the list comes first.
 //! * A mount of one snapshot fetches no list before the leader has recorded its hold.
 
-use super::Violation;
 use super::commit::Commit;
 use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::{Park, PendingAnswer, Stage};
+use super::{Mount, Violation};
 use crate::client::op::Op;
 use crate::client::op::checksums::ChecksumOp;
 use crate::format::item::Time;
-use crate::format::snapshots::InoKind;
+use crate::format::snapshots::{InoKind, Snapshot};
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Pool, SnapshotList};
 use crate::format::wire::{ErrorCode, Kind};
+use crate::lock::Scope;
 use crate::mutant;
 use crate::net::Ticket;
 use crate::node::Next;
 use outrider_hal::Instant;
 
+/// What the answer to a notice waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Awaited {
+    /// The reads in progress, and the commit of this number of edits.
+    Users(u64),
+    /// The new list, and the platform's poll of it.
+    List,
+    /// The platform's drop of pages that has this invalidation number.
+    Pages(u64),
+    Nothing,
+}
+
 /// The part of a mount that follows the snapshots.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    /// The unanswered notice, and the number of edits at its arrival.
-    notice: Option<(Ticket, u64)>,
+    /// The unanswered notice.
+    notice: Option<(Ticket, Awaited)>,
+    /// The platform drops the pages of deleted snapshots.
+    drops_pages: bool,
     /// The era from which the list continues.
     from: u64,
     /// The answer to the request in flight counts.
@@ -46,7 +64,8 @@ pub(super) struct Snapshots {
 impl Snapshots {
     /// Forgets the list, and the notice of an earlier leader.
     pub(super) fn forget(&mut self, engine: &mut Engine<'_>) {
-        *self = Snapshots { is_hold_settled: self.is_hold_settled, ..Snapshots::default() };
+        let Snapshots { is_hold_settled, drops_pages, .. } = *self;
+        *self = Snapshots { is_hold_settled, drops_pages, ..Snapshots::default() };
         mutant!(SnapshotListCached if engine.reader.snapshots.ready().is_some() => return);
         if engine.reader.snapshots.ready().is_some() {
             // Each must check its snapshot again before the reader gets its request.
@@ -63,7 +82,7 @@ impl Snapshots {
         engine: &mut Engine<'_>,
     ) {
         self.forget(engine);
-        self.notice = Some((ticket, engine.items.edits()));
+        self.notice = Some((ticket, Awaited::Users(engine.items.edits())));
         if has_additions(engine) {
             commit.request_for_revoke();
         }
@@ -117,7 +136,7 @@ impl Snapshots {
         !matches!(error, ErrorCode::Busy | ErrorCode::NotFound)
     }
 
-    /// Answers the notice. Requests the hold, or the list if an operation waits for it.
+    /// Answers the notice. Requests the hold, or the list if that or an operation waits for it.
     pub(super) fn step(
         &mut self,
         now: Instant,
@@ -125,18 +144,28 @@ impl Snapshots {
         engine: &mut Engine<'_>,
         link: &mut Link<'_>,
     ) -> Next {
-        if let Some((ticket, edits)) = self.notice {
+        if let Some((ticket, Awaited::Users(edits))) = self.notice {
             let is_committed = !has_additions(engine) || engine.journal.recorded() >= edits;
             mutant!(NoticeAnsweredBeforeCommit => let is_committed = true);
             // The journal of a mount that has failed may have additions.
             if !is_committed || is_reading_snapshot(engine) || mount.has_ended() {
                 return Next::Idle;
             }
+            let has_pages = self.drops_pages && has_snapshot_lock(engine);
+            mutant!(PagesOutliveSnapshot => let has_pages = false);
+            self.notice = Some((ticket, if has_pages { Awaited::List } else { Awaited::Nothing }));
+        }
+        // A mount that is about to leave has no pages, and cannot request the list.
+        if let Some((ticket, awaited)) = self.notice
+            && (awaited == Awaited::Nothing || mount.is_quiescing)
+        {
             link.answer(ticket, Ok(ClientAnswer::SnapshotsChanged));
             self.notice = None;
         }
         let unheld = engine.config.shown_snapshots.top().filter(|_| !self.is_hold_settled);
-        let is_due = unheld.is_some() || engine.slots.waits(|park| *park == Park::Snapshots);
+        let needs_list = self.notice.is_some() && engine.reader.snapshots.ready().is_none();
+        let is_due =
+            unheld.is_some() || needs_list || engine.slots.waits(|park| *park == Park::Snapshots);
         if !is_due || mount.is_quiescing {
             return Next::Idle;
         }
@@ -157,6 +186,43 @@ impl Snapshots {
         }
         Next::Idle
     }
+}
+
+impl Mount<'_> {
+    /// Promises that the platform calls [`poll_snapshot_pages`](Self::poll_snapshot_pages) after
+    /// each step.
+    pub fn follow_snapshot_pages(&mut self) {
+        self.snapshots.drops_pages = true;
+    }
+
+    /// A request to drop the kernel's pages of all snapshots but these, and its number for
+    /// [`snapshot_pages_dropped`](Self::snapshot_pages_dropped).
+    pub fn poll_snapshot_pages(&mut self) -> Option<(u64, &[Snapshot])> {
+        let Some((_, awaited @ Awaited::List)) = &mut self.snapshots.notice else { return None };
+        let kept = self.engine.reader.snapshots.ready()?;
+        // This issues a number that no earlier notice has had, even before a rejoin.
+        self.engine.locks.expire_pending_replies();
+        let number = self.engine.locks.invalidations();
+        *awaited = Awaited::Pages(number);
+        Some((number, kept))
+    }
+
+    /// Completes such a request. A superseded one has no effect.
+    pub fn snapshot_pages_dropped(&mut self, number: u64) {
+        if let Some((_, awaited)) = &mut self.snapshots.notice
+            && *awaited == Awaited::Pages(number)
+        {
+            (*awaited, self.next) = (Awaited::Nothing, Next::Again);
+        }
+    }
+}
+
+/// Whether a lock covers inodes of a snapshot. Without one, the kernel has no page of any.
+fn has_snapshot_lock(engine: &Engine<'_>) -> bool {
+    engine.locks.views().any(|lock| match lock.name.scope() {
+        Scope::Group(ino) | Scope::Inode(ino) => InoKind::of(ino) == InoKind::InView,
+        Scope::Index(..) | Scope::Tags | Scope::Private(_) | Scope::Rename => false,
+    })
 }
 
 fn has_additions(engine: &Engine<'_>) -> bool {

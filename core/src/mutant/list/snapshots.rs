@@ -53,6 +53,8 @@ macro_rules! with_snapshot_mutants {
             NoticeAnsweredBeforeCommit,
             /// A mount gives up a snapshot that it is still reading.
             NoticeAnsweredDuringRead,
+            /// A mount gives up a snapshot of which its kernel still has pages.
+            PagesOutliveSnapshot,
             /// A mount keeps its list of snapshots for ever.
             SnapshotListCached,
             /// A repeated fill of a snapshot reads the live manifest.

@@ -30,6 +30,7 @@ use cached_inodes::CachedInodes;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Handle, Op, OpenAccess, Request, RequestId, WriteAt};
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
@@ -361,6 +362,12 @@ impl Pages {
         let action = self.lose_lease(false)?;
         self.invalidations.last_entry()?.get_mut().awaits_reads = true;
         Some(action)
+    }
+
+    /// Starts to invalidate the pages of all snapshots but the `kept` ones.
+    pub(super) fn drop_snapshots(&mut self, kept: &[Snapshot], then: Action) -> Action {
+        let files = self.cached.in_other_snapshots(kept);
+        if files.is_empty() { then } else { self.begin(files, ALL, Some(then)) }
     }
 
     /// The client is gone: the `held` page reads, in ascending order, wait for their locks again,

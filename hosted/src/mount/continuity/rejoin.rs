@@ -33,6 +33,7 @@ use outrider_core::client::op::{Answer, Handle, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
 use outrider_hal::Instant;
@@ -79,6 +80,13 @@ pub enum Task {
     Inquire(Inquiry),
     /// Repeat the requests that wait for offline data of this file: see [`Mount::poll_staged`].
     Retry(Ino),
+    /// Drop the pages of deleted snapshots, then call [`Mount::snapshot_pages_dropped`].
+    DropSnapshotPages {
+        /// The snapshots that remain.
+        kept: Vec<Snapshot>,
+        /// The argument of that call.
+        number: u64,
+    },
 }
 
 /// The question whether a thread's process, or an ancestor, has had one of some files open since

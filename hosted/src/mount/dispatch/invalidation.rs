@@ -24,12 +24,15 @@ impl<H: ClientHandle> Dispatcher<H> {
         self.coherence.drop_clean_pages().into_iter().for_each(|action| self.defer(action));
     }
 
-    /// Starts the tasks of a rejoin. Does not block.
+    /// Starts the tasks of the client and of a rejoin. Does not block.
     pub fn start_tasks(&self, tasks: impl IntoIterator<Item = Task>) {
         for task in tasks {
             match task {
                 Task::InvalidateAll { held, number } => {
                     self.defer(self.coherence.invalidate_all(&held, number));
+                }
+                Task::DropSnapshotPages { kept, number } => {
+                    self.defer(self.coherence.drop_snapshot_pages(&kept, number));
                 }
                 Task::Retry(ino) => self.waiters.wake_file(ino),
                 Task::Inquire(inquiry) => {
@@ -68,6 +71,9 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
             // This wakes the client's driver, which starts the rejoin.
             Action::AllInvalidated => self.client.with(|client, _| client.caches_invalidated()),
+            Action::SnapshotPagesDropped(number) => {
+                self.client.with(|client, _| client.snapshot_pages_dropped(number));
+            }
         }
     }
 

@@ -177,6 +177,7 @@ impl FrontEnd {
                     let held: Vec<RequestId> = held.map(|(id, _)| RequestId(*id)).collect();
                     self.defer([self.coherence.invalidate_all(&held, number)]);
                 }
+                Task::DropSnapshotPages { .. } => unreachable!("no process reads a snapshot"),
                 Task::Retry(_) => unreachable!("no request waits for offline data"),
                 Task::Inquire(inquiry) => {
                     let processes = &self.kernel.0.borrow().processes;
@@ -292,6 +293,7 @@ impl FrontEnd {
             Action::RepliesApplied(it) | Action::Invalidated(it) if !platform.is_current(&it) => {}
             Action::RepliesApplied(it) => platform.mount.replies_applied(now, &it),
             Action::Invalidated(it) => platform.mount.invalidated(now, &it),
+            Action::SnapshotPagesDropped(_) => unreachable!("no process reads a snapshot"),
             Action::AllInvalidated => {
                 platform.rejoin.as_mut().expect("it rejoins").all_invalidated();
             }

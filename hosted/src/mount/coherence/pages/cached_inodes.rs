@@ -3,6 +3,7 @@
 use crate::mount::coherence::records::{WORD, bit, inodes};
 use crate::mount::continuity::{CrashState, Record};
 use outrider_core::format::Ino;
+use outrider_core::format::snapshots::{FIRST_VIEW_INO, Snapshot, View};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::lock::{GROUP_KEYS, Mode, Scope};
 use outrider_core::mutant;
@@ -70,6 +71,13 @@ impl CachedInodes {
         let beyond = |bits: &Bits| if kept.reads() { bits.writable } else { bits.cached };
         let files = words.flat_map(|(word, bits)| inodes(*word, beyond(bits)));
         files.filter(|ino| invalidation.covers(*ino)).collect()
+    }
+
+    /// The files of all snapshots but these. A word lies within one lock group, and so one view.
+    pub(super) fn in_other_snapshots(&self, kept: &[Snapshot]) -> Vec<Ino> {
+        let words = self.words.range(FIRST_VIEW_INO / WORD..);
+        let words = words.filter(|(word, _)| View::find(kept, Ino(*word * WORD)).is_none());
+        words.flat_map(|(word, bits)| inodes(*word, bits.cached)).collect()
     }
 
     /// All files, with or without those whose pages may be dirty.

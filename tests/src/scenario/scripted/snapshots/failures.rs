@@ -179,6 +179,38 @@ fn in_use() -> Result<(), Violation> {
     Ok(())
 }
 
+/// A deletion waits until a kernel has dropped the snapshot's pages, also under the next leader.
+/// The script acts as that kernel.
+pub const CACHED: Script = Script { name: "a snapshot with cached pages is deleted", run: cached };
+
+fn cached() -> Result<(), Violation> {
+    let (mut pair, snapshot) = with_snapshot(plan())?;
+    let stage = &mut pair.stage;
+    let other = create(stage, "t")?;
+    let old = open_old(stage, WRITER, "s/one")?;
+    stage.world.with(WRITER, |at: &mut Platform, _| at.mount.follow_snapshot_pages());
+    let poll = |stage: &mut Cluster| {
+        stage.wait(SECOND * 20)?;
+        let mut asked = None;
+        stage.world.with(WRITER, |at: &mut Platform, _| {
+            asked = at.mount.poll_snapshot_pages().filter(|it| it.1 == [other]).map(|it| it.0);
+        });
+        stage.require("only the other snapshot keeps its pages", asked.is_some())?;
+        Ok::<_, Violation>(asked.unwrap_or_default())
+    };
+    begin_deletion(stage, &snapshot);
+    let superseded = poll(stage)?;
+    let error = stage.result(WRITER, &read_op(old, blocks(0, 1)))?.err();
+    stage.require("a read fails without waiting for the drop", error == Some(OpError::Stale))?;
+    stage.world.crash(stage.leader());
+    for number in [superseded, poll(stage)?] {
+        stage.wait(SECOND)?;
+        require_states(stage, &[Closing, Ready])?;
+        stage.world.with(WRITER, |at: &mut Platform, _| at.mount.snapshot_pages_dropped(number));
+    }
+    await_removal(stage, &snapshot)
+}
+
 /// A deletion waits for the additions that are queued, also behind a drop of the same blocks.
 pub const QUEUE_STOPPED: Script =
     Script { name: "a snapshot is deleted while the queue is stopped", run: queue_stopped };
