@@ -126,6 +126,12 @@ impl Place {
         if fits { Ok(node) } else { Err(Corruption::Level) }
     }
 
+    /// Whether the node or those below it may have a key from `first` to `last`.
+    #[must_use]
+    pub fn may_hold(&self, first: &[u8], last: &[u8]) -> bool {
+        self.bounds.admits(first, last)
+    }
+
     /// Whether all keys of the node are within the bounds.
     pub(crate) fn admits(&self, node: &Node<'_>) -> bool {
         // The first key of an inner node is empty.

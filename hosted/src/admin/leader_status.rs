@@ -7,6 +7,7 @@
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use crate::admin::{long_extents, snapshots};
+use crate::volume::reader::Volume;
 use outrider_core::format::ClientId;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
@@ -36,8 +37,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) health: Option<Health>,
     /// The reports of the clients that are in trouble, by client ID.
     pub(crate) troubles: Vec<TroubleRecord>,
-    /// The blocks that are missing in long free extents.
-    pub(crate) long_shortage: Option<u64>,
+    /// The free blocks in long extents, if the leader reports them.
+    pub(crate) long_blocks: Option<u64>,
     /// Oldest first, or why the leader cannot list them.
     pub(crate) snapshots: Result<Vec<Snapshot>, ErrorCode>,
     /// The connection over which this status came was encrypted.
@@ -45,6 +46,14 @@ pub(crate) struct LeaderStatus {
 }
 
 impl LeaderStatus {
+    /// The shortage of long extents. An unreadable tree is reported as a bad block instead.
+    pub(crate) fn shortage(&self, volume: &Volume) -> Option<long_extents::Shortage> {
+        let are_failing = self.troubles.iter().any(|it| it.refusals != 0);
+        // A busy leader may overwrite the blocks being read; the retry uses a newer root.
+        let measure = || long_extents::Shortage::measure(volume, self.long_blocks, are_failing);
+        measure().or_else(|_| measure()).ok()?
+    }
+
     pub(crate) fn query(volume: &Super, leader: &VerifiedLeader) -> Result<LeaderStatus, String> {
         let mut memory = ScratchRegion::default();
         let mut connection = AdminConnection::connect(&mut memory, volume, leader)?;
@@ -81,8 +90,7 @@ impl LeaderStatus {
         let bad_blocks = BadBlockList::query(&mut connection)?;
         let health = health(&mut connection)?;
         let troubles = troubles(&mut connection, clients.len())?;
-        let are_failing = troubles.iter().any(|it| it.refusals != 0);
-        let long_shortage = long_extents::shortage(&mut connection, volume, are_failing)?;
+        let long_blocks = long_extents::query(&mut connection)?;
         let snapshots = match volume.has_snapshots() {
             true => snapshots::list(&mut connection)?,
             false => Ok(Vec::new()),
@@ -96,7 +104,7 @@ impl LeaderStatus {
             bad_blocks,
             health,
             troubles,
-            long_shortage,
+            long_blocks,
             snapshots,
             is_encrypted: connection.is_encrypted(),
         })

@@ -154,6 +154,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let stored = volume.admin_state();
     let observations = Observations {
         retained: &retained,
+        shortage: answer.as_ref().ok().and_then(|it| it.shortage(&volume)),
         unservable: unservable.as_deref(),
         device: &device,
         is_closed: super_block.is_closed(),

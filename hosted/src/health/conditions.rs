@@ -163,7 +163,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         summary: "Too little space is free in long extents, so creating files can fail.",
         remedy: "Delete the oldest snapshots or large files, or enlarge the volume.",
         alert: Alert::AfterMinutes(15),
-        check: WithLeader(|_, leader| Vec::from_iter(space::fragmented(leader))),
+        check: WithLeader(|seen, leader| Vec::from_iter(space::fragmented(seen, leader))),
     },
     Condition {
         name: "mount-broken",

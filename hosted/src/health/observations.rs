@@ -5,6 +5,7 @@ use super::names::Names;
 use super::retained::Retained;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::LocalMount;
+use crate::admin::long_extents::Shortage;
 use crate::volume::servers::ServerSlot;
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::quorum::Slot;
@@ -29,6 +30,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) unreachable: &'a [Slot],
     /// The files that evicted clients may still write.
     pub(crate) retained: &'a [Retained],
+    /// The space that metadata lacks, because the free space is fragmented.
+    pub(crate) shortage: Option<Shortage>,
     pub(crate) bad_files: BadFiles,
     /// The admin block; empty if it is unreadable, which `bad_files` reports.
     pub(crate) stored: AdminState,

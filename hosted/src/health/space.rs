@@ -40,8 +40,8 @@ pub(super) fn nearly_full(answer: &LeaderStatus) -> Option<String> {
 }
 
 /// Reports a shortage of long free extents.
-pub(super) fn fragmented(answer: &LeaderStatus) -> Option<String> {
-    let missing = size::show(answer.long_shortage?.saturating_mul(BLOCK_BYTES as u64));
+pub(super) fn fragmented(seen: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
+    let missing = size::show(seen.shortage?.blocks.saturating_mul(BLOCK_BYTES as u64));
     Some(format!(
         "the free space is too fragmented for metadata, so creating files can fail: delete at \
          least {missing} of large files, or enlarge the device and run `outrider resize`{}",

@@ -16,8 +16,8 @@ use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::records::{
-    ClientKey, ClientPart, ClientRecord, ClientState, LoanKey, ManifestEntry, ManifestKey, OpenSeq,
-    Pool, list,
+    ClientKey, ClientPart, ClientRecord, ClientState, LengthKey, LoanKey, ManifestEntry,
+    ManifestKey, OpenSeq, Pool, list,
 };
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
@@ -25,7 +25,8 @@ use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
 use outrider_repair::walk::{Place, Tree, Walk};
 use std::collections::{HashMap, HashSet};
-use zerocopy::{FromBytes, Immutable, KnownLayout, Unaligned};
+use std::ops::Range;
+use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The nodes of a tree that are read together.
 const AHEAD_NODES: usize = 64;
@@ -163,6 +164,34 @@ impl Volume {
         Ok(())
     }
 
+    /// Whether `wanted` blocks are free in extents of these lengths. It reads no further.
+    pub(crate) fn has_free(
+        &self,
+        root: &Root,
+        lengths: Range<u64>,
+        mut wanted: u64,
+    ) -> Result<bool, Failure> {
+        let [first, last] = [lengths.start, lengths.end].map(LengthKey::at_least);
+        let mut walk = Walk::new(Tree::FreeByLength, &root.fields().free_by_length);
+        let mut visited = HashSet::new();
+        while let Some(place) = walk.pop().filter(|_| wanted > 0) {
+            let corrupt = |what| self.corrupt(place.blkno(), what);
+            if !visited.insert(place.blkno().0) {
+                return Err(corrupt(Corruption::Order));
+            }
+            if place.may_hold(first.as_bytes(), last.as_bytes()) {
+                let block = self.node(&place)?;
+                for (key, _) in walk.enter(&place, Node::new(&block)) {
+                    let blocks = whole::<LengthKey>(key).map_err(corrupt)?.blocks.get();
+                    if lengths.contains(&blocks) {
+                        wanted = wanted.saturating_sub(blocks);
+                    }
+                }
+            }
+        }
+        Ok(wanted == 0)
+    }
+
     /// The runs, in the order of the manifest.
     pub(crate) fn runs(&self) -> Result<Vec<Run>, Failure> {
         self.runs_of(&self.newest_root()?.fields().manifest, Tree::Manifest)
@@ -262,7 +291,6 @@ mod tests {
     use std::net::Ipv6Addr;
     use std::os::unix::fs::FileExt;
     use std::path::Path;
-    use zerocopy::IntoBytes;
 
     /// An unsealed node of the manifest. Without children, it is an empty leaf.
     fn node(children: &[u64]) -> Block {

@@ -57,6 +57,7 @@ impl Scrape<'_> {
             voters: &voters,
             unreachable: &unreachable,
             retained: &retained.unwrap_or_default(),
+            shortage: self.leader.and_then(|it| it.shortage(volume)),
             mounts_here: mount.as_slice(),
             exports: &[],
             bad_files: BadFiles::new(self.device, volume, stored.as_ref()),

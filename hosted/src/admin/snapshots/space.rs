@@ -11,7 +11,7 @@ use crate::volume::reader::Volume;
 use outrider_core::format::references::SharedExtent;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
-use outrider_core::store::reserves::{Floors, LONG_BLOCKS};
+use outrider_core::store::reserves::Floors;
 use outrider_repair::walk::Tree;
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -41,12 +41,8 @@ impl Costs {
         self.read_extents(volume, 0)
     }
 
-    /// The same for only the blocks in long extents.
-    pub(crate) fn read_long(&mut self, volume: &Volume) -> Result<(), Failure> {
-        self.read_extents(volume, LONG_BLOCKS)
-    }
-
-    fn read_extents(&mut self, volume: &Volume, least: u64) -> Result<(), Failure> {
+    /// The same for only the blocks in extents of at `least` this length.
+    pub(crate) fn read_extents(&mut self, volume: &Volume, least: u64) -> Result<(), Failure> {
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
         volume.each(&volume.newest_root()?, Tree::Shared, &mut |key, value| {
             let record = SharedExtent::parse(key, value, volume.super_block.blocks())?;

@@ -76,7 +76,7 @@ fn answer() -> LeaderStatus {
         bad_blocks: None,
         health: None,
         troubles: Vec::new(),
-        long_shortage: None,
+        long_blocks: None,
         snapshots: Ok(Vec::new()),
         is_encrypted: true,
     }
@@ -103,6 +103,7 @@ fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
         bad_files: BadFiles::default(),
         stored: AdminState::default(),
         mounts_missing: &[],
+        shortage: None,
         slowest_read: Duration::ZERO,
         names: Names { here: vec![HostId(HERE)], client_infos, ..Names::default() },
         clock_ms: NOON,

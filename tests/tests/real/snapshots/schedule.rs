@@ -1,9 +1,12 @@
 //! The stored schedule, and its rule for space.
 
-use super::{await_held, site};
+use super::{MIB, await_held, site};
 use crate::checksums::Site;
 use crate::cli::json::compare;
 use crate::clones::fill;
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fsetxattr, statvfs};
+use std::fs::File;
+use std::io::{self, ErrorKind};
 
 fn schedule(site: &Site) -> String {
     site.sh("$O snapshot list two | sed -n 's/^schedule: //p'").trim().to_owned()
@@ -61,6 +64,40 @@ fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
         $O snapshot auto one --min-free 5%; cp good two/new");
     assert_eq!(old(&site), "01-00 03-01 03-03");
     assert!(!site.sh("$O status two").contains("no snapshot could"));
+    site.finish();
+}
+
+#[test]
+fn fragmented_volume_shows_at_the_first_failure_and_costs_the_snapshot_with_long_extents() {
+    const BLOCK: u64 = 4096;
+    let Some(site) = site() else { return };
+    site.sh("new() { $O snapshot create one auto-2020-01-$1; }
+        new 01-00; head -c 20M /dev/zero >one/large; new 01-01; rm one/large; new 01-02");
+    await_held(&site, "volume", 20);
+    let free = || statvfs(site.path("one")).map(|it| it.f_bavail * it.f_frsize).unwrap();
+    let filler = File::create(site.path("one/filler")).unwrap();
+    fallocate(&filler, FallocateFlags::empty(), 0, free() - 4 * MIB).unwrap();
+    // No run fits in three blocks.
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    (0..3000).for_each(|nth| fallocate(&filler, punch, 4 * nth * BLOCK, 3 * BLOCK).unwrap());
+    drop(filler);
+    site.sh("sync one; $O snapshot auto one --min-free 1M; $O status two | grep ^healthy");
+    assert_eq!(old(&site), "01-00 01-01 01-02");
+
+    let mut creations = (0..).map(|name| -> io::Result<()> {
+        let file = File::create(site.path(&format!("one/{name}")))?;
+        Ok(fsetxattr(file, "user.a", &[1; 12_000], XattrFlags::empty())?)
+    });
+    assert_eq!(creations.find_map(Result::err).unwrap().kind(), ErrorKind::StorageFull);
+    assert!(free() > 16 * MIB);
+    let status = site.sh("$O status two");
+    assert!(status.contains("too fragmented") && status.contains("delete the oldest"), "{status}");
+    site.sh("$O metrics two | grep 'condition=.fragmented.* 1$'");
+    let said = site.sh("$O snapshot auto one 2>&1");
+    assert!(said.contains("early because the free space is too fragmented"), "{said}");
+    assert_eq!(old(&site), "01-00 01-02");
+    creations.take(100).for_each(Result::unwrap);
+    assert!(!site.sh("$O status two").contains("fragmented"));
     site.finish();
 }
 

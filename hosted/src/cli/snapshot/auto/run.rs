@@ -12,7 +12,7 @@ use super::super::{expire, say};
 use super::plan::{Plan, Reason, Step};
 use super::{Options, store};
 use crate::admin::leader_status::troubles;
-use crate::admin::long_extents;
+use crate::admin::long_extents::{self, Shortage};
 use crate::admin::pin::RootPin;
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
 use crate::admin::snapshots::space::{Costs, reserve};
@@ -192,7 +192,7 @@ impl<'a> Run<'a> {
         use SnapshotState::{Closing, Deleting};
         loop {
             (self.all, self.holds) = (self.snapshots.list()?, Holds::query(self.snapshots)?);
-            let mut plan = self.plan()?;
+            let (mut plan, shortage) = self.plan()?;
             if !plan.is_short() {
                 return Ok(plan);
             }
@@ -202,7 +202,10 @@ impl<'a> Run<'a> {
                 [] => {
                     let volume = self.snapshots.volume()?;
                     plan.costs.read_held(&volume)?;
-                    plan.long_shortage.iter_mut().try_for_each(|it| it.1.read_long(&volume))?;
+                    if let Some(((_, costs), shortage)) = plan.long_shortage.as_mut().zip(shortage)
+                    {
+                        costs.read_extents(&volume, shortage.extent_blocks_min)?;
+                    }
                 }
                 begun => self.snapshots.await_removal(begun)?,
             }
@@ -222,8 +225,8 @@ impl<'a> Run<'a> {
             && now_s().abs_diff(early_s) > REPORT_AGE_MAX_S)
     }
 
-    /// The plan, without the held blocks.
-    fn plan(&mut self) -> Result<Plan, Failure> {
+    /// The plan, without the held blocks, and the shortage that it is based on.
+    fn plan(&mut self) -> Result<(Plan, Option<Shortage>), Failure> {
         let (space, volume) = (self.snapshots.space()?, self.snapshots.volume()?);
         let (costs, floors) =
             (Costs::new(&volume.super_block, &self.all), Floors::of(&volume.super_block));
@@ -231,12 +234,11 @@ impl<'a> Run<'a> {
         let common_hour = self.snapshots.median_time_s()? / HOUR_S;
         let little = FAILING_BLOCKS_MAX.min(space.blocks / 100);
         let are_failing = self.are_calls_failing(&volume)?;
-        let shortage = self
-            .snapshots
-            .ask(|it| long_extents::shortage(it, &volume.super_block, are_failing).map(Ok))?;
-        let shortage = shortage.map_err(|error| self.snapshots.rejected(error))?;
-        let is_failing = are_failing && (space.blocks_free < little || shortage.is_some());
+        let long = self.snapshots.ask(|it| long_extents::query(it).map(Ok))?;
+        let long = long.map_err(|error| self.snapshots.rejected(error))?;
         let _pin = RootPin::begin(&volume.device, &volume.super_block);
+        let shortage = Shortage::measure(&volume, long, are_failing)?;
+        let is_failing = are_failing && (space.blocks_free < little || shortage.is_some());
         let mut free = space.blocks_free.cast_signed();
         if free == 0 {
             // The leader does not report how much of the reserves is in use.
@@ -251,14 +253,14 @@ impl<'a> Run<'a> {
             Vec::from_iter(ready.clone().filter_map(|it| Some((it.era, hour_of(it.spec.name)?))));
         let held = self.all.iter().filter(|it| self.holds.describe(it).is_some());
         let free_below = |bytes: u64| space.blocks.saturating_sub(bytes / BLOCK_BYTES as u64) + 1;
-        Ok(Plan {
+        let plan = Plan {
             rules: self.rules,
             hour: now_s() / HOUR_S,
             common_hour,
             others: ready.count() - own.len(),
             own,
             protected: held.map(|it| it.era).chain(self.refused.iter().copied()).collect(),
-            long_shortage: shortage.map(|it| (it.cast_signed(), costs.without_reserves())),
+            long_shortage: shortage.map(|it| (it.blocks.cast_signed(), costs.without_reserves())),
             costs,
             free,
             min_free: self.rules.min_free.blocks(space.blocks),
@@ -266,6 +268,7 @@ impl<'a> Run<'a> {
             next_reserve: reserve(&volume.super_block, run_blocks),
             overwrites: overwrites.cast_signed(),
             archiver_free: self.wait_bytes.map(|it| free_below(it).cast_signed()),
-        })
+        };
+        Ok((plan, shortage))
     }
 }
