@@ -177,6 +177,22 @@ fn write_past_the_end_leaves_other_files_cached() {
 }
 
 #[test]
+fn clone_leaves_other_files_cached() {
+    on_slow_disk(|site| {
+        site.volume.succeeds(&["enable", "clones", "one"]);
+        site.file("source", 1, OFlags::empty());
+        let bystander = site.file("bystander", 3, OFlags::empty());
+        site.pass(&bystander);
+        // A commit in the background may read metadata during one of them.
+        let passes = (1..=3).map(|nth| {
+            site.volume.succeeds(&["clone", "one/source", &format!("one/{nth}")]);
+            site.pass(&bystander)
+        });
+        assert_eq!(passes.min(), Some(0));
+    });
+}
+
+#[test]
 fn overwrite_with_o_dsync_writes_only_its_data() {
     on_slow_disk(|site| {
         let file = site.file("file", 1, OFlags::from_bits_retain(nix::libc::O_DSYNC as u32));

@@ -231,6 +231,36 @@ fn loan_is_long_among_holes_and_long_extents_stay_counted() {
     }
 }
 
+/// Held blocks stand in for the reserve for deletes, but not for the room that compactions need.
+#[test]
+fn fragments_serve_new_metadata_while_held_blocks_can_refill_the_reserve() {
+    let floors = Rig::new(8).store.floors();
+    let [least, reserve] = [LoanPurpose::Delete, LoanPurpose::Convert].map(|it| floors.long(it));
+    for (long, held, is_lent) in [
+        (reserve, 0, true),
+        (reserve - 1, 0, false),
+        (least, reserve - least, true),
+        (least, reserve - least - 1, false),
+        (least - 1, reserve, false),
+    ] {
+        let mut rig = Rig::new(8);
+        let (client, _) = rig.greet();
+        let files = rig.take(4000).unwrap();
+        for first in (0..4000).step_by(500) {
+            let hole = |at: u64| Extent::new(files.start().plus(first + 20 * at + 1), 16);
+            rig.put_freed(&Vec::from_iter((0..25).map(hole)));
+        }
+        rig.drain_freed();
+        let found: u64 = rig.free().iter().map(Extent::len).filter(|len| *len >= 32).sum();
+        rig.take(found - long).unwrap();
+        rig.store.trees.held_blocks = held;
+        let request = LoanRequest { purpose: LoanPurpose::Grow, ..loan_request(1, [0, 16], 0) };
+        let lent = rig.ask_loan(client, &request).map(|it| it[0].count);
+        assert_eq!(lent, is_lent.then_some(16).ok_or(ErrorCode::NoSpace), "{long}, {held}");
+        assert_eq!(rig.store.trees.free.long_blocks(), Some(long));
+    }
+}
+
 /// With several lists of scattered extents per commit, each is free a few commits later.
 #[test]
 fn draining_keeps_up_with_freed_extents() {
