@@ -7,13 +7,13 @@ pub mod mounts;
 pub mod overwrites;
 
 use super::Script;
-use super::calls::{File, begin, call, create_named, end, outcome, write};
+use super::calls::{File, begin, begin_with, call, create_named, end, outcome, write};
 use super::checksums::fill_volume;
 use super::checksums::pair::Pair;
 use super::checksums::pair::Step::{Commit, Fsync, Move, Punch, Resize, Share, Swap, Write, Zero};
 use super::clones::{self, LARGE, SIZE, clone_op, start, trees};
 use super::freezes::ask;
-use super::journals::stage::{OTHER, WRITER, pair};
+use super::journals::stage::{OTHER, WRITER, pair, writer};
 use super::offline::agent::{BLOCK, write_op};
 use super::offline::resize;
 use crate::check::Violation;
@@ -22,6 +22,7 @@ use crate::cluster::{Builder, Cluster};
 use crate::model::name;
 use crate::scenario::events::snapshots::{creation, spec};
 use crate::scenario::operator::Operator;
+use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
@@ -265,6 +266,40 @@ fn one_instant() -> Result<(), Violation> {
         let is_instant = before <= two && [two, two + 1].contains(&one) && two < count;
         stage.require(&format!("{one} and {two} are a state in {before}..{count}"), is_instant)?;
     }
+    stage.audit_volume()
+}
+
+/// Other mounts keep writing while a kernel writes back its pages. The script acts as that kernel.
+pub const WRITE_BACK: Script =
+    Script { name: "a snapshot waits for mapped pages", run: write_back };
+
+fn write_back() -> Result<(), Violation> {
+    const WRITES: usize = 20;
+    let stage = &mut start(plan())?;
+    let mapped @ File { ino, handle, .. } = stage.file_with(WRITER, "mapped", b"old")?;
+    let log = create_named(&mut stage.world, OTHER, "log")?;
+    call(&mut stage.world, WRITER, Op::ReadPages { ino, handle, at: 0, len: 4096, stores: true })?;
+    let operator = begin_request(stage, creation(&spec("s"), MINUTE));
+    stage.until("the write-back begins", |world| writer(world).is_freezing())?;
+    for count in 0..WRITES {
+        stage.wait(MILLI * 50)?;
+        let append = begin_with(&mut stage.world, OTHER, write_op(log, WriteAt::End, b"x"), b"x");
+        let ended = outcome(&mut stage.world, OTHER, append, SECOND)?;
+        stage
+            .require(&format!("{WRITES} writes end, not {count}"), matches!(ended, Some(Ok(_))))?;
+    }
+    let store = write_op(mapped, WriteAt::Mapped(0), b"new");
+    let store = begin_with(&mut stage.world, WRITER, store, b"new");
+    end(&mut stage.world, WRITER, store)?;
+    stage.world.with(WRITER, |at: &mut Platform, now| {
+        while let Some(invalidation) = at.invalidations.pop_front() {
+            at.mount.invalidated(now, &invalidation);
+        }
+    });
+    let found = await_answer(stage, operator)?;
+    stage.require(&format!("it is created: {found:?}"), found == Ok(FreezeResult::Done))?;
+    compare_old(stage, "s/mapped", b"new")?;
+    compare_old(stage, "s/log", &[b'x'; WRITES])?;
     stage.audit_volume()
 }
 

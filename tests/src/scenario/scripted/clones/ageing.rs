@@ -1,16 +1,23 @@
 //! Scripts for files with a history: copies that are gone, first overwrites, and many extents.
 
 use super::super::Script;
-use super::super::calls::{begin, call, end, write};
+use super::super::calls::{File, begin, begin_with, call, end, open, outcome, write};
 use super::super::checksums::pair::Pair;
 use super::super::checksums::pair::Step::{Commit, Fsync, Punch, Resize, Swap, Write};
-use super::super::journals::stage::{OTHER, WRITER};
-use super::super::offline::agent::BLOCK;
+use super::super::journals::stage::{OTHER, WRITER, writer};
+use super::super::offline::agent::{BLOCK, write_op};
 use super::super::offline::resize;
 use super::{LARGE, SHARE_ALL, SIZE, UNITS, clone_op, finish, plan, start};
 use crate::check::Violation;
+use crate::model::name;
+use crate::sim::platform::Platform;
+use crate::sim::time::{MILLI, MINUTE};
+use crate::sim::trace::HostId;
+use crate::sim::world::World;
+use outrider_core::client::fs::ROOT;
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::clones::CloneMode;
-use outrider_core::client::op::{Op, Reply};
+use outrider_core::client::op::{Op, Reply, WriteAt};
 use outrider_core::format::checksums::Unit;
 
 const MIB: u64 = 1 << 20;
@@ -68,15 +75,83 @@ fn first_overwrite() -> Result<(), Violation> {
 pub const LONG_REMOVAL: Script = Script { name: "a long truncation gives way", run: long_removal };
 
 fn long_removal() -> Result<(), Violation> {
+    let mut pair = with_many_extents()?;
+    let truncation = begin_truncation(&mut pair)?;
+    end(&mut pair.stage.world, WRITER, truncation)?;
+    finish(pair)
+}
+
+/// The model of the first file is empty, as after its truncation.
+fn with_many_extents() -> Result<Pair, Violation> {
     let mut pair = Pair::on(start(plan())?, Unit::Small)?;
     (0..3000).try_for_each(|number| pair.run(&[Write(2 * number * BLOCK, BLOCK)]))?;
     call(&mut pair.stage.world, WRITER, clone_op(pair.files[0], pair.files[1], CloneMode::Whole))?;
-    pair.run(&[Swap, Commit])?;
-    let ino = pair.files[0].ino;
-    let truncation = begin(&mut pair.stage.world, WRITER, resize(ino, 0));
-    let seen = call(&mut pair.stage.world, OTHER, Op::Getattr { ino })?.reply;
-    let is_midway = matches!(seen, Reply::Attr(it) if it.size == 0 && it.sectors > 0);
-    pair.stage.require(&format!("{seen:?} is from the middle"), is_midway)?;
-    end(&mut pair.stage.world, WRITER, truncation)?;
-    finish(pair)
+    pair.run(&[Swap, Commit]).map(|()| pair)
+}
+
+/// Returns the call that truncates the first file, once it has paused.
+fn begin_truncation(pair: &mut Pair) -> Result<u64, Violation> {
+    let truncation = begin(&mut pair.stage.world, WRITER, resize(pair.files[0].ino, 0));
+    sectors_midway(pair, OTHER).map(|_| truncation)
+}
+
+/// The sectors of the first file, whose truncation this host must find unfinished.
+fn sectors_midway(pair: &mut Pair, host: HostId) -> Result<u64, Violation> {
+    let seen = call(&mut pair.stage.world, host, Op::Getattr { ino: pair.files[0].ino })?.reply;
+    let sectors = match seen {
+        Reply::Attr(it) if it.size == 0 => it.sectors,
+        _ => 0,
+    };
+    pair.stage.require(&format!("{seen:?} is from the middle"), sectors > 0).map(|()| sectors)
+}
+
+/// A paused truncation keeps its file open, so it succeeds although another host unlinks the file.
+pub const UNLINKED_IN_PAUSE: Script =
+    Script { name: "a file is unlinked while its truncation pauses", run: unlinked_in_pause };
+
+fn unlinked_in_pause() -> Result<(), Violation> {
+    let mut pair = with_many_extents()?;
+    pair.stage.close_file(pair.files[0])?;
+    let handles = writer(&pair.stage.world).handles_open();
+    let truncation = begin_truncation(&mut pair)?;
+    let stage = &mut pair.stage;
+    stage.require("it has a handle", writer(&stage.world).handles_open() == handles + 1)?;
+    let deleted = |world: &World| {
+        let mounts = [WRITER, OTHER].into_iter().filter_map(|host| world.guest::<Platform>(host));
+        mounts.map(|it| it.mount.counters().deleted).sum::<u64>()
+    };
+    call(&mut stage.world, OTHER, Op::Unlink { dir: ROOT, name: name("two") })?;
+    let ended = outcome(&mut stage.world, WRITER, truncation, MINUTE)?;
+    let reply = ended.map(|it| it.map(|done| done.reply));
+    let is_right = matches!(reply, Some(Ok(Reply::Attr(it))) if it.nlink == 0 && it.sectors == 0);
+    stage.require(&format!("{reply:?} is of an empty file without a name"), is_right)?;
+    stage.until("the file is deleted", |world| deleted(world) == 1)?;
+    stage.audit_volume()
+}
+
+/// A write that must first finish the truncation of a dead host gives way too.
+pub const EARLIER_TRUNCATION: Script =
+    Script { name: "a write finishes an earlier truncation", run: earlier_truncation };
+
+fn earlier_truncation() -> Result<(), Violation> {
+    let mut pair = with_many_extents()?;
+    let third = pair.stage.add_mount();
+    pair.stage.await_state(third, MountState::Mounted)?;
+    let client = writer(&pair.stage.world).client().expect("it is mounted");
+    begin_truncation(&mut pair)?;
+    pair.stage.world.crash(WRITER);
+    pair.stage.fence_manually(client)?;
+    let file @ File { ino, handle, .. } = open(&mut pair.stage.world, OTHER, pair.files[0])?;
+    let before = sectors_midway(&mut pair, third)?;
+    let op = write_op(file, WriteAt::Offset(2 * BLOCK + 1), b"x");
+    let written = begin_with(&mut pair.stage.world, OTHER, op, b"x");
+    pair.stage.wait(MILLI * 10)?;
+    let (after, stage) = (sectors_midway(&mut pair, third)?, &mut pair.stage);
+    stage.require("the write has freed some extents", after < before)?;
+    end(&mut stage.world, OTHER, written)?;
+    let read =
+        call(&mut stage.world, OTHER, Op::Read { ino, handle, at: 0, len: 3 * BLOCK as u32 })?;
+    let expected = [&[0; 2 * BLOCK as usize + 1][..], b"x"].concat();
+    stage.require("the file has only the new byte", read.data == expected)?;
+    stage.audit_volume()
 }
