@@ -227,6 +227,7 @@ pub const ALL: &[Script] = &[
     snapshots::failures::PARTITIONED,
     snapshots::failures::HOST_DIES,
     snapshots::failures::IN_USE,
+    snapshots::failures::CACHED,
     snapshots::failures::QUEUE_STOPPED,
     snapshots::failures::RECORDS_LOST,
     snapshots::failures::MANIFEST_LOST,
