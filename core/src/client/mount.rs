@@ -137,6 +137,7 @@ mod unsharing;
 mod waiters;
 mod write_errors;
 
+pub use activity::SKIP_TO_REREAD;
 pub use config::{MountConfig, MountTiming, StartError};
 pub use counters::Counters;
 pub use device::WRITES_IN_FLIGHT_MAX;

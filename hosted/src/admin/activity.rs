@@ -6,6 +6,7 @@
 //! * No connection outlasts a query, because a leader admits only a few.
 
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
+use outrider_core::client::mount::SKIP_TO_REREAD;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{
     ActivityQuery, ActivityRecord, AwaitedLockRecord, ClientRequest, EXPORT_RECORDS_MAX,
@@ -28,6 +29,8 @@ pub(crate) struct Report {
     pub(crate) totals: ActivityRecord,
     pub(crate) locks: Vec<AwaitedLockRecord>,
     pub(crate) exports: Vec<ExportRecord>,
+    /// The files whose pages it reads repeatedly. `bytes_read` counts the repetitions.
+    pub(crate) reread: Vec<ExportRecord>,
 }
 
 /// The reason why there is no report.
@@ -76,17 +79,24 @@ fn fetch(
     }
     let take = |answer: &ServerAnswer<'_>| {
         let ServerAnswer::GetActivity(it) = answer else { return None };
-        Some(Report { totals: *it.totals, locks: it.locks.to_vec(), exports: it.exports.to_vec() })
+        Some(Report {
+            totals: *it.totals,
+            locks: it.locks.to_vec(),
+            exports: it.exports.to_vec(),
+            reread: Vec::new(),
+        })
     };
     let (polling, mut exports) = (Polling::start(MOUNT_TIMEOUT, RETRY_INTERVAL), Vec::new());
+    let mut reread = None;
     loop {
-        let skip = (exports.len() as u32).into();
+        let skip = if reread.is_none() { SKIP_TO_REREAD } else { exports.len() as u32 }.into();
         let query = ActivityQuery { client: client.into(), watch_ms: watch_ms.into(), skip };
         match admin.request_with_timeout(MOUNT_TIMEOUT, &ClientRequest::GetActivity(query), take)? {
+            Ok(page) if reread.is_none() => reread = Some(page.exports),
             Ok(page) => {
                 exports.extend_from_slice(&page.exports);
                 if page.exports.len() < EXPORT_RECORDS_MAX || exports.len() >= EXPORTS_MAX {
-                    return Ok(Ok(Report { exports, ..page }));
+                    return Ok(Ok(Report { exports, reread: reread.unwrap_or_default(), ..page }));
                 }
             }
             Err(ErrorCode::BadFeature) => return Ok(Err(Missing::OldMount)),

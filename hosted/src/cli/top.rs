@@ -28,7 +28,8 @@ use std::time::Duration;
 /// Each mount of the volume has a line with its operations, throughput and mean latency. DEVICE,
 /// LOCKS and LEADER are the shares of the time in which at least one of its operations waited for
 /// that. The files whose cluster locks were awaited longest follow, with the hosts that take turns
-/// on them, and then the exported disks. Paths begin at the volume's root.
+/// on them, then the exported disks, and the mapped files whose pages a host reads repeatedly.
+/// Paths begin at the volume's root.
 ///
 /// On a terminal, the report is refreshed until q or Ctrl-C, and long names are shortened.
 /// Otherwise it is printed once.

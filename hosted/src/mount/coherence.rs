@@ -54,6 +54,7 @@ mod lost_pages;
 mod metadata;
 mod pages;
 mod records;
+mod rereads;
 mod resizes;
 
 pub(super) use linux::{Linux, block_on};
@@ -343,6 +344,11 @@ impl Coherence {
         locked(&self.pages).has(ino)
     }
 
+    /// The files whose pages the kernel keeps reading, with the repeated bytes, the most first.
+    pub fn reread_files(&self, kernel: &impl Kernel) -> Vec<(Ino, u64)> {
+        locked(&self.pages).rereads.report(kernel.now())
+    }
+
     /// Writes back and drops a file's pages, except those that are yet to be read. Can block.
     pub async fn drop_pages(&self, kernel: &impl Kernel, ino: Ino) {
         let ranges = locked(&self.pages).readable(ino);
@@ -410,7 +416,9 @@ impl Coherence {
                 caching = open(attr.ino, *handle, access);
             }
             (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
-                actions = locked(&self.pages).dequeue(ino, id, Some(*bytes));
+                let mut pages = locked(&self.pages);
+                pages.count_read(|| kernel.now(), ino, id, *bytes);
+                actions = pages.dequeue(ino, id, Some(*bytes));
             }
             (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
             (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),

@@ -23,6 +23,10 @@ use awaited_locks::AwaitedLocks;
 use core::time::Duration;
 use outrider_hal::Instant;
 
+/// The `skip` of a query that asks for the files whose pages are read repeatedly, in place of the
+/// exports. A mount that does not know it skips all its exports, and so lists no file.
+pub const SKIP_TO_REREAD: u32 = u32::MAX;
+
 /// The time between two samples.
 const TICK_US: u64 = 100;
 /// Operations whose locks a sample examines.
@@ -145,7 +149,7 @@ impl Profile {
     pub(super) fn answer(
         &mut self,
         now: Instant,
-        (traffic, exports): (TrafficRecord, &[ExportRecord]),
+        (traffic, exports, reread): (TrafficRecord, &[ExportRecord], &[ExportRecord]),
         engine: &Engine<'_>,
         link: &mut Link<'_>,
     ) {
@@ -164,7 +168,10 @@ impl Profile {
             traffic,
             locks: (locks.len() as u64).into(),
         };
-        let exports = exports.get(skip as usize..).unwrap_or_default();
+        let exports = match skip {
+            SKIP_TO_REREAD => reread,
+            _ => exports.get(skip as usize..).unwrap_or_default(),
+        };
         let exports = &exports[..exports.len().min(EXPORT_RECORDS_MAX)];
         let report = Activity { totals, locks: &locks, exports };
         link.answer(ticket, Ok(ClientAnswer::ReportActivity(report)));

@@ -321,15 +321,17 @@ impl<'m> Mount<'m> {
     }
 
     /// Answers the leader with the platform's completed requests: those of programs, and those of
-    /// all exported files, by inode number.
+    /// all exported files, by inode number. `reread` has the files whose pages were read
+    /// repeatedly, the worst first.
     pub fn report_activity(
         &mut self,
         now: Instant,
         traffic: TrafficRecord,
         exports: &[ExportRecord],
+        reread: &[ExportRecord],
     ) {
         self.next = Next::Again;
-        self.profile.answer(now, (traffic, exports), &self.engine, &mut self.link);
+        self.profile.answer(now, (traffic, exports, reread), &self.engine, &mut self.link);
     }
 
     /// A bad block for the log. Each is returned once.

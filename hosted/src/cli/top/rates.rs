@@ -18,6 +18,8 @@ use zerocopy::little_endian::U64;
 
 /// The most locks in a report.
 const CONTENDED_MAX: usize = 10;
+/// The most files in a report whose pages are read repeatedly.
+const REREAD_MAX: usize = 10;
 /// How long a path is shown before it is read again.
 const NAME_TTL: Duration = Duration::from_secs(30);
 
@@ -28,6 +30,7 @@ pub(super) struct Rates {
     pub(super) mounts: Vec<Mount>,
     pub(super) contended: Vec<Contended>,
     pub(super) exports: Vec<Export>,
+    pub(super) reread: Vec<Reread>,
 }
 
 #[derive(Serialize)]
@@ -85,6 +88,15 @@ pub(super) struct Export {
     pub(super) traffic: Traffic,
 }
 
+/// A mapped file whose pages a mount reads repeatedly.
+#[derive(Serialize)]
+pub(super) struct Reread {
+    pub(super) client: u64,
+    pub(super) ino: u64,
+    pub(super) path: Option<String>,
+    pub(super) bytes_reread: u64,
+}
+
 /// The paths of earlier reports, and when they were read.
 #[derive(Default)]
 pub(super) struct NameCache(BTreeMap<u64, (String, Instant)>);
@@ -134,9 +146,24 @@ impl Rates {
         let contended = most_contended(locks, |ino| names.path(ino, &mut paths));
         exports.sort_by_key(|export| Reverse(export.traffic.latency_sum_us));
         exports.iter_mut().for_each(|export| export.path = names.path(export.ino, &mut paths));
+        let reread = most_reread(after, |ino| names.path(ino, &mut paths));
+        let device = device.display().to_string();
         let device_read_us = after.device_read.as_micros() as u64;
-        Rates { device: device.display().to_string(), device_read_us, mounts, contended, exports }
+        Rates { device, device_read_us, mounts, contended, exports, reread }
     }
+}
+
+/// These are totals, because programs often start less than once in an interval.
+fn most_reread(sample: &Sample, mut path: impl FnMut(u64) -> Option<String>) -> Vec<Reread> {
+    let mut files = Vec::new();
+    for (&client, report) in &sample.reports {
+        for file in report.iter().flat_map(|report| &report.reread) {
+            let (ino, bytes_reread) = (file.ino.get(), file.traffic.bytes_read.get());
+            files.push(Reread { client, ino, path: None, bytes_reread });
+        }
+    }
+    files.sort_by_key(|file| Reverse(file.bytes_reread));
+    files.into_iter().take(REREAD_MAX).map(|file| Reread { path: path(file.ino), ..file }).collect()
 }
 
 fn most_contended(

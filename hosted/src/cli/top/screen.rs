@@ -1,7 +1,7 @@
-//! The text form of a report: tables of mounts, contended files and exports.
+//! The text form of a report: tables of mounts, contended files, exports and mapped files.
 
 use super::fit::{narrow_table, wrap};
-use super::rates::{Contended, Export, Mount, Rates, Traffic, Unknown, percent};
+use super::rates::{Contended, Export, Mount, Rates, Reread, Traffic, Unknown, percent};
 use super::terminal::Size;
 use crate::cli::output::{heading, table};
 use outrider_hosted::sys::escape::plain;
@@ -68,6 +68,15 @@ pub(super) fn page(rates: &Rates, rows_max: usize, columns: Option<usize>) -> St
         [heading(["HOST"]), heading(TRAFFIC), heading(["EXPORT"])].concat(),
         rates.exports.iter().map(|export| export_row(rates, export)).collect(),
     );
+    section(
+        heading(["HOST", "REREAD MiB", "MAPPED FILE"]),
+        rates.reread.iter().map(|file| reread_row(rates, file)).collect(),
+    );
+    if !rates.reread.is_empty() {
+        text.push_str(
+            "To keep a mapped file's pages, use chattr +i, or mount with -o pagecache.\n",
+        );
+    }
     if rates.mounts.is_empty() {
         text.push_str("\nThe volume has no mounts.\n");
     }
@@ -117,6 +126,11 @@ fn export_row(rates: &Rates, export: &Export) -> Vec<String> {
     row.extend(traffic_cells(&export.traffic));
     row.push(export.path.as_ref().map_or_else(|| format!("inode {}", export.ino), plain));
     row
+}
+
+fn reread_row(rates: &Rates, file: &Reread) -> Vec<String> {
+    let name = file.path.as_ref().map_or_else(|| format!("inode {}", file.ino), plain);
+    vec![host(rates, file.client), (file.bytes_reread >> 20).to_string(), name]
 }
 
 fn traffic_cells(traffic: &Traffic) -> [String; TRAFFIC.len()] {

@@ -22,6 +22,7 @@
 
 use super::byte_ranges::{ALL, overlap, whole_pages, without};
 use super::lost_pages::LostPages;
+use super::rereads::Rereads;
 use super::{Action, Work};
 use crate::fuse::{Buffer, Caching};
 use crate::mount::coherence::records::{WORD, inodes};
@@ -34,6 +35,7 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::lock::Mode;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::mutant;
+use outrider_hal::Instant;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
@@ -138,6 +140,8 @@ struct File {
     storing: usize,
     /// It has been written or allocated while open, so a close may free preallocated blocks.
     is_written: bool,
+    /// Its newest handle bypasses the page cache, so that an `mmap` of it drops the pages.
+    is_bypassed: bool,
     /// The range in which cached pages may have zeros past EOF: anywhere, if they were read before
     /// the file was opened.
     padding: Option<Range<u64>>,
@@ -170,6 +174,7 @@ pub(super) struct Pages {
     write_backs: BTreeMap<RequestId, Ino>,
     /// Files with pages that the kernel takes for clean although their write-back may have failed.
     unwritten: BTreeSet<Ino>,
+    pub(super) rereads: Rereads,
 }
 
 impl Pages {
@@ -188,6 +193,7 @@ impl Pages {
         } else {
             most
         };
+        file.is_bypassed = caching != Caching::ReadThrough;
         file.handles.insert(handle, access);
         file.counts(access).for_each(|count| *count += 1);
         caching
@@ -227,6 +233,8 @@ impl Pages {
             write_backs: _,
             // A restore assumes the worst.
             unwritten: _,
+            // The counts start again.
+            rereads: _,
         } = self;
         cached.save(records);
         for (&ino, file) in files {
@@ -319,6 +327,23 @@ impl Pages {
         {
             entry.act = Act::Reads;
             self.cached.add(ino, stores);
+        }
+    }
+
+    /// Counts the bytes of a request if it is a page read that reading through the page cache could
+    /// save. A file with a writer cannot be read that way.
+    pub(super) fn count_read(
+        &mut self,
+        now: impl FnOnce() -> Instant,
+        ino: Ino,
+        id: RequestId,
+        bytes: u32,
+    ) {
+        if let Some(file) = self.files.get(&ino).filter(|it| it.is_bypassed && it.writing == 0)
+            && let Some(Entry { act: Act::Reads, range, .. }) =
+                file.queue.iter().find(|entry| entry.id == id)
+        {
+            self.rereads.add(now(), ino, range.start..range.start + u64::from(bytes));
         }
     }
 
@@ -427,6 +452,7 @@ impl Pages {
     pub(super) fn finish_attempt(&mut self, id: InvalidationId, ino: Ino) -> Option<Action> {
         let PageInvalidation { files, range, then, .. } = self.invalidations.get_mut(&id)?;
         files.pop_if(|last| *last == ino)?;
+        self.rereads.forget(ino);
         if then.is_some() {
             if *range == ALL {
                 self.cached.remove(ino);

@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
+use crate::checksums::Site;
 use crate::needs::Need;
 use crate::process::{program, until};
 use crate::volume::{Mount, Volume};
@@ -12,7 +13,7 @@ use rustix::fs::OFlags;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use std::fs::{self, File};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::process::Command;
 use std::thread;
@@ -155,6 +156,27 @@ fn reads_of_a_stalling_disk_count_as_waits_for_the_device() {
     drop(file);
     mount.stop();
     server.stop();
+}
+
+#[test]
+fn file_that_each_mmap_reads_again_is_named_unless_it_changes_or_has_a_remedy() {
+    let Some(site) = Site::new(&[]).filter(|_| Need::Python.is_met()) else { return };
+    let (cached, _) = site.volume.mount_with("cached", "pagecache");
+    site.sh(r#"for name in changed immutable model; do cp good one/$name; done
+        chattr +i one/immutable; sync one; python3 -c 'import mmap, os
+for name in "two/changed", "one/changed", "two/immutable", "cached/model", "two/model":
+    for _ in range(4):
+        if "changed" in name: os.system("echo 1<>two/changed")
+        mmap.mmap(os.open(name, os.O_RDONLY), 0, prot=mmap.PROT_READ)[:]'"#);
+    let at = site.path("one");
+    let report = report(&at, |it| it["reread"][0]["path"].is_string());
+    let (client, ino) =
+        (&report["mounts"][1]["client"], at.join("model").metadata().unwrap().ino());
+    let file = json!({ "client": client, "ino": ino, "path": "/model", "bytes_reread": 6 << 20 });
+    assert_eq!((&report["reread"], &report["exports"]), (&json!([file]), &json!([])));
+    until("the text has a remedy", || shown(TOP, &at).find(" /model\nTo keep"));
+    cached.stop();
+    site.finish();
 }
 
 #[test]
