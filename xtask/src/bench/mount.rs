@@ -14,11 +14,13 @@
 mod applications;
 mod cpu;
 mod groups;
+mod mapper;
 mod operations;
 mod passthrough;
 mod phases;
 mod profile;
 mod results;
+mod reuse;
 mod systems;
 mod user;
 
@@ -46,7 +48,7 @@ use user::User;
 struct Options {
     /// Run only the groups of phases whose names contain one of these words: names, directories,
     /// small, synced, fresh, mounts, one, sharing, applications, large, transfers, stat, streams,
-    /// programs, writers, tree.
+    /// programs, writers, reused, tree.
     phases: Vec<String>,
     /// Number of times that each phase is measured.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..))]
@@ -84,6 +86,10 @@ struct Options {
     /// Number of files in the tree, which is measured once, after the last round.
     #[arg(long, value_name = "FILES", default_value_t = 200_000)]
     tree_files: u64,
+    /// Also measure Python's imports from a copy of this directory, which is made by
+    /// `pip install --target DIR numpy scipy pandas`.
+    #[arg(long, value_name = "DIR")]
+    packages: Option<PathBuf>,
     /// Also print where the time of each phase goes: FUSE requests, and shares of the CPUs.
     #[arg(long)]
     profile: bool,
@@ -101,9 +107,13 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
         let named = |word: &String| group.name.contains(word.as_str());
         options.phases.is_empty() || options.phases.iter().any(named)
     };
-    let groups: Vec<&Group> = GROUPS.iter().filter(wanted).collect();
+    let mut groups: Vec<&Group> = GROUPS.iter().filter(wanted).collect();
     if groups.is_empty() {
         return Err(Failure::new("no group of phases has that name; see --help"));
+    }
+    groups.retain(|group| group.name != reuse::PACKAGES || options.packages.is_some());
+    if groups.is_empty() {
+        return Err(Failure::new("that group needs --packages; see --help"));
     }
     tools.need_mounts()?;
     let outrider = options
@@ -117,6 +127,7 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     umask(Mode::from_raw_mode(0o022));
     let inputs = Scratch::new("bench-inputs").map_err(Failure)?;
     groups.iter().try_for_each(|group| applications::prepare(tools, group.name, &inputs.0))?;
+    options.packages.iter().try_for_each(|dir| reuse::pack(tools, dir, &inputs.0))?;
     let time = Duration::from_millis(options.phase_ms);
     for speed in &options.disks {
         let disks = Scratch::new("bench-disks").map_err(Failure)?;
@@ -218,6 +229,8 @@ struct Sample {
     switches: f64,
     /// Device waits for each operation, on the slow disk.
     waits: f64,
+    /// MiB read from the device in the whole phase, on the slow disk.
+    read_mib: f64,
     /// FUSE requests for each operation, on Outrider.
     requests: f64,
     /// The number of operations, and the time of the slowest thread.
@@ -307,12 +320,19 @@ impl Run<'_> {
             self.user.make_dir(&place.dir)?;
             workers.push(Worker::new(place, thread)?);
         }
+        if phase.is_third_use() {
+            system.set_instant(true);
+            let warm_up = || self.user.enter().and_then(|()| phase.warm_up(&mut workers[0]));
+            let warmed = thread::scope(|scope| scope.spawn(warm_up).join());
+            system.set_instant(false);
+            warmed.expect("it does not panic")?;
+        }
         // passthrough_hp keeps a descriptor for each file.
         let files = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX) / 10 * 9;
         let most = files / self.threads as u64;
         let (profile, before) = (system.profile()?, system.cpu()?);
         let time = Duration::from_millis(self.options.phase_ms);
-        system.take_waits();
+        system.take_counts();
         let done = thread::scope(|scope| {
             let threads: Vec<_> = workers
                 .iter_mut()
@@ -329,7 +349,7 @@ impl Run<'_> {
                 .map(|thread| thread.join().expect("it does not panic"))
                 .collect::<std::io::Result<Vec<_>>>()
         })?;
-        let waits = system.take_waits();
+        let device = system.take_counts();
         let (served, after) = (system.cpu()?.since(&before), system.profile()?);
         let count: u64 = done.iter().map(|done| done.count).sum();
         let each = 1.0 / count.max(1) as f64;
@@ -338,7 +358,8 @@ impl Run<'_> {
             rate: done.iter().map(|done| done.count as f64 / done.took.as_secs_f64()).sum(),
             cpu_time: asked.cpu_time.as_secs_f64() * 1e6 * each,
             switches: asked.switches as f64 * each,
-            waits: waits as f64 * each,
+            waits: device.waits as f64 * each,
+            read_mib: device.blocks_read as f64 / 256.0,
             requests: after.requests_since(&profile) as f64 * each,
             count,
             took: done.iter().map(|done| done.took).max().unwrap_or_default(),

@@ -1,7 +1,7 @@
 //! Whole programs. Their source tree is that of this workspace.
 
 use super::operations::{Result, Worker};
-use crate::tools::{Failure, SQLITE, Tool, Tools, root, succeed};
+use crate::tools::{Failure, PYTHON, SQLITE, Tool, Tools, root, succeed};
 use rustix::io::Errno;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,6 +12,8 @@ pub(super) const APPLICATIONS: &str = "applications";
 pub(super) const PROGRAMS: &str = "programs";
 /// The group that runs `writers.c`.
 pub(super) const WRITERS: &str = "four writers of a file";
+/// The group in which Python maps a file.
+pub(super) const REUSED_FILE: &str = "reused file";
 
 pub(super) const UNPACK: &str = "mkdir tree; tar -x -C tree -f \"$INPUTS/sources.tar\"";
 pub(super) const FIND: &str = "find tree -ls";
@@ -55,6 +57,7 @@ pub(super) fn prepare(
         }
         PROGRAMS => tools.need_all(&[CC, SQLITE]).and_then(|()| compile(&["-c"])),
         WRITERS => tools.need(&CC).and_then(|()| compile(&["-o", "writers"])),
+        REUSED_FILE => tools.need(&PYTHON),
         _ => Ok(()),
     }
 }

@@ -1,8 +1,8 @@
 //! The benchmark's phases, in groups that run in sequence on the same files.
 
 use super::applications::{
-    APPLICATIONS, COMMIT, COPY, FIND, GREP, LINK, PROGRAMS, REMOVE, RSYNC, STATUS, UNPACK, WRITERS,
-    find_in_tree, sh, sqlite, writers,
+    APPLICATIONS, COMMIT, COPY, FIND, GREP, LINK, PROGRAMS, REMOVE, REUSED_FILE, RSYNC, STATUS,
+    UNPACK, WRITERS, find_in_tree, sh, sqlite, writers,
 };
 use super::operations::{
     append_line, chmod, count_lines, create, getxattr, list, list_and_stat, make_tree, mkdir, open,
@@ -11,7 +11,8 @@ use super::operations::{
     write_direct, write_durable, write_images, write_large, write_new_blocks, write_small,
     write_then_read,
 };
-use super::phases::{Pattern, Phase, phase};
+use super::phases::{Pattern, Phase, phase, third_use};
+use super::reuse::{self, IMAGES, LARGE, SITE};
 
 /// The last group. It runs only in the last round, and its files are not removed.
 pub(super) const TREE: &str = "tree";
@@ -227,6 +228,45 @@ pub(super) const GROUPS: &[Group] = &[
         phases: &[
             phase("processes append 20 bytes", Pattern::Repeats, |it, _| writers(it, "append")),
             phase("threads, mmap and pwrite", Pattern::Repeats, |it, _| writers(it, "mixed")),
+        ],
+    },
+    Group {
+        name: REUSED_FILE,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, |it, _| LARGE.write(it)),
+            third_use("a file of 256 MiB", |it, _| LARGE.read(it)).after_pause(),
+            third_use("random rows", reuse::read_rows),
+            third_use("mapping after another mmap", reuse::touch_pages).after(reuse::map_again),
+        ],
+    },
+    Group {
+        name: "reused images",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, |it, _| IMAGES.write(it)),
+            third_use("shuffled images", |it, _| IMAGES.read(it)).after_pause(),
+        ],
+    },
+    Group {
+        name: "reused site",
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, |it, _| SITE.write(it)),
+            third_use("pages", |it, _| SITE.read(it)).after_pause(),
+            third_use("pages after an upload on B", |it, _| SITE.read(it)).after(reuse::upload),
+        ],
+    },
+    Group {
+        name: reuse::PACKAGES,
+        threads: &[1],
+        placement: Placement::OneDirectory,
+        phases: &[
+            phase("", Pattern::Prepares, reuse::unpack),
+            third_use("Python imports", reuse::import).after_pause(),
         ],
     },
     Group {

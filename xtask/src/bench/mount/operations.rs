@@ -3,6 +3,8 @@
 //! Each thread keeps its directory open and uses relative names, so an operation looks up one name
 //! and not a whole path.
 
+use super::mapper::Mapper;
+use fastrand::Rng;
 use rustix::fd::{AsFd, OwnedFd};
 use rustix::fs::{
     self, Advice, AtFlags, CWD, Dir, FallocateFlags, Mode, OFlags, XattrFlags, fadvise, fsync,
@@ -52,6 +54,9 @@ pub(super) struct Worker {
     remote: Option<OwnedFd>,
     memory: Vec<u8>,
     random: u64,
+    /// It makes the same choices on each file system.
+    pub(super) rng: Rng,
+    pub(super) mapper: Option<Mapper>,
 }
 
 impl Worker {
@@ -60,7 +65,18 @@ impl Worker {
         let dir = &place.dir;
         let dir = openat(CWD, dir, OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
         let memory = vec![b'x'; MIB + PAGE];
-        Ok(Worker { place, thread, dir, kept: None, remote: None, memory, random: thread as u64 })
+        let (random, rng) = (thread as u64, Rng::with_seed(thread as u64));
+        Ok(Worker {
+            place,
+            thread,
+            dir,
+            kept: None,
+            remote: None,
+            memory,
+            random,
+            rng,
+            mapper: None,
+        })
     }
 
     /// The offset of a random block in a file of that size.

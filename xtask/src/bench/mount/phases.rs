@@ -5,6 +5,8 @@ use super::operations::{Result, Worker};
 use std::io;
 use std::time::{Duration, Instant};
 
+type Interlude = fn(&mut Worker) -> Result<()>;
+
 /// One phase.
 #[derive(Debug)]
 pub(super) struct Phase {
@@ -17,6 +19,8 @@ pub(super) struct Phase {
     pub(super) host: usize,
     /// The idle time before this phase, on Outrider. The others' caches do not expire in it.
     pub(super) pause: Duration,
+    /// For a [`third_use`], what happens after the second.
+    interlude: Option<Interlude>,
     pattern: Pattern,
     act: fn(&mut Worker, u64) -> Result<u64>,
 }
@@ -46,7 +50,15 @@ pub(super) const fn phase(
     pattern: Pattern,
     act: fn(&mut Worker, u64) -> Result<u64>,
 ) -> Phase {
-    Phase { name, fresh: false, host: 0, pause: Duration::ZERO, pattern, act }
+    Phase { name, fresh: false, host: 0, pause: Duration::ZERO, interlude: None, pattern, act }
+}
+
+/// A phase that acts three times, of which only the last is measured.
+pub(super) const fn third_use(
+    name: &'static str,
+    act: fn(&mut Worker, u64) -> Result<u64>,
+) -> Phase {
+    phase(name, Pattern::Prepares, act).after(|_| Ok(()))
 }
 
 /// The work of one thread in one phase.
@@ -71,6 +83,23 @@ impl Phase {
     /// The same phase on another mount.
     pub(super) const fn on_host(self, host: usize) -> Phase {
         Phase { host, ..self }
+    }
+
+    /// The same third use, with this between the second use and it.
+    pub(super) const fn after(self, interlude: Interlude) -> Phase {
+        Phase { interlude: Some(interlude), ..self }
+    }
+
+    pub(super) fn is_third_use(&self) -> bool {
+        self.interlude.is_some()
+    }
+
+    /// Does what precedes a third use.
+    pub(super) fn warm_up(&self, worker: &mut Worker) -> io::Result<()> {
+        let Some(interlude) = self.interlude else { return Ok(()) };
+        (self.act)(worker, 0)?;
+        (self.act)(worker, 0)?;
+        Ok(interlude(worker)?)
     }
 
     /// Whether the phase appears in the results.

@@ -18,6 +18,7 @@ struct Row {
     group: &'static str,
     phase: &'static str,
     threads: usize,
+    is_third_use: bool,
     samples: Vec<Vec<Sample>>,
 }
 
@@ -36,11 +37,11 @@ impl Results {
         system: usize,
         sample: Sample,
     ) {
-        let (group, phase) = (group.name, phase.name);
+        let (group, is_third_use, phase) = (group.name, phase.is_third_use(), phase.name);
         let is_this = |row: &Row| (row.group, row.phase, row.threads) == (group, phase, threads);
         let index = self.rows.iter().position(is_this).unwrap_or_else(|| {
             let samples = vec![Vec::new(); self.systems.len()];
-            self.rows.push(Row { group, phase, threads, samples });
+            self.rows.push(Row { group, phase, threads, is_third_use, samples });
             self.rows.len() - 1
         });
         self.rows[index].samples[system].push(sample);
@@ -75,6 +76,31 @@ impl Results {
             "  the costs of an operation are listed for: {}",
             self.systems.join(", ")
         ));
+        lines.extend(self.third_uses(speed));
+        lines
+    }
+
+    /// The lines of the table that has each file system's totals for a third use.
+    fn third_uses(&self, speed: Speed) -> Vec<String> {
+        let cell = |samples: &Vec<Sample>| {
+            let median = |of: fn(&Sample) -> f64| quartiles(samples.iter().map(of).collect())[1];
+            let seconds = || median(|it| it.took.as_secs_f64());
+            match speed {
+                _ if samples.is_empty() => "-".to_owned(),
+                Speed::Fast => format!("{:.3} s", seconds()),
+                Speed::Slow => format!("{:.1} MiB {:>6.3} s", median(|it| it.read_mib), seconds()),
+            }
+        };
+        let line = |name: &str, cells: &[String]| {
+            cells.iter().fold(format!("  {name:<28}"), |line, cell| format!("{line}  {cell:>20}"))
+        };
+        let rows = self.rows.iter().filter(|row| row.is_third_use);
+        let mut lines = Vec::from_iter(rows.map(|row| {
+            line(&format!("  {}", row.phase), &Vec::from_iter(row.samples.iter().map(cell)))
+        }));
+        if !lines.is_empty() {
+            lines.insert(0, line("the whole third use", &self.systems));
+        }
         lines
     }
 

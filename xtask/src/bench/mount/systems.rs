@@ -12,7 +12,7 @@ use crate::wait::until;
 use clap::ValueEnum;
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::process::{Log, Process};
-use outrider_cluster::slow_disk::{HEARTBEAT_BLOCKS, SlowDisk};
+use outrider_cluster::slow_disk::{Counts, HEARTBEAT_BLOCKS, SlowDisk};
 use outrider_cluster::volume::Volume;
 use outrider_cluster::{Cluster, Node};
 use rustix::fs::syncfs;
@@ -181,9 +181,14 @@ impl System {
         matches!(self.kind, Kind::Outrider(_))
     }
 
-    /// The device waits since the last call. Only the slow disk counts them.
-    pub(super) fn take_waits(&self) -> u64 {
-        self.slow.as_ref().map_or(0, |slow| slow.take_counts().waits)
+    /// The device requests since the last call. Only the slow disk counts them.
+    pub(super) fn take_counts(&self) -> Counts {
+        self.slow.as_ref().map(SlowDisk::take_counts).unwrap_or_default()
+    }
+
+    /// Turns the slow disk's latency off, or on again.
+    pub(super) fn set_instant(&self, is_instant: bool) {
+        self.slow.iter().for_each(|slow| slow.set_instant(is_instant));
     }
 
     /// Writes back all dirty data.
