@@ -874,4 +874,6 @@ with_snapshot_mutants! {
     CopyLosesChecksums,
     /// A clone changes a file through a descriptor that was lost in an eviction.
     CloneThroughLostHandle,
+    /// A transfer that has begun under the lease goes on writing after it.
+    TransferOutlivesLease,
 }

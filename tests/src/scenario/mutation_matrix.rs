@@ -423,6 +423,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         | PatchInFlightDropped => Test("write_behind_mutants_are_caught"),
         ReadaheadOutlivesWrite | FailedReadaheadUsed => Hosted("readahead_mutants_are_caught"),
         FailedRangeIgnored => Hosted("ignored_range_is_caught"),
+        TransferOutlivesLease => Hosted("write_after_the_lease_is_caught"),
         LostPageReadAgain => Test("lost_page_read_again_caught"),
         LateListingDropIgnored => Test("late_listing_drop_mutant_caught"),
         TransactionBeforeFlush => Test("missing_flush_mutants_are_caught"),

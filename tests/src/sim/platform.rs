@@ -6,6 +6,7 @@
 //! * Requests are submitted to the mount in arrival order, as buffers become available.
 //! * A read-only mount never writes to the device; `poll_action` asserts this.
 //! * A partial block write is a read-modify-write. A newly allocated block is zero-filled instead.
+//! * A write of file data begins only under the lease, also that of a read-modify-write.
 //! * Half of the writes use write-behind: they are acknowledged before they reach the disk.
 //! * Every block that was read or written is cached. The cached copy replaces the disk's for as
 //!   long as the mount's epochs allow, also in a read-modify-write.
@@ -559,9 +560,18 @@ impl Platform {
         any
     }
 
+    fn has_lease(&self, now: Instant) -> bool {
+        self.mount.lease_end().is_some_and(|end| now < end)
+    }
+
+    fn has_lost_lease(&self) -> bool {
+        matches!(self.mount.state(), MountState::Evicted | MountState::Refused | MountState::Left)
+    }
+
     /// Advances all transfers. Returns whether one completed.
     fn drive_transfers(&mut self, now: Instant) -> bool {
-        let mut ended = false;
+        let (mut ended, has_lease, has_lost_lease) =
+            (false, self.has_lease(now), self.has_lost_lease());
         for (id, running) in &mut self.running {
             let Some(result) = running.transfer_result else { continue };
             if running.io_in_flight {
@@ -574,6 +584,9 @@ impl Platform {
                 running.read.resize(running.read.len() + len, 0);
                 running.block_ios.pop_front();
             }
+            let is_held =
+                !has_lease && running.block_ios.front().is_some_and(|it| !it.direction.reads());
+            let result = if is_held && has_lost_lease { Err(IoError::Device) } else { result };
             let Some(block_io) = running.block_ios.front().filter(|_| result.is_ok()) else {
                 if self.write_fault == Some(WriteFault::Unanswered) {
                     continue;
@@ -586,7 +599,7 @@ impl Platform {
             };
             let blkno = block_io.blkno.expect("holes were skipped");
             let read = block_io.from.unwrap_or(blkno);
-            if self.write_behind.has_block(blkno) || self.write_behind.has_block(read) {
+            if is_held || self.write_behind.has_block(blkno) || self.write_behind.has_block(read) {
                 continue;
             }
             let Some(buffer) = self.buffers.pop() else { continue };
@@ -605,12 +618,15 @@ impl Platform {
         ended
     }
 
-    fn on_data(&mut self, done: Completion<'static>) {
-        let id = done.tag.0 - TAG_BASE;
+    fn on_data(&mut self, now: Instant, done: Completion<'static>) {
+        let (id, has_lease) = (done.tag.0 - TAG_BASE, self.has_lease(now));
         let running = self.running.get_mut(&id).expect("the request is running");
         running.io_in_flight = false;
         let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
         match done.op {
+            BlockOp::Read(_, buffer) if !block_io.direction.reads() && !has_lease => {
+                return self.buffers.push(buffer);
+            }
             BlockOp::Read(_, buffer) => {
                 if !block_io.direction.reads() && done.result.is_ok() {
                     let change = |block: &mut Block| fill(running, block);
@@ -694,7 +710,7 @@ impl Node<'static> for Platform {
             Event::Completed(done) if done.tag == write_behind::TAG => {
                 self.on_write_behind(now, done);
             }
-            Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(done),
+            Event::Completed(done) if done.tag.0 >= TAG_BASE => self.on_data(now, done),
             Event::Completed(done)
                 if matches!(done.op, BlockOp::Flush) && self.flushes_to_fail > 0 =>
             {

@@ -315,31 +315,20 @@ impl DataDevice {
         Ok(())
     }
 
-    /// Writes `data`, which starts at file offset `base`, to ranges that have no pending block.
-    /// Returns it with the result.
-    pub(in crate::mount) fn write(
-        &self,
-        ranges: &[IoRange],
-        caching: Caching,
-        base: u64,
-        data: Buffer,
-    ) -> (Buffer, Result<(), IoError>) {
-        match self.old_blocks(ranges, caching.epochs) {
-            Ok(old) => self.write_over(old, ranges, caching, (base, data)),
-            Err((_, error)) => (data, Err(error)),
-        }
-    }
-
-    /// Like [`write`](Self::write), with the [old contents](Self::old_blocks) that it needs.
+    /// Writes `data`, which starts at file offset `base`, to ranges that have no pending block,
+    /// with the [old contents](Self::old_blocks) that it needs. Returns it with the result. It
+    /// fails at the first range for which `has_lease` is false.
     pub(in crate::mount) fn write_over(
         &self,
         mut old: OldBlocks,
         ranges: &[IoRange],
         caching: Caching,
         (base, data): (u64, Buffer),
+        has_lease: impl Fn() -> bool,
     ) -> (Buffer, Result<(), IoError>) {
         let data = WriteData::lend(data, base, &self.memory);
         let result = ranges.iter().try_for_each(|range| {
+            has_lease().then_some(()).ok_or(IoError::Device)?;
             let (first, changes) = data.changes(range, &self.memory)?;
             let images = (first..).zip(changes).map(|(at, mut change)| {
                 change.complete(|| old.remove(&at), &self.memory);
@@ -412,6 +401,21 @@ mod tests {
     use proptest::prelude::*;
 
     const BLOCKS: u64 = 64;
+
+    impl DataDevice {
+        fn write(
+            &self,
+            ranges: &[IoRange],
+            caching: Caching,
+            base: u64,
+            data: Buffer,
+        ) -> (Buffer, Result<(), IoError>) {
+            match self.old_blocks(ranges, caching.epochs) {
+                Ok(old) => self.write_over(old, ranges, caching, (base, data), || true),
+                Err((_, error)) => (data, Err(error)),
+            }
+        }
+    }
 
     fn device() -> (DataDevice, tempfile::TempDir) {
         let dir = tempfile::tempdir().unwrap();

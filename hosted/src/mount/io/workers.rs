@@ -14,6 +14,8 @@
 //!   the queue wakes the next.
 //! * No job starts after `Jobs::deadline`, the last known end of the lease. Queued jobs start when
 //!   the lease is renewed, and fail if it is lost permanently. Until then they can be withdrawn.
+//! * Nor does any write of a job start after it: the job's earlier I/O may have taken long. Such a
+//!   job is queued again.
 
 use super::cache::Area;
 use super::streams::Streams;
@@ -32,10 +34,12 @@ use outrider_core::client::op::{BlockCopy, IoRange, Place, RequestId, Transfer};
 use outrider_core::format::Ino;
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::Epochs;
+use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo, Clock, Instant, IoError};
 use readahead::MapAhead;
 use ring::{Entry, Ring};
 use sleepers::Sleepers;
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -244,7 +248,7 @@ impl IoPool {
                     Entry::Write(_) => unreachable!("the same entry is returned"),
                 }
             } else if may_wait() {
-                let (_, data, result) = self.execute(job);
+                let (_, data, result) = self.execute(job)?;
                 return Some((data, result));
             }
         }
@@ -448,14 +452,14 @@ impl IoPool {
                 let bytes = &buf[..range.blocks() as usize * BLOCK_BYTES];
                 self.device.keep(first, bytes, job.transfer.epochs);
             }
-            (job.id, job.data, Ok(()))
+            Some((job.id, job.data, Ok(())))
         };
         let has_lease = || self.deadline().allows_io();
         self.ring.run(&self.device, has_lease, |entries| {
             let (mut reads, mut is_drained) = (Vec::new(), false);
             for (entry, is_complete) in entries {
                 match entry {
-                    Entry::Read(job, _) => reads.push(finish(job, is_complete)),
+                    Entry::Read(job, _) => reads.extend(finish(job, is_complete)),
                     Entry::Write(batch) => is_drained |= self.end_ring_write(&batch, is_complete),
                 }
             }
@@ -478,8 +482,9 @@ impl IoPool {
         while let Some((work, is_allowed)) = self.next() {
             match work {
                 Work::Sync(job) if is_allowed => {
-                    let (id, data, result) = self.execute(job);
-                    on_done(id, Some(data), result);
+                    if let Some((id, data, result)) = self.execute(job) {
+                        on_done(id, Some(data), result);
+                    }
                 }
                 Work::Partial(job) if is_allowed => match (job.id, self.old_blocks(&job)) {
                     (id, Ok(mut old)) => match self.write_behind(job, |at| old.remove(&at)) {
@@ -504,12 +509,19 @@ impl IoPool {
         }
     }
 
-    /// Does a job's transfer on the device, and logs its failure.
-    fn execute(&self, job: Job) -> Finished {
+    /// Does a job's transfer on the device, and logs its failure. If the lease ends before one of
+    /// its writes, it queues the job again, and returns `None`.
+    fn execute(&self, job: Job) -> Option<Finished> {
+        let has_lapsed = Cell::new(false);
+        let has_lease = || {
+            mutant!(TransferOutlivesLease => return true);
+            has_lapsed.set(!self.deadline().allows_io());
+            !has_lapsed.get()
+        };
         let is_in_place = !matches!(job.data, Data::Read(_)) && job.transfer.copy.is_none();
         let old = match is_in_place.then(|| self.old_blocks(&job)).transpose() {
             Ok(old) => old.unwrap_or_default(),
-            Err(error) => return (job.id, job.data, Err(error)),
+            Err(error) => return Some((job.id, job.data, Err(error))),
         };
         let Job { id, ino, transfer, base, data } = job;
         let (step, result, data) = match (data, transfer.copy) {
@@ -518,7 +530,11 @@ impl IoPool {
             }
             (data, Some(copy)) => {
                 let (bytes, kind) = data.into_source();
-                (Step::Copy, self.device.redirect(&transfer, copy, base, &bytes), kind(bytes))
+                (
+                    Step::Copy,
+                    self.device.redirect(&transfer, copy, base, &bytes, has_lease),
+                    kind(bytes),
+                )
             }
             (data, None) => {
                 let (bytes, kind) = data.into_source();
@@ -527,10 +543,15 @@ impl IoPool {
                     &transfer.ranges,
                     caching(&transfer),
                     (base, bytes),
+                    has_lease,
                 );
                 (Step::Write, result, kind(bytes))
             }
         };
+        if has_lapsed.get() {
+            self.start(Job { id, ino, transfer, base, data });
+            return None;
+        }
         if let Err(error) = result {
             let blocks = match transfer.copy {
                 Some(BlockCopy { from, to }) => {
@@ -540,7 +561,7 @@ impl IoPool {
             };
             self.log_failure(&FailedTransfer { step, ino, blocks, error });
         }
-        (id, data, result)
+        Some((id, data, result))
     }
 
     /// Reads the old contents that a write needs, and logs a failure.
@@ -606,7 +627,7 @@ impl IoPool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Arc, Data, Ino, IoPool, Job};
+    use super::{Arc, Data, Ino, Instant, IoDeadline, IoPool, Job};
     use crate::fuse::Buffer;
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
@@ -680,7 +701,7 @@ mod tests {
         let job = Job { id: RequestId(0), ino: None, transfer, base: 0, data };
         assert!(pool.write(job, &map).is_some());
 
-        assert_eq!(pool.execute(redirect(0, 2)).2, Ok(()));
+        assert_eq!(pool.execute(redirect(0, 2)).unwrap().2, Ok(()));
         let expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
         assert!(std::fs::read(&volume).unwrap().starts_with(expected.as_flattened()));
 
@@ -688,6 +709,36 @@ mod tests {
             pool.start(redirect(2, to));
             assert_eq!(pool.jobs().next(&pool.device, true).is_some(), is_runnable, "to {to}");
         }
+    }
+
+    /// The lease has ended after a worker has taken a job that reads before it writes.
+    fn write_waits_for_the_lease(copy: Option<BlockCopy>) -> bool {
+        let volume = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&volume, [0; BLOCKS * BLOCK_BYTES]).unwrap();
+        let pool = IoPool::new(DataDevice::open(volume.path(), Access::ReadWrite, 0).unwrap());
+        let transfer = Transfer { copy, ..transfer(Direction::Write, &[false; BLOCKS], 0, 1) };
+        let (id, data) = (RequestId(0), Data::Write(Buffer::copy(&[7])));
+        pool.set_deadline(IoDeadline::Until(Instant(0)));
+        let ended = pool.execute(Job { id, ino: None, transfer, base: 0, data });
+        let has_waited = ended.is_none() && std::fs::read(&volume).unwrap()[0] == 0;
+        pool.set_deadline(IoDeadline::Until(Instant(u64::MAX)));
+        pool.close();
+        pool.run(|_, _, result| assert_eq!(result, Ok(())), |_| {}, || {});
+        assert_eq!(std::fs::read(&volume).unwrap()[0], 7);
+        has_waited
+    }
+
+    #[test]
+    fn job_writes_only_under_the_lease() {
+        let copy = BlockCopy { from: BlockNo(1), to: Extent::new(BlockNo(0), 1) };
+        assert_eq!([None, Some(copy)].map(write_waits_for_the_lease), [true; 2]);
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn write_after_the_lease_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::TransferOutlivesLease));
+        assert!(!write_waits_for_the_lease(None));
     }
 
     proptest! {

@@ -10,7 +10,6 @@
 //!   or has terminated.
 
 use super::{BlockIo, Platform, WriteFault};
-use outrider_core::client::mount::MountState;
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
 use outrider_core::node::Action;
@@ -79,10 +78,7 @@ impl Platform {
     /// Starts the next write while the mount's lease is valid, and releases the requests that
     /// waited. Discards the queue if the mount has terminated.
     pub(super) fn drive_write_behind(&mut self, now: Instant) {
-        let has_ended = matches!(
-            self.mount.state(),
-            MountState::Evicted | MountState::Refused | MountState::Left
-        );
+        let has_ended = self.has_lost_lease();
         while has_ended && !self.write_behind.is_writing && !self.write_behind.is_empty() {
             self.end_deferred_write(now, true);
         }
@@ -96,7 +92,7 @@ impl Platform {
             self.on_attempt_ended(now, fault == WriteFault::Fails);
         }
         if self.write_behind.is_due()
-            && self.mount.lease_end().is_some_and(|end| now < end)
+            && self.has_lease(now)
             && let Some(DeferredWrite { block_io, bytes, .. }) = self.write_behind.queue.front()
             && let Some(buffer) = self.buffers.pop()
         {
@@ -123,6 +119,10 @@ impl Platform {
         let DeferredWrite { block_io, bytes, .. } =
             self.write_behind.queue.front().expect("a deferred write is in flight");
         match done.op {
+            BlockOp::Read(_, buffer) if !self.has_lease(now) => {
+                self.write_behind.is_writing = false;
+                return self.buffers.push(buffer);
+            }
             BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
                 let cache = &mut self.block_cache;
                 cache.modify(block_io, buffer, self.loses_writes, |block| {

@@ -5,6 +5,7 @@
 //! * All new blocks go to the device in one write, and only if every copied byte was read.
 //! * An unreadable block does not fail a write that replaces all of it.
 
+use super::partial::OldBlocks;
 use super::{BLOCK, DataDevice, SMALL_BYTES, block_start, caching};
 use crate::fuse::Buffer;
 use outrider_core::client::op::{BlockCopy, IoRange, Place, Transfer};
@@ -24,13 +25,14 @@ fn position(range: &IoRange, copy: BlockCopy) -> Option<Range<usize>> {
 
 impl DataDevice {
     /// Performs a transfer with this copy. `data` starts at file offset `base`. None of the new
-    /// blocks may be pending.
+    /// blocks may be pending. It fails unless `has_lease` is true after its reads.
     pub(in crate::mount) fn redirect(
         &self,
         transfer: &Transfer,
         copy: BlockCopy,
         base: u64,
         data: &[u8],
+        has_lease: impl Fn() -> bool,
     ) -> Result<(), IoError> {
         let [range] = &transfer.ranges[..] else { return Err(IoError::OutOfRange) };
         let new = position(range, copy).ok_or(IoError::OutOfRange)?;
@@ -56,6 +58,6 @@ impl DataDevice {
         }
         blocks[new].copy_from_slice(data);
         let all = IoRange { at: 0, len: len as u32, place: Place::Blocks(copy.to.start()) };
-        self.write(&[all], caching(transfer), 0, blocks).1
+        self.write_over(OldBlocks::new(), &[all], caching(transfer), (0, blocks), has_lease).1
     }
 }
