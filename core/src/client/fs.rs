@@ -79,6 +79,7 @@ mod table;
 mod tag_queries;
 mod tags;
 mod task;
+mod unchanged;
 mod unsharing;
 mod xattrs;
 
@@ -120,6 +121,7 @@ use retained::Retained;
 use seals::Pending;
 use table::Table;
 use task::{AncestorWalk, Loading, Purpose, RenamePair, TransferState, ZeroStage};
+use unchanged::Unchanged;
 use unsharing::{UnsharePauses, Unsharing};
 
 /// The root directory.
@@ -304,6 +306,8 @@ pub struct Fs<'m> {
     pub(super) declared: Declared,
     /// The files that evicted clients may still write.
     pub(super) retained: Retained<'m>,
+    /// The files whose cached blocks can outlast a grant.
+    pub(super) unchanged: Unchanged<'m>,
     /// The files that must not be written before a sync.
     pending: Pending,
     checksums: Checksums<'m>,
@@ -338,6 +342,7 @@ impl<'m> Fs<'m> {
             accounts: Accounts::carve(arena, limits.inodes)?,
             declared: Declared::NEW,
             retained: Retained::carve(arena, locks)?,
+            unchanged: Unchanged::carve(arena, limits.inodes.saturating_mul(2))?,
             pending: Pending::default(),
             checksums: Checksums::carve(arena, limits.handles)?,
             bad_data: Unreported::default(),
@@ -430,6 +435,7 @@ impl<'m> Fs<'m> {
         {
             cx.locks.mark_dirty(&cx.locks.lock_of(ino), cx.seq);
         }
+        self.unchanged.on_released(task);
         cx.locks.release_all(cx.now, cx.op);
         task.held.clear();
         task.waits = None;

@@ -2,8 +2,10 @@
 
 #[macro_use]
 mod snapshots;
+#[macro_use]
+mod data_cache;
 
-with_snapshot_mutants! {
+with_data_cache_mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
     /// An inode's lock is granted while grants of its group still cover it.

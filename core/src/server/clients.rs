@@ -11,6 +11,7 @@ mod limits_notice;
 pub(super) mod members;
 pub(super) mod preempts;
 mod retained_files;
+pub(super) mod version_notices;
 
 use super::config::ServerTiming;
 use crate::arena::{Arena, ArenaFull};

@@ -6,12 +6,14 @@ pub(super) mod orphans;
 mod retained_files;
 
 use super::clients::members::Member;
+use super::clients::version_notices::VersionNotices;
 use super::config::ServerTiming;
 use super::limits::ServerLimits;
 use crate::arena::{Arena, ArenaFull};
 use crate::file_locks::server::FileLockServer;
 use crate::format::ClientId;
 use crate::lock::server::LockServer;
+use crate::mutant;
 use crate::net::ServerSessionsLimits;
 use cluster_locks::ClusterLocks;
 use outrider_hal::Instant;
@@ -20,6 +22,7 @@ use outrider_hal::Instant;
 pub(super) struct LockServices<'m> {
     cluster: ClusterLocks<'m>,
     files: FileLockServer<'m>,
+    pub(super) versions: VersionNotices,
     timing: ServerTiming,
 }
 
@@ -38,6 +41,7 @@ impl<'m> LockServices<'m> {
                 session.peer_requests_max,
             )?,
             files: FileLockServer::carve(arena, &limits.file_locks)?,
+            versions: VersionNotices::default(),
             timing,
         })
     }
@@ -75,5 +79,12 @@ impl<'m> LockServices<'m> {
         self.release_retained(client);
         self.cluster.server.farewell(client);
         self.files.remove_client(client);
+        self.announce_end();
+    }
+
+    /// A client that ends may have overwritten data without committing the new versions.
+    fn announce_end(&mut self) {
+        mutant!(EndUnannounced => return);
+        self.versions.note_unversioned_write();
     }
 }

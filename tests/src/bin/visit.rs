@@ -253,6 +253,7 @@ impl Visitor {
                     ServerRequest::FileLockNotify(_) => ClientAnswer::FileLockNotify,
                     ServerRequest::InUse(_) => ClientAnswer::InUse(InoSet(0)),
                     ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
+                    ServerRequest::VersionsNotify(_) => ClientAnswer::VersionsNotify,
                     ServerRequest::WriteBack(_) => ClientAnswer::WriteBack,
                     ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
                     ServerRequest::Compact(_) => return Err("unexpected compaction request".into()),

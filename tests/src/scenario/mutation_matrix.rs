@@ -4,7 +4,7 @@ use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_data, busy_loops, checksums, clones, courtesy, freezes,
     handovers, journals, offline, orphans, quotas, reloads, reservations, retained, settings,
-    sharing, snapshots, tags, trims, trouble, waiters, write_errors,
+    sharing, snapshots, tags, trims, trouble, unchanged, waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -422,6 +422,11 @@ pub fn detector(mutant: Mutant) -> Detector {
         | TwoWritesOfBlockInFlight
         | PatchInFlightDropped => Test("write_behind_mutants_are_caught"),
         ReadaheadOutlivesWrite | FailedReadaheadUsed => Hosted("readahead_mutants_are_caught"),
+        ChangedFileKeepsCopies => Script(unchanged::NEIGHBOUR),
+        SealedFileKeepsCopies | UnsealingKeepsCopies => Script(unchanged::STAGED),
+        FailedWriteUnreported => Script(unchanged::FAILED),
+        EndUnannounced => Script(unchanged::HOST_DIES),
+        OlderMountsTrusted => Core("trust_in_older_mounts_is_caught"),
         FailedRangeIgnored => Hosted("ignored_range_is_caught"),
         TransferOutlivesLease => Hosted("write_after_the_lease_is_caught"),
         LostPageReadAgain => Test("lost_page_read_again_caught"),

@@ -40,6 +40,7 @@ pub mod snapshots;
 pub mod tags;
 pub mod trims;
 pub mod trouble;
+pub mod unchanged;
 pub mod waiters;
 pub mod write_errors;
 
@@ -144,6 +145,11 @@ pub const ALL: &[Script] = &[
     retained::FEW_DECLARATIONS,
     retained::ENABLED_IN_USE,
     retained::random::HOSTS_DIE,
+    unchanged::NEIGHBOUR,
+    unchanged::FAILED,
+    unchanged::HOST_DIES,
+    unchanged::STAGED,
+    unchanged::RANDOM,
     offline::WAITS,
     offline::CHANGES,
     offline::ARGUMENTS,

@@ -40,7 +40,7 @@ use std::ops::Range;
 use std::time::Duration;
 use write_behind::WriteBehind;
 
-mod block_cache;
+pub mod block_cache;
 mod readahead;
 mod rejoin;
 pub mod reload;
@@ -96,6 +96,8 @@ pub enum WriteFault {
     Dropped,
     /// It is synchronous, and its completion is withheld from the core.
     Unanswered,
+    /// It is synchronous, and fails after it has taken effect.
+    FailsLate,
 }
 
 /// I/O to all or part of one block.
@@ -232,7 +234,8 @@ pub struct Platform {
     pub mismatches: u32,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
-    block_cache: BlockCache,
+    /// The data cache.
+    pub block_cache: BlockCache,
     /// Writes to part of a block are cached, but leave the disk as it was.
     pub loses_writes: bool,
     ids: u64,
@@ -522,7 +525,7 @@ impl Platform {
                     readahead::map_ahead(&mut self.mount, now, RequestId(id), &transfer);
                     let is_deferred = match self.write_fault {
                         None => id.is_multiple_of(2),
-                        Some(fault) => fault != WriteFault::Unanswered,
+                        Some(fault) => matches!(fault, WriteFault::Fails | WriteFault::Dropped),
                     };
                     if let Op::Write { ino, .. }
                     | Op::Setattr { ino, .. }
@@ -645,6 +648,9 @@ impl Platform {
             BlockOp::Write(_, buffer) => {
                 if !self.loses_writes {
                     self.block_cache.on_written(&block_io, done.result.is_ok().then_some(buffer));
+                }
+                if self.write_fault == Some(WriteFault::FailsLate) {
+                    running.transfer_result = Some(Err(IoError::Device));
                 }
                 running.moved += block_io.bytes_used();
                 self.buffers.push(buffer);

@@ -10,6 +10,7 @@ use super::pools::admission::{Attempts, Effect};
 use super::quotas::Charges;
 use super::read::{FoundEntry, fill, value_buf};
 use super::seals::Waiting;
+use super::unchanged::NewVersion;
 use super::{OpAttempt, Stop, Wait};
 use crate::arena::{Arena, ArenaFull};
 use crate::client::items::key::key_bytes;
@@ -67,6 +68,7 @@ pub(super) struct Changes<'m> {
     /// The files that the change makes [pending](super::seals).
     pending: Vec<Ino, 2>,
     waiting: Waiting,
+    versions: Vec<NewVersion, 2>,
 }
 
 impl<'m> Changes<'m> {
@@ -79,6 +81,7 @@ impl<'m> Changes<'m> {
             charges: Charges::default(),
             pending: Vec::new(),
             waiting: Waiting::InPlace,
+            versions: Vec::new(),
         })
     }
 
@@ -86,6 +89,7 @@ impl<'m> Changes<'m> {
         self.entries.clear();
         self.charges.clear();
         self.pending.clear();
+        self.versions.clear();
         self.waiting = Waiting::InPlace;
         self.len = 0;
     }
@@ -216,6 +220,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             changes.create_blind(Key::data_seq(seq, ino));
             changes.delete_blind(Key::data_seq(old.data_seq, ino));
         }
+        changes.versions.extend(NewVersion::of(ino, old, &new));
         new.meta_seq = seq;
         if data {
             new.data_seq = seq;
@@ -318,6 +323,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.cx.items.apply(plan, &edits);
         drop(edits);
         self.record_charges();
+        while let Some(version) = self.fs.changes.versions.pop() {
+            self.fs.unchanged.on_changed(self.task, version);
+        }
         while let Some(ino) = self.fs.changes.pending.pop() {
             self.note_pending(ino, self.fs.changes.waiting);
         }

@@ -74,7 +74,7 @@ struct Write {
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn start_transfer(
         &mut self,
-        (ino, file_bytes): (Ino, u64),
+        (ino, inode): (Ino, &Inode),
         direction: Direction,
         ranges: IoRanges,
         bytes: u64,
@@ -86,11 +86,15 @@ impl OpAttempt<'_, '_, '_, '_> {
                 || mutant::is_any_active(),
             "no task writes to a pending file"
         );
+        let file_bytes = inode.size;
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
         self.task.has_transferred = true;
-        let epochs = self.cx.locks.epochs(ino);
+        let epochs = self.transfer_epochs((ino, inode), direction.reads());
+        if !direction.reads() {
+            self.fs.unchanged.begin_write(self.task, ino);
+        }
         let copy = self.fs.redirects.copy(self.cx.op);
         self.task.transfer =
             Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None, copy });
@@ -258,7 +262,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.share_claim(ino, inode.size, (start, (end - start) as u32));
         }
         let len = part.end - part.start;
-        let stop = self.start_transfer((ino, inode.size), Direction::Write, ranges, len);
+        let stop = self.start_transfer((ino, inode), Direction::Write, ranges, len);
         if let Some(unit) = inode.checksums.active_unit()
             && !write.is_disk
             && self.task.transfer.as_ref().is_some_and(Transfer::is_initializing)
@@ -699,12 +703,12 @@ impl OpAttempt<'_, '_, '_, '_> {
         match place {
             Place::Blocks(_) => {
                 self.declare(ino)?;
-                let size = self.file(ino)?.size;
+                let inode = self.file(ino)?;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
                 let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
                 let range = IoRanges::from_iter([range]);
                 (self.task.wiped, self.task.zeroing) = (true, Some(ino));
-                Err(self.start_transfer((ino, size), Direction::Zero, range, 0))
+                Err(self.start_transfer((ino, &inode), Direction::Zero, range, 0))
             }
             Place::Hole | Place::Unwritten(_) => {
                 self.task.zeroed = Some((stage, at));

@@ -221,6 +221,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.task.held.retain(|held| held != name);
         if matches!(name.scope(), Scope::Group(_) | Scope::Inode(_)) {
             self.task.unsharing = Unsharing::default();
+            self.fs.unchanged.on_released(self.task);
         }
     }
 

@@ -213,6 +213,8 @@ pub struct Task {
     pub(super) transfer_state: TransferState,
     /// It has requested a transfer, in this attempt or an earlier one.
     pub(super) has_transferred: bool,
+    /// The file that it has begun to write, until it raises that file's version.
+    pub(super) unversioned: Option<Ino>,
     /// The transfer to request.
     pub(super) transfer: Option<Transfer>,
     /// Bytes read, written or listed so far.

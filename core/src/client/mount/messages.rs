@@ -120,6 +120,7 @@ impl<'m> Mount<'m> {
     /// Handles admission by a leader, which will recover the held locks as in every term.
     fn on_up(&mut self, now: Instant, term: Term, is_new_leader: bool) {
         self.engine.counters.greetings += 1;
+        self.engine.fs.unchanged.on_notice(false);
         self.engine.emit(now, TraceEvent::SessionUp { client: self.client(), term });
         if self.membership.lifecycle() == Lifecycle::Evicted {
             // An evicted client has no locks, and only sends its farewell.
@@ -472,6 +473,14 @@ impl<'m> Mount<'m> {
     }
 
     fn send_lock_messages(&mut self, now: Instant) {
+        if self.engine.fs.unchanged.is_report_due() {
+            let report = ClientRequest::UnversionedWrite;
+            if self.link.has_features(Kind::UnversionedWrite.feature()) && !self.link.send(&report)
+            {
+                return;
+            }
+            self.engine.fs.unchanged.on_reported();
+        }
         while self.link.can_send(Kind::LockRequest) {
             let Some(message) = self.engine.locks.poll_message(now) else { return };
             let sent = self.link.send(&ClientRequest::LockRequest(message.emit()));
@@ -511,6 +520,10 @@ fn read_request(
                 orphans.restart_scan(now);
             }
             Received::Executed(Ok(ClientAnswer::RetainedFiles))
+        }
+        ServerRequest::VersionsNotify(are_reliable) => {
+            engine.fs.unchanged.on_notice(are_reliable == 1);
+            Received::Executed(Ok(ClientAnswer::VersionsNotify))
         }
         ServerRequest::InUse(inos) => {
             Received::Executed(Ok(ClientAnswer::InUse(orphans::in_use(&inos, engine))))

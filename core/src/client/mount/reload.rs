@@ -76,6 +76,7 @@ impl Mount<'_> {
             && !self.engine.loans.is_requesting()
             && !self.is_trimming()
             && self.engine.fs.declared.request().is_none()
+            && !self.engine.fs.unchanged.is_report_due()
             && !self.notices.wants_device_size()
             && !self.snapshots.has_notice()
             && !self.is_freezing()

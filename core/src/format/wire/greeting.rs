@@ -183,6 +183,9 @@ pub const FEATURE_OVERWRITES: u64 = 1 << 24;
 pub const FEATURE_SPACE_QUERIES: u64 = 1 << 25;
 /// In [`Hello::features`]: a mount writes back its mapped pages in a step before a freeze.
 pub const FEATURE_WRITE_BACK: u64 = 1 << 26;
+/// In [`Hello::features`]: mounts report the writes that have not raised a file's data version, and
+/// the leader passes that on.
+pub const FEATURE_VERSIONS: u64 = 1 << 27;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

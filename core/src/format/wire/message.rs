@@ -105,7 +105,7 @@ use super::greeting::{
     FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
     FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS,
     FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_SPACE_QUERIES, FEATURE_TRIM,
-    FEATURE_TROUBLE, FEATURE_WATCH, FEATURE_WRITE_BACK,
+    FEATURE_TROUBLE, FEATURE_VERSIONS, FEATURE_WATCH, FEATURE_WRITE_BACK,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -454,6 +454,11 @@ messages! {
         /// * Reply: the blocks, or 2^64 - 1 if they have not been scarce in this term.
         LongBlocks = 60, ONE.term_scoped().for_admin().requires(FEATURE_SPACE_QUERIES),
             () -> (blocks: u64);
+        /// Reports a write that may have changed a file's data but not its version. It precedes the
+        /// release of that file's lock.
+        ///
+        /// * Reply: nothing, immediately.
+        UnversionedWrite = 61, SHARED.term_scoped().requires(FEATURE_VERSIONS), () -> ();
     }
 
     /// A request from the server.
@@ -542,6 +547,13 @@ messages! {
         /// * Reply: nothing, once no page can be dirty.
         /// * Errors: as for `Quiesce`.
         WriteBack = 143, ONE.term_scoped().requires(FEATURE_WRITE_BACK), (ms: u64) -> ();
+        /// Says that files whose locks the client lacks may have new data under their old version.
+        /// It follows each greeting, and precedes the grants of such locks.
+        ///
+        /// * Request: 1 if every further such change will be announced too, otherwise 0.
+        /// * Reply: nothing, immediately.
+        VersionsNotify = 145, SHARED.term_scoped().requires(FEATURE_VERSIONS),
+            (are_reliable: u64) -> ();
         /// Requests a compaction. [`Kind::Compacted`] reports the result.
         ///
         /// * Request: a `CompactRecord`, the `CompactRunRecord`s of the upper runs and of the lower

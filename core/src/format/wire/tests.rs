@@ -202,6 +202,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(trouble_messages());
     vectors.extend(snapshot_mount_messages());
     vectors.extend(space_and_write_back_messages());
+    vectors.extend(version_messages());
     vectors.extend(snapshot_messages());
     vectors.extend(admin_block_messages());
     vectors.extend(waiter_messages());
@@ -467,6 +468,15 @@ fn space_and_write_back_messages() -> [(&'static str, Vec<u8>); 6] {
         ("answer longblocks", payload(&ServerAnswer::LongBlocks(9))),
         ("request writeback", payload(&ServerRequest::WriteBack(7))),
         ("answer writeback", payload(&ClientAnswer::WriteBack)),
+    ]
+}
+
+fn version_messages() -> [(&'static str, Vec<u8>); 4] {
+    [
+        ("request unversionedwrite", payload(&ClientRequest::UnversionedWrite)),
+        ("answer unversionedwrite", payload(&ServerAnswer::UnversionedWrite)),
+        ("request versionsnotify", payload(&ServerRequest::VersionsNotify(1))),
+        ("answer versionsnotify", payload(&ClientAnswer::VersionsNotify)),
     ]
 }
 

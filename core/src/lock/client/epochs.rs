@@ -65,13 +65,22 @@ impl LockClient<'_> {
     /// The valid epochs for the blocks of a file whose lock is in use.
     #[must_use]
     pub fn epochs(&self, ino: Ino) -> Option<Epochs> {
+        self.granted(ino).map(|granted| self.epochs_since(ino, granted))
+    }
+
+    /// The epoch that began with the grant of that lock.
+    #[must_use]
+    pub fn granted(&self, ino: Ino) -> Option<Epoch> {
         let granted = Epoch(self.locks[self.table.find(&self.lock_of(ino))? as usize].refresh);
         mutant!(ReadaheadOutlivesLock => let granted = Epoch(0));
+        Some(granted)
+    }
+
+    /// The valid epochs for the blocks of a file that no other client has changed `since` then.
+    #[must_use]
+    pub fn epochs_since(&self, ino: Ino, since: Epoch) -> Epochs {
         let remapped = self.file_copies_since[ino.0 as usize % FILE_EPOCHS];
-        Some(Epochs {
-            since: granted.max(self.copies_since).max(remapped),
-            now: Epoch(self.refresh),
-        })
+        Epochs { since: since.max(self.copies_since).max(remapped), now: Epoch(self.refresh) }
     }
 
     /// The current epoch.
@@ -93,7 +102,7 @@ impl LockClient<'_> {
         self.invalidations = earlier.invalidations + 1;
     }
 
-    /// Invalidates the copies of a file, because it has got the blocks of another.
+    /// Invalidates the copies of a file, because it has got the blocks of another or is corrupt.
     pub fn invalidate_copies_of(&mut self, ino: Ino) {
         self.refresh += 1;
         self.file_copies_since[ino.0 as usize % FILE_EPOCHS] = Epoch(self.refresh);

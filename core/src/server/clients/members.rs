@@ -2,6 +2,7 @@
 
 use super::Asked;
 use super::retained_files::RetainedFiles;
+use super::version_notices::Recipient;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::file_set::FileSet;
 use crate::format::snapshots::Era;
@@ -108,6 +109,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) can_freeze: bool,
     /// Its version writes back its pages in a step of their own.
     pub(in crate::server) can_write_back: bool,
+    /// Whether it is owed a notice about data versions.
+    pub(in crate::server) versions: Recipient,
     /// Its version reports its activity.
     pub(in crate::server) reports_activity: bool,
     /// The query that gets its next such report.
@@ -310,6 +313,7 @@ impl Member {
             fence_waiter: None,
             can_freeze: false,
             can_write_back: false,
+            versions: Recipient::Absent,
             reports_activity: false,
             activity_waiter: None,
             forwarded: Forwarded::default(),

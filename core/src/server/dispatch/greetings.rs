@@ -129,6 +129,7 @@ impl Server<'_> {
             member.owes_file_locks &=
                 self.clients.sessions.knows(stream, Kind::FileLocks) == Some(true);
             member.can_write_back = can_write_back(stream, &self.clients.sessions);
+            member.versions.on_greeted(stream, &self.clients.sessions);
             member.can_freeze = can_freeze(stream, &self.clients.sessions);
             member.reports_activity = reports_activity(stream, &self.clients.sessions);
         }

@@ -197,6 +197,10 @@ impl Server<'_> {
                 self.client_info.insert(now, client, &info, &clients.members);
                 clients.answer(asked, Ok(ServerAnswer::SetClientInfo));
             }
+            ClientRequest::UnversionedWrite => {
+                locks.versions.note_unversioned_write();
+                clients.answer(asked, Ok(ServerAnswer::UnversionedWrite));
+            }
             ClientRequest::ReportTrouble(report) => {
                 self.client_info.on_trouble(now, client, report);
                 clients.answer(asked, Ok(ServerAnswer::ReportTrouble));

@@ -173,9 +173,16 @@ impl LockServices<'_> {
         let more = self.cluster.server.step(now, LOCK_STEPS);
         self.send_refusals(commits, clients, log);
         clients.members.update_retained();
+        let active = clients.members.all().iter().filter(|member| !member.was_evicted());
+        let is_notice_due = self.versions.poll_due(active.map(|member| member.versions));
         for at in 0..clients.members.all().len() {
             let Member { client, is_recovery_requested, is_new, .. } = clients.members.all()[at];
             let Some(session) = clients.sessions.find(client) else { continue };
+            let member = &mut clients.members.all_mut()[at];
+            let (is_active, to) = (!member.was_evicted(), (&mut member.versions, session));
+            if is_active && !self.versions.send(is_notice_due, to, &mut clients.sessions) {
+                continue;
+            }
             if volume.has_declarations() && !send_retained_files(session, at, clients) {
                 continue;
             }

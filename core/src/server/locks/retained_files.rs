@@ -21,6 +21,7 @@ impl LockServices<'_> {
     pub(super) fn begin_retention(&mut self, now: Instant, member: &mut Member) {
         let client = member.client;
         let Some(eviction) = member.eviction_mut() else { return };
+        self.announce_end();
         let is_declared = eviction.files_slot.is_some();
         if is_declared {
             self.cluster.server.farewell(client);

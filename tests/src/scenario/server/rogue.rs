@@ -134,6 +134,7 @@ impl Rogue {
                 ServerRequest::Recall => ClientAnswer::Recall(0),
                 ServerRequest::RetainedFiles(_) => ClientAnswer::RetainedFiles,
                 ServerRequest::Quiesce(_) => ClientAnswer::Quiesce,
+                ServerRequest::VersionsNotify(_) => ClientAnswer::VersionsNotify,
                 ServerRequest::WriteBack(_) => ClientAnswer::WriteBack,
                 ServerRequest::Unfreeze => ClientAnswer::Unfreeze,
                 ServerRequest::SnapshotsChanged(_) => ClientAnswer::SnapshotsChanged,

@@ -7,15 +7,25 @@ use std::collections::BTreeMap;
 
 /// The last copy of each block that was read or written.
 #[derive(Default)]
-pub(super) struct BlockCache(BTreeMap<BlockNo, (Epoch, Vec<u8>)>);
+pub struct BlockCache {
+    all: BTreeMap<BlockNo, (Epoch, Vec<u8>)>,
+    /// The reads that a copy has served.
+    pub hits: u64,
+    /// Those whose copy differed from the disk.
+    pub differences: u64,
+}
 
 impl BlockCache {
     /// Replaces what the disk has returned by a valid copy, or else keeps it.
     pub(super) fn on_read(&mut self, io: &BlockIo, block: &mut Block) {
         let Some((blkno, Epochs { since, now })) = io.blkno.zip(io.epochs) else { return };
-        match self.0.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
-            Some((_, bytes)) => block.0.copy_from_slice(bytes),
-            None => drop(self.0.insert(blkno, (now, block.0.to_vec()))),
+        match self.all.get(&blkno).filter(|(epoch, _)| *epoch >= since) {
+            Some((_, bytes)) => {
+                self.hits += 1;
+                self.differences += u64::from(*bytes != block.0);
+                block.0.copy_from_slice(bytes);
+            }
+            None => drop(self.all.insert(blkno, (now, block.0.to_vec()))),
         }
     }
 
@@ -41,8 +51,8 @@ impl BlockCache {
     pub(super) fn on_written(&mut self, io: &BlockIo, block: Option<&Block>) {
         let blkno = io.blkno.expect("a write has a block");
         match block.zip(io.epochs) {
-            Some((block, epochs)) => drop(self.0.insert(blkno, (epochs.now, block.0.to_vec()))),
-            None => drop(self.0.remove(&blkno)),
+            Some((block, epochs)) => drop(self.all.insert(blkno, (epochs.now, block.0.to_vec()))),
+            None => drop(self.all.remove(&blkno)),
         }
     }
 }

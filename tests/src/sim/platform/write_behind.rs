@@ -87,7 +87,7 @@ impl Platform {
         }
         self.write_behind.retry_at.take_if(|at| *at <= now);
         while self.write_behind.is_due()
-            && let Some(fault) = self.write_fault
+            && let Some(fault) = self.write_fault.filter(|it| *it != WriteFault::FailsLate)
         {
             self.on_attempt_ended(now, fault == WriteFault::Fails);
         }

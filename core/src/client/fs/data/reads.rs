@@ -123,8 +123,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             let listed = (whole.start, (whole.end - whole.start) as u32);
             self.fs.last_transfers.add(self.cx.op, ino, Direction::Read, listed);
         }
-        let stop =
-            self.start_transfer((ino, inode.size), Direction::Read, ranges, to.min(end) - from);
+        let stop = self.start_transfer((ino, &inode), Direction::Read, ranges, to.min(end) - from);
         if let Some(unit) = unit {
             self.request_sums(unit, bytes.start..to);
         }
@@ -185,7 +184,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         match self.read(ino, handle, at, len)? {
             Reply::Count(0) if is_first => {
                 let hole = IoRanges::from_iter([IoRange { at, len: 1, place: Place::Hole }]);
-                Err(self.start_transfer((ino, at), Direction::Read, hole, 0))
+                let inode = Inode { size: at, ..self.file(ino)? };
+                Err(self.start_transfer((ino, &inode), Direction::Read, hole, 0))
             }
             reply => Ok(reply),
         }

@@ -27,6 +27,7 @@ impl Fs<'_> {
             last_transfers: _,
             redirects: _,
             unshare_pauses: _,
+            unchanged: _,
             walks: _,
             changes: _,
             accounts: _,
