@@ -44,3 +44,4 @@ pub mod store;
 mod tests;
 pub mod trace;
 pub mod tune;
+pub mod word_sum;

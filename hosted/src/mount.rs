@@ -95,6 +95,7 @@ pub use control::status::{
 };
 pub use data_log::DataLog;
 pub use dispatch::{Busy, Dispatcher};
+pub use io::cache::reclaimable::{ReclaimableArea, ReclaimablePages};
 pub use io::transfer::DataDevice;
 pub use io::workers::IoDeadline;
 pub use limit_log::LimitLog;

@@ -116,6 +116,8 @@ metrics! {
         "Open files that fail with EIO since an eviction";
     MOUNT_IO_BYTES_TOTAL: Counter "outrider_mount_io_bytes_total"
         "File data read and written for programs, by direction; without page cache hits or exports";
+    MOUNT_DATA_CACHE_BYTES: Gauge "outrider_mount_data_cache_bytes"
+        "Memory that holds file data, by part: locked, or reclaimable by the kernel (an estimate)";
     MOUNT_EXPORTS: Gauge "outrider_mount_exports"
         "Files that are exported as virtual disks, by state";
     MOUNT_EXPORT_IO_TOTAL: Counter "outrider_mount_export_io_total"

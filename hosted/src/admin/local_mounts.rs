@@ -26,8 +26,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum MountHealth {
     /// It responds, or this user may not query it. The fields count its held and awaited file
-    /// locks, its open files that were lost in an eviction, its exports, those that fail, and its
-    /// checksum errors.
+    /// locks, its open files that were lost in an eviction, its exports, those that fail, its
+    /// checksum errors, and the locked and the reclaimable bytes of its data cache.
     Responsive {
         held: u64,
         awaited: u64,
@@ -35,6 +35,7 @@ pub(crate) enum MountHealth {
         exports: u64,
         failed_exports: u64,
         corrupt: u64,
+        cached: [u64; 2],
     },
     /// The client was evicted or refused, and fails every request.
     Evicted,
@@ -119,6 +120,7 @@ impl MountHealth {
             "exports.stuck",
         ];
         let (exports, failed_exports) = (sum("exports."), failing.into_iter().map(sum).sum());
-        MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt }
+        let cached = ["cache_bytes.locked ", "cache_bytes.reclaimable "].map(sum);
+        MountHealth::Responsive { held, awaited, lost, exports, failed_exports, corrupt, cached }
     }
 }

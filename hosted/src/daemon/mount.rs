@@ -29,6 +29,7 @@ mod driver;
 pub(crate) mod existing;
 pub(crate) mod follow;
 pub(crate) mod inheritance;
+mod memory;
 mod messages;
 mod phases;
 mod predecessors;
@@ -58,7 +59,7 @@ use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::disks::DiskExports;
 use outrider_hosted::mount::{Dispatcher, MountNode, MountOptions, NoServer};
 use outrider_hosted::platform::generation;
-use outrider_hosted::platform::memory::{keep_resident, set_io_flusher, share_heap};
+use outrider_hosted::platform::memory::{set_io_flusher, share_heap};
 use outrider_hosted::platform::node::{Handle, Runner};
 use outrider_hosted::platform::pause::start_detection;
 use outrider_hosted::platform::wait::Waker;
@@ -208,7 +209,7 @@ pub(crate) fn run_checked(
     // A successor's node has output at once, for which the connection must be there.
     let connect = || drop(requests_slot.set(Arc::clone(&requests)));
     if !inheritance.is_successor() {
-        keep_resident();
+        memory::lock(config, &requests);
         connect();
     }
     if let Some(metrics) = metrics {
@@ -319,7 +320,7 @@ fn take_charge(
     *locked(&shared.restart) = restart;
     node.wake();
     if inheritance.is_successor() {
-        keep_resident();
+        memory::lock(config, requests);
         requests.disks().note_client_change();
     }
     if options.serverless { Ok(()) } else { start_detection() }

@@ -108,8 +108,8 @@ fields! {
     /// With `cache`, whether the page cache serves all read-only opens or none. By default it
     /// serves snapshots, immutable files and programs.
     page_cache: Option<bool> = None,
-    /// The size of the mount's own cache of file data, in MiB.
-    data_cache_mib: u16 = 64,
+    /// The size of the mount's own cache of file data, in MiB. By default it uses free memory.
+    data_cache_mib: Option<u16> = None,
     /// The size of its cache of metadata blocks, in MiB. By default it follows the memory.
     metadata_cache_mib: Option<u16> = None,
     /// Allow idmapped mounts, as containers use.

@@ -12,6 +12,8 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
 
+pub(crate) mod reclaimable;
+
 /// The minimum alignment of a page.
 const PAGE_ALIGN: usize = 4096;
 /// Size and alignment of a huge page.

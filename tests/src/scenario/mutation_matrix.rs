@@ -427,6 +427,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         FailedWriteUnreported => Script(unchanged::FAILED),
         EndUnannounced => Script(unchanged::HOST_DIES),
         OlderMountsTrusted => Core("trust_in_older_mounts_is_caught"),
+        ReclaimUnnoticed | ReclaimTestedBeforeCopy => Script(unchanged::RANDOM),
+        ReclaimableOutlivesWrite => Hosted("reclaimable_block_that_outlives_a_write_is_caught"),
         FailedRangeIgnored => Hosted("ignored_range_is_caught"),
         TransferOutlivesLease => Hosted("write_after_the_lease_is_caught"),
         LostPageReadAgain => Test("lost_page_read_again_caught"),

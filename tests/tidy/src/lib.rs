@@ -115,6 +115,7 @@ const ON_ALL: &[&str] = &[
 const MODULES: &[(&str, &[&str])] = &[
     ("format", &[]),
     ("client_index", FORMATS),
+    ("word_sum", FORMATS),
     ("block", FORMATS),
     ("net", ON_CLIENTS),
     ("quorum", FORMATS),
@@ -169,6 +170,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/fuse/mounting/fuseblk.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
     "hosted/src/platform/memory.rs",
+    "hosted/src/platform/memory/reclaimable.rs",
     "hosted/src/mount/disks/mappings.rs",
     "hosted/src/mount/node.rs",
     "hosted/src/platform/reservation/ioctl.rs",

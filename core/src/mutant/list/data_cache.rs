@@ -17,6 +17,12 @@ macro_rules! with_data_cache_mutants {
             EndUnannounced,
             /// The leader calls data versions reliable while an older mount is connected.
             OlderMountsTrusted,
+            /// A reclaimable page serves a read after the kernel has discarded it.
+            ReclaimUnnoticed,
+            /// A reclaimable page is tested only before it is copied.
+            ReclaimTestedBeforeCopy,
+            /// A reclaimable page stays valid after a write to its block.
+            ReclaimableOutlivesWrite,
         }
     };
 }

@@ -92,6 +92,7 @@ impl MountMetrics {
         );
         for (group, family, label) in [
             ("io_bytes", &m::MOUNT_IO_BYTES_TOTAL, "direction"),
+            ("cache_bytes", &m::MOUNT_DATA_CACHE_BYTES, "part"),
             ("sent", &m::MOUNT_REQUESTS_SENT_TOTAL, "kind"),
             ("mount", &m::MOUNT_EVENTS_TOTAL, "event"),
             ("compaction", &m::MOUNT_COMPACTIONS_TOTAL, "event"),

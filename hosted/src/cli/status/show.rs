@@ -96,6 +96,7 @@ pub(super) fn page(
     }
     retained(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
+    data_caches(&mut text, observations.mounts_here);
     file_locks(&mut text, observations.mounts_here);
     if !observations.bad_files.is_empty() {
         text.extend(["\n", &crate::cli::bad_data::text(&observations.bad_files)]);
@@ -203,6 +204,21 @@ fn checksum_errors(text: &mut String, mounts: &[LocalMount]) {
                  that are still corrupt"
             );
         }
+    }
+}
+
+/// Appends the memory of each local mount that has cached file data.
+fn data_caches(text: &mut String, mounts: &[LocalMount]) {
+    let mut rows = vec![heading(["DATA CACHE AT", "LOCKED", "RECLAIMABLE"])];
+    for LocalMount { at, health } in mounts {
+        if let MountHealth::Responsive { cached: [locked @ (1..), reclaimable], .. } = *health {
+            let at = plain(at.as_os_str().as_encoded_bytes());
+            rows.push(vec![at, size::show(locked), size::show(reclaimable)]);
+        }
+    }
+    if rows.len() > 1 {
+        text.push('\n');
+        table(text, &rows);
     }
 }
 

@@ -175,6 +175,7 @@ pub(super) fn serve(
         let until = match rejoiner.step(config.dir, node, status) {
             Progress::Waiting(until) => until.map_or(info_due, |until| until.min(info_due)),
             Progress::Replaced => {
+                super::memory::lock(config, parts.requests);
                 parts.requests.disks().note_client_change();
                 info_due = BootClock.now();
                 info_due

@@ -10,7 +10,6 @@ use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::rejoin::RejoinCounters;
 use outrider_hosted::mount::{MountNode, NewClient};
 use outrider_hosted::platform::clock::BootClock;
-use outrider_hosted::platform::memory::keep_resident;
 use outrider_hosted::sys::log;
 use std::path::Path;
 use std::time::Duration;
@@ -77,7 +76,6 @@ impl Rejoiner {
         if self.next.is_some() {
             return Progress::Waiting(status.can_rejoin.then(|| now.plus(POLL_INTERVAL)));
         }
-        keep_resident();
         self.is_joining = true;
         Progress::Replaced
     }

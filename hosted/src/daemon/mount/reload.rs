@@ -20,7 +20,7 @@
 
 use super::inheritance::{DEFERS_AND_READY, Inheritance, READY, release_standard_input};
 use super::status::Shared;
-use super::{Config, Requests, program, setup};
+use super::{Config, Requests, memory, program, setup};
 use crate::daemon::embedded_server::EmbeddedServer;
 use crate::daemon::exit_report::ExitReport;
 use crate::volume::exclusive::acquire::Held;
@@ -113,6 +113,7 @@ impl Reloader<'_> {
         let (Ok(why) | Err(why)) = attempt.run();
         attempt.resume();
         self.requests.pause_filler(false);
+        memory::extend_data_cache(self.config, self.requests);
         self.answer(request, Err(&why));
         // The attempt may have taken a wake-up that was meant for the caller.
         self.shared.main_waker.wake();
@@ -164,6 +165,8 @@ impl Attempt<'_> {
         let client = self.identify(Purpose::Trial).map_err(system_error)?;
         let bundle = Bundle::of(&client).map_err(system_error)?;
         let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
+        // Otherwise execve(2) would free it, during the pause.
+        requests.shrink_data_cache();
         let (mut attempt, mut attempts) = (0, ATTEMPTS);
         loop {
             attempt += 1;

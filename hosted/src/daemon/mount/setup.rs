@@ -73,7 +73,7 @@ pub(super) fn build_node(
     let device =
         FileDevice::open_with_write_behind(path, access, waker.clone(), Arc::clone(&write_behind));
     let device = device.map_err(failed)?.with_overlay(config.overlay.cloned());
-    let cache_bytes = usize::from(config.options.data_cache_mib) << 20;
+    let cache_bytes = super::memory::locked_cache_bytes(config);
     let data = DataDevice::open(path, access, cache_bytes)
         .map_err(failed)?
         .with_write_behind(write_behind);

@@ -18,6 +18,16 @@ use std::ops::Range;
 const BUSY_REQUESTS: usize = 2;
 
 impl<H: ClientHandle> Dispatcher<H> {
+    /// Lets the data cache use up to this many bytes of free memory too.
+    pub fn extend_data_cache(&self, bytes: u64) -> std::io::Result<()> {
+        self.workers.device().cache.extend(bytes)
+    }
+
+    /// Gives that memory back, while requests go on.
+    pub fn shrink_data_cache(&self) {
+        self.workers.device().cache.shrink();
+    }
+
     /// Starts a transfer. Returns the client's next answers if it finished or failed at once.
     #[must_use]
     pub(super) fn begin_transfer(&self, id: RequestId, mut transfer: Transfer) -> Answers {

@@ -117,6 +117,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             .count();
         let rejoins = self.client.with(|client, _| client.rejoin_counters());
         let text = self.stats.report(state, &counters, &rejoins, FileLockCounts { held, awaited });
+        let text = text + &self.workers.device().cache.counters();
         format!("{text}offline.waiting {}\n{}", self.waiters.count(), self.disks.counters())
     }
 

@@ -11,38 +11,26 @@
 //!   transfer of this host may write them.
 //! * A thread waits for a block only while another is reading it. A block whose read failed serves
 //!   nothing, and its error is not reported.
-//! * Large files are read ahead into an [`Area`] of their own, so they evict no other data. There
-//!   the oldest slot is reused first. The main area spares a block that has been used again since
-//!   its last turn: the clock algorithm.
-//! * All memory is mapped at startup.
+//! * Every block enters through the locked [`slots`], so progress needs no more memory. Those that
+//!   are read can go on to an [`extension`], which the kernel takes back when it needs to.
 
 use crate::mount::buffers::PoolBuf;
-use crate::platform::memory::zeroed;
 use crate::sync::{locked, unpoisoned};
+use extension::{Contents, Extension};
 use outrider_core::format::extent::Extent;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo};
-use std::collections::BTreeMap;
+pub(in crate::mount) use slots::{Area, CHUNK_BLOCKS, CHUNKS};
+use slots::{STREAMING_BLOCKS, Slots};
 use std::io;
 use std::ops::Range;
-use std::slice::ChunksMut;
-use std::sync::{Condvar, Mutex, MutexGuard};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 
-/// Blocks per *chunk*, the unit of readahead and of the index. It starts at a multiple of this.
-pub(in crate::mount) const CHUNK_BLOCKS: u64 = 32;
-/// Chunks of [`Area::Streaming`]: 8 MiB.
-pub(in crate::mount) const CHUNKS: usize = 64;
-const STREAMING_BLOCKS: usize = CHUNKS * CHUNK_BLOCKS as usize;
-
-/// A part of the cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::mount) enum Area {
-    /// For data that is probably read once.
-    Streaming,
-    /// For data that may be read again.
-    Main,
-}
+mod extension;
+mod history;
+pub(in crate::mount) mod reclaimable;
+mod slots;
 
 /// What the cache has of some blocks. Each value says more than those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,85 +58,48 @@ impl Fetch {
     }
 }
 
-/// The place of one block.
-#[derive(Debug)]
-struct Slot {
-    blkno: u64,
-    /// `None` while it is invalid.
-    epoch: Option<Epoch>,
-    is_used: bool,
-    is_used_again: bool,
-    /// The data. `None` while a thread is reading into it.
-    bytes: Option<PoolBuf>,
-}
-
-/// The slots of one area.
-#[derive(Debug, Default)]
-struct Clock {
-    /// Positions in `Slots::all`.
-    slots: Vec<u32>,
-    capacity: usize,
-    hand: usize,
-}
-
-#[derive(Debug)]
-struct Slots {
-    all: Vec<Slot>,
-    /// The positions in `all` of each chunk's blocks.
-    index: BTreeMap<u64, Box<[u32; CHUNK_BLOCKS as usize]>>,
-    areas: [Clock; 2],
-    /// The memory of the slots that do not exist yet.
-    unused: ChunksMut<'static, u8>,
-}
-
-/// The position of a block that has no slot.
-const NONE: u32 = u32::MAX;
-
-impl Slots {
-    fn position(&self, blkno: u64) -> Option<usize> {
-        let at = self.index.get(&(blkno / CHUNK_BLOCKS))?[(blkno % CHUNK_BLOCKS) as usize];
-        (at != NONE).then_some(at as usize)
-    }
-
-    fn set_position(&mut self, blkno: u64, at: u32) {
-        let chunk = self.index.entry(blkno / CHUNK_BLOCKS).or_insert_with(|| Box::new([NONE; _]));
-        chunk[(blkno % CHUNK_BLOCKS) as usize] = at;
-        if **chunk == [NONE; CHUNK_BLOCKS as usize] {
-            self.index.remove(&(blkno / CHUNK_BLOCKS));
+impl Contents {
+    fn presence(&mut self, blkno: u64, since: Epoch) -> Presence {
+        match self.slots.find(blkno, since) {
+            Some(at) if self.slots.all[at].is_used => Presence::Used,
+            Some(_) => Presence::Unused,
+            None if self.extension.as_mut().is_some_and(|it| it.area.contains(blkno, since)) => {
+                Presence::Used
+            }
+            None => Presence::Missing,
         }
     }
 
-    /// The block's slot, if it is valid for a lock held `since` this epoch.
-    fn find(&mut self, blkno: u64, since: Epoch) -> Option<&mut Slot> {
-        self.position(blkno).map(|at| &mut self.all[at]).filter(|slot| slot.epoch >= Some(since))
+    fn was_read(&mut self, blkno: u64, since: Epoch) -> bool {
+        self.extension.as_mut().is_some_and(|it| it.was_read(blkno, since))
     }
 
-    /// The position of this block, for which a slot of the area is reused if necessary. `None` if
-    /// no slot is idle.
-    fn place(&mut self, blkno: u64, area: Area) -> Option<usize> {
-        if let Some(at) = self.position(blkno) {
-            return Some(at);
+    fn note_read(&mut self, at: usize, since: Epoch) {
+        if let Some(extension) = &mut self.extension {
+            extension.note_read((at, &mut self.slots.all[at]), since);
         }
-        let empty =
-            |bytes| Slot { blkno, epoch: None, is_used: false, is_used_again: false, bytes };
-        let clock = &mut self.areas[area as usize];
-        let at = if clock.slots.len() < clock.capacity {
-            clock.slots.push(self.all.len() as u32);
-            self.all.push(empty(self.unused.next()));
-            self.all.len() - 1
-        } else {
-            let at = (0..2 * clock.capacity).find_map(|_| {
-                let at = clock.slots[clock.hand] as usize;
-                clock.hand = (clock.hand + 1) % clock.capacity;
-                let slot = &mut self.all[at];
-                let is_spared = std::mem::take(&mut slot.is_used_again) && area == Area::Main;
-                (slot.bytes.is_some() && !is_spared).then_some(at)
-            })?;
-            self.set_position(self.all[at].blkno, NONE);
-            self.all[at] = empty(self.all[at].bytes.take());
-            at
-        };
-        self.set_position(blkno, at as u32);
+    }
+
+    /// Copies a block, if it is in memory.
+    fn copy(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
+        if let Some(at) = self.slots.find(blkno, since)
+            && let Some(bytes) = &self.slots.all[at].bytes
+        {
+            block.copy_from_slice(bytes);
+            self.slots.all[at].note_use();
+            self.note_read(at, since);
+            return true;
+        }
+        self.extension.as_mut().is_some_and(|it| it.area.copy(blkno, since, block))
+    }
+
+    /// Caches a block, unless it is being read ahead. Returns its position.
+    fn keep(&mut self, blkno: u64, block: &[u8], epochs: Epochs) -> Option<usize> {
+        let at = self.slots.place(blkno, Area::Main)?;
+        let slot = &mut self.slots.all[at];
+        slot.bytes.as_mut()?.copy_from_slice(block);
+        slot.is_read &= slot.epoch.replace(epochs.now) >= Some(epochs.since);
+        slot.note_use();
         Some(at)
     }
 
@@ -157,13 +108,17 @@ impl Slots {
         let mut fetches = Vec::<Fetch>::new();
         for extent in extents {
             let all = extent.start().0..extent.end().0;
-            let mut missing = all.filter(|blkno| self.find(*blkno, epochs.since).is_none());
+            let mut missing =
+                all.filter(|blkno| self.presence(*blkno, epochs.since) == Presence::Missing);
             let Some(first) = missing.next() else { continue };
             for blkno in first..=missing.next_back().unwrap_or(first) {
-                let Some(at) = self.place(blkno, area) else { return fetches };
-                let slot = &mut self.all[at];
+                let is_repeated = area == Area::Streaming && self.was_read(blkno, epochs.since);
+                let area = if is_repeated { Area::Main } else { area };
+                let Some(at) = self.slots.place(blkno, area) else { return fetches };
+                let slot = &mut self.slots.all[at];
                 let Some(bytes) = slot.bytes.take() else { continue };
-                (slot.epoch, slot.is_used) = (Some(epochs.now), false);
+                slot.is_read &= slot.epoch.replace(epochs.now) >= Some(epochs.since);
+                slot.is_used = false;
                 match fetches.last_mut().filter(|it| it.first.0 + it.slots.len() as u64 == blkno) {
                     Some(last) => last.slots.push((at, bytes)),
                     None => fetches.push(Fetch { first: BlockNo(blkno), slots: vec![(at, bytes)] }),
@@ -177,7 +132,7 @@ impl Slots {
 /// The data cache of one mount.
 #[derive(Debug)]
 pub(in crate::mount) struct DataCache {
-    slots: Mutex<Slots>,
+    contents: Arc<Mutex<Contents>>,
     arrived: Condvar,
     main_blocks: usize,
 }
@@ -190,16 +145,31 @@ impl DataCache {
     /// A cache whose [`Area::Main`] has this many bytes.
     pub(in crate::mount) fn new(bytes: usize) -> io::Result<DataCache> {
         let main_blocks = bytes / BLOCK_BYTES;
-        let areas =
-            [STREAMING_BLOCKS, main_blocks].map(|capacity| Clock { capacity, ..Clock::default() });
-        let unused =
-            zeroed((STREAMING_BLOCKS + main_blocks) * BLOCK_BYTES)?.chunks_mut(BLOCK_BYTES);
-        let slots = Mutex::new(Slots { all: Vec::new(), index: BTreeMap::new(), areas, unused });
-        Ok(DataCache { slots, arrived: Condvar::new(), main_blocks })
+        let contents = Contents { slots: Slots::new(main_blocks)?, extension: None };
+        let contents = Arc::new(Mutex::new(contents));
+        Ok(DataCache { contents, arrived: Condvar::new(), main_blocks })
     }
 
-    fn slots(&self) -> MutexGuard<'_, Slots> {
-        locked(&self.slots)
+    fn contents(&self) -> MutexGuard<'_, Contents> {
+        locked(&self.contents)
+    }
+
+    /// Lets it use up to this many bytes of free memory too.
+    pub(in crate::mount) fn extend(&self, bytes: u64) -> io::Result<()> {
+        Extension::start(&self.contents, bytes, self.main_blocks)
+    }
+
+    /// Gives that memory back.
+    pub(in crate::mount) fn shrink(&self) {
+        Extension::stop(&self.contents);
+    }
+
+    /// The lines of its memory among the mount's counters.
+    pub(in crate::mount) fn counters(&self) -> String {
+        let Contents { slots, extension } = &mut *self.contents();
+        let locked = slots.all.len() * BLOCK_BYTES;
+        let reclaimable = extension.as_mut().map_or(0, |it| it.area.resident_bytes());
+        format!("cache_bytes.locked {locked}\ncache_bytes.reclaimable {reclaimable}\n")
     }
 
     /// Whether a file of this size may be cached whole: it takes at most half of the main area.
@@ -217,13 +187,14 @@ impl DataCache {
     ) {
         // A smaller area would evict what is about to be read.
         let area = if self.main_blocks < STREAMING_BLOCKS { Area::Streaming } else { area };
-        let mut fetches = self.slots().begin_fetches(extents, epochs, area);
+        let mut fetches = self.contents().begin_fetches(extents, epochs, area);
         if fetches.is_empty() {
             return;
         }
         let results = read(&mut fetches);
         assert_eq!(results.len(), fetches.len(), "each fetch has a result");
-        let mut slots = self.slots();
+        let mut contents = self.contents();
+        let slots = &mut contents.slots;
         for (fetch, is_read) in fetches.into_iter().zip(results) {
             mutant!(FailedReadaheadUsed => let is_read = true);
             for (at, bytes) in fetch.slots {
@@ -232,7 +203,7 @@ impl DataCache {
                 slots.all[at].epoch.take_if(|_| !is_read);
             }
         }
-        drop(slots);
+        drop(contents);
         self.arrived.notify_all();
     }
 
@@ -244,22 +215,18 @@ impl DataCache {
         since: Epoch,
         waits: bool,
     ) -> usize {
-        let (mut slots, mut done) = (self.slots(), 0);
-        for (blkno, block) in (first.0..).zip(buf.chunks_mut(BLOCK_BYTES)) {
+        let (mut contents, mut done) = (self.contents(), 0);
+        for (blkno, block) in (first.0..).zip(buf.as_chunks_mut().0) {
             if done > 0 && blkno.is_multiple_of(CHUNK_BLOCKS) {
                 // A large copy lets other threads in.
-                drop(slots);
-                slots = self.slots();
+                drop(contents);
+                contents = self.contents();
             }
-            loop {
-                match slots.find(blkno, since) {
-                    Some(Slot { bytes: Some(bytes), is_used, is_used_again, .. }) => {
-                        *is_used_again |= std::mem::replace(is_used, true);
-                        break block.copy_from_slice(bytes);
-                    }
-                    Some(_) if waits => slots = unpoisoned(self.arrived.wait(slots)),
-                    Some(_) | None => return done,
+            while !contents.copy(blkno, since, block) {
+                if !waits || contents.slots.find(blkno, since).is_none() {
+                    return done;
                 }
+                contents = unpoisoned(self.arrived.wait(contents));
             }
             done += BLOCK_BYTES;
         }
@@ -273,35 +240,57 @@ impl DataCache {
         bytes: usize,
         since: Epoch,
     ) -> Presence {
-        let mut slots = self.slots();
-        let of_block = |blkno| match slots.find(blkno, since) {
-            None => Presence::Missing,
-            Some(slot) if slot.is_used => Presence::Used,
-            Some(_) => Presence::Unused,
-        };
-        blocks(first, bytes).map(of_block).min().unwrap_or(Presence::Used)
+        let (mut contents, mut least) = (self.contents(), Presence::Used);
+        for blkno in blocks(first, bytes) {
+            least = least.min(contents.presence(blkno, since));
+            if least == Presence::Missing {
+                break;
+            }
+        }
+        least
     }
 
-    /// Caches whole blocks that a transfer has read or written in this epoch.
-    pub(in crate::mount) fn keep(&self, first: BlockNo, data: &[u8], epoch: Epoch) {
+    /// Caches whole blocks that a transfer has written.
+    pub(in crate::mount) fn keep(&self, first: BlockNo, data: &[u8], epochs: Epochs) {
         for (blkno, block) in (first.0..).zip(data.chunks(BLOCK_BYTES)) {
-            let mut slots = self.slots();
-            let Some(at) = slots.place(blkno, Area::Main) else { return };
-            let slot = &mut slots.all[at];
-            if let Some(bytes) = &mut slot.bytes {
-                bytes.copy_from_slice(block);
-                slot.epoch = Some(epoch);
-                slot.is_used_again |= std::mem::replace(&mut slot.is_used, true);
+            self.contents().keep(blkno, block, epochs);
+        }
+    }
+
+    /// Caches whole blocks that a transfer has read: all if it `is_kept`, otherwise those that were
+    /// read before.
+    pub(in crate::mount) fn keep_read(
+        &self,
+        first: BlockNo,
+        data: &[u8],
+        epochs: Epochs,
+        is_kept: bool,
+    ) {
+        for (blkno, block) in (first.0..).zip(data.chunks(BLOCK_BYTES)) {
+            let contents = &mut *self.contents();
+            if (is_kept || contents.was_read(blkno, epochs.since))
+                && let Some(at) = contents.keep(blkno, block, epochs)
+            {
+                contents.note_read(at, epochs.since);
+            } else if let Some(extension) = &mut contents.extension {
+                extension.note_uncached_read(blkno, epochs.now, epochs.since);
             }
         }
     }
 
     /// Invalidates these blocks after a write to them, whether or not it succeeded.
     pub(in crate::mount) fn invalidate(&self, first: BlockNo, bytes: usize) {
-        let mut slots = self.slots();
+        let Contents { slots, extension } = &mut *self.contents();
         for blkno in blocks(first, bytes) {
             slots.position(blkno).into_iter().for_each(|at| slots.all[at].epoch = None);
+            extension.iter_mut().for_each(|it| it.invalidate(blkno));
         }
+    }
+}
+
+impl Drop for DataCache {
+    fn drop(&mut self) {
+        self.shrink();
     }
 }
 
@@ -320,6 +309,10 @@ mod tests {
         let mut buf = [0; 4 * BLOCK_BYTES];
         let done = cache.copy(BlockNo(first), &mut buf, Epoch(since), false);
         buf[..done].iter().step_by(BLOCK_BYTES).copied().collect()
+    }
+
+    fn during(epoch: u64) -> Epochs {
+        Epochs { since: Epoch(epoch), now: Epoch(epoch) }
     }
 
     fn chunks(first: u64, count: u64) -> [Extent; 1] {
@@ -370,7 +363,7 @@ mod tests {
             number(fetches);
             assert!(copy(62, 1).is_empty(), "the fetch is in flight");
             cache.invalidate(BlockNo(40), BLOCK_BYTES);
-            cache.keep(BlockNo(40), &[0; BLOCK_BYTES], Epoch(2));
+            cache.keep(BlockNo(40), &[0; BLOCK_BYTES], during(2));
             vec![true]
         });
         cache.fetch(&chunks(2, 1), STREAM, |_| panic!("the chunk is already cached"));
@@ -388,8 +381,8 @@ mod tests {
     #[test]
     fn kept_block_has_its_own_epoch_and_outlasts_a_stream() {
         let cache = DataCache::new(4 * BLOCK_BYTES).unwrap();
-        cache.keep(BlockNo(30), &[1; 4 * BLOCK_BYTES], Epoch(1));
-        cache.keep(BlockNo(30), &[5; 2 * BLOCK_BYTES], Epoch(5));
+        cache.keep(BlockNo(30), &[1; 4 * BLOCK_BYTES], during(1));
+        cache.keep(BlockNo(30), &[5; 2 * BLOCK_BYTES], during(5));
         (10..10 + 3 * CHUNKS as u64)
             .for_each(|at| cache.fetch(&chunks(at, 1), STREAM, |_| vec![true]));
         assert_eq!([copy(&cache, 30, 1), copy(&cache, 30, 5)], [vec![5, 5, 1, 1], vec![5, 5]]);
@@ -398,13 +391,86 @@ mod tests {
     #[test]
     fn scattered_blocks_that_are_used_again_outlast_others() {
         let cache = DataCache::new(8 * BLOCK_BYTES).unwrap();
-        let keep = |nth: u64| cache.keep(BlockNo(100 * nth), &[nth as u8; BLOCK_BYTES], Epoch(1));
+        let keep = |nth: u64| cache.keep(BlockNo(100 * nth), &[nth as u8; BLOCK_BYTES], during(1));
         (0..4).for_each(keep);
         for nth in 4..99 {
             assert_eq!([0, 100, 200, 300].map(|at| copy(&cache, at, 1)), [[0], [1], [2], [3]]);
             keep(nth);
         }
         assert!(copy(&cache, 400, 1).is_empty());
-        assert_eq!(cache.slots().index.len(), 8);
+        assert_eq!(cache.contents().slots.index.len(), 8);
+    }
+
+    /// A cache of 1,024 locked blocks and 4,096 reclaimable ones.
+    fn extended() -> DataCache {
+        let cache = DataCache::new(1024 * BLOCK_BYTES).unwrap();
+        cache.extend(4096 * BLOCK_BYTES as u64).unwrap();
+        cache
+    }
+
+    /// Reads blocks no faster than they are copied. Returns the number of misses.
+    fn pass(cache: &DataCache, blocks: std::ops::Range<u64>, is_kept: bool) -> usize {
+        let misses = |blkno: &u64| {
+            let (first, mut found) = (BlockNo(*blkno), [1; BLOCK_BYTES]);
+            let block = [(blkno % 251) as u8; BLOCK_BYTES];
+            while cache.contents().extension.as_ref().is_some_and(|it| it.has_batch()) {
+                std::thread::yield_now();
+            }
+            let is_cached = cache.copy(first, &mut found, EPOCHS.since, false) > 0;
+            match is_cached {
+                true => assert!(found == block, "block {blkno}"),
+                false => cache.keep_read(first, &block, EPOCHS, is_kept),
+            }
+            !is_cached
+        };
+        blocks.filter(misses).count()
+    }
+
+    #[test]
+    fn small_files_are_cached_by_their_first_read_and_streams_by_their_second() {
+        for (is_kept, misses) in [(true, [3000, 0, 0]), (false, [3000, 3000, 0])] {
+            let cache = extended();
+            assert_eq!([(); 3].map(|()| pass(&cache, 0..3000, is_kept)), misses);
+        }
+    }
+
+    #[test]
+    fn only_repeated_reads_displace_reclaimable_blocks() {
+        let cache = extended();
+        pass(&cache, 0..3000, true);
+        pass(&cache, 10_000..30_000, true);
+        assert_eq!(pass(&cache, 0..3000, true), 0);
+        let misses = [(); 4].map(|()| pass(&cache, 40_000..43_000, true));
+        assert_eq!(misses[3], 0, "{misses:?}");
+    }
+
+    #[test]
+    fn cache_works_after_it_has_shrunk_and_grown() {
+        let cache = extended();
+        pass(&cache, 0..3000, true);
+        cache.shrink();
+        assert_eq!([(); 2].map(|()| pass(&cache, 0..1024, true)), [1024, 0]);
+        cache.extend(4096 * BLOCK_BYTES as u64).unwrap();
+        assert_eq!([(); 2].map(|()| pass(&cache, 0..3000, true)), [3000 - 1024, 0]);
+    }
+
+    fn written_blocks_are_read_again() -> bool {
+        let cache = extended();
+        pass(&cache, 0..3000, true);
+        cache.invalidate(BlockNo(100), 2900 * BLOCK_BYTES);
+        pass(&cache, 0..3000, true) == 2900
+    }
+
+    #[test]
+    fn write_invalidates_reclaimable_and_queued_blocks() {
+        assert!(written_blocks_are_read_again());
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn reclaimable_block_that_outlives_a_write_is_caught() {
+        use outrider_core::mutant::{Mutant, activate};
+        activate(Some(Mutant::ReclaimableOutlivesWrite));
+        assert!(!written_blocks_are_read_again());
     }
 }

@@ -39,8 +39,8 @@ pub(super) mod partial;
 mod redirect;
 
 const BLOCK: usize = BLOCK_BYTES;
-/// Beyond this offset of a file, only small transfers are cached, and reads of a file that the
-/// cache [admits](DataCache::admits).
+/// Beyond this offset of a file, only small transfers are cached, repeated reads, and reads of a
+/// file that the cache [admits](DataCache::admits).
 const CACHED_FILE_BYTES: u64 = 4 << 20;
 const SMALL_BYTES: u32 = 64 << 10;
 
@@ -184,11 +184,6 @@ impl DataDevice {
         all.any(|at| self.write_behind.overlaps(at.start().0..at.end().0))
     }
 
-    /// Caches whole blocks that a transfer has just read or written.
-    pub(in crate::mount) fn keep(&self, block: BlockNo, bytes: &[u8], epochs: Option<Epochs>) {
-        epochs.into_iter().for_each(|epochs| self.cache.keep(block, bytes, epochs.now));
-    }
-
     /// The device offset and length of a transfer, if it is one contiguous range of blocks.
     pub(in crate::mount) fn contiguous_range(&self, transfer: &Transfer) -> Option<(u64, usize)> {
         let [range @ IoRange { place: Place::Blocks(first), .. }] = transfer.ranges[..] else {
@@ -245,8 +240,10 @@ impl DataDevice {
             Ok(())
         })?;
         self.read_together(&mut missing)?;
-        for part in missing.iter().filter(|part| part.is_kept) {
-            self.keep(part.first, part.bytes, epochs);
+        if let Some(epochs) = epochs {
+            missing
+                .iter()
+                .for_each(|it| self.cache.keep_read(it.first, it.bytes, epochs, it.is_kept));
         }
         Ok(())
     }
@@ -367,8 +364,9 @@ impl DataDevice {
             for block in slice.chunks(BLOCK) {
                 // A block with its own buffer was written in part, and the next append needs it.
                 let Caching { epochs, is_kept } = caching(nth);
-                let epochs = epochs.filter(|_| is_kept || slice.len() == BLOCK);
-                self.keep(first.plus(nth as u64), block, epochs);
+                if let Some(epochs) = epochs.filter(|_| is_kept || slice.len() == BLOCK) {
+                    self.cache.keep(first.plus(nth as u64), block, epochs);
+                }
                 nth += 1;
             }
         }

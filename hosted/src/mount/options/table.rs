@@ -292,11 +292,12 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     },
     MountOption {
         forms: &["datacache=MIB"],
-        default: "64",
+        default: "64, and free memory up to 1/4 of the memory of the host or the cgroup",
         help: "Memory for file data that was read or written recently, up to 65535 MiB, such as \
-               512 or 1G. With 0, the mount only reads ahead.",
+               512 or 1G. It is locked, and the mount then uses no free memory for file data. \
+               With 0, the mount only reads ahead.",
         effect: Effect::Value(|it, _, value| {
-            it.data_cache_mib = mebibytes(value)?;
+            it.data_cache_mib = Some(mebibytes(value)?);
             Some(())
         }),
     },

@@ -1,0 +1,203 @@
+//! The extension of the data cache into free memory: which blocks enter the reclaimable area, and
+//! the thread that copies them there.
+//!
+//! ```text
+//!   main area --first read--> queue --reserve, allocate, store, offer--> reclaimable area
+//! ```
+//!
+//! # Invariants
+//!
+//! * Only blocks that have served a read are copied. Once the area is full, they must have been
+//!   read before, so one pass over a large tree displaces nothing.
+//! * No request waits for memory. The thread allocates pages without the cache's lock, and while
+//!   the queue is full, further blocks are left out.
+//! * A block is copied under that lock, with its epoch, so no write can come between.
+//! * The kernel can discard all pages but those of one batch.
+
+use super::history::History;
+use super::reclaimable::{ReclaimableArea, ReclaimablePages};
+use super::slots::{Area, Slot, Slots};
+use crate::platform::memory::reclaimable::ReclaimableMemory;
+use crate::sync::locked;
+use crate::sys::log;
+use outrider_core::lock::client::epochs::Epoch;
+use outrider_core::mutant;
+use outrider_hal::BLOCK_BYTES;
+use rangemap::RangeSet;
+use std::collections::VecDeque;
+use std::io;
+use std::sync::{Arc, Mutex};
+use std::thread::{self, JoinHandle};
+
+/// The blocks whose pages are allocated and offered together: 1 MiB.
+const BATCH_BLOCKS: usize = 256;
+/// The blocks that are copied before other threads get the lock.
+const LOCKED_BLOCKS: usize = 16;
+
+impl ReclaimablePages for Arc<ReclaimableMemory> {
+    fn write(&mut self, at: usize, bytes: &[u8]) {
+        self.slice(at, bytes.len()).copy_from(bytes);
+    }
+
+    fn read(&mut self, at: usize, bytes: &mut [u8]) {
+        self.slice(at, bytes.len()).copy_to(bytes);
+    }
+}
+
+/// What the cache's lock guards.
+#[derive(Debug)]
+pub(super) struct Contents {
+    pub(super) slots: Slots,
+    pub(super) extension: Option<Extension>,
+}
+
+/// The reclaimable area, and the blocks that are on their way to it.
+#[derive(Debug)]
+pub(super) struct Extension {
+    pub(super) area: ReclaimableArea<Arc<ReclaimableMemory>>,
+    history: History,
+    /// Positions of slots. The newest wait, so that a small working set is never copied.
+    queue: VecDeque<usize>,
+    /// A quarter of the main area. That much waits, and the queue holds three times as much.
+    delay_blocks: usize,
+    thread: JoinHandle<()>,
+}
+
+impl Extension {
+    /// Gives a cache an extension of this many bytes, unless it has one.
+    pub(super) fn start(
+        cache: &Arc<Mutex<Contents>>,
+        bytes: u64,
+        main_blocks: usize,
+    ) -> io::Result<()> {
+        let blocks = u32::try_from(bytes / BLOCK_BYTES as u64).unwrap_or(u32::MAX);
+        if blocks == 0 || locked(cache).extension.is_some() {
+            return Ok(());
+        }
+        let memory = Arc::new(ReclaimableMemory::new(blocks as usize * BLOCK_BYTES)?);
+        let (area, shared) = (ReclaimableArea::new(Arc::clone(&memory), blocks), Arc::clone(cache));
+        let mut contents = locked(cache);
+        let thread = thread::Builder::new().name("data-cache".to_owned()).spawn(move || {
+            if let Err(error) = run(&shared, &memory) {
+                log::warn(&format!("the data cache no longer uses free memory: {error}"));
+                drop(Extension::remove(&shared));
+            }
+        })?;
+        let (history, queue) = (History::new(blocks), VecDeque::new());
+        let delay_blocks = main_blocks / 4;
+        contents.extension = Some(Extension { area, history, queue, delay_blocks, thread });
+        Ok(())
+    }
+
+    /// Removes a cache's extension, and frees its memory while requests go on.
+    pub(super) fn stop(cache: &Mutex<Contents>) {
+        let Some(extension) = Extension::remove(cache) else { return };
+        extension.thread.thread().unpark();
+        // The panic hook has already reported a thread's panic.
+        let _ = extension.thread.join();
+    }
+
+    fn remove(cache: &Mutex<Contents>) -> Option<Extension> {
+        let Contents { slots, extension } = &mut *locked(cache);
+        let extension = extension.take()?;
+        slots.all.iter_mut().for_each(|slot| (slot.is_queued, slot.is_read) = (false, false));
+        Some(extension)
+    }
+
+    /// Whether the block's current contents have served a read.
+    pub(super) fn was_read(&mut self, blkno: u64, since: Epoch) -> bool {
+        self.history.contains(blkno, since) || self.area.has_stored(blkno, since)
+    }
+
+    /// Records a read of a block that is not cached.
+    pub(super) fn note_uncached_read(&mut self, blkno: u64, epoch: Epoch, since: Epoch) {
+        self.history.insert(blkno, epoch, since);
+    }
+
+    /// Records that the slot at this position has served a read.
+    pub(super) fn note_read(&mut self, (at, slot): (usize, &mut Slot), since: Epoch) {
+        let Some(epoch) = slot.epoch.filter(|_| !slot.is_read) else { return };
+        slot.is_read = true;
+        let was_read = self.history.insert(slot.blkno, epoch, since);
+        let has_room = self.area.room() > self.queue.len();
+        if slot.area == Area::Main
+            && !slot.is_queued
+            && self.queue.len() < 3 * self.delay_blocks
+            && (was_read || has_room || self.area.has_stored(slot.blkno, since))
+        {
+            slot.is_queued = true;
+            self.queue.push_back(at);
+            if self.has_batch() {
+                self.thread.thread().unpark();
+            }
+        }
+    }
+
+    /// Records a write to a block.
+    pub(super) fn invalidate(&mut self, blkno: u64) {
+        self.history.remove(blkno);
+        mutant!(ReclaimableOutlivesWrite => return);
+        self.area.invalidate(blkno);
+    }
+
+    /// Whether the thread has work.
+    pub(super) fn has_batch(&self) -> bool {
+        self.queue.len() >= self.delay_blocks + BATCH_BLOCKS
+    }
+
+    /// Takes the next batch from the queue. Returns the slots that need pages, and the offsets of
+    /// those.
+    fn reserve_batch(&mut self, slots: &mut Slots) -> Vec<(usize, usize)> {
+        let mut batch = Vec::new();
+        for at in self.queue.drain(..BATCH_BLOCKS) {
+            let slot = &mut slots.all[at];
+            if let Some((epoch, block)) = read_contents(slot)
+                && let Some(offset) = self.area.reserve(slot.blkno)
+            {
+                if *block != [0; BLOCK_BYTES] {
+                    batch.push((at, offset));
+                    continue;
+                }
+                self.area.store(slot.blkno, epoch, block);
+            }
+            slot.is_queued = false;
+        }
+        batch
+    }
+}
+
+/// The contents of a slot, if they are valid and have served a read.
+fn read_contents(slot: &Slot) -> Option<(Epoch, &[u8; BLOCK_BYTES])> {
+    Some((slot.epoch.filter(|_| slot.is_read)?, slot.bytes.as_ref()?.first_chunk()?))
+}
+
+/// The main loop of the thread, which ends with the extension.
+fn run(cache: &Mutex<Contents>, memory: &ReclaimableMemory) -> io::Result<()> {
+    loop {
+        let batch = match &mut *locked(cache) {
+            Contents { extension: None, .. } => return Ok(()),
+            Contents { slots, extension: Some(it) } => {
+                it.has_batch().then(|| it.reserve_batch(slots))
+            }
+        };
+        let Some(batch) = batch else {
+            thread::park();
+            continue;
+        };
+        let runs = batch.chunk_by(|before, next| before.1 + BLOCK_BYTES == next.1);
+        let pages: RangeSet<_> = runs.map(|it| it[0].1..it[0].1 + it.len() * BLOCK_BYTES).collect();
+        pages.iter().for_each(|bytes| memory.allocate(bytes.clone()));
+        for part in batch.chunks(LOCKED_BLOCKS) {
+            let Contents { slots, extension } = &mut *locked(cache);
+            let Some(extension) = extension else { return Ok(()) };
+            for (at, _) in part {
+                let slot = &mut slots.all[*at];
+                slot.is_queued = false;
+                if let Some((epoch, block)) = read_contents(slot) {
+                    extension.area.store(slot.blkno, epoch, block);
+                }
+            }
+        }
+        pages.into_iter().try_for_each(|bytes| memory.offer(bytes))?;
+    }
+}
