@@ -5,6 +5,7 @@ pub(crate) mod data_cache;
 pub(crate) mod feeds;
 pub(crate) mod listings;
 pub(crate) mod pages;
+pub(crate) mod reclaimable;
 pub(crate) mod requests;
 pub(crate) mod shared_directory;
 pub(crate) mod threads;
