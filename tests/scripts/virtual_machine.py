@@ -36,6 +36,17 @@ exec /bin/busybox chroot /new /usr/bin/python3 -c "$(/bin/busybox cat /verify.py
 """
 
 
+def with_programs(initrd: Path, **added: bytes) -> bytes:
+    """An initramfs with further executable files."""
+    archive = initrd.read_bytes()
+    for name, data in added.items():
+        # An entry of a cpio archive.
+        fields = [0, 0o100755, 0, 0, 1, 0, len(data), 0, 0, 0, 0, len(name) + 1, 0]
+        for part in f"070701{''.join(f'{it:08x}' for it in fields)}{name}\0".encode(), data:
+            archive += bytes(-len(archive) % 4) + part
+    return archive + bytes(-len(archive) % 4)
+
+
 class VirtualMachine:
     """A guest, and the QEMU process that runs it now."""
 
@@ -44,14 +55,8 @@ class VirtualMachine:
         # The lines of the console, with their times.
         self.lines: list[tuple[float, str]] = []
         self.kernel, initrd = image.kernel("trixie")
-        added = {"init": INIT, "verify.py": (GUESTS / "inside" / program).read_text()}
-        archive = initrd.read_bytes()
-        for name, text in added.items():
-            # An entry of a cpio archive: an executable file.
-            fields = [0, 0o100755, 0, 0, 1, 0, len(text), 0, 0, 0, 0, len(name) + 1, 0]
-            for part in f"070701{''.join(f'{it:08x}' for it in fields)}{name}\0", text:
-                archive += bytes(-len(archive) % 4) + part.encode()
-        (cluster.dir / "initrd").write_bytes(archive + bytes(-len(archive) % 4))
+        added = {"init": INIT.encode(), "verify.py": (GUESTS / "inside" / program).read_bytes()}
+        (cluster.dir / "initrd").write_bytes(with_programs(initrd, **added))
         self.start(cluster.mounts[0])
 
     def start(self, host: Host, *options: str) -> None:

@@ -27,7 +27,7 @@ pub(crate) struct Options {
     /// Duration of `deaths` and of `one-directory`.
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Seed for the faults of `deaths`, and for `fsx-clones`.
+    /// Seed for the faults of `deaths`, and for `fsx-clones` and `fsx-memory`.
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// Use the tests' quick build of the program.
@@ -65,6 +65,8 @@ enum Script {
     FsxChecksums,
     /// Run fsx on a file that two mounts keep cloning.
     FsxClones,
+    /// Run fsx on two mounts in a small guest, while another process takes all free memory.
+    FsxMemory,
 }
 
 impl Script {
@@ -82,6 +84,7 @@ impl Script {
             Script::Checksums | Script::FsxChecksums => "checksums.py",
             Script::Clones | Script::FsxClones => "clones.py",
             Script::Snapshots => "snapshots.py",
+            Script::FsxMemory => "memory.py",
         })
     }
 
@@ -95,7 +98,7 @@ impl Script {
             Script::CountRequests => &[RSYNC, GIT],
             Script::Offline => &[RSYNC],
             Script::Sizing => &[PGREP],
-            Script::VirtualMachine | Script::Clones => &guests::TOOLS,
+            Script::VirtualMachine | Script::Clones | Script::FsxMemory => &guests::TOOLS,
             Script::Snapshots => &[IP, POSTGRES, BORG, RESTIC, SMBD, SMBCLIENT],
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
@@ -137,7 +140,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         if matches!(script, Script::Online) {
             python.env("IMAGE", image::build()?);
         }
-        if matches!(script, Script::FsxChecksums | Script::FsxClones) {
+        if matches!(script, Script::FsxChecksums | Script::FsxClones | Script::FsxMemory) {
             python.env("FSX", super::torture::fsx(tools)?).env("SEED", seed.to_string());
         }
         let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -151,9 +154,11 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
     let python = format!(r#"python3 -B '{}' "$MNT0" "$MNT1""#, path.display());
     match script {
         Script::Deaths => standalone(&[minutes.to_string(), seed.to_string()]),
-        Script::Databases | Script::Syncs | Script::Online | Script::VirtualMachine => {
-            standalone(&[])
-        }
+        Script::Databases
+        | Script::Syncs
+        | Script::Online
+        | Script::VirtualMachine
+        | Script::FsxMemory => standalone(&[]),
         Script::Checksums => standalone(&["writers", "rates"].map(str::to_owned)),
         Script::Clones => standalone(&["copies", "full", "guest"].map(str::to_owned)),
         Script::Snapshots => {
