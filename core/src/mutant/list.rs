@@ -878,4 +878,6 @@ with_data_cache_mutants! {
     CloneThroughLostHandle,
     /// A transfer that has begun under the lease goes on writing after it.
     TransferOutlivesLease,
+    /// An invalidation of attributes can finish before an earlier one that has taken its records.
+    InvalidationOvertakes,
 }

@@ -75,11 +75,14 @@ impl<'m> LockServices<'m> {
     }
 
     /// Releases all locks of a client whose farewell is durable.
-    pub(super) fn on_left(&mut self, client: ClientId) {
+    pub(super) fn on_left(&mut self, client: ClientId, is_writer: bool) {
         self.release_retained(client);
         self.cluster.server.farewell(client);
         self.files.remove_client(client);
-        self.announce_end();
+        mutant!(WithdrawalUnannounced => let is_writer = false);
+        if is_writer {
+            self.announce_end();
+        }
     }
 
     /// A client that ends may have overwritten data without committing the new versions.

@@ -630,17 +630,15 @@ impl Coherence {
         invalidation: Invalidation,
         perform: &impl Fn(Action),
     ) {
-        if invalidation.includes_entries {
-            return self.metadata.invalidate(kernel, invalidation, perform).await;
-        }
-        let dirs = locked(&self.listings).release(&invalidation.name);
-        let unless_done = |action| match action {
-            Action::Invalidated(_) => {}
-            action => perform(action),
+        let dirs = match invalidation.includes_entries {
+            true => Vec::new(),
+            false => locked(&self.listings).release(&invalidation.name),
         };
-        self.metadata.invalidate(kernel, invalidation, &unless_done).await;
+        self.metadata.invalidate(kernel, invalidation, perform).await;
         self.drop_listings(kernel, dirs, perform).await;
+        let next = self.metadata.finish(&invalidation);
         perform(Action::Invalidated(invalidation));
+        next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
     }
 
     /// Drops cached listings on other threads, and waits for that up to [`LISTINGS_TIMEOUT`].

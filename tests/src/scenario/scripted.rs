@@ -148,6 +148,7 @@ pub const ALL: &[Script] = &[
     unchanged::NEIGHBOUR,
     unchanged::FAILED,
     unchanged::HOST_DIES,
+    unchanged::LEFT,
     unchanged::STAGED,
     unchanged::RANDOM,
     offline::WAITS,

@@ -15,6 +15,8 @@ macro_rules! with_data_cache_mutants {
             FailedWriteUnreported,
             /// The leader does not announce that a client has ended.
             EndUnannounced,
+            /// Nor that a client has left, which may have dropped its changes.
+            WithdrawalUnannounced,
             /// The leader calls data versions reliable while an older mount is connected.
             OlderMountsTrusted,
             /// A reclaimable page serves a read after the kernel has discarded it.

@@ -111,6 +111,8 @@ pub(in crate::server) struct Member {
     pub(in crate::server) can_write_back: bool,
     /// Whether it is owed a notice about data versions.
     pub(in crate::server) versions: Recipient,
+    /// It has requested or recovered a write lock in this term.
+    pub(in crate::server) is_writer: bool,
     /// Its version reports its activity.
     pub(in crate::server) reports_activity: bool,
     /// The query that gets its next such report.
@@ -313,6 +315,7 @@ impl Member {
             fence_waiter: None,
             can_freeze: false,
             can_write_back: false,
+            is_writer: false,
             versions: Recipient::Absent,
             reports_activity: false,
             activity_waiter: None,

@@ -4,8 +4,8 @@
 //!
 //! # Invariants
 //!
-//! * All clients are owed a notice once a client has reported such a write, has left or is evicted.
-//!   A client is also owed one after each greeting.
+//! * All clients are owed a notice once a client has reported such a write or is evicted, and when
+//!   one that has had a write lock leaves. A client is also owed one after each greeting.
 //! * A client gets no lock message while it is owed one. Its session delivers in order.
 //! * Versions are called reliable only while all clients that have greeted report such writes.
 

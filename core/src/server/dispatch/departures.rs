@@ -78,8 +78,9 @@ impl Server<'_> {
 
     /// Called when a farewell is durable. Removes all state of the client.
     pub(super) fn on_left(&mut self, client: ClientId) {
-        let waiter = self.clients.members.remove(client).and_then(|member| member.fence_waiter);
-        self.locks.on_left(client);
+        let member = self.clients.members.remove(client);
+        let waiter = member.and_then(|member| member.fence_waiter);
+        self.locks.on_left(client, member.is_none_or(|member| member.is_writer));
         self.log.push(ServerEvent::Left(client));
         if let Some(asked) = waiter {
             self.clients.answer(asked, Ok(ServerAnswer::Fence));

@@ -29,7 +29,7 @@ use crate::format::wire::message::{
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::lock::server::{GreetingError, Limits, LockServer};
-use crate::lock::{Held, ToClient, ToServer};
+use crate::lock::{Held, Mode, ToClient, ToServer};
 use crate::mutant;
 use crate::net::{ServerSessions, SessionId};
 use crate::node::More;
@@ -132,6 +132,11 @@ impl LockServices<'_> {
     ) -> Result<(), ProtocolViolation> {
         let message = ToServer::parse(record).map_err(|_| ProtocolViolation)?;
         log.trace_lock_received(now, client, &message);
+        if let ToServer::Request { mode: Mode::Write, .. } = message
+            && let Some(member) = clients.members.find(client)
+        {
+            member.is_writer = true;
+        }
         let refusal = self.cluster.server.handle_message(now, client, &message);
         if let Some(message) = refusal.map_err(|_| ProtocolViolation)? {
             self.cluster.refuse_later(Refused { asked, message });
@@ -154,6 +159,7 @@ impl LockServices<'_> {
         let held: Vec<Held, HELD_LOCKS_MAX> = parsed.collect::<Result<_, _>>()?;
         log.tracer.emit(now, TraceEvent::LocksRecovered { client, count: held.len() as u64 });
         let member = members.find(client).ok_or(ProtocolViolation)?;
+        member.is_writer |= held.iter().any(|it| it.mode == Mode::Write);
         if core::mem::take(&mut member.is_new) {
             return if held.is_empty() { Ok(()) } else { Err(ProtocolViolation) };
         }

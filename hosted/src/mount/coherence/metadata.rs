@@ -13,8 +13,8 @@
 //! * Entries are expired, not dropped, so that mounts on or below them stay.
 //! * A renamed entry keeps its TTL. So its target is recorded, and no reply about either name gets
 //!   a TTL while the rename is in flight.
-//! * Entry invalidations of one lock run one after the other. A second one would find no records,
-//!   and finish while the first still has entries to expire.
+//! * Entry invalidations of one lock run one after the other, and so do those of attributes. A
+//!   second one would find no records, and finish while the first still has some to invalidate.
 //! * If a notification fails, the invalidation is complete only when every TTL has expired.
 
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
@@ -97,8 +97,9 @@ struct State {
     resizes: Resizes,
     /// The number of the newest invalidation that has taken its records.
     last_invalidation: u64,
-    /// Locks with an entry invalidation in progress, and the invalidation that waits for it.
-    expiring: BTreeMap<LockName, Option<Invalidation>>,
+    /// The invalidations in progress, by lock and by whether they include entries, and the
+    /// invalidation that waits for each.
+    expiring: BTreeMap<(LockName, bool), Option<Invalidation>>,
     next_sweep: Instant,
 }
 
@@ -119,7 +120,7 @@ impl Metadata {
                 // cached.
                 let [one_is_cached, other_is_cached] = [one, other].map(|place| {
                     state.records.has_entry(place)
-                        || state.expiring.contains_key(&LockName::inode(place.0))
+                        || state.expiring.contains_key(&(LockName::inode(place.0), true))
                 });
                 state.records.begin_rename(other, one_is_cached);
                 state.records.begin_rename(one, other_is_cached);
@@ -226,11 +227,10 @@ impl Metadata {
     /// afterwards.
     pub(super) fn admit(&self, invalidation: Invalidation) -> bool {
         let expiring = &mut locked(&self.0).expiring;
-        if !invalidation.includes_entries {
-            return true;
-        }
-        let is_free = !expiring.contains_key(&invalidation.name);
-        let next = expiring.entry(invalidation.name).or_default();
+        mutant!(InvalidationOvertakes if !invalidation.includes_entries => return true);
+        let key = (invalidation.name, invalidation.includes_entries);
+        let is_free = !expiring.contains_key(&key);
+        let next = expiring.entry(key).or_default();
         // The client waits only for the newest.
         if !is_free && next.is_none_or(|next| next.number < invalidation.number) {
             *next = Some(invalidation);
@@ -238,7 +238,7 @@ impl Metadata {
         is_free
     }
 
-    /// Carries out an invalidation that was admitted.
+    /// Carries out an invalidation that was admitted, up to its [end](Self::finish).
     pub(super) async fn invalidate(
         &self,
         kernel: &impl Kernel,
@@ -260,13 +260,17 @@ impl Metadata {
             let expiry = locked(&self.0).records.last_expiry(now);
             kernel.sleep(expiry.since(now)).await;
         }
-        let next = if invalidation.includes_entries {
-            locked(&self.0).next_invalidation(&invalidation.name)
-        } else {
-            None
-        };
-        perform(Action::Invalidated(invalidation));
-        next.into_iter().for_each(|next| perform(Work::InvalidateMetadata(next).into()));
+    }
+
+    /// Ends an invalidation. Returns the one that has waited for it, which is admitted.
+    pub(super) fn finish(&self, finished: &Invalidation) -> Option<Invalidation> {
+        let (expiring, key) =
+            (&mut locked(&self.0).expiring, (finished.name, finished.includes_entries));
+        let next = expiring.get_mut(&key).and_then(Option::take);
+        if next.is_none() {
+            expiring.remove(&key);
+        }
+        next
     }
 
     /// Invalidates all attributes and ACLs, because the lease has expired. The kernel's clock may
@@ -428,15 +432,6 @@ impl State {
             sent.locks.push(lock);
         }
     }
-
-    /// An entry invalidation of this lock has finished. Returns the one that has waited for it.
-    fn next_invalidation(&mut self, lock: &LockName) -> Option<Invalidation> {
-        let next = self.expiring.get_mut(lock).and_then(Option::take);
-        if next.is_none() {
-            self.expiring.remove(lock);
-        }
-        next
-    }
 }
 
 async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> io::Result<()> {
@@ -452,4 +447,35 @@ async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> i
         result = result.and(kernel.invalidate_attributes(ino).map(drop));
     }
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Ino, Invalidation, LockName, Metadata};
+    use outrider_core::format::wire::message::Exclusions;
+
+    /// One of attributes must not wait for one of entries, which can block.
+    fn each_kind_runs_in_turn() -> bool {
+        let (metadata, name, excluded) =
+            (Metadata::default(), LockName::inode(Ino(1)), Exclusions::NONE);
+        let all =
+            [(1, true), (2, false), (3, true), (4, false)].map(|(number, includes_entries)| {
+                Invalidation { name, number, includes_entries, pages: None, excluded }
+            });
+        let admitted = all.map(|it| metadata.admit(it));
+        let next = all.map(|it| metadata.finish(&it).map(|it| it.number));
+        admitted == [true, true, false, false] && next == [Some(3), Some(4), None, None]
+    }
+
+    #[test]
+    fn invalidation_waits_for_the_earlier_one_of_its_kind() {
+        assert!(each_kind_runs_in_turn());
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn overtaking_invalidation_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::InvalidationOvertakes));
+        assert!(!each_kind_runs_in_turn());
+    }
 }

@@ -11,6 +11,7 @@ use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
+use outrider_core::client::mount::MountState;
 use outrider_core::client::op::archive::ByteRange;
 use outrider_core::client::op::{FallocateMode, Op, SetAttr, WriteAt};
 
@@ -115,6 +116,25 @@ fn overwrite_and_die(stage: &mut Cluster, file: File, first: u8) -> Result<(), V
     stage.until("it has written", |world| world.guest(file.host).is_some_and(Platform::is_idle))?;
     stage.world.crash(file.host);
     Ok(())
+}
+
+/// A reader unmounts, and then the writer withdraws after an overwrite.
+pub const LEFT: Script = Script { name: "mounts leave a cached file", run: left };
+
+fn left() -> Result<(), Violation> {
+    let (mut stage, reader) = (pair(1).mounts(3).start()?, HostId(OTHER.0 + 1));
+    let [file, cached] = cached_file(&mut stage, "file")?;
+    call(&mut stage.world, reader, Op::Getattr { ino: file.ino })?;
+    stage.world.with(reader, |at: &mut Platform, now| at.mount.leave(now));
+    stage.await_state(reader, MountState::Left)?;
+    change(&mut stage.world, file, 5)?;
+    let hits = read(&mut stage, cached)?;
+    stage.require("the file stays cached", hits >= 2)?;
+    write(&mut stage.world, file, 0, &content(20))?;
+    stage.until("it has written", |world| world.guest(WRITER).is_some_and(Platform::is_idle))?;
+    stage.world.with(WRITER, |at: &mut Platform, now| at.mount.handle_lost_write(now, true));
+    read(&mut stage, cached)?;
+    stage.holds(cached, &content(20))
 }
 
 /// A file is released, and staged from blocks whose earlier contents the other mount has cached.
