@@ -302,7 +302,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.cx.blocks.release(&patch);
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
         if data.is_some() {
-            self.cx.locks.invalidate_copies_of(op.ino);
+            self.invalidate_copies_of(op.ino);
         }
         mutant!(SourceLockClean => return Ok(()));
         self.cx.locks.keep_until_durable(&self.cx.locks.lock_of(op.source), self.cx.seq);

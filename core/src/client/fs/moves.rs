@@ -303,7 +303,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         mutant!(AheadOutlivesMove => return Ok(()));
         // A copy of these blocks may be older than the source's lock, yet newer than the target's.
-        self.cx.locks.invalidate_copies_of(target);
+        self.invalidate_copies_of(target);
         Ok(())
     }
 

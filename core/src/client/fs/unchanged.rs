@@ -128,15 +128,21 @@ impl<'m> Unchanged<'m> {
         }
     }
 
-    /// The epoch since which no other client has changed a file, whose lock is in use.
-    fn since(&mut self, (ino, inode): (Ino, &Inode), granted: Epoch, is_read: bool) -> Epoch {
+    /// The epoch since which no other client has changed a file, whose lock is in use. The
+    /// grant alone proves that for `since`.
+    fn since(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        (granted, since): (Epoch, Epoch),
+        is_read: bool,
+    ) -> Epoch {
         let (version, notices) = (inode.data_version, self.notices);
-        let mut new = File { ino, version, since: granted, granted, notices, spared_turns: 0 };
+        let mut new = File { ino, version, since, granted, notices, spared_turns: 0 };
         let Some(slot) = self.files.find(ino) else {
             if is_read {
                 self.insert(new);
             }
-            return granted;
+            return since;
         };
         let (old, is_sealed) = (self.files[slot], inode.sealed);
         mutant!(SealedFileKeepsCopies => let is_sealed = false);
@@ -166,11 +172,20 @@ impl<'m> Unchanged<'m> {
 impl OpAttempt<'_, '_, '_, '_> {
     /// The epochs for a transfer of a file whose lock the task holds.
     pub(super) fn transfer_epochs(&mut self, file: (Ino, &Inode), is_read: bool) -> Option<Epochs> {
-        let granted = self.cx.locks.granted(file.0)?;
-        let since = match self.kind_of(file.0) == InoKind::Live {
-            true => self.fs.unchanged.since(file, granted, is_read),
-            false => granted,
-        };
-        Some(self.cx.locks.epochs_since(file.0, since))
+        let (granted, epochs) = self.cx.locks.granted(file.0).zip(self.cx.locks.epochs(file.0))?;
+        if self.kind_of(file.0) != InoKind::Live {
+            return Some(epochs);
+        }
+        let since = self.fs.unchanged.since(file, (granted, epochs.since), is_read);
+        Some(self.cx.locks.epochs_since(since))
+    }
+
+    /// Invalidates the copies of a file. The lock client does that for a class of inode numbers,
+    /// which does not concern the other files that are remembered.
+    pub(super) fn invalidate_copies_of(&mut self, ino: Ino) {
+        self.cx.locks.invalidate_copies_of(ino);
+        if let Some(slot) = self.fs.unchanged.files.find(ino) {
+            self.fs.unchanged.files.remove(slot);
+        }
     }
 }

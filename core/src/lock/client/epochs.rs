@@ -65,7 +65,8 @@ impl LockClient<'_> {
     /// The valid epochs for the blocks of a file whose lock is in use.
     #[must_use]
     pub fn epochs(&self, ino: Ino) -> Option<Epochs> {
-        self.granted(ino).map(|granted| self.epochs_since(ino, granted))
+        let remapped = self.file_copies_since[ino.0 as usize % FILE_EPOCHS];
+        self.granted(ino).map(|granted| self.epochs_since(granted.max(remapped)))
     }
 
     /// The epoch that began with the grant of that lock.
@@ -76,11 +77,10 @@ impl LockClient<'_> {
         Some(granted)
     }
 
-    /// The valid epochs for the blocks of a file that no other client has changed `since` then.
+    /// The valid epochs for the blocks of a file that only the platform has changed `since` then.
     #[must_use]
-    pub fn epochs_since(&self, ino: Ino, since: Epoch) -> Epochs {
-        let remapped = self.file_copies_since[ino.0 as usize % FILE_EPOCHS];
-        Epochs { since: since.max(self.copies_since).max(remapped), now: Epoch(self.refresh) }
+    pub fn epochs_since(&self, since: Epoch) -> Epochs {
+        Epochs { since: since.max(self.copies_since), now: Epoch(self.refresh) }
     }
 
     /// The current epoch.

@@ -165,6 +165,7 @@ impl Attempt<'_> {
         let client = self.identify(Purpose::Trial).map_err(system_error)?;
         let bundle = Bundle::of(&client).map_err(system_error)?;
         let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
+        self.sync()?;
         // Otherwise execve(2) would free it, during the pause.
         requests.shrink_data_cache();
         let (mut attempt, mut attempts) = (0, ATTEMPTS);

@@ -332,7 +332,12 @@ impl DataDevice {
                 // Only corrupt extents give two ranges the same block.
                 change.into_image().ok_or(IoError::OutOfRange)
             });
-            self.write_images(BlockNo(first), &images.collect::<Result<Vec<_>, _>>()?, |_| caching)
+            self.write_images(
+                BlockNo(first),
+                &images.collect::<Result<Vec<_>, _>>()?,
+                |_| caching,
+                &has_lease,
+            )
         });
         (data.into_buffer().expect("the images were dropped"), result)
     }
@@ -343,9 +348,10 @@ impl DataDevice {
         first: BlockNo,
         images: &[Image],
         caching: impl Fn(usize) -> Caching,
+        has_lease: impl Fn() -> bool,
     ) -> Result<(), IoError> {
         let at = self.offset(first, images.len() * BLOCK)?;
-        let written = self.barrier.pass(|| write_all(&self.file, images, at));
+        let written = self.barrier.pass(|| write_all(&self.file, images, at, &has_lease));
         self.end_write(first, images, written.is_ok().then_some(caching));
         written.map_err(|error| transfer_error(&error))
     }
@@ -373,8 +379,13 @@ impl DataDevice {
     }
 }
 
-/// Writes images at a byte offset, and continues after a short write.
-fn write_all(file: &File, images: &[Image], mut at: u64) -> io::Result<()> {
+/// Writes images at a byte offset, and continues after a short write while it `has_lease`.
+fn write_all(
+    file: &File,
+    images: &[Image],
+    mut at: u64,
+    has_lease: impl Fn() -> bool,
+) -> io::Result<()> {
     let mut all: Vec<_> = slices(images).map(IoSlice::new).collect();
     let mut left = &mut all[..];
     while !left.is_empty() {
@@ -384,6 +395,9 @@ fn write_all(file: &File, images: &[Image], mut at: u64) -> io::Result<()> {
         }
         IoSlice::advance_slices(&mut left, written);
         at += written as u64;
+        if !left.is_empty() && !has_lease() {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
     }
     Ok(())
 }

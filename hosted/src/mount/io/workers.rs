@@ -590,8 +590,9 @@ impl IoPool {
     fn write_batch(&self, batch: Batch, is_allowed: bool, on_lost: impl Fn(bool)) -> bool {
         let write_behind = &self.device.write_behind;
         let write = |batch @ Batch { first, images, writes }: &Batch| {
-            let written =
-                self.device.write_images(BlockNo(*first), images, |nth| writes[nth].caching);
+            let (caching, has_lease) =
+                (|nth: usize| writes[nth].caching, || self.deadline().allows_io());
+            let written = self.device.write_images(BlockNo(*first), images, caching, has_lease);
             // The blocks of several requests are repeated apart, and logged then.
             if let Err(error) = written
                 && batch.is_first_attempt()

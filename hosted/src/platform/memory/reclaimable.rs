@@ -8,6 +8,7 @@
 
 use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
+use rustix::process::{Resource, getrlimit};
 use std::ops::Range;
 use std::{fs, io};
 use vm_memory::{MmapRegion, VolatileMemory, VolatileSlice};
@@ -20,10 +21,13 @@ const PIECE_BYTES: usize = 16 << 20;
 pub(crate) struct ReclaimableMemory(MmapRegion);
 
 impl ReclaimableMemory {
-    /// Maps this many bytes, unless they could keep memory from other programs.
+    /// Maps this many bytes, unless the mapping could make another allocation fail.
     pub(crate) fn new(bytes: usize) -> io::Result<ReclaimableMemory> {
         if fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2")) {
             return Err(io::Error::other("vm.overcommit_memory is 2"));
+        }
+        if [Resource::As, Resource::Data].iter().any(|it| getrlimit(*it).current.is_some()) {
+            return Err(io::Error::other("the process has a limit on its virtual memory"));
         }
         let region = MmapRegion::new(bytes.next_multiple_of(page_size()));
         let memory = ReclaimableMemory(region.map_err(io::Error::other)?);

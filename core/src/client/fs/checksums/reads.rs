@@ -123,7 +123,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             Some(_) => {
                 state.is_reread = true;
-                self.cx.locks.invalidate_copies_of(ino);
+                self.invalidate_copies_of(ino);
                 Comparison::ReadAgain
             }
         })

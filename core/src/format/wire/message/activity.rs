@@ -22,7 +22,8 @@ record! {
         client: U64,
         /// The mount measures its waits for at least this long from now.
         watch_ms: U32,
-        /// The number of exported files to skip.
+        /// The number of exported files to skip; 2^32 - 1 asks for the files that are read
+        /// repeatedly instead.
         skip: U32,
     }
 

@@ -9,8 +9,8 @@
 //!
 //! * Only blocks that have served a read are copied. Once the area is full, they must have been
 //!   read before, so one pass over a large tree displaces nothing.
-//! * No request waits for memory. The thread allocates pages without the cache's lock, and while
-//!   the queue is full, further blocks are left out.
+//! * No request waits for a page of the area. The thread allocates those without the cache's lock,
+//!   and while the queue is full, further blocks are left out.
 //! * A block is copied under that lock, with its epoch, so no write can come between.
 //! * The kernel can discard all pages but those of one batch.
 
