@@ -5,6 +5,7 @@ pub mod calls;
 pub mod control;
 pub mod fitrim;
 pub mod host;
+pub mod kernel;
 pub mod link;
 pub mod log;
 pub mod memory_limit;

@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::mem::MaybeUninit;
 
-pub(crate) mod reclaimable;
+pub mod reclaimable;
 
 /// The minimum alignment of a page.
 const PAGE_ALIGN: usize = 4096;

@@ -7,10 +7,24 @@ use std::path::Path;
 /// The host's memory, or the limit of this process's cgroup if that is lower.
 #[must_use]
 pub fn bytes() -> u64 {
-    let host = rustix::system::sysinfo();
-    let total = host.totalram * u64::from(host.mem_unit);
+    let total = host_bytes();
     let groups = fs::read_to_string(Process::current().path("cgroup")).unwrap_or_default();
     cgroup_limit(Path::new("/sys/fs/cgroup"), &groups).map_or(total, |limit| limit.min(total))
+}
+
+/// Whether a cgroup may limit this process. A container hides the limits of the cgroups above it.
+#[must_use]
+pub fn may_apply() -> bool {
+    let top = Path::new("/sys/fs/cgroup");
+    // The host's top cgroup lacks the first file in version 2, and has the second in version 1.
+    let is_nested = top.join("memory.max").exists()
+        || top.join("memory").exists() && !top.join("memory/release_agent").exists();
+    is_nested || bytes() < host_bytes()
+}
+
+fn host_bytes() -> u64 {
+    let host = rustix::system::sysinfo();
+    host.totalram * u64::from(host.mem_unit)
 }
 
 /// The lowest limit of the listed cgroups and their ancestors, in either version of cgroups.

@@ -72,10 +72,14 @@ class Mount:
         """A line of `outrider counters`."""
         return numbers(os.getxattr(self.at, "outrider.counters").decode())[name]
 
-    def area_kib(self) -> dict[str, int]:
-        """The kernel's figures for the mapping of the reclaimable area."""
+    def areas(self) -> list[str]:
+        """The mapping of the reclaimable area, if there is one."""
         mappings = Path(f"/proc/{self.process.pid}/smaps").read_text().split("\nSize:")
-        [area] = [it for it in mappings if re.search("VmFlags:.* dc .* dd ", it)]
+        return [it for it in mappings if re.search("VmFlags:.* dc .* dd ", it)]
+
+    def area_kib(self) -> dict[str, int]:
+        """The kernel's figures for that mapping."""
+        [area] = self.areas()
         assert int(area.split()[0]) << 10 == self.area_bytes, "it has not a quarter of the memory"
         return numbers(area)
 
@@ -224,6 +228,28 @@ def check(place: str, memory_bytes: int, free_bytes: Callable[[], int]) -> None:
         mount.finish()
 
 
+def limit() -> None:
+    """Sets the limit. Where the multi-generational LRU would not reclaim the areas, a running
+    mount must give its own up, and a new one must have none. That LRU is then turned off."""
+    switch = Path("/sys/kernel/mm/lru_gen/enabled")
+    is_on = switch.exists() and int(switch.read_text(), 16) & 1 != 0
+    print(f"the multi-generational LRU is {'on' if is_on else 'off'}")
+    version = [int(it) for it in re.findall(r"\d+", os.uname().release)[:2]]
+    mounts = [Mount("early", 0)] if is_on and version < [7, 3] else []
+    assert all(mount.areas() for mount in mounts)
+    (CGROUP / "memory.max").write_text(f"{LIMIT_MIB}M")
+    if mounts:
+        mounts.append(Mount("late", 0))
+        assert not mounts[1].areas()
+        while mounts[0].areas():
+            time.sleep(1)
+        for mount in mounts:
+            mount.process.terminate()
+            assert mount.process.wait() == 0
+        print("  so mounts under the limit have no reclaimable area; turning it off")
+        switch.write_text("n")
+
+
 def main() -> None:
     """Prints `passed` at the end."""
     random.seed(os.environ["SEED"])
@@ -233,7 +259,8 @@ def main() -> None:
     server = subprocess.Popen(["outrider", "server", "--slot", "0", DEVICE])
     check("guest", proc("meminfo")["MemTotal"] << 10, free_in_guest)
     run(f"""echo +memory > {CGROUP.parent}/cgroup.subtree_control; mkdir {CGROUP}; cd {CGROUP}
-        echo {LIMIT_MIB}M > memory.max; echo {os.getpid()} > cgroup.procs""")
+        echo {os.getpid()} > cgroup.procs""")
+    limit()
     check("cgroup", LIMIT_MIB * MIB, free_in_cgroup)
     assert numbers((CGROUP / "memory.events").read_text())["max"], "the limit was never reached"
     assert proc("vmstat")["oom_kill"] == 0, "the kernel has killed a process"

@@ -5,6 +5,7 @@ use crate::daemon::fence::is_program;
 use crate::health::fstab::{Entry, unmounted};
 use outrider_hosted::platform::pause;
 use outrider_hosted::sys::host::machine_id_in;
+use outrider_hosted::sys::kernel::Kernel;
 use outrider_hosted::sys::mountinfo::MountEntry;
 use rustix::fs::{Access, access};
 use std::fs;
@@ -30,26 +31,6 @@ const LIMITATIONS: [(Version, Version, &str); 5] = [
              written to the same page.",
     ),
 ];
-
-/// A kernel's release, as uname(2) gives it.
-#[derive(Debug)]
-pub(super) struct Kernel(pub(super) String);
-
-impl Kernel {
-    pub(super) fn running() -> Kernel {
-        Kernel(rustix::system::uname().release().to_string_lossy().into_owned())
-    }
-
-    pub(super) fn release(&self) -> &str {
-        &self.0
-    }
-
-    pub(super) fn is_before(&self, version: Version) -> bool {
-        let mut numbers = self.0.split(|c: char| !c.is_ascii_digit());
-        let mut next = || numbers.next().and_then(|it| it.parse().ok()).unwrap_or(0);
-        (next(), next()) < version
-    }
-}
 
 /// Checks the host whose root directory is `root`.
 pub(super) fn check(root: &Path, kernel: &Kernel) -> Vec<Remark> {

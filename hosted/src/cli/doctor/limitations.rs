@@ -1,9 +1,10 @@
 //! The limitations that follow from a mount's options and type.
 
 use super::facts::Mount;
-use super::host::{Kernel, Version};
+use super::host::Version;
 use super::remark::{Level, Remark};
 use outrider_hosted::mount::rejoin::RejoinPolicy;
+use outrider_hosted::sys::kernel::Kernel;
 
 /// From this version on, sync(2) is known to reach a `fuseblk` mount.
 const FORWARDS_SYNC: Version = (6, 18);

@@ -1,11 +1,12 @@
 //! The checks, with hosts and devices that a test cannot set up.
 
 use super::facts::{Facts, FencingProgram, Mount};
-use super::host::{self, Kernel};
+use super::host;
 use super::remark::Remark;
 use super::{limitations, volume};
 use crate::daemon::fence::start_obstacle;
 use outrider_hosted::platform::io_timeout::WriteDelay;
+use outrider_hosted::sys::kernel::Kernel;
 use serde_json::{Value, json};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};

@@ -2,6 +2,7 @@
 
 use super::{Config, Requests};
 use outrider_hosted::platform::memory::keep_resident;
+use outrider_hosted::platform::memory::reclaimable::obstacle;
 use outrider_hosted::sys::{log, memory_limit};
 
 /// The locked part of the data cache without `-o datacache`.
@@ -22,12 +23,29 @@ pub(super) fn lock(config: &Config<'_>, requests: &Requests) {
 
 /// Lets the data cache use free memory, unless its size was given.
 pub(super) fn extend_data_cache(config: &Config<'_>, requests: &Requests) {
-    if config.options.data_cache_mib.is_none()
-        && let Err(error) = requests.extend_data_cache(memory_limit::bytes() / 4)
-    {
-        log::notice(&format!(
-            "the data cache cannot use free memory: {error}; to cache more than \
-             {DEFAULT_CACHE_MIB} MiB, mount with -o datacache"
-        ));
+    if config.options.data_cache_mib.is_some() {
+        return;
     }
+    if let Some(why) = obstacle() {
+        log_absence(why);
+    } else if let Err(error) = requests.extend_data_cache(memory_limit::bytes() / 4) {
+        log_absence(&error.to_string());
+    }
+}
+
+/// Gives that memory back if the settings of the host or the cgroup no longer allow its use.
+pub(super) fn follow_settings(requests: &Requests) {
+    if requests.is_data_cache_extended()
+        && let Some(why) = obstacle()
+    {
+        requests.shrink_data_cache();
+        log_absence(why);
+    }
+}
+
+fn log_absence(why: &str) {
+    log::notice(&format!(
+        "the data cache cannot use free memory: {why}; to cache more than {DEFAULT_CACHE_MIB} MiB, \
+         mount with -o datacache"
+    ));
 }

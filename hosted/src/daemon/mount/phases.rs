@@ -137,6 +137,7 @@ pub(super) fn serve(
             inheritance
                 .crash_state
                 .retain_changes(|| node.with(|client, _| inodes_at_risk(client)));
+            super::memory::follow_settings(parts.requests);
             crash_state_due = BootClock.now().plus(CRASH_STATE_INTERVAL);
         }
         request = request.or_else(|| parts.step(&mount, exit_report, signals));

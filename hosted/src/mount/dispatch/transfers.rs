@@ -23,6 +23,11 @@ impl<H: ClientHandle> Dispatcher<H> {
         self.workers.device().cache.extend(bytes)
     }
 
+    /// Whether it may use free memory.
+    pub fn is_data_cache_extended(&self) -> bool {
+        self.workers.device().cache.is_extended()
+    }
+
     /// Gives that memory back, while requests go on.
     pub fn shrink_data_cache(&self) {
         self.workers.device().cache.shrink();

@@ -159,6 +159,10 @@ impl DataCache {
         Extension::start(&self.contents, bytes, self.main_blocks)
     }
 
+    pub(in crate::mount) fn is_extended(&self) -> bool {
+        self.contents().extension.is_some()
+    }
+
     /// Gives that memory back.
     pub(in crate::mount) fn shrink(&self) {
         Extension::stop(&self.contents);

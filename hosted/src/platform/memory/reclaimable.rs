@@ -6,6 +6,8 @@
 //!   never referenced, and never given to a device.
 //! * It must not exist during [`keep_resident`](super::keep_resident), which would lock it.
 
+use crate::sys::kernel::Kernel;
+use crate::sys::memory_limit;
 use rustix::mm::{Advice, madvise};
 use rustix::param::page_size;
 use rustix::process::{Resource, getrlimit};
@@ -16,19 +18,36 @@ use vm_memory::{MmapRegion, VolatileMemory, VolatileSlice};
 /// The most that one system call frees, since other threads cannot map memory meanwhile.
 const PIECE_BYTES: usize = 16 << 20;
 
+/// The reason why such memory could make another allocation fail, if any. That can change.
+#[must_use]
+pub fn obstacle() -> Option<&'static str> {
+    if fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2")) {
+        Some("vm.overcommit_memory is 2")
+    } else if [Resource::As, Resource::Data].iter().any(|it| getrlimit(*it).current.is_some()) {
+        Some("the process has a limit on its virtual memory")
+    } else if is_skipped_by_reclaim() && memory_limit::may_apply() {
+        Some("this kernel's multi-generational LRU may not reclaim it within a cgroup")
+    } else {
+        None
+    }
+}
+
+/// With the multi-generational LRU, Linux 6.12 does not discard such pages for an allocation of an
+/// [I/O flusher](super::set_io_flusher). At a cgroup's limit it kills a process instead. Linux 7.3
+/// is the first that was seen to discard them.
+fn is_skipped_by_reclaim() -> bool {
+    let flags = fs::read_to_string("/sys/kernel/mm/lru_gen/enabled").unwrap_or_default();
+    let flags = u32::from_str_radix(flags.trim().trim_start_matches("0x"), 16).unwrap_or(0);
+    flags & 1 != 0 && Kernel::running().is_before((7, 3))
+}
+
 /// A private mapping that reserves no swap.
 #[derive(Debug)]
 pub(crate) struct ReclaimableMemory(MmapRegion);
 
 impl ReclaimableMemory {
-    /// Maps this many bytes, unless the mapping could make another allocation fail.
+    /// Maps this many bytes. The caller has checked for an [`obstacle`].
     pub(crate) fn new(bytes: usize) -> io::Result<ReclaimableMemory> {
-        if fs::read("/proc/sys/vm/overcommit_memory").is_ok_and(|mode| mode.starts_with(b"2")) {
-            return Err(io::Error::other("vm.overcommit_memory is 2"));
-        }
-        if [Resource::As, Resource::Data].iter().any(|it| getrlimit(*it).current.is_some()) {
-            return Err(io::Error::other("the process has a limit on its virtual memory"));
-        }
         let region = MmapRegion::new(bytes.next_multiple_of(page_size()));
         let memory = ReclaimableMemory(region.map_err(io::Error::other)?);
         // A kernel without huge pages refuses this, and does not need it.

@@ -5,6 +5,7 @@
 
 use crate::process::{program, until};
 use crate::volume::{Mount, Volume};
+use outrider_hosted::platform::memory::reclaimable::obstacle;
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -37,6 +38,10 @@ fn reclaimable_bytes(mount: &Mount) -> u64 {
 
 fn proc_file(mount: &Mount, name: &str) -> String {
     fs::read_to_string(format!("/proc/{}/{name}", mount.process.id())).unwrap()
+}
+
+fn is_possible(_: &Volume) -> bool {
+    obstacle().inspect(|why| eprintln!("skipped: {why}")).is_none()
 }
 
 /// The expected contents of the large file.
@@ -116,7 +121,9 @@ fn assert_both_parts_are_shown(volume: &Volume, mount: &Mount) {
 #[test]
 fn large_file_stays_in_free_memory_until_it_is_overwritten() {
     // A change of leader would invalidate the cache.
-    let Some(volume) = Volume::with("256M", 1, &["--lease-ms", "4000"]) else { return };
+    let Some(volume) = Volume::with("256M", 1, &["--lease-ms", "4000"]).filter(is_possible) else {
+        return;
+    };
     let mut server = volume.serve();
     let ((one, here), (two, there)) =
         (volume.mount("one"), volume.mount_with("two", "datacache=64"));
@@ -146,7 +153,7 @@ fn large_file_stays_in_free_memory_until_it_is_overwritten() {
 
 #[test]
 fn free_memory_is_used_again_after_a_reload_a_refused_reload_and_a_rejoin() {
-    let Some(volume) = Volume::make("256M") else { return };
+    let Some(volume) = Volume::make("256M").filter(is_possible) else { return };
     let mut server = volume.serve();
     let (mut mount, _) = volume.mount_with("one", "nowatchdog,nojournal");
     let large = LargeFile::create(&volume, &mount);

@@ -12,7 +12,7 @@
 //! * No request waits for a page of the area. The thread allocates those without the cache's lock,
 //!   and while the queue is full, further blocks are left out.
 //! * A block is copied under that lock, with its epoch, so no write can come between.
-//! * The kernel can discard all pages but those of one batch.
+//! * All pages but those of one batch have been offered to the kernel.
 
 use super::history::History;
 use super::reclaimable::{ReclaimableArea, ReclaimablePages};
@@ -31,6 +31,9 @@ use std::thread::{self, JoinHandle};
 
 /// The blocks whose pages are allocated and offered together: 1 MiB.
 const BATCH_BLOCKS: usize = 256;
+/// Linux ignores the offer of a new page that another processor has yet to put on its LRU list. So
+/// each batch is offered again, after this many others.
+const REPEAT_BATCHES: usize = 16;
 /// The blocks that are copied before other threads get the lock.
 const LOCKED_BLOCKS: usize = 16;
 
@@ -173,6 +176,7 @@ fn read_contents(slot: &Slot) -> Option<(Epoch, &[u8; BLOCK_BYTES])> {
 
 /// The main loop of the thread, which ends with the extension.
 fn run(cache: &Mutex<Contents>, memory: &ReclaimableMemory) -> io::Result<()> {
+    let mut offered = VecDeque::new();
     loop {
         let batch = match &mut *locked(cache) {
             Contents { extension: None, .. } => return Ok(()),
@@ -198,6 +202,8 @@ fn run(cache: &Mutex<Contents>, memory: &ReclaimableMemory) -> io::Result<()> {
                 }
             }
         }
-        pages.into_iter().try_for_each(|bytes| memory.offer(bytes))?;
+        let older = if offered.len() == REPEAT_BATCHES { offered.pop_front() } else { None };
+        offered.push_back(pages.clone());
+        older.into_iter().chain([pages]).flatten().try_for_each(|bytes| memory.offer(bytes))?;
     }
 }
