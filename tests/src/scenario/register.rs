@@ -28,7 +28,7 @@ use crate::sim::time::{MILLI, MINUTE};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::mount::{MountState, Refusal};
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, SetTime,
 };
@@ -301,7 +301,9 @@ impl Users {
         }
         let state = world.guest::<Platform>(host).map(|at| at.mount.state());
         if state == Some(MountState::Evicted) && world.is_running(host) {
-            self.log.borrow_mut().evicted += 1;
+            // A mount withdraws by itself if a flush fails after an event has written file data.
+            let refusal = world.guest::<Platform>(host).and_then(|at| at.mount.refusal());
+            self.log.borrow_mut().evicted += u64::from(refusal != Some(Refusal::LostWrite));
             world.crash(host);
             return world.boot(host);
         }
