@@ -8,8 +8,8 @@ use super::operations::{
     append_line, chmod, count_lines, create, getxattr, list, list_and_stat, make_tree, mkdir, open,
     overwrite_durable, read_direct, read_kept, read_large, read_small, rename, rmdir, setxattr,
     stat, stat_by_path, stat_missing, stream, unlink, use_image_apart, use_image_together,
-    write_direct, write_durable, write_images, write_large, write_new_blocks, write_small,
-    write_then_read,
+    write_direct, write_durable, write_images, write_large, write_new_blocks, write_new_large,
+    write_small, write_then_read,
 };
 use super::phases::{Pattern, Phase, phase, third_use};
 use super::reuse::{self, IMAGES, LARGE, SITE};
@@ -163,9 +163,15 @@ pub(super) const GROUPS: &[Group] = &[
         name: "large file",
         threads: &[1],
         placement: Placement::OneDirectory,
+        phases: &[phase("MiB written, synced", Pattern::Repeats, write_large)],
+    },
+    Group {
+        name: "large file, new",
+        threads: &[1],
+        placement: Placement::OneDirectory,
         phases: &[
-            phase("MiB written, synced", Pattern::Repeats, write_large),
-            phase("MiB read cold", Pattern::Repeats, read_large),
+            phase("MiB written once, synced", Pattern::Prepares, write_new_large),
+            phase("MiB read cold", Pattern::Prepares, read_large).after_remount(),
         ],
     },
     Group {

@@ -19,6 +19,8 @@ pub(super) type Result<T> = rustix::io::Result<T>;
 
 /// Size of the large file, in MiB.
 const LARGE_MIB: u64 = 64;
+/// The size of a file that is written once and read once.
+const NEW_MIB: u64 = 256;
 const MIB: usize = 1 << 20;
 const PAGE: usize = 4096;
 /// Size of a disk image, in MiB.
@@ -224,12 +226,20 @@ pub(super) fn read_small(worker: &mut Worker, number: u64) -> Result<u64> {
 }
 
 pub(super) fn write_large(worker: &mut Worker, _: u64) -> Result<u64> {
+    write_whole(worker, LARGE_MIB)
+}
+
+pub(super) fn write_new_large(worker: &mut Worker, _: u64) -> Result<u64> {
+    write_whole(worker, NEW_MIB)
+}
+
+fn write_whole(worker: &mut Worker, mib: u64) -> Result<u64> {
     let file = worker.open(LARGE, OFlags::CREATE | OFlags::WRONLY)?;
-    for number in 0..LARGE_MIB {
+    for number in 0..mib {
         pwrite(&file, aligned(&mut worker.memory), number * MIB as u64)?;
     }
     fsync(file)?;
-    Ok(LARGE_MIB)
+    Ok(mib)
 }
 
 pub(super) fn read_large(worker: &mut Worker, _: u64) -> Result<u64> {
@@ -243,19 +253,19 @@ pub(super) fn read_large(worker: &mut Worker, _: u64) -> Result<u64> {
             Mode::empty(),
         )?)?;
     }
-    read_whole(worker, &file)
+    read_whole(worker, &file, NEW_MIB)
 }
 
 pub(super) fn read_kept(worker: &mut Worker, _: u64) -> Result<u64> {
     let file = worker.open(LARGE, OFlags::RDONLY)?;
-    read_whole(worker, &file)
+    read_whole(worker, &file, LARGE_MIB)
 }
 
-fn read_whole(worker: &mut Worker, file: &OwnedFd) -> Result<u64> {
-    for number in 0..LARGE_MIB {
+fn read_whole(worker: &mut Worker, file: &OwnedFd, mib: u64) -> Result<u64> {
+    for number in 0..mib {
         pread(file, aligned(&mut worker.memory), number * MIB as u64)?;
     }
-    Ok(LARGE_MIB)
+    Ok(mib)
 }
 
 /// Drops a file's pages from the page cache.

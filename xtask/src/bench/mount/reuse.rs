@@ -81,9 +81,11 @@ pub(super) fn read_rows(worker: &mut Worker, _: u64) -> Result<u64> {
     Ok(ROWS)
 }
 
-/// Adds a page to the site through the next mount.
+/// Replaces a page of the site through the next mount. Adding one would move the pages' lock only
+/// if their directory happens to have the same one.
 pub(super) fn upload(worker: &mut Worker) -> Result<()> {
-    fs::write(worker.place.remote.join(SITE.name(SITE.count)), [b'x'; 100]).map_err(errno)
+    let [new, old] = [SITE.count, SITE.count / 2].map(|it| worker.place.remote.join(SITE.name(it)));
+    fs::write(&new, [b'x'; 100]).and_then(|()| fs::rename(&new, old)).map_err(errno)
 }
 
 fn command_mapper(worker: &mut Worker, command: fn(&mut Mapper) -> io::Result<()>) -> Result<()> {
