@@ -106,10 +106,8 @@ enum Work {
 
 /// Number of I/O workers, and so the queue depth of blocking writes on the device.
 pub(in crate::mount) const WORKERS: usize = 32;
-/// A transfer up to this size is not worth a thread: it uses io_uring.
+/// A transfer up to this size is not worth a thread: it uses io_uring, or is copied at once.
 const SMALL_BYTES_MAX: usize = 64 << 10;
-/// A cached read up to this size is copied at once. A larger one would delay other requests.
-const COPIED_BYTES_MAX: usize = 128 << 10;
 /// How far into the queue a worker searches for a runnable job.
 const SCAN_MAX: usize = 64;
 /// This many ready blocks, or pending extents, end the delay of writes.
@@ -234,8 +232,9 @@ impl IoPool {
         if let Job { transfer, base, data: Data::Read(buf), .. } = &mut job
             && self.deadline().allows_io()
         {
+            // A large copy takes as long as a read, and would delay other requests.
             let is_small = buf.len() <= SMALL_BYTES_MAX;
-            if buf.len() <= COPIED_BYTES_MAX && self.device.read_cached(transfer, *base, buf) {
+            if is_small && self.device.read_cached(transfer, *base, buf) {
                 return Some((job.data, Ok(())));
             }
             let is_first = transfer.ranges[0].at == *base;
