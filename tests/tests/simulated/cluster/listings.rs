@@ -28,7 +28,7 @@ fn cached_listings_are_never_stale() {
 
 #[test]
 fn caches_stay_coherent_under_faults() {
-    outrider_tests::scenario::coherence::UNDER_FAULTS.assert_passes(trials(4));
+    outrider_tests::scenario::coherence::UNDER_FAULTS.assert_passes(trials(8));
 }
 
 fn call(on: &MountHandle, op: &Op) -> OpOutput {

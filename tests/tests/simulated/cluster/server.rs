@@ -128,7 +128,9 @@ fn run_allocation_cursor_survives_failover() {
     let mut world = quiet(5, &[]);
     let (mut last, mut onward, mut back, mut leaders) = (0, 0, 0, 0);
     for turn in 1..=6000 {
-        assert_eq!(world.run_until(10 * MILLI, |_| false), Ok(false));
+        // A turn also ends when the cursor moves, so that no position goes unseen.
+        let before = cursor(&world);
+        assert!(world.run_until(10 * MILLI, |world| cursor(world) != before).is_ok());
         if turn % 1000 == 0 {
             // Just after a commit, no later root is in flight that the successor might find.
             let before = cursor(&world);
