@@ -13,6 +13,7 @@ use crate::file_locks::FileLock;
 use crate::file_locks::client::{CallId, LockCommand, RequestsFull};
 use crate::format::bad_block::BadBlock;
 use crate::format::extent::Extent;
+use crate::format::snapshots::Snapshot;
 use crate::format::wire::message::{ClientInfo, ExportRecord, Preempt, TrafficRecord, TrimRequest};
 use crate::format::{BlockNo, Ino};
 use crate::lock::client::kernel_cache::Invalidation;
@@ -332,6 +333,25 @@ impl<'m> Mount<'m> {
     ) {
         self.next = Next::Again;
         self.profile.answer(now, (traffic, exports, reread), &self.engine, &mut self.link);
+    }
+
+    /// Promises that the platform calls [`poll_snapshot_pages`](Self::poll_snapshot_pages) after
+    /// each step.
+    pub fn follow_snapshot_pages(&mut self) {
+        self.snapshots.follow_pages();
+    }
+
+    /// A request to drop the kernel's pages of all snapshots but these, and its number for
+    /// [`snapshot_pages_dropped`](Self::snapshot_pages_dropped).
+    pub fn poll_snapshot_pages(&mut self) -> Option<(u64, &[Snapshot])> {
+        self.snapshots.poll_pages(&mut self.engine)
+    }
+
+    /// Completes such a request. A superseded one has no effect.
+    pub fn snapshot_pages_dropped(&mut self, number: u64) {
+        if self.snapshots.on_pages_dropped(number) {
+            self.next = Next::Again;
+        }
     }
 
     /// A bad block for the log. Each is returned once.

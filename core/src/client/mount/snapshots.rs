@@ -15,12 +15,12 @@
 //!   it waits for the list, so the list comes first.
 //! * A mount of one snapshot fetches no list before the leader has recorded its hold.
 
+use super::Violation;
 use super::commit::Commit;
 use super::conditions::Conditions;
 use super::engine::Engine;
 use super::link::Link;
 use super::slots::{Park, PendingAnswer, Stage};
-use super::{Mount, Violation};
 use crate::client::op::Op;
 use crate::client::op::checksums::ChecksumOp;
 use crate::format::item::Time;
@@ -186,34 +186,30 @@ impl Snapshots {
         }
         Next::Idle
     }
-}
 
-impl Mount<'_> {
-    /// Promises that the platform calls [`poll_snapshot_pages`](Self::poll_snapshot_pages) after
-    /// each step.
-    pub fn follow_snapshot_pages(&mut self) {
-        self.snapshots.drops_pages = true;
+    /// Makes the answers to notices wait until the platform has dropped pages.
+    pub(super) fn follow_pages(&mut self) {
+        self.drops_pages = true;
     }
 
-    /// A request to drop the kernel's pages of all snapshots but these, and its number for
-    /// [`snapshot_pages_dropped`](Self::snapshot_pages_dropped).
-    pub fn poll_snapshot_pages(&mut self) -> Option<(u64, &[Snapshot])> {
-        let Some((_, awaited @ Awaited::List)) = &mut self.snapshots.notice else { return None };
-        let kept = self.engine.reader.snapshots.ready()?;
+    /// Begins that drop, once the new list is known. Returns its number, and the list.
+    pub(super) fn poll_pages<'e>(
+        &mut self,
+        engine: &'e mut Engine<'_>,
+    ) -> Option<(u64, &'e [Snapshot])> {
+        let Some((_, awaited @ Awaited::List)) = &mut self.notice else { return None };
+        let kept = engine.reader.snapshots.ready()?;
         // This issues a number that no earlier notice has had, even before a rejoin.
-        self.engine.locks.expire_pending_replies();
-        let number = self.engine.locks.invalidations();
+        engine.locks.expire_pending_replies();
+        let number = engine.locks.invalidations();
         *awaited = Awaited::Pages(number);
         Some((number, kept))
     }
 
-    /// Completes such a request. A superseded one has no effect.
-    pub fn snapshot_pages_dropped(&mut self, number: u64) {
-        if let Some((_, awaited)) = &mut self.snapshots.notice
-            && *awaited == Awaited::Pages(number)
-        {
-            (*awaited, self.next) = (Awaited::Nothing, Next::Again);
-        }
+    /// Handles the end of a drop. Returns whether the notice has waited for it.
+    pub(super) fn on_pages_dropped(&mut self, number: u64) -> bool {
+        let notice = self.notice.as_mut().filter(|(_, it)| *it == Awaited::Pages(number));
+        notice.map(|(_, awaited)| *awaited = Awaited::Nothing).is_some()
     }
 }
 
