@@ -125,7 +125,7 @@ fn archive(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     let mut tar = Command::new("tar");
     tar.args(["--create", "--xz", "--owner=0", "--group=0", "--numeric-owner", "--directory"]);
     tar.arg(tree.root()).arg("--file").arg(&path).arg("--files-from").arg(&list);
-    tar.arg(tree::SETTINGS);
+    tar.args(tree::SETTINGS);
     run_quietly("tar", &mut tar)?;
     Ok(path)
 }

@@ -27,4 +27,5 @@ if [ -d /run/udev ]; then udevadm trigger --subsystem-match=block || :; fi
 if [ -e /proc/self/mountinfo ]; then /usr/bin/outrider reload --all || :; fi
 
 %files -f @FILES@
+%dir /etc/outrider-replica
 %dir /etc/outrider-snapshot

@@ -11,13 +11,15 @@ use std::process::Command;
 /// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
 /// The systemd units. A timer follows its service.
-pub(super) const UNITS: [&str; 6] = [
+pub(super) const UNITS: [&str; 8] = [
     "outrider-server@.service",
     "outrider-export@.service",
     "outrider-scrub.service",
     TIMER,
     "outrider-snapshot@.service",
     "outrider-snapshot@.timer",
+    "outrider-replica@.service",
+    "outrider-replica@.timer",
 ];
 /// The unit that the package enables.
 const TIMER: &str = "outrider-scrub.timer";
@@ -51,8 +53,8 @@ const COMPLETIONS: [(&str, &str); 4] = [
     ("zsh", "usr/share/zsh/site-functions/_outrider"),
 ];
 
-/// The empty directory for the options of the snapshot timer.
-pub(super) const SETTINGS: &str = "etc/outrider-snapshot";
+/// The empty directories for the settings of the timers.
+pub(super) const SETTINGS: [&str; 2] = ["etc/outrider-replica", "etc/outrider-snapshot"];
 const SYSTEMD: &str = "usr/lib/systemd/system";
 const MANUALS: &str = "usr/share/man";
 const DOCUMENTS: &str = "usr/share/doc/outrider";
@@ -89,7 +91,9 @@ impl Tree {
             let script = read(&root().join("xtask/packaging").join(name))?;
             write(&at.join(dir).join(name), script, 0o755)?;
         }
-        fs::create_dir_all(at.join(SETTINGS)).map_err(|error| failed(at, error))?;
+        for dir in SETTINGS {
+            fs::create_dir_all(at.join(dir)).map_err(|error| failed(at, error))?;
+        }
         chmod(&at.join("etc"), "755")?;
         let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
         tree.put(&format!("{SYSTEMD}/plocate-updatedb.service.d/50-outrider.conf"), drop_in)?;
