@@ -40,6 +40,7 @@ pub mod quota;
 pub mod records;
 pub mod references;
 pub mod reload;
+pub mod replica;
 pub mod root;
 pub mod run;
 pub mod run_faults;

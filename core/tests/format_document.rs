@@ -7,7 +7,7 @@
 
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
-use outrider_core::format::{admin_block, bad_data};
+use outrider_core::format::{admin_block, bad_data, replica};
 use outrider_core::format::{
     block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
     run, settings, snapshots, super_block, tags,
@@ -82,6 +82,15 @@ const DISK: &[(&str, &[Structure])] = &[
     (
         "The admin block",
         structures![admin_block::AdminBlock, bad_data::BadRangeRecord, snapshots::ScheduleRecord],
+    ),
+    (
+        "Replicas",
+        structures![
+            replica::ReplicaRecord,
+            replica::CountersRecord,
+            replica::UpdateRecord,
+            replica::VerifyRecord,
+        ],
     ),
 ];
 

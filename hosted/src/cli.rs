@@ -35,6 +35,7 @@ mod quota;
 mod reference;
 mod reload;
 mod repair;
+mod replica;
 mod reserve;
 mod resize;
 mod salvage;
@@ -56,7 +57,7 @@ mod watchdog;
 use crate::admin::connection::{device_of_directory, diagnose_mount};
 use crate::failure::Failure;
 use crate::volume::features;
-use crate::volume::reservation::{before_mkfs, while_registered};
+use crate::volume::reservation::{unless_reserved, while_registered};
 use clap::{ArgMatches, Parser, Subcommand};
 use outrider_core::format::super_block::INCOMPAT_KNOWN;
 use outrider_hosted::sys::waiting::Waiting;
@@ -111,6 +112,7 @@ pub(crate) enum Command {
     Export(export::Options),
     Clone(clone::Options),
     Snapshot(snapshot::Options),
+    Replica(replica::Options),
     Server(server::Options),
     Servers(servers::Options),
     Mount(mount::Options),
@@ -159,9 +161,11 @@ impl Command {
     fn needs_served_mount(&mut self) -> bool {
         match self {
             Command::Df(_) => true,
-            Command::Doctor(_) | Command::Umount(_) | Command::Reload(_) | Command::Watchdog(_) => {
-                false
-            }
+            Command::Doctor(_)
+            | Command::Replica(_)
+            | Command::Umount(_)
+            | Command::Reload(_)
+            | Command::Watchdog(_) => false,
             other => other.device().is_none(),
         }
     }
@@ -183,6 +187,7 @@ impl Command {
             Command::Server(options) => Some(&mut options.device),
             Command::Servers(options) => Some(options.path()),
             Command::Snapshot(options) => options.path(),
+            Command::Replica(options) => options.path(),
             Command::Mount(options) => Some(&mut options.device),
             Command::Fenced(options) => Some(&mut options.path),
             Command::Reserve(options) => Some(&mut options.path),
@@ -257,7 +262,9 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         }
     }
     match program.command {
-        Command::Mkfs(options) => before_mkfs(&options.device, || mkfs::run(&options)).map(|()| 0),
+        Command::Mkfs(options) => {
+            unless_reserved(&options.device, || mkfs::run(&options)).map(|()| 0)
+        }
         Command::Print(options) => print::run(&options).map(|()| 0),
         Command::Probe(options) => probe::run(&options).map(|()| 0),
         Command::Check(options) => check::run(&options),
@@ -275,6 +282,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Export(options) => export::run(&options).map(|()| 0),
         Command::Clone(options) => clone::run(&options).map(|()| 0),
         Command::Snapshot(options) => snapshot::run(options),
+        Command::Replica(options) => replica::run(&options),
         Command::Servers(options) => servers::run(&options).map(|()| 0),
         Command::Trim(options) => trim::run(&options).map(|()| 0),
         Command::Tune(options) => {

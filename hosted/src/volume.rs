@@ -17,6 +17,7 @@ pub(crate) mod paths;
 pub(crate) mod random;
 pub(crate) mod reader;
 pub(crate) mod repair;
+pub(crate) mod replica;
 pub(crate) mod rereads;
 pub(crate) mod reservation;
 pub(crate) mod search;

@@ -252,6 +252,9 @@ impl<'m> Mount<'m> {
     /// Returns false if the volume's state is invalid.
     pub fn mount_serverless(&mut self, now: Instant, volume: &ServerlessVolume<'m>) -> bool {
         assert!(self.engine.config.read_only, "a snapshot mount is read-only");
+        if volume.is_replica() {
+            self.engine.reader.expect_snapshot_roots();
+        }
         if self.note_root(&volume.root().root).is_ok() {
             self.scans.note_stable(volume.root().seq_stable);
             self.serverless =

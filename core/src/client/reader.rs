@@ -67,7 +67,7 @@ use super::items::key::{FIRST, predecessor, successor};
 use super::items::{self, FillEnd, FillId, FillRefused, ItemCache, Key, Range};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, Chaos, RequestId};
-use crate::btree::Tree;
+use crate::btree::{Tree, TreeKind};
 use crate::error::{Corruption, Error};
 use crate::format::bad_block::BadBlock;
 use crate::format::btree::{BlockRef, TreeRoot};
@@ -82,7 +82,7 @@ use crate::lsm::manifest::Manifest;
 use crate::lsm::read::Reach;
 use crate::mutant;
 use crate::node::More;
-use crate::store::trees::MANIFEST;
+use crate::store::trees::{MANIFEST, SNAPSHOT_MANIFEST};
 use ahead::Prefetch;
 use job::{Job, Root, State, Target};
 use outrider_hal::{Block, BlockRequest, Completion};
@@ -202,6 +202,8 @@ pub struct Reader<'m> {
     pub snapshots: KnownSnapshots<'m>,
     cache: Cache<'m>,
     volume_blocks: u64,
+    /// The kind of the tree that a root names.
+    root_kind: TreeKind,
     newest: Option<Root>,
     jobs: &'m mut [Option<Job<'m>>],
     slots: &'m mut [Slot],
@@ -261,6 +263,7 @@ impl<'m> Reader<'m> {
             snapshots: KnownSnapshots::carve(arena)?,
             cache: Cache::carve(arena, &cache, volume.volume())?,
             volume_blocks: volume.blocks(),
+            root_kind: MANIFEST,
             newest: None,
             jobs,
             slots,
@@ -307,6 +310,11 @@ impl<'m> Reader<'m> {
         self.volume_blocks = blocks;
     }
 
+    /// Makes the manifests of all later roots those of snapshots, as on a replica.
+    pub fn expect_snapshot_roots(&mut self) {
+        self.root_kind = SNAPSHOT_MANIFEST;
+    }
+
     /// Records a durable root, unless a newer one is known. Fails if the root is invalid.
     ///
     /// Call it with each root given to the item cache, before the next
@@ -314,7 +322,7 @@ impl<'m> Reader<'m> {
     pub fn set_root(&mut self, root: &ManifestRoot) -> Result<(), Corruption> {
         let node = BlockRef::new(root.blkno, root.seq);
         let tree = TreeRoot { node, height: root.height, reserved: [0; 7] };
-        let tree = Tree::open(MANIFEST, &tree)?;
+        let tree = Tree::open(self.root_kind, &tree)?;
         if root.blkno.0 >= self.volume_blocks {
             return Err(Corruption::Bounds);
         }

@@ -48,6 +48,9 @@ pub const INCOMPAT_SNAPSHOT_HOLDS: u64 = 1 << 19;
 /// show the data of another. Mounts serve only the administrator, and older programs refuse the
 /// volume. It is set and cleared offline, and is never in the [settings](super::settings).
 pub const INCOMPAT_CLOSED: u64 = 1 << 12;
+/// Another such mark: the device is a [replica](super::replica), and no volume. It is not among the
+/// known bits, so a program refuses the device unless it asks for a replica.
+pub const INCOMPAT_REPLICA: u64 = 1 << 18;
 
 /// An incompatible feature.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -9,6 +9,7 @@
 //!        49       a copy of it, written when the write of block 48 has completed
 //!        56..63   the admin block, once for each slot
 //!        64..128  ring of 32 pairs of roots
+//!        128..240 unused, except by a replica for its state
 //!        240..247 copies of blocks 56..63
 //!        256..    everything else: metadata blocks, runs, file data
 //!        last-64  mirror ring: a copy of each root, on a volume with redundancy

@@ -18,7 +18,7 @@ use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::extent::Extent;
 use super::features::{
     INCOMPAT_CLOSED, INCOMPAT_DEFAULT, INCOMPAT_INODE_LOCKS, INCOMPAT_METADATA_QUOTAS,
-    INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_SETTINGS,
+    INCOMPAT_ONLINE, INCOMPAT_QUOTAS, INCOMPAT_REPLICA, INCOMPAT_SETTINGS,
 };
 use super::layout::{
     BLOCKS_MAX, BLOCKS_MIN, RING_BLOCKS, ROOT_BLKNO, SLOTS, SUPER_BLKNO, default_mirror_ring,
@@ -275,6 +275,30 @@ impl<'a> Unverified<'a> {
     /// Checks everything about the block, which was read from `blkno` of a device of
     /// `device_blocks` blocks.
     pub fn verify(&self, blkno: BlockNo, device_blocks: u64) -> Result<Super, SuperError> {
+        self.verify_with(0, blkno, device_blocks)
+    }
+
+    /// The same for the super block of a replica. The result lacks the mark [`INCOMPAT_REPLICA`].
+    /// `None` if the block is that of a volume.
+    pub fn verify_replica(
+        &self,
+        blkno: BlockNo,
+        device_blocks: u64,
+    ) -> Result<Option<Super>, SuperError> {
+        let mut fields = self.verify_with(INCOMPAT_REPLICA, blkno, device_blocks)?.0;
+        if fields.incompat.get() & INCOMPAT_REPLICA == 0 {
+            return Ok(None);
+        }
+        fields.incompat = (fields.incompat.get() & !INCOMPAT_REPLICA).into();
+        Ok(Some(Super::of(&fields)))
+    }
+
+    fn verify_with(
+        &self,
+        marks: u64,
+        blkno: BlockNo,
+        device_blocks: u64,
+    ) -> Result<Super, SuperError> {
         if !self.has_signature() {
             return Err(SuperError::NoVolume);
         }
@@ -283,7 +307,7 @@ impl<'a> Unverified<'a> {
         let promise = ExpectedHeader { magic: Magic::Super, blkno, seq: None };
         block::open(self.0, &volume, &promise).map_err(SuperError::Corrupt)?;
         // Features first: with unknown ones the other fields may mean something else.
-        let unknown = fields.incompat.get() & !(INCOMPAT_KNOWN | INCOMPAT_CLOSED);
+        let unknown = fields.incompat.get() & !(INCOMPAT_KNOWN | INCOMPAT_CLOSED | marks);
         if unknown != 0 {
             return Err(SuperError::UnknownFeatures(unknown));
         }
@@ -339,6 +363,8 @@ pub struct Changes {
     pub voters: Option<[Option<Endpoint>; SLOTS]>,
     /// UTF-8, zero-padded.
     pub label: Option<[u8; 64]>,
+    /// Another identity, for a copy of the volume.
+    pub uuid: Option<[u8; 16]>,
     /// The client limit, which the lock limit follows. It must leave room for every recorded
     /// client.
     pub clients: Option<u32>,
@@ -423,6 +449,7 @@ impl Super {
             fields.voters = voters.map(|voter| voter.map_or(VoterSlot::EMPTY, VoterSlot::at));
         }
         fields.label = changes.label.unwrap_or(fields.label);
+        fields.uuid = changes.uuid.unwrap_or(fields.uuid);
         fields.blocks = self.blocks().into();
         fields.switches = changes.switches.unwrap_or(self.1.switches).into();
         let mark = if changes.is_closed.unwrap_or(self.is_closed()) { INCOMPAT_CLOSED } else { 0 };
@@ -544,6 +571,21 @@ impl Super {
         block.0.copy_from_slice(self.0.as_bytes());
         let volume = Volume { fsid: self.fsid(), crc_seed: 0, is_redundant: false };
         block::seal(block, &volume, Magic::Super, blkno, self.generation());
+    }
+
+    /// Like [`seal`](Self::seal), with the mark [`INCOMPAT_REPLICA`].
+    pub fn seal_replica(&self, block: &mut Block, blkno: BlockNo) {
+        let incompat = (self.0.incompat.get() | INCOMPAT_REPLICA).into();
+        Super(SuperBlock { incompat, ..self.0 }, self.1).seal(block, blkno);
+    }
+
+    /// This super block, in the same generation, with the size and the features in effect as its
+    /// stored fields, and with another cluster key.
+    #[must_use]
+    pub fn with_key(&self, cluster_key: [u8; 32]) -> Super {
+        let mark = self.0.incompat.get() & INCOMPAT_CLOSED;
+        let (blocks, incompat) = (self.blocks().into(), (self.1.features | mark).into());
+        Super::of(&SuperBlock { blocks, incompat, cluster_key, ..self.0 })
     }
 
     /// The raw on-disk fields, without the changes that the settings make.

@@ -30,6 +30,11 @@ pub trait Device {
     /// Makes all completed writes durable.
     fn flush(&mut self) -> Result<(), IoError>;
 
+    /// Enlarges it to this many blocks, which only a file can.
+    fn grow(&mut self, _blocks: u64) -> Result<(), IoError> {
+        Err(IoError::OutOfRange)
+    }
+
     /// Lets time pass before a failed request is repeated.
     fn pause(&mut self, duration: Duration) {
         std::thread::sleep(duration);
@@ -59,6 +64,10 @@ impl<D: Device + ?Sized> Device for &mut D {
 
     fn flush(&mut self) -> Result<(), IoError> {
         (**self).flush()
+    }
+
+    fn grow(&mut self, blocks: u64) -> Result<(), IoError> {
+        (**self).grow(blocks)
     }
 
     fn pause(&mut self, duration: Duration) {

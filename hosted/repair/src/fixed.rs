@@ -24,6 +24,7 @@ use outrider_core::format::quorum::{
     self, BootId, HostId, Incarnation, Published, ROUND_MAX, SLOTS, Slot, SlotRecord, State,
     seq_after,
 };
+use outrider_core::format::replica::{STATE_BLKNOS, STATE_BLOCKS};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
@@ -89,6 +90,8 @@ pub(crate) struct Fixed {
     is_super_overwritten: bool,
     /// The blocks that must be blank on a volume without roots, and are not.
     to_erase: Vec<BlockNo>,
+    /// The device is a replica, so the new root takes effect only with the super block.
+    is_replica: bool,
 }
 
 /// How many roots newer than the newest valid one may be lost.
@@ -121,6 +124,7 @@ impl Fixed {
             is_super_lost: cx.volume.is_closed(),
             is_spare_lost: cx.volume.is_closed(),
             to_erase: Vec::new(),
+            is_replica: false,
         };
         fixed.check_supers(cx);
         for (slot, parsed) in Slot::ALL.into_iter().zip(fixed.slots) {
@@ -176,6 +180,27 @@ impl Fixed {
             }
         }
         fixed
+    }
+
+    /// The fixed blocks of a replica whose source has reached this round. None of them counts. The
+    /// replica's state is left to the caller, which must erase it last.
+    pub(crate) fn of_replica(volume: &Super, round_max: u64) -> Fixed {
+        let state = STATE_BLKNOS[0]..STATE_BLKNOS[1].plus(STATE_BLOCKS);
+        mutant!(PromotionErasesStateEarly => let state = SUPER_BLKNO..SUPER_BLKNO);
+        let fixed = (0..FIRST_BLKNO.0).map(BlockNo).filter(|blkno| !state.contains(blkno));
+        Fixed {
+            slots: [Ok(None); SLOTS],
+            root: None,
+            commit_max: 0,
+            round_max,
+            lost_roots: Vec::new(),
+            rootless: Vec::new(),
+            is_super_lost: true,
+            is_spare_lost: true,
+            is_super_overwritten: true,
+            to_erase: fixed.chain(volume.root_blknos()).collect(),
+            is_replica: true,
+        }
     }
 
     /// The servers of the repaired volume, unless they stay those of the super block.
@@ -357,6 +382,7 @@ impl Fixed {
             }
             write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
         }
+        let is_closing = is_closing && !self.is_replica;
         mutant!(ClosedAfterRoot => let is_closing = false);
         let stages = match is_closing {
             true => [Stage::ClosingSpare, Stage::ClosingSuper],

@@ -10,7 +10,8 @@
 //!   roots     what is lost                          the overlay
 //! ```
 //!
-//! The caller must ensure that the volume is not in use: see [`survey`].
+//! The caller must ensure that the volume is not in use: see [`survey`]. The crate also keeps
+//! [replicas](replica), whose promotion is a repair.
 //!
 //! # Invariants
 //!
@@ -48,6 +49,7 @@ mod plan;
 mod protection;
 mod publish;
 mod reader;
+pub mod replica;
 pub mod report;
 mod retry;
 mod revert;

@@ -26,10 +26,13 @@ use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{BlockNo, ClientId};
 use outrider_core::mutant;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// The number of plans around failed blocks after which a device counts as failed.
 const REPLANS_MAX: usize = 16;
+
+/// Gets the device, the report and the number of blocks of a plan, before that is written.
+type Confirm<'a> = dyn FnMut(&mut dyn Device, &Report, u64) -> Result<Undo, Error> + 'a;
 
 /// What the caller needs in order to prove that the volume is not in use.
 #[derive(Debug, Clone)]
@@ -95,7 +98,7 @@ pub fn salvage(
     options: &Options,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<(Report, Kept), Error> {
-    let request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
+    let request = Request::new(options, Goal::Repair);
     with_retries(device, progress, |device, meter| {
         Ok((request.plan(device, overlay, meter)?.report, device.take_kept()))
     })
@@ -113,8 +116,10 @@ pub fn repair(
     confirm: &mut dyn FnMut(&Report, u64) -> Option<Undo>,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Report, Error> {
-    let mut request = Request { options, goal: Goal::Repair, unwritable: BTreeSet::new() };
-    let mut confirm = |report: &Report, blocks| confirm(report, blocks).ok_or(Error::Cancelled);
+    let mut request = Request::new(options, Goal::Repair);
+    let mut confirm = |_: &mut dyn Device, report: &Report, blocks| {
+        confirm(report, blocks).ok_or(Error::Cancelled)
+    };
     with_retries(device, progress, |device, meter| {
         let done = plan_and_apply(device, overlay, &mut request, &mut confirm, meter)?;
         let report = Report { avoided: request.unwritable.into_iter().collect(), ..done.report };
@@ -147,18 +152,18 @@ fn plan_to_write<'m>(
     }
 }
 
-fn plan_and_apply<'m>(
+pub(crate) fn plan_and_apply<'m>(
     device: &mut Disk<'m>,
     overlay: &mut Overlay<'_>,
     request: &mut Request<'_>,
-    confirm: &mut dyn FnMut(&Report, u64) -> Result<Undo, Error>,
+    confirm: &mut Confirm<'_>,
     meter: &mut Meter<'m>,
 ) -> Result<Planned, Error> {
     let mut planned = plan_to_write(device, overlay, request, meter)?;
     if overlay.is_empty() {
         return Ok(planned);
     }
-    let mut undo = confirm(&planned.report, overlay.len())?;
+    let mut undo = confirm(device, &planned.report, overlay.len())?;
     let mut applied = apply(device, overlay, undo, meter)?;
     let mut replans = 0;
     loop {
@@ -182,7 +187,7 @@ fn plan_and_apply<'m>(
         if (&old.files, &old.gaps, old.has_loss()) != (&new.files, &new.gaps, new.has_loss())
             || of_snapshots(old) != of_snapshots(new)
         {
-            undo = confirm(new, overlay.len()).map_err(Error::after_writes)?;
+            undo = confirm(device, new, overlay.len()).map_err(Error::after_writes)?;
         }
         planned = again;
         applied = apply(device, overlay, undo, meter).map_err(Error::after_writes)?;
@@ -212,8 +217,10 @@ pub fn enable_redundancy(
     options: &Options,
     progress: &mut dyn FnMut(Progress),
 ) -> Result<Enabled, Error> {
-    let mut request = Request { options, goal: Goal::Redundancy, unwritable: BTreeSet::new() };
-    let mut confirm = |report: &Report, _| match report.has_loss() || !report.files.is_empty() {
+    let mut request = Request::new(options, Goal::Redundancy);
+    let mut confirm = |_: &mut dyn Device, report: &Report, _| match report.has_loss()
+        || !report.files.is_empty()
+    {
         true => Err(Error::NeedsRepair),
         false => Ok(Undo::Skip),
     };

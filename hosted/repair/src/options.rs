@@ -36,6 +36,16 @@ pub enum Phase {
     Compare,
     /// Writing the device.
     Write,
+    /// Copying nodes and runs to a replica.
+    FetchMetadata,
+    /// Finding the file data that a replica lacks. It counts snapshots.
+    Plan,
+    /// Copying that data.
+    FetchData,
+    /// Verifying it against its checksums.
+    Checksums,
+    /// Comparing a replica's file data with the source's.
+    CompareSource,
 }
 
 impl Phase {
@@ -51,6 +61,11 @@ impl Phase {
             Phase::Save => "saving old blocks",
             Phase::Compare => "comparing with the undo file",
             Phase::Write => "writing",
+            Phase::FetchMetadata => "fetching metadata",
+            Phase::Plan => "finding the changes",
+            Phase::FetchData => "fetching file data",
+            Phase::Checksums => "verifying checksums",
+            Phase::CompareSource => "comparing with the source",
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::reader::{self, Reader};
 use crate::report::{Change, Note, NoteKind, Outcome, Report};
 use crate::run::Run;
 use crate::space::reserve_blocks;
-use crate::state::{Search, State};
+use crate::state::{ReplicaState, Search, State};
 use outrider_core::check::{Finding, Id, Problem};
 use outrider_core::format::BlockNo;
 use outrider_core::format::extent::Extent;
@@ -42,6 +42,8 @@ pub(crate) struct Request<'a> {
     pub(crate) goal: Goal,
     /// The blocks that the device failed to write, or to read back.
     pub(crate) unwritable: BTreeSet<BlockNo>,
+    /// What a promotion starts from, in place of the device's super block and root.
+    pub(crate) replica: Option<&'a ReplicaState>,
 }
 
 /// The result of a plan.
@@ -54,6 +56,10 @@ pub(crate) struct Planned {
 }
 
 impl Request<'_> {
+    pub(crate) fn new(options: &Options, goal: Goal) -> Request<'_> {
+        Request { options, goal, unwritable: BTreeSet::new(), replica: None }
+    }
+
     pub(crate) fn plan<'m>(
         &self,
         device: &mut Disk<'m>,
@@ -64,7 +70,8 @@ impl Request<'_> {
         loop {
             overlay.clear();
             let known = device.unreadable().len();
-            let result = find_super(device).and_then(|volume| {
+            let volume = self.replica.map_or_else(|| find_super(device), |it| Ok(it.volume));
+            let result = volume.and_then(|volume| {
                 self.attempt(&mut Context { device, meter, volume, notes: Vec::new() }, overlay)
             });
             let is_outdated = match result {
@@ -115,13 +122,21 @@ impl Request<'_> {
         if !cx.volume.is_writable() {
             return Err(Error::ReadOnly);
         }
+        if let Some(replica) = self.replica {
+            let mut state = replica.load(cx)?;
+            if self.options.drops_corrupt_snapshots {
+                state.snapshots.drop_corrupt(cx);
+            }
+            let fixed = Fixed::of_replica(&cx.volume, replica.counters.round.get());
+            return self.rebuild(cx, overlay, &fixed, state, None)?.ok_or(Error::NoManifest);
+        }
         let fixed = Fixed::read(cx);
         let search = Search::new(cx, &fixed);
         let notes = cx.notes.len();
         for nth in 0..search.manifests.len() {
             cx.notes.truncate(notes);
             let Some(mut state) = search.load(cx, nth)? else { continue };
-            let run_blocks = state.runs.iter().map(|run| run.entry.blocks()).sum();
+            let run_blocks = state.run_blocks();
             if self.options.drops_corrupt_snapshots {
                 state.snapshots.drop_corrupt(cx);
             }
@@ -145,52 +160,68 @@ impl Request<'_> {
             if self.goal == Goal::Redundancy && !state.snapshots.ready.is_empty() {
                 return Err(Error::HasSnapshots);
             }
-            self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
-            let Some(mut plan) = self.correct(cx, &mut state, run_blocks)? else { continue };
-            cx.notes.append(&mut plan.notes);
-            if let Some(Err(findings)) = &checked
-                && cx.notes.is_empty()
-                && plan.files.is_empty()
-            {
-                note_finding(cx, &findings[0]);
+            let findings = checked.and_then(Result::err).unwrap_or_default();
+            if let Some(planned) = self.rebuild(cx, overlay, &fixed, state, findings.first())? {
+                return Ok(planned);
             }
-            if state.entries > 0 {
-                cx.note(
-                    NoteKind::Journal,
-                    None,
-                    format!("journal entries replayed: {}", state.entries),
-                );
-            }
-            let (files, gaps) = (std::mem::take(&mut plan.files), std::mem::take(&mut plan.gaps));
-            let (inodes, cluster_key) = (plan.inodes, self.options.cluster_key);
-            let build =
-                Build { fixed: &fixed, goal: self.goal, cluster_key, unwritable: &self.unwritable };
-            let built = build.run(cx, overlay, state, plan)?;
-            // The new holds are checked by other code than that which has derived them.
-            let checked = check(
-                &mut overlay.over(cx.device),
-                &built.volume,
-                cx.meter,
-                run_blocks,
-                has_corrupt,
-                false,
-            );
-            checked.map_err(|findings| rejection(findings, overlay))?;
-            let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();
-            overlay.seal(Origin { fsid: cx.volume.fsid(), rank })?;
-            let report = Report {
-                notes: std::mem::take(&mut cx.notes),
-                files,
-                gaps,
-                inodes,
-                is_closed: built.volume.is_closed(),
-                missing_blocks: built.missing_blocks,
-                drops_snapshots: built.drops_snapshots,
-                ..Report::default()
-            };
-            return Ok(Planned { report, runs_converted: built.runs_converted, still_bad: None });
         }
         Err(Error::NoManifest)
+    }
+
+    /// Corrects a state, builds the new one and checks it. Returns `None` if the manifest turns out
+    /// to be a subtree. `finding` is what the checker has found in the old state.
+    fn rebuild(
+        &self,
+        cx: &mut Context<'_, '_>,
+        overlay: &mut Overlay<'_>,
+        fixed: &Fixed,
+        mut state: State,
+        finding: Option<&Finding>,
+    ) -> Result<Option<Planned>, Error> {
+        let (run_blocks, has_corrupt) = (state.run_blocks(), state.snapshots.has_corrupt());
+        self.unwritable.iter().for_each(|blkno| state.in_use.insert(Extent::new(*blkno, 1)));
+        let Some(mut plan) = self.correct(cx, &mut state, run_blocks)? else { return Ok(None) };
+        cx.notes.append(&mut plan.notes);
+        if let Some(finding) = finding
+            && cx.notes.is_empty()
+            && plan.files.is_empty()
+        {
+            note_finding(cx, finding);
+        }
+        if state.entries > 0 {
+            cx.note(
+                NoteKind::Journal,
+                None,
+                format!("journal entries replayed: {}", state.entries),
+            );
+        }
+        let (files, gaps) = (std::mem::take(&mut plan.files), std::mem::take(&mut plan.gaps));
+        let (inodes, cluster_key) = (plan.inodes, self.options.cluster_key);
+        let build = Build { fixed, goal: self.goal, cluster_key, unwritable: &self.unwritable };
+        let built = build.run(cx, overlay, state, plan)?;
+        // The new holds are checked by other code than that which has derived them.
+        let checked = check(
+            &mut overlay.over(cx.device),
+            &built.volume,
+            cx.meter,
+            run_blocks,
+            has_corrupt,
+            false,
+        );
+        checked.map_err(|findings| rejection(findings, overlay))?;
+        let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();
+        overlay.seal(Origin { fsid: cx.volume.fsid(), rank })?;
+        let report = Report {
+            notes: std::mem::take(&mut cx.notes),
+            files,
+            gaps,
+            inodes,
+            is_closed: built.volume.is_closed(),
+            missing_blocks: built.missing_blocks,
+            drops_snapshots: built.drops_snapshots,
+            ..Report::default()
+        };
+        Ok(Some(Planned { report, runs_converted: built.runs_converted, still_bad: None }))
     }
 
     /// Whether there may be nothing to do, so that it is up to the checker.

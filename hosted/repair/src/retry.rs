@@ -295,6 +295,10 @@ impl<D: Device> Device for Retrying<D> {
         if self.is_down { Err(IoError::Device) } else { self.device.flush() }
     }
 
+    fn grow(&mut self, blocks: u64) -> Result<(), IoError> {
+        self.device.grow(blocks)
+    }
+
     fn pause(&mut self, duration: Duration) {
         self.device.pause(duration);
     }

@@ -26,6 +26,7 @@ use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
 use outrider_core::format::references::{Hold, SharedExtent};
+use outrider_core::format::replica::CountersRecord;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::snapshots::{
     Era, FIRST_VIEW_INO, LIVE_INOS, SNAPSHOTS_MAX, Snapshot, SnapshotState,
@@ -33,7 +34,7 @@ use outrider_core::format::snapshots::{
 use outrider_core::format::wire::message::RUNS_MAX;
 use outrider_core::format::{BlockNo, RunId, Seq};
 use outrider_core::mutant;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use zerocopy::IntoBytes;
 
 type RunKey = (BlockNo, RunId);
@@ -82,7 +83,7 @@ impl Snapshots {
         top: &TreeRoot,
         in_use: &mut BlockMap,
     ) -> Snapshots {
-        let (mut records, blocks) = (Vec::<Snapshot>::new(), cx.volume.blocks());
+        let mut records = Vec::<Snapshot>::new();
         let mut table = tree::walk(cx, Tree::Snapshots, top, |key, value| {
             let new = Snapshot::parse_item(key, value).ok()?;
             let follows = records.last().is_none_or(|last| last.end_ino() <= new.first_ino);
@@ -102,33 +103,59 @@ impl Snapshots {
             let working = tree::walk(cx, Tree::SnapshotManifest, &root.working, |_, _| Some(()));
             table.nodes.extend(working.nodes);
         }
-        for record in records {
-            all.era = all.era.max(record.era);
-            all.next_view_ino = all.next_view_ino.max(record.end_ino().0);
+        all.read_manifests(cx, &records, table.nodes, in_use);
+        all
+    }
+
+    /// The same for the snapshots that a replica lists.
+    pub(crate) fn of_replica(
+        cx: &mut Context<'_, '_>,
+        records: &[Snapshot],
+        counters: &CountersRecord,
+        in_use: &mut BlockMap,
+    ) -> Snapshots {
+        let era = u32::try_from(counters.era.get()).map_or(Era::NEVER, Era);
+        let next_view_ino = counters.next_view_ino.get();
+        let mut all = Snapshots { era, next_view_ino, ..Snapshots::default() };
+        all.read_manifests(cx, records, BTreeSet::new(), in_use);
+        all
+    }
+
+    /// Reads the manifests, and adds their nodes and the other `nodes` to `in_use`.
+    fn read_manifests(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        records: &[Snapshot],
+        mut nodes: BTreeSet<BlockNo>,
+        in_use: &mut BlockMap,
+    ) {
+        let blocks = cx.volume.blocks();
+        for record in records.iter().copied() {
+            self.era = self.era.max(record.era);
+            self.next_view_ino = self.next_view_ino.max(record.end_ino().0);
             let mut manifest = Vec::new();
             let walked = tree::walk(cx, Tree::SnapshotManifest, &record.manifest, |key, value| {
                 run::parse_record(key, value, blocks).map(|it| manifest.push(it))
             });
-            table.nodes.extend(&walked.nodes);
+            nodes.extend(&walked.nodes);
             if record.state != SnapshotState::Ready {
                 continue;
             }
             if walked.is_whole() && !manifest.is_empty() {
                 walked.note(cx, Tree::SnapshotManifest);
-                all.ready.push(Ready {
+                self.ready.push(Ready {
                     record,
                     manifest,
                     is_corrupt: false,
                     is_overwritten: false,
                 });
             } else {
-                all.has_dropped = true;
+                self.has_dropped = true;
                 note_loss(cx, &record, "has lost a node of its manifest; it is dropped");
             }
         }
         let node_blocks = cx.volume.volume().node_blocks();
-        table.nodes.iter().for_each(|blkno| in_use.insert(Extent::new(*blkno, node_blocks)));
-        all
+        nodes.iter().for_each(|blkno| in_use.insert(Extent::new(*blkno, node_blocks)));
     }
 
     /// Verifies the runs that only snapshots list, and adds them to `in_use`. A live run that they

@@ -34,7 +34,10 @@ use outrider_core::format::BlockNo;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
+use outrider_core::format::replica::CountersRecord;
 use outrider_core::format::root::Root;
+use outrider_core::format::snapshots::Snapshot;
+use outrider_core::format::super_block::Super;
 use std::collections::BTreeSet;
 use zerocopy::IntoBytes;
 
@@ -89,6 +92,77 @@ pub(crate) struct State {
     pub(crate) is_low: bool,
     /// The number of journal entries that were replayed.
     pub(crate) entries: u64,
+}
+
+impl State {
+    /// The blocks of the live runs.
+    pub(crate) fn run_blocks(&self) -> u64 {
+        self.runs.iter().map(|run| run.entry.blocks()).sum()
+    }
+}
+
+/// What a replica has in place of a root.
+pub(crate) struct ReplicaState {
+    /// The super block of the volume that it is to become.
+    pub(crate) volume: Super,
+    /// Oldest first. The newest has the live files.
+    pub(crate) snapshots: Vec<Snapshot>,
+    pub(crate) counters: CountersRecord,
+    /// Whether the source has used no numbers beyond `counters`.
+    pub(crate) is_final: bool,
+}
+
+impl ReplicaState {
+    /// Reads the state whose live runs are those of the newest snapshot with a whole manifest.
+    pub(crate) fn load(&self, cx: &mut Context<'_, '_>) -> Result<State, Error> {
+        let (counters, mut in_use) = (&self.counters, BlockMap::new(cx.volume.blocks()));
+        let mut snapshots = Snapshots::of_replica(cx, &self.snapshots, counters, &mut in_use);
+        let mut runs = read_runs(cx, &snapshots.ready.last().ok_or(Error::NoManifest)?.manifest);
+        runs.iter().for_each(|run| run.note(cx));
+        let bad = runs.iter().flat_map(|run| run.bad.clone()).collect();
+        order::settle(cx, &mut runs, None)?;
+        snapshots.read_runs(cx, &mut runs, &mut in_use);
+        cx.volume.mirror_ring().into_iter().for_each(|ring| in_use.insert(ring));
+        let CountersRecord { next_client, next_ino, next_seq, next_run, next_job, .. } = *counters;
+        let [client, ino, seq, run, job] =
+            [next_client, next_ino, next_seq, next_run, next_job].map(|it| it.get());
+        let mut next = Counters { client, ino, seq, run, job };
+        snapshots.raise(&mut next, !self.is_final);
+        let skipped = if self.is_final { 0 } else { UNKNOWN_NUMBERS };
+        Ok(State {
+            metadata: keep_in_place(cx, &mut runs),
+            not_data: None,
+            further_references: None,
+            has_all_unused: false,
+            snapshots,
+            in_use,
+            bad,
+            next: above(next, &runs, !self.is_final),
+            commit_max: counters.commit.get().saturating_add(skipped),
+            has_reused_blocks: false,
+            is_scanned: false,
+            has_sibling: false,
+            is_low: false,
+            entries: 0,
+            runs,
+        })
+    }
+}
+
+/// Raises counters above the numbers in these runs, and if later ones `are_unknown`, above those.
+fn above(mut next: Counters, runs: &[Run], are_unknown: bool) -> Counters {
+    for run in runs {
+        raise(&mut next.run, run.entry.run().0);
+        raise(&mut next.ino, run.ino_max);
+        raise(&mut next.seq, run.seq_max);
+    }
+    if are_unknown {
+        let Counters { client, ino, seq, run, job } = &mut next;
+        for counter in [client, ino, seq, run, job] {
+            *counter = counter.saturating_add(UNKNOWN_NUMBERS);
+        }
+    }
+    next
 }
 
 fn read_manifest(
@@ -245,7 +319,7 @@ impl Search {
         let mut next = holdings.next;
         raise(&mut next.client, replayed.client_max);
         snapshots.raise(&mut next, self.is_outdated && cx.volume.has_snapshots());
-        let next = self.counters(next, &runs);
+        let next = above(next, &runs, self.is_outdated);
         let has_reused_blocks =
             self.note_root(cx, manifest, is_scanned, &runs, next.seq) | self.note_unreadable(cx);
         snapshots.may_be_reused = has_reused_blocks || !self.is_root_intact();
@@ -269,21 +343,6 @@ impl Search {
             entries: replayed.entries,
             runs,
         }))
-    }
-
-    fn counters(&self, mut next: Counters, runs: &[Run]) -> Counters {
-        for run in runs {
-            raise(&mut next.run, run.entry.run().0);
-            raise(&mut next.ino, run.ino_max);
-            raise(&mut next.seq, run.seq_max);
-        }
-        if self.is_outdated {
-            let Counters { client, ino, seq, run, job } = &mut next;
-            for counter in [client, ino, seq, run, job] {
-                *counter = counter.saturating_add(UNKNOWN_NUMBERS);
-            }
-        }
-        next
     }
 
     /// Notes that the scan may have missed later commits. Returns whether those may have reused

@@ -35,8 +35,8 @@ pub(super) const GROUPS: &[Group] = &[
         purpose: "Operate it",
         shown: Shown::Described,
         commands: &[
-            "umount", "df", "top", "quota", "export", "clone", "snapshot", "archive", "freeze",
-            "thaw", "reload",
+            "umount", "df", "top", "quota", "export", "clone", "snapshot", "replica", "archive",
+            "freeze", "thaw", "reload",
         ],
     },
     Group {

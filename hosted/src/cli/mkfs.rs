@@ -125,7 +125,7 @@ pub(crate) fn parse_label(text: &str) -> Result<Label, String> {
     Ok(Label(label))
 }
 
-fn parse_uuid(text: &str) -> Result<Uuid, String> {
+pub(super) fn parse_uuid(text: &str) -> Result<Uuid, String> {
     let wrong = "expected 32 hexadecimal digits, as in 01234567-89ab-cdef-0123-456789abcdef";
     // The lengths exclude the braced and URN forms.
     let uuid = Uuid::try_parse(text).ok().filter(|_| [32, 36].contains(&text.len()));

@@ -7,6 +7,7 @@ use crate::daemon::mount::follow::{follow, topmost};
 use crate::daemon::mount::inheritance::{self, Inheritance};
 use crate::daemon::mount::{self, Config, background};
 use crate::daemon::server::check_slot;
+use crate::daemon::serverless;
 use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::exclusive::acquire::check_writable;
@@ -42,7 +43,7 @@ const FUSE_DEVICE: &str = "/dev/fuse";
 ///
 /// With -o snapshot, the device holds a copy of a volume from a snapshot or a backup. It is read
 /// without a server and never written. If a server uses the device, the mount is refused, or fails
-/// from then on.
+/// from then on. The device can also be a replica, which cannot be updated while it is mounted.
 ///
 /// With -o quorum_slot_nr=NR, the mount also runs an embedded server, which works like outrider
 /// server. That server exits with the mount. If it is the only server and other clients need it, it
@@ -117,7 +118,11 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         // The background process warns if the spare is used.
         true => DeviceReader::volume_or_spare,
     };
-    let volume = open(&DeviceReader::open(device)?)?;
+    let volume = match parsed.serverless.then(|| serverless::replica(device, is_daemon)) {
+        Some(Ok(Some(replica))) => replica,
+        Some(Err(failure)) => return Err(failure),
+        Some(Ok(None)) | None => open(&DeviceReader::open(device)?)?,
+    };
     if parsed.snapshots.top().is_some() && !parsed.serverless && !volume.has_snapshot_holds() {
         let what = "-o snaproot needs the feature snapshot-holds; use outrider snapshot mount";
         return Err(Failure::new(what.to_owned()));
@@ -217,7 +222,10 @@ fn resume(options: &Options) -> Result<(), Failure> {
             device.display()
         )));
     }
-    let volume = DeviceReader::open(device)?.volume_to_use()?;
+    let volume = match parsed.serverless.then(|| serverless::replica(device, false)) {
+        Some(Ok(Some(replica))) => replica,
+        Some(Ok(None) | Err(_)) | None => DeviceReader::open(device)?.volume_to_use()?,
+    };
     let (volume, overlay, background) = (&volume, None, *background);
     let config = Config { device, dir, options: &parsed, volume, overlay, background };
     if inheritance.is_trial() {

@@ -5,7 +5,9 @@
 //! * Nothing is printed unless standard error is a terminal and the command has run for [`PAUSE`].
 //! * The line is erased before any other output.
 
-use outrider_repair::Progress as Step;
+use crate::size;
+use outrider_hal::BLOCK_BYTES;
+use outrider_repair::{Phase, Progress as Step};
 use std::io::{IsTerminal, Write, stderr};
 use std::time::{Duration, Instant};
 
@@ -38,6 +40,15 @@ impl Progress {
     /// Updates the bar if an update is due.
     pub(crate) fn show_bar(&mut self, step: Step) {
         self.show(|| bar(step));
+    }
+
+    /// The same, with the amount of data if the step counts that.
+    pub(crate) fn show_transfer(&mut self, step: Step) {
+        let [done, total] = [step.done, step.total].map(|it| it.saturating_mul(BLOCK_BYTES as u64));
+        self.show(|| match step.phase {
+            Phase::Plan | Phase::Runs => bar(step),
+            _ => format!("{}: {} of {}", bar(step), size::show(done), size::show(total)),
+        });
     }
 
     /// Erases the line, until the next update.

@@ -21,6 +21,7 @@ const GUIDES: &[(&str, &[&str])] = &[
     ("../clones.md", &["clone"]),
     ("../snapshots.md", &["snapshot"]),
     ("../snapshot-schedule.md", &["snapshot auto"]),
+    ("../replicas.md", &["replica"]),
     ("archive.md", &["archive"]),
     ("../backup.md", &["freeze", "thaw"]),
     ("../upgrade.md", &["reload", "enable"]),

@@ -8,6 +8,7 @@
 mod auto;
 mod create;
 mod diff;
+pub(super) mod for_replica;
 mod holds;
 mod list;
 mod mount;

@@ -1,23 +1,30 @@
-//! `outrider trim`: discards the free space of a mounted volume.
+//! `outrider trim`: discards the free space of a mounted volume, or of a replica.
 
 use super::output;
 use crate::admin::connection::Target;
 use crate::failure::Failure;
 use crate::size;
 use crate::volume::device::{DeviceReader, system_error};
+use crate::volume::replica::{self, Locked};
 use clap::Args;
+use outrider_core::format::extent::Extent;
+use outrider_hal::{BLOCK_BYTES, BlockNo};
+use outrider_hosted::platform::disk::discard;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::fitrim::fitrim;
+use outrider_repair::replica::Replica;
 use rustix::io::Errno;
 use serde_json::json;
 use std::fs::File;
+use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 /// Give free space back to a thin device, an SSD or a sparse file.
 ///
 /// Does the same as fstrim(8), with clearer errors. Run it on one host: it trims the free space of
 /// the whole volume, while all hosts keep working. The mount option discard trims freed space
-/// continuously.
+/// continuously. On a replica, it discards the blocks that no snapshot uses any more.
 ///
 /// Needs `CAP_SYS_ADMIN`. The minimum is raised to the discard granularity of the device.
 #[derive(Debug, Args)]
@@ -34,29 +41,69 @@ pub(crate) struct Options {
     /// Skip free extents that are shorter than this.
     #[arg(short, long, value_name = "SIZE", default_value = "0", value_parser = size::parse)]
     minimum: u64,
-    /// A path in a writable mount.
+    /// A path in a writable mount, or a replica.
     path: PathBuf,
 }
 
 pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let Target { device, mounted } = Target::find(&options.path)?;
-    let Some(at) = mounted else {
-        let name = device.display();
-        return Err(Failure::new(format!("only a mount can trim {name}; specify a path in one")));
-    };
-    let dir = File::open(&at).map_err(|error| system_error(&at, "open", &error))?;
     let length = options.length.unwrap_or(u64::MAX);
-    let trimmed = fitrim(&dir, options.offset, length, options.minimum)
-        .map_err(|errno| explain(errno, &at, &device))?;
+    let trimmed = match &mounted {
+        Some(at) => {
+            let dir = File::open(at).map_err(|error| system_error(at, "open", &error))?;
+            fitrim(&dir, options.offset, length, options.minimum)
+                .map_err(|errno| explain(errno, at, &device))?
+        }
+        None => trim_replica(
+            &device,
+            options.offset..options.offset.saturating_add(length),
+            options.minimum,
+        )?,
+    };
     if options.json {
         let value = json!({
             "device": device.display().to_string(),
-            "mounted": at.display().to_string(),
+            "mounted": mounted.map(|at| at.display().to_string()),
             "bytes_trimmed": trimmed,
         });
         return output::show(&value, true);
     }
-    output::put(format!("{}: {} trimmed\n", plain(at.display()), size::show(trimmed)).as_bytes())
+    let name = plain(mounted.unwrap_or(device).display());
+    output::put(format!("{name}: {} trimmed\n", size::show(trimmed)).as_bytes())
+}
+
+/// Discards the unused extents of at least `minimum` bytes in a range, and returns their bytes.
+fn trim_replica(path: &Path, bytes: Range<u64>, minimum: u64) -> Result<u64, Failure> {
+    let name = path.display();
+    if !replica::find_unless_volume(path).is_ok_and(|it| it.is_some()) {
+        return Err(Failure::new(format!("only a mount can trim {name}; specify a path in one")));
+    }
+    let Locked { mut device, file } = Locked::take(path, false)?;
+    let failed = |error| replica::explain(path, &error);
+    let mut opened =
+        Replica::open(&mut device).map_err(failed)?.ok_or_else(|| replica::no_replica(path))?;
+    if let Some(host) = replica::other_owner(path, opened.volume(), opened.state())? {
+        return Err(Failure::new(format!("{name} is updated by the host {host}; trim it there")));
+    }
+    let (block, mut trimmed) = (BLOCK_BYTES as u64, 0);
+    let mut discard_part = |unused: Extent| {
+        let first = unused.start().0.max(bytes.start.div_ceil(block));
+        let count = unused.end().0.min(bytes.end / block).saturating_sub(first);
+        if count > 0 && count * block >= minimum {
+            discard(&file, BlockNo(first), count)?;
+            trimmed += count * block;
+        }
+        Ok(())
+    };
+    opened.trim(&mut discard_part).map_err(failed)?.map_err(|error: io::Error| {
+        match error.kind() {
+            io::ErrorKind::Unsupported => {
+                Failure::new(format!("{name} does not support discards; see lsblk --discard"))
+            }
+            _ => system_error(path, "trim", &error),
+        }
+    })?;
+    Ok(trimmed)
 }
 
 fn explain(errno: Errno, at: &Path, device: &Path) -> Failure {

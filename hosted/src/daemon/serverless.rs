@@ -12,13 +12,29 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
+use crate::volume::replica::{explain, find_unless_volume, other_owner};
 use outrider_core::client::mount::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::log;
 use outrider_repair::SharedOverlay;
+use outrider_repair::replica::Error;
 use std::path::Path;
 use std::sync::Arc;
+
+/// The super block of a replica that can be mounted. `None` if the device is no replica.
+pub(crate) fn replica(path: &Path, warns: bool) -> Result<Option<Super>, Failure> {
+    let Some(found) = find_unless_volume(path)? else { return Ok(None) };
+    found.root.ok_or_else(|| explain(path, &Error::NoState))?;
+    if warns && let Some(host) = other_owner(path, &found.volume, &found.state)? {
+        log::warn(&format!(
+            "the host {host} updates this replica. Unless {} is a copy, stop its timer, or files \
+             may show wrong data",
+            path.display()
+        ));
+    }
+    Ok(Some(found.volume))
+}
 
 /// Reads the root, and the journals that are not replayed yet. `overlay` has a planned repair.
 pub(crate) fn read(
@@ -26,6 +42,14 @@ pub(crate) fn read(
     found: &Super,
     overlay: Option<&Arc<SharedOverlay>>,
 ) -> Result<ServerlessVolume<'static>, Failure> {
+    if overlay.is_none()
+        && let Some(replica) = find_unless_volume(path)?
+    {
+        let root = replica.root.ok_or_else(|| explain(path, &Error::NoState))?;
+        let open = replica.state.base().map(|base| Seq(base.seq_stable.0.saturating_add(1)));
+        let base = ServerlessVolume::new(&root, &replica.volume, open, 0, &[]).of_replica();
+        return Ok(base.with_snapshots(replica.state.listed().to_vec().leak()));
+    }
     let device = DeviceReader::open_with_retries(path)?.with_overlay(overlay.cloned());
     let volume = Volume { device, super_block: *found };
     let root = if overlay.is_some() { volume.newest_root()? } else { volume.confirmed_root()? };

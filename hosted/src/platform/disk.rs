@@ -40,6 +40,7 @@ mod geometry;
 mod neighbours;
 mod threads;
 
+pub use discard::discard;
 pub use geometry::{count_blocks, discard_unit};
 
 /// Most requests queued or in flight. The writes that the barrier holds never fill the queue.

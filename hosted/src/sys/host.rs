@@ -205,7 +205,11 @@ pub fn lock_in_file(path: &Path, slot: Slot) -> io::Result<FileLock> {
 }
 
 /// Whether it is a regular file in a file system of this host alone.
-pub(crate) fn is_local_file(file: &File) -> io::Result<bool> {
+///
+/// # Errors
+///
+/// If the file cannot be examined.
+pub fn is_local_file(file: &File) -> io::Result<bool> {
     let local = u32::try_from(rustix::fs::fstatfs(file)?.f_type).is_ok_and(|t| LOCAL.contains(&t));
     Ok(local && file.metadata()?.is_file())
 }

@@ -18,6 +18,7 @@ use super::{signature, spare};
 use crate::failure::Failure;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::error::Corruption;
+use outrider_core::format::features::INCOMPAT_REPLICA;
 use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{HEAD_BLKNOS, label};
 use outrider_core::format::layout::SUPER_BLKNO;
@@ -522,6 +523,10 @@ impl DeviceReader {
         Failure::new(match error {
             SuperError::NoVolume => return self.no_volume(None),
             SuperError::Corrupt(what) => return self.no_volume(Some(what)),
+            SuperError::UnknownFeatures(INCOMPAT_REPLICA) => format!(
+                "{name} is a replica, not a volume; see outrider replica status. mount -o \
+                 ro,snapshot shows its files, and outrider replica promote makes it a volume"
+            ),
             SuperError::UnknownFeatures(bits) => format!(
                 "{name} has features that this version does not support (incompat {bits:#x}); use \
                  a newer outrider"

@@ -12,7 +12,7 @@
 //! * A write fails with [`IoError::Device`] while one of them, which was readable, cannot be read.
 //! * One that was unreadable and becomes readable counts as changed, unless it was written here.
 
-use super::device::system_error;
+use super::device::{DeviceReader, system_error};
 use super::given_up::GivenUp;
 use crate::failure::Failure;
 use outrider_core::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};
@@ -74,8 +74,21 @@ impl DirectDevice {
         device.map_err(|error| system_error(path, "open", &error))
     }
 
+    /// Opens the whole device of a replica. Only its super block is watched: no server accepts it.
+    pub(crate) fn of_replica(path: &Path, access: Access) -> Result<Self, Failure> {
+        let blocks = DeviceReader::open(path)?.blocks();
+        let slots: &[_] = if blocks > SUPER_BLKNO.0 { &[None] } else { &[] };
+        let device = open_file(path, access).and_then(|it| Self::watching(it, blocks, slots));
+        device.map_err(|error| system_error(path, "open", &error))
+    }
+
     fn new(file: File, blocks: u64) -> io::Result<DirectDevice> {
-        let slots = Slot::ALL.map(Some).into_iter().chain([None]);
+        let slots = Vec::from_iter(Slot::ALL.map(Some).into_iter().chain([None]));
+        DirectDevice::watching(file, blocks, &slots)
+    }
+
+    fn watching(file: File, blocks: u64, slots: &[Option<Slot>]) -> io::Result<DirectDevice> {
+        let slots = slots.iter().copied();
         let watched = slots.map(|slot| Watched { slot, versions: Vec::new(), was_readable: true });
         let (given_up, watched) = (GivenUp::of(&file)?, watched.collect());
         let mut device = DirectDevice { file, blocks, given_up, watched, changed: None };
@@ -206,6 +219,16 @@ impl Device for DirectDevice {
 
     fn flush(&mut self) -> Result<(), IoError> {
         self.file.sync_data().map_err(|error| transfer_error(&error))
+    }
+
+    fn grow(&mut self, blocks: u64) -> Result<(), IoError> {
+        let bytes = blocks.checked_mul(BLOCK_BYTES as u64).ok_or(IoError::OutOfRange)?;
+        if !self.file.metadata().is_ok_and(|it| it.is_file() && it.len() < bytes) {
+            return Err(IoError::OutOfRange);
+        }
+        self.file.set_len(bytes).map_err(|error| transfer_error(&error))?;
+        self.blocks = blocks;
+        self.flush()
     }
 
     fn is_given_up(&self, blkno: BlockNo) -> bool {

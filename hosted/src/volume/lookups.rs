@@ -31,8 +31,11 @@ pub(crate) struct Lookups {
 impl Lookups {
     pub(crate) fn open(device: &Path, until: Option<Instant>) -> Result<Lookups, Failure> {
         let device = DeviceReader::open(device)?;
-        let volume = Volume { super_block: device.volume()?, device };
-        Ok(Lookups { volume, cache: RefCell::default(), until })
+        Ok(Lookups::of(Volume { super_block: device.volume()?, device }, until))
+    }
+
+    pub(crate) fn of(volume: Volume, until: Option<Instant>) -> Lookups {
+        Lookups { volume, cache: RefCell::default(), until }
     }
 
     pub(crate) fn manifest(&self, top: &TreeRoot, tree: Tree) -> Result<Manifest, Failure> {

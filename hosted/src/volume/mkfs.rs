@@ -15,7 +15,7 @@ use crate::volume::random::random;
 use crate::volume::reservation::refused_write;
 use crate::volume::{search, signature};
 use outrider_core::error::Error;
-use outrider_core::format::features::INCOMPAT_REDUNDANCY;
+use outrider_core::format::features::{INCOMPAT_REDUNDANCY, INCOMPAT_REPLICA};
 use outrider_core::format::item::Time;
 use outrider_core::format::layout::{BLOCKS_MAX, BLOCKS_MIN, SLOTS, SUPER_BLKNO, spare_blkno};
 use outrider_core::format::super_block::{ClusterLimits, Identity, Super, SuperError, Unverified};
@@ -119,7 +119,10 @@ pub(crate) fn create(path: &Path, config: &Config) -> Result<(Uuid, u64), Failur
 }
 
 /// Refuses to overwrite anything that a quick look shows, and a device that it cannot read.
-fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> {
+pub(crate) fn refuse_if_not_empty(reader: &DeviceReader) -> Result<(), Failure> {
+    if let Ok(Err(SuperError::UnknownFeatures(INCOMPAT_REPLICA))) = reader.find() {
+        return Err(Failure::new(format!("{} holds a replica; -f overwrites it", reader.name())));
+    }
     let what = match reader.signature()? {
         Some(what) => what,
         None if search::has_current_spare(reader)? => signature::REST,
@@ -153,6 +156,7 @@ fn refuse_if_others_may_use(reader: &DeviceReader, path: &Path) -> Result<(), Fa
     let block = reader.read(SUPER_BLKNO);
     match block.map(|block| Unverified::new(&block).verify(SUPER_BLKNO, u64::MAX)) {
         Ok(Ok(volume)) => refuse_if_in_use(reader, &volume, path),
+        Ok(Err(SuperError::UnknownFeatures(INCOMPAT_REPLICA))) => Ok(()),
         Ok(Err(SuperError::UnknownFeatures(_))) => Err(Failure::new(format!(
             "{} holds a volume of a newer version, which may be in use; -ff overwrites it",
             reader.name()

@@ -64,14 +64,14 @@ impl<'d> Paths<'d> {
 
     /// Whether an inode other than the root has a name. `None` if unknown.
     pub(crate) fn exists(&mut self, ino: Ino) -> Option<bool> {
-        self.look_up(move |commit| Ok(commit.link(ino, ino)?.is_some()))
+        self.look_up(move |commit| Ok(link(&commit.lookups, &commit.manifest, ino, ino)?.is_some()))
     }
 
     fn first_of(&mut self, first: Ino, last: Ino) -> Option<String> {
         capabilities(None)
             .ok()
             .filter(|it| it.effective.contains(CapabilitySet::DAC_READ_SEARCH))?;
-        self.look_up(move |commit| commit.path(first, last))?
+        self.look_up(move |commit| path(&commit.lookups, &commit.manifest, first, last))?
     }
 
     fn look_up<T: Send + 'static>(
@@ -108,6 +108,47 @@ pub(crate) fn describe(lock: LockName) -> String {
     }
 }
 
+/// The first path of an inode in a manifest, if it has one.
+pub(crate) fn first_path(
+    lookups: &Lookups,
+    manifest: &Manifest,
+    ino: Ino,
+) -> Result<Option<String>, Failure> {
+    path(lookups, manifest, ino, ino)
+}
+
+fn path(
+    lookups: &Lookups,
+    manifest: &Manifest,
+    mut first: Ino,
+    mut last: Ino,
+) -> Result<Option<String>, Failure> {
+    let mut names = Vec::new();
+    while !(first..=last).contains(&ROOT) {
+        let link = link(lookups, manifest, first, last)?.filter(|_| names.len() < DEPTH_MAX);
+        let Some((dir, name)) = link else { return Ok(None) };
+        names.push(name);
+        (first, last) = (dir, dir);
+    }
+    names.reverse();
+    Ok(Some(format!("/{}", names.join("/"))))
+}
+
+/// The directory and the name of the first link to one of these inodes.
+fn link(
+    lookups: &Lookups,
+    manifest: &Manifest,
+    first: Ino,
+    last: Ino,
+) -> Result<Option<(Ino, String)>, Failure> {
+    let keys = Key::backref(first, Ino(0), 0)..=Key::backref(last, Ino(u64::MAX), u64::MAX);
+    lookups.find(manifest, keys, |key, value| {
+        let ItemKey::Backref { dir, .. } = key else { return Ok(None) };
+        let name = Dirent::parse(value)?.name;
+        Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())))
+    })
+}
+
 /// The items of one commit.
 struct Commit {
     lookups: Lookups,
@@ -119,28 +160,6 @@ impl Commit {
         let lookups = Lookups::open(device, Some(until)).ok()?;
         let top = lookups.volume.newest_root().ok()?.fields().manifest;
         Some(Commit { manifest: lookups.manifest(&top, Tree::Manifest).ok()?, lookups })
-    }
-
-    fn path(&self, mut first: Ino, mut last: Ino) -> Result<Option<String>, Failure> {
-        let mut names = Vec::new();
-        while !(first..=last).contains(&ROOT) {
-            let link = self.link(first, last)?.filter(|_| names.len() < DEPTH_MAX);
-            let Some((dir, name)) = link else { return Ok(None) };
-            names.push(name);
-            (first, last) = (dir, dir);
-        }
-        names.reverse();
-        Ok(Some(format!("/{}", names.join("/"))))
-    }
-
-    /// The directory and the name of the first link to one of these inodes.
-    fn link(&self, first: Ino, last: Ino) -> Result<Option<(Ino, String)>, Failure> {
-        let keys = Key::backref(first, Ino(0), 0)..=Key::backref(last, Ino(u64::MAX), u64::MAX);
-        self.lookups.find(&self.manifest, keys, |key, value| {
-            let ItemKey::Backref { dir, .. } = key else { return Ok(None) };
-            let name = Dirent::parse(value)?.name;
-            Ok(Some((dir, String::from_utf8_lossy(name.bytes()).into_owned())))
-        })
     }
 
     fn has(&self, range: &BadRange) -> Result<bool, Failure> {

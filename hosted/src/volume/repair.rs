@@ -129,7 +129,7 @@ pub(crate) fn warn_of_avoided(path: &Path, blknos: &[BlockNo]) {
     }
 }
 
-fn remedy(error: &Error) -> &'static str {
+pub(super) fn remedy(error: &Error) -> &'static str {
     match error {
         Error::Super(SuperError::Truncated { .. }) => "Rescan the device, or restore its size",
         Error::Super(SuperError::UnknownFeatures(_)) | Error::ReadOnly => "Use a newer outrider",

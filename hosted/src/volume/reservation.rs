@@ -108,10 +108,10 @@ pub(crate) fn refused_write(path: &Path, what: String) -> Failure {
     ))
 }
 
-/// Runs `mkfs`, unless the old volume's reservation would outlive it.
-pub(crate) fn before_mkfs<T>(
+/// Runs a command that ends a volume, unless the volume's reservation would outlive it.
+pub(crate) fn unless_reserved<T>(
     path: &Path,
-    mkfs: impl FnOnce() -> Result<T, Failure>,
+    command: impl FnOnce() -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     if reserving_volume(path)?.is_some() {
         return Err(Failure::new(format!(
@@ -120,7 +120,7 @@ pub(crate) fn before_mkfs<T>(
             path.display()
         )));
     }
-    mkfs()
+    command()
 }
 
 /// Registers this host, if the device is reserved for the volume's hosts. Returns the volume then.

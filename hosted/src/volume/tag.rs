@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
+use uuid::Uuid;
 
 /// Timeout for probing all devices.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -42,6 +43,15 @@ pub(crate) fn resolve(named: &Path) -> Result<PathBuf, Failure> {
     }
 }
 
+/// The block devices with a volume that has the UUID or the label of this one.
+pub(crate) fn twins(volume: &Super) -> Vec<PathBuf> {
+    let tags =
+        [Tag::Uuid(hex::encode(volume.fields().uuid)), Tag::Label(volume.label().to_owned())];
+    let devices = devices(Path::new("/sys"));
+    let (found, _) = search(&devices, |other| tags.iter().any(|tag| tag.matches(other)));
+    found.into_iter().map(|(device, _)| device.clone()).collect()
+}
+
 impl Tag {
     fn parse(named: &Path) -> Option<Tag> {
         let (kind, value) = named.to_str()?.split_once('=')?;
@@ -60,29 +70,7 @@ impl Tag {
     }
 
     fn find(&self, devices: &[PathBuf]) -> Result<PathBuf, Failure> {
-        let (sender, probes) = channel();
-        for (at, device) in devices.iter().enumerate() {
-            let (sender, device) = (sender.clone(), device.clone());
-            // The receiver may have timed out.
-            thread::spawn(move || drop(sender.send((at, probe(&device)))));
-        }
-        drop(sender);
-        let until = Instant::now() + PROBE_TIMEOUT;
-        let (mut found, mut unreadable) = (Vec::new(), devices.len());
-        loop {
-            match probes.recv_timeout(until.saturating_duration_since(Instant::now())) {
-                Ok((at, Probe::Volume(volume))) => {
-                    unreadable -= 1;
-                    if self.matches(&volume) {
-                        found.push((&devices[at], device::uuid(&volume)));
-                    }
-                }
-                Ok((_, Probe::Other)) => unreadable -= 1,
-                Ok((_, Probe::Failed)) => {}
-                Err(RecvTimeoutError::Disconnected | RecvTimeoutError::Timeout) => break,
-            }
-        }
-        found.sort();
+        let (found, unreadable) = search(devices, |volume| self.matches(volume));
         let unread = match unreadable {
             0 => String::new(),
             _ => format!(" ({unreadable} devices are unreadable; are you root?)"),
@@ -109,6 +97,34 @@ impl std::fmt::Display for Tag {
             Tag::Uuid(uuid) => write!(f, "UUID {uuid}"),
         }
     }
+}
+
+/// The devices whose volumes match, each with its UUID, and the number of unreadable devices.
+fn search(devices: &[PathBuf], matches: impl Fn(&Super) -> bool) -> (Vec<(&PathBuf, Uuid)>, usize) {
+    let (sender, probes) = channel();
+    for (at, device) in devices.iter().enumerate() {
+        let (sender, device) = (sender.clone(), device.clone());
+        // The receiver may have timed out.
+        thread::spawn(move || drop(sender.send((at, probe(&device)))));
+    }
+    drop(sender);
+    let until = Instant::now() + PROBE_TIMEOUT;
+    let (mut found, mut unreadable) = (Vec::new(), devices.len());
+    loop {
+        match probes.recv_timeout(until.saturating_duration_since(Instant::now())) {
+            Ok((at, Probe::Volume(volume))) => {
+                unreadable -= 1;
+                if matches(&volume) {
+                    found.push((&devices[at], device::uuid(&volume)));
+                }
+            }
+            Ok((_, Probe::Other)) => unreadable -= 1,
+            Ok((_, Probe::Failed)) => {}
+            Err(RecvTimeoutError::Disconnected | RecvTimeoutError::Timeout) => break,
+        }
+    }
+    found.sort();
+    (found, unreadable)
 }
 
 fn probe(device: &Path) -> Probe {

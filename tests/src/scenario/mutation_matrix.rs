@@ -443,6 +443,28 @@ pub fn detector(mutant: Mutant) -> Detector {
         | DirectoryLeftToKernel
         | BarrierOutlivesLock
         | UnknownCallerTrusted => Test("permission_mutants_are_caught"),
+        ReplicaNameByPrefix
+        | ReplicaUnguarded
+        | ReplicaKeepsExpired
+        | ReplicaListsExpired
+        | ReplicaSkipsOldBirths
+        | ReplicaIgnoresMovedManifest
+        | ReplicaStateWrittenOnce
+        | ReplicaStateBeforeFlush
+        | ReplicaDeletesOthers
+        | ReplicaDeletesBaseEarly
+        | ReplicaSkipsChecksums
+        | ReplicaSkipsReadBack
+        | ReplicaKeepsBadPending
+        | ReplicaTrustsAnyKey
+        | RebaseDiscardsUnasked
+        | VerifyFixesUnconfirmed
+        | SuperBlockServed
+        | PromotionErasesStateEarly
+        | PromotionKeepsList
+        | PromotionKeepsCursor
+        | PromotionReusesNumbers
+        | TrimKeepsCursor => Test("replica_mutants_are_caught"),
         RepairRootBeforeFlush => Test("repair_root_before_flush_is_caught"),
         RepairReplaysCommittedEntry => Test("replayed_committed_entry_is_caught"),
         OutageCountsAsBadBlocks

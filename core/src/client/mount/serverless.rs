@@ -53,6 +53,7 @@ pub struct ServerlessVolume<'m> {
     snapshots: &'m [Snapshot],
     root: RootNow,
     statfs: Statfs,
+    is_replica: bool,
 }
 
 impl<'m> ServerlessVolume<'m> {
@@ -83,6 +84,7 @@ impl<'m> ServerlessVolume<'m> {
         ServerlessVolume {
             logged,
             snapshots: &[],
+            is_replica: false,
             root: RootNow {
                 root: manifest,
                 seq_stable: Seq(first_open.0.saturating_sub(1)),
@@ -102,6 +104,16 @@ impl<'m> ServerlessVolume<'m> {
     #[must_use]
     pub fn with_snapshots(self, snapshots: &'m [Snapshot]) -> ServerlessVolume<'m> {
         ServerlessVolume { snapshots, ..self }
+    }
+
+    /// The same for a replica, whose root names the manifest of a snapshot.
+    #[must_use]
+    pub fn of_replica(self) -> ServerlessVolume<'m> {
+        ServerlessVolume { is_replica: true, ..self }
+    }
+
+    pub(super) fn is_replica(&self) -> bool {
+        self.is_replica
     }
 
     /// What a server would answer to a root request.

@@ -37,6 +37,23 @@ pub(in crate::cli) struct UndoFile<'a> {
     pub(in crate::cli) is_in_memory: bool,
 }
 
+/// A line for each thing that a plan has found on a device.
+pub(in crate::cli) fn findings(device: &Path, report: &Report) -> Vec<String> {
+    let name = plain(device.display());
+    let mut lines: Vec<String> = report.notes.iter().map(plain).collect();
+    lines.extend(report.files.iter().map(file_line));
+    lines.extend(report.gaps.iter().map(gap_line));
+    if !report.unreadable.is_empty() {
+        lines.push(format!("unreadable blocks: {}", ranges(&report.unreadable)));
+    }
+    if report.io_errors > 0 {
+        let errors = report.io_errors;
+        lines.push(format!("I/O errors: {errors}; see the system log, {name} may be failing"));
+    }
+    lines.extend(report.is_closed.then(|| closed::notice(&name)));
+    lines
+}
+
 impl Plan<'_> {
     /// The report, safe for a terminal.
     pub(in crate::cli) fn render(&self, json: bool) -> String {
@@ -45,17 +62,7 @@ impl Plan<'_> {
 
     fn text(&self) -> String {
         let (name, report) = (plain(self.device.display()), self.report);
-        let mut lines: Vec<String> = report.notes.iter().map(plain).collect();
-        lines.extend(report.files.iter().map(file_line));
-        lines.extend(report.gaps.iter().map(gap_line));
-        if !report.unreadable.is_empty() {
-            lines.push(format!("unreadable blocks: {}", ranges(&report.unreadable)));
-        }
-        if report.io_errors > 0 {
-            let errors = report.io_errors;
-            lines.push(format!("I/O errors: {errors}; see the system log, {name} may be failing"));
-        }
-        lines.extend(report.is_closed.then(|| closed::notice(&name)));
+        let mut lines = findings(self.device, report);
         if self.blocks == 0 {
             let except = if report.is_empty() { "" } else { " except for these snapshots" };
             lines.push(format!("{name} is clean{except}: {}", plural(report.inodes, "inode")));

@@ -56,6 +56,11 @@ pub(super) struct Options {
 }
 
 impl Options {
+    /// The defaults, with another timeout in seconds.
+    pub(super) fn with_timeout(timeout: u32) -> Options {
+        Options { at: Vec::new(), private: false, timeout }
+    }
+
     /// `outrider snapshot create`.
     pub(super) fn run(&self, mut named: Named) -> Result<(), Failure> {
         let (mut snapshots, name) = named.open()?;

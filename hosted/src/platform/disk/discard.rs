@@ -15,7 +15,11 @@ use std::io;
 const BLKDISCARD: Opcode = opcode::none(0x12, 119);
 
 /// Discards `count` blocks, from `first` on.
-pub(super) fn discard(file: &File, first: BlockNo, count: u64) -> io::Result<()> {
+///
+/// # Errors
+///
+/// [`io::ErrorKind::Unsupported`] if the device cannot discard, or the error of the request.
+pub fn discard(file: &File, first: BlockNo, count: u64) -> io::Result<()> {
     let [at, len] = [first.0, count].map(|blocks| blocks * BLOCK_BYTES as u64);
     let done = retry_on_intr(|| match FileType::from_raw_mode(fstat(file)?.st_mode) {
         // SAFETY: the request reads two 64-bit numbers, an offset and a length.

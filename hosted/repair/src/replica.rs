@@ -1,0 +1,49 @@
+//! Replicas: passive devices that have the blocks of a volume's snapshots, at the same addresses.
+//!
+//! A snapshot *reaches* the nodes of its manifest, its runs and its written extents. A replica
+//! *lists* its complete snapshots, and the newest of them is its *base*.
+//! `docs/internals/storage/replicas.md` has the reasons.
+//!
+//! ```text
+//!   Replica::sync, verify --> Remote --- any pipe ---> Server --> Served: a volume or a replica
+//! ```
+//!
+//! # Invariants
+//!
+//! * Snapshots that were ready at one instant agree on every block that both reach.
+//! * No write changes a block that a listed snapshot reaches, except to correct it.
+//! * A snapshot is listed only after all its blocks are durable and have been read back, and the
+//!   source still has it after that.
+//! * The source's base is deleted only after a newer one is listed.
+//! * Only a rebase moves a replica backwards, and only a new start leaves it without a state.
+//! * A device is a volume or a replica, never both: one write of its super block changes that.
+
+mod checksums;
+mod error;
+mod frame;
+mod guard;
+mod host;
+mod items;
+mod message;
+mod metadata;
+mod promote;
+mod rebase;
+mod remote;
+mod server;
+mod state;
+mod storage;
+mod sync;
+mod update;
+mod verify;
+
+pub use error::{Error, File, Files};
+pub use frame::BODY_BYTES_MAX;
+pub use host::Host;
+pub use message::Listing;
+pub use promote::{Promotion, plan_promotion, promote};
+pub use remote::{Pipe, Remote};
+pub use server::{Served, Server};
+pub use state::State;
+pub use storage::{Owner, Replica};
+pub use sync::{Start, SyncOptions, Synced};
+pub use verify::{Difference, Fix, Verified, VerifyOptions};

@@ -1,0 +1,322 @@
+//! A replica on its device: how it is opened, created and made from a volume, and its fixed blocks.
+//!
+//! # Invariants
+//!
+//! * The state's blocks are blank or valid before the super block gets the mark.
+//! * Once it has been written to, a replica has blank quorum blocks and no root.
+
+use super::error::Error;
+use super::items::Items;
+use super::message::Listing;
+use super::state::{State, put_text};
+use crate::device::{Device, read_each, read_one};
+use outrider_core::format::extent::Extent;
+use outrider_core::format::head::{self, HEAD_BLKNOS};
+use outrider_core::format::layout::{
+    FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno,
+};
+use outrider_core::format::quorum::{self, Slot};
+use outrider_core::format::replica::{STATE_BLKNOS, STATE_BLOCKS};
+use outrider_core::format::root::{Root, RootBlock};
+use outrider_core::format::super_block::{Super, SuperError, Unverified};
+use outrider_core::format::{Block, BlockNo, CommitNo, marker};
+use outrider_core::mutant;
+use outrider_hal::IoError;
+use std::cell::RefCell;
+use std::rc::Rc;
+use std::slice::from_ref;
+use std::time::Duration;
+
+/// The replica's device, which the steps of an operation share.
+#[derive(Clone)]
+pub(super) struct Disk<'d>(Rc<RefCell<&'d mut dyn Device>>);
+
+impl<'d> Disk<'d> {
+    pub(super) fn new(device: &'d mut dyn Device) -> Disk<'d> {
+        Disk(Rc::new(RefCell::new(device)))
+    }
+
+    pub(super) fn put(&self, blkno: BlockNo, blocks: &[Block]) -> Result<(), Error> {
+        let written = self.0.borrow_mut().write(blkno, blocks);
+        written.map_err(|error| crate::Error::Write { blkno, error }.into())
+    }
+
+    pub(super) fn sync(&self) -> Result<(), Error> {
+        self.0.borrow_mut().flush().map_err(|error| crate::Error::Flush(error).into())
+    }
+
+    /// Reads blocks. No verification accepts what it returns for an unreadable one.
+    pub(super) fn get(&self, extent: Extent) -> Vec<Block> {
+        let mut blocks = vec![Block::ZERO; extent.len() as usize];
+        read_each(&mut self.clone(), extent.start(), &mut blocks);
+        blocks
+    }
+
+    /// Writes those blocks that differ from the device's, durably.
+    fn replace(&self, start: BlockNo, blocks: &[Block]) -> Result<(), Error> {
+        let found = self.get(Extent::new(start, blocks.len() as u64));
+        let pairs = (start.0..).zip(blocks).zip(&found);
+        let differing = Vec::from_iter(pairs.filter(|((_, new), old)| new.0 != old.0));
+        for ((blkno, block), _) in &differing {
+            self.put(BlockNo(*blkno), from_ref(block))?;
+        }
+        if differing.is_empty() { Ok(()) } else { self.sync() }
+    }
+
+    pub(super) fn erase_state(&self) -> Result<(), Error> {
+        let blank = vec![Block::ZERO; STATE_BLOCKS as usize];
+        STATE_BLKNOS.into_iter().try_for_each(|start| self.replace(start, &blank))
+    }
+}
+
+impl Device for Disk<'_> {
+    fn blocks(&self) -> u64 {
+        self.0.borrow().blocks()
+    }
+
+    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
+        self.0.borrow_mut().read(start, blocks)
+    }
+
+    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
+        self.0.borrow_mut().write(start, blocks)
+    }
+
+    fn flush(&mut self) -> Result<(), IoError> {
+        self.0.borrow_mut().flush()
+    }
+
+    fn grow(&mut self, blocks: u64) -> Result<(), IoError> {
+        self.0.borrow_mut().grow(blocks)
+    }
+
+    fn pause(&mut self, duration: Duration) {
+        self.0.borrow_mut().pause(duration);
+    }
+}
+
+/// The host that updates a replica.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Owner {
+    /// Its ID.
+    pub id: [u8; 16],
+    /// Its name, for messages.
+    pub name: String,
+    /// A random key for the super block. Its change stops the commands of the previous owner.
+    pub key: [u8; 32],
+}
+
+/// A replica. The caller ensures that nothing else writes its device.
+pub struct Replica<'d> {
+    pub(super) disk: Disk<'d>,
+    /// Its super block, without the mark.
+    pub(super) volume: Super,
+    pub(super) state: State,
+    /// Only the spare super block is valid.
+    pub(super) has_bad_super: bool,
+}
+
+impl<'d> Replica<'d> {
+    /// Reads the super block and the state. `None` if the device is no replica.
+    pub fn open(device: &'d mut dyn Device) -> Result<Option<Replica<'d>>, Error> {
+        let (blocks, disk) = (device.blocks(), Disk::new(device));
+        let read = |blkno| {
+            let block = read_one(&mut disk.clone(), blkno).map_err(|_| SuperError::NoVolume)?;
+            Unverified::new(&block).verify_replica(blkno, blocks)
+        };
+        let (volume, has_bad_super) = match read(SUPER_BLKNO) {
+            Err(SuperError::NoVolume | SuperError::Corrupt(_)) => {
+                (read(spare_blkno(blocks.max(1))).ok().flatten(), true)
+            }
+            found => (found.map_err(crate::Error::Super)?, false),
+        };
+        let Some(volume) = volume else { return Ok(None) };
+        if !volume.is_writable() {
+            return Err(crate::Error::ReadOnly.into());
+        }
+        let label = |blkno| head::label(blkno, &disk.get(Extent::new(blkno, 1))[0].0);
+        if let Some(what) = HEAD_BLKNOS.into_iter().find_map(label) {
+            return Err(Error::Foreign(what));
+        }
+        let state = State::load(&disk, &volume.volume())?;
+        Ok(Some(Replica { disk, volume, state, has_bad_super }))
+    }
+
+    /// Makes a device a replica of this source, without a state. Whatever it held is lost.
+    pub fn create(
+        device: &'d mut dyn Device,
+        source: &Listing,
+        owner: &Owner,
+    ) -> Result<Replica<'d>, Error> {
+        let (disk, volume) = (Disk::new(device), source.volume.with_key(owner.key));
+        let mut replica = Replica { disk, volume, state: State::empty(), has_bad_super: false };
+        replica.check_source(source)?;
+        replica.check_name(source)?;
+        replica.make_room(source)?;
+        replica.disk.erase_state()?;
+        replica.disk.replace(MARKER_BLKNO, &vec![Block::ZERO; HEAD_BLKNOS.len()])?;
+        replica.write_super(SUPER_BLKNO)?;
+        replica.take_over(owner)?;
+        Ok(replica)
+    }
+
+    /// Makes the unused volume with this listing a replica that has its snapshots. Its live files
+    /// are lost. With `may_discard`, a rebase needs no further consent.
+    pub fn demote(
+        device: &'d mut dyn Device,
+        own: &Listing,
+        owner: &Owner,
+        may_discard: bool,
+    ) -> Result<Replica<'d>, Error> {
+        let (disk, volume) = (Disk::new(device), own.volume.with_key(owner.key));
+        let mut state = State::empty();
+        state.listed.clone_from(&own.snapshots);
+        let record = &mut state.record;
+        (record.source_key, record.counters) = (own.key, own.counters);
+        (record.is_final, record.may_discard) = (1, may_discard.into());
+        let mut replica = Replica { disk, volume, state, has_bad_super: false };
+        replica.state.base().ok_or(Error::NoState)?;
+        replica.set_owner(owner);
+        replica.store()?;
+        replica.write_super(SUPER_BLKNO)?;
+        replica.write_fixed()?;
+        Ok(replica)
+    }
+
+    /// The super block, without the mark.
+    #[must_use]
+    pub fn volume(&self) -> &Super {
+        &self.volume
+    }
+
+    /// The state.
+    #[must_use]
+    pub fn state(&self) -> &State {
+        &self.state
+    }
+
+    /// Whether only the spare super block is valid.
+    #[must_use]
+    pub fn has_bad_super(&self) -> bool {
+        self.has_bad_super
+    }
+
+    /// What it offers as the source of another replica.
+    #[must_use]
+    pub fn listing(&self) -> Listing {
+        let record = &self.state.record;
+        Listing {
+            volume: self.volume.with_key([0; 32]),
+            key: record.source_key,
+            counters: record.counters,
+            is_replica: true,
+            is_final: record.is_final != 0,
+            name: String::new(),
+            snapshots: self.state.listed.clone(),
+        }
+    }
+
+    /// A root for a mount without a server, whose manifest is that of the base.
+    #[must_use]
+    pub fn root(&self) -> Option<Root> {
+        let (base, counters) = (self.state.base()?, &self.state.record.counters);
+        let mut fields = RootBlock::empty();
+        (fields.manifest, fields.era, fields.horizon) =
+            (base.manifest, base.era.0.into(), base.era.0.into());
+        (fields.next_ino, fields.next_seq) = (counters.next_ino, counters.next_seq);
+        let (volume, mut block) = (self.volume.volume(), Block::ZERO);
+        let blkno = Root::seal(&fields, &volume, CommitNo(counters.commit.get()), &mut block);
+        Root::open(&block, &volume, blkno, self.volume.blocks()).ok()
+    }
+
+    /// Records the host that updates it from now on.
+    pub fn take_over(&mut self, owner: &Owner) -> Result<(), Error> {
+        self.volume = self.volume.with_key(owner.key);
+        self.write_fixed()?;
+        self.set_owner(owner);
+        self.store()
+    }
+
+    fn set_owner(&mut self, owner: &Owner) {
+        self.state.record.owner = owner.id;
+        put_text(&mut self.state.record.owner_name, &owner.name);
+    }
+
+    /// Records why an update has failed. The rest of the state stays as it is on the device.
+    pub fn record_error(&mut self, what: &str, now_s: i64) -> Result<(), Error> {
+        self.state = State::load(&self.disk, &self.volume.volume())?;
+        put_text(&mut self.state.record.error, what);
+        self.state.record.error_s = now_s.into();
+        self.store()
+    }
+
+    /// Passes each extent that no listed snapshot reaches to `discard`. An interrupted update
+    /// starts again afterwards.
+    pub fn trim<E>(
+        &mut self,
+        discard: &mut dyn FnMut(Extent) -> Result<(), E>,
+    ) -> Result<Result<(), E>, Error> {
+        let mut kept = self.items().reach(&self.state.listed)?;
+        self.volume.mirror_ring().into_iter().for_each(|ring| kept.insert(ring));
+        let pending = self.state.pending.clone();
+        let update = self.state.record.update;
+        self.state.set_pending(pending);
+        mutant!(TrimKeepsCursor => self.state.record.update = update);
+        self.store()?;
+        Ok(kept.clear_extents(self.area()).try_for_each(discard))
+    }
+
+    pub(super) fn items(&self) -> Items<'d> {
+        Items::new(self.disk.clone(), &self.volume)
+    }
+
+    /// The blocks that snapshots can reach.
+    pub(super) fn area(&self) -> Extent {
+        Extent::between(FIRST_BLKNO, spare_blkno(self.volume.blocks()))
+    }
+
+    pub(super) fn store(&mut self) -> Result<(), Error> {
+        self.state.store(&self.disk, &self.volume.volume())
+    }
+
+    /// Fails unless the device has the source's size, or can be given it.
+    pub(super) fn make_room(&mut self, source: &Listing) -> Result<(), Error> {
+        let blocks = source.volume.blocks();
+        match self.disk.blocks() >= blocks || self.disk.grow(blocks).is_ok() {
+            true => Ok(()),
+            false => Err(Error::TooSmall(blocks)),
+        }
+    }
+
+    /// Takes over the source's super block. The source must have all listed snapshots.
+    pub(super) fn follow(&mut self, source: &Listing) -> Result<(), Error> {
+        self.make_room(source)?;
+        self.volume = source.volume.with_key(self.volume.fields().cluster_key);
+        self.write_fixed()
+    }
+
+    /// Writes those fixed blocks that are not as a replica has them, except for the state.
+    pub(super) fn write_fixed(&mut self) -> Result<(), Error> {
+        self.write_super(spare_blkno(self.volume.blocks()))?;
+        self.write_super(SUPER_BLKNO)?;
+        self.has_bad_super = false;
+        let mut blocks = vec![Block::ZERO; FIRST_BLKNO.0 as usize];
+        marker::emit(&mut blocks[MARKER_BLKNO.0 as usize]);
+        self.volume.seal_replica(&mut blocks[SUPER_BLKNO.0 as usize], SUPER_BLKNO);
+        for slot in Slot::ALL {
+            let block = &mut blocks[slot.blkno(QUORUM_BLKNO).0 as usize];
+            quorum::emit_blank(block, &self.volume.volume(), QUORUM_BLKNO, slot);
+        }
+        let after_state = STATE_BLKNOS[1].plus(STATE_BLOCKS);
+        self.disk.replace(BlockNo(0), &blocks[..STATE_BLKNOS[0].0 as usize])?;
+        self.disk.replace(after_state, &blocks[after_state.0 as usize..])?;
+        let Some(ring) = self.volume.mirror_ring() else { return Ok(()) };
+        self.disk.replace(ring.start(), &vec![Block::ZERO; ring.len() as usize])
+    }
+
+    fn write_super(&self, blkno: BlockNo) -> Result<(), Error> {
+        let mut block = Block::ZERO;
+        self.volume.seal_replica(&mut block, blkno);
+        self.disk.replace(blkno, from_ref(&block))
+    }
+}

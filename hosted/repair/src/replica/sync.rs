@@ -1,0 +1,216 @@
+//! The updates of one run: the checks of the source, and the choice of the snapshots.
+//!
+//! # Invariants
+//!
+//! * The pending snapshots and the listed ones were all ready at one instant.
+//! * A run ends with an update to a snapshot that it has had created, so that the replica has all
+//!   that was written before the run began.
+//! * The upper half of a token is the replica's ID, which is durable before the snapshot exists. So
+//!   a replica deletes no snapshot of another, and knows its own after any interruption.
+
+use super::error::{Error, Files};
+use super::host::Host;
+use super::message::Listing;
+use super::remote::Remote;
+use super::storage::Replica;
+use super::update::Update;
+use outrider_core::format::snapshots::Snapshot;
+use outrider_core::mutant;
+
+/// What a run does with a state that the source cannot continue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Start {
+    /// It fails.
+    #[default]
+    Continue,
+    /// It goes back to the newest snapshot that the source has too.
+    Rebase {
+        /// Whether it may discard newer snapshots for that.
+        may_discard: bool,
+    },
+    /// It discards the state in any case.
+    Again,
+}
+
+/// The choices of the operator.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SyncOptions {
+    /// How the run begins.
+    pub start: Start,
+    /// Whether to list snapshots that have corrupt or unreadable data on the source.
+    pub accepts_bad_data: bool,
+}
+
+/// What a successful run has to report.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Synced {
+    /// The files with old blocks that differ on the source. The replica has kept its own.
+    pub kept: Files,
+    /// The files whose bad data was accepted.
+    pub accepted: Files,
+}
+
+fn id_of(snapshot: &Snapshot) -> u32 {
+    (snapshot.spec.token >> 32) as u32
+}
+
+impl Replica<'_> {
+    /// Brings the replica up to date. `source` is the first listing from `remote`.
+    pub fn sync(
+        &mut self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+        options: SyncOptions,
+        host: &mut dyn Host,
+    ) -> Result<Synced, Error> {
+        self.begin(remote, source, options.start, host)?;
+        let mut synced = Synced::default();
+        let mut source = source.clone();
+        if self.state.pending.last().is_some_and(|goal| source.find(goal).is_some()) {
+            self.follow(&source)?;
+            if !source.is_replica {
+                // An interruption may have left it without its hold.
+                remote.create(self.state.pending[self.state.pending.len() - 1].spec.token)?;
+            }
+            self.state.pending = source.remaining(&self.state.pending);
+            self.store()?;
+            match Update::new(self, remote, options, host).run(&mut synced) {
+                Ok(()) | Err(Error::Deleted | Error::BadData(_) | Error::SourceCorrupt(_)) => {}
+                Err(error) => return Err(error),
+            }
+            source = self.list(remote)?;
+        }
+        self.choose(remote, source, host)?;
+        Update::new(self, remote, options, host).run(&mut synced)?;
+        Ok(synced)
+    }
+
+    /// Accepts the source, and settles the replica's ID and the state that the run starts from.
+    fn begin(
+        &mut self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+        start: Start,
+        host: &mut dyn Host,
+    ) -> Result<(), Error> {
+        if self.has_bad_super && start != Start::Again {
+            return Err(Error::BadSuper);
+        }
+        self.check_source(source)?;
+        let is_listed = |it: &&Snapshot| {
+            self.state.listed.iter().any(|own| (own.era, own.spec.token) == (it.era, it.spec.token))
+        };
+        // After a failover or a restore, this replica takes the place of the one that had the name.
+        if let Some(own) = source.named().filter(is_listed).last() {
+            self.state.record.id = id_of(own).into();
+        }
+        if self.state.record.id.get() == 0 {
+            self.state.record.id = host.random().max(1).into();
+        }
+        if start == Start::Continue {
+            self.check_key(source)?;
+        }
+        self.check_name(source)?;
+        self.make_room(source)?;
+        match start {
+            Start::Continue => {}
+            Start::Rebase { may_discard } => self.rebase(remote, source, may_discard, host)?,
+            Start::Again => self.discard_state(host)?,
+        }
+        (self.state.record.source_key, self.state.record.may_discard) = (source.key, 0);
+        Ok(())
+    }
+
+    fn discard_state(&mut self, host: &mut dyn Host) -> Result<(), Error> {
+        let Some(base) = self.state.base() else { return Ok(()) };
+        host.warn(&format!("discarding the replica's snapshots up to {:?}", base.spec.name));
+        self.state.listed.clear();
+        self.state.set_pending(Vec::new());
+        self.store()
+    }
+
+    /// Fails unless the source is the replica's volume, or a copy of it, in working order.
+    pub(super) fn check_source(&self, source: &Listing) -> Result<(), Error> {
+        let (own, theirs) = (&self.volume, &source.volume);
+        if (own.fsid(), own.fields().uuid) != (theirs.fsid(), theirs.fields().uuid) {
+            return Err(Error::OtherVolume);
+        }
+        if source.is_replica && source.snapshots.is_empty() {
+            return Err(Error::Refused("it is a replica without a complete state".to_owned()));
+        }
+        if theirs.is_closed() { Err(Error::Closed) } else { Ok(()) }
+    }
+
+    pub(super) fn check_key(&self, source: &Listing) -> Result<(), Error> {
+        mutant!(ReplicaTrustsAnyKey => return Ok(()));
+        let is_known = [[0; 16], source.key].contains(&self.state.record.source_key);
+        if is_known { Ok(()) } else { Err(Error::OtherKey) }
+    }
+
+    pub(super) fn check_name(&self, source: &Listing) -> Result<(), Error> {
+        let foreign = source.named().find(|it| id_of(it) != self.state.record.id.get());
+        foreign.map_or(Ok(()), |it| Err(Error::NameInUse(it.spec.name)))
+    }
+
+    /// A later listing of the source that has been accepted.
+    pub(super) fn list(&self, remote: &mut Remote<'_>) -> Result<Listing, Error> {
+        let source = remote.list()?;
+        self.check_source(&source).and_then(|()| self.check_key(&source)).map(|()| source)
+    }
+
+    fn check_base(&self, source: &Listing) -> Result<(), Error> {
+        let missing = self.state.base().filter(|base| source.find(base).is_none());
+        missing.map_or(Ok(()), |base| Err(Error::NoBase(base.spec.name)))
+    }
+
+    /// Has the source create a snapshot, and makes that and the newer ordinary ones pending.
+    fn choose(
+        &mut self,
+        remote: &mut Remote<'_>,
+        mut source: Listing,
+        host: &mut dyn Host,
+    ) -> Result<(), Error> {
+        self.check_base(&source)?;
+        self.state.set_pending(Vec::new());
+        self.store()?;
+        let token = u64::from(self.state.record.id.get()) << 32 | u64::from(host.random());
+        if !source.is_replica {
+            self.delete_older(remote, &source, host)?;
+            remote.create(token)?;
+            source = self.list(remote)?;
+            self.check_base(&source)?;
+        }
+        let is_goal = |it: &&Snapshot| source.is_replica || it.spec.token == token;
+        let goal = source.snapshots.iter().rfind(is_goal).ok_or(Error::Deleted)?;
+        let base = self.state.base().map(|it| it.era);
+        let is_wanted = |it: &&Snapshot| {
+            base < Some(it.era)
+                && (it.era == goal.era || it.era < goal.era && it.spec.replica().is_none())
+        };
+        self.state.set_pending(source.snapshots.iter().filter(is_wanted).copied().collect());
+        let listed = source.remaining(&self.state.listed);
+        mutant!(ReplicaKeepsExpired => let listed = self.state.listed.clone());
+        self.state.listed = listed;
+        self.store()?;
+        self.follow(&source)
+    }
+
+    /// Has the source delete the snapshots that it keeps for this replica, other than the base.
+    pub(super) fn delete_older(
+        &self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+        host: &mut dyn Host,
+    ) -> Result<(), Error> {
+        let own = source.named().filter(|it| id_of(it) == self.state.record.id.get());
+        for old in own.filter(|it| self.state.base().is_none_or(|base| base.era != it.era)) {
+            match remote.delete(old.era) {
+                Err(Error::Refused(why)) => {
+                    host.warn(&format!("the source keeps the snapshot {:?}: {why}", old.spec.name));
+                }
+                done => done?,
+            }
+        }
+        Ok(())
+    }
+}

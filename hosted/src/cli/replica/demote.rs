@@ -1,0 +1,121 @@
+//! `outrider replica demote`.
+//!
+//! # Invariants
+//!
+//! * The volume is proven to be unused, as for a repair. `-f` is no part of that proof.
+//! * What would be lost is printed before anything is written.
+
+use crate::admin::snapshots::show_time;
+use crate::cli::output;
+use crate::cli::server::parse_manual_fence;
+use crate::failure::Failure;
+use crate::volume::journals;
+use crate::volume::lookups::Lookups;
+use crate::volume::paths::first_path;
+use crate::volume::repair::Target;
+use crate::volume::replica::{explain, find_unless_volume, this_host};
+use crate::volume::reservation::unless_reserved;
+use clap::Args;
+use outrider_core::format::Ino;
+use outrider_core::format::key::{Key, Zone};
+use outrider_core::format::root::Root;
+use outrider_core::format::snapshots::Snapshot;
+use outrider_core::quorum::ManualFence;
+use outrider_hosted::sys::escape::plain;
+use outrider_repair::replica::{Listing, Replica};
+use outrider_repair::walk::Tree;
+use std::path::PathBuf;
+
+/// The most changed files that are named.
+const NAMED_MAX: usize = 20;
+
+/// Make a volume that is not in use a replica, which has the volume's snapshots.
+///
+/// Use it for the old site after a failover, and to move a volume without loss. Unmount all
+/// clients, shut down all servers, and switch reservations off first. All changes since the newest
+/// snapshot are lost, so the command names them, and then needs -f.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Discard the changes since the newest snapshot, and let outrider replica sync --rebase
+    /// discard the snapshots that its source lacks.
+    #[arg(short, long)]
+    force: bool,
+    /// Confirm that the server with this ID is fenced, as for outrider repair. `any` covers all
+    /// servers and clients.
+    #[arg(long, value_name = "ID", value_parser = parse_manual_fence)]
+    fenced: Vec<ManualFence>,
+    /// The block device (path, LABEL=... or UUID=...) or image file.
+    pub(super) device: PathBuf,
+}
+
+pub(super) fn run(options: &Options) -> Result<(), Failure> {
+    let (path, name) = (&options.device, plain(options.device.display()));
+    if find_unless_volume(path)?.is_some() {
+        return output::put(format!("{name} is a replica already\n").as_bytes());
+    }
+    let mut target = unless_reserved(path, || Target::open_for_writing(path, &options.fenced))?;
+    let lookups = Lookups::open(path, None)?;
+    let (volume, root) = (lookups.volume.device.volume_to_use()?, lookups.volume.confirmed_root()?);
+    let own = Listing::of_volume(&volume, &root, lookups.volume.snapshots(&root)?);
+    let Some(newest) = own.snapshots().last() else {
+        return Err(Failure::new(format!(
+            "{name} has no snapshot, so nothing would be left of it; to overwrite it, use outrider \
+             replica sync --create -f"
+        )));
+    };
+    let mut lost = changes(&lookups, &root, newest)
+        .unwrap_or_else(|it| vec![format!("the changes cannot be listed: {}", it.what)]);
+    match journals::read(&lookups.volume, &root) {
+        Ok(all) if all.iter().all(|journal| journal.entries() == 0) => {}
+        Ok(_) | Err(_) => {
+            lost.push("journals have synced changes that are not replayed".to_owned())
+        }
+    }
+    let is_lossy = !lost.is_empty();
+    // A replica that was promoted has at least the oldest snapshot that was kept for it.
+    let unsent = own.snapshots().iter().skip_while(|it| it.spec.replica().is_none()).skip(1);
+    let has_replica = own.snapshots().iter().any(|it| it.spec.replica().is_some());
+    let at_risk = unsent.chain(own.snapshots().iter().filter(|_| !has_replica));
+    lost.extend(at_risk.filter(|_| is_lossy || options.force).map(|it| {
+        format!(
+            "snapshot {}: a rebase discards it if its source lacks it",
+            plain(it.spec.name.as_str())
+        )
+    }));
+    output::put(String::from_iter(lost.into_iter().map(|line| line + "\n")).as_bytes())?;
+    let time = show_time(newest.spec.time_s);
+    if is_lossy && !options.force {
+        return Err(Failure::new(format!(
+            "{name} has changed since its newest snapshot, of {time}, and may have the only copy of \
+             those changes; mount it and save them, then add -f"
+        )));
+    }
+    let demoted = Replica::demote(&mut target.device, &own, &this_host(&volume)?, options.force);
+    let demoted = demoted.map(drop).map_err(|error| explain(path, &error));
+    target.device.interruption(path).map_or(demoted, Err)?;
+    output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())
+}
+
+/// A line for each of the first files that have changed since a snapshot.
+fn changes(lookups: &Lookups, root: &Root, since: &Snapshot) -> Result<Vec<String>, Failure> {
+    let old = lookups.manifest(&since.manifest, Tree::SnapshotManifest)?;
+    let live = lookups.manifest(&root.fields().manifest, Tree::Manifest)?;
+    let (mut first, mut count, mut last, mut has_others) = (Vec::new(), 0, None, false);
+    lookups.diff([&old, &live], Key::MIN..=Key::MAX, |key, _| {
+        if key.zone != Zone::Fs as u8 {
+            has_others = true;
+        } else if last.replace(key.first) != Some(key.first) {
+            first.extend((count < NAMED_MAX).then_some(Ino(key.first)));
+            count += 1;
+        }
+        Ok(())
+    })?;
+    let mut lines = Vec::new();
+    for ino in first {
+        let path = first_path(lookups, &live, ino)?.or(first_path(lookups, &old, ino)?);
+        lines.push(format!("{}: changed", path.map_or_else(|| format!("inode {}", ino.0), plain)));
+    }
+    lines.extend((count > NAMED_MAX).then(|| format!("and {} more files", count - NAMED_MAX)));
+    lines.extend((count == 0 && has_others).then(|| "quotas have changed".to_owned()));
+    Ok(lines)
+}

@@ -1,0 +1,169 @@
+//! `outrider replica promote`.
+
+use super::Owned;
+use crate::admin::snapshots::show_time;
+use crate::cli::mkfs::{Label, Voter, addresses, endpoints, parse_label, parse_uuid, parse_voter};
+use crate::cli::output;
+use crate::cli::progress::Progress;
+use crate::cli::repair::report::findings;
+use crate::failure::Failure;
+use crate::volume::direct_device::DirectDevice;
+use crate::volume::random::random;
+use crate::volume::repair::{self, scratch_file};
+use crate::volume::replica::{Found, Locked, claim, explain, find, no_replica};
+use crate::volume::slot_writer::record_names;
+use crate::volume::tag::twins;
+use clap::Args;
+use outrider_api::plural::plural;
+use outrider_core::format::super_block::Changes;
+use outrider_hosted::platform::disk::Access;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
+use outrider_repair::Overlay;
+use outrider_repair::replica::{Error, Promotion, Replica, plan_promotion, promote};
+use outrider_repair::report::Report;
+use std::cell::RefCell;
+use std::num::NonZeroUsize;
+use uuid::{Builder, Uuid};
+
+/// Make a replica a volume, whose files are those of its newest state.
+///
+/// First make sure that the old site stays down, stop the replica's timer, and unmount the replica.
+/// The command reads all metadata several times, and builds the new trees in TMPDIR, by default
+/// /var/tmp. It may be interrupted at any time, and run again. Afterwards start the servers.
+///
+/// The volume has the source's UUID, label, inode numbers and snapshots. It has a new cluster key,
+/// and reservations are off. Unless the last update came from a demoted volume, new inodes get
+/// numbers above 2^32, so that none is used twice.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    owned: Owned,
+    /// A quorum slot of the new volume, as for outrider mkfs. Repeat for each server.
+    #[arg(short = 'Q', value_name = "NR,ADDR,PORT", value_parser = parse_voter, required = true)]
+    voters: Vec<Voter>,
+    /// Only plan and check the promotion. The replica is opened read-only.
+    #[arg(short = 'n', long)]
+    dry_run: bool,
+    /// Keep only this many of the newest snapshots, which is faster. Default: all.
+    #[arg(long, value_name = "COUNT")]
+    keep: Option<NonZeroUsize>,
+    /// Another UUID, or random. A copy that is promoted for a rehearsal needs one.
+    #[arg(short = 'U', value_name = "UUID", value_parser = parse_new_uuid)]
+    uuid: Option<Uuid>,
+    /// Another label.
+    #[arg(short = 'L', value_name = "LABEL", value_parser = parse_label)]
+    label: Option<Label>,
+    /// Promote although a device of this host has a volume with the same UUID or label.
+    #[arg(short, long)]
+    force: bool,
+    /// Promote although the replica's metadata is so corrupt that files or snapshots are lost.
+    #[arg(long)]
+    accept_loss: bool,
+}
+
+fn parse_new_uuid(text: &str) -> Result<Uuid, String> {
+    match text {
+        "random" => Ok(Builder::from_random_bytes(random().map_err(|it| it.what)?).into_uuid()),
+        _ => parse_uuid(text),
+    }
+}
+
+pub(super) fn run(options: &Options) -> Result<(), Failure> {
+    let (path, addresses) = (&options.owned.replica, addresses(&options.voters)?);
+    let failed = |error: Error| explain(path, &error);
+    let mut locked = (!options.dry_run).then(|| Locked::take(path, false)).transpose()?;
+    let found = find(path)?.ok_or_else(|| no_replica(path))?;
+    let base = *found.state.base().ok_or_else(|| failed(Error::NoState))?;
+    let promotion = Promotion {
+        voters: endpoints(&addresses, found.volume.settings().features)?,
+        uuid: options.uuid.map(Uuid::into_bytes),
+        label: options.label.map(|label| label.0),
+        keep: options.keep.map_or(usize::MAX, NonZeroUsize::get),
+    };
+    check_twins(options, &found, &promotion)?;
+    // The decision about losses is made below, after they have been shown.
+    let inputs = outrider_repair::Options {
+        accepts_unreadable: true,
+        accepts_full: true,
+        drops_corrupt_snapshots: true,
+        ..repair::options()?
+    };
+    let (mut store, bar) = (scratch_file()?, RefCell::new(Progress::new()));
+    let (mut overlay, mut progress) =
+        (Overlay::new(&mut store), |it| bar.borrow_mut().show_bar(it));
+    let mut accepted = Ok(());
+    let mut confirm = |report: &Report| {
+        bar.borrow_mut().erase();
+        accepted = accept(options, report);
+        accepted.is_ok()
+    };
+    let report = match &mut locked {
+        None => {
+            let mut device = DirectDevice::of_replica(path, Access::ReadOnly)?;
+            let planned =
+                plan_promotion(&mut device, &mut overlay, (&promotion, &inputs), &mut progress);
+            if find(path)?.is_none_or(|now| now.state.listed() != found.state.listed()) {
+                return Err(Failure::new(
+                    "the replica was updated meanwhile; run the command again",
+                ));
+            }
+            planned.inspect(|report| _ = confirm(report))
+        }
+        Some(Locked { device, .. }) => {
+            let mut replica =
+                Replica::open(device).map_err(failed)?.ok_or_else(|| no_replica(path))?;
+            claim(path, &mut replica, options.owned.fenced)?;
+            drop(replica);
+            promote(device, &mut overlay, (&promotion, &inputs), &mut confirm, &mut progress)
+        }
+    };
+    drop(bar);
+    let report = accepted.and(report.map_err(failed))?;
+    if !options.dry_run {
+        repair::warn_of_avoided(path, &report.avoided);
+        record_names(path, &addresses)?;
+    }
+    let verb = if options.dry_run { "can become" } else { "is now" };
+    let (name, time) = (plain(path.display()), show_time(base.spec.time_s));
+    let inodes = plural(report.inodes, "inode");
+    output::put(format!("{name} {verb} a volume with the state of {time}: {inodes}\n").as_bytes())
+}
+
+/// Shows what the plan has found, and fails if that needs a consent which is missing.
+fn accept(options: &Options, report: &Report) -> Result<(), Failure> {
+    let path = &options.owned.replica;
+    let lines = findings(path, report).into_iter().map(|line| line + "\n");
+    output::put(String::from_iter(lines).as_bytes())?;
+    if report.missing_blocks > 0 {
+        let what = outrider_repair::Error::TooFull { missing: report.missing_blocks };
+        log::warn(&format!("{what}; delete snapshots, or enlarge it with outrider resize"));
+    }
+    if report.has_loss() && !options.accept_loss {
+        return Err(Failure::new(format!(
+            "{} is corrupt, and stays a replica; if its source still runs, use outrider replica \
+             verify --fix. Otherwise add --accept-loss",
+            path.display()
+        )));
+    }
+    Ok(())
+}
+
+/// Refuses a volume that `UUID=` or `LABEL=` could not tell from another on this host.
+fn check_twins(options: &Options, found: &Found, promotion: &Promotion) -> Result<(), Failure> {
+    let changes = Changes { uuid: promotion.uuid, label: promotion.label, ..Changes::default() };
+    let planned = found.volume.changed(&changes, [0; 32]).unwrap_or(found.volume);
+    let Some(twin) = (!options.force).then(|| twins(&planned)).and_then(|mut it| it.pop()) else {
+        return Ok(());
+    };
+    let what = format!(
+        "{} has a volume with the same UUID or label, so servers and mounts could take one for the \
+         other; detach or demote it, give the new volume others with -U and -L, or add -f",
+        twin.display()
+    );
+    if !options.dry_run {
+        return Err(Failure::new(what));
+    }
+    log::warn(&what);
+    Ok(())
+}

@@ -1,0 +1,166 @@
+//! `outrider replica serve`.
+//!
+//! # Invariants
+//!
+//! * The device is opened read-only, and not locked. The replica's last listing shows whether a
+//!   snapshot still existed after its blocks were read.
+//! * Failures are answers, so that the replica records them.
+
+use super::command::PIPE_BYTES;
+use crate::admin::connection::Target;
+use crate::cli::freeze::parse_timeout;
+use crate::cli::snapshot::for_replica;
+use crate::failure::Failure;
+use crate::volume::device::DeviceReader;
+use crate::volume::direct_device::DirectDevice;
+use crate::volume::reader::Volume;
+use crate::volume::replica::find_unless_volume;
+use clap::Args;
+use outrider_core::format::replica::{REPLICA_NAME_BYTES_MAX, is_replica_name};
+use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_hosted::platform::disk::Access;
+use outrider_repair::replica::{Listing, Served, Server};
+use outrider_repair::{Device, Retrying};
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::pipe::fcntl_setpipe_size;
+use std::fs::File;
+use std::io::{self, BufReader, ErrorKind, IsTerminal, Read, Write};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+/// The attempts to read the snapshots, whose nodes a busy leader may overwrite meanwhile.
+const LIST_TRIES: usize = 5;
+
+/// Serve a replica on standard input and output.
+///
+/// This is what the COMMAND of sync and verify runs, on a host of the source. It suits a forced
+/// command of ssh, whose key can then read all data on the device, including deleted files.
+///
+/// The volume keeps a private snapshot for the replica, replica-NAME-..., until the next update has
+/// ended. That has a hold, which enables the feature snapshot-holds unless nodes of version 0.4
+/// are running. A replica or a demoted volume can be served too, and offers its newest state.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// A path in a mount, or the block device or image file.
+    pub(super) path: PathBuf,
+    /// The replica's name. Each replica of a volume needs its own.
+    #[arg(long, default_value = "main", value_parser = parse_name)]
+    name: String,
+    /// The longest pause of the writers in each attempt to create a snapshot.
+    #[arg(long, value_name = "TIME", default_value = "10s", value_parser = parse_timeout)]
+    timeout: u32,
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    let wrong = || format!("give up to {REPLICA_NAME_BYTES_MAX} letters, digits, - and _");
+    is_replica_name(text).then(|| text.to_owned()).ok_or_else(wrong)
+}
+
+pub(super) fn run(options: &Options) -> Result<(), Failure> {
+    if io::stdin().is_terminal() || io::stdout().is_terminal() {
+        return Err(Failure::new(
+            "this command talks to outrider replica sync, not to a terminal; with ssh, add -T",
+        ));
+    }
+    let own = |fd: &dyn AsFd| fd.as_fd().try_clone_to_owned().map(|it| Stream(it.into()));
+    let streams = own(&io::stdin()).and_then(|input| Ok((input, own(&io::stdout())?)));
+    let (input, mut output) = streams.map_err(|it| Failure::new(format!("cannot serve: {it}")))?;
+    // It may be no pipe, and a smaller one is only slower.
+    let _ = fcntl_setpipe_size(&output.0, PIPE_BYTES);
+    let (mut input, mut server) = (BufReader::new(input), Server::new(&options.name));
+    let mut source = Source { options, device: None };
+    let failed =
+        |error| Failure::new(format!("cannot serve the replica {}: {error}", options.name));
+    while server.serve_one(&mut source, &mut input, &mut output).map_err(failed)? {}
+    Ok(())
+}
+
+/// A standard stream without a buffer. It waits even if the caller has left it non-blocking.
+struct Stream(File);
+
+impl Stream {
+    fn when<T>(&self, ready: PollFlags, mut act: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+        loop {
+            match act() {
+                Err(error) if error.kind() == ErrorKind::WouldBlock => {
+                    poll(&mut [PollFd::new(&self.0, ready)], None)?;
+                }
+                done => return done,
+            }
+        }
+    }
+}
+
+impl Read for Stream {
+    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
+        self.when(PollFlags::IN, || (&self.0).read(bytes))
+    }
+}
+
+impl Write for Stream {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.when(PollFlags::OUT, || (&self.0).write(bytes))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+struct Source<'a> {
+    options: &'a Options,
+    /// The device as of the last listing, since the volume may have grown.
+    device: Option<Retrying<DirectDevice>>,
+}
+
+/// What the unlocked volume or replica on a device has now.
+fn listing(device: &Path) -> Result<Listing, Failure> {
+    if let Some(replica) = find_unless_volume(device)? {
+        return Ok(replica.listing);
+    }
+    let read = || {
+        let device = DeviceReader::open_with_retries(device)?;
+        let volume = Volume { super_block: device.volume_to_use()?, device };
+        let root = volume.confirmed_root()?;
+        // Read after the root, these settings have all that its snapshots need.
+        let newest = volume.device.volume_to_use()?;
+        Ok(Listing::of_volume(&newest, &root, volume.snapshots(&root)?))
+    };
+    (1..LIST_TRIES).fold(read(), |last, _| last.or_else(|_: Failure| read()))
+}
+
+impl Served for Source<'_> {
+    fn list(&mut self) -> Result<Listing, String> {
+        let open = |path: &Path| {
+            // An image file may itself lie on a volume.
+            let is_replica =
+                path.is_file() && find_unless_volume(path).is_ok_and(|it| it.is_some());
+            let device = if is_replica { path.to_owned() } else { Target::find(path)?.device };
+            let listing = listing(&device)?;
+            Ok((DirectDevice::open(&device, listing.volume(), Access::ReadOnly)?, listing))
+        };
+        let (device, listing) = open(&self.options.path).map_err(|it: Failure| it.what)?;
+        self.device = Some(Retrying::new(device));
+        Ok(listing)
+    }
+
+    fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {
+        let Options { path, timeout, .. } = self.options;
+        for_replica::create(path, (name, token), *timeout).map_err(|it| it.what)
+    }
+
+    fn hold(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        for_replica::hold(&self.options.path, snapshot).map_err(|it| it.what)
+    }
+
+    fn delete(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        for_replica::delete(&self.options.path, snapshot).map_err(|it| it.what)
+    }
+
+    fn device(&mut self) -> Result<&mut dyn Device, String> {
+        match self.device.as_mut().filter(|it| !it.is_down()) {
+            Some(device) => Ok(device),
+            None => Err(format!("{}; see its system log", outrider_repair::Error::Outage)),
+        }
+    }
+}

@@ -1,0 +1,116 @@
+//! `outrider replica status`.
+
+use crate::admin::snapshots::{now_s, show_time};
+use crate::cli::output;
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::device::uuid;
+use crate::volume::exclusive::holders::users;
+use crate::volume::replica::{Found, find, no_replica};
+use clap::Args;
+use outrider_api::plural::plural;
+use outrider_hal::BLOCK_BYTES;
+use outrider_hosted::duration;
+use outrider_hosted::sys::escape::plain;
+use serde_json::{Value, json};
+use std::path::PathBuf;
+use std::time::Duration;
+
+/// Show what a replica has, and how far it is behind.
+///
+/// The command reads only the replica, and works during an update. The exit code is 1 if the
+/// replica has no complete state, if that is older than --max-age, or if outrider replica verify
+/// has left differences.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// The replica: a block device or an image file.
+    replica: PathBuf,
+    /// The greatest age of a state that is in order, such as 1h.
+    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
+    max_age: Option<u32>,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Returns the exit code.
+pub(super) fn run(options: &Options) -> Result<u8, Failure> {
+    let path = &options.replica;
+    let Found { volume, state, has_bad_super, .. } = find(path)?.ok_or_else(|| no_replica(path))?;
+    let (record, base) = (state.record(), state.base().map(|it| &it.spec));
+    let behind_s = base.map(|it| now_s().saturating_sub(it.time_s).max(0).cast_unsigned());
+    let differing = record.verify.differing.get().max(record.verify.differed.get());
+    let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
+    let age = |seconds| humantime::format_duration(Duration::from_secs(seconds)).to_string();
+    let problem = match behind_s {
+        None => Some("it has no complete state yet; run outrider replica sync".to_owned()),
+        Some(_) if has_bad_super => {
+            Some("its super block is bad; run outrider replica verify --fix".to_owned())
+        }
+        Some(behind_s) if options.max_age.is_some_and(|max| behind_s > max.into()) => {
+            Some(format!("it is {} behind; run outrider replica sync", age(behind_s)))
+        }
+        Some(_) if differing > 0 => Some(format!(
+            "it has {}; run outrider replica verify",
+            plural(differing, "differing block")
+        )),
+        Some(_) => None,
+    };
+    let time = |time_s: i64| match time_s {
+        0 => Value::Null,
+        _ if options.json => time_s.into(),
+        _ => show_time(time_s).into(),
+    };
+    let names = Vec::from_iter(state.listed().iter().map(|it| it.spec.name.as_str()));
+    let report = json!({
+        "replica": path.display().to_string(),
+        "problem": problem,
+        "uuid": uuid(&volume).to_string(),
+        "label": volume.label(),
+        "snapshot": base.map(|it| it.name.as_str()),
+        "created": base.map(|it| time(it.time_s)),
+        "behind_seconds": behind_s,
+        "snapshots": names,
+        "pending": state.pending().last().map(|it| it.spec.name.as_str()),
+        "bytes_left": bytes_left,
+        "verified": time(record.verify.ended_s.get()),
+        "blocks_differing": differing,
+        "blocks_accepted": record.accepted_blocks.get(),
+        "accepted": time(record.accepted_s.get()),
+        "last_error": state.last_error(),
+        "last_error_time": time(record.error_s.get()),
+        "owner": state.owner_name(),
+        "used_by": users(path),
+    });
+    if options.json {
+        return output::show(&report, true).map(|()| problem.is_some().into());
+    }
+    let field = |name: &str| report[name].as_str().map(plain);
+    let at = |what: Option<String>, time| Some(format!("{}: {}", field(time)?, what?));
+    let accepted = plural(record.accepted_blocks.get(), "bad block") + " of the source";
+    let state = behind_s.map(|it| format!("{} behind", age(it)));
+    let rows = [
+        ("volume", Some(format!("{} {}", uuid(&volume), plain(volume.label())))),
+        ("state", at(state, "created")),
+        (
+            "snapshots",
+            Some(format!(
+                "{}, the newest is {}",
+                names.len(),
+                field("snapshot").unwrap_or_default()
+            ))
+            .filter(|_| base.is_some()),
+        ),
+        ("update", field("pending").map(|_| format!("{} left to fetch", size::show(bytes_left)))),
+        ("verified", field("verified").or(Some("not completely".to_owned()))),
+        ("accepted", at(Some(accepted), "accepted")),
+        ("last error", at(field("last_error"), "last_error_time")),
+        ("updated by", field("owner")),
+        ("in use by", field("used_by")),
+    ];
+    let row = |(name, value): (&str, Option<String>)| Some(vec![format!("{name}:"), value?]);
+    let verdict = problem.as_deref().unwrap_or("the replica has a complete state");
+    let mut text = format!("{}: {verdict}\n", plain(path.display()));
+    output::table(&mut text, &Vec::from_iter(rows.into_iter().filter_map(row)));
+    output::put(text.as_bytes()).map(|()| problem.is_some().into())
+}

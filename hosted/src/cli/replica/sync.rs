@@ -1,0 +1,269 @@
+//! `outrider replica sync`.
+//!
+//! # Invariants
+//!
+//! * No file is created, and no device overwritten, before the source has answered.
+//! * Only `--create -f` overwrites what is not this volume's replica, and never a volume in use.
+//! * A failure is recorded on the replica, for `status`.
+
+use super::Owned;
+use super::command::{self, Connection};
+use super::files::Report;
+use super::terminal::Terminal;
+use crate::admin::connection::Target;
+use crate::admin::snapshots::{now_s, show_time};
+use crate::cli::output;
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::device::{DeviceReader, system_error, uuid};
+use crate::volume::exclusive::in_use::running_server;
+use crate::volume::exclusive::offline::server_is_running;
+use crate::volume::mkfs::refuse_if_not_empty;
+use crate::volume::random::random;
+use crate::volume::replica::{Locked, claim, explain, no_replica, this_host};
+use clap::{ArgGroup, Args};
+use outrider_core::format::super_block::SuperError;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
+use outrider_repair::replica::{Error, Listing, Remote, Replica, Start, SyncOptions, Synced};
+use outrider_repair::{Device, Retrying};
+use serde_json::json;
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
+
+/// The exit code if the source's copy of an old block differs.
+const DIFFERS: u8 = 4;
+
+/// Update a replica from its source.
+///
+/// COMMAND must run outrider replica serve on the source. After any interruption, repeat the
+/// command: it goes on where it was. Five minutes without an answer end it.
+///
+/// Fetched data is verified against its checksums. If the source has corrupt or unreadable data,
+/// the update names the files and fails, and the replica keeps its state.
+///
+/// The exit code is 0 if the replica durably has all that was written before the command began, and
+/// 1 if the update has failed. It is 4 if the update has succeeded, but the source's copy of an old
+/// block differs: the replica then keeps its own, and the files are named.
+#[derive(Debug, Args)]
+#[command(group(ArgGroup::new("start").args(["create", "rebase"])))]
+pub(super) struct Options {
+    #[command(flatten)]
+    owned: Owned,
+    /// Make an empty device or a new sparse file a replica, unless it is one already. A device
+    /// needs the source's size.
+    #[arg(long)]
+    create: bool,
+    /// Go back to the newest snapshot that the source has too. This is needed after a failover, and
+    /// after outrider tune or repair on the source.
+    #[arg(long)]
+    rebase: bool,
+    /// With --rebase, discard newer snapshots that the source lacks. With --create, overwrite what
+    /// the device holds; a replica then has no state until the update ends.
+    #[arg(short, long, requires = "start")]
+    force: bool,
+    /// Copy files although their data is corrupt or unreadable on the source. Unreadable blocks
+    /// become zeros.
+    #[arg(long, visible_alias = "accept-unreadable")]
+    accept_bad_data: bool,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    source: command::Options,
+}
+
+impl Options {
+    fn start(&self) -> Start {
+        match self {
+            Options { rebase: true, force, .. } => Start::Rebase { may_discard: *force },
+            Options { force: true, .. } => Start::Again,
+            Options { .. } => Start::Continue,
+        }
+    }
+}
+
+/// Returns the exit code.
+pub(super) fn run(options: &Options) -> Result<u8, Failure> {
+    let path = &options.owned.replica;
+    let is_missing = path.symlink_metadata().is_err_and(|it| it.kind() == ErrorKind::NotFound);
+    if is_missing && (!options.create || path.starts_with("/dev") && !path.starts_with("/dev/shm"))
+    {
+        let instead = if options.create { "lsblk lists the devices" } else { "--create makes it" };
+        return Err(Failure::new(format!("{} does not exist; {instead}", path.display())));
+    }
+    let mut locked = (!is_missing).then(|| Locked::take(path, false)).transpose()?;
+    let mut connection = Connection::start(&options.source);
+    let (mut remote, listed) = match &mut connection {
+        Ok(connection) => {
+            let mut remote = Remote::new(connection, random()?);
+            let listed = remote.list();
+            (Some(remote), listed)
+        }
+        Err(failure) => (None, Err(Error::Pipe(failure.what.clone()))),
+    };
+    let locked = match (&mut locked, &listed) {
+        (Some(locked), _) => locked,
+        (None, Ok(source)) => locked.insert(create_file(path, source)?),
+        (None, Err(error)) => return Err(explain(path, &with_status(&mut connection, error))),
+    };
+    let mut device = Retrying::new(&mut locked.device);
+    if options.create
+        && let Ok(source) = &listed
+    {
+        create(options, &mut device, source)?;
+    }
+    let mut replica = match (Replica::open(&mut device), &listed) {
+        (Ok(Some(replica)), _) => replica,
+        (_, Err(error)) if options.create => {
+            return Err(explain(path, &with_status(&mut connection, error)));
+        }
+        (Ok(None), _) => return Err(no_replica(path)),
+        (Err(error), _) => return Err(explain(path, &error)),
+    };
+    claim(path, &mut replica, options.owned.fenced)?;
+    let how = SyncOptions { start: options.start(), accepts_bad_data: options.accept_bad_data };
+    let mut terminal = Terminal::new()?;
+    let synced = listed.and_then(|source| {
+        replica.sync(remote.as_mut().expect("it has listed"), &source, how, &mut terminal)
+    });
+    drop(terminal);
+    match (synced, &mut connection) {
+        (Ok(synced), Ok(connection)) => report(options, &replica, &synced, connection),
+        (Ok(_), Err(_)) => unreachable!("it has listed"),
+        (Err(error), connection) => {
+            let failure = fail(options, &mut replica, &with_status(connection, &error));
+            Err(locked.device.interruption(path).unwrap_or(failure))
+        }
+    }
+}
+
+fn with_status(connection: &mut Result<Connection, Failure>, error: &Error) -> Error {
+    connection.as_mut().map_or_else(|_| error.clone(), |it| it.explain(error.clone()))
+}
+
+fn create_file(path: &Path, source: &Listing) -> Result<Locked, Failure> {
+    let dir = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
+    let around = Target::find(dir).and_then(|it| DeviceReader::open(&it.device)?.volume_or_spare());
+    if around.is_ok_and(|volume| source.is_of(&volume)) {
+        let name = path.display();
+        return Err(Failure::new(format!(
+            "{name} would be inside its source; choose another place"
+        )));
+    }
+    let locked = Locked::take(path, true)?;
+    let synced = locked.file.sync_all().and_then(|()| File::open(dir)?.sync_all());
+    synced.map(|()| locked).map_err(|error| system_error(path, "create", &error))
+}
+
+/// Makes the device a replica of the source, unless it is one.
+fn create(options: &Options, device: &mut dyn Device, source: &Listing) -> Result<(), Failure> {
+    let path = &options.owned.replica;
+    match Replica::open(device) {
+        Ok(Some(replica))
+            if !options.force || replica.volume().fsid() == source.volume().fsid() =>
+        {
+            return Ok(());
+        }
+        Ok(Some(mut replica)) => {
+            claim(path, &mut replica, options.owned.fenced)?;
+            log::warn(&format!("overwriting a replica of the volume {}", uuid(replica.volume())));
+        }
+        Ok(None) | Err(Error::Foreign(_) | Error::LostState) if options.force => {
+            check_unused(path, source)?;
+        }
+        Ok(None) => check_empty(path)?,
+        Err(error) => return Err(explain(path, &error)),
+    }
+    let created = Replica::create(device, source, &this_host(source.volume())?);
+    created.map(drop).map_err(|error| explain(path, &error))
+}
+
+fn check_empty(path: &Path) -> Result<(), Failure> {
+    let reader = DeviceReader::open_with_retries(path)?;
+    if reader.volume_or_spare().is_ok() {
+        return Err(no_replica(path));
+    }
+    if reader.blocks() == 0 && path.metadata().is_ok_and(|it| it.len() > 0) {
+        return Err(Failure::new(format!("{} is not empty; -f overwrites it", path.display())));
+    }
+    refuse_if_not_empty(&reader)
+}
+
+/// Fails if the device holds the source, or another volume that may be in use.
+fn check_unused(path: &Path, source: &Listing) -> Result<(), Failure> {
+    let (reader, name) = (DeviceReader::open_with_retries(path)?, path.display());
+    match reader.find()? {
+        Ok(found) if source.is_of(&found.volume) => {
+            Err(Failure::new(format!("{name} is the source itself; specify another device")))
+        }
+        Ok(found) => match reader.unless_failing(running_server(&reader, &found.volume))? {
+            Some(slot) => Err(server_is_running(&reader, slot)),
+            None => {
+                log::warn(&format!("overwriting the volume {}", uuid(&found.volume)));
+                Ok(())
+            }
+        },
+        Err(SuperError::Truncated { .. }) => reader.volume().map(drop),
+        Err(_) => Ok(()),
+    }
+}
+
+fn report(
+    options: &Options,
+    replica: &Replica<'_>,
+    synced: &Synced,
+    connection: &Connection,
+) -> Result<u8, Failure> {
+    let path = &options.owned.replica;
+    let base = replica.state().base().expect("it has been updated").spec;
+    let mut files = Report::new(path, replica.volume())?;
+    files.add(&synced.kept, "kept", "the source's data differs from the replica's older copy");
+    files.add(&synced.accepted, "accepted", "copied with corrupt or unreadable data");
+    if options.json {
+        let report = json!({
+            "replica": path.display().to_string(),
+            "snapshot": base.name.as_str(),
+            "created": base.time_s,
+            "bytes_received": connection.bytes_received,
+            "bytes_sent": connection.bytes_sent,
+        });
+        output::show(&files.extend(report), true)?;
+    } else {
+        let (name, time) = (plain(path.display()), show_time(base.time_s));
+        let received = size::show(connection.bytes_received);
+        let end = format!("{name} has the state of {time}; received {received}\n");
+        output::put((files.text().to_owned() + &end).as_bytes())?;
+    }
+    if synced.kept.is_empty() {
+        return Ok(0);
+    }
+    log::warn("the replica has kept its data of those files; run outrider replica verify");
+    Ok(DIFFERS)
+}
+
+/// Names the files of an error, and records it.
+fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error) -> Failure {
+    let path = &options.owned.replica;
+    let mut failure = explain(path, error);
+    if let Error::BadData(bad) = error {
+        let named = Report::new(path, replica.volume()).and_then(|mut files| {
+            files.add(bad, "bad", "corrupt or unreadable on the source");
+            let first = files.text().lines().next().unwrap_or_default();
+            failure.what += &format!(". The first is {first}");
+            match options.json {
+                true => output::show(&files.extend(json!({})), true),
+                false => output::put(files.text().as_bytes()),
+            }
+        });
+        named.unwrap_or_else(|it| log::warn(&it.what));
+    }
+    // With a bad super block, the device may have another use by now.
+    if !replica.has_bad_super()
+        && let Err(error) = replica.record_error(&failure.what, now_s())
+    {
+        failure.what += &format!(". That is not recorded on the replica: {error}");
+    }
+    failure
+}

@@ -1,0 +1,124 @@
+//! `outrider replica verify`.
+
+use super::Owned;
+use super::command::{self, Connection};
+use super::files::Report;
+use super::terminal::Terminal;
+use crate::cli::output;
+use crate::failure::Failure;
+use crate::size;
+use crate::volume::random::random;
+use crate::volume::replica::{Locked, claim, explain, no_replica};
+use clap::Args;
+use outrider_api::plural::plural;
+use outrider_hal::BLOCK_BYTES;
+use outrider_hosted::duration;
+use outrider_hosted::sys::escape::plain;
+use outrider_repair::Retrying;
+use outrider_repair::replica::{Difference, Fix, Remote, Replica, Verified, VerifyOptions};
+use serde_json::json;
+
+const CORRECTED: u8 = 1;
+const ERRORS_LEFT: u8 = 4;
+
+/// Compare a replica with its source, and name the files that differ.
+///
+/// Both sides read all data of the replica's snapshots, but only hashes and differing blocks are
+/// sent. The replica's metadata is verified by its own checksums. No update can run meanwhile.
+///
+/// Exit codes follow fsck(8): 0 no differences, 1 all were corrected, 4 some are left, 8 the
+/// command failed.
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    #[command(flatten)]
+    owned: Owned,
+    /// Stop comparing file data after this time, such as 1m or 2h. The next such run goes on there.
+    #[arg(long = "for", value_name = "TIME", value_parser = duration::seconds)]
+    time_s: Option<u32>,
+    /// Replace the replica's bad blocks with the source's, where a checksum confirms those.
+    #[arg(long)]
+    fix: bool,
+    /// Also where no checksum tells which side is right.
+    #[arg(short, long, requires = "fix")]
+    force: bool,
+    /// Report as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    source: command::Options,
+}
+
+/// Returns the exit code.
+pub(super) fn run(options: &Options) -> Result<u8, Failure> {
+    let path = &options.owned.replica;
+    let mut locked = Locked::take(path, false)?;
+    let mut device = Retrying::new(&mut locked.device);
+    let replica = Replica::open(&mut device).map_err(|error| explain(path, &error))?;
+    let mut replica = replica.ok_or_else(|| no_replica(path))?;
+    claim(path, &mut replica, options.owned.fenced)?;
+    let fix = match (options.fix, options.force) {
+        (false, _) => Fix::No,
+        (true, false) => Fix::Confirmed,
+        (true, true) => Fix::Forced,
+    };
+    let how = VerifyOptions { fix, time_s: options.time_s.map(u64::from) };
+    let (mut connection, mut terminal) = (Connection::start(&options.source)?, Terminal::new()?);
+    let mut remote = Remote::new(&mut connection, random()?);
+    let verified =
+        remote.list().and_then(|source| replica.verify(&mut remote, &source, how, &mut terminal));
+    drop(terminal);
+    let verified = verified.map_err(|error| explain(path, &connection.explain(error)))?;
+    report(options, &replica, &verified, fix)?;
+    Ok(match verified {
+        Verified { left: 1.., .. } => ERRORS_LEFT,
+        Verified { fixed: 1.., .. } => CORRECTED,
+        Verified { .. } => 0,
+    })
+}
+
+fn report(
+    options: &Options,
+    replica: &Replica<'_>,
+    verified: &Verified,
+    fix: Fix,
+) -> Result<(), Failure> {
+    let path = &options.owned.replica;
+    let mut files = Report::new(path, replica.volume())?;
+    for (difference, found) in &verified.files {
+        let (kind, what) = match difference {
+            _ if fix.corrects(*difference) => ("corrected", "corrected on the replica"),
+            Difference::ReplicaBad => ("replica_bad", "bad on the replica; --fix corrects it"),
+            Difference::SourceBad => {
+                ("source_bad", "bad on the source; restore it there from a mount of the replica")
+            }
+            Difference::Undecided => (
+                "undecided",
+                "differs, and no checksum tells which side is right; --fix -f takes the source's",
+            ),
+        };
+        files.add(found, kind, what);
+    }
+    let bytes = verified.blocks * BLOCK_BYTES as u64;
+    if options.json {
+        let report = json!({
+            "replica": path.display().to_string(),
+            "bytes_compared": bytes,
+            "complete": verified.is_complete,
+            "bad_metadata_blocks": verified.metadata_blocks,
+            "blocks_corrected": verified.fixed,
+            "blocks_differing": verified.left,
+        });
+        return output::show(&files.extend(report), true);
+    }
+    let mut text = files.text().to_owned();
+    if verified.metadata_blocks > 0 {
+        let what = if fix == Fix::No { "--fix corrects that" } else { "corrected" };
+        let blocks = plural(verified.metadata_blocks, "bad block");
+        text += &format!("the replica's metadata has {blocks}; {what}\n");
+    }
+    let (name, compared) = (plain(path.display()), size::show(bytes));
+    let (left, fixed) = (plural(verified.left, "differing block"), verified.fixed);
+    let rest = if verified.is_complete { "" } else { "; the pass is not complete" };
+    text += &format!("{name}: compared {compared}: {left}, {fixed} corrected{rest}\n");
+    output::put(text.as_bytes())
+}

@@ -1,0 +1,65 @@
+//! The snapshots that a volume keeps for a replica: their creation, hold and deletion.
+
+use super::create;
+use super::requests::Snapshots;
+use crate::failure::Failure;
+use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot, SnapshotName};
+use outrider_core::format::wire::ErrorCode;
+use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
+use outrider_hosted::sys::log;
+use std::path::Path;
+
+/// Creates a private snapshot. Writers pause for at most `timeout_s` in each attempt.
+pub(in crate::cli) fn create(
+    path: &Path,
+    (name, token): (SnapshotName, u64),
+    timeout_s: u32,
+) -> Result<(), Failure> {
+    let how = create::Options::with_timeout(timeout_s);
+    match how.create(&mut Snapshots::open(path)?, (name, token), &[], true)? {
+        true => Ok(()),
+        false => Err(Failure::new(format!("the snapshot {name:?} exists already"))),
+    }
+}
+
+/// Gives a snapshot a hold without an end, unless older nodes prevent that.
+pub(in crate::cli) fn hold(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
+    if snapshot.spec.hold_until_s == HOLD_FOREVER_S {
+        return Ok(());
+    }
+    let mut snapshots = Snapshots::open(path)?;
+    match snapshots.enable_holds() {
+        Ok(()) => change(&mut snapshots, snapshot, SnapshotAction::Hold, HOLD_FOREVER_S),
+        Err(Failure { what, .. }) => {
+            log::warn(&format!(
+                "commands of version 0.4 can delete the replica's snapshot: {what}"
+            ));
+            Ok(())
+        }
+    }
+}
+
+/// Releases and deletes a snapshot. One that is mounted stays.
+pub(in crate::cli) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Failure> {
+    let mut snapshots = Snapshots::open(path)?;
+    if snapshot.spec.hold_until_s != 0 {
+        change(&mut snapshots, snapshot, SnapshotAction::Release, 0)?;
+    }
+    match snapshots.delete(snapshot, 0, false)? {
+        true => Ok(()),
+        false => Err(Failure::new("it is mounted or on hold; a later update deletes it")),
+    }
+}
+
+fn change(
+    snapshots: &mut Snapshots,
+    snapshot: &Snapshot,
+    action: SnapshotAction,
+    time_s: u32,
+) -> Result<(), Failure> {
+    match snapshots.change(SnapshotChange { era: snapshot.era, action, time_s })? {
+        // The replica's next listing shows that it is gone.
+        Ok(()) | Err(ErrorCode::NotFound) => Ok(()),
+        Err(error) => Err(snapshots.rejected(error)),
+    }
+}
