@@ -5,9 +5,14 @@
 pub mod definitions;
 
 use crate::format::BLOCK_BYTES;
+use crate::format::replica::REPLICA_NAME_BYTES_MAX;
 use crate::format::snapshots::{Snapshot, SnapshotState};
 use crate::format::wire::message::{BadBlockSummary, ClientStatusRecord, Health, Statfs, Status};
 use definitions::{self as m, Definition};
+use heapless::{String, Vec};
+
+/// The most replicas that have a sample. Those with the oldest snapshots come first.
+pub const REPLICAS_MAX: usize = 8;
 
 /// The value of a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -18,8 +23,9 @@ pub enum Value {
     Millis(u64),
 }
 
-/// A sample: the value of its label `state`, if it has that, and its own.
-pub type Sample = (Option<&'static str>, Value);
+/// A sample: the name and the value of its label, if it has one, and its own value. The value of a
+/// label needs no escaping.
+pub type Sample<'a> = (Option<(&'static str, &'a str)>, Value);
 
 /// The number of clients in each state.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -47,23 +53,35 @@ impl ClientCounts {
     }
 }
 
-/// The number of snapshots that are ready, and the time of the newest.
-#[derive(Debug, Clone, Copy)]
+/// The number and the times of the snapshots that are ready.
+#[derive(Debug, Clone)]
 pub struct SnapshotSummary {
     count: u64,
+    /// The time of the newest that is not for a replica, whose updates would hide a stopped timer.
     newest_s: u64,
+    /// Each replica's name, and the time of its oldest snapshot.
+    replicas: Vec<(String<REPLICA_NAME_BYTES_MAX>, u64), REPLICAS_MAX>,
 }
 
 impl From<&[Snapshot]> for SnapshotSummary {
     fn from(all: &[Snapshot]) -> SnapshotSummary {
-        let ready = || all.iter().filter(|it| it.state == SnapshotState::Ready);
-        let newest_s = ready().next_back().and_then(|it| it.spec.time_s.try_into().ok());
-        SnapshotSummary { count: ready().count() as u64, newest_s: newest_s.unwrap_or(0) }
+        let mut summary = SnapshotSummary { count: 0, newest_s: 0, replicas: Vec::new() };
+        for Snapshot { spec, .. } in all.iter().filter(|it| it.state == SnapshotState::Ready) {
+            let time_s = spec.time_s.try_into().unwrap_or(0);
+            summary.count += 1;
+            match spec.replica() {
+                None => summary.newest_s = time_s,
+                Some(name) if summary.replicas.iter().any(|it| it.0 == name) => {}
+                Some(_) if summary.replicas.is_full() => {}
+                Some(name) => summary.replicas.extend(name.try_into().map(|it| (it, time_s))),
+            }
+        }
+        summary
     }
 }
 
 /// What a leader reports.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct LeaderMetrics {
     /// Its state.
     pub status: Status,
@@ -83,26 +101,32 @@ pub struct LeaderMetrics {
 
 impl LeaderMetrics {
     /// Calls `add` with each family and its samples.
-    pub fn emit(&self, add: &mut dyn FnMut(&Definition, &[Sample])) {
+    pub fn emit(&self, add: &mut dyn FnMut(&Definition, &[Sample<'_>])) {
         use Value::{Count, Millis};
         let LeaderMetrics { status, space, clients, .. } = self;
         let bytes = |blocks: u64| Count(blocks.saturating_mul(BLOCK_BYTES as u64));
+        let state = |name| Some(("state", name));
         add(
             &m::MOUNTS,
             &[
-                (Some("connected"), Count(clients.connected)),
-                (Some("silent"), Count(clients.silent)),
-                (Some("cut_off"), Count(clients.evicted)),
+                (state("connected"), Count(clients.connected)),
+                (state("silent"), Count(clients.silent)),
+                (state("cut_off"), Count(clients.evicted)),
             ],
         );
         if let Some(bad) = &self.bad_blocks {
             add(
                 &m::BAD_BLOCKS,
                 &[
-                    (Some("lost"), Count(bad.lost.get().into())),
-                    (Some("recoverable"), Count(bad.recoverable.get().into())),
+                    (state("lost"), Count(bad.lost.get().into())),
+                    (state("recoverable"), Count(bad.recoverable.get().into())),
                 ],
             );
+        }
+        if let Some(snapshots) = self.snapshots.as_ref().filter(|it| !it.replicas.is_empty()) {
+            let replicas = snapshots.replicas.iter();
+            let samples = replicas.map(|it| (Some(("replica", it.0.as_str())), Count(it.1)));
+            add(&m::REPLICA_TIMESTAMP_SECONDS, &samples.collect::<Vec<_, REPLICAS_MAX>>());
         }
         let mut one = |family: &Definition, value: Value| add(family, &[(None, value)]);
         one(&m::VOLUME_BYTES, bytes(space.blocks));
@@ -134,5 +158,40 @@ impl LeaderMetrics {
             one(&m::SCRUB_TIMESTAMP_SECONDS, Millis(bad.scrub_finished_ms.get()));
             one(&m::SCRUB_ERRORS, Count(bad.scrub_findings.get().into()));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::format::replica::snapshot_name;
+    use crate::format::snapshots::{Era, SnapshotName, SnapshotSpec};
+    use crate::format::{Ino, RunId, Seq};
+    use zerocopy::FromZeros;
+
+    #[test]
+    fn summary_has_the_oldest_replicas_and_none_as_the_newest_snapshot() {
+        // The snapshot at 2 s has a name that a user has chosen.
+        let replicas = ["a", "a", "", "a", "b", "c", "d", "e", "f", "g", "h", "i"];
+        let mut all: [Snapshot; 12] = core::array::from_fn(|at| {
+            let name = snapshot_name(replicas[at], 7).or(SnapshotName::new("replica-a-00000008"));
+            Snapshot {
+                era: Era(at as u32),
+                state: SnapshotState::Ready,
+                manifest: FromZeros::new_zeroed(),
+                next_seq: Seq(0),
+                next_run: RunId(0),
+                seq_stable: Seq(0),
+                first_ino: Ino(0),
+                view_inos: 0,
+                run_blocks: 0,
+                spec: SnapshotSpec::new(name.unwrap(), 7, at as i64),
+            }
+        });
+        all[0].state = SnapshotState::Deleting;
+        let SnapshotSummary { count, newest_s, replicas } = all[..].into();
+        assert_eq!((count, newest_s, replicas.len()), (11, 2, REPLICAS_MAX));
+        let found = [0, 1, 7].map(|at| (replicas[at].0.as_str(), replicas[at].1));
+        assert_eq!(found, [("a", 1), ("b", 4), ("h", 10)]);
     }
 }

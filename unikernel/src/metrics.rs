@@ -29,13 +29,13 @@ impl<'a> Page<'a> {
         &self,
         f: &mut fmt::Formatter<'_>,
         family: &Definition,
-        samples: &[Sample],
+        samples: &[Sample<'_>],
     ) -> fmt::Result {
         let Definition { name, kind, help } = family;
         writeln!(f, "# HELP {name} {help}\n# TYPE {name} {}", kind.name())?;
-        for (state, value) in samples {
+        for (label, value) in samples {
             write!(f, "{name}{{")?;
-            state.map_or(Ok(()), |state| write!(f, "state=\"{state}\","))?;
+            label.map_or(Ok(()), |(name, text)| write!(f, "{name}=\"{text}\","))?;
             self.volume_labels(f)?;
             match value {
                 Value::Count(count) => writeln!(f, "}} {count}")?,

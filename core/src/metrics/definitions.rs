@@ -65,7 +65,11 @@ metrics! {
     SNAPSHOTS: Gauge "outrider_snapshots"
         "Snapshots that are ready";
     SNAPSHOT_TIMESTAMP_SECONDS: Gauge "outrider_snapshot_timestamp_seconds"
-        "When the newest of them was created, in seconds since 1970; 0 without any";
+        "When the newest that is not for a replica was created, in seconds since 1970; 0 without \
+         any";
+    REPLICA_TIMESTAMP_SECONDS: Gauge "outrider_replica_timestamp_seconds"
+        "When the oldest snapshot for a replica was created, in seconds since 1970, by replica; \
+         for the 8 oldest";
     QUARANTINED_BYTES: Gauge "outrider_quarantined_bytes"
         "Space quarantined until evicted clients are fenced";
     COMMITS_TOTAL: Counter "outrider_commits_total"

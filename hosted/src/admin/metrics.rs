@@ -24,7 +24,7 @@ use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, State, parse};
 use outrider_core::format::super_block::Super;
-use outrider_core::metrics::{ClientCounts, LeaderMetrics, Sample, Value, definitions as m};
+use outrider_core::metrics::{ClientCounts, LeaderMetrics, Value, definitions as m};
 use outrider_hosted::sys::host::clock_ms;
 use page::Page;
 use std::path::Path;
@@ -88,17 +88,13 @@ fn volume(page: &mut Page, answer: &LeaderStatus) {
         bad_blocks: answer.bad_blocks.as_ref().map(|list| list.summary),
         snapshots: answer.snapshots.as_deref().ok().map(Into::into),
     };
-    let convert = |&(state, value): &Sample| {
-        let value = match value {
-            Value::Count(count) => float(count),
-            Value::Millis(ms) => Duration::from_millis(ms).as_secs_f64(),
-        };
-        (state.map(|state| ("state", state)), value)
+    let convert = |value: &Value| match *value {
+        Value::Count(count) => float(count),
+        Value::Millis(ms) => Duration::from_millis(ms).as_secs_f64(),
     };
     metrics.emit(&mut |family, samples| {
-        let samples: Vec<_> = samples.iter().map(convert).collect();
-        let samples: Vec<_> = samples.iter().map(|(label, it)| (label.as_slice(), *it)).collect();
-        page.add(family, &samples);
+        let samples = samples.iter().map(|(label, it)| (label.as_slice(), convert(it)));
+        page.add(family, &Vec::from_iter(samples));
     });
 }
 
