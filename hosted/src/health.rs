@@ -19,6 +19,7 @@ pub(crate) mod fstab;
 mod mounts;
 pub(crate) mod names;
 pub(crate) mod observations;
+pub(crate) mod replicas;
 pub(crate) mod retained;
 mod schedule;
 pub(crate) mod servers;

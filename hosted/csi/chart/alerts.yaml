@@ -53,6 +53,15 @@ groups:
           and outrider_snapshot_timestamp_seconds
           and count_over_time((outrider_snapshot_timestamp_seconds
             > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
+      - alert: OutriderReplicaBehind
+        expr: time() - max by (uuid, label, replica)
+            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 26 * 3600
+          or time() - max by (uuid, label, replica)
+            (last_over_time(outrider_replica_timestamp_seconds[7d])) > 2 * 3600
+          and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
+        annotations:
+          summary: "The oldest snapshot for a replica is at least 2 hours old."
+          remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, delete its snapshots with `--force`, and silence the alert for 7 days."
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
         annotations:
@@ -204,6 +213,12 @@ groups:
         annotations:
           summary: "The clock of a client is 5 s off that of this host."
           remedy: "Synchronize the clocks with NTP."
+      - alert: OutriderReplicaHoldsSpace
+        expr: outrider_condition{condition="replica-holds-space"} > 0
+        for: 30m
+        annotations:
+          summary: "The snapshots for a replica hold more than half as much space as is free."
+          remedy: "Update the replica, or else enlarge the device and run `outrider resize`. Only as a last resort, run `outrider snapshot delete --force`."
       - alert: OutriderScrubOverdue
         expr: outrider_condition{condition="scrub-overdue"} > 0
         for: 60m

@@ -6,6 +6,7 @@
 
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
+use crate::admin::snapshots::replicas::{HeldSpace, Replica};
 use crate::admin::{long_extents, snapshots};
 use crate::volume::reader::Volume;
 use outrider_core::format::ClientId;
@@ -52,6 +53,17 @@ impl LeaderStatus {
         // A busy leader may overwrite the blocks being read; the retry uses a newer root.
         let measure = || long_extents::Shortage::measure(volume, self.long_blocks, are_failing);
         measure().or_else(|_| measure()).ok()?
+    }
+
+    /// The replicas; `None` if the leader cannot list the snapshots.
+    pub(crate) fn replicas(&self) -> Option<Vec<Replica<'_>>> {
+        self.snapshots.as_deref().ok().map(Replica::all)
+    }
+
+    /// The replicas that hold more than half as much as is free.
+    pub(crate) fn replica_space(&self, volume: &Volume) -> Vec<HeldSpace> {
+        let all = self.snapshots.as_deref().unwrap_or_default();
+        HeldSpace::above(self.space.blocks_free / 2, volume, all, self.space.blocks_held)
     }
 
     pub(crate) fn query(volume: &Super, leader: &VerifiedLeader) -> Result<LeaderStatus, String> {

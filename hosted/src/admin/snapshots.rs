@@ -1,5 +1,6 @@
 //! The list of a volume's snapshots.
 
+pub(crate) mod replicas;
 pub(crate) mod schedule;
 pub(crate) mod space;
 

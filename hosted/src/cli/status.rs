@@ -22,7 +22,7 @@ use crate::health::retained::Retained;
 use crate::health::servers::why_no_leader;
 use crate::health::verdict::{Finding, evaluate};
 use crate::health::wait_paths::WaitPaths;
-use crate::health::{bad_blocks, fstab, silence, trouble};
+use crate::health::{bad_blocks, fstab, replicas, silence, trouble};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, SlotState};
@@ -155,6 +155,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let observations = Observations {
         retained: &retained,
         shortage: answer.as_ref().ok().and_then(|it| it.shortage(&volume)),
+        replica_space: answer.as_ref().map(|it| it.replica_space(&volume)).unwrap_or_default(),
         unservable: unservable.as_deref(),
         device: &device,
         is_closed: super_block.is_closed(),
@@ -230,6 +231,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         "bad_data": observations.bad_files.value(),
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
         "retained": retained.iter().map(Retained::value).collect::<Value>(),
+        "replicas": replicas::value(&observations),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),
     });

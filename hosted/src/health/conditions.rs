@@ -9,7 +9,8 @@
 
 use super::observations::Observations;
 use super::{
-    bad_blocks, bad_data, clients, exports, mounts, schedule, servers, silence, space, trouble,
+    bad_blocks, bad_data, clients, exports, mounts, replicas, schedule, servers, silence, space,
+    trouble,
 };
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::closed;
@@ -330,6 +331,25 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Synchronize the clocks with NTP.",
         alert: Alert::AfterMinutes(15),
         check: WithLeader(clients::clocks),
+    },
+    Condition {
+        name: "replica-holds-space",
+        severity: Severity::Advice,
+        summary: "The snapshots for a replica hold more than half as much space as is free.",
+        remedy: "Update the replica, or else enlarge the device and run `outrider resize`. Only as \
+                 a last resort, run `outrider snapshot delete --force`.",
+        alert: Alert::AfterMinutes(30),
+        check: WithLeader(replicas::holding),
+    },
+    Condition {
+        name: "replica-behind",
+        severity: Severity::Advice,
+        summary: "The oldest snapshot for a replica is at least 2 hours old.",
+        remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it \
+                 is retired, delete its snapshots with `--force`, and silence the alert for 7 \
+                 days.",
+        alert: Alert::Basic("OutriderReplicaBehind"),
+        check: WithLeader(replicas::behind),
     },
     Condition {
         name: "scrub-overdue",

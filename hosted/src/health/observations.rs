@@ -6,6 +6,7 @@ use super::retained::Retained;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::LocalMount;
 use crate::admin::long_extents::Shortage;
+use crate::admin::snapshots::replicas::HeldSpace;
 use crate::volume::servers::ServerSlot;
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::quorum::Slot;
@@ -32,6 +33,8 @@ pub(crate) struct Observations<'a> {
     pub(crate) retained: &'a [Retained],
     /// The space that metadata lacks, because the free space is fragmented.
     pub(crate) shortage: Option<Shortage>,
+    /// The replicas that hold much space.
+    pub(crate) replica_space: Vec<HeldSpace>,
     pub(crate) bad_files: BadFiles,
     /// The admin block; empty if it is unreadable, which `bad_files` reports.
     pub(crate) stored: AdminState,

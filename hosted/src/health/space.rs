@@ -2,6 +2,7 @@
 
 use super::observations::Observations;
 use crate::admin::leader_status::LeaderStatus;
+use crate::admin::snapshots::replicas::SPACE_REMEDY;
 use crate::admin::snapshots::space::FULL_BLOCKS;
 use crate::size;
 use outrider_core::format::BLOCK_BYTES;
@@ -54,10 +55,17 @@ pub(super) fn held(answer: &LeaderStatus) -> String {
     if answer.snapshots.as_ref().is_ok_and(Vec::is_empty) {
         return String::new();
     }
+    let names = answer.replicas().into_iter().flatten().map(|it| format!("{:?}", it.name));
+    let exception = names.reduce(|all, next| format!("{all} or {next}")).map(|names| {
+        format!(
+            " that is not for the replica {names}; if a replica holds the space, {SPACE_REMEDY}"
+        )
+    });
     format!(
         "; snapshots hold {}, and deleting their files frees nothing and may wait: see `outrider \
-         snapshot list`, and delete the oldest",
-        size::show(answer.space.blocks_held.saturating_mul(BLOCK_BYTES as u64))
+         snapshot list`, and delete the oldest{}",
+        size::show(answer.space.blocks_held.saturating_mul(BLOCK_BYTES as u64)),
+        exception.unwrap_or_default()
     )
 }
 

@@ -58,6 +58,7 @@ impl Scrape<'_> {
             unreachable: &unreachable,
             retained: &retained.unwrap_or_default(),
             shortage: self.leader.and_then(|it| it.shortage(volume)),
+            replica_space: self.leader.map(|it| it.replica_space(volume)).unwrap_or_default(),
             mounts_here: mount.as_slice(),
             exports: &[],
             bad_files: BadFiles::new(self.device, volume, stored.as_ref()),

@@ -75,12 +75,12 @@ pub(super) fn recent_log() -> Answer {
     Ok(texts.concat().lines().map(without_keys).collect())
 }
 
-/// The table of the loaded units of scrubs and snapshots; `None` if systemd is not running.
+/// The table of the loaded units of scrubs, snapshots and replicas; `None` without systemd.
 pub(super) fn timer_units() -> Option<Result<String, String>> {
     Path::new("/run/systemd/system").exists().then(|| {
         let mut command = Command::new("systemctl");
         command.args(["list-units", "--all", "--full", "--plain", "--no-legend"]);
-        command.args(["outrider-scrub.*", "outrider-snapshot@*"]);
+        command.args(["outrider-scrub.*", "outrider-snapshot@*", "outrider-replica@*"]);
         let texts = Query::of(&mut command, LOCAL_TIMEOUT).texts();
         let [table, errors] = texts.map_err(|error| error.to_string())?;
         if table.is_empty() && !errors.is_empty() {

@@ -180,6 +180,7 @@ fn stopped_timer_and_failed_run_are_found() {
     assert_eq!(of("outrider-scrub.timer loaded active waiting Scrub\n"), "ok");
     assert_eq!(of("outrider-scrub.timer masked inactive dead Scrub\n"), "note");
     assert_eq!(of("outrider-snapshot@a.service loaded failed failed A\n"), "note warning");
+    assert_eq!(of("outrider-replica@a.service loaded failed failed A\n"), "note warning");
     assert_eq!(levels(&host::timers(Some(Err("no bus".to_owned()))), "timers"), "unknown");
 }
 

@@ -6,6 +6,7 @@ use crate::cli::output::{heading, table};
 use crate::health::bad_blocks;
 use crate::health::names::{Names, duration, plain};
 use crate::health::observations::Observations;
+use crate::health::replicas;
 use crate::health::retained::Retained;
 use crate::health::silence;
 use crate::health::verdict::{State, Verdict};
@@ -94,6 +95,7 @@ pub(super) fn page(
         mounts(&mut text, answer, &observations.names);
         waits(&mut text, answer, &observations.names);
     }
+    self::replicas(&mut text, observations);
     retained(&mut text, observations.retained);
     self::journals(&mut text, journals, observations);
     data_caches(&mut text, observations.mounts_here);
@@ -155,6 +157,15 @@ fn mounts(text: &mut String, answer: &LeaderStatus, names: &Names) {
     }
     text.push('\n');
     table(text, &rows);
+}
+
+fn replicas(text: &mut String, observations: &Observations<'_>) {
+    let mut rows = vec![heading(["REPLICA", "BEHIND", "OLDEST SNAPSHOT"])];
+    rows.extend(replicas::rows(observations));
+    if rows.len() > 1 {
+        text.push('\n');
+        table(text, &rows);
+    }
 }
 
 fn retained(text: &mut String, all: &[Retained]) {

@@ -57,7 +57,17 @@ const SLOW_CASES: &[(&str, &str, &str, bool)] = &[
     ("SnapshotOverdue", NEWEST, "0x120", false),
     ("SnapshotOverdue", NEWEST, "0x9 36000x110", false),
     ("SnapshotOverdue", NEWEST, "0x9 36000+3600x3 0x110", false),
+    // Hourly updates go on, or stop; daily ones go on, or stop.
+    ("ReplicaBehind", BASE, "0+3600x120", false),
+    ("ReplicaBehind", BASE, "0+3600x116 417600x3", true),
+    ("ReplicaBehind", BASE, "0+3600x95 342000x24", true),
+    ("ReplicaBehind", BASE, "0x23 86400x23 172800x23 259200x23 345600x24", false),
+    ("ReplicaBehind", BASE, "0x23 86400x23 172800x23 259200x48", true),
+    // The base was deleted four days ago; or the replica was then created again.
+    ("ReplicaBehind", BASE, "0+3600x24 stale", true),
+    ("ReplicaBehind", BASE, "0+3600x24 stale _x84 396000+3600x10", false),
 ];
+const BASE: &str = "outrider_replica_timestamp_seconds{replica='main'}";
 const NEWEST: &str = "outrider_snapshot_timestamp_seconds";
 
 /// A test that only this alert fires after this many intervals, or none.

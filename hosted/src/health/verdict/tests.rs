@@ -4,6 +4,8 @@ use super::{Observations, State, Verdict, evaluate};
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
+use crate::admin::snapshots::replicas::HeldSpace;
+use crate::admin::snapshots::replicas::tests::snapshot;
 use crate::admin::snapshots::schedule::{Outcome, Rules, Schedule};
 use crate::health::bad_data::BadFiles;
 use crate::health::names::Names;
@@ -104,6 +106,7 @@ fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
         stored: AdminState::default(),
         mounts_missing: &[],
         shortage: None,
+        replica_space: Vec::new(),
         slowest_read: Duration::ZERO,
         names: Names { here: vec![HostId(HERE)], client_infos, ..Names::default() },
         clock_ms: NOON,
@@ -437,4 +440,48 @@ fn schedule_reports_missed_hours_failures_and_early_deletions() {
     assert_eq!(found(1 << 30, 7200, &|it| it.note_outcome(Outcome::NoSpace, now_s)), degraded);
     let early = [86_399, 86_400].map(|age_s| found(0, 0, &|it| it.note_early(&[9], now_s - age_s)));
     assert_eq!(early, [degraded, quiet]);
+}
+
+/// The names of the conditions that hold, and their texts.
+fn findings(seen: &Observations<'_>) -> (Vec<&'static str>, String) {
+    evaluate(seen).findings.into_iter().map(|it| (it.condition.name, it.text)).unzip()
+}
+
+#[test]
+fn replica_that_is_behind_leaves_the_volume_healthy() {
+    let (mut answer, now_s) = (answer(), (NOON / 1000).cast_signed());
+    for (age_s, count) in [(-60, 0), (7199, 0), (7200, 1), (86_400, 1)] {
+        let old = snapshot(2, Some("main"), now_s - age_s);
+        answer.snapshots = Ok(vec![snapshot(1, None, 0), old, snapshot(3, Some("main"), now_s)]);
+        let seen = observe(Ok(&answer));
+        let (names, text) = findings(&seen);
+        assert_eq!((evaluate(&seen).state, names), (State::Healthy, vec!["replica-behind"; count]));
+        assert_eq!(text.matches("--force /dev/sdb replica-main-00000002").count(), count, "{text}");
+    }
+}
+
+#[test]
+fn replica_does_not_hide_a_missed_snapshot() {
+    let (mut answer, now_s) = (answer(), (NOON / 1000).cast_signed());
+    answer.status.leading_ms = 1 << 30;
+    answer.snapshots = Ok(vec![snapshot(1, Some("main"), now_s)]);
+    let (mut schedule, mut seen) = (Schedule::default(), observe(Ok(&answer)));
+    schedule.replace(Rules::DEFAULT, &[], now_s - 7200);
+    seen.stored.schedule = schedule.0;
+    assert_eq!(findings(&seen).0, ["snapshot-missed"]);
+}
+
+#[test]
+fn remedies_for_space_name_the_replica_and_delete_its_base_last() {
+    let mut answer = answer();
+    answer.snapshots = Ok(vec![snapshot(1, Some("main"), (NOON / 1000).cast_signed())]);
+    let replica_space = vec![HeldSpace { replica: "main".to_owned(), blocks: 1 << 17 }];
+    let early = findings(&Observations { replica_space, ..observe(Ok(&answer)) });
+    answer.space.blocks_free = 0;
+    let full = findings(&observe(Ok(&answer)));
+    assert_eq!([early.0, full.0], [["replica-holds-space"], ["full"]]);
+    for text in [early.1, full.1] {
+        let words = ["replica \"main\"", "update the", "outrider resize", "delete --force"];
+        assert!(words.map(|it| text.rfind(it).expect(it)).is_sorted(), "{text}");
+    }
 }
