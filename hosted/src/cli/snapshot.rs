@@ -4,6 +4,7 @@
 //!
 //! * No deletion needs a mount's files. So snapshots can be deleted while mounts wait for space.
 //! * All names and holds are checked before the first deletion.
+//! * Only `delete --force` deletes a snapshot that is kept for a replica, even if it has no hold.
 
 mod auto;
 mod create;
@@ -20,7 +21,7 @@ use crate::admin::snapshots::{find, is_ready};
 use crate::failure::Failure;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
-use holds::Holds;
+use holds::{Holds, kept_for};
 use names::{Named, parse_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::log;
@@ -73,7 +74,8 @@ enum Action {
     },
     /// Delete snapshots.
     ///
-    /// Their open files give ESTALE from then on. This works on a full volume.
+    /// Their open files give ESTALE from then on. This works on a full volume. Without the snapshot
+    /// that is kept for it, a replica must be rebased or created again.
     #[command(aliases = ["destroy", "remove", "rm"])]
     Delete {
         #[command(flatten)]
@@ -81,7 +83,7 @@ enum Action {
         /// Further snapshots. If one does not exist or has a hold, none is deleted.
         #[arg(value_parser = parse_name)]
         more: Vec<SnapshotName>,
-        /// Also delete those that have a hold or are mounted.
+        /// Also delete those that have a hold, are mounted, or are kept for a replica.
         #[arg(short, long)]
         force: bool,
         /// Return only when their space is free.
@@ -90,7 +92,7 @@ enum Action {
     },
     /// Delete the oldest of the snapshots whose names have a prefix.
     ///
-    /// Those that have a hold or are mounted stay.
+    /// Those that have a hold or are mounted stay. Those for replicas stay, and do not count.
     Prune {
         #[command(flatten)]
         place: Place,
@@ -223,12 +225,27 @@ fn delete(
             it.spec.name
         )))
     };
+    let mut kept = old.iter().filter_map(|it| Some((it.spec.name, kept_for(it)?)));
+    if !force && let Some((name, replica)) = kept.next() {
+        return Err(Failure::new(format!(
+            "the snapshot {name:?} is kept for the replica {replica:?}, which must be rebased or \
+             created again without it; if space is the reason, update the replica, or else enlarge \
+             the device and run outrider resize; to delete it anyway, add --force"
+        )));
+    }
     if !force && let Some((it, why)) = old.iter().find_map(|it| Some((it, holds.describe(it)?))) {
         return refusal(it, &why);
     }
     for snapshot in &old {
         if !snapshots.delete(snapshot, holds.now_s(), force)? {
             return refusal(snapshot, "on hold or mounted");
+        }
+        if let Some(replica) = kept_for(snapshot) {
+            log::warn(&format!(
+                "if {} was the base of the replica {replica:?}, that must now be rebased or \
+                 created again",
+                snapshot.spec.name.as_str()
+            ));
         }
     }
     snapshots.await_removal(if wait { &old } else { &[] })
@@ -243,8 +260,12 @@ fn prune(
 ) -> Result<(), Failure> {
     let (mut all, holds) = (snapshots.list()?, Holds::query(snapshots)?);
     all.retain(|it| is_ready(it) && it.spec.name.as_str().starts_with(prefix));
-    if all.is_empty() {
+    let matches = all.len();
+    all.retain(|it| kept_for(it).is_none());
+    if matches == 0 {
         log::warn(&format!("no snapshot's name begins with {prefix:?}"));
+    } else if all.is_empty() {
+        log::warn(&format!("all snapshots that begin with {prefix:?} are for replicas, and stay"));
     }
     let mut deleted = Vec::new();
     for old in &all[..all.len().saturating_sub(keep)] {

@@ -13,6 +13,7 @@ mod mappings;
 mod mounts;
 mod offline;
 mod pages;
+mod replicas;
 mod rollback;
 mod schedule;
 mod scrub;

@@ -51,6 +51,11 @@ impl Holds {
     }
 }
 
+/// The replica that needs this snapshot. That protects it only from these commands.
+pub(super) fn kept_for(snapshot: &Snapshot) -> Option<&str> {
+    snapshot.spec.replica().filter(|_| is_ready(snapshot))
+}
+
 fn show_hold(until_s: u32) -> String {
     match until_s {
         HOLD_FOREVER_S => "on hold".to_owned(),
@@ -89,6 +94,13 @@ pub(super) fn release(mut named: Named) -> Result<(), Failure> {
     match snapshot.spec.hold_until_s {
         0 => log::notice(&format!("{} has no hold", name.as_str())),
         _ => change(&mut snapshots, &snapshot, SnapshotAction::Release, 0)?,
+    }
+    if let Some(replica) = kept_for(&snapshot) {
+        log::notice(&format!(
+            "{} stays, and keeps its space, until the replica {replica:?} is updated; see outrider \
+             snapshot delete --help",
+            name.as_str()
+        ));
     }
     for at in Holds::query(&mut snapshots)?.mounts(&snapshot) {
         log::notice(&format!("{} stays while it is mounted at {at}", name.as_str()));

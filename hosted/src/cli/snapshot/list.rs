@@ -64,6 +64,7 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
                 "hold": holds.until_s(it).is_some(),
                 "hold_until": holds.until_s(it).filter(|it| *it != HOLD_FOREVER_S),
                 "mounts": holds.mounts(it),
+                "replica": it.spec.replica(),
             })
         });
         return Ok(Some(json!({
@@ -77,11 +78,12 @@ fn list(mut snapshots: Snapshots, is_json: bool) -> Result<Option<Value>, Failur
     rows.extend(all.iter().map(|it| {
         let private = if it.spec.is_private { ", private" } else { "" };
         let hold = holds.describe(it).map(|why| format!(", {why}")).unwrap_or_default();
+        let replica = it.spec.replica().map(|name| format!(", for the replica {name}"));
         vec![
             it.spec.name.as_str().to_owned(),
             show_time(it.spec.time_s),
             frees(it).map_or("-".to_owned(), size::show),
-            [state_name(it.state), private, &hold].concat(),
+            [state_name(it.state), private, &replica.unwrap_or_default(), &hold].concat(),
         ]
     }));
     let mut text = String::new();

@@ -14,11 +14,13 @@ use super::{Options, store};
 use crate::admin::leader_status::troubles;
 use crate::admin::long_extents::{self, Shortage};
 use crate::admin::pin::RootPin;
+use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::admin::snapshots::schedule::{HOUR_S, Outcome, Rules, Schedule, hour_of, name_of};
-use crate::admin::snapshots::space::{Costs, reserve};
+use crate::admin::snapshots::space::{Costs, FULL_BLOCKS, reserve};
 use crate::admin::snapshots::{is_ready, now_s};
 use crate::cli::archive;
 use crate::failure::Failure;
+use crate::size;
 use crate::volume::reader::Volume;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, Ino};
@@ -142,9 +144,21 @@ impl<'a> Run<'a> {
         };
         Failure::new(format!(
             "{what}, so no snapshot is created; delete files or snapshots, or lower --min-free \
-             and repeat the other options of {}",
-            self.rules
+             and repeat the other options of {}{}",
+            self.rules,
+            self.replica_space(plan)
         ))
+    }
+
+    /// The end of a message about missing space, if replicas hold some.
+    fn replica_space(&self, plan: &Plan) -> String {
+        let describe = |it: Replica<'_>| {
+            let blocks = it.held_blocks(&plan.costs, &self.all);
+            let held = size::show(blocks.saturating_mul(BLOCK_BYTES as u64));
+            (blocks >= FULL_BLOCKS).then(|| format!("; the replica {:?} holds {held}", it.name))
+        };
+        let text: String = Replica::all(&self.all).into_iter().filter_map(describe).collect();
+        if text.is_empty() { text } else { format!("{text}: {SPACE_REMEDY}") }
     }
 
     /// Logs an early deletion, and notes it for `status`.
@@ -156,7 +170,7 @@ impl<'a> Run<'a> {
             Reason::Fragmented => "because the free space is too fragmented for metadata",
             Reason::Archiver => "because outrider archive wait needs their space",
         };
-        log::warn(&format!("snapshots must go early {why}"));
+        log::warn(&format!("snapshots must go early {why}{}", self.replica_space(plan)));
         let hours =
             Vec::from_iter(plan.own.iter().filter(|it| eras.contains(&it.0)).map(|it| it.1));
         self.note(|it| it.note_early(&hours, now_s()));
