@@ -18,6 +18,7 @@ const BORG: Tool = Tool { program: "borg", package: "borgbackup" };
 const RESTIC: Tool = Tool { program: "restic", package: "restic" };
 const SMBD: Tool = Tool { program: "smbd", package: "samba" };
 const SMBCLIENT: Tool = Tool { program: "smbclient", package: "smbclient" };
+const SSHD: Tool = Tool { program: "sshd", package: "openssh-server" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 
 #[derive(Debug, clap::Args)]
@@ -61,6 +62,8 @@ enum Script {
     Clones,
     /// Restore PostgreSQL from snapshots, back one up with restic, and read one through Samba.
     Snapshots,
+    /// Follow the manual's page on replicas, through ssh and with PostgreSQL on the volume.
+    Replicas,
     /// Run fsx on two mounts, each of which adds checksums to the other's file.
     FsxChecksums,
     /// Run fsx on a file that two mounts keep cloning.
@@ -84,6 +87,7 @@ impl Script {
             Script::Checksums | Script::FsxChecksums => "checksums.py",
             Script::Clones | Script::FsxClones => "clones.py",
             Script::Snapshots => "snapshots.py",
+            Script::Replicas => "replicas.py",
             Script::FsxMemory => "memory.py",
         })
     }
@@ -100,6 +104,7 @@ impl Script {
             Script::Sizing => &[PGREP],
             Script::VirtualMachine | Script::Clones | Script::FsxMemory => &guests::TOOLS,
             Script::Snapshots => &[IP, POSTGRES, BORG, RESTIC, SMBD, SMBCLIENT],
+            Script::Replicas => &[IP, POSTGRES, SSHD],
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }
@@ -164,6 +169,7 @@ fn run_script(tools: &Tools, options: &Options, script: Script) -> Result<u8, Fa
         Script::Snapshots => {
             standalone(&["postgres", "restic", "nights", "samba"].map(str::to_owned))
         }
+        Script::Replicas => standalone(&["page".to_owned()]),
         Script::FsxChecksums | Script::FsxClones => standalone(&["fsx".to_owned()]),
         Script::OneDirectory => on_mounts(2, format!("{python} {}", minutes * 60.0)),
         Script::CountRequests => on_mounts(2, python),

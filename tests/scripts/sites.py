@@ -1,0 +1,170 @@
+"""Two hosts that share only a network link, and reach each other with ssh. Needs root.
+
+Each has its own namespaces, an overlay of the root file system in memory, and a /dev with only its
+own disks. So commands of the manual run there as typed, and change nothing on this machine. `/srv`
+is a real directory, and `/opt` has these scripts. All processes end with the script.
+"""
+
+import contextlib
+import os
+import shutil
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+import uuid
+from pathlib import Path
+from typing import Iterator
+
+from hosts import OUTRIDER, family, run
+
+SCRIPTS = Path(__file__).resolve().parent
+ADDRESSES = {"host1": "10.0.0.1", "host2": "10.0.1.1"}
+ENVIRONMENT = {"PATH": "/usr/sbin:/usr/bin:/sbin:/bin", "HOME": "/root", "LC_ALL": "C"}
+# The loop devices from which a mount takes its device number.
+LOOP_MAJOR, MOUNT_LOOPS = 7, range(4096, 16384)
+SSHD_CONFIG = """HostKey /etc/ssh/key
+PermitRootLogin prohibit-password
+PasswordAuthentication no
+UsePAM no
+LogLevel ERROR
+"""
+# The first process of a host. It ends when its input does, and Linux then kills the others.
+BOOT = """cd "$1"; hostname "$2"
+mount -t overlay -o lowerdir=/,upperdir=upper,workdir=work,index=off overlay root
+for own in root etc/ssh; do mount --bind "upper-${own##*/}" "root/$own"; done
+mount -t proc proc root/proc; mount -t sysfs sysfs root/sys; mount -t tmpfs tmpfs root/run
+mount -t fusectl fusectl root/sys/fs/fuse/connections
+mount --bind boot_id root/proc/sys/kernel/random/boot_id
+mount -t tmpfs -o mode=755 tmpfs root/dev
+cp -a /dev/{null,zero,random,urandom,fuse,loop-control,fd,stdin,stdout,stderr} root/dev
+mkdir -m 1777 root/dev/shm; mkdir root/run/sshd
+mount --bind "$3" root/srv; mount --bind -o ro "$4" root/opt
+cd root; pivot_root . mnt; umount -l /mnt
+/usr/sbin/sshd -E /var/log/sshd.log
+echo booted; read -r || true"""
+
+
+class Site(contextlib.ExitStack):
+    """One host, which is off at first."""
+
+    def __init__(self, name: str, keys: Path, srv: Path) -> None:
+        super().__init__()
+        self.name, self.dir, self.srv = name, keys / name, srv
+        self.disks: dict[str, str] = {}
+        self.init = 0
+        self.power = contextlib.ExitStack()
+        self.install(keys)
+        self.network = self.hold("unshare", "--net", "sh", "-c", "echo; read line", within=self)
+        self.callback(self.power.close)
+
+    def install(self, keys: Path) -> None:
+        """Writes what the package and the administrator would have put on it."""
+        upper, ssh = self.dir / "upper", self.dir / "upper-root/.ssh"
+        units = upper / "usr/lib/systemd/system"
+        for folder in "work", "root", "upper-ssh", "upper/etc", "upper/usr/bin":
+            (self.dir / folder).mkdir(parents=True)
+        for path in units, ssh:
+            path.mkdir(parents=True)
+        shutil.copy(shutil.which(OUTRIDER) or OUTRIDER, upper / "usr/bin/outrider")
+        shutil.copy(SCRIPTS / "systemctl.py", upper / "usr/bin/systemctl")
+        for unit in (SCRIPTS.parents[1] / "xtask/packaging").glob("*@.*"):
+            shutil.copy(unit, units)
+        (upper / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
+        (upper / "etc/hosts").write_text("".join(f"{ADDRESSES[it]} {it}\n" for it in ADDRESSES))
+        (upper / "etc/shadow").write_text("root:*:::::::\n")
+        (self.dir / "upper-ssh/sshd_config").write_text(SSHD_CONFIG)
+        shutil.copy(keys / "host", self.dir / "upper-ssh/key")
+        shutil.copy(keys / "admin", ssh / "id_ed25519")
+        shutil.copy(keys / "admin.pub", ssh / "authorized_keys")
+        (ssh / "known_hosts").write_text(f"host? {(keys / 'host.pub').read_text()}")
+
+    def hold(self, *words: object, within: contextlib.ExitStack) -> int:
+        """Starts a process that prints a line and then waits for its input to end."""
+        process = subprocess.Popen([str(word) for word in words], stdin=subprocess.PIPE,
+                                   stdout=subprocess.PIPE, env=ENVIRONMENT, start_new_session=True)
+        within.callback(process.communicate, timeout=90)
+        assert process.stdout and process.stdout.readline(), f"{self.name} does not start"
+        return process.pid
+
+    def ip(self, words: str) -> str:
+        """Runs ip(8) in its network."""
+        return run("nsenter", "-t", self.network, "--net", "ip", *words.split())
+
+    def attach(self, name: str, file: Path, mib: int = 0) -> None:
+        """Gives it a disk from its next boot on, which is new if it has a size."""
+        if mib:
+            run("truncate", "-s", f"{mib}M", file)
+        self.disks[name] = run("losetup", "--find", "--show", "--direct-io=on", file)
+        self.callback(run, "losetup", "--detach", self.disks[name])
+        self.callback(self.power.close)
+
+    def boot(self) -> None:
+        """Starts it, with sshd and its enabled units."""
+        (self.dir / "boot_id").write_text(f"{uuid.uuid4()}\n")
+        parent = self.hold("nsenter", "-t", self.network, "--net", "unshare", "--mount", "--uts",
+                           "--ipc", "--pid", "--kill-child", "bash", "-ec", BOOT, "boot", self.dir,
+                           self.name, self.srv, SCRIPTS, within=self.power)
+        self.init = family(parent)[-2]
+        for name, device in self.disks.items():
+            os.mknod(self.path(device), stat.S_IFBLK | 0o600, os.stat(device).st_rdev)
+            self.path(f"/dev/{name}").symlink_to(Path(device).name)
+        for number in MOUNT_LOOPS:
+            node = self.path(f"/dev/loop{number}")
+            os.mknod(node, stat.S_IFBLK | 0o600, os.makedev(LOOP_MAJOR, number))
+        self.ip("link set eth0 up")
+        self.ip("route replace 10.0.0.0/16 dev eth0")
+        self.sh("systemctl default")
+
+    def lose_power(self) -> None:
+        """Kills all its processes. The other host gets no notice."""
+        self.ip("link set eth0 down")
+        self.power.close()
+
+    def path(self, name: str) -> Path:
+        """One of its files, as this script reaches it."""
+        return Path(f"/proc/{self.init}/root{name}")
+
+    def sh(self, script: str, seconds: int = 300) -> str:
+        """The output of a bash script, each command of which must succeed."""
+        words = ["nsenter", "-t", str(self.init), "--all", "timeout", "-s", "KILL", str(seconds),
+                 "bash", "-e", "-o", "pipefail", "-c", script]
+        # A daemon would keep a pipe open.
+        with tempfile.TemporaryFile("w+") as out, tempfile.TemporaryFile("w+") as errors:
+            status = subprocess.call(words, stdin=subprocess.DEVNULL, stdout=out, stderr=errors,
+                                     env=ENVIRONMENT)
+            out.seek(0)
+            errors.seek(0)
+            if status != 0:
+                raise RuntimeError(f"{self.name}: {script}: {status}: {out.read()}{errors.read()}")
+            return out.read().strip()
+
+    def traffic(self) -> int:
+        """The bytes that its link has carried, in both directions and with all headers."""
+        counters = self.path("/sys/class/net/eth0/statistics")
+        return sum(int((counters / name).read_text()) for name in ("rx_bytes", "tx_bytes"))
+
+    def tell_failure(self, failure: object, *_: object) -> None:
+        """Prints the end of each log after a failure."""
+        for log in sorted(self.dir.glob("upper/var/log/*.log")) if failure else []:
+            lines = log.read_text().splitlines()[-12:]
+            print(f"{self.name}: {log.name}", *lines, sep="\n  ", file=sys.stderr)
+
+
+@contextlib.contextmanager
+def sites(srv: Path) -> Iterator[tuple[Site, Site]]:
+    """Both hosts, with this directory as /srv. Root can log in from each to the other."""
+    os.umask(0o022)
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
+    with contextlib.ExitStack() as stack:
+        keys = Path(stack.enter_context(tempfile.TemporaryDirectory(dir="/dev/shm")))
+        for key in "host", "admin":
+            run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", keys / key)
+        one, two = (stack.enter_context(Site(name, keys, srv)) for name in ADDRESSES)
+        one.ip(f"link add eth0 type veth peer eth0 netns {two.network}")
+        for site in one, two:
+            stack.push(site.tell_failure)
+            site.ip("link set lo up")
+            site.ip(f"address add {ADDRESSES[site.name]} dev eth0")
+        yield one, two
