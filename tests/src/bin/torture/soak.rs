@@ -2,7 +2,8 @@
 //! [`hosts`] that are [`processes`] or [`guests`], with every feature on.
 //!
 //! ```text
-//!   start -> age -> ( work, event, recovery, audit )* -> recount -> delete all -> unmount -> check
+//!   start -> age -> ( work, event, recovery, audit )* -> promote the replica
+//!         -> recount -> delete all -> unmount -> check
 //! ```
 //!
 //! This process opens no file of the volume, so no fault can block it.
@@ -15,6 +16,7 @@ mod health;
 mod hosts;
 mod oracle;
 mod processes;
+mod replica;
 mod schedule;
 mod snapshots;
 mod usage;
@@ -147,6 +149,9 @@ struct Soak<'a> {
     restarts: Vec<u32>,
     /// The event that is yet to overlap the current one, and the source of its choices.
     meanwhile: Option<(Event, Rng)>,
+    /// Whether the current event is the only one.
+    is_calm: bool,
+    replica: replica::Replica,
     mib: u64,
     counts: &'a mut BTreeMap<String, u64>,
     usage: usage::Usage,
@@ -217,6 +222,8 @@ impl<'a> Soak<'a> {
             work,
             restarts: vec![0; clients.len()],
             meanwhile: None,
+            is_calm: true,
+            replica: replica::Replica::New,
             clients,
             mib: VOLUME_MIB,
             counts,

@@ -44,6 +44,7 @@ impl Soak<'_> {
         hosts.clone().try_for_each(|host| self.run(host, REMOVE_EXPORTS))?;
         self.say(self.hosts.sh(0, "outrider scrub --data --rate 1G $MOUNT")?.trim());
         hosts.clone().try_for_each(|host| self.run(host, NO_CHECKSUM_ERRORS))?;
+        self.fail_over()?;
         self.recount()?;
         self.run(0, "outrider check $DEVICE; rm -rf $MOUNT/load $MOUNT/clones $MOUNT/aged")?;
         self.recount()?;

@@ -56,8 +56,16 @@ impl Soak<'_> {
         rng: &mut Rng,
     ) -> Result<(), Failure> {
         self.meanwhile = meanwhile.map(|it| (it, rng.fork("meanwhile")));
+        self.is_calm = meanwhile.is_none() && !self.work.full.holds();
         self.act(event, None, rng)?;
         self.recover()?;
+        // Otherwise the next events meet what the interrupted update has left.
+        if [Some(event), meanwhile].contains(&Some(Event::Replicate))
+            && !self.work.full.holds()
+            && !rng.one_in(4)
+        {
+            self.update_replica()?;
+        }
         self.count(&event.to_string());
         if let Some(inner) = meanwhile {
             self.count(&format!("({inner} during {event})"));
@@ -71,7 +79,7 @@ impl Soak<'_> {
     }
 
     /// Lets an event last, and carries out the one that overlaps it. `busy` is its machine.
-    fn last(&mut self, length: Duration, busy: Option<usize>) -> Result<(), Failure> {
+    pub(super) fn last(&mut self, length: Duration, busy: Option<usize>) -> Result<(), Failure> {
         let end = Instant::now() + length;
         if let Some((event, mut rng)) = self.meanwhile.take() {
             self.sleep(rng.span(Duration::ZERO, length / 2))?;
@@ -128,6 +136,7 @@ impl Soak<'_> {
                 soak.last(Duration::ZERO, None)
             })?,
             Event::Snapshots => self.take_snapshots(host)?,
+            Event::Replicate => self.disturb_update(rng)?,
             Event::Trim => self.run(host, "outrider trim $MOUNT")?,
             Event::Resize => self.resize(host)?,
             Event::ServerChange => self.change_server(host, slot)?,
@@ -236,6 +245,15 @@ impl Soak<'_> {
         })?;
         // A snapshot's reads recover the block, but its runs are never rewritten.
         self.delete_snapshots(host)?;
+        if !self.replica_snapshots()?.is_empty() {
+            // This update has to recover the block, and the next one lets go of its run.
+            self.update_replica()?;
+            self.wait("only snapshots have the bad block", "scrub $MOUNT", |scrub| {
+                let findings = scrub["findings"].as_array()?;
+                findings.iter().all(|it| it["snapshot"].is_string()).then_some(())
+            })?;
+            self.update_replica()?;
+        }
         self.wait("the block is healed", "scrub $MOUNT", |it| (it["clean"] == true).then_some(()))
     }
 

@@ -7,7 +7,7 @@ use outrider_cluster::linux::{self, Appliance, LinuxCluster, LinuxGuest};
 use outrider_cluster::machine::Scratch;
 use std::path::{Path, PathBuf};
 
-const VARIABLES: &str = "MOUNT=/data SOCKETS=/run/exports";
+const VARIABLES: &str = "MOUNT=/data SOCKETS=/run/exports REPLICA=/var/tmp/replica";
 
 pub(super) struct Guests {
     cluster: LinuxCluster,

@@ -51,7 +51,7 @@ pub(super) trait Hosts {
     fn script_connector(&self, script: &str) -> Connector;
 
     /// Runs a bash script, each command of which must succeed. It has the variables `DEVICE`,
-    /// `MOUNT`, and `SOCKETS` for the directory of the exports.
+    /// `MOUNT`, `SOCKETS` for the directory of the exports, and `REPLICA` for a local file.
     fn sh(&self, host: usize, script: &str) -> Result<String, Failure>;
 
     /// Begins or ends an outage of the machine with this slot.

@@ -100,6 +100,7 @@ impl Processes {
         bash.args(["--signal=KILL", "120", "bash", "-e", "-o", "pipefail", "-c", script]);
         bash.env("DEVICE", &mount.device).env("MOUNT", &mount.at).env("PATH", &self.search_path);
         bash.env("SOCKETS", mount.at.with_extension("sockets"));
+        bash.env("REPLICA", mount.at.with_extension("replica"));
         bash
     }
 

@@ -28,6 +28,8 @@ pub(super) enum Event {
     Freeze,
     /// Several snapshots are taken and deleted while the workers run.
     Snapshots,
+    /// A slow update of the replica is killed, unless it ends first.
+    Replicate,
     Trim,
     Resize,
     /// A server is stopped, removed, started and added.
@@ -41,8 +43,8 @@ pub(super) enum Event {
 
 use Event::*;
 
-/// The events that end no process.
-pub(super) const STEADY: [Event; 10] = [
+/// The events that end no server and no mount.
+pub(super) const STEADY: [Event; 11] = [
     Partition,
     LongPartition,
     OnePath,
@@ -51,6 +53,7 @@ pub(super) const STEADY: [Event; 10] = [
     FullVolume,
     Freeze,
     Snapshots,
+    Replicate,
     Trim,
     Resize,
 ];
@@ -59,12 +62,39 @@ impl Event {
     /// The events that can happen during this one. None of them has to wait for its end.
     fn admits(self) -> &'static [Event] {
         match self {
-            FullVolume => {
-                &[PowerCut, MountCrash, ServerCrash, LongPartition, Reload, Freeze, Trim, Resize]
+            FullVolume => &[
+                PowerCut,
+                MountCrash,
+                ServerCrash,
+                LongPartition,
+                Reload,
+                Freeze,
+                Replicate,
+                Trim,
+                Resize,
+            ],
+            SlowWrites => {
+                &[PowerCut, MountCrash, ServerCrash, Partition, Pause, Snapshots, Replicate, Trim]
             }
-            SlowWrites => &[PowerCut, MountCrash, ServerCrash, Partition, Pause, Snapshots, Trim],
-            OnePath => &[MountCrash, ServerCrash, Partition, Reload, Freeze, Snapshots, Trim],
-            ServerCrash => &[MountCrash, ServerCrash, Partition, SlowWrites, Snapshots],
+            OnePath => {
+                &[MountCrash, ServerCrash, Partition, Reload, Freeze, Snapshots, Replicate, Trim]
+            }
+            ServerCrash => &[MountCrash, ServerCrash, Partition, SlowWrites, Snapshots, Replicate],
+            Replicate => &[
+                PowerCut,
+                MountCrash,
+                ServerCrash,
+                Partition,
+                LongPartition,
+                Pause,
+                AllPaths,
+                FailedWrites,
+                Reload,
+                Freeze,
+                Snapshots,
+                Trim,
+                Resize,
+            ],
             PowerCut | Partition | LongPartition | Pause | LongPause => {
                 &[MountCrash, ServerCrash, Partition, SlowWrites]
             }

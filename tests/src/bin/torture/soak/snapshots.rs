@@ -15,7 +15,7 @@ const KEPT_MAX: usize = 3;
 /// The snapshots of one event.
 const BURST: usize = 8;
 /// Describes the current directory. A snapshot cannot stage the data of an offline file.
-const DIGEST: &str = "find . -printf '%p %y %U %m %s %T@ %l\\n' | sort
+pub(super) const DIGEST: &str = "find . -printf '%p %y %U %m %s %T@ %l\\n' | sort
     find . -type f ! -path '*Offline*' -exec cksum {} + | sort";
 
 /// The directories that must not change, oldest first, with their digests.
@@ -31,6 +31,7 @@ impl Soak<'_> {
     pub(super) fn renew_copies(&mut self, host: usize, rng: &mut Rng) -> Result<(), Failure> {
         if rng.one_in(8) {
             // The next event meets overwrites in place.
+            self.abandon_replica()?;
             return self.delete_snapshots(host);
         }
         self.verify_copies()?;
@@ -97,7 +98,7 @@ impl Soak<'_> {
             let host = turn % self.clients.len();
             let found = self.digest(host, dir)?;
             if found != *wanted {
-                let line = found.lines().zip(wanted.lines()).find(|(one, other)| one != other);
+                let line = first_difference(&found, wanted);
                 return Err(Failure(format!("host {host}: {dir} has changed: {line:?}")));
             }
         }
@@ -107,4 +108,9 @@ impl Soak<'_> {
     fn digest(&self, host: usize, dir: &str) -> Result<String, Failure> {
         self.hosts.sh(host, &format!("cd $MOUNT/{dir}; {DIGEST}"))
     }
+}
+
+/// The first pair of lines in which two digests differ.
+pub(super) fn first_difference<'a>(found: &'a str, wanted: &'a str) -> Option<(&'a str, &'a str)> {
+    found.lines().zip(wanted.lines()).find(|(one, other)| one != other)
 }
