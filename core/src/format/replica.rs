@@ -148,8 +148,9 @@ impl SnapshotSpec {
     /// Whether the volume keeps this snapshot for the replica with this name.
     #[must_use]
     pub fn is_of_replica(&self, name: &str) -> bool {
-        mutant!(ReplicaNameByPrefix => return self.replica().is_some_and(|it| it.starts_with(name)));
-        self.replica() == Some(name)
+        let own = self.replica();
+        mutant!(ReplicaNameByPrefix => return own.is_some_and(|it| it.starts_with(name)));
+        own == Some(name)
     }
 }
 

@@ -908,6 +908,10 @@ with_data_cache_mutants! {
     ReplicaKeepsBadPending,
     /// A replica follows a copy of its source that has another cluster key.
     ReplicaTrustsAnyKey,
+    /// A new start overwrites good data of the discarded state with the source's corrupt data.
+    ReplicaOverwritesRemains,
+    /// A rebase discards held snapshots without consent.
+    RebaseDiscardsHeld,
     /// A rebase discards newer snapshots without consent.
     RebaseDiscardsUnasked,
     /// A comparison overwrites a block although no checksum confirms the source's.

@@ -19,6 +19,7 @@
 //! * A device is a volume or a replica, never both: one write of its super block changes that.
 
 mod checksums;
+mod disk;
 mod error;
 mod frame;
 mod guard;
@@ -26,8 +27,10 @@ mod host;
 mod items;
 mod message;
 mod metadata;
+mod options;
 mod promote;
 mod rebase;
+mod remains;
 mod remote;
 mod server;
 mod state;
@@ -40,10 +43,10 @@ pub use error::{Error, File, Files};
 pub use frame::BODY_BYTES_MAX;
 pub use host::Host;
 pub use message::Listing;
+pub use options::{Start, SyncOptions, Synced};
 pub use promote::{Promotion, plan_promotion, promote};
 pub use remote::{Pipe, Remote};
 pub use server::{Served, Server};
 pub use state::State;
 pub use storage::{Owner, Replica};
-pub use sync::{Start, SyncOptions, Synced};
 pub use verify::{Difference, Fix, Verified, VerifyOptions};

@@ -107,7 +107,7 @@ enum Page {
 
 impl Page {
     fn of(group: &Group, command: &str) -> Page {
-        if ["clone", "snapshot"].contains(&command) {
+        if ["clone", "snapshot", "replica"].contains(&command) {
             Page::Snapshots
         } else if group.shown == Shown::Omitted || group.commands.contains(&"changes") {
             Page::LowLevel
@@ -132,8 +132,8 @@ fn commands(page: Page, heading: &str) -> String {
     }
     text.push('\n');
     if page == Page::Main {
-        text += "The commands for [snapshots and clones](snapshot-commands.md), those for \
-                 [monitoring and debugging](monitoring-commands.md), and the \
+        text += "The commands for [snapshots, clones and replicas](snapshot-commands.md), those \
+                 for [monitoring and debugging](monitoring-commands.md), and the \
                  [low-level commands](low-level-commands.md) for tracking changes and for \
                  archivers, have their own pages. [JSON](json.md) describes the output of \
                  `--json`.\n\n## All commands\n\n";
@@ -180,7 +180,10 @@ fn reference_pages_are_current() {
             "monitoring-commands.md",
             commands(Page::Monitoring, "Commands for monitoring and debugging"),
         ),
-        ("snapshot-commands.md", commands(Page::Snapshots, "Commands for snapshots and clones")),
+        (
+            "snapshot-commands.md",
+            commands(Page::Snapshots, "Commands for snapshots, clones and replicas"),
+        ),
         ("low-level-commands.md", commands(Page::LowLevel, "Low-level commands")),
         ("mount-options.md", mount_options()),
         ("metrics.md", metrics()),

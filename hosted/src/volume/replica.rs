@@ -103,7 +103,7 @@ impl Locked {
     }
 }
 
-/// Fails if another host owns the replica and is not `fenced`. Otherwise this host becomes the owner.
+/// Fails if another host owns the replica and is not `fenced`. Otherwise this host takes it over.
 pub(crate) fn claim(
     path: &Path,
     replica: &mut Replica<'_>,
@@ -140,6 +140,7 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
         Error::Device(ReadBack(_)) | Error::Unstable(_) => {
             "a device may be failing: see the system logs of both hosts"
         }
+        Error::Unreadable => "see the system log",
         Error::Device(error @ Super(_)) => repair::remedy(error),
         Error::Device(error) => return repair::explain(path, error),
         Error::Foreign(_) | Error::LostState => {
@@ -149,7 +150,11 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
             "check that this is the right device, and run outrider replica verify --fix"
         }
         Error::NoState => "run outrider replica sync until it succeeds",
-        Error::OtherVolume => "check the device and COMMAND",
+        Error::Itself => "check the device and COMMAND",
+        Error::OtherVolume => {
+            "check the device and COMMAND. If the source was promoted with -U, start the replica \
+             again with --create -f"
+        }
         Error::OtherKey | Error::NoBase(_) => {
             "if this is the right source, run outrider replica sync --rebase, which names what it \
              would discard. Copy any files that the source has lost from the replica first"
@@ -158,7 +163,8 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
         Error::TooSmall(_) => "enlarge the device, and rescan it",
         Error::NameInUse(_) => {
             "choose another with outrider replica serve --name or, if that replica is gone for \
-             good, run outrider snapshot delete --force on the source"
+             good, run outrider snapshot delete --force on the source. After a failover, the old \
+             site needs that snapshot to come back"
         }
         Error::WouldDiscard(_) => {
             "the replica may have the only copy of their changes. Mount it with -o ro,snapshot and \
@@ -170,8 +176,8 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
         }
         Error::SourceCorrupt(_) => "run outrider scrub on the source, and then the command again",
         Error::BadData(_) => {
-            "the replica keeps its state. Restore or delete those files on the source, or copy \
-             them as they are with --accept-bad-data"
+            "restore or delete those files on the source, or copy them as they are with \
+             --accept-bad-data"
         }
     };
     Failure::new(format!("{}: {}; {remedy}", path.display(), plain(error)))

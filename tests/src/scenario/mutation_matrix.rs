@@ -457,6 +457,8 @@ pub fn detector(mutant: Mutant) -> Detector {
         | ReplicaSkipsReadBack
         | ReplicaKeepsBadPending
         | ReplicaTrustsAnyKey
+        | ReplicaOverwritesRemains
+        | RebaseDiscardsHeld
         | RebaseDiscardsUnasked
         | VerifyFixesUnconfirmed
         | SuperBlockServed

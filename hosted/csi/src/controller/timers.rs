@@ -127,6 +127,8 @@ mod tests {
     fn tasks_are_those_of_the_packages_timers() {
         let dir = concat!(env!("CARGO_MANIFEST_DIR"), "/../../xtask/packaging");
         let names = std::fs::read_dir(dir).unwrap().map(|it| it.unwrap().path());
+        // The timer of a replica runs at the other site, which needs no cluster.
+        let names = names.filter(|it| !it.ends_with("outrider-replica@.timer"));
         assert_eq!(names.filter(|it| it.extension().is_some_and(|it| it == "timer")).count(), 2);
         let scrub = format!("scrub --all {} {} $", SCRUB_AGE.join(" "), SCRUB_DATA.join(" "));
         for (unit, line) in [

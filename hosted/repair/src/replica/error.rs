@@ -72,6 +72,8 @@ pub enum Error {
     Device(crate::Error),
     /// This other format has been written over the replica.
     Foreign(&'static str),
+    /// No copy of the super block can be read, so the device may be a replica or not.
+    Unreadable,
     /// Only the spare super block is valid.
     BadSuper,
     /// Neither copy of the state is valid.
@@ -80,6 +82,8 @@ pub enum Error {
     NoState,
     /// The source is another volume.
     OtherVolume,
+    /// The source is the replica, or a copy of its device.
+    Itself,
     /// The source is a copy of the volume, or has been changed offline.
     OtherKey,
     /// The source is closed after a repair.
@@ -92,7 +96,7 @@ pub enum Error {
     NoBase(SnapshotName),
     /// The source has none of the listed snapshots.
     NothingCommon,
-    /// A rebase would discard these snapshots, which are newer than all that the source has too.
+    /// A rebase would discard these snapshots, which are held, or newer than all common ones.
     WouldDiscard(Vec<SnapshotName>),
     /// A rebase would overwrite this block of a listed snapshot.
     InTheWay(BlockNo),
@@ -130,10 +134,12 @@ impl fmt::Display for Error {
             Error::Refused(why) => write!(f, "the source has failed: {why}"),
             Error::Device(error) => error.fmt(f),
             Error::Foreign(what) => write!(f, "{what} has been written over the replica"),
+            Error::Unreadable => f.write_str("the device cannot be read"),
             Error::BadSuper => f.write_str("the replica's super block is corrupt or unreadable"),
             Error::LostState => f.write_str("both copies of the replica's state are lost"),
             Error::NoState => f.write_str("the replica has no complete state yet"),
             Error::OtherVolume => f.write_str("the source is another volume than the replica's"),
+            Error::Itself => f.write_str("the source is the replica itself, or a copy of it"),
             Error::OtherKey => f.write_str(
                 "the source has another cluster key: it is a copy, or was promoted, tuned or \
                  repaired",
@@ -150,7 +156,7 @@ impl fmt::Display for Error {
             }
             Error::NothingCommon => f.write_str("the source has none of the replica's snapshots"),
             Error::WouldDiscard(names) => {
-                write!(f, "the source lacks the replica's newest snapshots, {names:?}")
+                write!(f, "the source lacks the replica's newest or held snapshots, {names:?}")
             }
             Error::InTheWay(blkno) => {
                 write!(f, "the source has reused block {blkno}, which the replica's state needs")

@@ -4,9 +4,10 @@
 //! source's copy of such a block differs, one of the two is corrupt, and the replica's may be the
 //! only good one.
 
+use super::disk::Disk;
 use super::error::Error;
 use super::items::{Blocks, Items};
-use super::storage::{Disk, Replica};
+use super::storage::Replica;
 use crate::block_map::BlockMap;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Snapshot;

@@ -5,8 +5,8 @@
 //! * Blocks are cached, so a reader must not outlive a write of metadata.
 //! * Every extent that is returned lies inside the volume.
 
+use super::disk::Disk;
 use super::error::{Error, Files};
-use super::storage::Disk;
 use crate::block_map::BlockMap;
 use crate::device::{Device, read_one};
 use crate::diff::try_diff;

@@ -130,8 +130,10 @@ impl<'a> Request<'a> {
 pub struct Listing {
     /// Its super block with the size and features in effect, and without the cluster key.
     pub(super) volume: Super,
-    /// A hash of the cluster key.
+    /// A hash of the volume's cluster key.
     pub(super) key: [u8; 16],
+    /// A hash of the key on the served device. A replica has its own.
+    pub(super) device_key: [u8; 16],
     pub(super) counters: CountersRecord,
     /// The source is a replica itself, so it neither creates nor deletes snapshots.
     pub(super) is_replica: bool,
@@ -148,10 +150,16 @@ pub struct Listing {
 struct ListingHeader {
     volume: [u8; SUPER_BYTES],
     key: [u8; 16],
+    device_key: [u8; 16],
     counters: CountersRecord,
     is_replica: u8,
     is_final: u8,
     name_bytes: u8,
+}
+
+/// What a listing shows of a cluster key.
+pub(super) fn key_hash(volume: &Super) -> [u8; 16] {
+    volume.digest(b"outrider source of a replica", &[])
 }
 
 /// Whether two records are of one snapshot, wherever a repair has put its manifest.
@@ -186,9 +194,16 @@ impl Listing {
             next_view_ino: fields.next_view_ino,
             era: u64::from(fields.era.get()).into(),
         };
-        let key = volume.digest(b"outrider source of a replica", &[]);
-        let (volume, name) = (volume.with_key([0; 32]), String::new());
-        Listing { volume, key, counters, is_replica: false, is_final: false, name, snapshots }
+        Listing {
+            volume: volume.with_key([0; 32]),
+            key: key_hash(volume),
+            device_key: key_hash(volume),
+            counters,
+            is_replica: false,
+            is_final: false,
+            name: String::new(),
+            snapshots,
+        }
     }
 
     /// The source's super block, without the cluster key.
@@ -203,10 +218,10 @@ impl Listing {
         &self.snapshots
     }
 
-    /// Whether this is the listing of that very volume, and not of a copy with another key.
+    /// Whether this is the listing of the volume or replica with that very super block.
     #[must_use]
     pub fn is_of(&self, volume: &Super) -> bool {
-        self.key == volume.digest(b"outrider source of a replica", &[])
+        self.device_key == key_hash(volume)
     }
 
     /// The source's record of a snapshot, if it still has the same blocks.
@@ -232,6 +247,7 @@ impl Listing {
         let header = ListingHeader {
             volume: *block.0.first_chunk().expect("a block is longer"),
             key: self.key,
+            device_key: self.device_key,
             counters: self.counters,
             is_replica: self.is_replica.into(),
             is_final: self.is_final.into(),
@@ -256,6 +272,7 @@ impl Listing {
         Ok(Listing {
             volume,
             key: header.key,
+            device_key: header.device_key,
             counters: header.counters,
             is_replica: header.is_replica != 0,
             is_final: header.is_final != 0,

@@ -8,11 +8,12 @@
 //! * A node is written only if it verifies, and a run only if all its item blocks do.
 //! * What has been written counts only after [`Fetcher::read_back`].
 
+use super::disk::Disk;
 use super::error::Error;
 use super::guard::Guard;
 use super::items::{Tables, is_node, walk};
 use super::remote::Remote;
-use super::storage::{Disk, Replica};
+use super::storage::Replica;
 use crate::run_reader::{ItemBlock, RunReader};
 use crate::walk::Place;
 use outrider_core::crc32c::update;

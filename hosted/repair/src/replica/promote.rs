@@ -9,8 +9,9 @@
 //! * Until the super block is written, the device is a replica with all snapshots that are kept.
 //! * Nothing is written before the plan has passed the checker, and has been confirmed.
 
+use super::disk::Disk;
 use super::error::Error;
-use super::storage::{Disk, Replica};
+use super::storage::Replica;
 use crate::build::Goal;
 use crate::device::Device;
 use crate::operations::{plan_and_apply, with_retries};
@@ -34,7 +35,7 @@ pub struct Promotion {
     pub uuid: Option<[u8; 16]>,
     /// Another label than the source's.
     pub label: Option<[u8; 64]>,
-    /// How many of the newest snapshots it keeps; at least the base.
+    /// How many of the newest snapshots it keeps, at least the base. Those with a hold stay too.
     pub keep: usize,
 }
 
@@ -52,9 +53,10 @@ fn read(
     let volume = volume.changed(&changes, options.cluster_key);
     let is_final = state.record.is_final != 0;
     mutant!(PromotionReusesNumbers => let is_final = true);
+    let (older, newest) = state.listed.split_at(state.listed.len().saturating_sub(keep.max(1)));
     Ok(ReplicaState {
         volume: volume.map_err(|_| crate::Error::NoNumbers)?,
-        snapshots: state.listed[state.listed.len().saturating_sub(keep.max(1))..].to_vec(),
+        snapshots: older.iter().filter(|it| state.is_held(it)).chain(newest).copied().collect(),
         counters: state.record.counters,
         is_final,
     })

@@ -4,7 +4,7 @@
 //!
 //! # Invariants
 //!
-//! * No snapshot that is newer than the newest common one is discarded without consent.
+//! * No snapshot is discarded without consent if it has a hold, or is newer than all common ones.
 //! * The old manifests stay listed until the new ones are durable, and have the same items.
 //! * The source's key is stored last. So an interrupted rebase can only be repeated.
 
@@ -32,16 +32,18 @@ impl Replica<'_> {
             return Ok(());
         }
         let newest = listed.iter().rposition(|it| theirs(it).is_some());
-        let newer = &listed[newest.ok_or(Error::NothingCommon)? + 1..];
-        let newer = Vec::from_iter(newer.iter().map(|it| it.spec.name));
+        let (older, newer) = listed.split_at(newest.ok_or(Error::NothingCommon)? + 1);
+        mutant!(RebaseDiscardsHeld => let older = &older[..0]);
+        let held = older.iter().filter(|it| theirs(it).is_none() && self.state.is_held(it));
+        let missed = Vec::from_iter(held.chain(newer).map(|it| it.spec.name));
         let may_discard = may_discard || self.state.record.may_discard != 0;
         mutant!(RebaseDiscardsUnasked => let may_discard = true);
-        if !newer.is_empty() && !may_discard {
-            return Err(Error::WouldDiscard(newer));
+        if !missed.is_empty() && !may_discard {
+            return Err(Error::WouldDiscard(missed));
         }
         let pairs = Vec::from_iter(listed.iter().filter_map(|own| Some((*own, *theirs(own)?))));
         let is_moved = |(own, theirs): &&(Snapshot, Snapshot)| own.manifest != theirs.manifest;
-        if newer.is_empty() && !pairs.iter().any(|pair| is_moved(&pair)) {
+        if missed.is_empty() && !pairs.iter().any(|pair| is_moved(&pair)) {
             return Ok(());
         }
         for gone in listed.iter().filter(|it| theirs(it).is_none()) {

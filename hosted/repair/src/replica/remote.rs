@@ -5,10 +5,10 @@
 //! * Answers are taken in the order of their requests, and each must fit its request.
 //! * At most [`WINDOW`] requests are unanswered. Their blocks are not kept in memory.
 
+use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::message::{self, Answer, Listing, Piece, Request, UNKNOWN, VERSION};
-use super::storage::Disk;
 use crate::device::{Device, REQUEST_BLOCKS, requests};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Era;

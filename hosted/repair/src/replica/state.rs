@@ -6,9 +6,9 @@
 //! * Each change writes both copies, so a bad block cannot revive a list whose blocks were reused.
 //!   The copy that was read is written last, because the other may be torn or outdated.
 
+use super::disk::Disk;
 use super::error::Error;
 use super::message::parse_snapshots;
-use super::storage::Disk;
 use crate::device::read_each;
 use outrider_core::crc32c::crc32c_seeded;
 use outrider_core::format::block::Volume;
@@ -38,6 +38,13 @@ pub struct State {
 }
 
 impl State {
+    /// Whether a user's hold on a listed snapshot was in force at the time of the base.
+    #[must_use]
+    pub fn is_held(&self, snapshot: &Snapshot) -> bool {
+        let is_later = |base: &Snapshot| i64::from(snapshot.spec.hold_until_s) > base.spec.time_s;
+        snapshot.spec.replica().is_none() && self.base().is_some_and(is_later)
+    }
+
     /// The state of a replica before its first update.
     pub(super) fn empty() -> State {
         let (listed, pending) = (Vec::new(), Vec::new());

@@ -5,95 +5,24 @@
 //! * The state's blocks are blank or valid before the super block gets the mark.
 //! * Once it has been written to, a replica has blank quorum blocks and no root.
 
+use super::disk::{Disk, SIZE_BLKNO};
 use super::error::Error;
 use super::items::Items;
-use super::message::Listing;
+use super::message::{Listing, key_hash};
 use super::state::{State, put_text};
-use crate::device::{Device, read_each, read_one};
+use crate::device::{Device, read_one};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::head::{self, HEAD_BLKNOS};
 use outrider_core::format::layout::{
     FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO, SUPER_BLKNO, spare_blkno,
 };
 use outrider_core::format::quorum::{self, Slot};
-use outrider_core::format::replica::{STATE_BLKNOS, STATE_BLOCKS};
+use outrider_core::format::replica::STATE_BLKNOS;
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, marker};
 use outrider_core::mutant;
-use outrider_hal::IoError;
-use std::cell::RefCell;
-use std::rc::Rc;
 use std::slice::from_ref;
-use std::time::Duration;
-
-/// The replica's device, which the steps of an operation share.
-#[derive(Clone)]
-pub(super) struct Disk<'d>(Rc<RefCell<&'d mut dyn Device>>);
-
-impl<'d> Disk<'d> {
-    pub(super) fn new(device: &'d mut dyn Device) -> Disk<'d> {
-        Disk(Rc::new(RefCell::new(device)))
-    }
-
-    pub(super) fn put(&self, blkno: BlockNo, blocks: &[Block]) -> Result<(), Error> {
-        let written = self.0.borrow_mut().write(blkno, blocks);
-        written.map_err(|error| crate::Error::Write { blkno, error }.into())
-    }
-
-    pub(super) fn sync(&self) -> Result<(), Error> {
-        self.0.borrow_mut().flush().map_err(|error| crate::Error::Flush(error).into())
-    }
-
-    /// Reads blocks. No verification accepts what it returns for an unreadable one.
-    pub(super) fn get(&self, extent: Extent) -> Vec<Block> {
-        let mut blocks = vec![Block::ZERO; extent.len() as usize];
-        read_each(&mut self.clone(), extent.start(), &mut blocks);
-        blocks
-    }
-
-    /// Writes those blocks that differ from the device's, durably.
-    fn replace(&self, start: BlockNo, blocks: &[Block]) -> Result<(), Error> {
-        let found = self.get(Extent::new(start, blocks.len() as u64));
-        let pairs = (start.0..).zip(blocks).zip(&found);
-        let differing = Vec::from_iter(pairs.filter(|((_, new), old)| new.0 != old.0));
-        for ((blkno, block), _) in &differing {
-            self.put(BlockNo(*blkno), from_ref(block))?;
-        }
-        if differing.is_empty() { Ok(()) } else { self.sync() }
-    }
-
-    pub(super) fn erase_state(&self) -> Result<(), Error> {
-        let blank = vec![Block::ZERO; STATE_BLOCKS as usize];
-        STATE_BLKNOS.into_iter().try_for_each(|start| self.replace(start, &blank))
-    }
-}
-
-impl Device for Disk<'_> {
-    fn blocks(&self) -> u64 {
-        self.0.borrow().blocks()
-    }
-
-    fn read(&mut self, start: BlockNo, blocks: &mut [Block]) -> Result<(), IoError> {
-        self.0.borrow_mut().read(start, blocks)
-    }
-
-    fn write(&mut self, start: BlockNo, blocks: &[Block]) -> Result<(), IoError> {
-        self.0.borrow_mut().write(start, blocks)
-    }
-
-    fn flush(&mut self) -> Result<(), IoError> {
-        self.0.borrow_mut().flush()
-    }
-
-    fn grow(&mut self, blocks: u64) -> Result<(), IoError> {
-        self.0.borrow_mut().grow(blocks)
-    }
-
-    fn pause(&mut self, duration: Duration) {
-        self.0.borrow_mut().pause(duration);
-    }
-}
 
 /// The host that updates a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -120,16 +49,23 @@ impl<'d> Replica<'d> {
     /// Reads the super block and the state. `None` if the device is no replica.
     pub fn open(device: &'d mut dyn Device) -> Result<Option<Replica<'d>>, Error> {
         let (blocks, disk) = (device.blocks(), Disk::new(device));
-        let read = |blkno| {
-            let block = read_one(&mut disk.clone(), blkno).map_err(|_| SuperError::NoVolume)?;
-            Unverified::new(&block).verify_replica(blkno, blocks)
+        let mut has_answered = false;
+        let mut read = |at, own| {
+            let block = read_one(&mut disk.clone(), at).map_err(|_| SuperError::NoVolume)?;
+            has_answered = true;
+            Unverified::new(&block).verify_replica(own, blocks)
         };
-        let (volume, has_bad_super) = match read(SUPER_BLKNO) {
+        let (volume, has_bad_super) = match read(SUPER_BLKNO, SUPER_BLKNO) {
             Err(SuperError::NoVolume | SuperError::Corrupt(_)) => {
-                (read(spare_blkno(blocks.max(1))).ok().flatten(), true)
+                let copy = read(SIZE_BLKNO, SUPER_BLKNO).ok().flatten();
+                let spare = spare_blkno(copy.map_or(blocks.max(1), |it| it.blocks()));
+                (read(spare, spare).ok().flatten(), true)
             }
             found => (found.map_err(crate::Error::Super)?, false),
         };
+        if !has_answered && blocks > SIZE_BLKNO.0 {
+            return Err(Error::Unreadable);
+        }
         let Some(volume) = volume else { return Ok(None) };
         if !volume.is_writable() {
             return Err(crate::Error::ReadOnly.into());
@@ -208,6 +144,7 @@ impl<'d> Replica<'d> {
         Listing {
             volume: self.volume.with_key([0; 32]),
             key: record.source_key,
+            device_key: key_hash(&self.volume),
             counters: record.counters,
             is_replica: true,
             is_final: record.is_final != 0,
@@ -303,13 +240,13 @@ impl<'d> Replica<'d> {
         let mut blocks = vec![Block::ZERO; FIRST_BLKNO.0 as usize];
         marker::emit(&mut blocks[MARKER_BLKNO.0 as usize]);
         self.volume.seal_replica(&mut blocks[SUPER_BLKNO.0 as usize], SUPER_BLKNO);
+        self.volume.seal_replica(&mut blocks[SIZE_BLKNO.0 as usize], SUPER_BLKNO);
         for slot in Slot::ALL {
             let block = &mut blocks[slot.blkno(QUORUM_BLKNO).0 as usize];
             quorum::emit_blank(block, &self.volume.volume(), QUORUM_BLKNO, slot);
         }
-        let after_state = STATE_BLKNOS[1].plus(STATE_BLOCKS);
         self.disk.replace(BlockNo(0), &blocks[..STATE_BLKNOS[0].0 as usize])?;
-        self.disk.replace(after_state, &blocks[after_state.0 as usize..])?;
+        self.disk.replace(SIZE_BLKNO, &blocks[SIZE_BLKNO.0 as usize..])?;
         let Some(ring) = self.volume.mirror_ring() else { return Ok(()) };
         self.disk.replace(ring.start(), &vec![Block::ZERO; ring.len() as usize])
     }

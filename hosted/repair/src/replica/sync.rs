@@ -8,47 +8,15 @@
 //! * The upper half of a token is the replica's ID, which is durable before the snapshot exists. So
 //!   a replica deletes no snapshot of another, and knows its own after any interruption.
 
-use super::error::{Error, Files};
+use super::error::Error;
 use super::host::Host;
 use super::message::Listing;
+use super::options::{Start, SyncOptions, Synced};
 use super::remote::Remote;
 use super::storage::Replica;
 use super::update::Update;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::mutant;
-
-/// What a run does with a state that the source cannot continue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Start {
-    /// It fails.
-    #[default]
-    Continue,
-    /// It goes back to the newest snapshot that the source has too.
-    Rebase {
-        /// Whether it may discard newer snapshots for that.
-        may_discard: bool,
-    },
-    /// It discards the state in any case.
-    Again,
-}
-
-/// The choices of the operator.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SyncOptions {
-    /// How the run begins.
-    pub start: Start,
-    /// Whether to list snapshots that have corrupt or unreadable data on the source.
-    pub accepts_bad_data: bool,
-}
-
-/// What a successful run has to report.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Synced {
-    /// The files with old blocks that differ on the source. The replica has kept its own.
-    pub kept: Files,
-    /// The files whose bad data was accepted.
-    pub accepted: Files,
-}
 
 fn id_of(snapshot: &Snapshot) -> u32 {
     (snapshot.spec.token >> 32) as u32
@@ -63,10 +31,11 @@ impl Replica<'_> {
         options: SyncOptions,
         host: &mut dyn Host,
     ) -> Result<Synced, Error> {
+        let discards = options.start == Start::Again && self.state.base().is_some();
         self.begin(remote, source, options.start, host)?;
         let mut synced = Synced::default();
         let mut source = source.clone();
-        if self.state.pending.last().is_some_and(|goal| source.find(goal).is_some()) {
+        if !discards && self.state.pending.last().is_some_and(|goal| source.find(goal).is_some()) {
             self.follow(&source)?;
             if !source.is_replica {
                 // An interruption may have left it without its hold.
@@ -74,13 +43,15 @@ impl Replica<'_> {
             }
             self.state.pending = source.remaining(&self.state.pending);
             self.store()?;
-            match Update::new(self, remote, options, host).run(&mut synced) {
+            let resumed = Update::new(self, remote, options, host).run(&mut synced);
+            mutant!(ReplicaKeepsBadPending => resumed.clone()?);
+            match resumed {
                 Ok(()) | Err(Error::Deleted | Error::BadData(_) | Error::SourceCorrupt(_)) => {}
                 Err(error) => return Err(error),
             }
             source = self.list(remote)?;
         }
-        self.choose(remote, source, host)?;
+        self.choose(remote, source, discards, host)?;
         Update::new(self, remote, options, host).run(&mut synced)?;
         Ok(synced)
     }
@@ -95,6 +66,10 @@ impl Replica<'_> {
     ) -> Result<(), Error> {
         if self.has_bad_super && start != Start::Again {
             return Err(Error::BadSuper);
+        }
+        if start == Start::Again && self.volume.fsid() == source.volume.fsid() {
+            // A promotion may have changed the UUID.
+            self.volume = source.volume.with_key(self.volume.fields().cluster_key);
         }
         self.check_source(source)?;
         let is_listed = |it: &&Snapshot| {
@@ -113,20 +88,12 @@ impl Replica<'_> {
         self.check_name(source)?;
         self.make_room(source)?;
         match start {
-            Start::Continue => {}
+            Start::Again if self.state.base().is_some() => return Ok(()),
+            Start::Continue | Start::Again => {}
             Start::Rebase { may_discard } => self.rebase(remote, source, may_discard, host)?,
-            Start::Again => self.discard_state(host)?,
         }
         (self.state.record.source_key, self.state.record.may_discard) = (source.key, 0);
         Ok(())
-    }
-
-    fn discard_state(&mut self, host: &mut dyn Host) -> Result<(), Error> {
-        let Some(base) = self.state.base() else { return Ok(()) };
-        host.warn(&format!("discarding the replica's snapshots up to {:?}", base.spec.name));
-        self.state.listed.clear();
-        self.state.set_pending(Vec::new());
-        self.store()
     }
 
     /// Fails unless the source is the replica's volume, or a copy of it, in working order.
@@ -134,6 +101,9 @@ impl Replica<'_> {
         let (own, theirs) = (&self.volume, &source.volume);
         if (own.fsid(), own.fields().uuid) != (theirs.fsid(), theirs.fields().uuid) {
             return Err(Error::OtherVolume);
+        }
+        if source.is_of(own) {
+            return Err(Error::Itself);
         }
         if source.is_replica && source.snapshots.is_empty() {
             return Err(Error::Refused("it is a replica without a complete state".to_owned()));
@@ -163,25 +133,37 @@ impl Replica<'_> {
         missing.map_or(Ok(()), |base| Err(Error::NoBase(base.spec.name)))
     }
 
-    /// Has the source create a snapshot, and makes that and the newer ordinary ones pending.
+    /// Has the source create a snapshot, and makes that and the newer ordinary ones pending. If it
+    /// `discards` the state, it does so only then.
     fn choose(
         &mut self,
         remote: &mut Remote<'_>,
         mut source: Listing,
+        discards: bool,
         host: &mut dyn Host,
     ) -> Result<(), Error> {
-        self.check_base(&source)?;
+        let check_base = |it: &Self, source: &Listing| match discards {
+            true => Ok(()),
+            false => it.check_base(source),
+        };
+        check_base(self, &source)?;
         self.state.set_pending(Vec::new());
         self.store()?;
+        self.state.record.source_key = source.key;
         let token = u64::from(self.state.record.id.get()) << 32 | u64::from(host.random());
         if !source.is_replica {
             self.delete_older(remote, &source, host)?;
             remote.create(token)?;
             source = self.list(remote)?;
-            self.check_base(&source)?;
+            check_base(self, &source)?;
         }
         let is_goal = |it: &&Snapshot| source.is_replica || it.spec.token == token;
         let goal = source.snapshots.iter().rfind(is_goal).ok_or(Error::Deleted)?;
+        if let Some(base) = self.state.base().filter(|_| discards) {
+            host.warn(&format!("discarding the replica's snapshots up to {:?}", base.spec.name));
+            self.state.listed.clear();
+            self.state.record.may_discard = 0;
+        }
         let base = self.state.base().map(|it| it.era);
         let is_wanted = |it: &&Snapshot| {
             base < Some(it.era)

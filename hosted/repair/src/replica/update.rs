@@ -20,9 +20,10 @@ use super::guard::Guard;
 use super::host::Host;
 use super::items::{Blocks, Mapped, extent, range};
 use super::metadata::Fetcher;
+use super::options::{SyncOptions, Synced};
+use super::remains::Remains;
 use super::remote::{Compared, Remote};
 use super::storage::Replica;
-use super::sync::{SyncOptions, Synced};
 use crate::block_map::BlockMap;
 use crate::device::read_each;
 use crate::manifest::Manifest;
@@ -81,16 +82,36 @@ struct Writer<'d> {
     guard: Guard<'d>,
     /// The planned blocks that were born before the base. Only these can be in a listed snapshot.
     old: BlockMap,
+    remains: Option<Remains>,
 }
 
 impl Writer<'_> {
     fn write(&mut self, replica: &Replica<'_>, compared: &Compared<'_>) -> Result<(), Error> {
         let start = compared.extent.start();
-        match compared.theirs {
-            Some(theirs) if self.old.overlaps(compared.extent) => self.guard.write(start, theirs),
-            Some(theirs) => replica.disk.put(start, theirs),
-            None => Ok(()),
+        let Some(theirs) = compared.theirs else { return Ok(()) };
+        match &mut self.remains {
+            Some(it) => it.write(replica, (compared.extent, theirs), &mut self.guard.kept),
+            None if self.old.overlaps(compared.extent) => self.guard.write(start, theirs),
+            None => replica.disk.put(start, theirs),
         }
+    }
+
+    /// The same for blocks that were fetched before. Adds those that it changes to `copied`.
+    fn write_again(
+        &mut self,
+        replica: &Replica<'_>,
+        compared: &Compared<'_>,
+        copied: &mut Blocks,
+    ) -> Result<(), Error> {
+        let Some(theirs) = compared.theirs else { return Ok(()) };
+        let mine = replica.disk.get(compared.extent);
+        self.write(replica, compared)?;
+        for (blkno, (mine, theirs)) in range(compared.extent).zip(mine.iter().zip(theirs)) {
+            if mine.0 != theirs.0 && !self.guard.kept.contains(&blkno) {
+                copied.insert(blkno..blkno + 1);
+            }
+        }
+        Ok(())
     }
 }
 
@@ -103,7 +124,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
     ) -> Update<'a, 'd, 'p> {
         let [plan, old] = [replica.volume.blocks(); 2].map(BlockMap::new);
         Update {
-            writer: Writer { guard: Guard::new(replica), old },
+            writer: Writer { guard: Guard::new(replica), old, remains: None },
             plan,
             meter: Progress { phase: Phase::FetchMetadata, done: 0, total: 0 },
             stored_s: host.now_s(),
@@ -120,7 +141,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         let goal = self.replica.state.pending.last().copied();
         let result = self.copy().and_then(|()| self.list(goal.as_ref(), synced));
         if let Err(Error::Deleted | Error::BadData(_) | Error::SourceCorrupt(_)) = result {
-            mutant!(ReplicaKeepsBadPending => return Err(Error::Unstable(BlockNo(0))));
+            mutant!(ReplicaKeepsBadPending => return result);
             // The blocks of a deleted snapshot look corrupt.
             let source = self.replica.list(self.remote)?;
             self.replica.state.set_pending(Vec::new());
@@ -139,6 +160,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         });
         self.fetch_metadata()?;
         self.plan()?;
+        self.writer.remains = Remains::find(self.replica, &self.plan)?;
         self.fetch_data()?;
         self.check_all()?;
         self.compare_again()
@@ -257,6 +279,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
             checkpoint(replica, *host, stored_s)
         })?;
+        if let Some(remains) = &mut writer.remains {
+            remains.decide(replica, &mut writer.guard.kept)?;
+        }
         self.replica.store()
     }
 
@@ -330,20 +355,27 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         let mut read = |start, blocks: &mut [_]| drop(read_each(&mut disk.clone(), start, blocks));
         self.advance(batch.len() as u64);
         batch.verify(&mut read);
-        if batch.len() > 0 {
-            let (failed, guard) =
-                (Blocks::from_iter(batch.blocks_from(0).map(range)), &mut self.writer.guard);
+        for round in 1..=COPIES_MAX {
+            let (failed, mut copied) =
+                (Blocks::from_iter(batch.blocks_from(0).map(range)), Blocks::new());
+            // They may not have been planned.
+            failed.iter().for_each(|blocks| self.writer.old.insert(extent(blocks)));
             self.remote.compare(&disk, &mut failed.iter().map(extent), &mut |it| {
-                it.theirs.map_or(Ok(()), |theirs| guard.write(it.extent.start(), theirs))
+                self.writer.write_again(self.replica, &it, &mut copied)
             })?;
+            let Some(first) = copied.first() else { break };
             disk.sync()?;
             batch.verify(&mut read);
+            if round == COPIES_MAX
+                && batch.len() > 0
+                && self.replica.list(self.remote)?.find(snapshot).is_some()
+            {
+                return Err(Error::Unstable(BlockNo(first.start)));
+            }
         }
         batch.inos().for_each(|ino| files.add(snapshot, ino));
         for block in batch.blocks_from(0) {
             self.plan.insert(block);
-            // It may not have been planned.
-            self.writer.old.insert(block);
             blocks.insert(range(block));
         }
         let update = &mut self.replica.state.record.update;
@@ -368,23 +400,18 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             let again = std::mem::take(&mut copied);
             let first = plan.set_extents(rest).take(if round == 0 { usize::MAX } else { 0 });
             remote.compare(&disk, &mut first.chain(again.iter().map(extent)), &mut |it| {
-                let mine = it.theirs.map(|_| disk.get(it.extent)).unwrap_or_default();
-                writer.write(replica, &it)?;
-                unreadable.extend(it.unreadable.iter().map(|blkno| blkno.0..blkno.0 + 1));
-                let pairs = range(it.extent).zip(mine.iter().zip(it.theirs.unwrap_or_default()));
-                let differing = pairs.filter(|(_, (mine, theirs))| mine.0 != theirs.0);
-                copied.extend(differing.map(|(blkno, _)| blkno..blkno + 1));
+                writer.write_again(replica, &it, &mut copied)?;
+                let lost = it.unreadable.iter().filter(|at| !writer.guard.kept.contains(&at.0));
+                unreadable.extend(lost.map(|blkno| blkno.0..blkno.0 + 1));
                 meter.done = total.min(meter.done + it.extent.len());
                 host.on_progress(*meter);
-                if round == 0 && copied.is_empty() && unreadable.is_empty() {
+                if round == 0
+                    && [&copied, &unreadable, &writer.guard.kept].iter().all(|it| it.is_empty())
+                {
                     replica.state.record.update.compared = it.extent.end().0.into();
                 }
                 checkpoint(replica, *host, stored_s)
             })?;
-            for kept in writer.guard.kept.iter() {
-                copied.remove(kept.clone());
-                unreadable.remove(kept.clone());
-            }
             if copied.is_empty() {
                 break;
             }

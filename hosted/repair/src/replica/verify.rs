@@ -141,7 +141,7 @@ impl Round {
 }
 
 impl Replica<'_> {
-    /// Compares the listed snapshots with the source's. `source` is the first listing from `remote`.
+    /// Compares the listed snapshots with the source's. `source` is `remote`'s first listing.
     pub fn verify(
         &mut self,
         remote: &mut Remote<'_>,
@@ -329,7 +329,7 @@ impl Replica<'_> {
         for (blkno, difference) in owned {
             match round.theirs[&blkno].as_deref().filter(|_| fix.corrects(difference)) {
                 Some(theirs) => {
-                    disk.put(blkno, from_ref(theirs)).map(|()| written.push((blkno, theirs)))?
+                    disk.put(blkno, from_ref(theirs)).map(|()| written.push((blkno, theirs)))?;
                 }
                 None => verified.left += 1,
             }

@@ -68,14 +68,14 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     match journals::read(&lookups.volume, &root) {
         Ok(all) if all.iter().all(|journal| journal.entries() == 0) => {}
         Ok(_) | Err(_) => {
-            lost.push("journals have synced changes that are not replayed".to_owned())
+            lost.push("journals have synced changes that are not replayed".to_owned());
         }
     }
     let is_lossy = !lost.is_empty();
     // A replica that was promoted has at least the oldest snapshot that was kept for it.
-    let unsent = own.snapshots().iter().skip_while(|it| it.spec.replica().is_none()).skip(1);
-    let has_replica = own.snapshots().iter().any(|it| it.spec.replica().is_some());
-    let at_risk = unsent.chain(own.snapshots().iter().filter(|_| !has_replica));
+    let sent = own.snapshots().iter().find(|it| it.spec.replica().is_some()).map(|it| it.era);
+    let is_held = |it: &Snapshot| it.spec.hold_until_s != 0 && it.spec.replica().is_none();
+    let at_risk = own.snapshots().iter().filter(|it| sent < Some(it.era) || is_held(it));
     lost.extend(at_risk.filter(|_| is_lossy || options.force).map(|it| {
         format!(
             "snapshot {}: a rebase discards it if its source lacks it",
@@ -86,8 +86,8 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     let time = show_time(newest.spec.time_s);
     if is_lossy && !options.force {
         return Err(Failure::new(format!(
-            "{name} has changed since its newest snapshot, of {time}, and may have the only copy of \
-             those changes; mount it and save them, then add -f"
+            "{name} has changed since its newest snapshot, of {time}, and may have the only copy \
+             of those changes; mount it and save them, then add -f"
         )));
     }
     let demoted = Replica::demote(&mut target.device, &own, &this_host(&volume)?, options.force);

@@ -37,10 +37,10 @@ impl Report {
                 let path =
                     manifest.as_ref().and_then(|it| first_path(&self.lookups, it, ino).ok()?);
                 let shown = path.as_ref().map_or_else(|| format!("inode {}", ino.0), plain);
-                self.text += &format!("{shown} (in {}): {what}\n", plain(snapshot.as_str()));
-                self.values.push(
-                    json!({"path": path, "ino": ino.0, "snapshot": snapshot.as_str(), "state": kind}),
-                );
+                let name = snapshot.as_str();
+                self.text += &format!("{shown} (in {}): {what}\n", plain(name));
+                let value = json!({"path": path, "ino": ino.0, "snapshot": name, "state": kind});
+                self.values.push(value);
             }
         }
         if files.has_more() {

@@ -45,7 +45,8 @@ pub(super) struct Options {
     /// Only plan and check the promotion. The replica is opened read-only.
     #[arg(short = 'n', long)]
     dry_run: bool,
-    /// Keep only this many of the newest snapshots, which is faster. Default: all.
+    /// Keep only this many of the newest snapshots, and those with a hold. That is faster.
+    /// Default: all.
     #[arg(long, value_name = "COUNT")]
     keep: Option<NonZeroUsize>,
     /// Another UUID, or random. A copy that is promoted for a rehearsal needs one.

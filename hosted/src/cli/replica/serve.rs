@@ -129,13 +129,27 @@ fn listing(device: &Path) -> Result<Listing, Failure> {
     (1..LIST_TRIES).fold(read(), |last, _| last.or_else(|_: Failure| read()))
 }
 
+/// The device of the volume that `path` means.
+fn device_of(path: &Path) -> Result<PathBuf, Failure> {
+    let target = Target::find(path)?;
+    let is_image = || DeviceReader::open(path).and_then(|it| it.volume_or_spare()).is_ok();
+    if target.mounted.is_some() && path.is_file() && is_image() {
+        return Err(Failure::new(format!(
+            "{} is the image of one volume, and a file of another; specify a directory in a mount \
+             of the one that you mean",
+            path.display()
+        )));
+    }
+    Ok(target.device)
+}
+
 impl Served for Source<'_> {
     fn list(&mut self) -> Result<Listing, String> {
         let open = |path: &Path| {
             // An image file may itself lie on a volume.
             let is_replica =
                 path.is_file() && find_unless_volume(path).is_ok_and(|it| it.is_some());
-            let device = if is_replica { path.to_owned() } else { Target::find(path)?.device };
+            let device = if is_replica { path.to_owned() } else { device_of(path)? };
             let listing = listing(&device)?;
             Ok((DirectDevice::open(&device, listing.volume(), Access::ReadOnly)?, listing))
         };

@@ -41,7 +41,7 @@ const DIFFERS: u8 = 4;
 /// command: it goes on where it was. Five minutes without an answer end it.
 ///
 /// Fetched data is verified against its checksums. If the source has corrupt or unreadable data,
-/// the update names the files and fails, and the replica keeps its state.
+/// the update names the files and fails, and the replica keeps any state that it has.
 ///
 /// The exit code is 0 if the replica durably has all that was written before the command began, and
 /// 1 if the update has failed. It is 4 if the update has succeeded, but the source's copy of an old
@@ -103,9 +103,12 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         }
         Err(failure) => (None, Err(Error::Pipe(failure.what.clone()))),
     };
+    if let Ok(source) = &listed {
+        check_outside(path, source)?;
+    }
     let locked = match (&mut locked, &listed) {
         (Some(locked), _) => locked,
-        (None, Ok(source)) => locked.insert(create_file(path, source)?),
+        (None, Ok(_)) => locked.insert(create_file(path)?),
         (None, Err(error)) => return Err(explain(path, &with_status(&mut connection, error))),
     };
     let mut device = Retrying::new(&mut locked.device);
@@ -122,6 +125,10 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         (Ok(None), _) => return Err(no_replica(path)),
         (Err(error), _) => return Err(explain(path, &error)),
     };
+    // A claim may change the key by which the replica knows itself.
+    if listed.as_ref().is_ok_and(|source| source.is_of(replica.volume())) {
+        return Err(explain(path, &Error::Itself));
+    }
     claim(path, &mut replica, options.owned.fenced)?;
     let how = SyncOptions { start: options.start(), accepts_bad_data: options.accept_bad_data };
     let mut terminal = Terminal::new()?;
@@ -143,24 +150,34 @@ fn with_status(connection: &mut Result<Connection, Failure>, error: &Error) -> E
     connection.as_mut().map_or_else(|_| error.clone(), |it| it.explain(error.clone()))
 }
 
-fn create_file(path: &Path, source: &Listing) -> Result<Locked, Failure> {
-    let dir = path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."));
-    let around = Target::find(dir).and_then(|it| DeviceReader::open(&it.device)?.volume_or_spare());
+fn parent(path: &Path) -> &Path {
+    path.parent().filter(|it| *it != Path::new("")).unwrap_or(Path::new("."))
+}
+
+/// Fails for a file on the source, which each update would copy into itself.
+fn check_outside(path: &Path, source: &Listing) -> Result<(), Failure> {
+    let real = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    let around = Target::find(parent(&real));
+    let around = around.and_then(|it| DeviceReader::open(&it.device)?.volume_or_spare());
     if around.is_ok_and(|volume| source.is_of(&volume)) {
         let name = path.display();
         return Err(Failure::new(format!(
             "{name} would be inside its source; choose another place"
         )));
     }
+    Ok(())
+}
+
+fn create_file(path: &Path) -> Result<Locked, Failure> {
     let locked = Locked::take(path, true)?;
-    let synced = locked.file.sync_all().and_then(|()| File::open(dir)?.sync_all());
+    let synced = locked.file.sync_all().and_then(|()| File::open(parent(path))?.sync_all());
     synced.map(|()| locked).map_err(|error| system_error(path, "create", &error))
 }
 
 /// Makes the device a replica of the source, unless it is one.
 fn create(options: &Options, device: &mut dyn Device, source: &Listing) -> Result<(), Failure> {
     let path = &options.owned.replica;
-    match Replica::open(device) {
+    let overwritten = match Replica::open(device) {
         Ok(Some(replica))
             if !options.force || replica.volume().fsid() == source.volume().fsid() =>
         {
@@ -168,16 +185,18 @@ fn create(options: &Options, device: &mut dyn Device, source: &Listing) -> Resul
         }
         Ok(Some(mut replica)) => {
             claim(path, &mut replica, options.owned.fenced)?;
-            log::warn(&format!("overwriting a replica of the volume {}", uuid(replica.volume())));
+            Some(format!("a replica of the volume {}", uuid(replica.volume())))
         }
         Ok(None) | Err(Error::Foreign(_) | Error::LostState) if options.force => {
-            check_unused(path, source)?;
+            check_unused(path, source)?
         }
-        Ok(None) => check_empty(path)?,
+        Ok(None) => check_empty(path).map(|()| None)?,
         Err(error) => return Err(explain(path, &error)),
-    }
+    };
     let created = Replica::create(device, source, &this_host(source.volume())?);
-    created.map(drop).map_err(|error| explain(path, &error))
+    created.map_err(|error| explain(path, &error))?;
+    overwritten.inspect(|what| log::warn(&format!("overwriting {what}")));
+    Ok(())
 }
 
 fn check_empty(path: &Path) -> Result<(), Failure> {
@@ -191,8 +210,8 @@ fn check_empty(path: &Path) -> Result<(), Failure> {
     refuse_if_not_empty(&reader)
 }
 
-/// Fails if the device holds the source, or another volume that may be in use.
-fn check_unused(path: &Path, source: &Listing) -> Result<(), Failure> {
+/// Fails if the device holds the source, or another volume that may be in use. Names its volume.
+fn check_unused(path: &Path, source: &Listing) -> Result<Option<String>, Failure> {
     let (reader, name) = (DeviceReader::open_with_retries(path)?, path.display());
     match reader.find()? {
         Ok(found) if source.is_of(&found.volume) => {
@@ -200,13 +219,10 @@ fn check_unused(path: &Path, source: &Listing) -> Result<(), Failure> {
         }
         Ok(found) => match reader.unless_failing(running_server(&reader, &found.volume))? {
             Some(slot) => Err(server_is_running(&reader, slot)),
-            None => {
-                log::warn(&format!("overwriting the volume {}", uuid(&found.volume)));
-                Ok(())
-            }
+            None => Ok(Some(format!("the volume {}", uuid(&found.volume)))),
         },
-        Err(SuperError::Truncated { .. }) => reader.volume().map(drop),
-        Err(_) => Ok(()),
+        Err(SuperError::Truncated { .. }) => reader.volume().map(|_| None),
+        Err(_) => Ok(None),
     }
 }
 

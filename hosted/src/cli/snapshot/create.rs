@@ -115,6 +115,11 @@ impl Options {
                 Err(ErrorCode::TooMany) => {
                     break format!("a volume can have {SNAPSHOTS_MAX}; delete some");
                 }
+                Err(ErrorCode::NoSpace) if spec.replica().is_some() => {
+                    break "the volume is too full; enlarge the device and run outrider resize, or \
+                           delete snapshots other than the replica's"
+                        .to_owned();
+                }
                 Err(ErrorCode::NoSpace) => {
                     break "the volume is too full; delete snapshots or files".to_owned();
                 }
