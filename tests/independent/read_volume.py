@@ -75,7 +75,7 @@ class Volume:
         # Bit 0: attributes may have 65536 bytes, and some are access control lists.
         # Bit 4: journals. Bit 5: settings. Bit 6: parity blocks, and mirrors of nodes and roots.
         # Bits 7, 14, 15 and 19: quotas, clones, snapshots.
-        demand(incompat & ~0xbebf1 == 0, f"unknown features {incompat:#x}")
+        demand(incompat & ~0xfebf1 == 0, f"unknown features {incompat:#x}")
         crc_seed, switches = struct.unpack_from("<II", data, 160)
         demand(not any(data[424:]), "super: reserved bytes")
         demand(switches == 0 or incompat & 0x20, "super: switches without settings")

@@ -20,6 +20,7 @@ mod fuse;
 mod garbage;
 mod harness;
 mod posix;
+mod replicas;
 mod snapshots;
 
 use outrider_cluster::{loop_device, namespace, needs, process, teardown, volume};

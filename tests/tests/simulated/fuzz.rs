@@ -14,6 +14,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use crate::storage::repair::disk::{Disk, differences, spoiled};
+use crate::storage::replica::streams::Session;
 use outrider_api::call::{Call, Token};
 use outrider_api::{ByteRange, Ino, Restored, Time, XattrMode};
 use outrider_core::client::op::XattrNameBuf;
@@ -712,5 +713,25 @@ fn snapshot_volumes() {
             }
         }
         is_clean
+    });
+}
+
+/// Frames of a replica's connection, with their bytes or with only their bodies changed.
+#[test]
+fn replica_frames() {
+    let session = Session::record();
+    let make = |rng: &mut Rng| {
+        let (nth, is_sealed) = (rng.below(session.frames.len() as u64) as usize, rng.below(4) > 0);
+        let frame = &session.frames[nth];
+        let bytes = if is_sealed { &frame[12..frame.len() - 16] } else { frame };
+        // Most of a long frame is file data.
+        let (head, rest) = bytes.split_at(bytes.len().min(rng.one_of(&[64, 1500, usize::MAX])));
+        (nth, is_sealed, [&mutate(rng, &[head.to_vec()]), rest].concat())
+    };
+    let show = |(nth, _, bytes): &(usize, bool, Vec<u8>)| {
+        format!("frame {nth}: {}", hex(&bytes[..bytes.len().min(1500)]))
+    };
+    fuzz("replica_frames", 1000, make, show, |(nth, is_sealed, bytes)| {
+        session.replay(*nth, *is_sealed, bytes)
     });
 }

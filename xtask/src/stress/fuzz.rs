@@ -7,7 +7,7 @@ use crate::tools::{Failure, cargo, succeed};
 use clap::Args;
 
 /// All targets.
-pub(crate) const TARGETS: [&str; 15] = [
+pub(crate) const TARGETS: [&str; 16] = [
     "blocks",
     "calls",
     "disk_requests",
@@ -19,6 +19,7 @@ pub(crate) const TARGETS: [&str; 15] = [
     "messages",
     "records",
     "repair",
+    "replica_frames",
     "snapshot_records",
     "snapshot_volumes",
     "undo_file",
@@ -32,8 +33,8 @@ const CASES_PER_SECOND: u64 = 200;
 #[derive(Args)]
 pub(crate) struct Options {
     /// Only this target: blocks, calls, `frames_and_greetings`, items, locks, messages, records,
-    /// repair, `snapshot_records`, `snapshot_volumes`, `undo_file`, volumes, `disk_requests`,
-    /// image.
+    /// repair, `replica_frames`, `snapshot_records`, `snapshot_volumes`, `undo_file`, volumes,
+    /// `disk_requests`, image.
     target: Option<String>,
     /// Duration of each target.
     #[arg(long, default_value_t = 60)]

@@ -2,6 +2,7 @@
 
 pub mod access;
 pub mod failures;
+pub mod history;
 pub mod holds;
 pub mod mounts;
 pub mod overwrites;

@@ -10,7 +10,7 @@ mod io_errors;
 mod journals;
 #[cfg(debug_assertions)]
 mod mutants;
-mod power_cuts;
+pub(crate) mod power_cuts;
 mod several_blocks;
 mod snapshots;
 mod stale_undo;

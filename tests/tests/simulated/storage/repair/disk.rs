@@ -281,7 +281,7 @@ pub(crate) fn runs(image: &DiskImage) -> Vec<(ManifestKey, ManifestEntry)> {
     runs_of(image, &root(image).fields().manifest)
 }
 
-fn runs_of(image: &DiskImage, manifest: &TreeRoot) -> Vec<(ManifestKey, ManifestEntry)> {
+pub(crate) fn runs_of(image: &DiskImage, manifest: &TreeRoot) -> Vec<(ManifestKey, ManifestEntry)> {
     let (mut pending, mut runs): (Vec<BlockRef>, Vec<(ManifestKey, _)>) =
         (vec![manifest.node], Vec::new());
     while let Some(at) = pending.pop() {

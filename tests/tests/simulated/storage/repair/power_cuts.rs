@@ -23,7 +23,7 @@ use std::rc::Rc;
 
 const BOUNDS: Bounds = Bounds { exhaustive_max: 3, few: 1, torn_max: 2, tears: &[0x01, 0xfe] };
 
-pub(super) fn cut_each_write(
+pub(crate) fn cut_each_write(
     recording: &Recording,
     mut recover: impl FnMut(&Cut, DiskImage) -> Result<(), String>,
 ) -> Result<(), String> {

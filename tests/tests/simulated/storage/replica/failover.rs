@@ -1,0 +1,132 @@
+//! The failover, the way back, and the move to another device.
+
+use super::super::repair::disk::{Disk, OPTIONS, root, runs_of, spoiled};
+use super::site::{Outcome, Site, owner, records, require};
+use super::source::Source;
+use super::updates::rebase;
+use outrider_core::format::snapshots::HOLD_FOREVER_S;
+use outrider_core::format::{BLOCK_BYTES, Ino};
+use outrider_repair::replica::{Error, Replica, Served, plan_promotion, promote};
+use outrider_repair::report::Report;
+use outrider_repair::{Memory, Options, Overlay};
+use outrider_tests::scenario::scripted::snapshots::history::History;
+use outrider_tests::sim::disk_image::DiskImage;
+
+fn demoted(source: &mut Source, may_discard: bool) -> DiskImage {
+    let mut disk = Disk::new(&source.image);
+    Replica::demote(&mut disk, &source.list().unwrap(), &owner(), may_discard).unwrap();
+    disk.image
+}
+
+/// The promoted replica as the source of the old volume, and the last inode that the latter made.
+pub(super) fn failed_over(seed: u64, may_discard: bool) -> (History, Site, Ino) {
+    let (mut history, mut site) = Site::start(seed);
+    history.put("large", 200, 1).unwrap();
+    site.snapshot(&mut history, "common");
+    site.update(&mut history).unwrap();
+    let promoted = site.promoted().unwrap();
+    // New mounts get inode numbers that the replica has not heard of.
+    let mut history = [2, 6, 8].iter().fold(history, |it, more| it.restart(seed + more).unwrap());
+    let lost = history.put("lost", 3, 1).unwrap();
+    site.snapshot(&mut history, "unsent");
+    site.serve(history.image());
+    site.replica = demoted(&mut site.source, may_discard);
+    site.source = Source::new(promoted.0.clone(), records(&promoted.0));
+    let mut history = History::start(seed + 4, Some(promoted)).unwrap();
+    history.change(8).unwrap();
+    site.publish(&mut history);
+    (history, site, lost)
+}
+
+#[test]
+fn old_site_follows_the_promoted_replica_without_a_full_copy() {
+    for seed in 0..2 {
+        let (mut history, mut site, _) = failed_over(seed, seed == 0);
+        assert_eq!(site.sync(), Err(Error::OtherKey));
+        if seed == 1 {
+            assert!(matches!(site.sync_with(rebase(false)), Err(Error::WouldDiscard(_))));
+        }
+        site.sync_with(rebase(seed == 1)).unwrap();
+        assert!(site.bytes < 150 * BLOCK_BYTES, "{}", site.bytes);
+        site.is_current().unwrap();
+        history.change(8).unwrap();
+        site.update(&mut history).unwrap();
+        assert_eq!(site.state().listed(), site.source.shown);
+        site.promoted().unwrap();
+    }
+}
+
+pub(super) fn no_inode_number_is_used_twice() -> Outcome {
+    let (mut history, _, lost) = failed_over(0, true);
+    let new = history.put("new", 1, 1).unwrap();
+    require(new > lost, format!("the new volume makes inode {new} after the old one made {lost}"))
+}
+
+#[test]
+fn promotion_skips_the_numbers_that_the_source_may_have_used() {
+    no_inode_number_is_used_twice().unwrap();
+}
+
+pub(super) fn held_snapshot_is_not_lost_unasked() -> Outcome {
+    let (mut history, mut site) = Site::start(0);
+    let [held, _] = ["held", "other"].map(|name| site.snapshot(&mut history, name).spec.name);
+    site.source.shown[0].spec.hold_until_s = HOLD_FOREVER_S;
+    site.update(&mut history)?;
+    let mut disk = Disk::new(&site.replica);
+    site.promote_on(&mut disk, 1).map_err(|it| it.to_string())?;
+    site.is_promoted(&disk.image, &[site.source.shown[0], site.source.shown[2]])?;
+    site.source.shown.drain(..2);
+    let refused = site.sync_with(rebase(false));
+    require(refused == Err(Error::WouldDiscard(vec![held])), format!("it gives {refused:?}"))
+}
+
+#[test]
+fn held_snapshot_outlasts_a_promotion_and_a_rebase() {
+    held_snapshot_is_not_lost_unasked().unwrap();
+}
+
+#[test]
+fn move_from_a_demoted_source_skips_no_numbers() {
+    let (_, mut site) = Site::synced(0);
+    let next_ino = root(&site.source.image).fields().next_ino;
+    site.source.image = demoted(&mut site.source, false);
+    site.follows().unwrap();
+    assert_eq!(root(&site.promoted().unwrap().0).fields().next_ino, next_ino);
+}
+
+#[test]
+fn replica_is_restored_to_a_new_device_which_then_follows_the_source() {
+    let (mut history, mut site) = Site::start(0);
+    site.snapshot(&mut history, "older");
+    site.update(&mut history).unwrap();
+    let (source, blank) = (site.source.clone(), DiskImage::new(site.replica.blocks()));
+    site.source.image = std::mem::replace(&mut site.replica, blank);
+    site.follows().unwrap();
+    assert_eq!(site.state().listed(), source.shown);
+    assert!(root(&site.promoted().unwrap().0).fields().next_ino.get() > 1 << 32);
+    site.source = source;
+    history.change(4).unwrap();
+    site.update(&mut history).unwrap();
+}
+
+#[test]
+fn corrupt_replica_is_promoted_only_with_consent_and_a_plan_writes_nothing() {
+    let (_, site) = Site::synced(0);
+    let (_, run) = runs_of(&site.replica, &site.source.shown[0].manifest)[0];
+    let (options, promotion) =
+        (Options { drops_corrupt_snapshots: true, ..OPTIONS }, site.promotion(1));
+    for (lost, has_loss) in
+        [(vec![run.blkno.get()], false), (vec![run.blkno.get(), run.extent().last().0], true)]
+    {
+        let (mut disk, mut store) = (Disk::new(&spoiled(&site.replica, lost)), Memory::default());
+        let (mut overlay, how) = (Overlay::new(&mut store), (&promotion, &options));
+        let planned = plan_promotion(&mut disk, &mut overlay, how, &mut |_| ()).unwrap();
+        assert!(!planned.is_empty() && planned.has_loss() == has_loss, "{planned:?}");
+        let mut decline = |report: &Report| *report != planned;
+        assert!(promote(&mut disk, &mut overlay, how, &mut decline, &mut |_| ()).is_err());
+        assert!(!disk.is_written());
+        promote(&mut disk, &mut overlay, how, &mut |_| true, &mut |_| ()).unwrap();
+        assert!(disk.repair_cleanly().unwrap().is_empty());
+        assert!(has_loss || site.is_promoted(&disk.image, &site.source.shown).is_ok());
+    }
+}
