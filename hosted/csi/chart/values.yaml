@@ -75,6 +75,19 @@ autoSnapshots:
   # volume, including --private. Without any, it follows that schedule.
   options: []
 
+# VolumeSnapshots, and claims that are cloned from them or from other claims.
+snapshots:
+  # Gives the volume the feature `snapshots`, which cannot be undone. Each VolumeSnapshot, and each
+  # clone of a claim, briefly pauses the writers of all claims. VolumeSnapshots also need their
+  # CRDs and the snapshot controller, which the chart does not install.
+  enabled: false
+  # Create a VolumeSnapshotClass with the name of the StorageClass, and with Velero's label.
+  class: false
+  # The most snapshots of one claim. Each can come to hold as much space as the claim's size.
+  perClaim: 64
+  # A VolumeSnapshot or a clone of a claim fails if it is not finished in this time.
+  deadline: 4h
+
 storageClass:
   create: true
   # Default: the release's name.

@@ -1,6 +1,6 @@
 """The chart's values: those that it refuses, and those that no other check installs."""
 
-from commands import expect, expect_refusal, run
+from commands import expect, expect_equal, expect_refusal, run
 from disk import DEVICE
 from release import CHART, Release
 
@@ -20,6 +20,12 @@ REFUSED = {
     f"kubeletDir=/{'k' * 68}": "kubeletDir is too long",
     "scrub.enable=false": "'enable' not allowed",
     "metrics.podMonitor=true": "need metrics.enabled",
+    "snapshots.enable=true": "'enable' not allowed",
+    "snapshots.perClaim=0": "minimum",
+    "snapshots.deadline=0s": "does not match pattern",
+    "snapshots.deadline=4": "want string",
+    "snapshots.class=true": "needs snapshots.enabled",
+    "snapshots.enabled=true,snapshots.class=true": "install the CRDs",
 }
 # Values, and a part of the manifests.
 ACCEPTED = {
@@ -38,11 +44,15 @@ ACCEPTED = {
     "nodeSelector.disk=san": 'OUTRIDER_NODE_LABELS, value: "disk=san"',
     "imagePullSecrets[0].name=login": '[{"name":"login"}]',
     "storageClass.parameters.mode=0750": '{"mode":"0750"}',
+    "snapshots.enabled=true": "resources: [volumesnapshotcontents/status]",
+    "snapshots.perClaim=1000000": 'value: "1000000"',
+    "snapshots.deadline=90m": 'value: "90m"',
 }
 
 
-def render(values: str, option: str = "--set") -> str:
-    return run("helm", "template", "other", CHART, f"--set=device={DEVICE}", option, values)
+def render(values: str, option: str = "--set", *others: str) -> str:
+    device = f"--set=device={DEVICE}"
+    return run("helm", "template", "other", CHART, device, option, values, *others)
 
 
 def check(_: Release) -> None:
@@ -58,4 +68,19 @@ def check(_: Release) -> None:
         expect(name not in render("scrub.enabled=false"), f"the controller has {name}")
     manifests = render("metrics.enabled=true,metrics.podMonitor=true,metrics.prometheusRule=true")
     for text in "kind: PodMonitor", "alert: OutriderDown":
+        expect(text in manifests, f"the manifests lack {text}")
+    check_snapshots()
+
+
+def check_snapshots() -> None:
+    # `null` removes a value, as `--reuse-values` does for those that a release did not have.
+    for values in "snapshots.enabled=false", "snapshots=null":
+        for text in "OUTRIDER_VOLUME_SNAPSHOTS", "snapshot.storage.k8s.io":
+            expect(text not in render(values), f"{values} gives {text}")
+    values = "snapshots.enabled=true,snapshots.perClaim=null,snapshots.deadline=null"
+    expect_equal("the templates' defaults", render(values), render("snapshots.enabled=true"))
+    values = "snapshots.enabled=true,snapshots.class=true,storageClass.name=shared"
+    manifests = render(values, "--set", "--api-versions=snapshot.storage.k8s.io/v1")
+    named = 'kind: VolumeSnapshotClass\nmetadata:\n  name: "shared"'
+    for text in named, 'velero.io/csi-volumesnapshot-class: "true"', "deletionPolicy: Delete":
         expect(text in manifests, f"the manifests lack {text}")

@@ -73,6 +73,13 @@ spec:
               value: {{ $values.options | default list | toJson | quote }}
             {{- end }}
             {{- end }}
+            {{- if (.Values.snapshots).enabled }}
+            - {name: OUTRIDER_VOLUME_SNAPSHOTS, value: "true"}
+            - name: OUTRIDER_SNAPSHOTS_PER_CLAIM
+              value: {{ .Values.snapshots.perClaim | default 64 | int | quote }}
+            - name: OUTRIDER_SNAPSHOT_DEADLINE
+              value: {{ .Values.snapshots.deadline | default "4h" | quote }}
+            {{- end }}
             {{- with $labels }}
             - {name: OUTRIDER_NODE_LABELS, value: {{ join "," . | quote }}}
             {{- end }}

@@ -1,5 +1,5 @@
 {{- $self := list . "unused" }}
-# Fails, and so stops an uninstall, while PersistentVolumes of the driver exist.
+# Fails, and so stops an uninstall, while the driver has PersistentVolumes or VolumeSnapshotContents.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -7,6 +7,15 @@ rules:
     verbs: [get, list, watch, create, patch, delete]
   - {apiGroups: [""], resources: [events], verbs: [create, patch]}
   - {apiGroups: [storage.k8s.io], resources: [storageclasses], verbs: [get]}
+  {{- if (.Values.snapshots).enabled }}
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents]
+    verbs: [get, list, watch, patch]
+  - apiGroups: [snapshot.storage.k8s.io]
+    resources: [volumesnapshotcontents/status]
+    verbs: [patch]
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshots], verbs: [get]}
+  {{- end }}
 ---
 {{ include "outrider.role" (list . "controller") }}
 rules:
@@ -22,6 +31,9 @@ rules:
 {{ include "outrider.account" (list . "unused") }}
 rules:
   - {apiGroups: [""], resources: [persistentvolumes], verbs: [list]}
+  {{- if (.Values.snapshots).enabled }}
+  - {apiGroups: [snapshot.storage.k8s.io], resources: [volumesnapshotcontents], verbs: [list]}
+  {{- end }}
 {{- if .Values.server.replicas }}
 ---
 {{ include "outrider.account" (list . "server") }}

@@ -29,3 +29,15 @@ parameters: {{ toJson . }}
 mountOptions: {{ toJson . }}
 {{- end }}
 {{- end }}
+{{- if (.Values.snapshots).class }}
+---
+apiVersion: snapshot.storage.k8s.io/v1
+kind: VolumeSnapshotClass
+metadata:
+  name: {{ include "outrider.class" . | quote }}
+  labels:
+    {{- include "outrider.labels" (list . "driver") | nindent 4 }}
+    velero.io/csi-volumesnapshot-class: "true"
+driver: {{ include "outrider.driver" . }}
+deletionPolicy: Delete
+{{- end }}

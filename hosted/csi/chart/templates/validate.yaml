@@ -25,4 +25,15 @@
 {{- if and (or .metrics.podMonitor .metrics.prometheusRule) (not .metrics.enabled) }}
 {{- fail "metrics.podMonitor and metrics.prometheusRule need metrics.enabled" }}
 {{- end }}
+{{- if (.snapshots).class }}
+{{- if not .snapshots.enabled }}
+{{- fail "snapshots.class needs snapshots.enabled" }}
+{{- end }}
+{{- $api := "snapshot.storage.k8s.io/v1" }}
+{{- if not ($.Capabilities.APIVersions.Has $api) }}
+{{- $remedy := "install the CRDs and the snapshot controller of kubernetes-csi/external-snapshotter" }}
+{{- $offline := print "`helm template` needs --api-versions " $api }}
+{{- fail (printf "snapshots.class needs the API %s: %s first. %s" $api $remedy $offline) }}
+{{- end }}
+{{- end }}
 {{- end }}
