@@ -266,6 +266,7 @@ fn archiver_releases_and_stages_clones_separately() {
     site.sh(&format!("$O release -V {version} -o 1M two/c"));
     await_saved(&site.volume, "volume", 3 * MIB);
     site.fails("$O clone one/c one/d", "one/c to one/d: the source has offline data");
+    site.fails("$O clone -r one/c one/d", "one/c: the source has offline data");
     site.sh(&format!("tail -c 1M good | $O stage -V {version} -o 1M /dev/stdin one/c"));
     assert_eq!([0, MIB].map(|at| shares(&site, ["one/a", "one/c"], at)), [true, false]);
 

@@ -52,8 +52,15 @@ impl Attributes {
         self.stat.mode() & 0o6000 != 0 || self.xattrs.contains_key(CAPABILITIES)
     }
 
-    /// Gives them to a new inode.
+    /// Gives them to a new inode, whose owner and mode have not changed since it was found.
     pub(super) fn give(&self, to: &Node) -> Result<()> {
+        // A new owner can clear set-ID bits, and an ACL sets the permissions.
+        let keeps_mode = self.xattrs.is_empty() && !self.are_privileged();
+        self.set(to, keeps_mode && to.stat.mode() == self.stat.mode())
+    }
+
+    /// Sets all of them, except for the mode if the inode `has_mode` and will keep it.
+    fn set(&self, to: &Node, has_mode: bool) -> Result<()> {
         let (stat, path) = (&self.stat, to.path());
         let give = |uid| to.check(if_permitted(chown(&path, uid, Some(stat.gid()))));
         let has_owner =
@@ -67,7 +74,7 @@ impl Attributes {
         for (name, value) in xattrs {
             to.check(if_permitted(fs::setxattr(&path, &name[..], value, XattrFlags::empty())))?;
         }
-        if !stat.is_symlink() {
+        if !has_mode && !stat.is_symlink() {
             let mode = stat.mode() & if has_owner { 0o7777 } else { 0o1777 };
             to.check(fs::chmod(&path, Mode::from_raw_mode(mode)))?;
         }
@@ -82,7 +89,7 @@ impl Attributes {
         close(to)?;
         // A quota may not let a removed one be set again.
         clear_xattrs(to, |name| self.xattrs.contains_key(name))?;
-        self.give(to)
+        self.set(to, false)
     }
 }
 

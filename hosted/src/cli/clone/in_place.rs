@@ -49,10 +49,10 @@ pub(super) fn replace(
     }
     let staging = begin(volume, root.as_ref(), target, name)?;
     let (mut projects, mut times) = (Projects::new(comparison), &target.stat);
-    let check = || replaced::check(target, &staging.name, true);
+    let check = || replaced::check(target, &staging, true);
     let done = check().and_then(|()| {
         staging.empty()?;
-        let plan = Plan::new(comparison, &mut projects, [source, target], &staging.name)?;
+        let plan = Plan::new(comparison, &mut projects, [source, target], &staging)?;
         let mut update =
             Update { comparison, target, clones: staging.dir.private_dir(TREE)?, plan };
         update.build(source)?;
@@ -130,8 +130,9 @@ impl Update<'_> {
         let Comparison { volume, is_admin, .. } = *self.comparison;
         for (key, path) in std::mem::take(&mut self.plan.wanted) {
             let (source, name) = (top.find_again(&(path, key.source))?, staged_name(key));
-            source.check(create(volume, &source, &self.clones, name.as_ref()))?;
-            let mut clone = self.clones.existing(name)?;
+            let clone = create(self.comparison, &source, &self.clones, name.as_ref())?;
+            // Its blocks are counted below.
+            let mut clone = clone.refreshed()?;
             clone.shown.clone_from(&source.shown);
             if !source.stat.is_dir() {
                 Attributes::of(&source)?.give(&clone)?;
@@ -202,7 +203,7 @@ fn overwrite(
     target: &Node,
     staging: &Staging<'_>,
 ) -> Result<()> {
-    replaced::check(target, "", true)?;
+    replaced::check(target, staging, true)?;
     let (attributes, volume) = (Attributes::of(source)?, comparison.volume);
     // A user may have put another's file at the name, or may have this one open.
     let is_alone = target.stat.nlink() == 1 && target.stat.uid() == source.stat.uid();
@@ -231,7 +232,7 @@ fn overwrite(
     // The clone of an earlier command stays until this one is complete.
     let dir = &staging.dir;
     dir.remove(LINKS)?;
-    source.check(create(volume, source, dir, LINKS.as_ref()))?;
+    create(comparison, source, dir, LINKS.as_ref())?;
     dir.check(fs::renameat(&dir.fd, LINKS, &dir.fd, TREE))?;
     staging.sync()?;
     let cloning = Cloning { volume, source: dir.check(dir.existing(TREE)?.open())?, target: file };

@@ -63,6 +63,13 @@ impl Node {
         self.check(self.child(name)?.ok_or(Errno::NOENT))
     }
 
+    /// The same for a file that was just created under this name. It needs no lookup.
+    pub(super) fn created(&self, name: &OsStr, file: &File) -> Result<Node> {
+        let fd = fs::open(path_of(file), OFlags::PATH | OFlags::CLOEXEC, Mode::empty());
+        let fd = fd.map(File::from).map_err(Into::into);
+        self.check(Node::new(fd, self.shown.join(name), self.depth + 1)?.ok_or(Errno::NOENT))
+    }
+
     /// The same inode with its present attributes.
     pub(super) fn refreshed(&self) -> Result<Node> {
         let (fd, stat) = (self.check(self.fd.try_clone())?, self.check(self.fd.metadata())?);
@@ -131,6 +138,12 @@ impl Node {
         let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC;
         let found = self.check(fs::statx(&self.fd, "", flags, fs::StatxFlags::empty()))?;
         Ok(found.stx_attributes.contains(fs::StatxAttributes::MOUNT_ROOT))
+    }
+
+    /// Whether it still has a name, according to the mount and not to the kernel's cache.
+    pub(super) fn has_name(&self) -> bool {
+        let flags = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
+        fs::statx(&self.fd, "", flags, fs::StatxFlags::NLINK).is_ok_and(|it| it.stx_nlink > 0)
     }
 
     pub(super) fn is_own(&self) -> bool {

@@ -12,6 +12,7 @@ use super::attributes::Attributes;
 use super::limits::{Growth, Projects, project_of, top_of};
 use super::node::{Node, Result, Seen};
 use super::replaced::{ONE_BY_ONE, attachment};
+use super::staging::Staging;
 use super::unchanged::{Comparison, is_offline};
 use outrider_api::Ino;
 use outrider_api::quota::Account;
@@ -55,15 +56,15 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    /// Compares two directories, apart from entries named `skipped`.
+    /// Compares two directories, apart from the staging directory.
     pub(super) fn new(
         comparison: &Comparison<'_>,
         projects: &mut Projects<'_>,
         [source, target]: [&Node; 2],
-        skipped: &str,
+        staging: &Staging<'_>,
     ) -> Result<Plan> {
         let (plan, kept_for, unlinked) = Default::default();
-        let mut survey = Survey { comparison, projects, skipped, plan, kept_for, unlinked };
+        let mut survey = Survey { comparison, projects, staging, plan, kept_for, unlinked };
         let project = project_of(target)?;
         let key = Key { source: source.ino(), project, charged: project };
         survey.directory(source, Some(target), Path::new(""), key)?;
@@ -77,7 +78,7 @@ impl Plan {
 struct Survey<'a, 'v> {
     comparison: &'a Comparison<'a>,
     projects: &'a mut Projects<'v>,
-    skipped: &'a str,
+    staging: &'a Staging<'a>,
     plan: Plan,
     /// For each file with several names that stays, its source.
     kept_for: BTreeMap<Ino, Ino>,
@@ -104,11 +105,19 @@ impl Survey<'_, '_> {
             None => key.charged = self.projects.note(source, path)?.unwrap_or(key.charged),
         }
         let mut removals = BTreeSet::from_iter(kept.map_or(Ok(Vec::new()), Node::names)?);
-        removals.remove(OsStr::new(self.skipped));
-        let (mut puts, skipped) = (Vec::new(), self.skipped);
+        let (mut puts, staging) = (Vec::new(), self.staging);
+        let is_staging = |name: &OsStr| kept.is_some_and(|dir| staging.is_at(dir, name));
+        removals.retain(|name| !is_staging(name));
         let old = |name: &OsStr| kept.map_or(Ok(None), |dir| dir.child(name));
-        for name in source.names()?.into_iter().filter(|name| name != skipped) {
+        for name in source.names()? {
             let Some(child) = source.child(&name)? else { continue };
+            if staging.is_shown_by(self.comparison, (source, &name), &child) {
+                continue;
+            }
+            if is_staging(&name) {
+                return child
+                    .refuse("the command needs this name in the target; clone to a new one");
+            }
             let old = if removals.remove(&name) { old(&name)? } else { None };
             let key = Key { source: child.check(self.comparison.volume.ino_of(&child.fd))?, ..key };
             let put = self.entry(&child, old.as_ref(), path.join(&name), key)?;

@@ -2,6 +2,7 @@
 
 use super::limits::top_of;
 use super::node::{Node, Result};
+use super::staging::Staging;
 use crate::admin::snapshots::kind_of;
 use outrider_api::{Errno, ROOT};
 use outrider_core::format::snapshots::{DIRECTORY_NAME, InoKind};
@@ -42,9 +43,9 @@ pub(super) fn keeps_inode(target: &Node, is_asked: bool) -> Result<bool> {
     }
 }
 
-/// Fails if a tree is in use, or cannot be removed. Entries named `skipped` are not looked at.
+/// Fails if a tree is in use, or cannot be removed. The staging directory is not looked at.
 /// If it is replaced in place, its directories may stay, and so may have an [`attachment`].
-pub(super) fn check(node: &Node, skipped: &str, is_in_place: bool) -> Result<()> {
+pub(super) fn check(node: &Node, staging: &Staging<'_>, is_in_place: bool) -> Result<()> {
     if !node.stat.is_file() && !node.stat.is_dir() {
         return Ok(());
     }
@@ -59,14 +60,14 @@ pub(super) fn check(node: &Node, skipped: &str, is_in_place: bool) -> Result<()>
     if node.stat.is_dir() && !node.is_own() {
         node.check(fs::access(node.path(), Access::WRITE_OK))?;
     }
-    for name in node.names()?.iter().filter(|name| *name != skipped) {
+    for name in node.names()?.iter().filter(|name| !staging.is_at(node, name)) {
         let Some(child) = node.child(name)? else { continue };
         match attachment(&child)? {
             Some(why) if child.is_mount_point()? => child.refuse(&format!("{why}; {ONE_BY_ONE}")),
             Some(why) if !is_in_place => {
                 child.refuse(&format!("{why}; add --in-place, or {ONE_BY_ONE}"))
             }
-            Some(_) | None => check(&child, skipped, is_in_place),
+            Some(_) | None => check(&child, staging, is_in_place),
         }?;
     }
     Ok(())

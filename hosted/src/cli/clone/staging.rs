@@ -8,8 +8,11 @@
 use super::Cloning;
 use super::attributes::clear_xattrs;
 use super::node::{Node, Result};
-use outrider_api::{Errno, Error, Volume};
+use super::unchanged::Comparison;
+use crate::admin::snapshots::kind_of;
+use outrider_api::{BLOCK_BYTES, Errno, Volume};
 use outrider_core::crc32c::crc32c;
+use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::platform::clock::Polling;
 use rustix::fs::{self, AtFlags, FileType, FlockOperation, Mode, OFlags};
 use std::ffi::OsStr;
@@ -28,11 +31,13 @@ const LOCK: &str = "lock";
 /// The lock of a killed command can outlast it for a moment.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 const PRIVATE_FILE: Mode = Mode::RUSR.union(Mode::WUSR);
+/// One step of a pass covers this much, so a single call delays the source's users no longer.
+const SMALL_BYTES: u64 = 1024 * BLOCK_BYTES;
 
 /// A locked staging directory.
 pub(super) struct Staging<'a> {
     home: &'a Node,
-    pub(super) name: String,
+    name: String,
     pub(super) dir: Node,
     lock: File,
 }
@@ -50,7 +55,7 @@ impl<'a> Staging<'a> {
         prepare: impl FnOnce(&Node) -> Result<()>,
     ) -> Result<Staging<'a>> {
         let dir = home.private_dir(&name)?;
-        if !dir.stat.is_dir() || !dir.is_own() || dir.stat.mode() & 0o077 != 0 {
+        if !is_private(&dir) {
             return dir.refuse("it is not this user's private directory; remove it");
         }
         prepare(&dir)?;
@@ -71,6 +76,24 @@ impl<'a> Staging<'a> {
             }
         }
         Ok(Staging { home, name, dir, lock })
+    }
+
+    /// Whether it is this entry of a directory.
+    pub(super) fn is_at(&self, dir: &Node, name: &OsStr) -> bool {
+        let [found, home] = [dir, self.home].map(|it| (it.stat.dev(), it.ino()));
+        name == self.name.as_str() && found == home
+    }
+
+    /// Whether `child`, this entry of a directory of the source, is the staging directory or a
+    /// snapshot's copy of it. A copy may be that of an earlier command, and so of another inode.
+    pub(super) fn is_shown_by(
+        &self,
+        comparison: &Comparison<'_>,
+        (dir, name): (&Node, &OsStr),
+        child: &Node,
+    ) -> bool {
+        let is_in_twin = name == self.name.as_str() && comparison.is_twin(dir, self.home);
+        self.is_at(dir, name) || is_in_twin && is_private(child)
     }
 
     /// An fsync covers all changes of its mount, and fails after an eviction has taken the lock.
@@ -97,22 +120,55 @@ impl<'a> Staging<'a> {
     }
 }
 
-/// Creates an inode with the type and the data of the source.
+/// Whether an inode is a directory that only the caller can enter.
+fn is_private(node: &Node) -> bool {
+    node.stat.is_dir() && node.is_own() && node.stat.mode() & 0o077 == 0
+}
+
+/// Creates an inode with the type and the data of the source, below a staging directory. The
+/// result has the attributes of the empty inode.
 pub(super) fn create(
-    volume: &Volume,
+    comparison: &Comparison<'_>,
     source: &Node,
     dir: &Node,
     name: &OsStr,
-) -> std::result::Result<(), Error> {
-    match FileType::from_raw_mode(source.stat.mode()) {
-        FileType::RegularFile => {
-            let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
-            let target = fs::openat(&dir.fd, name, flags, PRIVATE_FILE)?.into();
-            Cloning { volume, source: File::open(source.path())?, target }.fill()?;
+) -> Result<Node> {
+    source.check(match FileType::from_raw_mode(source.stat.mode()) {
+        FileType::RegularFile => return create_file(comparison, source, dir, name),
+        FileType::Directory => fs::mkdirat(&dir.fd, name, Mode::RWXU),
+        FileType::Symlink => {
+            fs::readlinkat(&source.fd, "", []).and_then(|to| fs::symlinkat(to, &dir.fd, name))
         }
-        FileType::Directory => fs::mkdirat(&dir.fd, name, Mode::RWXU)?,
-        FileType::Symlink => fs::symlinkat(fs::readlinkat(&source.fd, "", [])?, &dir.fd, name)?,
-        kind => fs::mknodat(&dir.fd, name, kind, PRIVATE_FILE, source.stat.rdev())?,
+        kind => fs::mknodat(&dir.fd, name, kind, PRIVATE_FILE, source.stat.rdev()),
+    })?;
+    dir.existing(name)
+}
+
+fn create_file(
+    comparison: &Comparison<'_>,
+    source: &Node,
+    dir: &Node,
+    name: &OsStr,
+) -> Result<Node> {
+    let Comparison { volume, is_admin, .. } = *comparison;
+    let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
+    // Most files then need no chmod. The staging directory keeps other users away.
+    let mode = Mode::from_raw_mode(source.stat.mode() & 0o777) | PRIVATE_FILE;
+    let target = File::from(source.check(fs::openat(&dir.fd, name, flags, mode))?);
+    // The kernel has the attributes until the file gets data.
+    let clone = dir.created(name, &target)?;
+    if !(is_admin && source.stat.len() <= SMALL_BYTES && clone_at_once(volume, source, &target)) {
+        let file = source.check(File::open(source.path()))?;
+        source.check(Cloning { volume, source: file, target }.fill())?;
     }
-    Ok(())
+    Ok(clone)
+}
+
+/// Clones a file by one call, without opening it. Returns whether the target is now one state of
+/// it. If not, [`Cloning`] corrects the target or finds the reason, such as offline data.
+fn clone_at_once(volume: &Volume, source: &Node, target: &File) -> bool {
+    let cloned = volume.ino_of(&source.fd).and_then(|ino| volume.clone_whole(ino, target));
+    // Unless it is open, a live file loses its blocks after its last name, and the call would take
+    // what is left. It never gets a name again.
+    cloned.is_ok() && (kind_of(&source.stat) == InoKind::InView || source.has_name())
 }

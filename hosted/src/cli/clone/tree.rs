@@ -12,9 +12,10 @@ use super::staging::{LINKS, Staging, TREE, create};
 use super::unchanged::Comparison;
 use super::{Options, explain, in_place, open_volume, parent, replaced};
 use crate::admin::snapshots::kind_of;
-use outrider_api::{Errno, Error, Volume, resolve};
+use outrider_api::{Errno, Error, resolve};
 use outrider_core::format::snapshots::InoKind;
-use rustix::fs::{self, AtFlags, RenameFlags};
+use rustix::fs::{self, AtFlags, Mode, RenameFlags};
+use rustix::process::umask;
 use std::ffi::OsStr;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -26,6 +27,8 @@ pub(super) fn clone(
     (dir, name): (&Node, &OsStr),
     target: Option<&Node>,
 ) -> Result<()> {
+    // Every new inode is private, or is created with the permissions of its source.
+    umask(Mode::empty());
     if let Some(target) = target {
         check_pair(source, target, options.force)?;
         if replaced::keeps_inode(target, options.in_place)? {
@@ -33,14 +36,14 @@ pub(super) fn clone(
         }
     }
     let volume = &open_volume(dir, source)?;
-    let comparison = Comparison::new(volume, source)?;
-    let mut projects = Projects::new(&comparison);
+    let comparison = &Comparison::new(volume, source)?;
+    let mut projects = Projects::new(comparison);
     let staging = Staging::begin(dir, Staging::name_for(name), |_| Ok(()))?;
-    let check = || target.iter().try_for_each(|it| replaced::check(it, &staging.name, false));
+    let check = || target.iter().try_for_each(|it| replaced::check(it, &staging, false));
     let published = check().and_then(|()| {
         staging.empty()?;
-        let (links, skipped) = (staging.dir.private_dir(LINKS)?, &staging.name);
-        let mut walk = Walk { volume, links, skipped, projects: &mut projects };
+        let links = staging.dir.private_dir(LINKS)?;
+        let mut walk = Walk { comparison, links, staging: &staging, projects: &mut projects };
         let clone = walk.copy(source, &staging.dir, TREE.as_ref(), Path::new(""))?;
         staging.dir.remove(LINKS)?;
         staging.sync()?;
@@ -109,10 +112,10 @@ fn rename(dir: &Node, name: &OsStr, to: &Node, new_name: &OsStr, exchanges: bool
 
 /// The walk of the source.
 struct Walk<'a, 'v> {
-    volume: &'a Volume,
+    comparison: &'a Comparison<'a>,
     links: Node,
-    /// The name of the staging directory, which may be in the source.
-    skipped: &'a str,
+    /// It may be in the source, and is then left out.
+    staging: &'a Staging<'a>,
     projects: &'a mut Projects<'v>,
 }
 
@@ -120,7 +123,7 @@ impl Walk<'_, '_> {
     /// Clones the source, which is at `path` below its top, and returns the clone.
     fn copy(&mut self, source: &Node, dir: &Node, name: &OsStr, path: &Path) -> Result<Node> {
         source.check_depth()?;
-        let number = source.check(self.volume.ino_of(&source.fd))?.0.to_string();
+        let number = source.check(self.comparison.volume.ino_of(&source.fd))?.0.to_string();
         let is_linked = source.stat.nlink() > 1 && !source.stat.is_dir();
         if is_linked {
             match fs::linkat(&self.links.fd, &number, &dir.fd, name, AtFlags::empty()) {
@@ -128,15 +131,14 @@ impl Walk<'_, '_> {
                 result => return source.check(result).and_then(|()| dir.existing(name)),
             }
         }
-        source.check(create(self.volume, source, dir, name))?;
+        let clone = create(self.comparison, source, dir, name)?;
         if is_linked {
             source.check(fs::linkat(&dir.fd, name, &self.links.fd, &number, AtFlags::empty()))?;
         }
-        let clone = dir.existing(name)?;
         self.projects.note(source, path)?;
         for name in source.names()? {
-            if name != self.skipped
-                && let Some(child) = source.child(&name)?
+            if let Some(child) = source.child(&name)?
+                && !self.staging.is_shown_by(self.comparison, (source, &name), &child)
             {
                 self.copy(&child, &clone, &name, &path.join(&name))?;
             }

@@ -1,4 +1,4 @@
-//! What commands read on a volume with many clones or snapshots.
+//! What commands read and request on a volume with many clones or snapshots.
 //!
 //! Also needs loop devices.
 
@@ -40,11 +40,13 @@ impl Site {
         counts
     }
 
-    fn requests(&self) -> u64 {
+    /// The FUSE requests so far, except for these kinds.
+    fn requests(&self, ignored: &[&str]) -> u64 {
         let (mut text, at) = (vec![0; 1 << 16], self.volume.dir().join("one"));
         let len = rustix::fs::getxattr(at, "outrider.counters", &mut text[..]).unwrap();
         let lines = str::from_utf8(&text[..len]).unwrap().lines();
         let counters = lines.filter_map(|it| it.strip_prefix("fuse.")?.split_once(' '));
+        let counters = counters.filter(|(kind, _)| !ignored.contains(kind));
         counters.map(|(_, count)| count.parse::<u64>().unwrap()).sum()
     }
 }
@@ -69,13 +71,36 @@ fn unchanged_files_of_snapshots_cost_a_scrub_and_a_repair_nothing() {
             "cd one; for n in $(seq 2000); do echo old >$n; done
             for n in $(seq 16); do $O snapshot create . s$n; echo new >${n}00; done",
         );
-        let before = site.requests();
+        let before = site.requests(&[]);
         site.count(SCRUB);
-        let requests = site.requests() - before;
+        let requests = site.requests(&[]) - before;
         assert!((2000..4 * 2000).contains(&requests), "{requests}");
     });
     let Some(site) = site else { return };
     assert!(site.count("$O repair -n $D").blocks_read <= 3 * site.count("$O check $D").blocks_read);
+}
+
+#[test]
+fn clone_of_a_tree_takes_few_requests_for_each_small_file() {
+    const FILES: u64 = 400;
+    // The number of these depends on how long the kernel may cache the replies.
+    const CACHED: [&str; 3] = ["lookup", "getattr", "forget"];
+    // CREATE, the clone, FLUSH, RELEASE, LISTXATTR, and a SETATTR each for the owner and the times.
+    // Before it changes the owner, the kernel asks for the file's capabilities.
+    const EACH: u64 = 8;
+    Site::after(|site| {
+        site.count(&format!(
+            "mkdir one/dir; cd one/dir; for n in $(seq {FILES}); do echo $n >$n; done
+            chown 9:9 *; chmod 664 *; $O snapshot create . s"
+        ));
+        for (source, target) in [(".snapshots/s/dir", "first"), ("first", "second")] {
+            let before = site.requests(&CACHED);
+            site.count(&format!("umask 22; $O clone -r one/{source} one/{target}"));
+            let requests = site.requests(&CACHED) - before;
+            assert!((FILES..(EACH + 1) * FILES).contains(&requests), "{source}: {requests}");
+        }
+        site.count("diff -r one/dir one/second");
+    });
 }
 
 #[test]

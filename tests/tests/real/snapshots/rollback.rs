@@ -5,6 +5,7 @@ use crate::checksums::Site;
 use crate::cli::offline_data::try_sh;
 use crate::clones::{AS_USER, shares};
 use crate::needs::skip;
+use outrider_core::crc32c::crc32c;
 use rustix::fs::{XattrFlags, setxattr};
 
 const ROLL_BACK: &str = "$O clone -r --replace one/.snapshots/s/dir one/dir";
@@ -45,6 +46,67 @@ fn tree_keeps_its_attributes_and_a_project_keeps_its_top() {
     }
     assert!(shares(&site, ["one/dir/a", "one/copy/a"], 0));
     site.sh("$O clone -r one/copy one/copy/sub/inner; cmp good two/copy/sub/inner/a");
+    site.finish();
+}
+
+#[test]
+fn small_files_keep_their_data_and_modes_under_any_umask() {
+    let Some(site) = site() else { return };
+    site.sh("cd one/dir; touch empty; truncate -s 1M hole; cat a a a >large
+        for mode in 0 444 600 666 777 1644 2755 4755; do
+            echo $mode | tee root$mode >user$mode; chown 9:8 user$mode; chmod $mode *[tr]$mode
+        done; $O snapshot create . s");
+    let old = digest(&site, "two/dir");
+    for (source, umask) in [("dir", "0"), ("dir", "77"), (".snapshots/s/dir", "22")] {
+        site.sh(&format!("umask {umask}; $O clone -r one/{source} one/{umask}"));
+        assert_eq!(digest(&site, &format!("two/{umask}")), old, "{source} {umask}");
+    }
+    site.finish();
+}
+
+/// The name of the staging directory for a target of this name.
+fn staging_name(target: &str) -> String {
+    format!(".outrider-clone-{:08x}", crc32c(target.as_bytes()))
+}
+
+#[test]
+fn entries_that_only_have_the_name_of_the_staging_directory_are_cloned() {
+    let Some(site) = site() else { return };
+    let name = staging_name("copy");
+    site.sh(&format!(
+        "cd one/dir; mkdir -p sub/deep; mkdir -m 700 sub/{name}
+        echo kept | tee {name} sub/{name}/a sub/deep/{name}; $O snapshot create . s"
+    ));
+    let old = digest(&site, "two/dir");
+    for source in ["dir", ".snapshots/s/dir"] {
+        site.sh(&format!("rm -rf one/copy; $O clone -r one/{source} one/copy"));
+        assert_eq!(digest(&site, "two/copy"), old, "{source}");
+    }
+    // In place, the staging directory is in the top of the target.
+    let in_place = "$O clone -r --replace --in-place --force one/dir one/copy";
+    site.sh(&format!("cd one/copy; rm -r {name} sub/{name}; mkdir later; touch later/{name}"));
+    site.fails(in_place, "needs this name in the target");
+    site.sh(&format!("rm one/dir/{name}"));
+    site.fails(&format!("flock one/copy/later/{name} {in_place}"), "it is locked");
+    site.sh(in_place);
+    assert_eq!(digest(&site, "two/copy"), digest(&site, "two/dir"));
+    site.finish();
+}
+
+#[test]
+fn staging_directory_and_its_copy_in_a_snapshot_are_not_cloned() {
+    let Some(site) = site() else { return };
+    // Killed commands have left them, and they are gone when the snapshot is used.
+    let left = ["copy", "dir"].map(staging_name);
+    for (name, options, target) in [(&left[0], "", "dir/copy"), (&left[1], "--in-place", "dir")] {
+        site.sh(&format!(
+            "cd one; mkdir -m 700 dir/{name}; touch dir/{name}/lock; $O snapshot create . s{name}
+            rm -r dir/{name}; $O clone -r --replace {options} .snapshots/s{name}/dir {target}"
+        ));
+        assert_eq!(site.sh(&format!("ls -A two/{target}")), "a\n");
+        site.sh("rm -rf one/dir/copy");
+    }
+    assert_eq!(site.sh("$O clone -r one/dir one/dir/copy; ls -A two/dir/copy"), "a\n");
     site.finish();
 }
 
