@@ -57,7 +57,7 @@ impl ClientCounts {
 #[derive(Debug, Clone)]
 pub struct SnapshotSummary {
     count: u64,
-    /// The time of the newest that is not for a replica, whose updates would hide a stopped timer.
+    /// The time of the newest. Those for replicas and temporary ones would hide a stopped timer.
     newest_s: u64,
     /// Each replica's name, and the time of its oldest snapshot.
     replicas: Vec<(String<REPLICA_NAME_BYTES_MAX>, u64), REPLICAS_MAX>,
@@ -70,6 +70,7 @@ impl From<&[Snapshot]> for SnapshotSummary {
             let time_s = spec.time_s.try_into().unwrap_or(0);
             summary.count += 1;
             match spec.replica() {
+                None if spec.name.is_temporary() => {}
                 None => summary.newest_s = time_s,
                 Some(name) if summary.replicas.iter().any(|it| it.0 == name) => {}
                 Some(_) if summary.replicas.is_full() => {}
@@ -170,7 +171,7 @@ mod tests {
     use zerocopy::FromZeros;
 
     #[test]
-    fn summary_has_the_oldest_replicas_and_none_as_the_newest_snapshot() {
+    fn summary_has_the_oldest_replicas_and_only_an_ordinary_snapshot_as_the_newest() {
         // The snapshot at 2 s has a name that a user has chosen.
         let replicas = ["a", "a", "", "a", "b", "c", "d", "e", "f", "g", "h", "i"];
         let mut all: [Snapshot; 12] = core::array::from_fn(|at| {
@@ -189,6 +190,7 @@ mod tests {
             }
         });
         all[0].state = SnapshotState::Deleting;
+        all[3].spec.name = SnapshotName::new("csi-0123456789abcdef0123456789abcdef").unwrap();
         let SnapshotSummary { count, newest_s, replicas } = all[..].into();
         assert_eq!((count, newest_s, replicas.len()), (11, 2, REPLICAS_MAX));
         let found = [0, 1, 7].map(|at| (replicas[at].0.as_str(), replicas[at].1));

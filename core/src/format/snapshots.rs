@@ -40,6 +40,8 @@ pub const NAME_BYTES_MAX: usize = 64;
 pub const VIEW_ALIGNMENT: u64 = 1024;
 /// The end of a hold that lasts until it is released.
 pub const HOLD_FOREVER_S: u32 = u32::MAX;
+/// The start of the names of the snapshots that the Kubernetes driver creates, and soon deletes.
+pub const TEMPORARY_PREFIX: &str = "csi-";
 
 const PRIVATE: u8 = 1;
 
@@ -172,6 +174,14 @@ impl SnapshotName {
     #[must_use]
     pub fn as_str(&self) -> &str {
         core::str::from_utf8(&self.0).unwrap_or_default().trim_end_matches('\0')
+    }
+
+    /// Whether it is [`TEMPORARY_PREFIX`] and 32 hexadecimal digits, in lower case.
+    #[must_use]
+    pub fn is_temporary(&self) -> bool {
+        let is_digit = |it: u8| matches!(it, b'0'..=b'9' | b'a'..=b'f');
+        let digits = self.as_str().strip_prefix(TEMPORARY_PREFIX);
+        digits.is_some_and(|it| it.len() == 32 && it.bytes().all(is_digit))
     }
 }
 

@@ -65,8 +65,8 @@ metrics! {
     SNAPSHOTS: Gauge "outrider_snapshots"
         "Snapshots that are ready";
     SNAPSHOT_TIMESTAMP_SECONDS: Gauge "outrider_snapshot_timestamp_seconds"
-        "When the newest that is not for a replica was created, in seconds since 1970; 0 without \
-         any";
+        "When the newest that is neither temporary nor for a replica was created, in seconds since \
+         1970; 0 without any";
     REPLICA_TIMESTAMP_SECONDS: Gauge "outrider_replica_timestamp_seconds"
         "When the oldest snapshot for a replica was created, in seconds since 1970, by replica; \
          for the 8 oldest";

@@ -21,7 +21,7 @@ enum Command {
     Mount(supervisor::Options),
     /// Publish claims to the pods of this node, and upgrade its mount.
     Node(node::Options),
-    /// Create, expand and delete claims.
+    /// Create, expand and delete claims and their snapshots.
     Controller {
         #[command(flatten)]
         options: controller::Options,
@@ -49,6 +49,8 @@ enum Command {
     },
     /// List, adopt or delete the directories of claims.
     Claims(controller::claims::Options),
+    /// List or delete the files of VolumeSnapshots.
+    Snapshots(controller::snapshots::Options),
     /// Exit with 0 if a slot's server leads or stands by.
     ServerReady {
         #[command(flatten)]
@@ -61,7 +63,7 @@ enum Command {
     MountReady(State),
     /// Exit with 0 unless the mount has yet to reload this image's program.
     NodeReady(State),
-    /// Exit with 0 if no PersistentVolume names the driver.
+    /// Exit with 0 if no PersistentVolume or VolumeSnapshotContent names the driver.
     Unused {
         #[command(flatten)]
         endpoint: Endpoint,
@@ -90,6 +92,7 @@ pub fn run() -> ExitCode {
         }
         Command::Trash { state, action } => trash::run(&state, &action),
         Command::Claims(options) => controller::claims::run(&options),
+        Command::Snapshots(options) => controller::snapshots::run(&options),
         Command::ServerReady { slot, ip } => slot.check_ready(ip),
         Command::MountReady(state) => state.volume().map(drop),
         Command::NodeReady(state) => node::upgrade::check_done(&state),

@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `server`, `supervisor`, `node`, `controller` | the first process of each kind of pod |
 //! | `rollout` | the steps of an upgrade that Kubernetes does not take |
-//! | `volume` | claims and the trash, as they are stored |
+//! | `volume` | claims, snapshots, their jobs and the trash, as they are stored |
 //! | `grpc`, [`messages`] | the Container Storage Interface (CSI) on a socket |
 //! | `kubernetes` | the client of the API server |
 //! | `state` | the files that the pods of one node share |
@@ -17,6 +17,7 @@ mod grpc;
 mod kubernetes;
 pub mod messages;
 mod metrics;
+mod mutant;
 mod node;
 mod process;
 mod reports;

@@ -112,6 +112,24 @@ pub struct Volume {
     pub capacity_bytes: i64,
     #[prost(string, tag = "2")]
     pub volume_id: String,
+    #[prost(message, optional, tag = "4")]
+    pub content_source: Option<VolumeContentSource>,
+}
+
+/// The source of a new claim's files. One field is set.
+#[derive(Clone, PartialEq, Message)]
+pub struct VolumeContentSource {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: Option<Identified>,
+    #[prost(message, optional, tag = "2")]
+    pub volume: Option<Identified>,
+}
+
+/// Either kind of source, and the request of `DeleteSnapshot`.
+#[derive(Clone, PartialEq, Message)]
+pub struct Identified {
+    #[prost(string, tag = "1")]
+    pub id: String,
 }
 
 /// The request of `CreateVolume`.
@@ -126,7 +144,7 @@ pub struct CreateVolumeRequest {
     #[prost(btree_map = "string, string", tag = "4")]
     pub parameters: BTreeMap<String, String>,
     #[prost(message, optional, tag = "6")]
-    pub volume_content_source: Option<Empty>,
+    pub volume_content_source: Option<VolumeContentSource>,
     #[prost(btree_map = "string, string", tag = "8")]
     pub mutable_parameters: BTreeMap<String, String>,
 }
@@ -188,6 +206,70 @@ pub struct ValidateVolumeCapabilitiesResponse {
 pub struct Confirmed {
     #[prost(message, repeated, tag = "2")]
     pub volume_capabilities: Vec<VolumeCapability>,
+}
+
+/// A time since 1970.
+#[derive(Clone, PartialEq, Message)]
+pub struct Timestamp {
+    #[prost(int64, tag = "1")]
+    pub seconds: i64,
+    #[prost(int32, tag = "2")]
+    pub nanos: i32,
+}
+
+/// The snapshot of a claim.
+#[derive(Clone, PartialEq, Message)]
+pub struct Snapshot {
+    #[prost(int64, tag = "1")]
+    pub size_bytes: i64,
+    #[prost(string, tag = "2")]
+    pub snapshot_id: String,
+    #[prost(string, tag = "3")]
+    pub source_volume_id: String,
+    #[prost(message, optional, tag = "4")]
+    pub creation_time: Option<Timestamp>,
+    #[prost(bool, tag = "5")]
+    pub ready_to_use: bool,
+}
+
+/// The request of `CreateSnapshot`.
+#[derive(Clone, PartialEq, Message)]
+pub struct CreateSnapshotRequest {
+    #[prost(string, tag = "1")]
+    pub source_volume_id: String,
+    #[prost(string, tag = "2")]
+    pub name: String,
+    #[prost(btree_map = "string, string", tag = "4")]
+    pub parameters: BTreeMap<String, String>,
+}
+
+/// The reply to `CreateSnapshot`, and an entry in that to `ListSnapshots`.
+#[derive(Clone, PartialEq, Message)]
+pub struct SnapshotEntry {
+    #[prost(message, optional, tag = "1")]
+    pub snapshot: Option<Snapshot>,
+}
+
+/// The request of `ListSnapshots`.
+#[derive(Clone, PartialEq, Message)]
+pub struct ListSnapshotsRequest {
+    #[prost(int32, tag = "1")]
+    pub max_entries: i32,
+    #[prost(string, tag = "2")]
+    pub starting_token: String,
+    #[prost(string, tag = "3")]
+    pub source_volume_id: String,
+    #[prost(string, tag = "4")]
+    pub snapshot_id: String,
+}
+
+/// The reply to `ListSnapshots`.
+#[derive(Clone, PartialEq, Message)]
+pub struct ListSnapshotsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub entries: Vec<SnapshotEntry>,
+    #[prost(string, tag = "2")]
+    pub next_token: String,
 }
 
 /// The reply to `NodeGetInfo`.
@@ -256,5 +338,50 @@ impl Capabilities {
         let one =
             |&value| Capability { service: Some(Enumerated { value }), volume_expansion: None };
         Capabilities { capabilities: numbers.iter().map(one).collect() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn hex(message: &impl Message) -> String {
+        message.encode_to_vec().iter().flat_map(|it| [it >> 4, it & 15]).map(digit).collect()
+    }
+
+    fn digit(value: u8) -> char {
+        char::from_digit(value.into(), 16).unwrap()
+    }
+
+    /// The expected bytes are those of protoc, with the definitions of CSI 1.3.
+    #[test]
+    fn messages_for_snapshots_have_the_encoding_of_the_specification() {
+        let [s, t, v] = ["s", "t", "v"].map(String::from);
+        let snapshot = Some(Snapshot {
+            size_bytes: 1,
+            snapshot_id: s.clone(),
+            source_volume_id: v.clone(),
+            creation_time: Some(Timestamp { seconds: 2, nanos: 3 }),
+            ready_to_use: true,
+        });
+        let (parameters, name) = ([("k".into(), "p".into())].into(), "n".into());
+        let create = CreateSnapshotRequest { source_volume_id: v.clone(), name, parameters };
+        assert_eq!(hex(&create), "0a017612016e22060a016b120170");
+        let entries = vec![SnapshotEntry { snapshot }];
+        let page = ListSnapshotsResponse { entries, next_token: t.clone() };
+        assert_eq!(hex(&page), "0a120a1008011201731a01762204080210032801120174");
+        let list = ListSnapshotsRequest {
+            max_entries: 1,
+            starting_token: t,
+            source_volume_id: v.clone(),
+            snapshot_id: s.clone(),
+        };
+        assert_eq!(hex(&list), "08011201741a0176220173");
+        let source = VolumeContentSource { snapshot: Some(Identified { id: s }), volume: None };
+        let create = CreateVolumeRequest { volume_content_source: Some(source), ..<_>::default() };
+        assert_eq!(hex(&create), "32050a030a0173");
+        let source = VolumeContentSource { snapshot: None, volume: Some(Identified { id: v }) };
+        let volume = Volume { content_source: Some(source), ..Volume::default() };
+        assert_eq!(hex(&volume), "220512030a0176");
     }
 }

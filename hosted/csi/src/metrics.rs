@@ -32,6 +32,8 @@ static TASK_FAILING: LazyLock<IntGaugeVec> = LazyLock::new(|| {
 pub(crate) static FAILING_OBJECTS: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("outrider_csi_failing_objects", "Claims and volumes whose last change has failed")
 });
+pub(crate) static JOBS: LazyLock<IntGauge> =
+    LazyLock::new(|| gauge("outrider_csi_jobs", "Unfinished snapshots, restores and clones"));
 pub(crate) static METADATA_UNLIMITED: LazyLock<IntGauge> = LazyLock::new(|| {
     gauge("outrider_csi_metadata_unlimited", "1 if the volume lacks the feature metadata-quotas")
 });

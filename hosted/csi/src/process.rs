@@ -3,15 +3,18 @@
 use crate::error::{Context, Result};
 use outrider_api::polling::Polling;
 use outrider_hosted::sys::{log, priority};
+use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::process::{
     Pid, Signal, kill_process, set_parent_process_death_signal, setpriority_process,
 };
 use serde::de::DeserializeOwned;
 use signal_hook::consts::{SIGINT, SIGTERM};
 use std::convert::Infallible;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
-use std::process::{Child, Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -22,6 +25,8 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The delay before a step that has failed is repeated.
 pub(crate) const RETRY_DELAY: Duration = Duration::from_secs(2);
 const BACKGROUND_NICE: i32 = 10;
+/// The most output in an error. A message can have a path of any length.
+const PRINTED_BYTES_MAX: u64 = 800;
 
 /// The path of the `outrider` beside this program.
 pub(crate) fn outrider_path() -> Result<PathBuf> {
@@ -53,13 +58,59 @@ pub(crate) fn exec_background(arguments: &[String]) -> Result<Infallible> {
 pub(crate) fn output(command: &mut Command) -> Result<String> {
     let name = command.get_program().display().to_string();
     let output = command.output().cannot(format!("run {name}"))?;
-    let text = |bytes| String::from_utf8_lossy(bytes).trim().to_owned();
     if output.status.success() {
-        return Ok(text(&output.stdout));
+        return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
     }
-    let printed = text(if output.stderr.is_empty() { &output.stdout } else { &output.stderr });
-    let printed = printed.strip_prefix("outrider: ").unwrap_or(&printed);
-    Err(Status::internal(format!("{printed} ({})", output.status)))
+    Err(failure(
+        if output.stderr.is_empty() { &output.stdout } else { &output.stderr },
+        output.status,
+    ))
+}
+
+fn failure(printed: &[u8], status: ExitStatus) -> Status {
+    let printed = String::from_utf8_lossy(printed);
+    let printed = printed.trim();
+    Status::internal(format!(
+        "{} ({status})",
+        printed.strip_prefix("outrider: ").unwrap_or(printed)
+    ))
+}
+
+/// Runs a command until it ends. If `check` fails meanwhile, the command is terminated.
+pub(crate) fn supervise(
+    command: &mut Command,
+    check: &dyn Fn() -> Result<()>,
+) -> Result<ExitStatus> {
+    let mut child = command.spawn().cannot("start outrider")?;
+    loop {
+        if let Some(status) = child.try_wait().cannot("wait for outrider")? {
+            return Ok(status);
+        }
+        if let Err(error) = check() {
+            return terminate(&mut child).and(Err(error));
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// The same for a command that must succeed. The error has the end of what it printed.
+pub(crate) fn supervise_quietly(
+    command: &mut Command,
+    check: &dyn Fn() -> Result<()>,
+) -> Result<()> {
+    const ACTION: &str = "collect the output of outrider";
+    // Unlike a pipe, it never makes the command wait.
+    let file = File::from(memfd_create("output", MemfdFlags::CLOEXEC).cannot(ACTION)?);
+    command.stdout(Stdio::null()).stderr(file.try_clone().cannot(ACTION)?);
+    let status = supervise(command, check)?;
+    if status.success() {
+        return Ok(());
+    }
+    let len = file.metadata().cannot(ACTION)?.len();
+    let mut end = vec![0; len.min(PRINTED_BYTES_MAX) as usize];
+    let at = len - end.len() as u64;
+    file.read_exact_at(&mut end, at).cannot(ACTION)?;
+    Err(failure(&end, status))
 }
 
 /// The report of a command that takes `--json`.

@@ -5,7 +5,10 @@
 //!   claims/NAME/                has the claim's record as an attribute
 //!   claims/NAME/data/           the top of a project, and all that pods see
 //!   trash/NAME@SECONDS/         a claim that was deleted at that time
-//!   expired/NAME@SECONDS/       one whose files are being removed
+//!   snapshots/NAME/data/        the files of a VolumeSnapshot
+//!   building/claims/NAME/       a job, which becomes a claim
+//!   building/snapshots/NAME/    one that becomes a snapshot
+//!   expired/                    the directories whose files are being removed
 //!   *.lock                      see `Lock`
 //! ```
 //!
@@ -20,10 +23,14 @@ mod clones;
 pub(crate) mod device;
 pub(crate) mod dir;
 pub(crate) mod id;
+pub(crate) mod jobs;
 pub(crate) mod metadata_quotas;
 mod mounted;
 pub(crate) mod pressure;
 mod removal;
+pub(crate) mod snapshots;
+pub(crate) mod temporary;
 pub(crate) mod trash;
+pub(crate) mod walk;
 
 pub(crate) use mounted::{Lock, Mounted};

@@ -67,8 +67,8 @@ impl Adoption {
             "claimRef": self.owner(record)?.map(reference),
             "nodeAffinity": self.nodes.affinity(),
         });
-        let volume =
-            Volume { capacity_bytes: record.bytes.cast_signed(), volume_id: name.volume_id(uuid) };
+        let (capacity_bytes, volume_id) = (record.bytes.cast_signed(), name.volume_id(uuid));
+        let volume = Volume { capacity_bytes, volume_id, content_source: None };
         let object = persistent_volume(class, name.as_str(), &volume, spec);
         writeln!(std::io::stdout(), "{object:#}").cannot("print the result")
     }

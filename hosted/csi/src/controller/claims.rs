@@ -45,8 +45,8 @@ enum Action {
     },
 }
 
-fn parse_name(text: &str) -> std::result::Result<Name, &'static str> {
-    Name::parse(text).ok_or("give a NAME as claims list shows it")
+pub(super) fn parse_name(text: &str) -> std::result::Result<Name, &'static str> {
+    Name::parse(text).ok_or("give a NAME as list shows it")
 }
 
 pub(crate) fn run(options: &Options) -> Result<()> {

@@ -1,4 +1,5 @@
-//! The changes that a PersistentVolumeClaim or a PersistentVolume asks for.
+//! The changes that a PersistentVolumeClaim, a PersistentVolume or a VolumeSnapshotContent asks
+//! for.
 //!
 //! # Invariants
 //!
@@ -11,21 +12,25 @@
 //! * Each PersistentVolume of the driver that has a writable access mode gets one as its first,
 //!   unless it is bound to a claim that only reads.
 
+use super::contents::{self, Content};
 use super::copies::Copies;
+use super::jobs::Progress;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
 use super::service::Controller;
+use super::sources;
 use crate::error::Result;
 use crate::kubernetes::api::Api;
 use crate::kubernetes::events::Events;
 use crate::kubernetes::nodes::Nodes;
 use crate::kubernetes::objects::{
-    self, FINALIZER, PROVISIONED_BY, VOLUMES, is_terminating, items, text,
+    self, CLAIMS, CONTENTS, FINALIZER, PROVISIONED_BY, SNAPSHOT_GROUP, VOLUMES, is_terminating,
+    items, text,
 };
 use crate::kubernetes::quantity;
 use crate::messages::access_mode::MULTI_NODE_MULTI_WRITER;
 use crate::messages::{
     CapacityRange, ControllerExpandVolumeRequest, CreateVolumeRequest, DeleteVolumeRequest, Empty,
-    Enumerated, MountVolume, VolumeCapability,
+    Enumerated, MountVolume, VolumeCapability, VolumeContentSource,
 };
 use crate::volume::Lock;
 use crate::volume::claims;
@@ -50,6 +55,8 @@ pub(super) enum Change {
     /// For a volume that is bound to another claim than the one it was created for.
     RecordOwner,
     SortModes,
+    UpdateContent,
+    ReleaseContent,
 }
 
 impl Change {
@@ -60,6 +67,8 @@ impl Change {
             Change::Expand => Some("VolumeResizeFailed"),
             Change::Delete => Some("VolumeFailedDelete"),
             Change::SortModes => Some("VolumeIsReadOnly"),
+            Change::UpdateContent => Some("SnapshotCreationFailed"),
+            Change::ReleaseContent => Some("SnapshotDeleteError"),
             Change::AddFinalizer | Change::RemoveFinalizer | Change::RecordOwner => None,
         }
     }
@@ -85,6 +94,14 @@ impl Provisioner {
         Provisioner { api, driver: driver.to_owned(), controller, nodes, copies, events }
     }
 
+    /// The collections to watch.
+    pub(super) fn collections(&self) -> &'static [&'static str] {
+        match self.controller.jobs().rules.volume_snapshots {
+            true => &[CLAIMS, VOLUMES, CONTENTS],
+            false => &[CLAIMS, VOLUMES],
+        }
+    }
+
     /// The change that an object asks for, if any.
     pub(super) fn change(&self, object: &Value) -> Option<Change> {
         let (metadata, spec, status) = (&object["metadata"], &object["spec"], &object["status"]);
@@ -93,9 +110,15 @@ impl Provisioner {
             let size = quantity::bytes(&status["capacity"]["storage"]);
             return match text(&spec["volumeName"]) {
                 _ if is_terminating(object) => None,
-                "" if has_populator(object) => None,
+                "" if sources::has_populator(object) => None,
                 "" => is_own(PROVISIONER).then_some(Change::Provision),
                 _ => (size? < requested(object).ok()?.required_bytes).then_some(Change::Expand),
+            };
+        }
+        if objects::is_content(object) {
+            return match spec["driver"] == self.driver {
+                true if contents::is_released(object) => Some(Change::ReleaseContent),
+                is_own => (is_own && contents::is_unready(object)).then_some(Change::UpdateContent),
             };
         }
         if spec["csi"]["driver"] != self.driver {
@@ -121,29 +144,34 @@ impl Provisioner {
     }
 
     /// Makes the change that the object at this path asks for. A failure becomes an event of it.
-    pub(super) fn reconcile(&self, path: &str) -> Result<()> {
+    pub(super) fn reconcile(&self, path: &str) -> Result<Progress> {
         let lock = self.controller.state().volume().and_then(|it| it.lock(Lock::Controller));
-        let Some(object) = self.api.get(path)? else { return Ok(()) };
-        let Some(change) = self.change(&object) else { return Ok(()) };
+        let Some(object) = self.api.get(path)? else { return Ok(Progress::Done) };
+        let Some(change) = self.change(&object) else { return Ok(Progress::Done) };
+        let content = Content { api: &self.api, controller: &self.controller, object: &object };
+        let done = |result: Result<()>| result.map(|()| Progress::Done);
         let result = match change {
             Change::Provision => lock.and_then(|_lock| self.provision(&object)),
             Change::Expand => {
-                let Some(volume) = self.own_volume(&object)? else { return Ok(()) };
-                lock.and_then(|_lock| self.expand(&object, &volume))
+                let Some(volume) = self.own_volume(&object)? else { return Ok(Progress::Done) };
+                done(lock.and_then(|_lock| self.expand(&object, &volume)))
             }
-            Change::Delete => lock.and_then(|_lock| self.delete(&object)),
-            Change::RecordOwner => lock.and_then(|_lock| self.record_owner(&object)),
+            Change::Delete => done(lock.and_then(|_lock| self.delete(&object))),
+            Change::RecordOwner => done(lock.and_then(|_lock| self.record_owner(&object))),
             Change::SortModes if self.has_reading_claim(&object)? => {
-                lock.and_then(|_lock| self.record_owner(&object))
+                done(lock.and_then(|_lock| self.record_owner(&object)))
             }
             Change::SortModes => {
                 log::notice(&format!("{path}: putting its writable access mode first"));
                 let spec = json!({ "accessModes": objects::sorted_modes(&object["spec"]) });
-                self.api.patch(path, &object, json!({ "spec": spec })).map(drop)
+                done(self.api.patch(path, &object, json!({ "spec": spec })).map(drop))
             }
             Change::AddFinalizer | Change::RemoveFinalizer => {
-                self.set_finalizer(&object, change == Change::AddFinalizer).map(drop)
+                let is_set = change == Change::AddFinalizer;
+                done(objects::set_finalizer(&self.api, &object, FINALIZER, is_set).map(drop))
             }
+            Change::UpdateContent => lock.and_then(|_lock| content.update()),
+            Change::ReleaseContent => lock.and_then(|_lock| content.release()),
         };
         if let Err(error) = &result
             && error.code() != Code::Aborted
@@ -166,33 +194,55 @@ impl Provisioner {
     }
 
     fn warn(&self, object: &Value, change: Change, message: &str) {
+        // A tenant cannot see the events of a content.
+        let metadata = &object["spec"]["volumeSnapshotRef"];
+        let version = format!("{SNAPSHOT_GROUP}/v1");
+        let snapshot =
+            json!({ "apiVersion": version, "kind": "VolumeSnapshot", "metadata": metadata });
+        let is_for_tenant = change == Change::UpdateContent && metadata["uid"].is_string();
+        let object = if is_for_tenant { &snapshot } else { object };
         if let Some(Err(error)) = change.reason().map(|it| self.events.warn(object, it, message)) {
             log::warn(&format!("cannot record an event: {}", error.message()));
         }
     }
 
-    fn provision(&self, claim: &Value) -> Result<()> {
+    fn provision(&self, claim: &Value) -> Result<Progress> {
         let (metadata, spec) = (&claim["metadata"], &claim["spec"]);
         let name = format!("pvc-{}", text(&metadata["uid"]));
         if self.api.get(&format!("{VOLUMES}/{name}"))?.is_some() {
-            return Ok(());
+            return Ok(Progress::Done);
         }
         let class = self.class(claim)?;
-        for field in ["selector", "dataSource", "dataSourceRef", "volumeAttributesClassName"] {
+        for field in ["selector", "volumeAttributesClassName"] {
             if !spec[field].is_null() && spec[field] != "" {
                 return Err(Status::invalid_argument(format!("the driver supports no {field}")));
             }
         }
-        let created = self.controller.create(&create_request(&name, claim, &class)?)?;
+        let mut request = create_request(&name, claim, &class)?;
+        request.volume_content_source = self.source(&name, claim)?;
+        let Some(volume) = self.controller.try_create(&request, Some(objects::requester(claim)))?
+        else {
+            return Ok(Progress::Pending);
+        };
         let spec = json!({
             "accessModes": spec["accessModes"],
             "claimRef": objects::reference(claim),
             "nodeAffinity": self.nodes.affinity(),
         });
-        let volume = created.volume.expect("the reply has it");
         self.api
             .create(VOLUMES, &objects::persistent_volume(&class, &name, &volume, spec))
-            .map(drop)
+            .map(|_| Progress::Done)
+    }
+
+    /// The source of a claim's files. Once its job is recorded, the source's object may go.
+    fn source(&self, name: &str, claim: &Value) -> Result<Option<VolumeContentSource>> {
+        let Some(source) = sources::field(claim) else { return Ok(None) };
+        if let recorded @ Some(_) = self.controller.recorded_source(name)? {
+            return Ok(recorded);
+        }
+        self.controller.jobs().check_enabled()?;
+        let namespace = text(&claim["metadata"]["namespace"]);
+        sources::resolve(&self.api, &self.driver, namespace, source).map(Some)
     }
 
     /// The StorageClass of a claim.
@@ -263,31 +313,13 @@ impl Provisioner {
         self.copies.check_none(&self.api, uuid, &name, volume)?;
         self.record_owner(volume)?;
         self.controller.delete(&DeleteVolumeRequest { volume_id })?;
-        let volume = self.set_finalizer(volume, false)?;
+        let volume = objects::set_finalizer(&self.api, volume, FINALIZER, false)?;
         if is_terminating(&volume) {
             Ok(())
         } else {
             self.api.delete(&objects::path(&volume), &volume)
         }
     }
-
-    fn set_finalizer(&self, volume: &Value, is_set: bool) -> Result<Value> {
-        let mut finalizers = items(&volume["metadata"]["finalizers"]).to_vec();
-        finalizers.retain(|it| it != FINALIZER);
-        finalizers.extend(is_set.then(|| FINALIZER.into()));
-        let change = json!({ "metadata": { "finalizers": finalizers } });
-        self.api.patch(&objects::path(volume), volume, change)
-    }
-}
-
-/// Whether the claim's source is neither a claim nor a snapshot. Another controller then fills a
-/// volume through a claim of its own, and binds it to this one.
-fn has_populator(claim: &Value) -> bool {
-    let source = &claim["spec"]["dataSourceRef"];
-    !matches!(
-        (text(&source["apiGroup"]), text(&source["kind"])),
-        ("", _) | ("snapshot.storage.k8s.io", "VolumeSnapshot")
-    )
 }
 
 fn requested(claim: &Value) -> Result<CapacityRange> {

@@ -14,12 +14,15 @@ pub(super) fn row(name: String, record: Option<Record>, last: Option<String>) ->
     [name, owner, bytes.to_string(), last]
 }
 
-pub(super) fn print(rows: &[[String; 4]]) -> Result<()> {
+/// Prints rows that begin as those of [`row`] do.
+pub(super) fn print<const COLUMNS: usize>(rows: &[[String; COLUMNS]]) -> Result<()> {
     let width = |column: usize| rows.iter().map(|row| row[column].len()).max().unwrap_or(0);
-    let [first, second, third] = [0, 1, 2].map(width);
-    let line = |[name, owner, bytes, last]: &[String; 4]| {
-        format!("{name:first$}  {owner:second$}  {bytes:>third$}  {last}\n")
+    let widths: [usize; COLUMNS] = std::array::from_fn(width);
+    let cell = |(column, text): (usize, &String)| match (column, widths[column]) {
+        (2, width) => format!("{text:>width$}  "),
+        _ if column + 1 == COLUMNS => format!("{text}\n"),
+        (_, width) => format!("{text:width$}  "),
     };
-    let text: String = rows.iter().map(line).collect();
+    let text: String = rows.iter().flat_map(|row| row.iter().enumerate().map(cell)).collect();
     std::io::stdout().write_all(text.as_bytes()).cannot("print the result")
 }

@@ -9,7 +9,7 @@
 
 use crate::error::{Context, ErrorLog, Result};
 use crate::metrics::record_task;
-use crate::process::{POLL_INTERVAL, RETRY_DELAY, background, terminate};
+use crate::process::{RETRY_DELAY, background, supervise};
 use crate::state::State;
 use crate::volume::{Mounted, claims};
 use std::process::Command;
@@ -100,19 +100,12 @@ fn repeat(
 
 /// Runs a command on the mount. Its output goes to the controller's log.
 fn run(state: &State, command: &mut Command, success: &[i32], timeout: Duration) -> Result<()> {
-    let mut child = command.arg("--").arg(state.mount_point()).spawn().cannot("start outrider")?;
     let began = Instant::now();
-    let status = loop {
-        if let Some(status) = child.try_wait().cannot("wait for outrider")? {
-            break status;
-        }
-        let is_late = began.elapsed() > timeout;
-        let late = is_late.then(|| Status::deadline_exceeded("outrider has timed out"));
-        if let Some(error) = state.lock_publishing().err().or(late) {
-            return terminate(&mut child).and(Err(error));
-        }
-        std::thread::sleep(POLL_INTERVAL);
+    let check = || match began.elapsed() > timeout {
+        true => Err(Status::deadline_exceeded("outrider has timed out")),
+        false => state.lock_publishing().map(drop),
     };
+    let status = supervise(command.arg("--").arg(state.mount_point()), &check)?;
     match status.code() {
         Some(code) if success.contains(&code) => Ok(()),
         _ => Err(Status::internal(format!("outrider has failed ({status}); see the lines above"))),

@@ -1,4 +1,4 @@
-//! The queue of objects that need a change. Two watches fill it, and one thread works on it.
+//! The queue of objects that need a change. Watches and jobs fill it, and one thread works on it.
 //!
 //! # Invariants
 //!
@@ -6,10 +6,11 @@
 //! * The queue's thread never uses the mount. While a change blocks on that, each queued object
 //!   gets an event.
 
+use super::jobs::Progress;
 use super::provisioner::Provisioner;
 use crate::error::{ErrorLog, Result};
 use crate::kubernetes::api::Api;
-use crate::kubernetes::objects::{self, CLAIMS, VOLUMES};
+use crate::kubernetes::objects;
 use crate::metrics::FAILING_OBJECTS;
 use crate::process::RETRY_DELAY;
 use outrider_hosted::sys::log;
@@ -17,7 +18,7 @@ use serde_json::Value;
 use std::collections::HashMap;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::time::{Duration, Instant};
-use tonic::Code;
+use tonic::{Code, Status};
 
 const DELAY_MIN: Duration = Duration::from_millis(500);
 /// The longest delay while the mount or the API server is away, and after any other error.
@@ -29,8 +30,11 @@ const WATCH_DELAY_MAX: Duration = Duration::from_secs(30);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(3600);
 /// A change that takes longer is reported. It cannot be cancelled, so it goes on.
 const DEADLINE: Duration = Duration::from_secs(10);
+/// The interval at which an object looks at its job, in case another controller runs that.
+const PENDING_INTERVAL: Duration = Duration::from_secs(10);
 const BLOCKED: &str = "the controller is waiting for the volume; check that a server pod is ready, \
                        and run outrider status in a mount pod";
+const NO_DEFINITION: &str = "its objects are served once the cluster has their definition";
 
 type Queue = HashMap<String, Queued>;
 
@@ -41,12 +45,17 @@ struct Queued {
 }
 
 /// Runs until the process ends.
-pub(super) fn run(api: &Api, provisioner: &Provisioner) {
-    let (sender, paths) = mpsc::channel();
+pub(super) fn run(
+    api: &Api,
+    provisioner: &Provisioner,
+    sender: &Sender<String>,
+    paths: &Receiver<String>,
+) {
     std::thread::scope(|scope| {
-        scope.spawn(|| watch(api, CLAIMS, provisioner, &sender));
-        scope.spawn(|| watch(api, VOLUMES, provisioner, &sender));
-        work(provisioner, &paths);
+        for collection in provisioner.collections() {
+            scope.spawn(|| watch(api, collection, provisioner, sender));
+        }
+        work(provisioner, paths);
     });
 }
 
@@ -64,7 +73,13 @@ fn watch(api: &Api, collection: &str, provisioner: &Provisioner, paths: &Sender<
         if after.is_none() {
             synced_at = started_at;
         }
-        let ended = errors.check(api.watch(collection, after, on_object));
+        let ended = api.watch(collection, after, on_object).map_err(|error| match error.code() {
+            Code::NotFound => {
+                Status::not_found(format!("{collection} is missing; {NO_DEFINITION}"))
+            }
+            _ => error,
+        });
+        let ended = errors.check(ended);
         if ended.is_some() || started_at.elapsed() > 2 * WATCH_DELAY_MAX {
             delay = RETRY_DELAY;
         }
@@ -97,13 +112,18 @@ fn work(provisioner: &Provisioner, paths: &Receiver<String>) {
         let (path, delay) = (path.clone(), queued.delay);
         // A change of the object from now on queues it again.
         queue.remove(&path);
-        if let Err(error) = reconcile(provisioner, &path, &mut queue, paths) {
-            log::warn(&format!("{path}: {}", error.message()));
-            let is_outage = matches!(error.code(), Code::Unavailable | Code::PermissionDenied);
-            let most = if is_outage { OUTAGE_DELAY_MAX } else { DELAY_MAX };
-            let delay = (delay * 2).clamp(DELAY_MIN, most);
-            queue.entry(path).or_insert(Queued { due_at: Instant::now() + delay, delay });
-        }
+        let (wait, delay) = match reconcile(provisioner, &path, &mut queue, paths) {
+            Ok(Progress::Done) => continue,
+            Ok(Progress::Pending) => (PENDING_INTERVAL, Duration::ZERO),
+            Err(error) => {
+                log::warn(&format!("{path}: {}", error.message()));
+                let is_outage = matches!(error.code(), Code::Unavailable | Code::PermissionDenied);
+                let most = if is_outage { OUTAGE_DELAY_MAX } else { DELAY_MAX };
+                let delay = (delay * 2).clamp(DELAY_MIN, most);
+                (delay, delay)
+            }
+        };
+        queue.entry(path).or_insert(Queued { due_at: Instant::now() + wait, delay });
     }
 }
 
@@ -113,7 +133,7 @@ fn reconcile(
     path: &str,
     queue: &mut Queue,
     paths: &Receiver<String>,
-) -> Result<()> {
+) -> Result<Progress> {
     let (sender, result) = mpsc::channel();
     let (mut reported_at, mut errors) = (HashMap::<String, Instant>::new(), ErrorLog::default());
     std::thread::scope(|scope| {

@@ -3,15 +3,19 @@
 use super::api::Api;
 use crate::error::Result;
 use crate::messages::Volume;
-use crate::volume::id::Name;
+use crate::volume::id::{Name, Tree};
+use crate::volume::jobs::Requester;
 use serde_json::{Value, json};
 use std::collections::HashMap;
-use tonic::Status;
+use tonic::{Code, Status};
 use uuid::Uuid;
 
 pub(crate) const VOLUMES: &str = "/api/v1/persistentvolumes";
 pub(crate) const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
 pub(crate) const CLASSES: &str = "/apis/storage.k8s.io/v1/storageclasses";
+pub(crate) const SNAPSHOT_GROUP: &str = "snapshot.storage.k8s.io";
+pub(crate) const SNAPSHOT_API: &str = "/apis/snapshot.storage.k8s.io/v1";
+pub(crate) const CONTENTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents";
 /// The annotation of a PersistentVolume with the driver that deletes it.
 pub(crate) const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
 /// Keeps a PersistentVolume until its directory is in the trash. The standard provisioner uses the
@@ -39,11 +43,16 @@ pub(crate) fn readiness(object: &Value) -> &Value {
     found.unwrap_or(&Value::Null)
 }
 
-/// The path of a PersistentVolumeClaim or a PersistentVolume.
+pub(crate) fn is_content(object: &Value) -> bool {
+    object["kind"] == "VolumeSnapshotContent"
+}
+
+/// The path of a PersistentVolumeClaim, a PersistentVolume or a VolumeSnapshotContent.
 pub(crate) fn path(object: &Value) -> String {
     let name = text(&object["metadata"]["name"]);
     match object["metadata"]["namespace"].as_str() {
         Some(namespace) => format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}"),
+        None if is_content(object) => format!("{CONTENTS}/{name}"),
         None => format!("{VOLUMES}/{name}"),
     }
 }
@@ -51,15 +60,33 @@ pub(crate) fn path(object: &Value) -> String {
 /// A reference to such an object.
 pub(crate) fn reference(object: &Value) -> Value {
     let [name, namespace, uid] = ["name", "namespace", "uid"].map(|key| &object["metadata"][key]);
-    json!({
-        "apiVersion": "v1", "kind": object["kind"], "name": name, "namespace": namespace, "uid": uid
-    })
+    let (kind, version) = (&object["kind"], object["apiVersion"].as_str().unwrap_or("v1"));
+    json!({ "apiVersion": version, "kind": kind, "name": name, "namespace": namespace, "uid": uid })
 }
 
-/// A StorageClass of the driver. A user may have chosen the name.
+/// Such an object, as a job records it.
+pub(crate) fn requester(object: &Value) -> Requester {
+    Requester { path: path(object), uid: text(&object["metadata"]["uid"]).to_owned() }
+}
+
+/// Adds a finalizer to such an object, or removes it. Returns the result.
+pub(crate) fn set_finalizer(api: &Api, object: &Value, name: &str, is_set: bool) -> Result<Value> {
+    let mut finalizers = items(&object["metadata"]["finalizers"]).to_vec();
+    finalizers.retain(|it| it != name);
+    finalizers.extend(is_set.then(|| name.into()));
+    api.patch(&path(object), object, json!({ "metadata": { "finalizers": finalizers } }))
+}
+
+/// An object of a collection, if it exists. A user may have chosen any text as the name.
+pub(crate) fn get_named(api: &Api, collection: &str, name: &str) -> Result<Option<Value>> {
+    let is_name = name.starts_with(|it: char| it.is_ascii_alphanumeric())
+        && name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
+    if is_name { api.get(&format!("{collection}/{name}")) } else { Ok(None) }
+}
+
+/// A StorageClass of the driver.
 pub(crate) fn class(api: &Api, driver: &str, name: &str) -> Result<Value> {
-    let is_name = name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-.".contains(&it));
-    let class = if is_name { api.get(&format!("{CLASSES}/{name}"))? } else { None };
+    let class = get_named(api, CLASSES, name)?;
     class.filter(|class| class["provisioner"] == driver).ok_or_else(|| {
         Status::failed_precondition(format!("{name:?} is no StorageClass of {driver}"))
     })
@@ -153,11 +180,39 @@ pub(crate) fn volumes_of(api: &Api, driver: &str) -> Result<Vec<Value>> {
     Ok(all)
 }
 
-/// Fails if there is one.
+/// The tree that a VolumeSnapshotContent names, or will name.
+pub(crate) fn snapshot_of(content: &Value, uuid: Uuid) -> Result<Tree> {
+    let (spec, reported) = (&content["spec"], content["status"]["snapshotHandle"].as_str());
+    if let Some(handle) = reported.or(spec["source"]["snapshotHandle"].as_str()) {
+        return Tree::of_snapshot_id(handle, uuid);
+    }
+    match text(&spec["volumeSnapshotRef"]["uid"]) {
+        "" => Err(Status::invalid_argument("the content has no handle and no VolumeSnapshot")),
+        uid => Name::encode(&format!("snapshot-{uid}")).map(Tree::snapshot),
+    }
+}
+
+/// Passes on each VolumeSnapshotContent. A cluster without their definition has none.
+pub(crate) fn contents(api: &Api, on_content: impl FnMut(&Value)) -> Result<()> {
+    match api.list(CONTENTS, on_content) {
+        Err(error) if error.code() == Code::NotFound => Ok(()),
+        result => result.map(drop),
+    }
+}
+
+/// Fails if a PersistentVolume or a VolumeSnapshotContent names the driver.
 pub(crate) fn check_unused(api: &Api, driver: &str) -> Result<()> {
-    let all = volumes_of(api, driver)?;
-    let Some(first) = all.first() else { return Ok(()) };
-    let (name, count) = (text(&first["metadata"]["name"]), all.len());
-    let why = format!("PersistentVolumes of {driver} exist: {count}, such as {name}");
-    Err(Status::failed_precondition(why))
+    let check = |kind: &str, all: &[Value]| {
+        let Some(first) = all.first() else { return Ok(()) };
+        let (name, count) = (text(&first["metadata"]["name"]), all.len());
+        let why = format!("{kind}s of {driver} exist: {count}, such as {name}");
+        Err(Status::failed_precondition(why))
+    };
+    check("PersistentVolume", &volumes_of(api, driver)?)?;
+    let mut own = Vec::new();
+    match contents(api, |it| own.extend((it["spec"]["driver"] == driver).then(|| it.clone()))) {
+        // The chart allows that list only if the driver serves them.
+        Err(error) if error.code() == Code::PermissionDenied => Ok(()),
+        listed => listed.and(check("VolumeSnapshotContent", &own)),
+    }
 }

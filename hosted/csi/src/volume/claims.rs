@@ -195,7 +195,8 @@ fn in_trash(volume: &Mounted, source: &Source) -> Result<Option<String>> {
     Ok(entries.rfind(|it| it.split('@').next() == Some(name.as_str())))
 }
 
-fn check_size(volume: &Mounted, bytes: u64) -> Result<()> {
+/// Fails if a claim of this size would be larger than the volume.
+pub(crate) fn check_size(volume: &Mounted, bytes: u64) -> Result<()> {
     let size = volume.bytes()?;
     if bytes > size {
         return Err(Status::out_of_range(format!("the volume has {size} bytes, not {bytes}")));
@@ -211,10 +212,14 @@ fn store(claim: &Dir, data: &Dir, record: &Record) -> Result<()> {
 }
 
 fn set_limits(data: &Dir, record: &Record) -> Result<()> {
-    let inodes = (record.bytes / record.settings.bytes_per_inode.max(1)).max(INODES_MIN);
-    // Several nodes can exceed a limit a little, and so a slightly higher one too.
-    let mut set = outrider(&["quota", "set", "--force"])?;
-    set.args([format!("--bytes={}", record.bytes), format!("--inodes={inodes}")]);
-    output(set.arg(data.path()))?;
+    output(outrider(&[])?.args(limit_arguments(record)).arg(data.path()))?;
     data.sync()
+}
+
+/// The arguments of `outrider` that give a directory the limits of a claim.
+pub(super) fn limit_arguments(record: &Record) -> [String; 5] {
+    let inodes = (record.bytes / record.settings.bytes_per_inode.max(1)).max(INODES_MIN);
+    let (bytes, inodes) = (format!("--bytes={}", record.bytes), format!("--inodes={inodes}"));
+    // Several nodes can exceed a limit a little, and so a slightly higher one too.
+    ["quota", "set", "--force", &bytes, &inodes].map(str::to_owned)
 }

@@ -1,7 +1,7 @@
 //! An open directory. No operation follows a symbolic link or enters another mount.
 
 use crate::error::{Context, Result, unless};
-use rustix::fs::{self, Mode, OFlags, RenameFlags, ResolveFlags, XattrFlags};
+use rustix::fs::{self, FlockOperation, Mode, OFlags, RenameFlags, ResolveFlags, XattrFlags};
 use rustix::io::Errno;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -64,6 +64,23 @@ impl Dir {
         to.sync()
     }
 
+    pub(crate) fn ino(&self) -> Result<u64> {
+        Ok(fs::fstat(self).cannot(format!("examine {:?}", self.path))?.st_ino)
+    }
+
+    /// Opens a file that only serves as a lock, and creates it if need be.
+    pub(crate) fn lock_file(&self, name: &str) -> Result<OwnedFd> {
+        let flags = OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        fs::openat(self, name, flags, Mode::RUSR).cannot(format!("open {name}"))
+    }
+
+    /// Locks such a file until the descriptor is closed. `None` if it is locked.
+    pub(crate) fn try_lock(&self, name: &str) -> Result<Option<OwnedFd>> {
+        let file = self.lock_file(name)?;
+        let locked = fs::flock(&file, FlockOperation::NonBlockingLockExclusive);
+        Ok(unless(Errno::WOULDBLOCK, locked).cannot(format!("lock {name}"))?.map(|()| file))
+    }
+
     pub(crate) fn sync(&self) -> Result<()> {
         fs::fsync(self).cannot(format!("sync {:?}", self.path))
     }
@@ -82,9 +99,18 @@ impl Dir {
     }
 
     pub(crate) fn set_attribute(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        self.write_attribute(name, value, XattrFlags::empty())
+    }
+
+    /// Sets an attribute, unless it has one of that name.
+    pub(crate) fn add_attribute(&self, name: &str, value: &impl Serialize) -> Result<()> {
+        self.write_attribute(name, value, XattrFlags::CREATE)
+    }
+
+    fn write_attribute(&self, name: &str, value: &impl Serialize, how: XattrFlags) -> Result<()> {
         let action = format!("write {name} of {:?}", self.path);
         let bytes = serde_json::to_vec(value).cannot(&action)?;
-        fs::fsetxattr(self, name, &bytes, XattrFlags::empty()).cannot(action)
+        unless(Errno::EXIST, fs::fsetxattr(self, name, &bytes, how)).map(drop).cannot(action)
     }
 }
 

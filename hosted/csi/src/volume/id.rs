@@ -1,4 +1,5 @@
-//! Volume ids: `UUID/NAME` for a claim, and `UUID:/PATH` for a static volume.
+//! Volume ids: `UUID/NAME` for a claim, and `UUID:/PATH` for a static volume. A snapshot
+//! has the id `UUID@NAME`.
 //!
 //! # Invariants
 //!
@@ -8,6 +9,8 @@
 
 use crate::error::Result;
 use outrider_core::format::snapshots::DIRECTORY_NAME;
+use serde::{Deserialize, Serialize};
+use std::fmt;
 use std::path::PathBuf;
 use tonic::Status;
 use uuid::Uuid;
@@ -15,15 +18,26 @@ use uuid::Uuid;
 /// The driver's directory in the volume's root.
 pub(crate) const TOP: &str = "kubernetes";
 pub(super) const CLAIMS: &str = "claims";
+const SNAPSHOTS: &str = "snapshots";
+pub(super) const BUILDING: &str = "building";
 pub(super) const TRASH: &str = "trash";
 pub(super) const EXPIRED: &str = "expired";
 pub(super) const DATA: &str = "data";
 /// Leaves room in a file name for the time of the deletion.
 const NAME_BYTES_MAX: usize = 230;
 
-/// The name of a claim's directory.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+/// The name of the directory of a claim or a snapshot.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(try_from = "String")]
 pub(crate) struct Name(String);
+
+impl TryFrom<String> for Name {
+    type Error = &'static str;
+
+    fn try_from(text: String) -> std::result::Result<Name, &'static str> {
+        Name::parse(&text).ok_or("the name is invalid")
+    }
+}
 
 fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_'
@@ -62,6 +76,97 @@ impl Name {
     }
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Kind {
+    Claim,
+    Snapshot,
+}
+
+impl Kind {
+    pub(super) fn dir_name(self) -> &'static str {
+        match self {
+            Kind::Claim => CLAIMS,
+            Kind::Snapshot => SNAPSHOTS,
+        }
+    }
+}
+
+/// A claim or a snapshot, as the source or the target of a job.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct Tree {
+    pub(crate) kind: Kind,
+    pub(crate) name: Name,
+}
+
+impl Tree {
+    pub(crate) fn claim(name: Name) -> Tree {
+        Tree { kind: Kind::Claim, name }
+    }
+
+    pub(crate) fn snapshot(name: Name) -> Tree {
+        Tree { kind: Kind::Snapshot, name }
+    }
+
+    /// The claim with a volume id. It fails as [`Source::parse`] does, and for a static volume.
+    pub(crate) fn of_volume_id(id: &str, uuid: Uuid) -> Result<Tree> {
+        match Source::parse(id, uuid)? {
+            Source::Claim(name) => Ok(Tree::claim(name)),
+            Source::Static(_) => {
+                Err(Status::invalid_argument("a static volume has no snapshots or clones"))
+            }
+        }
+    }
+
+    /// The snapshot with an id. It fails as [`Source::parse`] does.
+    pub(crate) fn of_snapshot_id(id: &str, uuid: Uuid) -> Result<Tree> {
+        if id.is_empty() {
+            return Err(Status::invalid_argument("the snapshot id is missing"));
+        }
+        let malformed = || Status::not_found(format!("{id:?} is not UUID@NAME"));
+        let (head, name) = id.split_once('@').ok_or_else(malformed)?;
+        check_volume(id, Uuid::parse_str(head).map_err(|_| malformed())?, uuid)?;
+        Name::parse(name).map(Tree::snapshot).ok_or_else(malformed)
+    }
+
+    /// Its volume id or its snapshot id.
+    pub(crate) fn id(&self, uuid: Uuid) -> String {
+        match self.kind {
+            Kind::Claim => self.name.volume_id(uuid),
+            Kind::Snapshot => format!("{uuid}@{}", self.name.0),
+        }
+    }
+
+    /// Its directory, relative to the volume's root.
+    pub(super) fn path(&self) -> String {
+        [TOP, self.kind.dir_name(), &self.name.0].join("/")
+    }
+
+    /// That of its job.
+    pub(super) fn building_path(&self) -> String {
+        [TOP, BUILDING, self.kind.dir_name(), &self.name.0].join("/")
+    }
+
+    pub(crate) fn not_found(&self) -> Status {
+        Status::not_found(format!("the volume has no {self}"))
+    }
+}
+
+impl fmt::Display for Tree {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let kind = if self.kind == Kind::Claim { "claim" } else { "snapshot" };
+        write!(f, "{kind} {}", self.name.0)
+    }
+}
+
+fn check_volume(id: &str, found: Uuid, uuid: Uuid) -> Result<()> {
+    if found == uuid {
+        return Ok(());
+    }
+    let why = format!("{id:?} is not on volume {uuid}, which this driver serves");
+    Err(Status::failed_precondition(why))
+}
+
 /// What a volume id names.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Source {
@@ -80,10 +185,8 @@ impl Source {
         let malformed = || Status::not_found(format!("{id:?} is neither UUID/NAME nor UUID:/PATH"));
         let (head, rest) = id.split_once('/').ok_or_else(malformed)?;
         let static_uuid = head.strip_suffix(':');
-        if Uuid::parse_str(static_uuid.unwrap_or(head)).map_err(|_| malformed())? != uuid {
-            let why = format!("{id:?} is not on volume {uuid}, which this driver serves");
-            return Err(Status::failed_precondition(why));
-        }
+        let found = Uuid::parse_str(static_uuid.unwrap_or(head)).map_err(|_| malformed())?;
+        check_volume(id, found, uuid)?;
         if static_uuid.is_none() {
             return Name::parse(rest).map(Source::Claim).ok_or_else(malformed);
         }

@@ -6,7 +6,7 @@ use crate::error::{Context, Result};
 use crate::process::{outrider, report};
 use crate::reports::Space;
 use outrider_api::{ROOT, Volume};
-use rustix::fs::{FlockOperation, Mode, OFlags, flock, fstat, openat};
+use rustix::fs::{FlockOperation, flock, fstat};
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use tonic::Status;
@@ -27,7 +27,9 @@ pub(crate) enum Lock {
     Controller,
     /// While the files of expired claims are removed, or claims are chosen to expire early.
     Removal,
-    /// For each change of `claims` and `trash`.
+    /// While temporary snapshots are created or deleted.
+    Snapshots,
+    /// For each change of `claims`, `trash`, `snapshots` and `building`.
     Claims,
 }
 
@@ -36,6 +38,7 @@ impl Lock {
         match self {
             Lock::Controller => "controller.lock",
             Lock::Removal => "removal.lock",
+            Lock::Snapshots => "snapshots.lock",
             Lock::Claims => "claims.lock",
         }
     }
@@ -135,8 +138,7 @@ impl Mounted {
         Ok(file)
     }
 
-    fn lock_file(&self, lock: Lock) -> Result<OwnedFd> {
-        let (name, flags) = (lock.file_name(), OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC);
-        openat(self.top()?, name, flags, Mode::RUSR).cannot(format!("open {name}"))
+    pub(super) fn lock_file(&self, lock: Lock) -> Result<OwnedFd> {
+        self.top()?.lock_file(lock.file_name())
     }
 }

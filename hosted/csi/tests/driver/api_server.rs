@@ -10,6 +10,7 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 pub(crate) const VOLUMES: &str = "/api/v1/persistentvolumes";
+pub(crate) const CONTENTS: &str = "/apis/snapshot.storage.k8s.io/v1/volumesnapshotcontents";
 const CLAIMS: &str = "/api/v1/persistentvolumeclaims";
 
 #[derive(Default)]
@@ -23,6 +24,8 @@ pub(crate) struct Store {
     pub(crate) failure: Option<u32>,
     /// Whether the list of claims is forbidden.
     pub(crate) hides_claims: bool,
+    /// Whether the definitions for snapshots are missing.
+    pub(crate) lacks_snapshots: bool,
     version: u64,
 }
 
@@ -85,6 +88,7 @@ impl Store {
             old.map(|it| it["metadata"]["resourceVersion"] == body[field]["resourceVersion"])
         };
         match method {
+            _ if path.starts_with(CONTENTS) && self.lacks_snapshots => Err(404),
             "GET" if query.contains("watch=true") => {
                 let after = number(query, "resourceVersion=");
                 let version =
@@ -105,10 +109,10 @@ impl Store {
                 let first = number(query, "continue=");
                 let mut page = Vec::from_iter(all.skip(first).take(2).cloned());
                 page.iter_mut().for_each(|it| it["kind"] = Value::Null);
-                let kind = if path == CLAIMS {
-                    "PersistentVolumeClaimList"
-                } else {
-                    "PersistentVolumeList"
+                let kind = match path {
+                    CLAIMS => "PersistentVolumeClaimList",
+                    CONTENTS => "VolumeSnapshotContentList",
+                    _ => "PersistentVolumeList",
                 };
                 let next = (page.len() == 2).then(|| (first + 2).to_string());
                 let version = self.version.to_string();

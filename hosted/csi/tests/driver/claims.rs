@@ -84,7 +84,7 @@ fn bad_requests_get_their_codes_and_change_nothing() {
             using(std::slice::from_ref(&block)),
             using(&[capability(0, "", "")]),
             using(&[capability(5, "ro,suid", "")]),
-            controller.create_with("b", |it| it.volume_content_source = Some(Empty {})),
+            controller.create_with("b", |it| it.volume_content_source = Some(Default::default())),
         ] {
             fails(result, Code::InvalidArgument);
         }

@@ -3,8 +3,10 @@
 
 mod api_server;
 mod claims;
+mod contents;
 mod failures;
 mod formatting;
+mod jobs;
 mod labels;
 mod metadata_quotas;
 mod node;
@@ -13,6 +15,7 @@ mod provisioner;
 mod requests;
 mod retained;
 mod rollout;
+mod snapshots;
 mod targets;
 mod timers;
 mod trash;

@@ -95,6 +95,34 @@ impl Node {
         self.controller = Plugin::start(&mut command, self.path("c"));
     }
 
+    /// Restarts the controller with snapshots, and with a mutant unless that is empty.
+    ///
+    /// Its `outrider` first runs the script `hook`, if that exists. The walk for a tree NAME then
+    /// waits while the file `gate-NAME` exists.
+    pub(crate) fn restart_for_snapshots(&mut self, options: &str, mutant: &str) {
+        self.controller.process.kill();
+        self.sh(r#"[ ! -e hooked ] || exit 0; mkdir hooked; cp $CSI hooked
+            cat >hooked/outrider <<'END'
+#!/bin/sh
+cd -P .; S=$OUTRIDER_STATE
+[ ! -e $S/hook ] || . $S/hook
+while [ $1 = clone ] && [ -e $S/gate-${PWD##*/} ]; do sleep 0.1; done
+exec $O "$@"
+END
+            chmod +x hooked/outrider"#);
+        let mut command = in_pod(&self.volume, self.path("hooked/outrider-csi"));
+        command.args(["controller", "--volume-snapshots"]).args(options.split(' '));
+        command.env("O", program()).env("OUTRIDER_CSI_MUTANT", mutant);
+        self.controller = Plugin::start(&mut command, self.path("c"));
+    }
+
+    /// Waits until no job, no temporary snapshot and no deleted file is left.
+    pub(crate) fn await_tidy(&self) {
+        let list = "ls -A mnt/.snapshots/ mnt/kubernetes/building/*/ mnt/kubernetes/expired/ \
+                    2>/dev/null | grep -v -e :$ -e ^$ || :";
+        until("the clean-up", || self.sh(list).is_empty().then_some(()));
+    }
+
     pub(crate) fn mount_pid(&self) -> Pid {
         let read = || outrider_api::xattr::value(&self.path("mnt"), outrider_api::xattr::PID_XATTR);
         let text = String::from_utf8(until("a mount", || read().ok())).unwrap();
@@ -114,6 +142,15 @@ impl Node {
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap().trim().to_owned()
     }
+}
+
+/// Asserts that a rule holds, and that it does not with the mutant. `holds` gets the mutant, and a
+/// name for its objects.
+pub(crate) fn check_rule(mutant: &str, holds: impl Fn(&mut Node, &str, &str) -> bool) {
+    Node::test(|node| {
+        assert!(holds(node, "", "right"));
+        assert!(!cfg!(debug_assertions) || !holds(node, mutant, "wrong"), "{mutant} is not caught");
+    });
 }
 
 /// The size that `df` shows.

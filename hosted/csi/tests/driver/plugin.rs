@@ -88,6 +88,43 @@ impl Socket {
         reply.map(|it: ControllerExpandVolumeResponse| it.capacity_bytes)
     }
 
+    /// Asks once for a snapshot of a claim.
+    pub(crate) fn try_snapshot(&self, name: &str, source: &str) -> Result<Snapshot, Status> {
+        let (name, source_volume_id) = (name.into(), source.into());
+        let request = CreateSnapshotRequest { name, source_volume_id, ..Default::default() };
+        let reply = self.call("/csi.v1.Controller/CreateSnapshot", request);
+        reply.map(|it: SnapshotEntry| it.snapshot.unwrap())
+    }
+
+    /// Repeats that until the snapshot is ready or has failed, as the sidecar does.
+    pub(crate) fn snapshot(&self, name: &str, source: &str) -> Result<Snapshot, Status> {
+        let is_final = |it: &Snapshot| it.ready_to_use;
+        until("a snapshot", || {
+            final_result(self.try_snapshot(name, source)).filter(|it| it.iter().all(is_final))
+        })
+    }
+
+    pub(crate) fn delete_snapshot(&self, id: &str) -> Result<(), Status> {
+        self.call("/csi.v1.Controller/DeleteSnapshot", Identified { id: id.into() })
+    }
+
+    /// Asks once for a claim from the snapshot or the claim with this id.
+    pub(crate) fn try_copy(&self, name: &str, source: &str, bytes: i64) -> Result<Volume, Status> {
+        let id = |is_snapshot| {
+            (source.contains('@') == is_snapshot).then(|| Identified { id: source.into() })
+        };
+        let source = Some(VolumeContentSource { snapshot: id(true), volume: id(false) });
+        let created = self.create_with(name, |it| {
+            (it.capacity_range, it.volume_content_source) = (range(bytes, 0), source.clone());
+        });
+        created.inspect(|it| assert_eq!(it.content_source, source))
+    }
+
+    /// Repeats that until the claim exists or has failed.
+    pub(crate) fn copy(&self, name: &str, source: &str, bytes: i64) -> Result<Volume, Status> {
+        until("a claim", || final_result(self.try_copy(name, source, bytes)))
+    }
+
     pub(crate) fn publish_as(
         &self,
         id: &str,
@@ -141,6 +178,11 @@ impl Socket {
         let condition = self.stats(id, target).unwrap().volume_condition.unwrap();
         condition.abnormal.then_some(condition.message)
     }
+}
+
+fn final_result<T>(result: Result<T, Status>) -> Option<Result<T, Status>> {
+    let code = result.as_ref().err().map(Status::code);
+    (!matches!(code, Some(Code::Aborted | Code::Unavailable))).then_some(result)
 }
 
 fn about(id: &str, target: &Path) -> TargetRequest {

@@ -152,14 +152,14 @@ pub(crate) fn warned(api: &ApiServer, part: &str) -> Vec<Value> {
 }
 
 #[test]
-fn claim_of_a_populator_is_left_alone_and_a_clone_is_refused() {
+fn claim_of_a_populator_is_left_alone_and_a_clone_needs_snapshots() {
     Node::test(|node| {
         let mut spec = request("1Mi");
         spec["dataSourceRef"] = json!({ "apiGroup": "example.org", "kind": "Import" });
         let api = start(node, &spec);
         add_claim(&api, "twin", json!({ "kind": "PersistentVolumeClaim" }));
-        expect_event(&api, "no dataSourceRef");
-        assert_eq!(warned(&api, "no dataSourceRef"), ["twin"]);
+        expect_event(&api, "snapshots.enabled");
+        assert_eq!(warned(&api, "snapshots.enabled"), ["twin"]);
         assert_eq!(api.get(VOLUME), None);
     });
 }
