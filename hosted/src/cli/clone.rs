@@ -25,7 +25,7 @@ use outrider_api::owner::{path_of, versions};
 use outrider_api::{BLOCK_BYTES, ByteRange, Errno, Error, Volume, resolve};
 use outrider_core::format::snapshots::InoKind;
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount, mounts};
-use rustix::fs::{AtFlags, CWD, Mode, OFlags, copy_file_range, linkat};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, SeekFrom, copy_file_range, linkat, seek};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::io;
@@ -35,6 +35,8 @@ use std::time::{Duration, Instant};
 
 /// After a pass this short, the source's users can wait for the rest.
 const SHORT_PASS: Duration = Duration::from_millis(50);
+/// The longest range of a step. A step takes time even for a hole, so longer ones are skipped.
+const STEP_BYTES_MAX: u64 = 1 << 40;
 /// The most attempts of the last call, which fails if the source has just shrunk.
 const WHOLE_TRIES: u32 = 10;
 /// The first copy of a mapped file changes its version, by writing back its dirty pages.
@@ -169,6 +171,14 @@ fn explain(error: Error) -> String {
     .to_owned()
 }
 
+/// The first offset from `at` on that is in no hole, or the largest number.
+fn next_data(file: &File, at: u64) -> Result<u64, Errno> {
+    match seek(file, SeekFrom::Data(at)) {
+        Err(Errno::NXIO) => Ok(u64::MAX),
+        found => found,
+    }
+}
+
 /// A source, and the new file that becomes its clone.
 struct Cloning<'v> {
     volume: &'v Volume,
@@ -227,7 +237,13 @@ impl Cloning<'_> {
         let (source, size) = (self.volume.ino_of(&self.source)?, self.follow_truncation()?);
         let mut at = 0;
         while at < size {
-            let rest = ByteRange { at, len: size.next_multiple_of(BLOCK_BYTES) - at };
+            if size - at > STEP_BYTES_MAX {
+                // The last step gives the target its size.
+                let data = next_data(&self.source, at)?.min(next_data(&self.target, at)?);
+                at = at.max(data.min(size - 1) / STEP_BYTES_MAX * STEP_BYTES_MAX);
+            }
+            let len = (size.next_multiple_of(BLOCK_BYTES) - at).min(STEP_BYTES_MAX);
+            let rest = ByteRange { at, len };
             match self.volume.clone_range(source, rest, &self.target, at) {
                 // The source has shrunk meanwhile.
                 Ok(0) | Err(Error::Invalid) => return Ok(false),

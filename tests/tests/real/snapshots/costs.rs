@@ -104,6 +104,28 @@ fn clone_of_a_tree_takes_few_requests_for_each_small_file() {
 }
 
 #[test]
+fn clone_skips_huge_holes() {
+    const OFFSETS: [u64; 4] = [0, (1 << 40) - 2, 5 << 50, i64::MAX as u64 - 4];
+    Site::after(|site| {
+        let path = |name: &str| site.volume.dir().join("one").join(name);
+        let file = File::create(path("data")).unwrap();
+        OFFSETS.iter().for_each(|at| file.write_all_at(b"text", *at).unwrap());
+        site.count(&format!("truncate -s {} one/hole; $O snapshot create one s", i64::MAX));
+        for (source, target) in [("data", "a"), (".snapshots/s/data", "b"), ("hole", "c")] {
+            let before = site.requests(&[]);
+            site.count(&format!("$O clone one/{source} one/{target}"));
+            assert!(site.requests(&[]) - before < 100, "{source}");
+            let (clone, mut found) = (File::open(path(target)).unwrap(), [1; 4]);
+            assert_eq!(clone.metadata().unwrap().len(), i64::MAX as u64);
+            for at in OFFSETS {
+                clone.read_exact_at(&mut found, at).unwrap();
+                assert_eq!(&found, if source == "hole" { &[0; 4] } else { b"text" });
+            }
+        }
+    });
+}
+
+#[test]
 fn leaves_of_the_shared_table_are_read_together() {
     let site = Site::after(|site| {
         let file = File::create(site.volume.dir().join("one/image")).unwrap();
