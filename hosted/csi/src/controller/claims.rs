@@ -13,7 +13,8 @@ use crate::kubernetes::objects::{check_no_holder, holders};
 use crate::state::State;
 use crate::volume::Lock;
 use crate::volume::claims::{self, LOST_OWNER};
-use crate::volume::id::Name;
+use crate::volume::id::{Kind, Name, Tree};
+use crate::volume::jobs::{self, Job};
 use crate::volume::trash::Trash;
 use tonic::Status;
 
@@ -38,7 +39,7 @@ enum Action {
         #[command(flatten)]
         adoption: Adoption,
     },
-    /// Move a directory that has no PersistentVolume to the trash.
+    /// Move a directory that has no PersistentVolume to the trash, or cancel its cloning.
     Delete {
         #[arg(value_parser = parse_name)]
         name: Name,
@@ -58,7 +59,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     };
     match &options.action {
         Action::List => {
-            let (names, holders) = (claims::list(&volume)?, holders(&api, uuid)?);
+            let (mut names, holders) = (claims::list(&volume)?, holders(&api, uuid)?);
+            let building = jobs::targets(&volume)?.into_iter().filter(|it| it.kind == Kind::Claim);
+            names.extend(building.map(|it| it.name));
             let mut rows = vec![["NAME", "CLAIM", "BYTES", "VOLUMES"].map(str::to_owned)];
             for name in names {
                 let volumes = holders
@@ -80,6 +83,9 @@ pub(crate) fn run(options: &Options) -> Result<()> {
         }
         Action::Delete { name } => {
             let _lock = lock_unused(name)?;
+            if let Some(job) = Job::find_building(&volume, &Tree::claim(name.clone()))? {
+                return job.cancel(&volume);
+            }
             if !claims::list(&volume)?.contains(name) {
                 return Err(not_found(name));
             }

@@ -54,8 +54,8 @@ pub(crate) struct Requester {
 /// The state of a claim that a job clones.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Instant {
-    /// The name of the temporary snapshot that has it.
-    pub(crate) snapshot: String,
+    /// The name of the temporary snapshot that has it, until it is cloned.
+    pub(crate) snapshot: Option<String>,
     /// A time after that was created, since 1970.
     pub(crate) time: Duration,
     /// The claim's size in it.
@@ -162,7 +162,7 @@ impl Job {
 
     /// The temporary snapshot that it still needs.
     pub(crate) fn snapshot(&self) -> Option<&str> {
-        self.instant.as_ref().filter(|_| self.stage == Stage::Walking).map(|it| &*it.snapshot)
+        self.instant.as_ref().filter(|_| self.stage == Stage::Walking)?.snapshot.as_deref()
     }
 
     /// Fails if the job has failed.
@@ -191,6 +191,13 @@ impl Job {
     pub(super) fn end_wait(&self, result: std::result::Result<Instant, String>) -> Result<()> {
         let outcome = result.map_or_else(Outcome::Failed, Outcome::Taken);
         self.dir.add_attribute(OUTCOME, &outcome)?;
+        self.dir.sync()
+    }
+
+    /// Records that its files are cloned, so that its temporary snapshot can go.
+    pub(super) fn release_snapshot(&self) -> Result<()> {
+        let Some(instant) = self.instant.clone() else { return Ok(()) };
+        self.dir.set_attribute(OUTCOME, &Outcome::Taken(Instant { snapshot: None, ..instant }))?;
         self.dir.sync()
     }
 

@@ -21,11 +21,11 @@ pub(crate) fn list(volume: &Mounted) -> Result<impl Iterator<Item = Result<Job>>
     Ok(all.into_iter().filter_map(|it| Job::find(volume, &it).transpose()))
 }
 
-/// Fails if a claim has this many already, not counting those that have failed.
+/// Fails if a claim has this many already.
 pub(crate) fn check_count(volume: &Mounted, source: &Tree, most: usize) -> Result<()> {
     let mut count = 0;
     for job in list(volume)? {
-        count += usize::from(job.map(|it| it.request.source == *source && it.check().is_ok())?);
+        count += usize::from(job?.request.source == *source);
     }
     if count < most {
         return Ok(());

@@ -97,7 +97,7 @@ pub(crate) fn take(
         let claim = volume.root().find(path(&snapshot, source))?;
         match claim.map_or(Ok(None), |it| it.attribute::<Record>(RECORD))? {
             Some(Record { bytes, .. }) => {
-                job.end_wait(Ok(Instant { snapshot: snapshot.clone(), time, bytes }))
+                job.end_wait(Ok(Instant { snapshot: Some(snapshot.clone()), time, bytes }))
             }
             None if names(volume)?.contains(&snapshot) => {
                 job.end_wait(Err(format!("{source} was deleted first")))

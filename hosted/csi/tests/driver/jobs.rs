@@ -135,6 +135,54 @@ fn tree_that_cannot_be_cloned_fails_for_good_and_holds_nothing() {
 }
 
 #[test]
+fn quota_of_the_volume_keeps_no_temporary_snapshot() {
+    Node::test(|node| {
+        node.restart_for_snapshots("--no-watch", "");
+        node.sh("$CSI trash list; $O quota set --bytes 2560K mnt");
+        let source = node.controller.create("a").unwrap();
+        let has_no_snapshot = || (!node.path("mnt/.snapshots").exists()).then_some(());
+        // The files of this clone fit, but its limit does not.
+        until("a failed attempt", || {
+            node.controller
+                .try_copy("b", &source, 2 * MIB)
+                .err()
+                .filter(|it| it.code() != Code::Aborted)
+        });
+        until("the clean-up", has_no_snapshot);
+        write(node, "a", "head -c 900K /dev/zero >f");
+        node.controller.snapshot("s", &source).unwrap();
+        assert!(node.controller.snapshot("t", &source).unwrap_err().message().contains("quota"));
+        until("the clean-up", has_no_snapshot);
+        node.sh("$O quota set --bytes 10M mnt");
+        node.controller.copy("b", &source, 2 * MIB).unwrap();
+        assert!(!node.data("b").join("f").exists());
+    });
+}
+
+#[test]
+fn full_volume_ends_a_walk_that_holds_space_and_delays_a_restore() {
+    Node::test(|node| {
+        node.restart_for_snapshots("--no-watch", "");
+        let source = node.controller.create("a").unwrap();
+        write(node, "a", "touch $(seq 900)");
+        let id = node.controller.snapshot("s", &source).unwrap().snapshot_id;
+        node.sh("head -c 30M /dev/zero >mnt/held");
+        unfinished(node, "t", &source);
+        node.sh("touch gate-b; cat /dev/zero >mnt/fill || truncate -s -1M mnt/fill; sync mnt");
+        let waiting = until("a refused walk", || {
+            node.controller
+                .try_copy("b", &id, MIB)
+                .err()
+                .filter(|it| it.code() == Code::Unavailable)
+        });
+        assert!(waiting.message().contains("the restore needs"), "{waiting}");
+        node.sh("rm mnt/held; cat /dev/zero >>mnt/fill || sync mnt; rm gate-*");
+        assert!(node.controller.snapshot("t", &source).unwrap_err().message().contains("is full"));
+        node.controller.copy("b", &id, MIB).unwrap();
+    });
+}
+
+#[test]
 fn deadline_ends_a_walk_and_a_job_that_waits_for_it() {
     Node::test(|node| {
         node.restart_for_snapshots("--no-watch", "");

@@ -1,5 +1,6 @@
 //! The CSI calls for snapshots, restores and clones.
 
+use crate::api_server::ApiServer;
 use crate::node::{Node, OTHER_UUID, UUID, check_rule, size};
 use crate::plugin::{MIB, fails, range};
 use outrider_api::xattr;
@@ -125,6 +126,20 @@ fn snapshots_are_listed_in_pages_and_by_id() {
         assert_eq!(list(0, ["", "", &y.snapshot_id]).unwrap().0, [y]);
         assert_eq!(list(0, ["", "", "none"]).unwrap().0, []);
         fails(list(0, ["7", "", ""]), Code::Aborted);
+    });
+}
+
+#[test]
+fn clone_that_its_caller_has_abandoned_is_listed_and_deleted() {
+    Node::test(|node| {
+        let api = ApiServer::start(node.volume.dir());
+        node.restart_for_snapshots("--no-watch", "");
+        let source = node.controller.create("a").unwrap();
+        node.sh("touch gate-b");
+        fails(node.controller.try_copy("b", &source, MIB), Code::Aborted);
+        let claims = format!("$CSI claims {}", api.options);
+        node.sh(&format!("{claims} list | grep '^b .* 0 '; {claims} delete b"));
+        node.await_tidy();
     });
 }
 

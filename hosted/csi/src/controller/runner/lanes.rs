@@ -13,8 +13,9 @@ const SMALL_INODES: u64 = 10_000;
 const WALKS_MAX: usize = 6;
 const LARGE_WALKS_MAX: usize = 3;
 const SNAPSHOTS_MAX: usize = 32;
-/// From this many temporary snapshots on, only a lane without any gets another.
+/// From this many temporary snapshots on, only a lane with fewer than its own share gets another.
 const SHARED_SNAPSHOTS: usize = 16;
+const OWN_SNAPSHOTS: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Lane {
@@ -41,9 +42,9 @@ impl Lane {
 
     /// Whether it may have another temporary snapshot, while these lanes' jobs need these.
     pub(super) fn may_take(&self, needed: &[(Lane, String)]) -> bool {
-        let count = needed.iter().map(|(_, name)| name).collect::<HashSet<_>>().len();
-        let has_none = needed.iter().all(|(lane, _)| lane != self);
-        count < if has_none { SNAPSHOTS_MAX } else { SHARED_SNAPSHOTS }
+        let all: HashSet<_> = needed.iter().map(|(_, name)| name).collect();
+        let own: HashSet<_> = needed.iter().filter(|it| it.0 == *self).map(|it| &it.1).collect();
+        all.len() < if own.len() < OWN_SNAPSHOTS { SNAPSHOTS_MAX } else { SHARED_SNAPSHOTS }
     }
 }
 
@@ -71,5 +72,10 @@ mod tests {
             |count| Vec::from_iter((0..count).map(|it: u32| (lane(0, false), it.to_string())));
         assert_eq!([15, 16].map(|it| lane(0, false).may_take(&needed(it))), [true, false]);
         assert_eq!([31, 32].map(|it| lane(0, true).may_take(&needed(it))), [true, false]);
+        let beside = |count| {
+            let own = (0..count).map(|it: u32| (lane(1, false), format!("own {it}")));
+            lane(1, false).may_take(&Vec::from_iter(own.chain(needed(16))))
+        };
+        assert_eq!([3, 4].map(beside), [true, false]);
     }
 }
