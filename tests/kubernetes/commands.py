@@ -60,7 +60,7 @@ def expect_equal(what: str, found: T, expected: T) -> None:
     expect(found == expected, f"{what}: expected {expected!r}, found {found!r}")
 
 
-def expect_refusal(reason: str, action: Callable[..., object], *arguments: Word) -> None:
+def expect_refusal(reason: str, action: Callable[..., object], *arguments: object) -> None:
     """The action's command must fail, and print the reason."""
     try:
         result = action(*arguments)

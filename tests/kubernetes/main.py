@@ -28,11 +28,15 @@ def parse() -> argparse.Namespace:
     add("--minutes", type=int, required=True, help="the duration of `faults`")
     add("--image", type=Path, required=True, help="the driver's OCI archive")
     add("--old", nargs=2, action="append", default=[], help="a release's commit and its archive")
+    add("--snapshot-crds", type=Path, metavar="DIR", help="the CRDs of VolumeSnapshots")
     add("--directory", type=Path, required=True, help="for the tools, the state and the logs")
     add("--inside", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
     for name in set(options.checks) - set(CHECKS):
         parser.error(f"{name} is not one of the checks: {', '.join(CHECKS)}")
+    if options.snapshot_crds and not any(options.snapshot_crds.glob("*volumesnapshots.yaml")):
+        remedy = "give client/config/crd of kubernetes-csi/external-snapshotter"
+        parser.error(f"{options.snapshot_crds} has no CRD of VolumeSnapshots: {remedy}")
     options.directory = options.directory.resolve()
     return options
 
@@ -43,6 +47,7 @@ def run_checks(options: argparse.Namespace) -> int:
     cluster, status = Cluster(options.directory / "state", options.directory), 0
     release = Release(cluster, images.build(options.image, cluster.state), options.minutes)
     release.old = dict(images.add_old(Path(at), it, cluster.state) for it, at in options.old)
+    release.snapshot_crds = options.snapshot_crds
     try:
         cluster.start()
         for name in names:

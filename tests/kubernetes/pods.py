@@ -12,13 +12,17 @@ STATE = "/var/lib/outrider/outrider"
 MOUNT = f"{STATE}/mnt"
 
 
-def request_claim(name: str, size: str = "64Mi", **fields: object) -> None:
-    spec = {
+def claim_spec(size: str, **fields: object) -> Object:
+    spec: Object = {
         "storageClassName": "outrider",
         "accessModes": ["ReadWriteMany"],
         "resources": {"requests": {"storage": size}},
     }
-    api.request("POST", CLAIMS, {"metadata": {"name": name}, "spec": spec | fields})
+    return spec | fields
+
+
+def request_claim(name: str, size: str = "64Mi", **fields: object) -> None:
+    api.request("POST", CLAIMS, {"metadata": {"name": name}, "spec": claim_spec(size, **fields)})
 
 
 def is_bound(claim: str) -> bool:

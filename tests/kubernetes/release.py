@@ -41,8 +41,13 @@ def wait_metric(component: str, text: str) -> None:
     wait(text, lambda: any(text in metrics(it) for it in own_pods(component) if api.is_ready(it)))
 
 
+def driver(*words: Word) -> str:
+    """Runs a command of `outrider-csi` in the controller's pod."""
+    return kubectl("exec", "deploy/outrider-controller", "--", "outrider-csi", *words)
+
+
 def trash(*words: str) -> str:
-    return kubectl("exec", "deploy/outrider-controller", "--", "outrider-csi", "trash", *words)
+    return driver("trash", *words)
 
 
 def trash_entries(claim: str) -> list[str]:
@@ -63,6 +68,8 @@ class Release:
     minutes: int
     # The files of earlier releases by their images, if a check needs them.
     old: dict[str, Path] = field(default_factory=dict)
+    # The directory with the CRDs of VolumeSnapshots, if the caller has one.
+    snapshot_crds: Path | None = None
 
     @property
     def outrider(self) -> Path:

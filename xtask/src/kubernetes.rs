@@ -20,9 +20,9 @@ const TOOLS: [Tool; 5] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// The checks to run: values, page, claims, access, isolation, metrics, postgres, faults,
-    /// container, shutdown, uninstall, wiped, external, corrected, upgrade, replacement, lost,
-    /// numbers. Default: all, or none with `--keep`.
+    /// The checks to run: values, page, claims, access, isolation, metrics, snapshots, postgres,
+    /// faults, container, shutdown, uninstall, wiped, external, corrected, upgrade, replacement,
+    /// lost, numbers. Default: all, or none with `--keep`.
     checks: Vec<String>,
     /// Leave the cluster running until Ctrl-C, with the chart installed or as a failure left it.
     #[arg(long)]
@@ -39,6 +39,10 @@ pub(crate) struct Options {
     /// Take the programs of such a release from this directory. Can be repeated, in the same order.
     #[arg(long, value_name = "DIR")]
     old_programs: Vec<PathBuf>,
+    /// A directory with the CRDs of VolumeSnapshots. Without it, the check `snapshots` only clones
+    /// claims.
+    #[arg(long, value_name = "DIR")]
+    snapshot_crds: Option<PathBuf>,
     /// Duration of the check `faults`, which injects each fault at least once.
     #[arg(long, default_value_t = 10)]
     minutes: u32,
@@ -63,6 +67,9 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
             let archive = oci::archive(&dir.join(format!("old-{index}")), &old)?;
             python.args(["--old", commit]).arg(archive);
         }
+    }
+    if let Some(crds) = &options.snapshot_crds {
+        python.arg("--snapshot-crds").arg(crds);
     }
     python.arg("--image").arg(oci::archive(&dir, &programs)?).arg("--directory").arg(dir);
     python.arg(format!("--minutes={}", options.minutes)).args(options.keep.then_some("--keep"));

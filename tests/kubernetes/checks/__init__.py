@@ -3,7 +3,7 @@
 from typing import Callable
 
 from checks import claims, faults, isolation, lifecycle, metrics, numbers, outages, page, postgres
-from checks import replacement, upgrades, values
+from checks import replacement, snapshots, upgrades, values
 from release import Release
 
 CHECKS: dict[str, Callable[[Release], None]] = {
@@ -13,6 +13,7 @@ CHECKS: dict[str, Callable[[Release], None]] = {
     "access": claims.check_access,
     "isolation": isolation.check,
     "metrics": metrics.check,
+    "snapshots": snapshots.check,
     "postgres": postgres.check,
     "faults": faults.check,
     "container": outages.check_container,
