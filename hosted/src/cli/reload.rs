@@ -35,7 +35,7 @@ use std::path::{Path, PathBuf};
 /// Exits with 1 if a mount was not reloaded. A serverless mount cannot be reloaded.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Reload all mounts on this host, one after the other.
+    /// Reload all mounts on this host, one after the other, including those of containers.
     #[arg(long, conflicts_with = "path")]
     all: bool,
     /// Reload a mount of version 0.3 even if a guest may lose its disk or data.
