@@ -46,6 +46,10 @@ class Guest:
         """Cuts the power."""
         self.request(self.name, "lose-power")
 
+    def boot(self) -> None:
+        """Boots a host that has lost its power, and starts nothing in it."""
+        self.request(self.name, "boot")
+
     def reboot(self) -> None:
         """Brings back a host that has lost its power."""
         self.request(self.name, "reboot")

@@ -34,9 +34,12 @@ class Storage:
 
     kind: str
     multipath: bool = False
+    # Between the disk and the volume: luks or lvm.
+    layer: Optional[str] = None
 
     def __str__(self) -> str:
-        return self.kind + (" with two paths" if self.multipath else "")
+        layer = f"{self.layer} on " if self.layer else ""
+        return layer + self.kind + (" with two paths" if self.multipath else "")
 
     @property
     def has_target(self) -> bool:
@@ -49,7 +52,7 @@ class Cluster:
 
     def __init__(self, storage: Storage, mkfs_options: str, **options: object) -> None:
         """Creates the guests, powered off. The options are those of `hosts --linux`."""
-        options |= {"disk": storage.kind, "paths": 1 + storage.multipath}
+        options |= {"disk": storage.kind, "paths": 1 + storage.multipath, "layer": storage.layer}
         words = [f"--{name}={value}" for name, value in options.items() if value is not None]
         # In a session of its own, it outlives Ctrl-C, so that the logs can be saved.
         self.process = subprocess.Popen(

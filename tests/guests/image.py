@@ -17,7 +17,7 @@ INSIDE = Path(__file__).parent / "inside"
 RELEASE = "bookworm"
 PACKAGES = """systemd-sysv udev kmod iproute2 procps fuse3 busybox-static python3 open-iscsi
     sg3-utils nvme-cli multipath-tools postgresql gcc libc6-dev make rsync fio sqlite3
-    ocfs2-tools gfs2-utils corosync dlm-controld
+    ocfs2-tools gfs2-utils corosync dlm-controld cryptsetup lvm2 mdadm
     nfs-kernel-server samba samba-vfs-modules ctdb cifs-utils dovecot-core""".split()
 # The suite of each kernel. NVMe targets have reservations from Linux 6.13 on.
 KERNELS = {"stable": RELEASE, "trixie": "trixie", "backports": "trixie-backports"}

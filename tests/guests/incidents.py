@@ -10,6 +10,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import partial
+from typing import Optional
 
 import devices
 from devices import IQN, PORTALS
@@ -170,7 +171,7 @@ def queued_writes(cluster: Cluster, reserve: bool) -> None:
     counts = victim.sh("cat /sys/block/[sn]*/inflight").split()
     victim.pause()
     in_flight = sum(map(int, counts[1::2]))
-    require(in_flight > 1, "the victim has no writes in flight")
+    require(in_flight > 1, f"the victim has {in_flight} writes in flight")
     if not reserve:
 
         def fence() -> bool:
@@ -422,15 +423,28 @@ class Incident:
     device: Callable[[Cluster], AbstractContextManager[object]] = nullcontext
     needs_two_iscsi_paths: bool = False
     needs_iscsi: bool = False
+    # The values of --layer with which it runs, where None stands for no layer.
+    layers: tuple[Optional[str], ...] = (None, "luks", "lvm")
+    needs_virtio: bool = False
 
     def lacks(self, storage: Storage) -> str:
         """The options that the incident needs, if this disk will not do."""
-        if self.needs_two_iscsi_paths and storage != Storage("iscsi", multipath=True):
+        # A reservation would cover more than one logical volume.
+        if storage.layer not in self.layers or self.needs_reservations and storage.layer == "lvm":
+            return "another --layer" if storage.layer else "--layer"
+        if self.needs_virtio and storage.has_target:
+            return "--disk virtio"
+        if self.needs_two_iscsi_paths and (storage.kind, storage.multipath) != ("iscsi", True):
             return "--disk iscsi --multipath"
         if self.needs_iscsi and storage.kind != "iscsi":
             return "--disk iscsi"
         is_missing = self.needs_reservations and not storage.has_target
         return "--disk iscsi or --disk nvme" if is_missing else ""
+
+
+def with_image(run: Callable[[Cluster], object]) -> Incident:
+    """An incident with the server image, which cannot open a layer."""
+    return Incident(run, needs_reservations=True, needs_iscsi=True, layers=(None,))
 
 
 INCIDENTS = {
@@ -455,11 +469,9 @@ INCIDENTS = {
     ),
     "queued-writes": Incident(partial(queued_writes, reserve=True), True),
     "queued-writes-unfenced": Incident(partial(queued_writes, reserve=False), True),
-    "image-writes": Incident(partial(queued_image_writes, reserve=True), True, needs_iscsi=True),
-    "image-writes-unfenced": Incident(
-        partial(queued_image_writes, reserve=False), True, needs_iscsi=True
-    ),
-    "image-preempts": Incident(partial(leader_preempts, image=True), True, needs_iscsi=True),
+    "image-writes": with_image(partial(queued_image_writes, reserve=True)),
+    "image-writes-unfenced": with_image(partial(queued_image_writes, reserve=False)),
+    "image-preempts": with_image(partial(leader_preempts, image=True)),
     "server-preempts": Incident(partial(leader_preempts, image=False), True),
     "path-logout": Incident(path_logout, True, needs_two_iscsi_paths=True),
     "two-gateways": Incident(separate_gateways, True, devices.two_gateways, True),

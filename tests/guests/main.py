@@ -20,10 +20,11 @@ from guest import Failure
 from hosts import Cluster, Stopwatch, Storage
 from image import KERNELS, Image
 from incidents import INCIDENTS as FAULTS, Incident
+from layers import LAYERS
 from timers import TIMERS
 from upgrades import UPGRADES, upgrade_from
 
-INCIDENTS = FAULTS | UPGRADES | SERVICES | TIMERS
+INCIDENTS = FAULTS | UPGRADES | SERVICES | TIMERS | LAYERS
 
 
 def parse() -> argparse.Namespace:
@@ -33,6 +34,7 @@ def parse() -> argparse.Namespace:
     add("incidents", nargs="*", metavar="INCIDENT", help=f"all, or: {', '.join(INCIDENTS)}")
     add("--disk", choices=["virtio", "iscsi", "nvme"], default="virtio", help="the shared disk")
     add("--multipath", action="store_true", help="two paths to an iSCSI or NVMe disk")
+    add("--layer", choices=["luks", "lvm"], help="put the volume on this, on each host")
     add("--hosts", type=int, choices=[1, 2, 3], default=2, help="each runs a server and a mount")
     add("--cores", type=int, default=1, help="of each guest")
     add("--kernel", choices=list(KERNELS), default="stable", help="the hosts' Debian kernel")
@@ -47,7 +49,8 @@ def parse() -> argparse.Namespace:
     add("--server-image", type=Path, help="use this server image, instead of building it")
     add("--directory", type=Path, required=True, help="for the image and the logs")
     options = parser.parse_args()
-    virtio, storage = options.disk == "virtio", Storage(options.disk, options.multipath)
+    virtio = options.disk == "virtio"
+    storage = Storage(options.disk, options.multipath, options.layer)
     if options.incidents == ["all"]:
         # Each incident runs on one kind of disk or the other.
         fitting = {n: i for n, i in INCIDENTS.items() if not i.lacks(storage)}
@@ -108,7 +111,7 @@ def run_guests(options: argparse.Namespace, image: Image, directory: Path) -> in
     """Boots the cluster, uses it, saves its logs, and ends it."""
     passed = {it: vars(options)[it] for it in "hosts cores accel kernel package program".split()}
     passed["server-image"] = options.server_image
-    storage = Storage(options.disk, options.multipath)
+    storage = Storage(options.disk, options.multipath, options.layer)
     cluster = Cluster(storage, options.mkfs, image=image.directory, dir=directory, **passed)
     logs = options.directory / f"logs-{options.disk}"
     try:

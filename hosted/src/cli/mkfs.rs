@@ -3,6 +3,7 @@
 use crate::failure::{Failure, USAGE};
 use crate::size::{self, NewSize};
 use crate::volume::address::GivenAddress;
+use crate::volume::exclusive::holders::device_number;
 use crate::volume::features::{Choice, SET_0_2};
 use crate::volume::mkfs::{Config, create};
 use crate::volume::slot_writer::record_names;
@@ -16,7 +17,9 @@ use outrider_core::format::super_block::{
 };
 use outrider_hal::{BLOCK_BYTES, Endpoint};
 use outrider_hosted::duration;
+use outrider_hosted::platform::layers::{self, Hazard};
 use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use uuid::Uuid;
@@ -151,6 +154,12 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     let config = Config { voters, limits, label, uuid: options.uuid, size, force, features };
     let (uuid, blocks) = create(path, &config)?;
     record_names(path, &addresses)?;
+    for hazard in device_number(path).map(layers::hazards).unwrap_or_default() {
+        match hazard {
+            Hazard::Stateful(why) => log::warn(&format!("{why}. {}", layers::REMEDY)),
+            Hazard::Unknown(why) => log::notice(&format!("{why}; run outrider doctor as root")),
+        }
+    }
     let name = plain(path.display());
     let bytes = size::show(blocks * BLOCK_BYTES as u64);
     let mut lines = format!("{name}: volume {uuid} of {bytes} ({blocks} blocks)\n");

@@ -11,7 +11,7 @@
 //! * A delay is [bounded](WriteDelay::is_bounded) only if the driver of every path fails a request
 //!   that has timed out.
 
-use std::fs;
+use super::sysfs::{device_dir, entries, name, text, whole_device};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -65,16 +65,12 @@ impl WriteDelay {
 /// The longest write delay of the block device with this number.
 #[must_use]
 pub fn max_write_delay(sys: &Path, device: u64) -> WriteDelay {
-    let number = format!("{}:{}", rustix::fs::major(device), rustix::fs::minor(device));
-    device_delay(sys, &sys.join("dev/block").join(number))
+    device_delay(sys, &device_dir(sys, device))
 }
 
 /// The longest write delay of the device at this sysfs directory, or at a link to it.
 fn device_delay(sys: &Path, device: &Path) -> WriteDelay {
-    let Ok(mut device) = device.canonicalize() else { return WriteDelay::UNKNOWN };
-    if device.join("partition").exists() {
-        device.pop();
-    }
+    let Some(device) = whole_device(device) else { return WriteDelay::UNKNOWN };
     let paths = [entries(&device.join("slaves")), nvme_paths(&device)].concat();
     if !paths.is_empty() {
         // From Linux 6.16 on, an NVMe namespace can queue requests after its last path is gone.
@@ -90,10 +86,6 @@ fn device_delay(sys: &Path, device: &Path) -> WriteDelay {
     let timeouts = Some(requests.unwrap_or(INFINITE));
     WriteDelay { timeouts, is_bounded: !restarts_timer(&device) }
         .plus(path_loss_timeout(sys, &device))
-}
-
-fn name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
 }
 
 /// The paths of an NVMe namespace with native multipath. `nvme0n1` has no queue of its own, and its
@@ -145,14 +137,6 @@ fn path_loss_timeout(sys: &Path, device: &Path) -> Duration {
 fn first_enabled(at: &Path, times: &[&str]) -> Duration {
     let seconds = |name: &&str| text(&at.join(name))?.parse::<u32>().ok();
     times.iter().find_map(seconds).map_or(INFINITE, |time| Duration::from_secs(time.into()))
-}
-
-fn entries(dir: &Path) -> Vec<PathBuf> {
-    fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
-}
-
-fn text(path: &Path) -> Option<String> {
-    fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
 }
 
 fn number(path: &Path) -> Option<u32> {

@@ -46,6 +46,9 @@ pub struct Options {
     /// The paths from each host to an iSCSI or NVMe disk.
     #[arg(long)]
     pub paths: u8,
+    /// A layer between the disk and the volume.
+    #[arg(long, value_parser = ["luks", "lvm"])]
+    pub layer: Option<String>,
     /// Makes the target serve only this much, with discards, through a table that can be changed.
     #[arg(long)]
     pub mapped_mib: Option<u64>,
@@ -110,7 +113,9 @@ impl LinuxCluster {
         if let Some(target) = self.guests.get(self.hosts().len()) {
             target.storage("serve")?;
         }
-        let devices = self.each(LinuxGuest::attach)?;
+        self.each(LinuxGuest::attach)?;
+        self.guests[0].storage("make_layer")?;
+        let devices = self.each(|host| host.storage("open_layer"))?;
         self.use_device(devices[0].lines().last().unwrap_or_default())
     }
 

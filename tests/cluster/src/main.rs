@@ -153,6 +153,7 @@ fn handle_linux(cluster: &mut LinuxCluster, request: &[&str]) -> Result<Value, F
             match request {
                 ["start"] => guest.start()?,
                 ["lose-power"] => guest.lose_power(),
+                ["boot"] => guest.boot()?,
                 ["reboot"] => guest.reboot()?,
                 ["monitor", command] => guest.monitor(command)?,
                 ["plug", network] => guest.switch(network, true).and(guest.plug(network, true))?,

@@ -110,6 +110,9 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         format!("kubernetes --minutes {minutes}"),
         "guests all".to_owned(),
         "guests all --disk iscsi --multipath".to_owned(),
+        "guests all --layer luks".to_owned(),
+        "guests all --layer luks --disk iscsi --multipath".to_owned(),
+        "guests all --layer lvm".to_owned(),
         "guests all --disk nvme --multipath --kernel backports".to_owned(),
     ];
     tasks.extend(RELEASES.map(|from| format!("upgrade --from {from} --seed {seed}")));

@@ -6,6 +6,7 @@ use crate::daemon::mount::existing::option_list;
 use crate::volume::exclusive::holders::{device_number, servers_of};
 use outrider_hosted::mount::MountOptions;
 use outrider_hosted::platform::io_timeout::{WriteDelay, max_write_delay};
+use outrider_hosted::platform::layers::{Hazard, hazards};
 use outrider_hosted::sys::mountinfo::{MountEntry, containing_mount};
 use outrider_hosted::sys::procfs::Process;
 use outrider_hosted::sys::timed_call::with_timeout;
@@ -68,7 +69,7 @@ pub(super) struct Facts {
     pub(super) device: String,
     /// This user may not read the device.
     pub(super) is_denied: bool,
-    /// The last three fields are unknown.
+    /// The last four fields are unknown.
     pub(super) is_partial: bool,
     /// The reports of `status`, `print super` and `reserve status`.
     pub(super) status: Answer,
@@ -76,6 +77,8 @@ pub(super) struct Facts {
     pub(super) reservations: Answer,
     /// `None` if the volume is not on a block device.
     pub(super) write_delay: Option<WriteDelay>,
+    /// Likewise.
+    pub(super) hazards: Option<Vec<Hazard>>,
     /// One for each server on this host that can be examined.
     pub(super) fencing_programs: Vec<FencingProgram>,
     pub(super) mounts: Vec<Mount>,
@@ -99,11 +102,13 @@ impl Facts {
                 access(&device, Access::READ_OK) == Err(Errno::ACCESS),
                 programs,
                 delay,
+                device_number(&device).map(hazards),
                 mounts_of(&device, table),
             )
         });
         let is_partial = local.is_err();
-        let (is_denied, fencing_programs, write_delay, mut mounts) = local.unwrap_or_default();
+        let (is_denied, fencing_programs, write_delay, hazards, mut mounts) =
+            local.unwrap_or_default();
         let ask = |it: &Mount| {
             ["counters", "locks"]
                 .map(|name| Query::start(&[name], it.path.as_ref(), &[], LOCAL_TIMEOUT))
@@ -125,6 +130,7 @@ impl Facts {
             super_block,
             reservations,
             write_delay,
+            hazards,
             fencing_programs,
             mounts,
         }

@@ -6,6 +6,7 @@ use super::remark::Remark;
 use super::{limitations, volume};
 use crate::daemon::fence::start_obstacle;
 use outrider_hosted::platform::io_timeout::WriteDelay;
+use outrider_hosted::platform::layers::Hazard;
 use outrider_hosted::sys::kernel::Kernel;
 use serde_json::{Value, json};
 use std::fs;
@@ -42,6 +43,7 @@ fn facts() -> Facts {
         is_denied: false,
         is_partial: false,
         write_delay: None,
+        hazards: None,
         fencing_programs: Vec::new(),
         mounts: Vec::new(),
     }
@@ -69,6 +71,13 @@ fn each_missing_part_of_a_host_is_named() {
     fs::write(at("etc/udev/rules.d/61-outrider.rules"), "").unwrap();
     fs::write(at("etc/machine-id"), "1".repeat(32)).unwrap();
     assert_eq!(check(), ["ok"; 4]);
+}
+
+#[test]
+fn each_layer_with_state_is_a_warning() {
+    let check = |hazards| levels(&volume::check(&Facts { hazards, ..facts() }), "layers");
+    let both = vec![Hazard::Stateful(String::new()), Hazard::Unknown(String::new())];
+    assert_eq!([None, Some(Vec::new()), Some(both)].map(check), ["", "ok", "warning unknown"]);
 }
 
 #[test]

@@ -7,6 +7,7 @@ use crate::health::conditions::Severity;
 use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
+use outrider_hosted::platform::layers::{Hazard, REMEDY};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The remarks on one volume.
@@ -34,6 +35,7 @@ pub(super) fn check(facts: &Facts) -> Vec<Remark> {
     let io_timeout = io_timeout(facts, status, fencing.level());
     let mut remarks = vec![state(facts, status), fencing, io_timeout, standby(facts, status)];
     remarks.extend([redundancy(facts, status), checksums(status), versions(status)]);
+    remarks.extend(facts.hazards.as_deref().map(layers).unwrap_or_default());
     remarks.extend(advice(status));
     remarks.extend(snapdir(facts, status));
     remarks.extend(duplicate_machine_id(status));
@@ -57,6 +59,20 @@ fn state(facts: &Facts, status: &Status) -> Remark {
 fn advice(status: &Status) -> impl Iterator<Item = Remark> {
     let all = status.conditions.iter().filter(|it| it.severity == Severity::Advice.name());
     all.map(|it| Level::Note.remark("state", &format!("Advice: {}.", it.text), &it.remedy))
+}
+
+fn layers(hazards: &[Hazard]) -> Vec<Remark> {
+    if hazards.is_empty() {
+        return vec![Remark::ok("layers", "No layer below the volume keeps state on this host.")];
+    }
+    let remark = |hazard: &Hazard| match hazard {
+        Hazard::Stateful(why) => Level::Warning.remark("layers", &format!("{why}."), REMEDY),
+        Hazard::Unknown(why) => {
+            let finding = format!("A layer may keep state on this host: {why}.");
+            Level::Unknown.remark("layers", &finding, "Run this command as root.")
+        }
+    };
+    hazards.iter().map(remark).collect()
 }
 
 fn snapdir(facts: &Facts, status: &Status) -> impl Iterator<Item = Remark> {

@@ -13,6 +13,7 @@ use super::paths::{self, DevicePath, Protocol};
 use super::state::State;
 use super::{nvme, scsi};
 use crate::platform::disk::{Access, open_file};
+use crate::platform::layers::encrypted_offset;
 use crate::sync::unpoisoned;
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
@@ -43,7 +44,7 @@ pub struct WriteTest {
     pub skipped: Vec<String>,
 }
 
-/// A SCSI or NVMe device, or a multipath map of such devices.
+/// A SCSI or NVMe device, or a multipath map of such devices. It may be encrypted.
 pub struct Device {
     /// Its directory in sysfs.
     dir: PathBuf,
@@ -224,7 +225,8 @@ impl Device {
     /// Rewrites a block with its own contents, on each working path. No node may use the block.
     pub fn test_writes(&self, blkno: BlockNo) -> Result<WriteTest, Error> {
         let (paths, mut test) = (self.paths_up()?, WriteTest::default());
-        let results = self.threads.run(&paths, move |path| rewrite(path, blkno));
+        let at = encrypted_offset(&self.dir)? + blkno.0 * BLOCK_BYTES as u64;
+        let results = self.threads.run(&paths, move |path| rewrite(path, at));
         let is_any_accepted = results.contains(&Ok(()));
         for (path, result) in paths.iter().zip(results) {
             let names = match result {
@@ -258,9 +260,9 @@ pub fn pause_commands() -> Option<impl Sized> {
     COMMANDS.try_write().ok()
 }
 
-/// Reads a block through one path, and writes it back.
-fn rewrite(path: &DevicePath, blkno: BlockNo) -> Result<(), Error> {
-    let (mut block, at) = (Box::new(Block::ZERO), blkno.0 * BLOCK_BYTES as u64);
+/// Reads the block at this byte of a path, and writes it back.
+fn rewrite(path: &DevicePath, at: u64) -> Result<(), Error> {
+    let mut block = Box::new(Block::ZERO);
     let file = checked(path, open_file(&node(path), Access::ReadWrite)?)?;
     file.read_exact_at(&mut block.0, at).map_err(|_| Error::Unavailable)?;
     file.write_all_at(&block.0, at).map_err(|error| match Errno::from_io_error(&error) {

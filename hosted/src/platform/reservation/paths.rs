@@ -3,13 +3,14 @@
 //! # Invariants
 //!
 //! * A device has paths only if it is a whole logical unit or namespace. A reservation would cover
-//!   more than a partition or a logical volume.
+//!   more than a partition or a logical volume. An encrypted device has those of the one below it.
 //! * The paths of a dm-multipath map are its `slaves`. An NVMe namespace is one path however many
 //!   controllers it has, provided that they all have one host identifier.
 
 use super::command::Error;
+use crate::platform::layers::below_encryption;
+use crate::platform::sysfs::{entries, name, text};
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The command set of a device.
@@ -57,6 +58,9 @@ pub(super) fn find(device: &Path) -> Result<Vec<DevicePath>, Error> {
     if device.join("partition").exists() {
         return unsupported("it is a partition, and a reservation covers the whole disk");
     }
+    if let Some(below) = below_encryption(&device) {
+        return find(&below);
+    }
     match text(&device.join("dm/uuid")) {
         Some(uuid) if uuid.starts_with("mpath-") => {
             let slaves = entries(&device.join("slaves"));
@@ -64,7 +68,9 @@ pub(super) fn find(device: &Path) -> Result<Vec<DevicePath>, Error> {
             let slaves = slaves.iter().filter(|slave| slave.join("device").exists());
             slaves.filter_map(|slave| slave.canonicalize().ok()).map(leaf).collect()
         }
-        Some(_) => unsupported("it is a device-mapper device, but no multipath map"),
+        Some(_) => {
+            unsupported("it is a device-mapper device, but neither a multipath map nor LUKS")
+        }
         None => Ok(vec![leaf(device)?]),
     }
 }
@@ -89,19 +95,4 @@ fn leaf(dir: PathBuf) -> Result<DevicePath, Error> {
     }
     let is_up = controllers.iter().any(|at| text(&at.join("state")).is_some_and(|it| it == "live"));
     Ok(DevicePath { dir, protocol: Protocol::Nvme, is_up })
-}
-
-fn name(path: &Path) -> &str {
-    path.file_name().and_then(|name| name.to_str()).unwrap_or_default()
-}
-
-fn entries(dir: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
-    paths.sort();
-    paths
-}
-
-fn text(path: &Path) -> Option<String> {
-    fs::read_to_string(path).ok().map(|text| text.trim_end().to_owned())
 }

@@ -112,6 +112,23 @@ fn only_whole_scsi_and_nvme_devices_have_paths() {
     assert!(matches!(Device::find(&tree.at("dm-1/dm/uuid")), Err(Error::Unsupported(_))));
 }
 
+#[test]
+fn encrypted_device_has_the_paths_of_a_whole_device_below_it() {
+    let tree = Tree::new();
+    tree.add_path("dm-0", "sda");
+    tree.put("sda/sda1/partition", "1");
+    tree.put("dm-1/dm/uuid", "LVM-x");
+    tree.put("dm-2/dm/uuid", "CRYPT-SUBDEV-1-data_dif");
+    for below in ["sda", "dm-0", "sda/sda1", "dm-1", "dm-2"] {
+        let map = format!("on-{}", below.replace('/', "-"));
+        tree.put(&format!("{map}/dm/uuid"), "CRYPT-LUKS2-1-data");
+        fs::create_dir(tree.at(&map).join("slaves")).unwrap();
+        symlink(tree.at(below), tree.at(&map).join("slaves/below")).unwrap();
+        assert_eq!(tree.paths(&map), tree.paths(below));
+        assert_eq!(tree.paths(&map).is_ok(), ["sda", "dm-0"].contains(&below));
+    }
+}
+
 /// The state of a fake target: the key of each path, by the path's name.
 #[derive(Default)]
 struct Target {

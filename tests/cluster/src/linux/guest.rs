@@ -144,15 +144,21 @@ impl LinuxGuest {
         self.qemu.take().iter_mut().for_each(Process::kill);
     }
 
-    /// Brings back a host that has lost its power.
-    pub fn reboot(&mut self) -> Result<(), Failure> {
+    /// Boots a host that has lost its power, and starts nothing in it.
+    pub fn boot(&mut self) -> Result<(), Failure> {
         self.power_on()?;
-        self.wait_booted()?;
+        self.wait_booted()
+    }
+
+    /// The same, with its disk, its server and its mount.
+    pub fn reboot(&mut self) -> Result<(), Failure> {
+        self.boot()?;
         self.attach()?;
+        self.storage("open_layer")?;
         self.start()
     }
 
-    /// Connects a host that has just booted to the disk. The last line of output names the device.
+    /// Connects a host that has just booted to the disk.
     pub(super) fn attach(&self) -> Result<String, Failure> {
         // Under emulation, the events of the boot can keep udev from the disk's for minutes.
         self.sh(&format!("udevadm settle --timeout {}", TIMEOUT.as_secs()))?;
@@ -167,8 +173,9 @@ impl LinuxGuest {
 
     /// Calls a function of `storage.sh`.
     pub fn storage(&self, function: &str) -> Result<String, Failure> {
-        let Options { disk, paths, mapped_mib, .. } = &self.options;
-        let variables = format!("DISK={disk} PATHS={paths} MIB={}", mapped_mib.unwrap_or(0));
+        let Options { disk, paths, mapped_mib, layer, .. } = &self.options;
+        let (mib, layer) = (mapped_mib.unwrap_or(0), layer.as_deref().unwrap_or_default());
+        let variables = format!("DISK={disk} PATHS={paths} MIB={mib} LAYER={layer}");
         self.sh(&format!("{variables}\n{}{function}", include_str!("storage.sh")))
     }
 

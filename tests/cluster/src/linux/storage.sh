@@ -1,11 +1,18 @@
 # The shared disk: a virtio disk of each host, or an iSCSI or NVMe target in a guest of its own.
 # DISK is its kind. If PATHS is 2, the target listens on two addresses, and each host connects to
 # both. For iSCSI, each address is a target port of its own. Unless MIB is 0, the target serves a
-# device-mapper table of that size.
+# device-mapper table of that size. LAYER is empty, or the hosts put luks or lvm on the disk.
 
 IQN=iqn.2003-01.test.outrider
 NQN=nqn.2014-08.test.outrider
 PORTALS=$(echo 10.78.0.9 10.78.0.19 | cut -d' ' -f-$PATHS)
+KEY=/etc/cryptsetup-keys.d/data.key
+case $DISK$PATHS in
+    virtio*) DEVICE=/dev/vdb ;;
+    iscsi1) DEVICE=/dev/sda ;;
+    iscsi2) DEVICE=/dev/mapper/mpatha ;;
+    nvme*) DEVICE=/dev/nvme0n1 ;;
+esac
 
 # Makes this guest serve its virtio disk.
 serve() {
@@ -41,15 +48,43 @@ restore_path() {
     ip route delete unreachable 10.78.0.9
 }
 
-# Connects a host that has just booted, and waits for the device. The last line of output names it.
+# Connects a host that has just booted, and waits for the disk.
 attach() {
     case $DISK$PATHS in
-        virtio*) device=/dev/vdb ;;
-        iscsi1) device=/dev/sda; attach_iscsi ;;
-        iscsi2) device=/dev/mapper/mpatha; start_multipath; attach_iscsi ;;
-        nvme*) device=/dev/nvme0n1; attach_nvme ;;
+        iscsi1) attach_iscsi ;;
+        iscsi2) start_multipath; attach_iscsi ;;
+        nvme*) attach_nvme ;;
     esac
-    timeout 120 sh -c "until [ -b $device ]; do sleep 0.2; done"
+    timeout 120 sh -c "until [ -b $DEVICE ]; do sleep 0.2; done"
+    udevadm settle
+}
+
+# A host keeps a key that an incident has given it.
+write_key() {
+    [ ! -e $KEY ] || return 0
+    mkdir -p ${KEY%/*}; (umask 77; echo 'not a secret' > $KEY); sync
+}
+
+# Puts the layer on an empty disk. Only one host does that.
+make_layer() {
+    case $LAYER in
+        luks)
+            write_key
+            cryptsetup luksFormat -q --sector-size 4096 --pbkdf pbkdf2 \
+                --pbkdf-force-iterations 1000 $DEVICE $KEY ;;
+        lvm) vgcreate shared $DEVICE; lvcreate -y -an -Zn -n data -L 1536M shared ;;
+    esac
+}
+
+# Opens the layer on this host. The last line of output names the device for the volume.
+open_layer() {
+    case $LAYER in
+        luks)
+            write_key; device=/dev/mapper/data
+            cryptsetup open --allow-discards --key-file $KEY $DEVICE data ;;
+        lvm) device=/dev/mapper/shared-data; lvchange -ay shared/data ;;
+        *) device=$DEVICE ;;
+    esac
     udevadm settle; echo $device
 }
 

@@ -32,6 +32,7 @@ impl Guests {
             kernel: "backports".into(),
             disk: if options.hosts == HostKind::Nvme { "nvme" } else { "iscsi" }.into(),
             paths: 2,
+            layer: None,
             package,
             program: Some(options.program.clone()),
             server_image: options.server_image.clone(),
