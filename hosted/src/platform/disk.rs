@@ -18,6 +18,10 @@
 //! * **Every write is a blocking call.** A process's exit proves that it writes no more: the next
 //!   holder of its [slot](crate::sys::host::SlotLock), its watchdog and the operator rely on that.
 //!   A process outlives its threads' calls. File data has [another proof](super::async_writes).
+//! * A request may be started or repeated after the node's lease has ended. So it must be harmless
+//!   at any later time: a client writes and discards only blocks that stay its own until it is
+//!   fenced, and the commit protocol allows for a server's late writes. File data, which is written
+//!   in place, does not pass here.
 
 use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;

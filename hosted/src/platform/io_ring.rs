@@ -1,10 +1,16 @@
 //! Transfers through io_uring: many per system call, without a thread for each.
 //!
+//! A kernel that lacks memory refuses a submission, for any length of time. Its entries then stay
+//! in the submission queue, where the next system call would start them, although the lease may
+//! have ended meanwhile. An entry cannot be taken out of that queue. But the kernel reads the
+//! lengths of its buffers only when it takes it, so a write is *withdrawn* by setting them to 0.
+//!
 //! # Invariants
 //!
 //! * A queued transfer stays untouched in its slot until its completion, and the slots never move.
 //!   If the ring is dropped before that, they are leaked.
 //! * Submission never blocks on the device.
+//! * The lease is checked before each system call that can start a write.
 //! * A write can outlive a killed process. So it goes through an [`AsyncWriter`], and the ring
 //!   keeps the lock files of the write barrier open: Linux closes them after its last request.
 #![expect(unsafe_code, reason = "the kernel keeps using buffers after the call")]
@@ -12,6 +18,7 @@
 use crate::platform::async_writes::AsyncWriter;
 use io_uring::{IoUring, opcode, types};
 use nix::libc::iovec;
+use outrider_core::mutant;
 use outrider_core::reservation::Passage;
 use outrider_hal::{BLOCK_BYTES, Block};
 use rustix::io::{Errno, ReadWriteFlags, preadv2};
@@ -43,6 +50,9 @@ pub(crate) struct IoRing<R> {
     readiness: Arc<OwnedFd>,
     slots: Vec<Slot<R>>,
     free: Vec<usize>,
+    /// The serial numbers of the last queued transfer and of the last queued write, or 0.
+    last_serial: u64,
+    last_write_serial: u64,
     /// Whether it has the barrier's lock files; `None` before the first write.
     has_lock_files: Option<bool>,
     /// The writing end of its probe.
@@ -55,6 +65,15 @@ struct Slot<R> {
     writer: Option<Arc<AsyncWriter>>,
     /// The addresses of its buffers.
     parts: Vec<iovec>,
+    /// Its place in the order of queueing, in which the kernel takes the transfers.
+    serial: u64,
+    is_withdrawn: bool,
+}
+
+impl<R> Slot<R> {
+    fn empty() -> Slot<R> {
+        Slot { transfer: None, writer: None, parts: Vec::new(), serial: 0, is_withdrawn: false }
+    }
 }
 
 // SAFETY: the pointers are those of the buffers that the transfer owns, which may be sent.
@@ -72,13 +91,13 @@ impl<R: RingTransfer> IoRing<R> {
         // SAFETY: the ring keeps it open.
         let fd = unsafe { BorrowedFd::borrow_raw(ring.as_raw_fd()) };
         let readiness = Arc::new(fd.try_clone_to_owned().ok()?);
-        let slots =
-            (0..depth).map(|_| Slot { transfer: None, writer: None, parts: Vec::new() }).collect();
         Some(IoRing {
             ring,
             readiness,
-            slots,
+            slots: (0..depth).map(|_| Slot::empty()).collect(),
             free: (0..depth).collect(),
+            last_serial: 0,
+            last_write_serial: 0,
             has_lock_files: None,
             probed: None,
         })
@@ -128,6 +147,7 @@ impl<R: RingTransfer> IoRing<R> {
             return Err(write);
         }
         self.push(&writer.file, write, Some(Arc::clone(writer)));
+        self.last_write_serial = self.last_serial;
         Ok(())
     }
 
@@ -147,6 +167,9 @@ impl<R: RingTransfer> IoRing<R> {
             slot.parts.extend(transfer.shared_buffers().map(shared));
         }
         slot.writer = writer;
+        self.last_serial += 1;
+        slot.serial = self.last_serial;
+
         let (parts, count) = (slot.parts.as_ptr(), slot.parts.len() as u32);
         let entry = match slot.writer {
             Some(_) => opcode::Writev::new(file, parts, count).offset(at).build(),
@@ -160,10 +183,35 @@ impl<R: RingTransfer> IoRing<R> {
     }
 
     /// Submits what is queued. Returns `false` if the kernel lacked memory for some, which stay
-    /// queued for the next call.
-    pub(crate) fn submit(&mut self) -> bool {
+    /// queued for the next call. Unless the caller `has_lease`, the queued writes complete as
+    /// failed, and write nothing.
+    pub(crate) fn submit(&mut self, has_lease: impl FnOnce() -> bool) -> bool {
         let waiting = self.ring.submission().len();
-        waiting == 0 || self.ring.submit().is_ok_and(|taken| taken == waiting)
+        if waiting == 0 {
+            return true;
+        }
+
+        let last_taken_serial = self.last_serial - waiting as u64;
+        if self.last_write_serial > last_taken_serial {
+            super::generation::check();
+            if !has_lease() {
+                self.withdraw_writes_after(last_taken_serial);
+            }
+        }
+
+        self.ring.submit().is_ok_and(|taken| taken == waiting)
+    }
+
+    /// Empties the writes that follow this serial number. The kernel must not have taken them.
+    fn withdraw_writes_after(&mut self, serial: u64) {
+        mutant!(TransferOutlivesLease => return);
+        for slot in self.slots.iter_mut().filter(|slot| slot.serial > serial) {
+            assert!(slot.transfer.is_some(), "a transfer completes only after its submission");
+            if slot.writer.is_some() {
+                slot.is_withdrawn = true;
+                slot.parts.iter_mut().for_each(|part| part.iov_len = 0);
+            }
+        }
     }
 
     /// Whether [`poll`](Self::poll) has a completion.
@@ -183,8 +231,10 @@ impl<R: RingTransfer> IoRing<R> {
             let _ = writer.barrier.end(error);
         }
         let len = self.slots[index].parts.drain(..).map(|part| part.iov_len).sum();
+        let is_withdrawn = std::mem::take(&mut self.slots[index].is_withdrawn);
+        assert!(!is_withdrawn || completion.result() <= 0, "a withdrawn write writes nothing");
         self.free.push(index);
-        Some((transfer, usize::try_from(completion.result()) == Ok(len)))
+        Some((transfer, !is_withdrawn && usize::try_from(completion.result()) == Ok(len)))
     }
 }
 
@@ -193,5 +243,75 @@ impl<R> Drop for IoRing<R> {
         if self.free.len() < self.slots.len() {
             std::mem::forget(std::mem::take(&mut self.slots));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{AsyncWriter, IoRing, RingTransfer};
+    use outrider_cluster::needs::skip;
+    use std::io::Write;
+    use std::sync::Arc;
+    use vm_memory::VolatileSlice;
+
+    /// A transfer of one byte.
+    struct Byte {
+        at: u64,
+        value: [u8; 1],
+    }
+
+    impl RingTransfer for Byte {
+        fn offset(&self) -> u64 {
+            self.at
+        }
+
+        fn buffers(&mut self) -> impl Iterator<Item = VolatileSlice<'_>> {
+            std::iter::once(VolatileSlice::from(&mut self.value[..]))
+        }
+    }
+
+    /// Submits writes of the bytes 0, 1 and 3 of a file, and a read of byte 2. There is no lease
+    /// for the second write and the read. Returns whether each was complete, and the file.
+    fn transfer_around_a_lapse() -> Option<([bool; 4], Vec<u8>)> {
+        let mut file = tempfile::NamedTempFile::new().unwrap();
+        file.write_all(b"----").unwrap();
+        let Some(mut ring) = IoRing::open(file.as_file(), 1, 4) else {
+            skip("io_uring for temporary files");
+            return None;
+        };
+        let (writer, _probe) = AsyncWriter::open(file.as_file(), Arc::default()).unwrap();
+        let writer = Arc::new(writer);
+        let byte = |at| Byte { at, value: *b"w" };
+
+        assert!(ring.write(&writer, byte(0)).is_ok());
+        assert!(ring.submit(|| true));
+        assert!(ring.write(&writer, byte(1)).is_ok());
+        ring.read(file.as_file(), byte(2));
+        assert!(ring.submit(|| false));
+        assert!(ring.write(&writer, byte(3)).is_ok());
+        assert!(ring.submit(|| true));
+
+        let mut are_complete = [false; 4];
+        ring.ring.submit_and_wait(4).unwrap();
+        for _ in 0..4 {
+            let (byte, is_complete) = ring.poll().unwrap();
+            are_complete[byte.at as usize] = is_complete;
+        }
+        Some((are_complete, std::fs::read(file.path()).unwrap()))
+    }
+
+    #[test]
+    fn only_writes_that_are_submitted_without_the_lease_fail() {
+        let Some((are_complete, contents)) = transfer_around_a_lapse() else { return };
+        assert_eq!(are_complete, [true, false, true, true]);
+        assert_eq!(contents, b"w--w");
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn submission_after_the_lease_is_caught() {
+        outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::TransferOutlivesLease));
+        let Some((_, contents)) = transfer_around_a_lapse() else { return };
+        assert_eq!(contents, b"ww-w");
     }
 }

@@ -334,7 +334,8 @@ impl InFlight {
         if std::mem::take(&mut self.has_written) {
             image.requests.note_internal_writes(image.ino());
         }
-        self.ring.as_mut().is_none_or(IoRing::submit)
+        let has_lease = || image.requests.workers().deadline().allows_io();
+        self.ring.as_mut().is_none_or(|ring| ring.submit(has_lease))
     }
 
     fn begin_transfer(&mut self, image: &Image, id: RequestId, transfer: Transfer) {

@@ -26,7 +26,7 @@ use outrider_core::mutant;
 use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
 use outrider_repair::SharedOverlay;
 use partial::OldBlocks;
-use rustix::io::{pwritev, retry_on_intr};
+use rustix::io::{Errno, pwritev};
 use std::fs::File;
 use std::io::{self, IoSlice};
 use std::ops::Range;
@@ -379,7 +379,8 @@ impl DataDevice {
     }
 }
 
-/// Writes images at a byte offset, and continues after a short write while it `has_lease`.
+/// Writes images at a byte offset. Each system call needs the lease: the barrier may have held the
+/// first for long, and a short or interrupted write is repeated.
 fn write_all(
     file: &File,
     images: &[Image],
@@ -389,15 +390,16 @@ fn write_all(
     let mut all: Vec<_> = slices(images).map(IoSlice::new).collect();
     let mut left = &mut all[..];
     while !left.is_empty() {
-        let written = retry_on_intr(|| pwritev(file, left, at))?;
-        if written == 0 {
-            return Err(io::ErrorKind::WriteZero.into());
-        }
-        IoSlice::advance_slices(&mut left, written);
-        at += written as u64;
-        if !left.is_empty() && !has_lease() {
+        if !has_lease() {
             return Err(io::ErrorKind::TimedOut.into());
         }
+        let written = match pwritev(file, left, at) {
+            Err(Errno::INTR) => continue,
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            written => written?,
+        };
+        IoSlice::advance_slices(&mut left, written);
+        at += written as u64;
     }
     Ok(())
 }

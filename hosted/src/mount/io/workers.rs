@@ -588,13 +588,19 @@ impl IoPool {
     /// whether it has ended the last pending ones.
     fn write_batch(&self, batch: Batch, is_allowed: bool, on_lost: impl Fn(bool)) -> bool {
         let write_behind = &self.device.write_behind;
+        // A write that stops at the end of the lease is no failure of the device.
+        let has_lapsed = Cell::new(false);
+        let has_lease = || {
+            has_lapsed.set(!self.deadline().allows_io());
+            !has_lapsed.get()
+        };
         let write = |batch @ Batch { first, images, writes }: &Batch| {
-            let (caching, has_lease) =
-                (|nth: usize| writes[nth].caching, || self.deadline().allows_io());
+            let caching = |nth: usize| writes[nth].caching;
             let written = self.device.write_images(BlockNo(*first), images, caching, has_lease);
             // The blocks of several requests are repeated apart, and logged then.
             if let Err(error) = written
                 && batch.is_first_attempt()
+                && !has_lapsed.get()
             {
                 let (ino, blocks) = (writes[0].ino, vec![batch.blocks()]);
                 self.log_failure(&FailedTransfer { step: Step::Write, ino, blocks, error });
@@ -607,7 +613,7 @@ impl IoPool {
         let (parts, mut failed, mut is_drained) = (batch.split(), Vec::new(), false);
         let was_merged = is_allowed && parts.len() > 1;
         for mut part in parts {
-            if was_merged && !self.deadline().allows_io() {
+            if has_lapsed.get() || was_merged && !self.deadline().allows_io() {
                 failed.push(part);
             } else if was_merged && write(&part) {
                 is_drained |= write_behind.end(&part);

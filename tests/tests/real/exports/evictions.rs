@@ -1,7 +1,8 @@
-//! Guests whose mount is evicted.
+//! Guests whose mount loses its lease, or is evicted.
 
 use super::guest::{FLUSH, Guest, READ, WRITE};
 use super::{IOERR, Site};
+use crate::failure::lease_end::{MARKED, Refusal, count_marked};
 use crate::volume::Volume;
 use rustix::process::Signal;
 
@@ -73,4 +74,20 @@ fn all_requests_fail_if_the_mount_does_not_rejoin() {
     site.one.process.signal(Signal::CONT);
     assert_eq!(guest.finish(), [IOERR]);
     site.volume.succeeds(&["export", "remove", "-f", "one.sock"]);
+}
+
+#[test]
+fn refused_write_of_a_guest_waits_for_the_lease() {
+    let Some((mut site, mut guest)) = site("nowatchdog") else { return };
+    // Only the first overwrite of a block removes its checksum.
+    guest.run(WRITE, 0, &[2; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
+    let Some(mut refusal) = Refusal::begin(&site.one, "io_uring_enter", "EAGAIN") else { return };
+    guest.send(&[(WRITE, 0, MARKED.to_vec())]);
+    refusal.provoke(|| {});
+    assert_eq!(refusal.outlast_lease(&site.volume, &mut site.server, &mut site.one), 0);
+
+    site.server = site.volume.serve();
+    assert_eq!(guest.finish(), [Ok(MARKED.to_vec())]);
+    assert_eq!(count_marked(&site.volume), 1);
+    site.finish();
 }

@@ -4,7 +4,8 @@
 //! # Invariants
 //!
 //! * Every accepted entry completes, even after the ring is closed.
-//! * No write is submitted after the end of the lease. It completes as failed instead.
+//! * No write is submitted after the end of the lease. It completes as failed instead, also if
+//!   it was queued earlier and the kernel has refused it.
 
 use super::{Data, Job};
 use crate::mount::io::transfer::DataDevice;
@@ -128,13 +129,13 @@ impl Ring {
                     ring.read(&device.file, placed);
                     continue;
                 }
-                let refused = match device.async_writer.get().filter(|_| has_lease()) {
+                let refused = match device.async_writer.get() {
                     Some(writer) => ring.write(writer, placed).err(),
                     None => Some(placed),
                 };
                 completed.extend(refused.map(|placed| (placed.0, false)));
             }
-            let is_taken = ring.submit();
+            let is_taken = ring.submit(&has_lease);
             if sleeps {
                 let now = BootClock.now();
                 // Check again, whatever ended the wait.
