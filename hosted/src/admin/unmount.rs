@@ -41,8 +41,6 @@ const POLL: Timespec = Timespec { tv_sec: 1, tv_nsec: 0 };
 const POLLS: u32 = 5;
 /// How long a forced unmount waits for a daemon without a marker to tell its pid.
 const ASK_TIMEOUT: Duration = Duration::from_secs(2);
-/// How many of those users are named.
-const NAMED_MAX: usize = 4;
 
 /// Unmount options.
 pub(crate) struct Options {
@@ -130,11 +128,7 @@ fn still_mounted(dir: &Path, foreign: &[ForeignProcess]) -> Failure {
              the client leaves the volume when that use ends"
         ));
     }
-    let named = foreign.iter().take(NAMED_MAX).map(|user| format!("{} ({})", user.pid, user.name));
-    let mut named = named.collect::<Vec<_>>().join(", ");
-    if let Some(more) = foreign.len().checked_sub(NAMED_MAX).filter(|more| *more > 0) {
-        named.push_str(&format!(" and {more} more"));
-    }
+    let named = ForeignProcess::list(foreign);
     Failure::new(format!(
         "{dir} is unmounted here, but still mounted in the mount namespaces of other processes: \
          {named}; the client leaves the volume when they exit or unmount it"

@@ -120,6 +120,20 @@ pub struct ForeignProcess {
     pub name: String,
 }
 
+impl ForeignProcess {
+    /// The ids and names of the first few of these processes, for a message.
+    #[must_use]
+    pub fn list(processes: &[ForeignProcess]) -> String {
+        const NAMED_MAX: usize = 4;
+        let name = |process: &ForeignProcess| format!("{} ({})", process.pid, process.name);
+        let named = processes.iter().take(NAMED_MAX).map(name).collect::<Vec<_>>().join(", ");
+        match processes.len().saturating_sub(NAMED_MAX) {
+            0 => named,
+            more => format!("{named} and {more} more"),
+        }
+    }
+}
+
 /// One process of each other mount namespace in which the file system `major:minor` is mounted.
 /// Processes that this user may not inspect are left out.
 #[must_use]

@@ -4,7 +4,8 @@
 //!
 //! * A wait gives at most one notice. It comes from another thread, so the wait may be a blocking
 //!   call, and is never prolonged by a diagnosis.
-//! * Without a terminal, only [`Waiting::logged`] gives one: scripts expect only errors.
+//! * Without a terminal, only [`Waiting::logged`] and [`Waiting::logged_after`] give one: scripts
+//!   expect only errors.
 
 use super::log;
 use nix::sys::signal::SigSet;
@@ -38,6 +39,14 @@ impl Waiting {
     /// The same for a daemon, whose log gets the notice too.
     pub fn logged(what: impl FnOnce() -> Option<String> + Send + 'static) -> Waiting {
         let delay = if stderr().is_terminal() { TERMINAL_DELAY } else { LOG_DELAY };
+        Waiting::logged_after(delay, what)
+    }
+
+    /// Begins a wait of a daemon, whose notice is due after `delay`.
+    pub fn logged_after(
+        delay: Duration,
+        what: impl FnOnce() -> Option<String> + Send + 'static,
+    ) -> Waiting {
         let (end, ended) = channel();
         let lasts = move |time| ended.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
         let thread = std::thread::Builder::new().name("wait-notice".to_owned()).spawn(move || {

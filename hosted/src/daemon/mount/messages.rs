@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use outrider_core::client::mount::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Mount;
+use outrider_hosted::sys::mountinfo::{ForeignProcess, foreign_users, mounts};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -95,6 +96,33 @@ pub(super) fn rejection(error: ErrorCode, timed_out: bool) -> Option<String> {
 /// The error for a signal during start-up.
 pub(super) fn interrupted(device: &Path) -> Failure {
     Failure::new(format!("interrupted before {} was mounted", device.display()))
+}
+
+/// What keeps the file system `major:minor` alive after a signal has unmounted it from `at`. It
+/// follows the words "waiting for".
+pub(super) fn last_use(at: &Path, device: &str) -> String {
+    let mut uses = Vec::new();
+    // Without the table, the message is only less precise.
+    let table = mounts().unwrap_or_default();
+    if let Some(other) = table.iter().find(|mount| mount.device == device) {
+        uses.push(format!("it is still mounted at {}", other.path.display()));
+    }
+
+    let foreign = foreign_users(device);
+    if !foreign.is_empty() {
+        let named = ForeignProcess::list(&foreign);
+        uses.push(format!("it is mounted in the mount namespaces of other processes: {named}"));
+    }
+
+    if uses.is_empty() {
+        uses.push("it is still in use through an open file or a hidden mount".to_owned());
+    }
+    format!(
+        "the last use of {} to end: {}; another signal makes further requests fail, and the client \
+         then leaves the volume",
+        at.display(),
+        uses.join("; ")
+    )
 }
 
 /// The warning for a mount that sync(2) and syncfs(2) do not reach.

@@ -3,7 +3,7 @@
 use super::rejoin::{Progress, Rejoiner};
 use super::reload::Reloader;
 use super::status::{Shared, Status};
-use super::{Config, background, messages};
+use super::{Config, NodeHandle, background, messages};
 use crate::admin::connection::diagnose_no_server;
 use crate::daemon::exit_report::ExitReport;
 use crate::failure::Failure;
@@ -34,6 +34,9 @@ const CLIENT_INFO_INTERVAL: Duration = Duration::from_secs(60);
 const CRASH_STATE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a client with nothing to lose waits for the answer to its farewell.
 const FAREWELL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a mount outlives its unmount by a signal before it says why. A service that is starting
+/// has a copy of every mount for a moment.
+const LAST_USE_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Waits until a server has accepted the client.
 pub(super) fn join(
@@ -128,6 +131,7 @@ pub(super) fn serve(
     let (mut logged_state, mut has_file_locks) = (MountState::Mounted, true);
     let (mut info_due, mut rejoiner) = (BootClock.now(), Rejoiner::default());
     let (mut crash_state_due, mut logged_rejection) = (info_due.plus(CRASH_STATE_INTERVAL), None);
+    let mut last_use = None;
     while !ended.load(Ordering::SeqCst) && !mount.is_destroyed() {
         if info_due <= BootClock.now() {
             node.with(|node, now| node.set_client_info(now, &client_info(at)));
@@ -147,9 +151,9 @@ pub(super) fn serve(
             node.wake();
         }
         match request {
-            Some(Request::First) if mount.unmount().is_err() => mount.detach()?,
+            Some(Request::First) => last_use = Some(unmount(&mount, node)?),
             Some(Request::Again) => mount.abort()?,
-            Some(Request::First) | None => {}
+            None => {}
         }
         let status = shared.status();
         let is_admitted = status.state == MountState::Mounted;
@@ -184,6 +188,7 @@ pub(super) fn serve(
         };
         request = signals.wait(&shared.main_waker, Some(until.min(crash_state_due)))?;
     }
+    drop(last_use);
     if !mount.is_destroyed() {
         // The connection has ended, so this does not block.
         let _ = waiter.join();
@@ -193,6 +198,23 @@ pub(super) fn serve(
         node.with(|node, now| node.all_invalidated(now));
     }
     reported
+}
+
+/// Unmounts for a signal, lazily if the mount is in use. Returns the wait for its last use.
+///
+/// That wait has no bound, also after an unmount that succeeds: each mount namespace that was
+/// created meanwhile has a copy of the mount. Nothing tells an idle copy from a container's volume,
+/// so the mount goes on serving. But the sender of the signal may kill it soon, so it syncs now.
+fn unmount(mount: &Mount, node: &NodeHandle) -> io::Result<Waiting> {
+    // The exit report has the outcome.
+    let _ticket = node.with(|client, _| client.begin_sync());
+    if mount.unmount().is_err() {
+        mount.detach()?;
+    }
+
+    let at = mount.path().to_owned();
+    let device = mount.device_number().to_owned();
+    Ok(Waiting::logged_after(LAST_USE_NOTICE_DELAY, move || Some(messages::last_use(&at, &device))))
 }
 
 /// The inodes whose first fsync must fail after a crash.

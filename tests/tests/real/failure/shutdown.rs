@@ -1,8 +1,10 @@
-//! Host shutdown, in which a server and a mount get SIGTERM at about the same time.
+//! Shutdown by SIGTERM: of a mount that is still in use, and of a host, whose server and mount get
+//! the signal at about the same time.
 //!
 //! Needs root and /dev/fuse.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+use crate::namespace::Namespace;
 use crate::process::{Process, until, write_script};
 use crate::volume::Volume;
 use rustix::process::Signal;
@@ -39,4 +41,60 @@ fn a_server_serves_its_hosts_mounts_until_they_have_left() {
     drop(open);
     assert!(mount.process.wait().success());
     assert!(server.wait().success());
+}
+
+#[test]
+fn mount_names_the_namespace_that_keeps_it_and_ends_with_that() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, _) = volume.mount("at");
+    let namespace = Namespace::new(&volume);
+
+    mount.process.signal(Signal::TERM);
+    let notice = mount.process.expect_line("mount namespaces of other processes");
+    assert!(notice.contains(&format!("{} (sleep)", namespace.holder.id())), "{notice}");
+    assert_eq!(namespace.sh("echo served >$D/at/file; cat $D/at/file"), "served");
+
+    drop(namespace);
+    assert!(mount.process.wait().success());
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn second_signal_ends_the_wait_for_a_namespace_and_loses_nothing() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, _) = volume.mount("at");
+    let namespace = Namespace::new(&volume);
+
+    mount.process.signal(Signal::TERM);
+    mount.process.expect_line("another signal");
+    namespace.sh("echo late >$D/at/file");
+    mount.stop();
+
+    let (mount, there) = volume.mount("there");
+    assert_eq!(fs::read(there.join("file")).unwrap(), b"late\n");
+    mount.stop();
+    server.stop();
+    volume.check();
+}
+
+#[test]
+fn mount_that_is_killed_while_it_waits_for_an_open_file_has_synced() {
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mut mount, at) = volume.mount("at");
+    let mut open = File::create(at.join("file")).unwrap();
+    open.write_all(b"unsynced").unwrap();
+
+    mount.process.signal(Signal::TERM);
+    mount.process.expect_line("waiting for the last use");
+    mount.kill();
+    drop(open);
+
+    let (mount, there) = volume.mount("there");
+    assert_eq!(fs::read(there.join("file")).unwrap(), b"unsynced");
+    mount.stop();
+    server.stop();
 }
