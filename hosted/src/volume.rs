@@ -9,6 +9,7 @@ pub(crate) mod direct_device;
 pub(crate) mod exclusive;
 pub(crate) mod features;
 mod given_up;
+pub(crate) mod heirs;
 pub(crate) mod journals;
 pub(crate) mod lookups;
 pub(crate) mod mkfs;

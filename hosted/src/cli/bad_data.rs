@@ -20,7 +20,8 @@ use std::path::{Path, PathBuf};
 /// List, verify or accept the files with corrupt or unreadable data.
 ///
 /// A mount or a scrub that meets such data records it on the volume. The volume is then degraded
-/// until the file is deleted, replaced, verified or accepted.
+/// until the file is deleted, replaced, verified or accepted. Clones and snapshots that still have
+/// its bad blocks then take its place in the list.
 ///
 /// Each action ends by printing the list. list and verify exit with 4 if it is not empty.
 #[derive(Debug, Args)]
@@ -35,8 +36,9 @@ enum Action {
     List(Place),
     /// Read the listed files again, and remove those from the list that are sound now.
     ///
-    /// Data that was overwritten in place has no checksum, and is taken to be restored.
-    /// It needs `CAP_SYS_ADMIN`, and a path in a mount without subdir.
+    /// Before it removes a file, it reads the volume's metadata, and lists the other files that
+    /// have the bad blocks. Data that was overwritten in place has no checksum, and is taken to be
+    /// restored. It needs `CAP_SYS_ADMIN`, and a path in a mount without subdir.
     Verify {
         /// Read at most SIZE bytes of protected data per second.
         #[arg(long, value_name = "SIZE", value_parser = parse_rate)]
@@ -92,7 +94,7 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
                 .checksums(ROOT, 0..0, ChecksumAction::Verify)
                 .map_err(failure(&place.path))?;
             let listed = open()?;
-            listed.forget(&Pass::new(place.json).verify_listed(
+            listed.release(&Pass::new(place.json).verify_listed(
                 &files,
                 &listed,
                 Unverifiable::Leaves,
@@ -101,22 +103,38 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
             list(&target.device, place.json)
         }
         Action::Accept { all, inos, .. } => {
-            let (listed, mut inos) = (open()?, Vec::from_iter(inos.iter().copied().map(Ino)));
-            if let Some(Ino(ino)) = inos.iter().find(|ino| !listed.entries.contains_key(ino)) {
-                let what = format!("inode {ino} is not listed; see outrider bad-data list");
-                return Err(Failure::new(what));
+            let listed = open()?;
+            match all {
+                true => listed.forget(&Vec::from_iter(listed.entries.keys().copied()))?,
+                false => accept(&target.device, &listed, inos)?,
             }
-            inos.extend(listed.entries.keys().filter(|_| *all));
-            listed.forget(&inos)?;
             list(&target.device, place.json).map(|_| CLEAN)
         }
     }
 }
 
-fn list(path: &Path, is_json: bool) -> Result<u8, Failure> {
+fn accept(device: &Path, listed: &BadData, numbers: &[u64]) -> Result<(), Failure> {
+    let inos = Vec::from_iter(numbers.iter().copied().map(Ino));
+    let heirs = report(device)?.heirs;
+
+    let is_listed = |ino: &Ino| {
+        listed.entries.contains_key(ino) || heirs.iter().any(|heir| heir.range.ino == *ino)
+    };
+    if let Some(Ino(ino)) = inos.iter().find(|ino| !is_listed(ino)) {
+        return Err(Failure::new(format!("inode {ino} is not listed; see outrider bad-data list")));
+    }
+
+    listed.accept(&inos, &heirs)
+}
+
+fn report(path: &Path) -> Result<BadFiles, Failure> {
     let device = DeviceReader::open(path)?;
     let volume = Volume { super_block: device.volume()?, device };
-    let files = BadFiles::new(path, &volume, Ok(&volume.admin_state()?));
+    Ok(BadFiles::new(path, &volume, Ok(&volume.admin_state()?)))
+}
+
+fn list(path: &Path, is_json: bool) -> Result<u8, Failure> {
+    let files = report(path)?;
     match is_json {
         true => output::show(&files.value(), true)?,
         false if files.is_empty() => {

@@ -125,7 +125,7 @@ fn update_list(files: &Files, inodes: &Inodes, pass: &mut Pass) -> Vec<Ino> {
     list.and_then(|list| {
         let inos =
             pass.verify_listed(files, &list, Unverifiable::Stays, |ino| inodes.contains(ino))?;
-        list.forget(&inos).map(|()| inos)
+        list.release(&inos).map(|()| inos)
     })
     .inspect_err(|it| log::warn(&format!("the list of bad data is unchanged: {}", it.what)))
     .unwrap_or_default()

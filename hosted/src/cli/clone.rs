@@ -8,6 +8,7 @@
 //!   whole pass, or one call has cloned all differences.
 
 mod attributes;
+mod bad_data;
 mod in_place;
 mod limits;
 mod node;
@@ -56,6 +57,9 @@ const COPY_TRIES: u32 = 2;
 /// With -r or --replace, clones keep owners, permissions, times, hard links, ACLs and extended
 /// attributes, as with cp -a. If such a command is killed, repeat it: that also removes the
 /// directory .outrider-clone-* which it has left.
+///
+/// If the caller can read the device, the command warns of each clone that has blocks from the list
+/// of bad data. It still succeeds.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Clone a directory and all in it, following no symlink. The whole is one instant only if the
@@ -114,7 +118,10 @@ fn clone(options: &Options) -> node::Result<()> {
             tree::clone(options, &source, (&dir, name), None)
         }
         None => clone_file(&open_volume(&dir, &source)?, &source, &dir, name).map_err(explain),
-    }
+    }?;
+
+    bad_data::warn(&dir, name);
+    Ok(())
 }
 
 /// Whether a path leads into a mount of one snapshot, from which a symlink may lead to live files.

@@ -14,6 +14,7 @@ use crate::failure::Failure;
 use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::bad_data::{BadRange, Fault};
+use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::item::{Dirent, FileExtent, Inode, Mapping};
 use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::lock::{GROUP_KEYS, LockName, Scope};
@@ -48,6 +49,16 @@ impl<'d> Paths<'d> {
         self.first_of(ino, ino)
     }
 
+    /// The first path that an inode has in the snapshot with this manifest, by its live number.
+    pub(crate) fn in_snapshot(&mut self, manifest: TreeRoot, ino: Ino) -> Option<String> {
+        if !may_see_names() {
+            return None;
+        }
+        self.look_up(move |Commit { lookups, .. }| {
+            first_path(lookups, &lookups.manifest(&manifest, Tree::SnapshotManifest)?, ino)
+        })?
+    }
+
     /// The path of the first inode under a lock.
     pub(crate) fn under(&mut self, lock: LockName) -> Option<String> {
         match lock.scope() {
@@ -68,9 +79,9 @@ impl<'d> Paths<'d> {
     }
 
     fn first_of(&mut self, first: Ino, last: Ino) -> Option<String> {
-        capabilities(None)
-            .ok()
-            .filter(|it| it.effective.contains(CapabilitySet::DAC_READ_SEARCH))?;
+        if !may_see_names() {
+            return None;
+        }
         self.look_up(move |commit| path(&commit.lookups, &commit.manifest, first, last))?
     }
 
@@ -93,6 +104,10 @@ impl<'d> Paths<'d> {
             Some(found)
         })
     }
+}
+
+fn may_see_names() -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::DAC_READ_SEARCH))
 }
 
 /// What a lock covers, in words.

@@ -13,12 +13,14 @@ use outrider_core::error::Corruption;
 use outrider_core::format::admin_block::{AdminState, copies};
 use outrider_core::format::btree::Node;
 use outrider_core::format::btree::TreeRoot;
+use outrider_core::format::extent::Extent;
 use outrider_core::format::layout::{RING_BLOCKS, ROOT_BLKNO};
 use outrider_core::format::quorum::Slot;
 use outrider_core::format::records::{
-    ClientKey, ClientPart, ClientRecord, ClientState, LengthKey, LoanKey, ManifestEntry,
+    BlockKey, ClientKey, ClientPart, ClientRecord, ClientState, LengthKey, LoanKey, ManifestEntry,
     ManifestKey, OpenSeq, Pool, list,
 };
+use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
@@ -190,6 +192,50 @@ impl Volume {
             }
         }
         Ok(wanted == 0)
+    }
+
+    /// Whether the table of shared blocks, or the queue of its changes, has any of these blocks.
+    pub(crate) fn shares_any(&self, root: &Root, blocks: &[Extent]) -> Result<bool, Failure> {
+        let overlaps = |other: Extent| {
+            blocks.iter().any(|own| own.start() < other.end() && other.start() < own.end())
+        };
+
+        let mut is_shared = false;
+        self.each(root, Tree::References, &mut |_, value| {
+            let parts = queued(value, self.super_block.blocks())?;
+            is_shared |= parts.iter().any(|part| overlaps(part.extent()));
+            Ok(())
+        })?;
+
+        for extent in blocks {
+            is_shared = is_shared || self.next_shared(root, extent.start())?.is_some_and(overlaps);
+        }
+        Ok(is_shared)
+    }
+
+    /// The blocks of the record of the table of shared blocks that has this one, or of the next.
+    fn next_shared(&self, root: &Root, blkno: BlockNo) -> Result<Option<Extent>, Failure> {
+        let [first, last] = [blkno, BlockNo(u64::MAX)].map(BlockKey::at);
+        let mut walk = Walk::new(Tree::Shared, &root.fields().shared);
+        let mut visited = HashSet::new();
+        while let Some(place) = walk.pop() {
+            let corrupt = |what| self.corrupt(place.blkno(), what);
+            if !visited.insert(place.blkno().0) {
+                return Err(corrupt(Corruption::Order));
+            }
+            if !place.may_hold(first.as_bytes(), last.as_bytes()) {
+                continue;
+            }
+
+            let block = self.node(&place)?;
+            for (key, value) in walk.enter(&place, Node::new(&block)) {
+                if key >= first.as_bytes() {
+                    let record = SharedExtent::parse(key, value, self.super_block.blocks());
+                    return Ok(Some(record.map_err(corrupt)?.extent));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// The runs, in the order of the manifest.

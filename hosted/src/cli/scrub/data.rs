@@ -140,7 +140,8 @@ pub(super) fn scrub(
     if let Some(list) = bad_data {
         let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
         let is_whole = from == 0 && !pass.has_failures() && omission.is_none();
-        let updated = list.forget(&sound).and_then(|()| record_bad(device, &list, &pass, is_whole));
+        let updated =
+            list.release(&sound).and_then(|()| record_bad(device, &list, &pass, is_whole));
         updated.unwrap_or_else(|failure| log::warn(&failure.what));
     }
     record(began_ms.to_string());
