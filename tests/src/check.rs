@@ -9,6 +9,7 @@
 //! * A checker also reports pending work. This detects hangs: once faults have stopped, a cluster
 //!   must settle within a time bound.
 
+pub mod bad_disk;
 pub mod checksums;
 pub mod compaction;
 pub mod discards;

@@ -96,7 +96,8 @@ pub use name::{NameBuf, XattrNameBuf};
 pub use reply::{Attr, OpError, Reply, Statfs};
 pub use reply_ttl::{FileState, ReplyTtl};
 pub use transfer::{
-    BlockCopy, BlockSums, Direction, IO_RANGES_MAX, IoRange, Place, SUMMED_BYTES_MAX, Transfer,
+    BlockCopy, BlockSums, Direction, IO_RANGES_MAX, IoRange, OldSum, Place, SUMMED_BYTES_MAX,
+    Transfer,
 };
 
 /// Buffer size that suffices for any [`Op::Readlink`] and [`Op::Symlink`].

@@ -820,8 +820,6 @@ with_data_cache_mutants! {
     ShortWriteUnprotects,
     /// A corrupt unit fails the write-back of its sound neighbours.
     WritebackFailsWhole,
-    /// A redirect copies a block without verifying it.
-    RedirectUnverified,
     /// A write of a guest leaves the checksum of a unit whose hole it fills.
     DiskWriteKeepsChecksum,
     /// A mount reports no bad data to the leader.

@@ -605,7 +605,7 @@ pub(crate) fn errno(error: OpError) -> Errno {
         OpError::NoSuchAddress => Errno::NXIO,
         OpError::TooBig => Errno::TOOBIG,
         OpError::BadHandle => Errno::BADF,
-        OpError::Again => Errno::AGAIN,
+        OpError::Again | OpError::Restarted => Errno::AGAIN,
         OpError::NoMemory => Errno::NOMEM,
         OpError::AccessDenied => Errno::ACCESS,
         OpError::Busy => Errno::BUSY,

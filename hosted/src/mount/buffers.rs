@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! * Reads take their buffers from the pool, and wait if it is empty. They hold a buffer only while
-//!   they wait for the device.
+//!   they wait for the device, which the client asserts. A read that must wait for anything else
+//!   leaves the client, frees its buffer, and is submitted again.
 //! * The client may hold a buffer for as long as another host keeps a lock. Such buffers take at
 //!   most half of each size class, and then come from the heap. So allocating one never waits, and
 //!   never starves reads.

@@ -292,6 +292,11 @@ impl<H: ClientHandle> Dispatcher<H> {
                         answers.extend(self.await_data(id, awaited));
                         freed = true;
                     }
+                    Answer::Done { result: Err(OpError::Restarted), .. } => {
+                        self.free_read_buffer(id);
+                        self.repeat(id);
+                        freed = true;
+                    }
                     Answer::Done { result, buffer, ttl } => {
                         self.complete(id, result, buffer, ttl);
                         freed = true;
@@ -378,7 +383,6 @@ impl<H: ClientHandle> Dispatcher<H> {
         (copying, inbox): (Option<Box<Copying>>, Option<Arc<Inbox>>),
     ) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
-        let pending = Pending { ino: request.op.subject(), ..pending };
         let changed = Changed::of(&request.op);
         let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
             || !changed.is_empty())

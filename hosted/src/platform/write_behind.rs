@@ -281,15 +281,7 @@ mod tests {
     fn begin(write_behind: &WriteBehind, first: u64, bytes: usize) -> Option<Batch> {
         let range = IoRange { at: 0, len: bytes as u32, place: Place::Blocks(BlockNo(first)) };
         let (direction, ranges) = (Direction::Write, [range].into_iter().collect());
-        let transfer = Transfer {
-            direction,
-            ranges,
-            epochs: None,
-            extends: false,
-            file_bytes: 0,
-            sums: None,
-            copy: None,
-        };
+        let transfer = Transfer::new(outrider_core::format::Ino(2), 0, direction, ranges);
         let (origin, old) = ((None, Caching::default()), |_| Some(Buffer::new(4096)));
         write_behind.accept(&transfer, (0, Buffer::new(bytes)), origin, old).ok()?;
         Some(write_behind.take().unwrap())

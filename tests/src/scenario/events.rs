@@ -1,4 +1,5 @@
-//! The events that an operator causes while a volume is in use. Every scenario with mounts draws
+//! The events of a volume in use: an operator's commands, bad data and scarce resources.
+//! Every scenario with mounts draws
 //! them from the one list here, so that each event meets each workload and each other event.
 //!
 //! # Invariants
@@ -7,16 +8,20 @@
 //! * Events do not wait for each other, so they overlap.
 //! * An event brings its own checkers. It has occurred only if it had an effect: see [`pairs`].
 
+mod bad_disk;
 mod checksums;
 pub mod clones;
 pub mod freezes;
 pub mod pairs;
+mod patchers;
 pub mod reloads;
+mod scarcity;
 mod settings;
 pub(super) mod snapshots;
 mod trims;
 
 use super::features;
+use crate::check::bad_disk::MET;
 use crate::check::shared_blocks::{COUNTED, SharedBlockChecker};
 use crate::check::{Checker, discards, settings::GROWS, snapshots::VERIFIED};
 use crate::cluster::Cluster;
@@ -38,7 +43,7 @@ pub(super) use settings::GROWTH_STEPS;
 /// The time without faults at the start of some runs.
 const FAULT_DELAY: Duration = Duration::from_secs(7);
 
-/// An operator's event.
+/// An event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
     /// The volume is frozen and thawed.
@@ -57,14 +62,26 @@ pub enum Event {
     Growth,
     /// Features are enabled.
     Enable,
+    /// File data is read wrong, rots, and becomes unreadable.
+    BadDisk,
+    /// The mounts have few buffers, slots and places in their queues.
+    Scarcity,
 }
 
 impl Event {
     /// Every event.
-    pub const ALL: [Event; 8] = {
-        use Event::{Checksums, Clone, Enable, Freeze, Growth, Reload, Snapshot, Trim};
-        [Freeze, Snapshot, Clone, Checksums, Reload, Trim, Growth, Enable]
-    };
+    pub const ALL: [Event; 10] = [
+        Event::Freeze,
+        Event::Snapshot,
+        Event::Clone,
+        Event::Checksums,
+        Event::Reload,
+        Event::Trim,
+        Event::Growth,
+        Event::Enable,
+        Event::BadDisk,
+        Event::Scarcity,
+    ];
 
     /// The counter of a report that shows the event's effect.
     #[must_use]
@@ -78,6 +95,8 @@ impl Event {
             Event::Trim => discards::DISCARDS,
             Event::Growth => GROWS,
             Event::Enable => settings::ENABLED,
+            Event::BadDisk => MET,
+            Event::Scarcity => scarcity::SHORTAGES,
         }
     }
 
@@ -85,8 +104,8 @@ impl Event {
     fn rarity(self) -> u64 {
         match self {
             Event::Snapshot | Event::Clone | Event::Checksums => 1,
-            Event::Reload => 2,
-            Event::Freeze | Event::Trim | Event::Growth | Event::Enable => 3,
+            Event::Reload | Event::BadDisk => 2,
+            Event::Freeze | Event::Trim | Event::Growth | Event::Enable | Event::Scarcity => 3,
         }
     }
 }
@@ -189,10 +208,10 @@ impl Schedule {
     pub fn has(&self, event: Event) -> bool {
         let gets = |features| (self.features | self.enabled) & features != 0;
         let is_possible = match event {
-            Event::Freeze | Event::Reload | Event::Growth => true,
+            Event::Freeze | Event::Reload | Event::Growth | Event::Scarcity => true,
             Event::Snapshot => gets(INCOMPAT_SNAPSHOTS),
             Event::Clone => gets(INCOMPAT_CLONES | INCOMPAT_SNAPSHOTS),
-            Event::Checksums => gets(INCOMPAT_CHECKSUMS),
+            Event::Checksums | Event::BadDisk => gets(INCOMPAT_CHECKSUMS),
             Event::Trim => gets(INCOMPAT_SETTINGS),
             Event::Enable => self.enabled & !self.features != 0,
         };
@@ -213,6 +232,7 @@ impl Schedule {
             world.delay_faults(FAULT_DELAY);
         }
         let mut changes = settings::Changes::default();
+        let mut disk = None;
         for event in Event::ALL.into_iter().filter(|it| self.has(*it) && !own.contains(it)) {
             let setup = setup.clone();
             match event {
@@ -226,7 +246,18 @@ impl Schedule {
                 Event::Trim => trims::Trims::add_to(world, setup),
                 Event::Growth => changes.add_growth(&setup),
                 Event::Enable => changes.add_features(&setup, self.enabled & !self.features),
+                Event::BadDisk => disk = Some(bad_disk::add_to(world, setup)),
+                Event::Scarcity => {
+                    scarcity::add_to(
+                        world,
+                        Setup { end: later, ..setup },
+                        self.has(Event::Snapshot),
+                    );
+                }
             }
+        }
+        if self.has(Event::BadDisk) || self.has(Event::Scarcity) {
+            patchers::add_to(world, setup.clone(), disk);
         }
         changes.add_to(world, setup);
     }
@@ -264,6 +295,31 @@ impl Setup {
 
     fn is_over(&self, world: &World) -> bool {
         world.now() >= self.end
+    }
+}
+
+/// Work of an event that must end for the world to settle.
+#[derive(Clone)]
+struct Unfinished {
+    name: &'static str,
+    is_pending: Rc<Cell<bool>>,
+}
+
+impl Unfinished {
+    fn add_to(world: &mut World, name: &'static str) -> Unfinished {
+        let work = Unfinished { name, is_pending: Rc::new(Cell::new(true)) };
+        world.add_checker(work.clone());
+        work
+    }
+}
+
+impl Checker for Unfinished {
+    fn name(&self) -> &'static str {
+        self.name
+    }
+
+    fn unsettled(&self, _: &World) -> Option<String> {
+        self.is_pending.get().then(|| "a call has not ended".to_owned())
     }
 }
 

@@ -2,9 +2,9 @@
 
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
-    self, aborted_writes, bad_blocks, bad_data, busy_loops, checksums, clones, courtesy, freezes,
-    handovers, journals, offline, orphans, quotas, reloads, reservations, retained, settings,
-    sharing, snapshots, tags, trims, trouble, unchanged, waiters, write_errors,
+    self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
+    courtesy, freezes, handovers, journals, offline, orphans, quotas, reloads, reservations,
+    retained, settings, sharing, snapshots, tags, trims, trouble, unchanged, waiters, write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -123,7 +123,14 @@ pub fn detector(mutant: Mutant) -> Detector {
         PartialUnitUnverified | CorruptUnitUnprotected | RemappedUnitUnverified => {
             Script(bad_data::STAYS_DETECTED)
         }
-        RedirectUnverified => Script(bad_data::REDIRECTED),
+        OldBytesUnverified | CopyOutlivesChecksum => Script(bad_copies::WRONG_COPY),
+        RemovalUnannounced => Script(bad_copies::ON_OTHER_HOST),
+        CachedCopyVouches => Script(bad_copies::SOUND_COPY),
+        AddedFromOneRead => Script(bad_copies::ADDED),
+        LastUnitUnverified => Script(bad_data::LAST_UNIT),
+        StageUnverified => Script(bad_data::STAGED),
+        BegunReadAwaitsList => Script(snapshots::failures::BACKUP),
+        RestartKeepsBuffer => Script(clones::failures::READS_EVICTED),
         ShortWriteUnprotects => Script(bad_data::NO_SPACE),
         WritebackFailsWhole => Script(bad_data::WRITEBACK),
         DiskWriteKeepsChecksum => Script(bad_data::GUEST),

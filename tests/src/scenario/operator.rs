@@ -42,12 +42,21 @@ pub(super) struct Operator {
     pub(super) refusal: Option<ErrorCode>,
 }
 
+fn changes_snapshots(kind: Kind) -> bool {
+    matches!(kind, Kind::CreateSnapshot | Kind::DeleteSnapshot | Kind::ChangeSnapshot)
+}
+
 impl Operator {
     /// Makes another request, once the last has been accepted.
     pub(super) fn ask(&mut self, request: ClientRequest<'static>) {
         (self.request, self.verdict) = (request, None);
         (self.report, self.refusal) = (None, None);
         (self.has_asked, self.is_accepted) = (false, false);
+    }
+
+    /// Whether it waits for the answer to a request that changes the list of snapshots.
+    pub(super) fn is_changing_snapshots(&self) -> bool {
+        changes_snapshots(self.request.kind()) && !self.is_accepted && self.refusal.is_none()
     }
 
     /// Ends its session for a minute. A leader serves only a few commands at a time.
@@ -117,12 +126,7 @@ impl Node<'static> for Operator {
                     self.report = Some((Kind::CreateSnapshot, it));
                 }
                 Outcome::Done(ServerAnswer::NextTrouble(it)) => self.trouble = Some(*it),
-                Outcome::Failed(error, _)
-                    if matches!(
-                        self.request.kind(),
-                        Kind::CreateSnapshot | Kind::DeleteSnapshot | Kind::ChangeSnapshot
-                    ) =>
-                {
+                Outcome::Failed(error, _) if changes_snapshots(self.request.kind()) => {
                     self.refusal = Some(error);
                 }
                 _ => {}

@@ -10,6 +10,7 @@
 
 pub mod aborted_writes;
 pub mod bad_blocks;
+pub mod bad_copies;
 pub mod bad_data;
 pub mod busy_loops;
 mod calls;
@@ -177,7 +178,14 @@ pub const ALL: &[Script] = &[
     checksums::STAGED,
     checksums::DATABASE,
     checksums::FULL,
+    bad_copies::WRONG_COPY,
+    bad_copies::ON_OTHER_HOST,
+    bad_copies::SOUND_COPY,
+    bad_copies::ADDED,
     bad_data::STAYS_DETECTED,
+    bad_data::APPENDED,
+    bad_data::LAST_UNIT,
+    bad_data::STAGED,
     bad_data::REDIRECTED,
     bad_data::GUEST,
     bad_data::NO_SPACE,
@@ -201,6 +209,7 @@ pub const ALL: &[Script] = &[
     clones::failures::BAD_BLOCKS,
     clones::failures::RETAINED,
     clones::failures::LOCK_LOST,
+    clones::failures::READS_EVICTED,
     READ_AFTER_LEASE,
     clones::failures::TABLE_UNREADABLE,
     clones::features::QUOTAS,
@@ -234,6 +243,7 @@ pub const ALL: &[Script] = &[
     snapshots::failures::PARTITIONED,
     snapshots::failures::HOST_DIES,
     snapshots::failures::IN_USE,
+    snapshots::failures::BACKUP,
     snapshots::failures::CACHED,
     snapshots::failures::QUEUE_STOPPED,
     snapshots::failures::RECORDS_LOST,

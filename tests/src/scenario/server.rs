@@ -70,6 +70,8 @@ pub(super) const EVENTS: Rules = Rules {
     own: &[Event::Clone],
     omitted: &[
         (Event::Checksums, "no file data reaches the disk"),
+        (Event::BadDisk, "no file data reaches the disk"),
+        (Event::Scarcity, "no file data reaches the disk, and it has small limits of its own"),
         (Event::Growth, "its checker accounts for a fixed set of blocks"),
     ],
     ..Rules::lasting(MINUTE)

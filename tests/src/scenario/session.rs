@@ -45,6 +45,16 @@ pub(super) struct Process {
 }
 
 impl Process {
+    /// Starts a program on a host that has booted this often.
+    pub(super) fn start<F: Future<Output = ()> + 'static>(
+        boots: u32,
+        program: impl FnOnce(Rc<Session>) -> F,
+    ) -> Process {
+        let session = Rc::<Session>::default();
+        let program = Box::pin(program(Rc::clone(&session)));
+        Process { boots, session, call: None, program: Some(program) }
+    }
+
     /// Runs the program until it waits, if its host runs.
     pub(super) fn poll(&mut self, world: &mut World, host: HostId) {
         let has_ended = |id| world.guest(host).is_some_and(|at: &Platform| at.has_ended(id));

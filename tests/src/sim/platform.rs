@@ -6,6 +6,8 @@
 //! * Requests are submitted to the mount in arrival order, as buffers become available.
 //! * A read-only mount never writes to the device; `poll_action` asserts this.
 //! * A partial block write is a read-modify-write. A newly allocated block is zero-filled instead.
+//! * A read takes one of a limited number of buffers at its first transfer, and keeps it until it
+//!   ends. Any other request has one only while it reads for the sake of sums.
 //! * A write of file data begins only under the lease, also that of a read-modify-write.
 //! * Half of the writes use write-behind: they are acknowledged before they reach the disk.
 //! * Every block that was read or written is cached. The cached copy replaces the disk's for as
@@ -13,6 +15,7 @@
 
 use crate::model::{OpOutput, User};
 use crate::sim::rng::Rng;
+use bad_disk::BadDiskPort;
 use block_cache::BlockCache;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::fs::ChecksumPolicy;
@@ -21,29 +24,31 @@ use outrider_core::client::mount::{
 };
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{
-    Answer, BlockCopy, Caller, Direction, IoRange, Op, OpBuffer, OpError, Place, Question, Reply,
-    ReplyTtl, Request, RequestId, Resume, Transfer, Verdict,
+    Answer, Caller, Op, OpBuffer, OpError, Question, Reply, ReplyTtl, Request, RequestId, Resume,
+    Verdict, WriteAt,
 };
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::{ClientInfo, TrimRequest};
-use outrider_core::lock::client::epochs::Epochs;
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_core::node::{Action, Event, More, Node};
-use outrider_hal::{
-    BLOCK_BYTES, Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId, Tag,
-};
+use outrider_hal::{Block, BlockOp, BlockRequest, Completion, Instant, IoError, StreamId};
 use outrider_hosted::mount::rejoin::{Rejoin, RejoinCounters, RejoinPolicy, Task};
 use outrider_hosted::platform::write_behind::RETRY_LIMIT;
+use resources::Resources;
+use running::Running;
 use std::collections::{BTreeMap, VecDeque};
-use std::ops::Range;
 use std::time::Duration;
 use write_behind::WriteBehind;
 
+mod bad_disk;
 pub mod block_cache;
 mod readahead;
 mod rejoin;
 pub mod reload;
+pub mod resources;
+mod running;
+mod transfers;
 mod write_behind;
 
 /// Size of a request buffer.
@@ -100,108 +105,6 @@ pub enum WriteFault {
     FailsLate,
 }
 
-/// I/O to all or part of one block.
-#[derive(Debug, Clone)]
-struct BlockIo {
-    blkno: Option<BlockNo>,
-    within: Range<usize>,
-    /// The block that has its other bytes, if the write is redirected.
-    from: Option<BlockNo>,
-    fresh: bool,
-    /// It zeroes, or [extends](Transfer::extends) the file.
-    extends: bool,
-    direction: Direction,
-    epochs: Option<Epochs>,
-}
-
-impl BlockIo {
-    /// The same on the block that it reads.
-    fn as_read(&self) -> BlockIo {
-        BlockIo { blkno: self.from.or(self.blkno), ..self.clone() }
-    }
-
-    /// The bytes that it writes, for a call that has written `moved` bytes.
-    fn source<'c>(&self, call: &'c Call, moved: usize) -> &'c [u8] {
-        let is_zero = self.direction == Direction::Zero;
-        &(if is_zero { &[0; BLOCK_BYTES] } else { &call.data[moved..] })[..self.within.len()]
-    }
-
-    /// The number of those that come from the call.
-    fn bytes_used(&self) -> usize {
-        if self.direction == Direction::Write { self.within.len() } else { 0 }
-    }
-}
-
-/// A request in progress.
-struct Running {
-    call: Call,
-    /// Bytes written so far.
-    moved: usize,
-    /// Bytes read so far, from this offset on.
-    read: Vec<u8>,
-    read_from: u64,
-    /// The transfer in progress, and the bytes written before it.
-    transfer: Option<(Transfer, usize)>,
-    block_ios: VecDeque<BlockIo>,
-    /// The result so far of the transfer in progress, if any.
-    transfer_result: Option<Result<(), IoError>>,
-    /// The request has block I/O in flight.
-    io_in_flight: bool,
-    /// It is a page read, and the front end has yet to learn that a transfer has begun.
-    has_begun_page_read: bool,
-}
-
-impl Running {
-    fn new(call: Call) -> Running {
-        Running {
-            call,
-            moved: 0,
-            read: Vec::new(),
-            read_from: 0,
-            transfer: None,
-            block_ios: VecDeque::new(),
-            transfer_result: None,
-            io_in_flight: false,
-            has_begun_page_read: false,
-        }
-    }
-
-    fn begin_transfer(&mut self, transfer: &Transfer) {
-        let first = transfer.ranges[0].at;
-        if !matches!(self.call.op, Op::Read { at, .. } | Op::ReadPages { at, .. } if at < first) {
-            self.read_from = first;
-        }
-        // The core may repeat a part of the read.
-        self.read.truncate((first - self.read_from) as usize);
-        self.has_begun_page_read = matches!(self.call.op, Op::ReadPages { .. });
-        self.transfer = Some((transfer.clone(), self.moved));
-        (self.block_ios, self.transfer_result) = (pieces(transfer), Some(Ok(())));
-    }
-
-    fn end_transfer(&mut self, result: Result<(), IoError>) -> Resume {
-        let (transfer, moved) = self.transfer.take().expect("it has begun");
-        if result.is_err() {
-            // The core may repeat it.
-            self.moved = moved;
-        }
-        if result.is_err() || transfer.sums.is_none() {
-            return Resume::Transferred(result);
-        }
-        let data = if transfer.direction.reads() { &self.read } else { &self.call.data[moved..] };
-        Resume::Summed(transfer.sum(self.read_from, data).expect("all data was transferred"))
-    }
-
-    /// The bytes that a read returns, without the margins of its units.
-    fn data_read(&self, result: &Result<Reply, OpError>) -> Vec<u8> {
-        match (&self.call.op, result) {
-            (Op::Read { at, .. } | Op::ReadPages { at, .. }, Ok(Reply::Count(count @ 1..))) => {
-                self.read[(at - self.read_from) as usize..][..*count as usize].to_vec()
-            }
-            _ => Vec::new(),
-        }
-    }
-}
-
 /// The machine's node.
 pub struct Platform {
     /// The mount.
@@ -230,10 +133,16 @@ pub struct Platform {
     pub retry_limit: Duration,
     /// An acknowledged overwrite was lost. The workload resets this.
     pub has_lost_overwrite: bool,
-    /// The number of checksum mismatches that its mounts have logged.
+    /// The checksum mismatches that its mounts have logged, and that no bad read explains.
     pub mismatches: u32,
     /// Block requests of the mount that wait for the write-behind queue.
     blocked: VecDeque<BlockRequest<'static>>,
+    /// The limits of its buffers and queues.
+    resources: Resources,
+    /// How often a request has met one of those limits.
+    pub shortages: u64,
+    /// The disk's faults in file data, if it has any.
+    bad_disk: Option<BadDiskPort>,
     /// The data cache.
     pub block_cache: BlockCache,
     /// Writes to part of a block are cached, but leave the disk as it was.
@@ -298,6 +207,9 @@ impl Platform {
             has_lost_overwrite: false,
             mismatches: 0,
             blocked: VecDeque::new(),
+            resources: Resources::AMPLE,
+            shortages: 0,
+            bad_disk: None,
             block_cache: BlockCache::default(),
             loses_writes: false,
             ids: 0,
@@ -446,10 +358,17 @@ impl Platform {
     }
 
     fn submit_waiting(&mut self, now: Instant) {
-        while let Some((id, call)) = self.waiting.pop_front() {
+        // After a refusal, only the requests for which the mount keeps a slot are offered.
+        let mut refused = 0;
+        while let Some((_, call)) = self.waiting.get(refused) {
             if self.request_buffers.is_empty() || self.holds_calls {
-                return self.waiting.push_front((id, call));
+                return;
             }
+            if refused > 0 && !may_block_invalidation(&call.op) {
+                refused += 1;
+                continue;
+            }
+            let (id, call) = self.waiting.remove(refused).expect("it was just found");
             let forget = matches!(call.op, Op::Forget { .. });
             let has_input = matches!(
                 call.op,
@@ -479,7 +398,10 @@ impl Platform {
                 self.request_buffers.extend(request.buffer.map(|op_buffer| op_buffer.buf));
                 match self.mount.state() {
                     MountState::Joining | MountState::Mounted | MountState::Suspended => {
-                        return self.waiting.push_front((id, call));
+                        self.shortages += 1;
+                        self.waiting.insert(refused, (id, call));
+                        refused += 1;
+                        continue;
                     }
                     MountState::Leaving
                     | MountState::Left
@@ -494,6 +416,7 @@ impl Platform {
                 self.done.insert(id, Ok(Reply::Empty.into()));
                 continue;
             }
+            self.note_call_begun(id, &call.op);
             self.running.insert(id, Running::new(call));
         }
     }
@@ -508,6 +431,11 @@ impl Platform {
                 continue;
             };
             match answer {
+                Answer::Done { result: Err(OpError::Restarted), .. } => {
+                    let running = self.running.remove(&id).expect("it was just found");
+                    self.note_call_ended(id, &running, &Err(OpError::Restarted));
+                    self.waiting.push_front((id, running.call));
+                }
                 Answer::Done { result, buffer, ttl } => {
                     self.reply_ttl.insert(id, ttl);
                     let mut data = running.data_read(&result);
@@ -517,30 +445,13 @@ impl Platform {
                         }
                         self.request_buffers.push(op_buffer.buf);
                     }
-                    self.running.remove(&id);
+                    let running = self.running.remove(&id).expect("it was just found");
+                    self.note_call_ended(id, &running, &result);
                     self.done.insert(id, result.map(|reply| OpOutput { reply, data }));
                 }
                 Answer::Transfer(transfer) => {
-                    running.begin_transfer(&transfer);
                     readahead::map_ahead(&mut self.mount, now, RequestId(id), &transfer);
-                    let is_deferred = match self.write_fault {
-                        None => id.is_multiple_of(2),
-                        Some(fault) => matches!(fault, WriteFault::Fails | WriteFault::Dropped),
-                    };
-                    if let Op::Write { ino, .. }
-                    | Op::Setattr { ino, .. }
-                    | Op::Fallocate { ino, .. } = running.call.op
-                        && is_deferred
-                        && !transfer.direction.reads()
-                        && transfer.copy.is_none()
-                    {
-                        for block_io in running.block_ios.drain(..) {
-                            let bytes = block_io.source(&running.call, running.moved).to_vec();
-                            running.moved += block_io.bytes_used();
-                            self.write_behind.push(ino, block_io, bytes);
-                        }
-                        self.mount.set_write_behind(true);
-                    }
+                    self.begin_transfer(id, transfer);
                 }
                 Answer::Ask(caller, question) => {
                     let user = &running.call.user;
@@ -558,7 +469,9 @@ impl Platform {
             }
         }
         self.take_invalidations();
-        self.mismatches += u32::from(self.mount.poll_mismatch().is_some());
+        if let Some(mismatch) = self.mount.poll_mismatch() {
+            self.mismatches += u32::from(!self.is_explained(&mismatch));
+        }
         self.has_stale_pages |= self.mount.poll_stale_pages();
         any
     }
@@ -570,143 +483,15 @@ impl Platform {
     fn has_lost_lease(&self) -> bool {
         matches!(self.mount.state(), MountState::Evicted | MountState::Refused | MountState::Left)
     }
-
-    /// Advances all transfers. Returns whether one completed.
-    fn drive_transfers(&mut self, now: Instant) -> bool {
-        let (mut ended, has_lease, has_lost_lease) =
-            (false, self.has_lease(now), self.has_lost_lease());
-        for (id, running) in &mut self.running {
-            let Some(result) = running.transfer_result else { continue };
-            if running.io_in_flight {
-                continue;
-            }
-            while let Some(block_io) = running.block_ios.front()
-                && block_io.blkno.is_none()
-            {
-                let len = block_io.within.len();
-                running.read.resize(running.read.len() + len, 0);
-                running.block_ios.pop_front();
-            }
-            let is_held =
-                !has_lease && running.block_ios.front().is_some_and(|it| !it.direction.reads());
-            let result = if is_held && has_lost_lease { Err(IoError::Device) } else { result };
-            let Some(block_io) = running.block_ios.front().filter(|_| result.is_ok()) else {
-                if self.write_fault == Some(WriteFault::Unanswered) {
-                    continue;
-                }
-                running.block_ios.clear();
-                running.transfer_result = None;
-                self.mount.resume(now, RequestId(*id), running.end_transfer(result));
-                ended = true;
-                continue;
-            };
-            let blkno = block_io.blkno.expect("holes were skipped");
-            let read = block_io.from.unwrap_or(blkno);
-            if is_held || self.write_behind.has_block(blkno) || self.write_behind.has_block(read) {
-                continue;
-            }
-            let Some(buffer) = self.buffers.pop() else { continue };
-            let whole = block_io.fresh || block_io.within.len() == BLOCK_BYTES;
-            let op = if !block_io.direction.reads() && whole {
-                buffer.0.fill(0);
-                fill(running, buffer);
-                BlockOp::Write(blkno, buffer)
-            } else {
-                BlockOp::Read(read, buffer)
-            };
-            running.io_in_flight = true;
-            let tag = Tag(TAG_BASE + id);
-            self.actions.push_back(Action::Block(BlockRequest { tag, op }));
-        }
-        ended
-    }
-
-    fn on_data(&mut self, now: Instant, done: Completion<'static>) {
-        let (id, has_lease) = (done.tag.0 - TAG_BASE, self.has_lease(now));
-        let running = self.running.get_mut(&id).expect("the request is running");
-        running.io_in_flight = false;
-        let block_io = running.block_ios.front().cloned().expect("a block I/O is pending");
-        match done.op {
-            BlockOp::Read(_, buffer) if !block_io.direction.reads() && !has_lease => {
-                return self.buffers.push(buffer);
-            }
-            BlockOp::Read(_, buffer) => {
-                if !block_io.direction.reads() && done.result.is_ok() {
-                    let change = |block: &mut Block| fill(running, block);
-                    self.block_cache.modify(&block_io.as_read(), buffer, self.loses_writes, change);
-                    running.io_in_flight = true;
-                    let op = BlockOp::Write(block_io.blkno.expect("it has a block"), buffer);
-                    let request = BlockRequest { tag: done.tag, op };
-                    return self.actions.push_back(Action::Block(request));
-                }
-                if done.result.is_ok() {
-                    self.block_cache.on_read(&block_io, buffer);
-                }
-                running.read.extend_from_slice(&buffer.0[block_io.within.clone()]);
-                self.buffers.push(buffer);
-            }
-            BlockOp::Write(_, buffer) => {
-                if !self.loses_writes {
-                    self.block_cache.on_written(&block_io, done.result.is_ok().then_some(buffer));
-                }
-                if self.write_fault == Some(WriteFault::FailsLate) {
-                    running.transfer_result = Some(Err(IoError::Device));
-                }
-                running.moved += block_io.bytes_used();
-                self.buffers.push(buffer);
-            }
-            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
-        }
-        running.block_ios.pop_front();
-        if let Err(error) = done.result {
-            running.transfer_result = Some(Err(error));
-        }
-    }
 }
 
-/// Puts the next bytes of a write into a block.
-fn fill(running: &Running, block: &mut Block) {
-    let block_io = running.block_ios.front().expect("a block I/O is pending");
-    let bytes = block_io.source(&running.call, running.moved);
-    block.0[block_io.within.clone()].copy_from_slice(bytes);
-}
-
-/// Splits a transfer into per-block I/Os.
-fn pieces(transfer: &Transfer) -> VecDeque<BlockIo> {
-    let mut pieces = VecDeque::new();
-    let block = BLOCK_BYTES as u64;
-    for &IoRange { at, len, place } in &transfer.ranges {
-        let (mut from, end) = (at, at + u64::from(len));
-        while from < end {
-            let start = (from % block) as usize;
-            let count = (BLOCK_BYTES - start).min((end - from) as usize);
-            let index = from / block - at / block;
-            let (blkno, fresh) = match place {
-                Place::Hole => (None, false),
-                Place::Blocks(first) => (Some(BlockNo(first.0 + index)), false),
-                Place::Unwritten(first) => (Some(BlockNo(first.0 + index)), true),
-            };
-            let (direction, epochs) = (transfer.direction, transfer.epochs);
-            pieces.push_back(BlockIo {
-                blkno,
-                within: start..start + count,
-                from: None,
-                fresh,
-                extends: transfer.extends || direction == Direction::Zero,
-                direction,
-                epochs,
-            });
-            from += count as u64;
-        }
+/// Whether the invalidation of the kernel's pages may wait for this request.
+fn may_block_invalidation(op: &Op) -> bool {
+    match op {
+        Op::Write { at, .. } => matches!(at, WriteAt::Mapped(_)),
+        Op::Setattr { set, .. } => set.size.is_some(),
+        _ => false,
     }
-    let Some(BlockCopy { from, to }) = transfer.copy else { return pieces };
-    let copy = |index: u64| {
-        let blkno = Some(to.start().plus(index));
-        let within =
-            pieces.iter().find(|it| it.blkno == blkno).map_or(0..0, |it| it.within.clone());
-        BlockIo { blkno, within, from: Some(from.plus(index)), ..pieces[0].clone() }
-    };
-    (0..to.len()).map(copy).collect()
 }
 
 impl Node<'static> for Platform {

@@ -141,6 +141,65 @@ fn no_way_of_reading_returns_a_corrupt_unit() {
     }
 }
 
+/// The second mount has read a wrong bit. The device is right again when it changes that block.
+#[test]
+fn change_after_a_wrong_read_stores_only_its_own_bytes() {
+    const SIZE: u64 = MIB + 3000;
+    let changes = [
+        format!("printf hello | dd of=$f bs=5 seek={} conv=notrunc status=none", SIZE / 5 - 99),
+        "printf hello >>$f".to_owned(),
+        format!("truncate -s {} $f", SIZE - 1000),
+        format!("truncate -s {} $f", SIZE + 500),
+        format!("fallocate --punch-hole -o {} -l 5 $f", SIZE - 1000),
+    ];
+    let Some(site) = Site::new(&[]) else { return };
+
+    for (unit, change) in UNITS.iter().flat_map(|unit| changes.iter().map(move |at| (unit, at))) {
+        site.sh(&format!("rm -f one/f; $O checksums add --unit {unit} one"));
+        site.sh(&format!("head -c {SIZE} good | tee model >one/f; sync one/f"));
+        let flip = || corrupt(&site.volume, "one/f", MIB, |block| block[9] ^= 1);
+
+        flip();
+        site.fails("cat two/f >/dev/null", EIO);
+        site.fails(&format!("f=two/f; {change}"), "");
+        flip();
+        site.sh(&format!(
+            "for f in two/f model; do {change}; done; cmp model two/f; cmp model one/f"
+        ));
+    }
+    site.finish();
+}
+
+/// A write-back spans two large units, of which the first is read wrong for a while.
+#[test]
+fn stores_to_a_corrupt_unit_fail_and_those_beside_it_stay() {
+    let Some(site) = Site::new(&[]).filter(|_| Need::Python.is_met()) else { return };
+    site.sh("$O checksums add --unit 64K one; cp good one/f; sync one/f");
+    let at = locate(&site.volume, "one/f", 0) * BLOCK + 9;
+    let program = format!(
+        r#"import errno, mmap, os, sys
+device = os.open(sys.argv[1], os.O_RDWR)
+def flip():
+    os.pwrite(device, bytes([os.pread(device, 1, {at})[0] ^ 1]), {at})
+    os.fsync(device)
+pages = mmap.mmap(os.open("two/f", os.O_RDWR), 0)
+pages[61440:69632] = bytes(range(256)) * 16 + b"x" * 4096
+flip()
+try:
+    pages.flush()
+except OSError as error:
+    print(errno.errorcode[error.errno])
+flip()"#
+    );
+    let device = site.volume.device().display().to_string();
+    assert_eq!(site.sh(&format!("python3 -c '{program}' {device}")), "EIO\n");
+
+    let mut wanted = fs::read(site.path("good")).unwrap();
+    wanted[65536..69632].fill(b'x');
+    assert!(fs::read(site.path("one/f")).unwrap() == wanted);
+    site.finish();
+}
+
 #[test]
 fn corrupt_file_is_named_read_and_replaced() {
     let Some(site) = Site::new(&[]) else { return };

@@ -6,6 +6,7 @@
 //! Needs root, /dev/fuse and loop devices.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+use crate::cli::offline_data::sh;
 use crate::needs::Need;
 use crate::volume::Volume;
 use outrider_cluster::slow_disk::{Counts, HEARTBEAT_BLOCKS, SlowDisk};
@@ -14,6 +15,7 @@ use rustix::fs::{FallocateFlags, OFlags, fallocate};
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const BLOCK: u64 = 4096;
@@ -137,6 +139,72 @@ fn unaligned_sequential_overwrites_of_a_cold_file_share_their_reads() {
         assert!(counts.blocks_read >= 490 && counts.reads <= 250);
         drop(file);
         other.stop();
+    });
+}
+
+/// The block that is verified is also the one that the write changes.
+#[test]
+fn patch_of_a_cold_protected_file_reads_its_block_once() {
+    on_slow_disk(|site| {
+        let files = Vec::from_iter((0..20).map(|nth| format!("file{nth}")));
+        for name in &files {
+            // Direct writes leave no cached copy.
+            let file = site.file(name, 0, OFlags::DIRECT);
+            write(&file, 0, MIB);
+            file.sync_all().unwrap();
+        }
+
+        let open = |name| File::options().write(true).open(site.at.join(name)).unwrap();
+        let files = Vec::from_iter(files.iter().map(open));
+        let counts = site.count(20, |nth| write(&files[nth as usize], 100 * BLOCK + 8, 16));
+        assert!((20..30).contains(&counts.blocks_read));
+    });
+}
+
+#[test]
+fn appends_to_large_units_verify_no_unit_again() {
+    on_slow_disk(|site| {
+        sh(site.volume.dir(), "$O checksums add --unit 64K one");
+        // Without the cache, each verification would read the device.
+        let file = site.file("file", 0, OFlags::DIRECT);
+        let append = |nth| {
+            write(&file, nth * 1000, 1000);
+            file.sync_data().unwrap();
+        };
+        // The append and its sync read a block each. A unit would add eight on average.
+        assert!(site.count(200, append).blocks_read < 3 * 200);
+    });
+}
+
+/// The mount has 16 buffers for large reads. The other readers wait for those.
+#[test]
+fn parallel_reads_of_a_snapshot_outlast_the_next_snapshot() {
+    on_slow_disk(|site| {
+        site.file("file", 32, OFlags::empty());
+        sh(site.volume.dir(), "$O enable snapshots one && $O snapshot create one first");
+        let mut options = File::options();
+        options.read(true).custom_flags(OFlags::DIRECT.bits() as i32);
+        let old = options.open(site.at.join(".snapshots/first/file")).unwrap();
+
+        let is_done = AtomicBool::new(false);
+        std::thread::scope(|scope| {
+            for nth in 0..32 {
+                let (old, is_done) = (&old, &is_done);
+                scope.spawn(move || {
+                    while !is_done.load(Ordering::Relaxed) {
+                        read(old, nth * MIB, MIB);
+                    }
+                });
+            }
+            let changes = ["create one second", "delete --wait one second", "create one third"];
+            let results = changes.map(|change| {
+                site.disk.stall(STALL);
+                let words = Vec::from_iter(["snapshot"].into_iter().chain(change.split(' ')));
+                site.volume.outrider(&words).status.success()
+            });
+            is_done.store(true, Ordering::Relaxed);
+            assert_eq!(results, [true; 3]);
+        });
     });
 }
 

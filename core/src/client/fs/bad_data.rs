@@ -9,7 +9,7 @@
 
 use super::data::BLOCK;
 use super::{OpAttempt, Stop};
-use crate::client::op::IO_RANGES_MAX;
+use crate::client::op::{IO_RANGES_MAX, OpError};
 use crate::format::Ino;
 use crate::format::bad_data::{BadRange, BadRanges, Fault};
 use crate::format::item::Mapping;
@@ -66,8 +66,15 @@ impl OpAttempt<'_, '_, '_, '_> {
     }
 
     /// Called when a write of these bytes has failed. It had to read the blocks that it covers in
-    /// part.
+    /// part, and the platform does not say whether those were unreadable or corrupt.
     pub(super) fn note_failed_write(&mut self, ino: Ino, bytes: Range<u64>) -> Result<(), Stop> {
+        let inode = self.file(ino)?;
+        match self.verify_refused_block((ino, &inode), bytes.start) {
+            // The verification has reported it.
+            Err(Stop::Fail(OpError::Io)) => return Ok(()),
+            verified => verified?,
+        }
+
         let mut edges = [bytes.start, bytes.end].into_iter().filter(|at| !at.is_multiple_of(BLOCK));
         edges.try_for_each(|at| self.note_bad_data(ino, at..at + 1, Fault::Unreadable))
     }

@@ -7,8 +7,7 @@
 //!
 //! * No byte changes on the device while it counts in a checksum that a crash could leave in force.
 //!   For that, whatever takes a checksum out of force and leaves the file one of its blocks makes
-//!   the file [pending](super::seals). An item that is not persistent needs no wait. The
-//!   exception is a write-back to a unit that is corrupt already.
+//!   the file [pending](super::seals). An item that is not persistent needs no wait.
 //! * A change of the bytes that count updates the checksum in the same change, or follows its
 //!   removal. The first data block of a unit replaces whatever checksum the unit had.
 //! * A checksum is durable only after its data: its write is initializing, or was synced before the
@@ -16,12 +15,16 @@
 //! * No byte under a checksum in force is returned unverified, even from a cache.
 //! * Unless an operator turns a file's checksums off, a byte that stays in the file loses its
 //!   checksum only after it has matched. So corrupt data does not become readable.
+//! * The bytes that are verified are the bytes that are used. No unverified copy of a block
+//!   outlasts its checksum in a cache ([`pieces`]), or is merged into a write ([`old_sums`]).
+//! * One wrong read does not become a checksum, which would make sound data unreadable.
 
 mod clones;
 mod commands;
 mod gaps;
 mod items;
 mod moves;
+mod old_sums;
 mod pieces;
 mod reads;
 mod removal;
@@ -41,6 +44,7 @@ use core::ops::Range;
 use core::time::Duration;
 use gaps::GapList;
 use heapless::{Deque, HistoryBuf};
+use old_sums::{KnownBlocks, LastBlocks};
 use outrider_hal::Instant;
 use pieces::PieceRead;
 
@@ -75,6 +79,7 @@ pub(super) struct Checksums<'m> {
     /// get no checksums when they are emptied or created again.
     overwritten: HistoryBuf<(Overwritten, Instant), OVERWRITTEN_MAX>,
     gaps: GapList<'m>,
+    last_blocks: LastBlocks<'m>,
     /// The file and the number of the last MiBs in which a margin was unreadable. A failing device
     /// takes long for each read, so later margins leave them out.
     unreadable: HistoryBuf<(Ino, u64), MISMATCHES_MAX>,
@@ -89,6 +94,7 @@ impl<'m> Checksums<'m> {
         Ok(Checksums {
             overwritten,
             gaps: GapList::carve(arena, handles)?,
+            last_blocks: LastBlocks::carve(arena)?,
             unreadable: HistoryBuf::new(),
             errors,
             recent,
@@ -139,8 +145,12 @@ pub(super) struct ChecksumTask {
     verified: HistoryBuf<(Ino, Range<u64>), 5>,
     /// The units before and after a change that are still to lose their checksums.
     margins: [Range<u64>; 2],
-    /// The corrupt units at the start and the end of a write-back, which keep their checksums.
-    kept: [Option<u64>; 2],
+    /// Whether a write-back leaves out its first and its last unit, because they are bad.
+    bad_edges: [bool; 2],
+    /// The sums of the blocks that it changes in part.
+    known: KnownBlocks,
+    /// The last reading of the piece that is getting checksums.
+    reading: Option<commands::Reading>,
 }
 
 impl ChecksumTask {
@@ -155,6 +165,8 @@ impl ChecksumTask {
     pub(super) fn on_unclaimed(&mut self) {
         self.piece_read = None;
         self.verified.clear();
+        self.known = KnownBlocks::default();
+        self.reading = None;
     }
 }
 

@@ -248,7 +248,7 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Does what precedes a write at the target's offset.
     fn prepare_target(&mut self, op: &CloneOp, out: &Inode, into: &mut Inode) -> Result<(), Stop> {
         let sides = [(op.source, out, op.from / BLOCK), (op.ino, &*into, op.to / BLOCK)];
-        self.verify_divided_units(sides, op.len.div_ceil(BLOCK))?;
+        self.verify_divided_units(sides, op.len.div_ceil(BLOCK), into.size.max(op.to + op.len))?;
         self.drop_capabilities(op.ino)?;
         self.await_writable(op.ino, into)?;
         self.free_skipped(op.ino, into.size, op.to)?;

@@ -17,8 +17,8 @@
 //! 1. Claim and lock the file, wait until it is not retained, and finish its truncation.
 //! 2. Refuse what cannot succeed, while nothing has changed: for the file's flags, its offline
 //!    data, its quotas, or the space to redirect a shared block.
-//! 3. Verify the other bytes of their units, and remove the checksums in which the bytes count.
-//!    That can make the file *pending*.
+//! 3. Verify the other bytes of their units, note the sums of the blocks that change in part, and
+//!    remove the checksums in which the bytes count. That can make the file *pending*.
 //! 4. Pass the barrier, [`await_writable`](OpAttempt::await_writable), which clears a seal and
 //!    waits until the file is not pending. A redirected overwrite does not wait for step 3.
 //! 5. Zero the bytes past EOF that become part of the file, and transfer the data.
@@ -90,14 +90,17 @@ impl OpAttempt<'_, '_, '_, '_> {
         let extends = direction == Direction::Write && ranges[0].at + bytes > file_bytes;
         mutant!(AppendTakenForOverwrite => let extends = false);
         self.task.transfer_state = TransferState::InFlight(bytes as u32);
-        self.task.has_transferred = true;
+        self.task.has_begun_read |= direction == Direction::Read;
         let epochs = self.transfer_epochs((ino, inode), direction.reads());
+        let copy = self.fs.redirects.copy(self.cx.op);
+        let mut transfer =
+            Transfer { epochs, extends, copy, ..Transfer::new(ino, file_bytes, direction, ranges) };
+
         if !direction.reads() {
             self.fs.unchanged.begin_write(self.task, ino);
+            self.add_old_sums(&mut transfer);
         }
-        let copy = self.fs.redirects.copy(self.cx.op);
-        self.task.transfer =
-            Some(Transfer { direction, ranges, epochs, extends, file_bytes, sums: None, copy });
+        self.task.transfer = Some(transfer);
         Stop::Transfer
     }
 
@@ -116,7 +119,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let mut inode = self.lock_for_write(ino, at, len)?;
         let bytes = self.bytes_to_write(&inode, at, len)?;
-        let write = Write {
+        let mut write = Write {
             ino,
             handle,
             usage: if bytes.start < inode.size { DataUse::Overwrite } else { DataUse::Growth },
@@ -126,11 +129,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             clear_setid,
         };
         self.require_online(ino, &inode, WaitKind::Write)?;
-        if !write.may_be_short && write.bytes.is_empty() {
-            return Ok(());
+        if write.may_be_short {
+            self.prepare_write(&write, &mut inode)?;
+            return self.transfer_write(&write, &inode);
         }
-        self.prepare_write(&write, &mut inode)?;
-        self.transfer_write(&write, &inode)
+
+        // A write-back reports the stores that it cannot write, after it has written the others.
+        let stored = write.bytes.clone();
+        if !stored.is_empty() {
+            write.bytes = self.without_bad_edges((ino, &inode), &stored)?;
+        }
+        if !write.bytes.is_empty() {
+            self.prepare_write(&write, &mut inode)?;
+            self.transfer_write(&write, &inode)?;
+        }
+        if write.bytes == stored { Ok(()) } else { Err(OpError::Io.into()) }
     }
 
     /// Claims and locks a file for a write, and returns its inode.
@@ -195,10 +208,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         // The bytes that it has already written keep their checksums.
         let rest = start + u64::from(self.task.progress)..end;
         self.await_redirect_space((ino, inode), &rest, write.usage)?;
-        let rest = match write.may_be_short {
-            true => rest,
-            false => self.without_corrupt_edges((ino, inode), rest)?,
-        };
         self.verify_if_short_of_space((ino, inode), &rest)?;
         self.prepare_checksums(ino, inode, rest, is_disk)?;
         if inode.sealed || end > inode.size {
@@ -225,6 +234,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 TransferState::Idle => {
                     // The last transfer may have cost the file a checksum.
                     self.await_redirectable(ino)?;
+                    self.note_old_sum((ino, inode), from)?;
                     return match self.allocate(write, from) {
                         Ok((ranges, to)) => Err(self.start_write(write, inode, ranges, from..to)),
                         Err(Stop::Fail(_)) if can_end_short => Ok(()),
@@ -704,6 +714,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Place::Blocks(_) => {
                 self.declare(ino)?;
                 let inode = self.file(ino)?;
+                self.note_old_sum((ino, &inode), at)?;
                 let extent = self.extent(ino, FileBlock(at / BLOCK))?.ok_or(OpError::Io)?;
                 let range = self.writable((ino, &extent), at..end, DataUse::Growth)?;
                 let range = IoRanges::from_iter([range]);

@@ -43,6 +43,13 @@ struct Route {
     end: Option<u64>,
 }
 
+impl Route {
+    /// The size of a target that had this size, once this many blocks of the route are done.
+    fn size_after(&self, size: u64, blocks: u64) -> u64 {
+        self.end.map_or(size, |end| size.max(end.min((self.to + blocks) * BLOCK)))
+    }
+}
+
 impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn stage(
         &mut self,
@@ -229,20 +236,25 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let (source, target) =
                     ((route.source, route.from + skip), (route.target, route.to + skip));
                 len = self.prepare_moved_checksums(source, target, len.min(EXTENT_BLOCKS_MAX))?;
-                // The source of a stage has just come from the archive.
-                if route.end.is_some() {
-                    let (out, into) =
-                        (self.archived_file(source.0)?, self.archived_file(target.0)?);
-                    let sides = [(source.0, &out, source.1), (target.0, &into, target.1)];
-                    self.verify_unless_kept(sides, len)?;
-                    self.verify_divided_units(sides, len)?;
-                }
+                self.verify_piece_of_route(route, skip, len)?;
                 self.move_piece(route, skip, at, len)?;
                 self.task.archive().answer += len;
             }
             self.task.archive().done += len;
         }
         Ok(())
+    }
+
+    /// Verifies the units that lose their checksums when this piece moves.
+    fn verify_piece_of_route(&mut self, route: &Route, skip: u64, len: u64) -> Result<(), Stop> {
+        mutant!(StageUnverified if route.end.is_none() => return Ok(()));
+        let out = self.archived_file(route.source)?;
+        let into = self.archived_file(route.target)?;
+        let sides =
+            [(route.source, &out, route.from + skip), (route.target, &into, route.to + skip)];
+
+        self.verify_unless_kept(sides, len)?;
+        self.verify_divided_units(sides, len, route.size_after(into.size, skip + len))
     }
 
     /// Plans a change of blocks that lie in one extent or one hole.
@@ -272,9 +284,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         let given = self.patch_run(target, route.to + skip, len, Change::Map(moved))?;
         let new_out = self.with_new_data(self.patched(&out, out, &taken)?);
         let mut new_into = self.patched(&into, into, &given)?;
-        if let Some(end) = route.end {
+        if route.end.is_some() {
             new_into = self.with_new_data(new_into);
-            new_into.size = into.size.max(end.min((route.to + skip + len) * BLOCK));
+            new_into.size = route.size_after(into.size, skip + len);
         }
         if !self.cx.blocks.has_room(given.released() + 2 * usize::from(taken.cuts_shared)) {
             return Err(Wait::Durable.into());

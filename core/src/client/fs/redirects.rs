@@ -13,7 +13,7 @@
 //! * The file keeps its old blocks until all new ones are on the device. So a failure, a crash and
 //!   a lack of space leave the old data.
 //! * A redirect takes only the blocks of its write, so it reads only those that change in part.
-//!   The one unit with a checksum that it can copy, at EOF, is verified first.
+//!   The platform verifies the copied bytes, as it does for a write in place.
 
 use super::data::BLOCK;
 use super::disks::AVAILABLE_MIN;
@@ -118,7 +118,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             return Ok(false);
         }
         let (inode, blocks) = (self.file(ino)?, bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK);
-        // A write-back leaves the checksum of a corrupt unit, which a redirect cannot copy.
+        // An append keeps its checksum, and overwrites nothing.
         Ok(!self.has_checksums((ino, &inode), bytes)?
             && bytes.end - bytes.start <= SMALL_BYTES
             && self.fs.checksums.are_many_overwritten(self.cx.now)
@@ -200,12 +200,6 @@ impl OpAttempt<'_, '_, '_, '_> {
         let first = FileBlock(bytes.start / BLOCK);
         let blocks = bytes.end.div_ceil(BLOCK) - first.0;
         let to = self.unshare_or((ino, extent), first, |it| it.peek_new_blocks(blocks, usage))?;
-        let inode = self.file(ino)?;
-        let verifies = self.has_checksums((ino, &inode), &bytes)?;
-        mutant!(RedirectUnverified => let verifies = false);
-        if verifies {
-            self.require_sound((ino, &inode), &bytes)?;
-        }
         let whole = first.0 * BLOCK..(first.0 + to.len()) * BLOCK;
         let bytes = bytes.start..bytes.end.min(whole.end);
 

@@ -6,8 +6,9 @@
 //! # Invariants
 //!
 //! * Each attempt passes [`admit_lock`](OpAttempt::admit_lock) for each inode that it uses. So
-//!   nothing changes a snapshot, and no read of one begins or succeeds once the mount knows it as
-//!   closing.
+//!   nothing changes a snapshot, and no read of one begins once the mount knows it as closing.
+//! * A read that has begun ends under the list that it began with, because it holds a buffer. The
+//!   leader frees no block of that snapshot before then.
 //! * A real entry named `.snapshots` hides the views of its directory.
 //! * A snapshot that the mount does not [show](ShownSnapshots) cannot be entered by number either.
 //! * A program in a snapshot gains no privileges: it may have a flaw that was since corrected.
@@ -72,8 +73,11 @@ impl OpAttempt<'_, '_, '_, '_> {
 
     /// The snapshots that are ready.
     fn snapshots(&self) -> Result<&[Snapshot], Stop> {
-        let known = self.cx.reader.as_ref().and_then(|reader| reader.snapshots.ready());
-        known.ok_or(Wait::Snapshots.into())
+        let known = &self.cx.reader.as_ref().ok_or(Wait::Snapshots)?.snapshots;
+        let has_begun = self.task.holds_buffer();
+        mutant!(BegunReadAwaitsList => let has_begun = false);
+        let list = if has_begun { known.last_known() } else { known.ready() };
+        list.ok_or(Wait::Snapshots.into())
     }
 
     /// The views of a live directory, oldest first.

@@ -211,8 +211,8 @@ pub struct Task {
     /// The inode that the directory entry named in an earlier attempt.
     pub(super) last_found: Option<Ino>,
     pub(super) transfer_state: TransferState,
-    /// It has requested a transfer, in this attempt or an earlier one.
-    pub(super) has_transferred: bool,
+    /// See [`holds_buffer`](Self::holds_buffer).
+    pub(super) has_begun_read: bool,
     /// The file that it has begun to write, until it raises that file's version.
     pub(super) unversioned: Option<Ino>,
     /// The transfer to request.
@@ -424,7 +424,14 @@ impl Task {
     /// Whether the task is a page read whose first transfer has begun. An invalidation waits for
     /// the pages of such a read, so the read would deadlock if it had to get its lock again.
     pub(super) fn must_keep_lock(&self, op: &Op) -> bool {
-        self.has_transferred && matches!(op, Op::ReadPages { .. })
+        self.has_begun_read && matches!(op, Op::ReadPages { .. })
+    }
+
+    /// Whether the task is a read that has requested a transfer. The platform keeps one of its few
+    /// buffers for it from then on, until it ends.
+    #[must_use]
+    pub fn holds_buffer(&self) -> bool {
+        self.has_begun_read
     }
 
     /// Whether the task has transferred and listed nothing.

@@ -18,6 +18,8 @@
 //!
 //! * An active operation waits only for this host, so operations that wait for other hosts delay
 //!   no others, however many they are.
+//! * A read that holds a buffer stays active until it ends. Other reads keep their locks while they
+//!   wait for that buffer, so any further wait could be for one of them.
 //! * The oldest runnable operation runs first, and waiters for the same thing get it in arrival
 //!   order.
 //! * No query scans the operations that wait for a lock, an inode or a commit: each [`Park`]
@@ -362,6 +364,8 @@ pub(super) struct Slots<'m> {
     lists: [List; LISTED],
     links: LazyVec<'m, Link>,
     requests_max: u32,
+    /// The same, unless a test has restricted it.
+    requests_allowed: u32,
     deletions_max: u32,
     active_max: u32,
     /// Background tasks, and how many of them prefetch.
@@ -385,6 +389,7 @@ impl<'m> Slots<'m> {
             lists: [List::EMPTY; LISTED],
             links: arena.lazy(count)?,
             requests_max: limits.requests,
+            requests_allowed: limits.requests,
             deletions_max: limits.deletions,
             active_max: limits.active,
             deletions: 0,
@@ -419,9 +424,9 @@ impl<'m> Slots<'m> {
     ) -> Result<usize, Request<&'m mut [u8]>> {
         let (user, used) = (request.caller.uid, self.states.len() - self.deletions);
         let of_user = || self.states.count(Lookup::User(user)..=Lookup::User(user));
-        let share = FairShare { total: self.requests_max - 1 };
+        let share = FairShare { total: self.requests_allowed - 1 };
         if let Err(reached) = share.check(Limit::Requests, user, used, of_user)
-            && !(is_urgent && used < self.requests_max)
+            && !(is_urgent && used < self.requests_allowed)
         {
             self.reached.note(reached);
             return Err(request);
@@ -565,6 +570,21 @@ impl<'m> Slots<'m> {
         self.states.get(at as u32).map_or(Stage::Free, |state| state.stage)
     }
 
+    /// The files of the reads that hold a buffer, and have not ended.
+    pub(super) fn begun_reads(&self) -> impl Iterator<Item = Ino> {
+        let is_active =
+            |at: &usize| self.states.get(*at as u32).is_some_and(|state| state.is_active);
+        let bodies = (0..self.high_water()).filter(is_active).map(|at| &self.bodies[at]);
+        bodies.filter(|body| body.task.holds_buffer()).filter_map(|body| body.request.op.subject())
+    }
+
+    /// Lowers the limits of requests and of active operations. Those in progress go on.
+    pub(super) fn restrict(&mut self, requests: u32, active: u32) {
+        assert!(requests >= 2 && active >= 1, "a mount needs these to make progress");
+        self.requests_allowed = requests.min(self.requests_max);
+        self.active_max = active.min(self.active_max);
+    }
+
     /// The inode for which an operation in [`Park::Busy`] waits.
     pub(super) fn awaited(&self, at: usize) -> Ino {
         self.state(at).awaited
@@ -616,6 +636,11 @@ impl<'m> Slots<'m> {
         let is_over = stage == Stage::Answering
             && matches!(self.bodies[at].answer, Some(PendingAnswer::Done(_)));
         let rests = is_over || matches!(stage, Stage::Parked(park) if !park.is_local());
+        assert!(
+            is_over || !rests || !self.bodies[at].task.holds_buffer() || mutant::is_any_active(),
+            "a read that holds a buffer waits only for the device, not in {stage:?}"
+        );
+
         self.update(at, |state| {
             (state.stage, state.is_active) = (stage, state.is_active && !rests);
         });

@@ -6,8 +6,8 @@
 //! * A notice and a new leader make the list unknown, and void the request for it that is in
 //!   flight.
 //! * The time of `.snapshots` is fetched before the list, so no older list is shown with it.
-//! * The list stays unknown until the reads in progress at a notice have ended, so no read of a
-//!   snapshot begins meanwhile.
+//! * The list stays unknown until the reads in progress have ended, so no read of a snapshot begins
+//!   meanwhile. Those reads go on with the outdated list, and so wait only for the device.
 //! * The answer waits for the reads in progress, and for the commit of all earlier additions of
 //!   references. It waits for no lock and no loan.
 //! * If the kernel may have pages of snapshots, the answer then waits for the new list, and until
@@ -23,6 +23,7 @@ use super::link::Link;
 use super::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::Op;
 use crate::client::op::checksums::ChecksumOp;
+use crate::client::op::clones::CloneOp;
 use crate::format::item::Time;
 use crate::format::snapshots::{InoKind, Snapshot};
 use crate::format::wire::message::{ClientAnswer, ClientRequest, Pool, SnapshotList};
@@ -166,7 +167,7 @@ impl Snapshots {
         let needs_list = self.notice.is_some() && engine.reader.snapshots.ready().is_none();
         let is_due =
             unheld.is_some() || needs_list || engine.slots.waits(|park| *park == Park::Snapshots);
-        if !is_due || mount.is_quiescing {
+        if !is_due || mount.is_quiescing || has_begun_read(engine) {
             return Next::Idle;
         }
         if now < self.retry_at {
@@ -225,17 +226,31 @@ fn has_additions(engine: &Engine<'_>) -> bool {
     engine.loans.blocks.references.uncommitted().iter().any(|it| it.pool == Pool::Add)
 }
 
+/// Whether a read of a snapshot relies on the last known list.
+fn has_begun_read(engine: &Engine<'_>) -> bool {
+    engine.slots.begun_reads().any(|ino| InoKind::of(ino) == InoKind::InView)
+}
+
 fn is_reading_snapshot(engine: &mut Engine<'_>) -> bool {
     mutant!(NoticeAnsweredDuringRead => return false);
     engine.reader.is_reading_snapshot()
-        || (0..engine.slots.high_water()).any(|at| {
-            matches!(engine.slots.stage(at), Stage::Answering | Stage::Transferring)
-                && matches!(
-                    engine.slots.body(at).request.op,
-                    Op::Read { ino, .. }
-                    | Op::ReadPages { ino, .. }
-                    | Op::Checksums(ChecksumOp { ino, .. }) if InoKind::of(ino) == InoKind::InView
-                )
-                && !matches!(engine.slots.body(at).answer, Some(PendingAnswer::Done(_)))
-        })
+        || has_begun_read(engine)
+        || (0..engine.slots.high_water()).any(|at| is_verifying_snapshot(at, engine))
+}
+
+/// Whether the operation in a slot has a transfer for the sums of a snapshot's file.
+fn is_verifying_snapshot(at: usize, engine: &mut Engine<'_>) -> bool {
+    let stage = engine.slots.stage(at);
+    let body = engine.slots.body(at);
+    let has_transfer = match stage {
+        Stage::Answering => matches!(body.answer, Some(PendingAnswer::Transfer(_))),
+        stage => stage == Stage::Transferring,
+    };
+
+    let file = match body.request.op {
+        Op::Checksums(ChecksumOp { ino, .. }) => ino,
+        Op::Clone(CloneOp { source, .. }) => source,
+        _ => return false,
+    };
+    has_transfer && InoKind::of(file) == InoKind::InView
 }

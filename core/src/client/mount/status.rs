@@ -5,8 +5,11 @@ use super::membership::Refusal;
 use super::slots::{Park, Stage};
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;
+use crate::client::items::key::key_bytes;
 use crate::client::{items, loans};
 use crate::file_locks::FileLock;
+use crate::format::item::ValueBuf;
+use crate::format::key::Key;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
@@ -188,6 +191,21 @@ impl Mount<'_> {
     /// Enables fault injection: the item cache evicts items even when it is not full.
     pub fn inject(&mut self, chaos: Chaos) {
         self.engine.items.inject(chaos);
+    }
+
+    /// Makes request slots scarce, for tests: see [`MountLimits`](super::MountLimits).
+    pub fn restrict_slots(&mut self, requests: u32, active: u32) {
+        self.engine.slots.restrict(requests, active);
+    }
+
+    /// A cached item, for the checkers of tests. `None` if the cache cannot tell.
+    pub fn cached_item<'b>(
+        &mut self,
+        key: &Key,
+        room: &'b mut ValueBuf,
+    ) -> Option<Option<&'b [u8]>> {
+        let value = self.engine.items.lookup(&key_bytes(key)).ok()?;
+        Some(value.map(|value| &*value.copy_to(room)))
     }
 
     /// Item cache statistics.

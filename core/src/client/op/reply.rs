@@ -152,6 +152,9 @@ pub enum OpError {
     /// The request needs [offline data](super::archive), and has had no effect. The platform
     /// submits it again later. If it does not wait: ENODATA
     Offline(Awaited),
+    /// The request is a read that has begun, and must now wait for more than the device. The
+    /// platform frees its buffer and submits it again at once, so no program sees this. EAGAIN
+    Restarted,
 }
 
 impl From<NameError> for OpError {

@@ -2,7 +2,7 @@
 
 use crate::format::checksums::{Unit, block_sum};
 use crate::format::extent::Extent;
-use crate::format::{BLOCK_BYTES, BlockNo};
+use crate::format::{BLOCK_BYTES, BlockNo, Ino};
 use crate::lock::client::epochs::Epochs;
 use crate::mutant;
 use heapless::Vec;
@@ -19,12 +19,17 @@ pub type BlockSums = Vec<u32, { SUMMED_BYTES_MAX / BLOCK_BYTES }>;
 /// A read or write of file data for the platform to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transfer {
+    /// The file whose data it is.
+    pub ino: Ino,
     /// What it does.
     pub direction: Direction,
     /// Contiguous ranges, in file order.
     pub ranges: Vec<IoRange, IO_RANGES_MAX>,
     /// The lock epochs by which the platform may cache the blocks and use cached ones, if any.
     pub epochs: Option<Epochs>,
+    /// It is a read that no cached copy may serve or outlast. The platform reads the device, drops
+    /// its copies of those blocks, and then caches the new ones if there are `epochs`.
+    pub drops_copies: bool,
     /// It is a write that ends past the end of the file.
     pub extends: bool,
     /// The size of the file before the transfer.
@@ -35,6 +40,20 @@ pub struct Transfer {
     /// For a write or a zeroing that is redirected from shared blocks: the data around its only
     /// range. Such a transfer never uses write-behind.
     pub copy: Option<BlockCopy>,
+    /// For a write or a zeroing: what is known of the blocks that it changes in part. The platform
+    /// merges only old contents that it [accepts](Self::accepts_old).
+    pub old_sums: Vec<OldSum, 2>,
+}
+
+/// The sum that the old contents of a block must have.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct OldSum {
+    /// The block that has those contents.
+    pub blkno: BlockNo,
+    /// The number of its bytes that belong to the file.
+    pub len: u32,
+    /// The [sum](block_sum) of those.
+    pub sum: u32,
 }
 
 /// The new blocks of a redirected write. The transfer writes all of them, and takes each byte
@@ -43,11 +62,43 @@ pub struct Transfer {
 pub struct BlockCopy {
     /// The first of the old blocks.
     pub from: BlockNo,
-    /// The new blocks, which contain the range.
+    /// The new blocks, which are those that the range touches.
     pub to: Extent,
 }
 
 impl Transfer {
+    /// A transfer of these ranges of a file of this size, without any of the optional parts.
+    #[must_use]
+    pub fn new(
+        ino: Ino,
+        file_bytes: u64,
+        direction: Direction,
+        ranges: Vec<IoRange, IO_RANGES_MAX>,
+    ) -> Transfer {
+        Transfer {
+            ino,
+            direction,
+            ranges,
+            epochs: None,
+            drops_copies: false,
+            extends: false,
+            file_bytes,
+            sums: None,
+            copy: None,
+            old_sums: Vec::new(),
+        }
+    }
+
+    /// Whether a write may merge its data into this copy of a whole block. If a cached copy is
+    /// refused, the platform drops it and reads the device. If two such reads are refused, the
+    /// transfer fails without writing that block.
+    #[must_use]
+    pub fn accepts_old(&self, blkno: BlockNo, block: &[u8]) -> bool {
+        mutant!(OldBytesUnverified => return true);
+        let known = self.old_sums.iter().find(|old| old.blkno == blkno);
+        known.is_none_or(|old| block_sum(0, &block[..old.len as usize]) == old.sum)
+    }
+
     /// The sums of its data, which begins at file offset `base`. Nothing but the mount may be able
     /// to change that memory. `None` if the data is too short.
     #[must_use]

@@ -13,10 +13,20 @@ use crate::format::snapshots::{Snapshot, SnapshotState, SnapshotTable, View};
 use crate::mutant;
 use zerocopy::{FromBytes, transmute};
 
+/// What a mount has of the leader's list.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Knowledge {
+    /// Its first parts, if any.
+    Partial,
+    Complete,
+    /// All of a list that may have changed since.
+    Outdated,
+}
+
 /// The snapshots that are ready, as far as they are known.
 pub struct KnownSnapshots<'m> {
     table: SnapshotTable<'m>,
-    is_complete: bool,
+    knowledge: Knowledge,
     /// The time of their last change, if the leader has told it.
     pub changed: Option<Time>,
 }
@@ -25,7 +35,7 @@ impl<'m> KnownSnapshots<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>) -> Result<KnownSnapshots<'m>, ArenaFull> {
         Ok(KnownSnapshots {
             table: SnapshotTable::carve(arena)?,
-            is_complete: false,
+            knowledge: Knowledge::Partial,
             changed: None,
         })
     }
@@ -33,7 +43,13 @@ impl<'m> KnownSnapshots<'m> {
     /// All of them, if they are known.
     #[must_use]
     pub fn ready(&self) -> Option<&[Snapshot]> {
-        self.is_complete.then(|| self.table.all())
+        (self.knowledge == Knowledge::Complete).then(|| self.table.all())
+    }
+
+    /// All that were ready when they were last known. Only reads that began then may use these.
+    #[must_use]
+    pub fn last_known(&self) -> Option<&[Snapshot]> {
+        (self.knowledge != Knowledge::Partial).then(|| self.table.all())
     }
 
     /// Takes the next snapshots of a list, in any state.
@@ -42,20 +58,31 @@ impl<'m> KnownSnapshots<'m> {
         next: impl Iterator<Item = Snapshot>,
         is_last: bool,
     ) -> Result<(), Corruption> {
+        if self.knowledge == Knowledge::Outdated {
+            self.table.clear();
+        }
+        self.knowledge = Knowledge::Partial;
+
         next.filter(|it| it.state == SnapshotState::Ready)
             .try_for_each(|it| self.table.push(&it))?;
-        self.is_complete = is_last;
+        if is_last {
+            self.knowledge = Knowledge::Complete;
+        }
         Ok(())
     }
 
-    /// Makes them unknown. No fill of a view may be requested until they are known again.
+    /// Makes them unknown. Until they are known again, only a read that has begun may request a
+    /// fill of a view.
     pub fn forget(&mut self) {
-        self.table.clear();
-        (self.is_complete, self.changed) = (false, None);
+        match self.knowledge {
+            Knowledge::Partial => self.table.clear(),
+            Knowledge::Complete | Knowledge::Outdated => self.knowledge = Knowledge::Outdated,
+        }
+        self.changed = None;
     }
 
     pub(super) fn view_of(&self, key: &items::Key) -> Option<View> {
-        View::find(self.ready()?, inode_of(key)?)
+        View::find(self.last_known()?, inode_of(key)?)
     }
 }
 

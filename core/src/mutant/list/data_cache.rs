@@ -25,6 +25,24 @@ macro_rules! with_data_cache_mutants {
             ReclaimTestedBeforeCopy,
             /// A reclaimable page stays valid after a write to its block.
             ReclaimableOutlivesWrite,
+            /// A write is merged into a copy of its block that was not verified.
+            OldBytesUnverified,
+            /// A cached copy that was not verified stays when its block loses its checksum.
+            CopyOutlivesChecksum,
+            /// So does that of another mount, if the file's version stays the same.
+            RemovalUnannounced,
+            /// A block loses its checksum because a cached copy has matched it.
+            CachedCopyVouches,
+            /// A checksum is computed from a single read.
+            AddedFromOneRead,
+            /// A stage does not verify the data whose checksums it cannot pass on.
+            StageUnverified,
+            /// Nor does a clone or a move, for a last unit that ends elsewhere in the target.
+            LastUnitUnverified,
+            /// A read of a snapshot waits for the new list while it holds a buffer.
+            BegunReadAwaitsList,
+            /// A read that starts again waits for its lock, or for a rejoin, while it holds one.
+            RestartKeepsBuffer,
         }
     };
 }

@@ -346,6 +346,7 @@ impl InFlight {
         let may_begin = running.copied_from.is_none()
             && transfer.sums.is_none()
             && transfer.copy.is_none()
+            && transfer.old_sums.is_empty()
             && !has_faulted()
             && workers.can_begin(&transfer);
         let queue = |&IoRange { at, len, place }: &IoRange| {

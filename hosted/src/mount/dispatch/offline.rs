@@ -7,7 +7,7 @@
 //! * A request ends only by an attempt or a refusal. A cancellation or a failing mount makes the
 //!   next attempt fail.
 
-use super::pending::{Pending, Repeat, RequestKind, Signal};
+use super::pending::{Pending, Repeat, Signal};
 use super::{Answers, Client, ClientHandle, Dispatcher};
 use crate::fuse::{Filesystem, is_dying, wall_clock};
 use crate::mount::coherence::Action;
@@ -74,10 +74,8 @@ impl<H: ClientHandle> Dispatcher<H> {
         // Each attempt checks that instead, which costs less for many waiters.
         pending.is_direct_read = false;
         self.coherence.set_paused(id, &pending.tracked, true);
-        let buf =
-            if let RequestKind::Read { buf, .. } = &mut pending.kind { buf.take() } else { None };
         drop(all);
-        buf.into_iter().for_each(|buf| self.release_buffer(buf));
+        self.free_read_buffer(id);
         Some((now.saturating_duration_since(since), is_page))
     }
 

@@ -9,7 +9,7 @@ use crate::mount::coherence::failed_writes::write_handle;
 use crate::mount::control::status::RequestTimer;
 use crate::mount::inbox::Inbox;
 use outrider_core::client::op::query::Query;
-use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request};
+use outrider_core::client::op::{Caller, Handle as OpenFile, Op, Request, WriteAt};
 use outrider_core::format::Ino;
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,8 +19,6 @@ use std::time::Instant;
 pub(super) struct Pending {
     /// The calling thread.
     pub(super) pid: u32,
-    /// The inode that it works on, for messages.
-    pub(super) ino: Option<Ino>,
     /// The state that its reply depends on.
     pub(super) kind: RequestKind,
     pub(super) tracked: Tracked,
@@ -29,7 +27,7 @@ pub(super) struct Pending {
     pub(super) signal: Signal,
     /// The files that it changes without the kernel's knowledge.
     pub(super) changed: Changed,
-    /// Its copy, once it is submitted, if it can meet offline data.
+    /// Its copy, once it is submitted, if it can meet offline data or be restarted.
     pub(super) repeat: Option<Box<Repeat>>,
     /// The copy of which it is a step.
     pub(super) copying: Option<Box<Copying>>,
@@ -47,7 +45,6 @@ impl Pending {
         let (tracked, changed) = (Tracked::default(), Changed::default());
         Pending {
             pid,
-            ino: None,
             kind,
             tracked,
             changed,
@@ -171,9 +168,11 @@ impl RequestKind {
             Op::Read { at, len, .. } | Op::ReadPages { at, len, .. } => {
                 RequestKind::Read { at: *at, len: *len, base: *at, buf: None }
             }
-            Op::Write { .. } => {
+            Op::Write { at, .. } => {
+                // A write-back can leave out its first bytes, so no transfer tells its offset.
+                let base = if let WriteAt::Mapped(at) = *at { Some(at) } else { None };
                 let data = buffer.take().map(|op_buffer| op_buffer.buf.truncate(op_buffer.len));
-                RequestKind::Write { base: None, data, through: write_handle(op) }
+                RequestKind::Write { base, data, through: write_handle(op) }
             }
             Op::Lookup { .. } => RequestKind::Lookup,
             Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => RequestKind::RemovesName,

@@ -40,9 +40,8 @@ impl<H: ClientHandle> Dispatcher<H> {
         if transfer.direction == Direction::Zero {
             return self.begin_zeroing(id, transfer);
         }
-        let (mut ino, mut read_len) = (None, None);
+        let mut read_len = None;
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
-            ino = pending.ino;
             if let (RequestKind::Read { at, len, .. }, Some(first)) =
                 (&pending.kind, transfer.ranges.first())
             {
@@ -66,7 +65,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             Ok((base, data)) => {
                 self.stats.note_transfer();
                 self.begin_sums(id, &transfer, base, &data);
-                let job = Job { id, ino, transfer, base, data };
+                let job = Job { id, ino: Some(transfer.ino), transfer, base, data };
                 match job.data {
                     Data::Read(_) => self.begin_read(job, read_len),
                     Data::Write(_) | Data::Zeros(_) => self.begin_write(job),
@@ -82,7 +81,7 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a write of zeros, which leaves the request's own buffer alone.
     fn begin_zeroing(&self, id: RequestId, transfer: Transfer) -> Answers {
         let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
-        let ino = locked(&self.pending).get(&id).and_then(|pending| pending.ino);
+        let ino = Some(transfer.ino);
         self.begin_write(Job { id, ino, transfer, base, data: Data::Zeros(zeros) })
     }
 
@@ -138,6 +137,17 @@ impl<H: ClientHandle> Dispatcher<H> {
             if was_starved || data.is_some() {
                 self.handle_answers(&mut self.end_transfer(id, data, Err(IoError::Device)));
             }
+        }
+    }
+
+    /// Frees the buffer of a read that has left the client, and is to be submitted again.
+    pub(super) fn free_read_buffer(&self, id: RequestId) {
+        let held = match locked(&self.pending).get_mut(&id).map(|pending| &mut pending.kind) {
+            Some(RequestKind::Read { buf, .. }) => buf.take(),
+            _ => None,
+        };
+        if let Some(buf) = held {
+            self.release_buffer(buf);
         }
     }
 

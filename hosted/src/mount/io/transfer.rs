@@ -8,7 +8,8 @@
 //!   the cache and on the device, since a write updates those before it ends.
 //! * The device reads of one transfer are in flight together.
 //! * No access goes outside the device, whatever a range contains: it may come from a corrupt item.
-//! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it.
+//! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it, and so
+//!   does a read that [drops its copies](Transfer::drops_copies).
 
 use super::cache::{Area, DataCache};
 use crate::fuse::Buffer;
@@ -230,9 +231,10 @@ impl DataDevice {
         buf: &mut [u8],
     ) -> Result<(), IoError> {
         let (epochs, is_admitted) = (transfer.epochs, self.cache.admits(transfer.file_bytes));
+        let usable = epochs.filter(|_| !transfer.drops_copies);
         let mut missing = Vec::new();
         self.fill(&transfer.ranges, base, buf, |range, block, bytes| {
-            let done = epochs.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
+            let done = usable.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
             if done < bytes.len() {
                 let (first, bytes) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
                 missing.push(Uncached { first, bytes, is_kept: is_admitted || is_kept(range) });
@@ -240,6 +242,11 @@ impl DataDevice {
             Ok(())
         })?;
         self.read_together(&mut missing)?;
+
+        if transfer.drops_copies {
+            // This also voids what was read ahead meanwhile.
+            missing.iter().for_each(|part| self.cache.invalidate(part.first, part.bytes.len()));
+        }
         if let Some(epochs) = epochs {
             missing
                 .iter()
@@ -270,8 +277,9 @@ impl DataDevice {
         base: u64,
         buf: &mut [u8],
     ) -> bool {
+        let usable = transfer.epochs.filter(|_| !transfer.drops_copies);
         let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes| {
-            let done = transfer.epochs.map(|at| self.cache.copy(block, bytes, at.since, false));
+            let done = usable.map(|at| self.cache.copy(block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
         copied.is_ok()
@@ -409,7 +417,9 @@ mod tests {
     use super::{BLOCK, Caching, DataDevice, block_start};
     use crate::fuse::Buffer;
     use crate::platform::disk::Access;
-    use outrider_core::client::op::{Direction, IoRange, Place, Transfer};
+    use outrider_core::client::op::{Direction, IoRange, OldSum, Place, Transfer};
+    use outrider_core::format::Ino;
+    use outrider_core::format::checksums::block_sum;
     use outrider_core::lock::client::epochs::{Epoch, Epochs};
     use outrider_hal::{BlockNo, IoError};
     use proptest::prelude::*;
@@ -424,7 +434,7 @@ mod tests {
             base: u64,
             data: Buffer,
         ) -> (Buffer, Result<(), IoError>) {
-            match self.old_blocks(ranges, caching.epochs) {
+            match self.old_blocks(&Transfer { epochs: caching.epochs, ..uncached(ranges) }) {
                 Ok(old) => self.write_over(old, ranges, caching, (base, data), || true),
                 Err((_, error)) => (data, Err(error)),
             }
@@ -461,16 +471,7 @@ mod tests {
     }
 
     fn uncached(ranges: &[IoRange]) -> Transfer {
-        let (direction, ranges) = (Direction::Read, ranges.iter().copied().collect());
-        Transfer {
-            direction,
-            ranges,
-            epochs: None,
-            extends: false,
-            file_bytes: 0,
-            sums: None,
-            copy: None,
-        }
+        Transfer::new(Ino(2), 0, Direction::Read, ranges.iter().copied().collect())
     }
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
@@ -498,6 +499,48 @@ mod tests {
     fn ignored_range_is_caught() {
         outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::FailedRangeIgnored));
         assert!(read_with_unreadable_range().is_ok());
+    }
+
+    const EPOCHS: Epochs = Epochs { since: Epoch(1), now: Epoch(1) };
+
+    /// A device whose cache has a wrong copy of block 3, and a transfer of a part of that block.
+    fn with_wrong_copy() -> (DataDevice, Transfer, tempfile::NamedTempFile) {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), [0xee; 8 * BLOCK]).unwrap();
+        let device = DataDevice::open(file.path(), Access::ReadWrite, 1 << 20).unwrap();
+        device.cache.keep(BlockNo(3), &[0xef; BLOCK], EPOCHS);
+
+        let range = IoRange { at: 100, len: 5, place: Place::Blocks(BlockNo(3)) };
+        (device, Transfer { epochs: Some(EPOCHS), ..uncached(&[range]) }, file)
+    }
+
+    #[test]
+    fn write_takes_only_old_contents_that_have_its_sum() {
+        let (device, mut transfer, _file) = with_wrong_copy();
+        let old_sum =
+            |byte| OldSum { blkno: BlockNo(3), len: 100, sum: block_sum(0, &[byte; 100]) };
+
+        transfer.old_sums.push(old_sum(0xee)).unwrap();
+        assert!(device.cached_block(&transfer, 3, false).is_none());
+        assert!(device.old_blocks(&transfer).unwrap()[&3][..] == [0xee; BLOCK]);
+
+        transfer.old_sums[0] = old_sum(0xef);
+        assert_eq!(device.old_blocks(&transfer).err(), Some((3, IoError::Device)));
+    }
+
+    #[test]
+    fn read_that_drops_copies_replaces_them_or_leaves_none() {
+        for epochs in [Some(EPOCHS), None] {
+            let (device, cached, _file) = with_wrong_copy();
+            let fresh = Transfer { epochs, drops_copies: true, ..cached.clone() };
+            let mut buf = Buffer::new(BLOCK);
+
+            assert!(!device.read_cached(&fresh, 100, &mut buf));
+            device.read(&fresh, 100, &mut buf).unwrap();
+            assert_eq!(buf[0], 0xee);
+            let copy = device.cached_block(&cached, 3, false);
+            assert_eq!(copy.map(|block| block[0]), epochs.map(|_| 0xee));
+        }
     }
 
     #[test]

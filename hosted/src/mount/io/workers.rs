@@ -241,7 +241,8 @@ impl IoPool {
             let place = self
                 .device
                 .contiguous_range(transfer)
-                .filter(|_| is_busy && is_small && is_first && !self.device.has_pending(transfer));
+                .filter(|_| is_busy && is_small && is_first && !transfer.drops_copies)
+                .filter(|_| !self.device.has_pending(transfer));
             if let Some((at, len)) = place {
                 match self.ring.offer(Entry::Read(job, len), at)? {
                     Entry::Read(refused, _) => job = refused,
@@ -268,8 +269,8 @@ impl IoPool {
             self.start(job);
             return None;
         }
-        let epochs = job.transfer.epochs;
-        let job = match self.write_behind(job, |at| self.device.cached_block(at, epochs, false)) {
+        let cached = |transfer: &Transfer, blkno| self.device.cached_block(transfer, blkno, false);
+        let job = match self.write_behind(job, cached) {
             Ok(accepted) => return Some(accepted),
             Err(refused) => *refused,
         };
@@ -293,8 +294,9 @@ impl IoPool {
     fn write_behind(
         &self,
         job: Job,
-        old: impl FnMut(u64) -> Option<Buffer>,
+        mut old: impl FnMut(&Transfer, u64) -> Option<Buffer>,
     ) -> Result<Accepted, Box<Job>> {
+        let old = |blkno| old(&job.transfer, blkno);
         let (ready_before, _) = self.device.write_behind.backlog();
         let ((bytes, kind), origin) = (job.data.into_source(), (job.ino, caching(&job.transfer)));
         let left =
@@ -488,7 +490,7 @@ impl IoPool {
                     }
                 }
                 Work::Partial(job) if is_allowed => match (job.id, self.old_blocks(&job)) {
-                    (id, Ok(mut old)) => match self.write_behind(job, |at| old.remove(&at)) {
+                    (id, Ok(mut old)) => match self.write_behind(job, |_, at| old.remove(&at)) {
                         Ok(Accepted(left)) => on_done(id, left, Ok(())),
                         Err(refused) => self.start(*refused),
                     },
@@ -524,7 +526,7 @@ impl IoPool {
             Ok(old) => old.unwrap_or_default(),
             Err(error) => return Some((job.id, job.data, Err(error))),
         };
-        let Job { id, ino, transfer, base, data } = job;
+        let Job { id, ino, mut transfer, base, data } = job;
         let (step, result, data) = match (data, transfer.copy) {
             (Data::Read(buf), _) => {
                 (Step::Read, self.device.read(&transfer, base, buf), Data::Read(buf))
@@ -550,6 +552,12 @@ impl IoPool {
             }
         };
         if has_lapsed.get() {
+            if is_in_place {
+                // The job may have written some of its blocks, which then have other sums. Only
+                // bytes past the end of the file do not count in those.
+                let is_past_end = transfer.ranges[0].at >= transfer.file_bytes;
+                transfer.old_sums.retain(|_| is_past_end);
+            }
             self.start(Job { id, ino, transfer, base, data });
             return None;
         }
@@ -567,7 +575,7 @@ impl IoPool {
 
     /// Reads the old contents that a write needs, and logs a failure.
     fn old_blocks(&self, Job { ino, transfer, .. }: &Job) -> Result<OldBlocks, IoError> {
-        self.device.old_blocks(&transfer.ranges, transfer.epochs).map_err(|(at, error)| {
+        self.device.old_blocks(transfer).map_err(|(at, error)| {
             let blocks = std::iter::once(at..at.saturating_add(1)).collect();
             self.log_failure(&FailedTransfer {
                 step: Step::ReadForWrite,
@@ -666,15 +674,9 @@ mod tests {
             from = to;
         }
         let epochs = Some(Epochs { since: Epoch(1), now: Epoch(1) });
-        Transfer {
-            direction,
-            ranges: io_ranges.into_iter().collect(),
-            epochs,
-            extends: false,
-            file_bytes: (BLOCKS * BLOCK_BYTES) as u64,
-            sums: None,
-            copy: None,
-        }
+        let file_bytes = (BLOCKS * BLOCK_BYTES) as u64;
+        let ranges = io_ranges.into_iter().collect();
+        Transfer { epochs, ..Transfer::new(Ino(2), file_bytes, direction, ranges) }
     }
 
     fn map(blocks: std::ops::Range<u64>) -> (Vec<Extent>, u64) {
@@ -695,22 +697,22 @@ mod tests {
         };
         let redirect = |from, to| {
             let copy = BlockCopy { from: BlockNo(from), to: Extent::new(BlockNo(to), 2) };
-            let (transfer, base) =
-                (write(to as usize + 1, Some(copy)), (to + 1) * BLOCK_BYTES as u64);
-            Job {
-                id: RequestId(0),
-                ino: None,
-                transfer,
-                base,
-                data: Data::Write(Buffer::copy(&[2; BLOCK_BYTES])),
-            }
+            let at = (to as usize + 1) * BLOCK_BYTES - 1;
+            let transfer = Transfer {
+                epochs: None,
+                copy: Some(copy),
+                ..transfer(Direction::Write, &[false; BLOCKS], at, BLOCK_BYTES + 1)
+            };
+            let data = Data::Write(Buffer::copy(&[2; BLOCK_BYTES + 1]));
+            Job { id: RequestId(0), ino: None, transfer, base: at as u64, data }
         };
         let (transfer, data) = (write(0, None), Data::Write(Buffer::copy(&[1; BLOCK_BYTES])));
         let job = Job { id: RequestId(0), ino: None, transfer, base: 0, data };
         assert!(pool.write(job, &map).is_some());
 
         assert_eq!(pool.execute(redirect(0, 2)).unwrap().2, Ok(()));
-        let expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
+        let mut expected = [0, 0, 1, 2].map(|byte| [byte; BLOCK_BYTES]);
+        expected[2][BLOCK_BYTES - 1] = 2;
         assert!(std::fs::read(&volume).unwrap().starts_with(expected.as_flattened()));
 
         for (to, is_runnable) in [(0, false), (4, true)] {

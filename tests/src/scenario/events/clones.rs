@@ -95,26 +95,30 @@ impl Cloners {
         world.add_checker(Judge(Rc::clone(&log)));
         world.add_workload(Cloners { volume, hosts, log, list_at: Time(0), end, rng });
     }
+}
 
-    /// The files of a random snapshot.
-    fn old_files(&mut self, world: &World) -> Option<Vec<(Ino, Vec<u8>)>> {
-        let image = world.disk().durable();
-        let volume = amended(image, &self.volume);
-        let all = records(image, &volume);
-        let snapshot = self.rng.pick(&all).filter(|it| it.state == SnapshotState::Ready)?;
-        let items = merged_items(image, &volume, &snapshot.manifest, []).expect("it is intact");
-        // An overwrite that a crash has torn before the snapshot can stay in the device's cache.
-        let data = world.disk().durable_and_unflushable();
-        let file = |(key, value): (_, &&[u8])| {
-            let Ok(ItemKey::Inode(ino)) = ItemKey::parse(key) else { return None };
-            let is_plain = |it: &Inode| it.online_blocks > 0 && it.nlink > 0 && !it.is_offline();
-            Inode::parse(value).ok().filter(|it| is_plain(it) && it.size < 1 << 23)?;
-            let mut bytes = content(&data, &items, ino)?;
-            bytes.truncate(BYTES_MAX as usize);
-            Some((snapshot.view_of(ROOT)?.shown(ino)?, bytes))
-        };
-        Some(items.iter().filter_map(file).collect())
-    }
+/// The files of a random snapshot, with their first bytes.
+pub(super) fn old_files(
+    world: &World,
+    volume: &Super,
+    rng: &mut Rng,
+) -> Option<Vec<(Ino, Vec<u8>)>> {
+    let image = world.disk().durable();
+    let volume = amended(image, volume);
+    let all = records(image, &volume);
+    let snapshot = rng.pick(&all).filter(|it| it.state == SnapshotState::Ready)?;
+    let items = merged_items(image, &volume, &snapshot.manifest, []).expect("it is intact");
+    // An overwrite that a crash has torn before the snapshot can stay in the device's cache.
+    let data = world.disk().durable_and_unflushable();
+    let file = |(key, value): (_, &&[u8])| {
+        let Ok(ItemKey::Inode(ino)) = ItemKey::parse(key) else { return None };
+        let is_plain = |it: &Inode| it.online_blocks > 0 && it.nlink > 0 && !it.is_offline();
+        Inode::parse(value).ok().filter(|it| is_plain(it) && it.size < 1 << 23)?;
+        let mut bytes = content(&data, &items, ino)?;
+        bytes.truncate(BYTES_MAX as usize);
+        Some((snapshot.view_of(ROOT)?.shown(ino)?, bytes))
+    };
+    Some(items.iter().filter_map(file).collect())
 }
 
 impl Workload for Cloners {
@@ -124,22 +128,19 @@ impl Workload for Cloners {
             let mut sources = files_with_blocks(world, &self.volume);
             sources.dedup();
             self.log.borrow_mut().sources = sources;
-            self.log.borrow_mut().old_files = self.old_files(world).unwrap_or_default();
+            let old_files = old_files(world, &self.volume, &mut self.rng);
+            self.log.borrow_mut().old_files = old_files.unwrap_or_default();
         }
         let mut is_done = true;
         for (host, process) in &mut self.hosts {
             let boots = world.boots(*host);
             process.take_if(|it| it.boots != boots);
             let process = process.get_or_insert_with(|| {
-                let (session, log) = (Rc::<Session>::default(), Rc::clone(&self.log));
+                let log = Rc::clone(&self.log);
                 let rng = Rng::new(self.rng.number());
-                let program = Program { session: Rc::clone(&session), log, rng, kept: Vec::new() };
-                Process {
-                    boots,
-                    session,
-                    call: None,
-                    program: Some(Box::pin(program.run(self.end))),
-                }
+                Process::start(boots, |session| {
+                    Program { session, log, rng, kept: Vec::new() }.run(self.end)
+                })
             });
             process.poll(world, *host);
             is_done &= process.program.is_none();

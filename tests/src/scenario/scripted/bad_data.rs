@@ -1,7 +1,7 @@
 //! Scripts for corrupt and unreadable file data: it stays detected, and the volume lists it.
 
 use super::Script;
-use super::calls::File;
+use super::calls::{File, begin_with, outcome};
 use super::checksums::fill_volume;
 use super::checksums::pair::Step::{Checksums, Commit, Resize, Swap, Write};
 use super::checksums::pair::{ADD, Pair};
@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::SECOND;
 use outrider_core::client::mount::MountState;
-use outrider_core::client::op::archive::ArchiveOp;
+use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
@@ -94,6 +94,60 @@ fn stays_detected() -> Result<(), Violation> {
     Ok(())
 }
 
+/// A faulty path returns a wrong bit of the last block. An append fails, and stores nothing.
+pub const APPENDED: Script = Script { name: "an append meets a wrong bit", run: appended };
+
+fn appended() -> Result<(), Violation> {
+    for unit in [Unit::Small, Unit::Large] {
+        let mut pair = Pair::new(unit)?;
+        pair.run(&[Write(0, 100), Commit])?;
+        let bad = pair.corrupt(0)?;
+
+        let file = pair.stage.open(OTHER, "one")?.expect("it exists");
+        pair.stage.answers(OTHER, &write_op(file, WriteAt::End, b"x"), Err(OpError::Io))?;
+        pair.stage.answers(OTHER, &resize(file.ino, 200), Err(OpError::Io))?;
+        pair.stage.wait(SECOND * 2)?;
+        lists(&pair.stage, Fault::Corrupt, &[0])?;
+
+        pair.flip(bad);
+        pair.compare()?;
+        pair.lacks(0, &[])?;
+    }
+    Ok(())
+}
+
+/// A file ends in a corrupt unit. In a longer file, that unit could not keep its checksum.
+pub const LAST_UNIT: Script =
+    Script { name: "a corrupt last unit goes to a longer file", run: last_unit };
+
+fn last_unit() -> Result<(), Violation> {
+    let mut pair = Pair::on(plan().start()?, Unit::Large)?;
+    pair.run(&[Resize(3 * LARGE), Swap, Write(0, LARGE + BLOCK), Commit])?;
+    pair.corrupt(LARGE)?;
+
+    let [file, other] = pair.files;
+    pair.fails(&clone_op(file, other, CloneMode::Step))?;
+    let range = blocks(0, 17);
+    pair.fails(&Op::Archive(ArchiveOp::Move { source: file.ino, range, ino: other.ino, to: 0 }))
+}
+
+/// The source of a stage is corrupt, and its target cannot take that checksum.
+pub const STAGED: Script = Script { name: "a corrupt file is staged", run: staged };
+
+fn staged() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    pair.run(&[Write(0, 100), Swap, Write(0, 200), Commit])?;
+    let [source, target] = pair.files;
+    pair.stage.close_file(target)?;
+    let sealed = pair.stage.seal(WRITER, target.ino)?;
+    pair.stage.changes(WRITER, &sealed.release(ByteRange::ALL), 1)?;
+
+    let bad = pair.corrupt(0)?;
+    pair.fails(&sealed.stage(source, ByteRange::ALL))?;
+    pair.flip(bad);
+    pair.stage.changes(WRITER, &sealed.stage(source, ByteRange::ALL), 1)
+}
+
 /// The device returns a wrong bit for a moment, while a clone is written nearby or appended to.
 pub const REDIRECTED: Script = Script { name: "a redirect meets a wrong bit", run: redirected };
 
@@ -141,19 +195,26 @@ fn no_space() -> Result<(), Violation> {
     pair.cannot_read(8 * LARGE)
 }
 
-/// A write-back begins and ends in corrupt units. The stores between them stay.
+/// A write-back begins and ends in units that are read wrong. It fails and leaves those as they
+/// are, but the stores between them stay.
 pub const WRITEBACK: Script = Script { name: "a write-back meets corrupt units", run: writeback };
 
 fn writeback() -> Result<(), Violation> {
     let mut pair = Pair::new(Unit::Large)?;
     pair.run(&[Write(0, 3 * LARGE), Commit])?;
-    let (bad, data) = ([0, 3 * LARGE - 1], vec![1; 2 * LARGE as usize]);
-    bad.into_iter().try_for_each(|at| pair.corrupt(at).map(drop))?;
+    let (bad, data) =
+        ([0, 3 * LARGE - 1], Vec::from_iter((0..2 * LARGE).map(|at| (at % 251) as u8)));
+    let blknos = [pair.corrupt(bad[0])?, pair.corrupt(bad[1])?];
     let write = write_op(pair.files[0], WriteAt::Mapped(BLOCK), &data);
-    pair.stage.answers(WRITER, &write, Ok(Reply::Count(data.len() as u32)))?;
+    let id = begin_with(&mut pair.stage.world, WRITER, write, &data);
+    let error = outcome(&mut pair.stage.world, WRITER, id, SECOND)?.and_then(Result::err);
+    pair.stage.require("the write-back fails", error == Some(OpError::Io))?;
     bad.into_iter().try_for_each(|at| pair.cannot_read(at))?;
-    let read = pair.stage.result(WRITER, &read_op(pair.files[0], blocks(16, 16)))?;
-    pair.stage.require("the stores stay", read.is_ok_and(|it| it.data == data[..LARGE as usize]))
+
+    blknos.into_iter().for_each(|blkno| pair.flip(blkno));
+    let stored = &data[(LARGE - BLOCK) as usize..][..LARGE as usize];
+    pair.contents[0][LARGE as usize..][..stored.len()].copy_from_slice(stored);
+    pair.compare()
 }
 
 /// A margin that was unreadable is not read again for each write.

@@ -116,7 +116,7 @@ fn fragmented() -> Result<(), Violation> {
     pair.run_with_cuts(&[Punch(LARGE, 1200 * BLOCK)])
 }
 
-/// A bit flips. No read returns it, even from the cache or after an append.
+/// A bit flips. No read returns it, even from the cache, and no append continues its block.
 pub const ROT: Script = Script { name: "a bit of a file flips", run: rot };
 
 fn rot() -> Result<(), Violation> {
@@ -132,8 +132,15 @@ fn rot() -> Result<(), Violation> {
             corrupt.corrupt_units().eq(std::iter::once(start..SIZE)),
         )?;
         let file = pair.files[0];
-        for steps in [&[][..], &[], &[Write(SIZE, 9)], &[Checksums(ADD), Commit]] {
+        for (round, steps) in [&[][..], &[], &[], &[Checksums(ADD), Commit]].iter().enumerate() {
             pair.run(steps)?;
+            if round == 2 {
+                pair.stage.answers(
+                    WRITER,
+                    &write_op(file, WriteAt::End, b"x"),
+                    Err(OpError::Io),
+                )?;
+            }
             pair.stage.answers(
                 WRITER,
                 &read_op(file, blocks(start / BLOCK - 1, 2)),
@@ -145,11 +152,11 @@ fn rot() -> Result<(), Violation> {
                 Ok(Reply::Count(BLOCK as u32)),
             )?;
         }
-        // The fault was in the path to the device, so only the cached copy is corrupt.
+        // The fault was in the path to the device, so the data is sound.
         pair.flip(blkno);
         pair.compare()?;
         let errors = pair.stage.mount(WRITER).counters().checksum_errors;
-        pair.stage.require("each failure is counted", errors == 5)?;
+        pair.stage.require("each failure is counted", errors == 6)?;
     }
     Ok(())
 }

@@ -1,11 +1,13 @@
 //! A model of the mount's data cache. It keeps every block in the mount's real reclaimable area,
 //! whose pages are discarded at random.
 
-use super::BlockIo;
+use super::running::BlockIo;
+use crate::check::bad_disk::FlawId;
 use crate::sim::rng::Rng;
 use outrider_core::lock::client::epochs::{Epoch, Epochs};
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
 use outrider_hosted::mount::{ReclaimableArea, ReclaimablePages};
+use std::collections::BTreeMap;
 
 /// Memory whose pages are sometimes discarded before a read, or during it.
 struct Pages {
@@ -34,6 +36,10 @@ impl ReclaimablePages for Pages {
 /// The last copy of each block that was read or written.
 pub struct BlockCache {
     area: ReclaimableArea<Pages>,
+    /// The copies that count as having a wrong byte.
+    flaws: BTreeMap<BlockNo, FlawId>,
+    /// The newest epoch of any transfer.
+    epoch: Epoch,
     /// The reads that a copy has served.
     pub hits: u64,
     /// Those whose copy differed from the disk.
@@ -43,52 +49,59 @@ pub struct BlockCache {
 impl Default for BlockCache {
     fn default() -> BlockCache {
         let area = ReclaimableArea::new(Pages { bytes: Vec::new(), rng: Rng::new(1) }, u32::MAX);
-        BlockCache { area, hits: 0, differences: 0 }
+        BlockCache { area, flaws: BTreeMap::new(), epoch: Epoch(0), hits: 0, differences: 0 }
     }
 }
 
 impl BlockCache {
-    fn keep(&mut self, blkno: BlockNo, epoch: Epoch, block: &Block) {
+    pub(super) fn keep(
+        &mut self,
+        blkno: BlockNo,
+        epoch: Epoch,
+        block: &Block,
+        flaw: Option<FlawId>,
+    ) {
+        self.epoch = self.epoch.max(epoch);
         self.area.reserve(blkno.0);
         self.area.store(blkno.0, epoch, &block.0);
+        match flaw {
+            Some(flaw) => self.flaws.insert(blkno, flaw),
+            None => self.flaws.remove(&blkno),
+        };
     }
 
-    /// Replaces what the disk has returned by a valid copy, or else keeps it.
-    pub(super) fn on_read(&mut self, io: &BlockIo, block: &mut Block) {
-        let Some((blkno, Epochs { since, now })) = io.blkno.zip(io.epochs) else { return };
-        let mut copy = [0; BLOCK_BYTES];
-        if !self.area.copy(blkno.0, since, &mut copy) {
-            return self.keep(blkno, now, block);
-        }
-        self.hits += 1;
-        self.differences += u64::from(copy != block.0);
-        block.0 = copy;
+    /// Caches a copy, as if it had been read ahead just now.
+    pub fn read_ahead(&mut self, blkno: BlockNo, block: &Block, flaw: Option<FlawId>) {
+        self.keep(blkno, self.epoch, block, flaw);
     }
 
-    /// Changes a block that was read in order to be written. A change that `is_lost` only reaches
-    /// the cache.
-    pub(super) fn modify(
+    pub(super) fn invalidate(&mut self, blkno: BlockNo) {
+        self.area.invalidate(blkno.0);
+    }
+
+    /// A valid copy of a block, and its flaw. `stored` is what the disk has.
+    pub(super) fn find(
         &mut self,
-        io: &BlockIo,
-        block: &mut Block,
-        is_lost: bool,
-        change: impl FnOnce(&mut Block),
-    ) {
-        self.on_read(io, block);
-        let before = block.0;
-        change(block);
-        if is_lost {
-            self.on_written(io, Some(block));
-            block.0 = before;
+        blkno: BlockNo,
+        epochs: Option<Epochs>,
+        stored: &Block,
+    ) -> Option<(Block, Option<FlawId>)> {
+        let mut copy = Block::ZERO;
+        if !self.area.copy(blkno.0, epochs?.since, &mut copy.0) {
+            return None;
         }
+
+        self.hits += 1;
+        self.differences += u64::from(copy.0 != stored.0);
+        Some((copy, self.flaws.get(&blkno).copied()))
     }
 
     /// A write has ended. `block` is `None` if it has failed.
     pub(super) fn on_written(&mut self, io: &BlockIo, block: Option<&Block>) {
         let blkno = io.blkno.expect("a write has a block");
         match block.zip(io.epochs) {
-            Some((block, epochs)) => self.keep(blkno, epochs.now, block),
-            None => self.area.invalidate(blkno.0),
+            Some((block, epochs)) => self.keep(blkno, epochs.now, block, None),
+            None => self.invalidate(blkno),
         }
     }
 }

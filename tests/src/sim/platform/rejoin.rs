@@ -113,8 +113,6 @@ impl Platform {
         if can_rejoin {
             let new = self.next_mounts.pop().expect("one is left");
             rejoin.replace(&mut self.mount, new, now);
-            // Reads start again.
-            self.running.values_mut().for_each(|running| running.read.clear());
         }
         rejoin.step(&mut self.mount, now);
     }

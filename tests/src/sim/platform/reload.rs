@@ -5,6 +5,7 @@
 //! * The new mount gets nothing from the old one but the saved records. Calls, results and
 //!   invalidations stay, because they stand for the kernel.
 
+use super::bad_disk::BadDiskPort;
 use super::{Call, Platform, Running, Visibility, WriteFault};
 use crate::model::{OpOutput, User};
 use crate::sim::node::{Boot, Guest, Program};
@@ -39,6 +40,8 @@ struct Kept {
     has_lost_overwrite: bool,
     write_fault: Option<WriteFault>,
     retry_limit: Duration,
+    shortages: u64,
+    bad_disk: Option<BadDiskPort>,
 }
 
 /// The saved state of a mount that rejoins.
@@ -107,6 +110,8 @@ impl Platform {
             has_lost_overwrite: self.has_lost_overwrite,
             write_fault: self.write_fault,
             retry_limit: self.retry_limit,
+            shortages: self.shortages,
+            bad_disk: self.bad_disk.take(),
         };
         let rejoin = self.rejoin.as_ref().map(|rejoin| {
             let mut records = Vec::new();
@@ -151,6 +156,8 @@ impl Program for Successor {
         (new.has_stale_pages, new.has_lost_overwrite) =
             (kept.has_stale_pages, kept.has_lost_overwrite);
         (new.write_fault, new.retry_limit) = (kept.write_fault, kept.retry_limit);
+        new.shortages = kept.shortages;
+        new.bad_disk = kept.bad_disk;
         new.is_reloaded = true;
         Box::new(new)
     }

@@ -9,11 +9,12 @@
 //! * Checked after each step: while a write is pending, the mount holds the write lock of its file,
 //!   or has terminated.
 
-use super::{BlockIo, Platform, WriteFault};
+use super::running::BlockIo;
+use super::{Platform, WriteFault};
 use outrider_core::format::Ino;
 use outrider_core::lock::Mode;
 use outrider_core::node::Action;
-use outrider_hal::{BLOCK_BYTES, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
+use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, Tag};
 use outrider_hosted::platform::write_behind::RETRY_DELAY;
 use std::collections::VecDeque;
 
@@ -24,7 +25,7 @@ pub(super) const TAG: Tag = Tag(u64::MAX);
 struct DeferredWrite {
     ino: Ino,
     block_io: BlockIo,
-    bytes: Vec<u8>,
+    image: Box<Block>,
 }
 
 /// The pending writes.
@@ -40,8 +41,19 @@ pub(super) struct WriteBehind {
 }
 
 impl WriteBehind {
-    pub(super) fn push(&mut self, ino: Ino, block_io: BlockIo, bytes: Vec<u8>) {
-        self.queue.push_back(DeferredWrite { ino, block_io, bytes });
+    pub(super) fn push(&mut self, ino: Ino, block_io: BlockIo, image: Box<Block>) {
+        self.queue.push_back(DeferredWrite { ino, block_io, image });
+    }
+
+    /// The number of pending blocks.
+    pub(super) fn len(&self) -> usize {
+        self.queue.len()
+    }
+
+    /// The newest pending contents of a block.
+    pub(super) fn image(&self, blkno: BlockNo) -> Option<&Block> {
+        let newest = self.queue.iter().rfind(|deferred| deferred.block_io.blkno == Some(blkno));
+        newest.map(|deferred| &*deferred.image)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -55,7 +67,7 @@ impl WriteBehind {
 
     /// Whether a write to this block is pending.
     pub(super) fn has_block(&self, blkno: BlockNo) -> bool {
-        self.queue.iter().any(|deferred| deferred.block_io.blkno == Some(blkno))
+        self.image(blkno).is_some()
     }
 
     /// Whether a block request of the mount must wait.
@@ -93,17 +105,11 @@ impl Platform {
         }
         if self.write_behind.is_due()
             && self.has_lease(now)
-            && let Some(DeferredWrite { block_io, bytes, .. }) = self.write_behind.queue.front()
-            && let Some(buffer) = self.buffers.pop()
+            && let Some(buffer) = self.take_io_buffer()
         {
-            let blkno = block_io.blkno.expect("a write has a block");
-            let op = if block_io.fresh || block_io.within.len() == BLOCK_BYTES {
-                buffer.0.fill(0);
-                buffer.0[block_io.within.clone()].copy_from_slice(bytes);
-                BlockOp::Write(blkno, buffer)
-            } else {
-                BlockOp::Read(blkno, buffer)
-            };
+            let DeferredWrite { block_io, image, .. } = &self.write_behind.queue[0];
+            buffer.0 = image.0;
+            let op = BlockOp::Write(block_io.blkno.expect("a write has a block"), buffer);
             self.write_behind.is_writing = true;
             self.actions.push_back(Action::Block(BlockRequest { tag: TAG, op }));
         }
@@ -116,30 +122,11 @@ impl Platform {
     }
 
     pub(super) fn on_write_behind(&mut self, now: Instant, done: Completion<'static>) {
-        let DeferredWrite { block_io, bytes, .. } =
-            self.write_behind.queue.front().expect("a deferred write is in flight");
-        match done.op {
-            BlockOp::Read(_, buffer) if !self.has_lease(now) => {
-                self.write_behind.is_writing = false;
-                return self.buffers.push(buffer);
-            }
-            BlockOp::Read(blkno, buffer) if done.result.is_ok() => {
-                let cache = &mut self.block_cache;
-                cache.modify(block_io, buffer, self.loses_writes, |block| {
-                    block.0[block_io.within.clone()].copy_from_slice(bytes);
-                });
-                let op = BlockOp::Write(blkno, buffer);
-                return self.actions.push_back(Action::Block(BlockRequest { tag: TAG, op }));
-            }
-            BlockOp::Read(_, buffer) => self.buffers.push(buffer),
-            BlockOp::Write(_, buffer) => {
-                if !self.loses_writes {
-                    self.block_cache.on_written(block_io, done.result.is_ok().then_some(buffer));
-                }
-                self.buffers.push(buffer);
-            }
-            BlockOp::Flush | BlockOp::Discard(..) => unreachable!("the platform reads and writes"),
-        }
+        let BlockOp::Write(_, buffer) = done.op else { unreachable!("write-behind only writes") };
+        let block_io = self.write_behind.queue[0].block_io.clone();
+        self.on_block_written(&block_io, done.result.is_ok().then_some(buffer));
+        self.buffers.push(buffer);
+
         self.write_behind.is_writing = false;
         self.on_attempt_ended(now, done.result.is_err());
     }

@@ -1,5 +1,4 @@
-//! Every operator's event meets every scenario, every other event and every released set of
-//! features.
+//! Every event meets every scenario, every other event and every released set of features.
 
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::scenario::events::pairs::{Factor, Pair, Pairs, pairs_of};
@@ -81,5 +80,33 @@ fn scenario_without_events_has_no_mounts() {
             world.boot(host);
             assert!(world.guest::<Platform>(host).is_none(), "{} has a mount", scenario.name);
         }
+    }
+}
+
+/// Scripts catch these mutants too. This shows that the events alone would have found the bugs.
+#[cfg(debug_assertions)]
+#[test]
+fn bad_disk_and_scarcity_catch_their_mutants() {
+    use outrider_core::mutant::{Mutant, activate};
+    use outrider_tests::scenario::events::Event;
+
+    let bad_disk = (&coherence::listings::SCENARIO, &[Event::BadDisk][..], "bad disk");
+    let backup = (&coherence::rejoin::SCENARIO, &[Event::Scarcity, Event::Snapshot][..], "hangs");
+    for (mutant, (scenario, events, symptom)) in [
+        (Mutant::OldBytesUnverified, bad_disk),
+        (Mutant::CopyOutlivesChecksum, bad_disk),
+        (Mutant::BegunReadAwaitsList, backup),
+    ] {
+        let rules = scenario.events.expect("it has mounts");
+        let has_events = |seed: &u64| events.iter().all(|event| rules.draw(*seed).has(*event));
+        let mut seeds = (0..SEEDS).filter(has_events).take(RUNS_MAX);
+
+        activate(Some(mutant));
+        let caught = seeds.find_map(|seed| scenario.run(&mut (scenario.world)(seed)).violation);
+        activate(None);
+        assert!(
+            caught.as_ref().is_some_and(|found| found.to_string().contains(symptom)),
+            "{caught:?}"
+        );
     }
 }

@@ -4,6 +4,7 @@
 //!
 //! * A checksum is computed from the device only under the file's exclusive claim and its write
 //!   lock, while no evicted client can write it, and after this mount's writes are synced.
+//! * It is stored only if two reads in a row have given it.
 
 use super::pieces::Piece;
 use crate::client::fs::data::BLOCK;
@@ -15,6 +16,7 @@ use crate::client::op::checksums::{
     ChecksumRecord, PIECE_CLONED, PieceRecord,
 };
 use crate::client::op::{OpError, Place, Reply};
+use crate::crc32c;
 use crate::format::Ino;
 use crate::format::checksums::{ChecksumState, Unit};
 use crate::format::item::{FileKind, Inode, Mapping};
@@ -29,6 +31,18 @@ use zerocopy::{FromZeros, IntoBytes};
 const PIECES_MAX: u32 = 256;
 /// A piece that gets checksums counts as this many. Eight such pieces share one sync.
 const ADDED_WEIGHT: u32 = PIECES_MAX / 8;
+/// A piece gets no checksums if this many reads of it have each differed from the one before.
+const READS_MAX: u8 = 4;
+
+/// The reads so far of a piece that is to get checksums.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Reading {
+    /// The offset of the piece.
+    at: u64,
+    reads: u8,
+    /// A checksum of all sums of the last one.
+    digest: u32,
+}
 
 impl OpAttempt<'_, '_, '_, '_> {
     pub(in crate::client::fs) fn checksum_op(&mut self, op: &ChecksumOp) -> Result<Reply, Stop> {
@@ -238,7 +252,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.change_checksum_state(ino, inode, inode.checksums)?;
         }
         self.await_sync()?;
-        self.read_piece((ino, inode), piece)?;
+        self.read_until_confirmed((ino, inode), piece)?;
         let (first, sums) =
             (FileBlock(piece.bytes.start / BLOCK), self.task.checksums.sums.clone());
         self.fs.changes.clear();
@@ -248,5 +262,27 @@ impl OpAttempt<'_, '_, '_, '_> {
             })
         })?;
         self.apply_invisible(Effect::Grows)
+    }
+
+    /// Reads a piece until two reads in a row agree. Nothing else can tell a wrong read here.
+    fn read_until_confirmed(&mut self, file: (Ino, &Inode), piece: &Piece) -> Result<(), Stop> {
+        loop {
+            self.read_piece(file, piece)?;
+            mutant!(AddedFromOneRead => return Ok(()));
+
+            let state = &mut self.task.checksums;
+            let digest = crc32c::update(0, state.sums.as_bytes());
+            let before = state.reading.filter(|reading| reading.at == piece.bytes.start);
+            if before.is_some_and(|reading| reading.digest == digest) {
+                return Ok(());
+            }
+
+            let reads = before.map_or(1, |reading| reading.reads + 1);
+            if reads == READS_MAX {
+                return Err(OpError::Io.into());
+            }
+            state.reading = Some(Reading { at: piece.bytes.start, reads, digest });
+            state.piece_read = None;
+        }
     }
 }

@@ -199,6 +199,9 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn put_checksum_state(&mut self, ino: Ino, inode: &mut Inode, new: ChecksumState) {
         if inode.checksums.is_on && !new.is_on && inode.online_blocks > 0 {
             self.fs.changes.make_pending(ino);
+            // No copy was verified for this, and none can be afterwards.
+            self.invalidate_copies_of(ino);
+            self.announce_removal(ino);
         }
         inode.checksums = new;
         self.fs.changes.replace(Key::inode(ino), inode.emit().as_bytes());

@@ -3,9 +3,11 @@
 //! # Invariants
 //!
 //! * A checksum moves with a piece only if the piece has all bytes that count in it, in both files.
-//!   Every other unit that the piece touches loses its checksum, in the same change.
+//!   Every other unit that the piece touches loses its checksum, in the same change, after it
+//!   has been verified.
 
 use super::items::Loaded;
+use super::pieces::Rest;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::format::Ino;
@@ -62,16 +64,35 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(blocks)
     }
 
-    /// Fails unless the units that a move or a clone of this many blocks divides are sound.
+    /// Fails unless the units at both ends of a move or a clone of this many blocks are sound, or
+    /// keep their checksums. `new_size` is the size of the target afterwards.
     pub(in crate::client::fs) fn verify_divided_units(
         &mut self,
-        sides: [Side<'_>; 2],
+        [(source, out, from), (target, into, to)]: [Side<'_>; 2],
         blocks: u64,
+        new_size: u64,
     ) -> Result<(), Stop> {
         mutant!(RemappedUnitUnverified => return Ok(()));
-        sides.into_iter().try_for_each(|(ino, inode, first)| {
-            self.require_sound_edges((ino, inode), &(first * BLOCK..(first + blocks) * BLOCK))
-        })
+        let replaced = to * BLOCK..(to + blocks) * BLOCK;
+        self.require_sound_edges((target, into), &replaced, Rest::Untouched)?;
+
+        // A checksum goes along only if the same bytes count in both files. A hole beside the
+        // range, or another size, is enough to prevent that.
+        let Some(unit) = out.checksums.active_unit() else { return Ok(()) };
+        let taken = from * BLOCK..(from + blocks) * BLOCK;
+        let units = unit.touched(&taken);
+        for number in [units.start, units.end - 1] {
+            let span = unit.span(number..number + 1);
+            let counted_end = span.end.min(out.size);
+            let target_end = span.end.min(taken.start + new_size.saturating_sub(replaced.start));
+            let goes_along =
+                taken.start <= span.start && counted_end <= taken.end && counted_end == target_end;
+            mutant!(LastUnitUnverified if counted_end <= taken.end => let goes_along = true);
+            if !goes_along {
+                self.require_sound((source, out), &span)?;
+            }
+        }
+        Ok(())
     }
 
     /// Likewise for all units of the source, if the target cannot take their checksums.

@@ -4,8 +4,11 @@
 //!
 //! * Their transfers use no buffer of the request, and change nothing. So any task can make them
 //!   between its own transfers, and can still be aborted.
-//! * They bypass the data cache, which may have a sound copy of a corrupt block. The exception is a
-//!   unit whose checksum is so new that it has never been stored.
+//! * A unit that is to lose its checksum is read from the device, because the data cache may have a
+//!   sound copy of a corrupt block. It may also have a wrong copy of a sound block, which nothing
+//!   could detect afterwards. So that read replaces the cached copies.
+//! * The exception is a block that is rewritten at once from the verified copy, because its
+//!   checksum is so new that it has never been stored.
 
 use super::items::{Loaded, overlap};
 use super::reads::Comparison;
@@ -31,6 +34,26 @@ pub(super) enum PieceRead {
 /// One bit for each unit of a piece, lowest first, which is set if it does not match its checksum.
 pub(super) type CorruptUnits = [u8; (PIECE_BYTES / BLOCK / 8) as usize];
 
+/// What the first read of a piece does with the cached copies of its blocks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Copies {
+    /// It reads the device, and leaves them alone.
+    Ignored,
+    /// It reads the device, and caches the result in their place.
+    Replaced,
+    /// They may serve it.
+    Used,
+}
+
+/// What a change does to the bytes that it leaves in a block.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::client::fs) enum Rest {
+    /// It writes them again.
+    Rewritten,
+    /// They may stay on the device as they are.
+    Untouched,
+}
+
 /// Whole units of a file that fit in one transfer.
 pub(super) struct Piece {
     pub(super) unit: Unit,
@@ -38,8 +61,7 @@ pub(super) struct Piece {
     pub(super) ranges: IoRanges,
     pub(super) protected: u64,
     pub(super) unprotected: u64,
-    /// The data cache may serve its first read.
-    may_be_cached: bool,
+    pub(super) copies: Copies,
 }
 
 impl Piece {
@@ -75,7 +97,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             ranges,
             protected: 0,
             unprotected: 0,
-            may_be_cached: false,
+            copies: Copies::Ignored,
         };
         let units = unit.touched(&piece.bytes);
         let loaded = if inode.checksums.is_on {
@@ -92,7 +114,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(piece)
     }
 
-    /// The first piece among these units that begins with a stored checksum.
+    /// The first piece among these units that begins with a stored checksum, which it may lose.
     pub(super) fn next_piece(
         &mut self,
         (ino, inode): (Ino, &Inode),
@@ -100,8 +122,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         units: &Range<u64>,
     ) -> Result<Option<Piece>, Stop> {
         let units = overlap(units, 0..inode.size.div_ceil(unit.bytes()));
-        let first = self.first_checksum(ino, &units)?;
-        first.map(|at| self.map_piece((ino, inode), unit, unit.span(at..units.end))).transpose()
+        let Some(first) = self.first_checksum(ino, &units)? else { return Ok(None) };
+        let piece = self.map_piece((ino, inode), unit, unit.span(first..units.end))?;
+        mutant!(CopyOutlivesChecksum => return Ok(Some(piece)));
+        Ok(Some(Piece { copies: Copies::Replaced, ..piece }))
     }
 
     /// Reads a piece, unless the task has its sums.
@@ -118,20 +142,21 @@ impl OpAttempt<'_, '_, '_, '_> {
             Some((file, PieceRead::Failed)) if is_same(file) => {
                 self.note_bad_data(ino, piece.bytes.clone(), Fault::Unreadable)?;
                 self.task.checksums.piece_read = None;
+                self.task.checksums.is_reread = false;
                 Err(OpError::Io.into())
             }
             Some((_, PieceRead::Succeeded | PieceRead::Failed)) | None => {
-                let epochs = self.cx.locks.epochs(ino);
+                let epochs = match piece.copies {
+                    Copies::Ignored => None,
+                    Copies::Replaced | Copies::Used => self.transfer_epochs((ino, inode), false),
+                };
                 self.task.transfer = Some(Transfer {
-                    direction: Direction::Sum,
-                    ranges: piece.ranges.clone(),
-                    epochs: epochs.filter(|_| piece.may_be_cached),
-                    extends: false,
-                    file_bytes: inode.size,
-                    sums: None,
-                    copy: None,
+                    epochs,
+                    drops_copies: piece.copies == Copies::Replaced,
+                    ..Transfer::new(ino, inode.size, Direction::Sum, piece.ranges.clone())
                 });
                 self.request_sums(piece.unit, piece.bytes.clone());
+                self.drop_copies_if_reread();
                 self.task.checksums.piece_read = Some((ino, PieceRead::InFlight));
                 Err(Stop::Transfer)
             }
@@ -163,8 +188,17 @@ impl OpAttempt<'_, '_, '_, '_> {
     /// Fails unless each unit with any of these bytes matches its checksum, or has none.
     pub(in crate::client::fs) fn require_sound(
         &mut self,
+        file: (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<(), Stop> {
+        self.require_sound_rest(file, bytes, Rest::Untouched)
+    }
+
+    fn require_sound_rest(
+        &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
+        rest: Rest,
     ) -> Result<(), Stop> {
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let all = unit.touched(bytes);
@@ -175,7 +209,11 @@ impl OpAttempt<'_, '_, '_, '_> {
             let Some(mut piece) = self.next_piece((ino, inode), unit, &(from..all.end))? else {
                 return Ok(());
             };
-            piece.may_be_cached = all.end == from + 1 && !self.is_checksum_persistent(ino, from);
+            let is_rewritten = rest == Rest::Rewritten && unit == Unit::Small;
+            mutant!(CachedCopyVouches if all.end == from + 1 => piece.copies = Copies::Used);
+            if is_rewritten && !self.is_checksum_persistent(ino, from) {
+                piece.copies = Copies::Used;
+            }
             if self.verify_piece((ino, inode), &piece)? != CorruptUnits::default() {
                 return Err(OpError::Io.into());
             }
@@ -188,13 +226,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         &mut self,
         (ino, inode): (Ino, &Inode),
         bytes: &Range<u64>,
+        rest: Rest,
     ) -> Result<(), Stop> {
         mutant!(PartialUnitUnverified => return Ok(()));
         let Some(unit) = inode.checksums.active_unit() else { return Ok(()) };
         let whole = unit.span(unit.touched(bytes));
-        for rest in [whole.start..bytes.start, bytes.end..whole.end] {
-            if self.first_data(ino, overlap(&rest, 0..inode.size))?.is_some() {
-                self.require_sound((ino, inode), &rest)?;
+        for kept in [whole.start..bytes.start, bytes.end..whole.end] {
+            if self.first_data(ino, overlap(&kept, 0..inode.size))?.is_some() {
+                self.require_sound_rest((ino, inode), &kept, rest)?;
             }
         }
         Ok(())

@@ -3,7 +3,9 @@
 //! # Invariants
 //!
 //! * A verified transfer covers whole units, up to the end of the file.
-//! * A mismatch counts only if a second read, which no older cached block serves, has one too.
+//! * A mismatch counts only if a second read, from the device, has one too.
+//! * That read drops the cached copies of its blocks, and caches none. So a copy that is known to
+//!   be wrong serves no later request, not even of another file that shares the block.
 
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::{OpAttempt, Stop};
@@ -46,6 +48,15 @@ impl OpAttempt<'_, '_, '_, '_> {
         let state = &mut self.task.checksums;
         state.sums.clear();
         (state.summed, state.piece_read) = (Some(bytes), None);
+    }
+
+    /// Has that transfer bypass and clear the cache, if the one before it had a mismatch.
+    pub(in crate::client::fs) fn drop_copies_if_reread(&mut self) {
+        if self.task.checksums.is_reread {
+            let transfer = self.task.transfer.as_mut().expect("the transfer was started");
+            transfer.epochs = None;
+            transfer.drops_copies = true;
+        }
     }
 
     /// Checks the transfer that a read has finished. Returns false if it must be repeated.
@@ -123,7 +134,6 @@ impl OpAttempt<'_, '_, '_, '_> {
             }
             Some(_) => {
                 state.is_reread = true;
-                self.invalidate_copies_of(ino);
                 Comparison::ReadAgain
             }
         })

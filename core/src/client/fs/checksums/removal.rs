@@ -10,9 +10,12 @@
 //!   So does a write that would replace one, if a lack of space may end it before that.
 //! * A margin is verified first. Its corrupt or unreadable units keep their checksums, and do not
 //!   fail the change.
+//! * A removal counts as an [unversioned write](crate::client::fs::unchanged) until the change has
+//!   raised the file's version. So no other mount keeps an unverified copy of those units.
 
 use super::Overwritten;
 use super::items::overlap;
+use super::pieces::Rest;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::disks::AVAILABLE_MIN;
 use crate::client::fs::pools::admission::Effect;
@@ -54,7 +57,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         bytes: Range<u64>,
     ) -> Result<(), Stop> {
         let bytes = self.without_empty_edges((ino, inode), &bytes)?;
-        self.remove_touched(ino, inode, &bytes)?;
+        self.remove_touched(ino, inode, &bytes, Rest::Rewritten)?;
         self.remove_margins(ino, inode)
     }
 
@@ -75,42 +78,52 @@ impl OpAttempt<'_, '_, '_, '_> {
         for edge in &mut edges {
             *edge = self.without_empty_edges((ino, inode), &overlap(bytes, edge.clone()))?;
             if !edge.is_empty() {
-                self.require_sound_edges((ino, inode), edge)?;
+                self.require_sound_edges((ino, inode), edge, Rest::Untouched)?;
             }
         }
-        edges.iter().try_for_each(|edge| self.remove_touched(ino, inode, edge))?;
+        edges.iter().try_for_each(|edge| self.remove_touched(ino, inode, edge, Rest::Untouched))?;
         self.remove_margins(ino, inode)
     }
 
-    /// The bytes of a write-back, without those in a corrupt unit that it changes in part. A
-    /// failure would also lose its stores to sound units. So that unit is written, and stays
-    /// unreadable.
-    pub(in crate::client::fs) fn without_corrupt_edges(
+    /// The bytes of a write-back, without those in a corrupt or unreadable unit that it changes in
+    /// part. Such a unit may be sound behind a faulty path, so it must stay as it is. But to refuse
+    /// the whole write-back would also lose its stores to sound units.
+    pub(in crate::client::fs) fn without_bad_edges(
         &mut self,
         (ino, inode): (Ino, &Inode),
-        bytes: Range<u64>,
+        bytes: &Range<u64>,
     ) -> Result<Range<u64>, Stop> {
-        mutant!(WritebackFailsWhole => return Ok(bytes));
-        let has_any = self.has_checksums((ino, inode), &bytes)?;
-        let Some(unit) = inode.checksums.unit.filter(|_| has_any) else { return Ok(bytes) };
-        let units = unit.touched(&bytes);
+        mutant!(WritebackFailsWhole => return Ok(bytes.clone()));
+        let Some(unit) = inode.checksums.active_unit() else { return Ok(bytes.clone()) };
+        let mut units = unit.touched(bytes);
+
         for (side, number) in [units.start, units.end - 1].into_iter().enumerate() {
-            let (edge, errors) = (unit.span(number..number + 1), self.fs.checksums.errors);
-            let part = self.without_empty_edges((ino, inode), &overlap(&bytes, edge))?;
-            if part.is_empty() || !self.task.is_at_start() {
-                continue;
+            if units.is_empty() {
+                break;
             }
-            match self.require_sound_edges((ino, inode), &part) {
-                // An unreadable unit may be sound, and must not become corrupt.
-                Err(Stop::Fail(_)) if self.fs.checksums.errors > errors => {
-                    self.task.checksums.kept[side] = Some(number);
-                    self.task.checksums.verified.write((ino, number..number + 1));
-                }
-                result => result?,
+            if !self.task.checksums.bad_edges[side] && self.task.is_at_start() {
+                let part = overlap(bytes, unit.span(number..number + 1));
+                self.task.checksums.bad_edges[side] = self.has_bad_rest((ino, inode), &part)?;
+            }
+            match (self.task.checksums.bad_edges[side], side) {
+                (true, 0) => units.start += 1,
+                (true, _) => units.end -= 1,
+                (false, _) => {}
             }
         }
-        let [head, tail] = self.task.checksums.kept;
-        Ok(overlap(&bytes, unit.span(head.map_or(0, |it| it + 1)..tail.unwrap_or(units.end))))
+        Ok(overlap(bytes, unit.span(units)))
+    }
+
+    /// Whether a change of these bytes of one unit would fail, because that unit is bad.
+    fn has_bad_rest(&mut self, file: (Ino, &Inode), part: &Range<u64>) -> Result<bool, Stop> {
+        let part = self.without_empty_edges(file, part)?;
+        if part.is_empty() {
+            return Ok(false);
+        }
+        match self.require_sound_edges(file, &part, Rest::Untouched) {
+            Err(Stop::Fail(OpError::Io)) => Ok(true),
+            verified => verified.map(|()| false),
+        }
     }
 
     /// Verifies the units of a write from the first block on for which it may get no space. They
@@ -167,10 +180,14 @@ impl OpAttempt<'_, '_, '_, '_> {
         ino: Ino,
         inode: &mut Inode,
         bytes: &Range<u64>,
+        rest: Rest,
     ) -> Result<(), Stop> {
         let has_any = self.has_checksums((ino, inode), bytes)?;
         let Some(unit) = inode.checksums.unit.filter(|_| has_any) else { return Ok(()) };
-        self.require_sound_edges((ino, inode), bytes)?;
+        self.require_sound_edges((ino, inode), bytes, rest)?;
+        self.note_edge_sums((ino, inode), bytes)?;
+        self.announce_removal(ino);
+
         let mut units = unit.touched(bytes);
         while !units.is_empty() {
             if self.plan_removal(ino, &mut units)? {
@@ -185,6 +202,13 @@ impl OpAttempt<'_, '_, '_, '_> {
             self.apply_invisible(Effect::Frees)?;
         }
         Ok(())
+    }
+
+    /// Has other mounts drop their copies of a file that loses checksums, even if the task ends
+    /// without raising its version.
+    pub(super) fn announce_removal(&mut self, ino: Ino) {
+        mutant!(RemovalUnannounced => return);
+        self.fs.unchanged.begin_write(self.task, ino);
     }
 
     /// Counts the sync that the current change costs.

@@ -2,12 +2,13 @@
 
 use super::GapState;
 use super::items::ALL_UNITS;
+use super::pieces::Rest;
 use crate::client::fs::data::BLOCK;
 use crate::client::fs::map::Patch;
 use crate::client::fs::{OpAttempt, Stop};
 use crate::client::op::OpError;
 use crate::format::Ino;
-use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN};
+use crate::format::checksums::{ChecksumState, REMOVALS_OFTEN, Unit};
 use crate::format::item::{Inode, Mapping};
 use crate::format::key::FileBlock;
 use crate::mutant;
@@ -30,7 +31,7 @@ impl OpAttempt<'_, '_, '_, '_> {
                 self.change_checksum_state(ino, inode, new)?;
             }
             mutant!(DiskWriteKeepsChecksum => return self.remove_checksums(ino, inode, bytes));
-            self.remove_touched(ino, inode, &bytes)?;
+            self.remove_touched(ino, inode, &bytes, Rest::Untouched)?;
             return self.remove_margins(ino, inode);
         }
         if inode.online_blocks == 0 && !is_disk && state.unit.is_some() && !state.is_excluded {
@@ -126,13 +127,21 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         let may_grow = self.has_room_for_checksums();
         let mut has_gap = !may_grow;
+        let mut last_checksum = None;
         let needs_sync = self.put_checksums(ino, &units, may_grow, |number, stored| {
             let before =
                 if had_data(number) { stored } else { (adds && !is_partial(number)).then_some(0) };
             mutant!(AppendKeepsChecksum if had_data(number) => return stored);
             has_gap |= before.is_none();
-            before.map(|before| before ^ unit.combine(number, first, &sums))
+            last_checksum = before.map(|before| before ^ unit.combine(number, first, &sums));
+            last_checksum
         })?;
+        if let Some(checksum) = last_checksum
+            && unit == Unit::Large
+            && bytes.end > old.size
+        {
+            self.note_last_block(ino, bytes, checksum);
+        }
         if needs_sync {
             self.fs.changes.make_pending(ino);
         }

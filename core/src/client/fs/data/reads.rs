@@ -126,6 +126,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         let stop = self.start_transfer((ino, &inode), Direction::Read, ranges, to.min(end) - from);
         if let Some(unit) = unit {
             self.request_sums(unit, bytes.start..to);
+            self.drop_copies_if_reread();
         }
         Err(stop)
     }

@@ -99,7 +99,14 @@ pub(crate) fn restart_after_pause(now: Instant, engine: &mut Engine<'_>) {
             continue;
         }
         let body = engine.slots.body(at);
-        if matches!(body.request.op, Op::Read { .. }) || body.task.is_at_start() {
+        let holds_buffer = body.task.holds_buffer();
+        mutant!(RestartKeepsBuffer => let holds_buffer = false);
+        if holds_buffer && body.task.can_restart(&body.request.op) {
+            // It is about to wait for its lock, which a read without a buffer may be using.
+            body.unleased = true;
+            engine.end_task(now, at);
+            engine.slots.finish(at, Err(OpError::Restarted));
+        } else if matches!(body.request.op, Op::Read { .. }) || body.task.is_at_start() {
             try_restart(now, at, Stage::Ready, engine);
         }
     }

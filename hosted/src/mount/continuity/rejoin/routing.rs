@@ -460,6 +460,13 @@ impl<'m> Rejoin<'m> {
                 None => return self.answer(id, Call::Op(request), Err(OpError::Io)),
             }
         }
+
+        // The evicted client cannot end while one of its reads waits for the buffer of a held one.
+        let may_hold_buffer = matches!(request.op, Op::Read { .. } | Op::ReadPages { .. });
+        mutant!(RestartKeepsBuffer => let may_hold_buffer = false);
+        if may_hold_buffer {
+            return self.answer(id, Call::Op(request), Err(OpError::Restarted));
+        }
         self.hold(id, Call::Op(request), Clearance::Unknown);
         self.is_due = true;
     }

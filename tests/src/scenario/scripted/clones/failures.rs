@@ -2,7 +2,7 @@
 
 use super::super::Script;
 use super::super::calls::{
-    begin, begin_lock, call, create_named, end, fsync, open, outcome, write,
+    File, begin, begin_lock, call, create_named, end, fsync, open, outcome, write,
 };
 use super::super::checksums::pair::Pair;
 use super::super::checksums::pair::Step::{Checksums, Commit, Fsync, Resize, Share, Swap, Write};
@@ -13,12 +13,13 @@ use super::{
     FEATURES, LARGE, SHARE_ALL, SIZE, clone_op, cloned, finish, plan, set_fault, start, trees,
 };
 use crate::check::Violation;
+use crate::sim::platform::resources::Resources;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode::{Copy, Step};
-use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, WriteAt};
+use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::format::checksums::Unit::Small;
 use outrider_core::format::features::INCOMPAT_REDUNDANCY;
@@ -185,4 +186,43 @@ fn lock_lost() -> Result<(), Violation> {
     stage.answers(WRITER, &clone_op(other, lost, Step), Err(OpError::Io))?;
     stage.answers(WRITER, &clone_op(lost, other, Copy(lost.handle)), Err(OpError::Io))?;
     stage.changes(WRITER, &clone_op(lost, other, Step), SIZE)
+}
+
+/// A mount is evicted while one read has its only buffer and another waits for that. Both go on
+/// after the rejoin.
+pub const READS_EVICTED: Script =
+    Script { name: "reads wait for a buffer at an eviction", run: reads_evicted };
+
+fn reads_evicted() -> Result<(), Violation> {
+    let rejoins = Some((RejoinPolicy::Always, 1));
+    let mut pair = cloned(plan().each_mount(|mount| mount.rejoins = rejoins), Small)?;
+    let stage = &mut pair.stage;
+    // A file that is open for writing would be lost.
+    let how = OpenHow::new(OpenAccess::Read);
+    let ino = pair.files[0].ino;
+    let Reply::Opened(handle) = call(&mut stage.world, WRITER, Op::Open { ino, how })?.reply else {
+        panic!("an open gives a handle");
+    };
+    let resources = Resources { read_buffers: 1, ..Resources::AMPLE };
+    stage.world.with(WRITER, |platform: &mut Platform, _| platform.restrict(resources));
+
+    set_fault(stage, Some(WriteFault::Unanswered));
+    let read = |at| read_op(File { host: WRITER, ino, handle }, blocks(at, 1));
+    let reads = [0, 1].map(|at| begin(&mut stage.world, WRITER, read(at)));
+    stage.wait(MILLI * 100)?;
+    stage.partition(SECOND * 20);
+    stage.wait(SECOND * 40)?;
+    set_fault(stage, None);
+    for _ in 0..30 {
+        stage.wait(SECOND)?;
+        stage.world.with(WRITER, |platform: &mut Platform, _| {
+            platform.rejoin.as_mut().map(Rejoin::all_invalidated)
+        });
+    }
+
+    for (id, wanted) in reads.into_iter().zip(pair.contents[0].chunks(BLOCK as usize)) {
+        let found = end(&mut stage.world, WRITER, id)?.data;
+        stage.require("the read has its data", found == wanted)?;
+    }
+    Ok(())
 }

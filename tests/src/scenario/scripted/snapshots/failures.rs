@@ -1,12 +1,12 @@
 //! Scripts for snapshots on hosts and devices that fail.
 
 use super::super::Script;
-use super::super::calls::{begin, call, fsync, open, outcome, write};
+use super::super::calls::{begin, call, end, fsync, open, write};
 use super::super::checksums::pair::Step::{Commit, Resize, Swap, Write};
 use super::super::clones::{LARGE, SIZE, set_fault, trees};
 use super::super::freezes::{ask_freeze, expect, thaw, thaw_without_token};
 use super::super::journals::stage::{OTHER, WRITER};
-use super::super::offline::agent::{blocks, read_op};
+use super::super::offline::agent::{BLOCK, blocks, read_op};
 use super::{
     FEATURES, await_answer, await_removal, begin_deletion, begin_request, compare_old, create,
     delete, expect_creation, finish, listed, lookup, open_old, plan, restore, walk, with_snapshot,
@@ -17,6 +17,7 @@ use crate::check::snapshots::{compare, records};
 use crate::cluster::Cluster;
 use crate::crash::{Bounds, explore};
 use crate::scenario::events::snapshots::{creation, spec};
+use crate::sim::platform::resources::Resources;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_core::client::fs::ROOT;
@@ -170,13 +171,39 @@ fn in_use() -> Result<(), Violation> {
             .world
             .with(WRITER, |at: &mut Platform, _| (at.write_fault, at.flushes_to_fail) = (None, 0));
         if let Some(id) = read {
-            let error = outcome(&mut stage.world, WRITER, id, SECOND)?.and_then(Result::err);
-            stage.require("the read fails", error == Some(OpError::Stale))?;
+            let found = end(&mut stage.world, WRITER, id)?.data;
+            stage.require("the read has its data", found == content[..BLOCK as usize])?;
         }
         await_removal(stage, &snapshot)?;
         finish(pair)?;
     }
     Ok(())
+}
+
+/// More reads of a snapshot are in flight than there are buffers, when another snapshot is created.
+pub const BACKUP: Script = Script { name: "a snapshot is created during a backup", run: backup };
+
+fn backup() -> Result<(), Violation> {
+    let (mut pair, _) = with_snapshot(plan())?;
+    let stage = &mut pair.stage;
+    let old = open_old(stage, WRITER, "s/one")?;
+    let resources = Resources { read_buffers: 1, ..Resources::AMPLE };
+    stage.world.with(WRITER, |platform: &mut Platform, _| platform.restrict(resources));
+
+    set_fault(stage, Some(WriteFault::Unanswered));
+    let reads = [0, 1, 2].map(|at| begin(&mut stage.world, WRITER, read_op(old, blocks(at, 1))));
+    stage.wait(MILLI * 100)?;
+    let operator = begin_request(stage, creation(&spec("next"), MINUTE));
+    stage.wait(SECOND * 2)?;
+    set_fault(stage, None);
+
+    for (id, wanted) in reads.into_iter().zip(pair.contents[0].chunks(BLOCK as usize)) {
+        let found = end(&mut stage.world, WRITER, id)?.data;
+        stage.require("the read has its data", found == wanted)?;
+    }
+    let answer = await_answer(stage, operator)?;
+    stage.require("the snapshot is created", answer.is_ok())?;
+    require_states(stage, &[Ready, Ready])
 }
 
 /// A deletion waits until a kernel has dropped the snapshot's pages, also under the next leader.
