@@ -83,7 +83,7 @@ fn refused_write_of_a_guest_waits_for_the_lease() {
     guest.run(WRITE, 0, &[2; 4096]).and(guest.run(FLUSH, 0, &[])).unwrap();
     let Some(mut refusal) = Refusal::begin(&site.one, "io_uring_enter", "EAGAIN") else { return };
     guest.send(&[(WRITE, 0, MARKED.to_vec())]);
-    refusal.provoke(|| {});
+    refusal.await_first();
     assert_eq!(refusal.outlast_lease(&site.volume, &mut site.server, &mut site.one), 0);
 
     site.server = site.volume.serve();

@@ -8,12 +8,13 @@
 
 use crate::loop_device::LoopDevice;
 use crate::needs::skip;
-use crate::process::{Process, until};
+use crate::process::Process;
 use crate::volume::{Mount, Volume};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::thread;
 use std::time::Duration;
 
@@ -46,12 +47,9 @@ impl Refusal {
         Some(Refusal { strace })
     }
 
-    /// Repeats `write` until a call has been refused.
-    pub(crate) fn provoke(&mut self, mut write: impl FnMut()) {
-        until("a call is refused", || {
-            write();
-            self.strace.take_lines().into_iter().find(|line| line.contains("INJECTED"))
-        });
+    /// Waits until a call has been refused.
+    pub(crate) fn await_first(&mut self) {
+        self.strace.expect_line("INJECTED");
     }
 
     /// Lets the lease expire, and then ends the refusal. Requires that the device stays unchanged,
@@ -95,15 +93,23 @@ fn assert_writes_wait_for_the_lease(call: &str, errno: &str) {
     file.sync_all().unwrap();
 
     let Some(mut refusal) = Refusal::begin(&mount, call, errno) else { return };
-    refusal.provoke(|| {
-        for nth in 0..WRITES {
-            file.write_all_at(&MARKED, (nth * STRIDE) as u64).unwrap();
-        }
+    let is_refused = AtomicBool::new(false);
+    thread::scope(|scope| {
+        // A write can block until the lease is back, because the mount bounds its write-behind.
+        scope.spawn(|| {
+            while !is_refused.load(SeqCst) {
+                for nth in 0..WRITES {
+                    file.write_all_at(&MARKED, (nth * STRIDE) as u64).unwrap();
+                }
+            }
+        });
+        refusal.await_first();
+        is_refused.store(true, SeqCst);
+        refusal.outlast_lease(&volume, &mut server, &mut mount);
+        server = volume.serve();
     });
-    refusal.outlast_lease(&volume, &mut server, &mut mount);
 
     // No write is lost if the lease is renewed.
-    let mut server = volume.serve();
     file.sync_all().unwrap();
     assert_eq!(count_marked(&volume), WRITES);
 
