@@ -17,7 +17,7 @@ mod trace;
 
 use clap::{CommandFactory, Parser, Subcommand};
 use cluster::Kind;
-use outrider_cluster::{guest, interrupt, wait};
+use outrider_cluster::{guest, interrupt, isolation, wait};
 use std::process::ExitCode;
 use tools::{Failure, Profile};
 
@@ -147,6 +147,9 @@ fn main() -> ExitCode {
     let Arguments { no_install, task } = Arguments::parse();
     if let Err(failure) = tools::extend_path() {
         return end(Err(failure));
+    }
+    if matches!(task, Task::Test { .. } | Task::Quick(_) | Task::Gate { .. } | Task::Nightly(_)) {
+        isolation::enter();
     }
     let tools = tools::Tools::new(!no_install);
     let done = match &task {

@@ -19,6 +19,7 @@ pub mod guest;
 pub mod host;
 pub mod image;
 pub mod interrupt;
+pub mod isolation;
 pub mod linux;
 pub mod loop_device;
 pub mod machine;

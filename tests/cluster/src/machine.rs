@@ -28,7 +28,7 @@ fn take_port_positions(count: u32) -> u32 {
 }
 
 /// Gives a child that runs one test a range of ports that this process does not use.
-pub(crate) fn reserve_ports_for(child: &mut Command) {
+pub fn reserve_ports_for(child: &mut Command) {
     child.env(FIRST_PORT, take_port_positions(32).to_string());
 }
 
@@ -87,6 +87,8 @@ pub(crate) struct MountEntry {
     /// The device number, as `MAJOR:MINOR`.
     pub(crate) device: String,
     pub(crate) path: PathBuf,
+    /// The type of the file system.
+    pub(crate) kind: String,
 }
 
 /// The mount table of a process, or of `self`.
@@ -97,7 +99,8 @@ pub(crate) fn mounts_of(pid: impl Display) -> Vec<MountEntry> {
         let mut fields = line.split(' ').map(str::to_owned);
         let (device, path) = (fields.nth(2)?, fields.nth(1)?);
         let path = ESCAPES.iter().fold(path, |path, (from, to)| path.replace(from, to));
-        Some(MountEntry { device, path: path.into() })
+        let kind = fields.skip_while(|field| field != "-").nth(1)?;
+        Some(MountEntry { device, path: path.into(), kind })
     };
     process_file(pid, "mountinfo").lines().filter_map(entry).collect()
 }

@@ -21,6 +21,9 @@ use tempfile::TempDir;
 /// The timeout of every wait, long enough for a loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// The directory for temporary files in memory.
+pub(crate) const MEMORY: &str = "/dev/shm";
+
 /// The `outrider` program.
 pub fn program() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
@@ -74,7 +77,7 @@ pub fn write_script(path: &Path, text: &str) {
 /// A directory in memory if possible: a lease is short, and a busy disk's flush is not. Mounts
 /// below it are [torn down](teardown) if the test fails.
 pub fn memory_dir() -> TempDir {
-    let memory = Path::new("/dev/shm");
+    let memory = Path::new(MEMORY);
     let dir = if memory.is_dir() { tempfile::tempdir_in(memory) } else { tempfile::tempdir() };
     dir.inspect(|dir| teardown::enroll_dir(dir.path())).unwrap()
 }

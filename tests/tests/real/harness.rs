@@ -1,19 +1,21 @@
-//! The harness itself: a test that fails ends and leaves nothing behind, and open files do not keep
-//! a server from starting.
+//! The harness itself: a test that fails ends and leaves nothing behind, open files do not keep a
+//! server from starting, and other programs cannot keep a test's mounts.
 //!
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
-use crate::process::{program, until};
+use crate::process::{Process, program, until};
 use crate::teardown;
 use crate::volume::Volume;
+use outrider_cluster::isolation;
+use outrider_cluster::machine::reserve_ports_for;
 use outrider_hosted::sys::{mountinfo, procfs};
 use rustix::process::{Pid, Signal};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Barrier, OnceLock};
 use std::thread;
 use std::time::Duration;
@@ -142,6 +144,37 @@ fn server_starts_while_a_close_would_wait_for_it() {
     let mut server = volume.serve();
     file.sync_all().unwrap();
     drop(file);
+    mount.stop();
+    server.stop();
+}
+
+/// The test stands for the machine, and another run of this program for the tests.
+#[test]
+fn test_program_shares_no_mounts_with_its_machine() {
+    const INNER: &str = "OUTRIDER_TEST_INNER_RUN";
+    let Some(volume) = Volume::make("64M") else { return };
+    let mut server = volume.serve();
+    let (mount, at) = volume.mount("at");
+    let is_mounted = |at: &Path| mountinfo::mounts().unwrap().iter().any(|mount| mount.path == at);
+
+    if let Some(outer) = std::env::var_os(INNER) {
+        assert!(!is_mounted(outer.as_ref()));
+        eprintln!("mounted at {}", at.display());
+        // The outer run closes the pipe when it has looked.
+        assert_eq!(std::io::stdin().lines().count(), 0);
+    } else {
+        let mut command = Command::new(std::env::current_exe().unwrap());
+        command.args(["--exact", "--nocapture", thread::current().name().unwrap()]);
+        command.env(INNER, &at).env_remove(isolation::SKIP);
+        reserve_ports_for(&mut command);
+        let mut inner = Process::start(command.stdin(Stdio::piped()).stdout(Stdio::null()));
+        let line = inner.expect_line("mounted at ");
+        assert!(!is_mounted(line.strip_prefix("mounted at ").unwrap().as_ref()));
+        assert!(is_mounted(&at));
+        inner.close_stdin();
+        assert!(inner.wait().success(), "{:#?}", inner.take_lines());
+    }
+
     mount.stop();
     server.stop();
 }

@@ -24,3 +24,5 @@ mod replicas;
 mod snapshots;
 
 use outrider_cluster::{loop_device, namespace, needs, process, teardown, volume};
+
+outrider_cluster::isolate_mounts!();

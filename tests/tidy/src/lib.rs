@@ -176,6 +176,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/mount/node.rs",
     "hosted/src/platform/reservation/ioctl.rs",
     "unikernel/src/",
+    "tests/cluster/src/isolation.rs",
     "tests/src/sim/region.rs",
 ];
 

@@ -19,3 +19,5 @@ mod snapshots;
 mod targets;
 mod timers;
 mod trash;
+
+outrider_cluster::isolate_mounts!();
