@@ -16,6 +16,7 @@ use serde_json::json;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
 
 const BLOCK: u64 = 4096;
 const MIB: u64 = 1 << 20;
@@ -39,12 +40,25 @@ pub(crate) fn await_saved(volume: &Volume, path: &str, bytes: u64) {
     });
 }
 
-/// Takes all free space for the file `one/filler`.
+/// Takes all free space for the file `one/filler`. A little space can come back a second or two
+/// later, so this goes on until a pause has brought none.
 pub(crate) fn fill(volume: &Volume) {
-    let script = ": >one/filler; for size in 16M 1M 64K 4K; do sync one two
-        while fallocate -o $(stat -c %s one/filler) -l $size one/filler; do :; done; done
-        for at in two one one; do sync one two; dd if=/dev/zero bs=4K >>$at/filler || :; done";
-    sh(volume.dir(), script);
+    const PAUSE: Duration = Duration::from_secs(3);
+    let take_space = || {
+        let script = "for size in 16M 1M 64K 4K; do sync one two
+            while fallocate -o $(stat -c %s one/filler) -l $size one/filler; do :; done; done
+            for at in two one one; do sync one two; dd if=/dev/zero bs=4K >>$at/filler || :; done
+            stat -c %s one/filler";
+        sh(volume.dir(), script)
+    };
+
+    sh(volume.dir(), ": >one/filler");
+    let mut size = take_space();
+    until("the volume stays full", || {
+        std::thread::sleep(PAUSE);
+        let before = std::mem::replace(&mut size, take_space());
+        (size == before).then_some(())
+    });
 }
 
 #[test]
