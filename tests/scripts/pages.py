@@ -6,6 +6,7 @@ second mount, and "strict" needs default options.
 
 import ctypes
 import fcntl
+import math
 import mmap
 import os
 import platform
@@ -411,13 +412,34 @@ def sought():
 
 
 def attributes():
-    """stat shows the other host's last change, beside each kind of change on its own host."""
-    def look(paths):
+    """stat shows the other host's last change, beside each kind of change on its own host.
+
+    Some kernels show a smaller, earlier size while a truncation or an allocation is in flight. The
+    mount holds its reply for such a call, unless that begins later or outlasts the delay.
+    """
+    reply_delay_max = 0.5
+    # When the call in flight began, or else infinity; and the number of such calls so far.
+    resizes = memoryview(mmap.mmap(-1, 16)).cast("d")
+    resizes[0] = math.inf
+
+    def look(name, paths):
         for size in rounds():
             os.truncate(paths[0], 2 * size)
             time.sleep(random.random() / 1000)
+            count = resizes[1]
+            began = resizes[0]
             seen = os.stat(paths[1]).st_size
-            assert seen % 2 or seen == 2 * size, (size, seen)
+            is_unheld = resizes[1] != count or time.monotonic() - began >= reply_delay_max
+            is_right = seen % 2 or seen == 2 * size or seen < 2 * size and is_unheld
+            assert is_right, f"beside {name}, stat shows {seen} after a truncation to {2 * size}"
+
+    def resizing(change):
+        def run(fd):
+            resizes[0] = time.monotonic()
+            resizes[1] += 1
+            change(fd)
+            resizes[0] = math.inf
+        return opened(run)
 
     def repeat(path, change):
         for _ in rounds():
@@ -431,16 +453,16 @@ def attributes():
         return run
 
     changes = {
-        "truncate": lambda path: os.truncate(path, 10**6 + 1),
+        "truncate": resizing(lambda fd: os.ftruncate(fd, 10**6 + 1)),
         "chmod": lambda path: os.chmod(path, 0o600),
         "chown": lambda path: os.chown(path, 1, 1),
         "utimes": os.utime,
         "write": opened(lambda fd: os.pwrite(fd, b"x", 10**6)),
-        "fallocate": opened(lambda fd: os.posix_fallocate(fd, 10**6, 1)),
+        "fallocate": resizing(lambda fd: os.posix_fallocate(fd, 10**6, 1)),
     }
     for name, change in changes.items():
         paths = make(name, b"")
-        race((look, paths), (repeat, paths[1], change))
+        race((look, name, paths), (repeat, paths[1], change))
 
 
 def crowded():

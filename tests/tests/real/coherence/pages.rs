@@ -8,10 +8,12 @@ use crate::process::{Process, is_linux_at_least, until};
 use crate::volume::Volume;
 use rustix::fs::sendfile;
 use rustix::process::Signal;
-use std::fs::{self, File};
+use std::fs::{self, File, Permissions};
+use std::os::unix::fs::{FileExt, PermissionsExt, fchown};
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
+use std::{io, thread};
 
 /// Runs cases of `pages.py`. Each race lasts `seconds`.
 fn start(hosts: [&Path; 2], seconds: &str, cases: &[&str]) -> Process {
@@ -82,6 +84,41 @@ fn size_is_current_beside_each_kind_of_local_change() {
     run_cases(["cache", "cache"], &["attributes"]);
 }
 
+/// A freeze keeps each change in flight. Only a truncation or an allocation may hide the new size.
+#[test]
+fn size_is_current_while_a_local_change_is_blocked() {
+    const REACHES_MOUNT_WITHIN: Duration = Duration::from_millis(300);
+    type Change = fn(&File) -> io::Result<()>;
+    let changes: [(&str, Change); 4] = [
+        ("chmod", |file| file.set_permissions(Permissions::from_mode(0o600))),
+        ("chown", |file| fchown(file, Some(1), Some(1))),
+        ("utimes", |file| file.set_modified(SystemTime::now())),
+        ("write", |file| file.write_all_at(b"x", 1_000_000)),
+    ];
+    let Some(volume) = Volume::make("64M") else { return };
+    let _server = volume.serve();
+    let (_local, here) = volume.mount("here");
+    let (_remote, there) = volume.mount("there");
+
+    for (name, change) in changes {
+        let remote = File::create(there.join(name)).unwrap();
+        remote.set_len(2).unwrap();
+        let local = File::options().write(true).open(here.join(name)).unwrap();
+        assert_eq!(local.metadata().unwrap().len(), 2);
+        remote.set_len(4).unwrap();
+
+        volume.succeeds(&["freeze", "volume"]);
+        thread::scope(|scope| {
+            let changer = scope.spawn(|| change(&local));
+            thread::sleep(REACHES_MOUNT_WITHIN);
+            assert_eq!(fs::metadata(here.join(name)).unwrap().len(), 4, "beside {name}");
+            assert!(!changer.is_finished(), "the freeze has not blocked {name}");
+            volume.succeeds(&["thaw", "volume"]);
+            changer.join().unwrap().unwrap();
+        });
+    }
+}
+
 #[test]
 fn concurrent_transfers_stay_coherent() {
     if !Need::Python.is_met() {
@@ -135,7 +172,7 @@ fn direct_read_blocked_on_server_is_killable() {
     server.kill();
     until("dd blocks", || {
         let before = progress();
-        std::thread::sleep(Duration::from_secs(1));
+        thread::sleep(Duration::from_secs(1));
         (progress() == before).then_some(())
     });
     reader.signal(Signal::KILL);
