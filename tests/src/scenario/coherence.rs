@@ -7,6 +7,7 @@
 //! * What a kernel would use is [covered by a lock](crate::model::kernel::host).
 //! * A call sees every change that had finished, on any host, when the call began. Under faults,
 //!   that holds between the events that can lose a change.
+//! * Each seed with faults compares at least `RESULTS_MIN` results after the last one.
 //! * Without faults no call fails. Every call and every invalidation ends.
 
 use super::Scenario;
@@ -39,6 +40,8 @@ pub(super) mod sizes;
 const HOSTS: u16 = 3;
 /// How long threads start new calls.
 const BUSY: Duration = Duration::from_secs(8);
+/// The results that a seed must compare after its faults.
+const RESULTS_MIN: u64 = 50;
 /// The seeds of [`first_seeds`].
 const FIRST_SEEDS: u64 = 8;
 
@@ -97,8 +100,10 @@ fn world_with_faults(seed: u64) -> World {
         calls(boot);
         listings(boot);
     });
-    (hosts.has_faults, hosts.tick, hosts.behaviour.is_mount_slow) =
-        (true, MILLI, plan.is_mount_slow);
+    hosts.has_faults = true;
+    hosts.tick = MILLI;
+    hosts.results_min = RESULTS_MIN;
+    hosts.behaviour.is_mount_slow = plan.is_mount_slow;
     hosts.run_on(with_events(cluster, &schedule))
 }
 

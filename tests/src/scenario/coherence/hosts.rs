@@ -4,6 +4,10 @@
 //! it has cached for too long. Such an event ends an *epoch*. A result is compared only with the
 //! changes that began and finished in its own epoch. A file that was open for writing at an
 //! eviction fails whenever it is next used, so no epoch begins until it is closed.
+//!
+//! The last epoch can begin while all programs wait for the retained locks of an evicted client. So
+//! their time counts only from when they have compared some results in it. A run that never gets
+//! that far does not settle, and fails.
 
 use super::page_sizes::PageSizes;
 use crate::check::Checker;
@@ -37,6 +41,8 @@ pub(super) struct Log {
     is_over: Cell<bool>,
     is_idle: Cell<bool>,
     checked: Cell<u64>,
+    /// The results that the last epoch has yet to compare, once it has begun.
+    results_missing: Cell<u64>,
     kernels: RefCell<BTreeMap<usize, Kernel>>,
     writers: RefCell<Vec<Weak<Writer>>>,
 }
@@ -68,6 +74,7 @@ impl Log {
     pub(super) fn require(&self, epoch: u64, holds: bool, what: impl FnOnce() -> String) {
         if epoch == self.epoch() {
             self.checked.update(|count| count + 1);
+            self.results_missing.update(|count| count.saturating_sub(1));
             if !holds {
                 self.fail(what());
             }
@@ -126,7 +133,11 @@ impl Checker for Rc<Log> {
     fn unsettled(&self, world: &World) -> Option<String> {
         let describe = |it: &Kernel| (state(world, it.mount_id().host), it.describe());
         let waiting = || self.kernels.borrow().values().map(describe).collect::<Vec<_>>();
-        (!self.is_idle.get()).then(|| format!("threads wait for {:?}", waiting()))
+        let missing = match self.results_missing.get() {
+            0 => String::new(),
+            count => format!("{count} more results must be compared, and "),
+        };
+        (!self.is_idle.get()).then(|| format!("{missing}threads wait for {:?}", waiting()))
     }
 
     fn is_settled(&self, _: &World) -> bool {
@@ -181,7 +192,9 @@ pub(super) struct Hosts {
     /// Calls and write-backs may fail, and changes may be lost.
     pub(super) has_faults: bool,
     pub(super) tick: Duration,
-    /// How long programs go on, once faults have stopped and an epoch has begun.
+    /// The results that must be compared once faults have stopped and an epoch has begun.
+    pub(super) results_min: u64,
+    /// How long programs go on after that.
     busy: Duration,
     page_sizes: PageSizes,
     programs: Box<dyn Fn(&mut Boot)>,
@@ -193,7 +206,16 @@ impl Hosts {
         let behaviour = Behaviour { stalls: Chance(250_000), ..Behaviour::default() };
         let (programs, rng) = (Box::new(programs), Rng::new(seed).fork("hosts"));
         let page_sizes = PageSizes::draw(seed);
-        Hosts { behaviour, has_faults: false, tick: 250 * MICRO, busy, page_sizes, programs, rng }
+        Hosts {
+            behaviour,
+            has_faults: false,
+            tick: 250 * MICRO,
+            results_min: 0,
+            busy,
+            page_sizes,
+            programs,
+            rng,
+        }
     }
 
     /// Adds the workload and its checkers to a cluster's world.
@@ -207,6 +229,7 @@ impl Hosts {
             hosts,
             log,
             calm_at: Time(0),
+            is_last_epoch: false,
             end: None,
         });
         world
@@ -220,6 +243,8 @@ struct Running {
     log: Rc<Log>,
     /// When the next epoch can begin.
     calm_at: Time,
+    /// Faults have stopped and an epoch has begun, so no call may fail.
+    is_last_epoch: bool,
     end: Option<Time>,
 }
 
@@ -260,7 +285,7 @@ impl Workload for Running {
         let (now, all_work) = (world.now(), self.hosts.iter().all(|(id, _)| works(*id)));
         let has_lost_writer = self.log.has_lost_writer(world);
         match self.log.error.take() {
-            Some(error) if !self.plan.has_faults || self.end.is_some() => self.log.fail(error),
+            Some(error) if !self.plan.has_faults || self.is_last_epoch => self.log.fail(error),
             // A host whose clock has stopped trusts its lease for this long.
             error if self.plan.has_faults && (error.is_some() || !all_work || has_lost_writer) => {
                 self.calm_at = now.plus(TIMING.lease + SECOND);
@@ -269,10 +294,17 @@ impl Workload for Running {
         }
         self.log.epoch();
         self.log.is_disturbed.set(now < self.calm_at);
-        if all_work && now >= self.calm_at && world.injector().has_stopped() {
+
+        let is_calm = all_work && now >= self.calm_at && world.injector().has_stopped();
+        if is_calm && !self.is_last_epoch {
+            self.is_last_epoch = true;
+            self.log.results_missing.set(self.plan.results_min);
+        }
+        if self.is_last_epoch && self.log.results_missing.get() == 0 {
             self.end.get_or_insert(now.plus(self.plan.busy));
         }
         self.log.is_over.set(self.end.is_some_and(|end| end <= now));
+
         (0..self.hosts.len()).for_each(|index| self.drive(world, index));
         let is_idle = self.hosts.iter().all(|(_, host)| host.as_ref().is_some_and(Host::is_idle));
         self.log.is_idle.set(is_idle && all_work);
