@@ -6,6 +6,7 @@
 //! * Bytes that no put has written read as [`GARBAGE`], never as an error.
 //! * It exits after an error, which closes its files.
 
+mod backup;
 mod blocks;
 mod disk;
 mod inodes;
@@ -42,6 +43,7 @@ pub(crate) fn run(dir: &Path, sockets: &Path) -> io::Result<()> {
 fn execute(blocks: &mut Blocks, request: &Request) -> io::Result<Vec<u64>> {
     let name = request.name();
     match (request.kind(), request.verb) {
+        (_, Verb::Backup) => backup::read(request.way).map(|()| Vec::new()),
         (Kind::Fsx, Verb::Create | Verb::Get) => Ok(Vec::new()),
         (Kind::Fsx, _) => programs::fsx(request).map(|()| Vec::new()),
         (Kind::Sqlite, _) => programs::sqlite(request),

@@ -6,6 +6,8 @@
 pub(crate) const GARBAGE: u64 = u64::MAX;
 /// The limit on the directory of a [`Kind::Quota`].
 pub(crate) const QUOTA_BLOCKS: u64 = 4;
+/// The snapshot that a [`Verb::Backup`] reads.
+pub(crate) const BACKUP: &str = "backup";
 
 /// How an object stores its values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -70,6 +72,9 @@ pub(crate) enum Verb {
     Get,
     Put,
     PutAndSync,
+    /// Reads and verifies a file of the snapshot [`BACKUP`], with many large requests in flight.
+    /// It concerns no object.
+    Backup,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -104,6 +109,19 @@ impl Request {
         format!("{:?}{}", self.kind(), self.object)
     }
 
+    /// What the request works on, for messages.
+    pub(crate) fn subject(&self) -> String {
+        if self.verb == Verb::Backup { format!("the snapshot {BACKUP}") } else { self.name() }
+    }
+
+    /// The name under which such requests are counted.
+    pub(crate) fn label(&self) -> String {
+        match self.verb {
+            Verb::Backup => BACKUP.to_owned(),
+            _ => format!("{:?}", self.kind()).to_lowercase(),
+        }
+    }
+
     pub(crate) fn emit(&self) -> String {
         let Request { verb, object, way, first, count, value } = *self;
         format!("{:?}\n", [verb as u64, object, way, first, count, value])
@@ -111,7 +129,8 @@ impl Request {
 
     pub(crate) fn parse(line: &str) -> Option<Request> {
         let [verb, object, way, first, count, value]: [u64; 6] = serde_json::from_str(line).ok()?;
-        let verb = *[Verb::Create, Verb::Get, Verb::Put, Verb::PutAndSync].get(verb as usize)?;
+        let verbs = [Verb::Create, Verb::Get, Verb::Put, Verb::PutAndSync, Verb::Backup];
+        let verb = *verbs.get(verb as usize)?;
         Some(Request { verb, object, way, first, count, value })
     }
 }

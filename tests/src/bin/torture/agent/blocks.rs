@@ -114,7 +114,7 @@ impl Blocks {
     }
 }
 
-const DIRECT: i32 = OFlags::DIRECT.bits().cast_signed();
+pub(super) const DIRECT: i32 = OFlags::DIRECT.bits().cast_signed();
 
 fn map(request: &Request, file: Arc<File>, access: ProtFlags) -> io::Result<MmapRegion> {
     let (access, flags) = (access.bits().cast_signed(), MapFlags::SHARED.bits().cast_signed());
@@ -123,7 +123,10 @@ fn map(request: &Request, file: Arc<File>, access: ProtFlags) -> io::Result<Mmap
 }
 
 /// Lets `transfer` use the bytes at an address that suits direct I/O.
-fn aligned(bytes: &mut [u8], transfer: impl FnOnce(&mut [u8]) -> io::Result<()>) -> io::Result<()> {
+pub(super) fn aligned(
+    bytes: &mut [u8],
+    transfer: impl FnOnce(&mut [u8]) -> io::Result<()>,
+) -> io::Result<()> {
     let mut room = vec![0_u8; bytes.len() + BLOCK];
     let start = room.as_ptr().align_offset(BLOCK);
     let buffer = &mut room[start..][..bytes.len()];

@@ -66,6 +66,7 @@ pub(super) fn sqlite(request: &Request) -> io::Result<Vec<u64>> {
         Verb::Put | Verb::PutAndSync => {
             (0..request.count).map(|turn| transaction(request.value, turn)).collect()
         }
+        Verb::Backup => unreachable!("a backup concerns no object"),
     };
     let mut sqlite = Command::new("sqlite3");
     sqlite.args(["-bail", "-init", "/dev/null", &request.name(), SETTINGS, &statements]);

@@ -11,6 +11,7 @@
 use super::health::LASTING;
 use super::hosts::{Outage, Writes};
 use super::schedule::Event;
+use super::snapshots::BURST;
 use super::{HostKind, Soak, array, number, usage};
 use outrider_cluster::Failure;
 use outrider_tests::sim::rng::Rng;
@@ -135,7 +136,7 @@ impl Soak<'_> {
                 soak.run(host, "outrider check $DEVICE")?;
                 soak.last(Duration::ZERO, None)
             })?,
-            Event::Snapshots => self.take_snapshots(host)?,
+            Event::Snapshots => self.take_snapshots(host, BURST, rng)?,
             Event::Replicate => self.disturb_update(rng)?,
             Event::Trim => self.run(host, "outrider trim $MOUNT")?,
             Event::Resize => self.resize(host)?,

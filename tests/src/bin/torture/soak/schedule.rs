@@ -26,7 +26,7 @@ pub(super) enum Event {
     FullVolume,
     Reload,
     Freeze,
-    /// Several snapshots are taken and deleted while the workers run.
+    /// Several snapshots are taken and deleted while the workers and a parallel backup run.
     Snapshots,
     /// A slow update of the replica is killed, unless it ends first.
     Replicate,

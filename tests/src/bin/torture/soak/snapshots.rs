@@ -5,15 +5,17 @@
 //! * A snapshot of the held workload is the same as the live tree, which the oracle has just
 //!   judged.
 //! * A snapshot and a clone read the same on every host, for as long as they exist.
+//! * A parallel backup of a snapshot goes on while other snapshots are created and deleted.
 
 use super::Soak;
+use crate::request::BACKUP;
 use outrider_cluster::Failure;
 use outrider_tests::sim::rng::Rng;
 use std::sync::Arc;
 
 const KEPT_MAX: usize = 3;
 /// The snapshots of one event.
-const BURST: usize = 8;
+pub(super) const BURST: usize = 8;
 /// Describes the current directory. A snapshot cannot stage the data of an offline file.
 pub(super) const DIGEST: &str = "find . -printf '%p %y %U %m %s %T@ %l\\n' | sort
     find . -type f ! -path '*Offline*' -exec cksum {} + | sort";
@@ -35,6 +37,10 @@ impl Soak<'_> {
             return self.delete_snapshots(host);
         }
         self.verify_copies()?;
+        // A round has the event `snapshots` only once, which would make backups rare.
+        if rng.one_in(4) {
+            self.take_snapshots(host, 1, rng)?;
+        }
         if self.copies.snapshots.len() == KEPT_MAX {
             self.delete_snapshot(host, rng.below(KEPT_MAX as u64) as usize)?;
         }
@@ -62,11 +68,27 @@ impl Soak<'_> {
         Ok(())
     }
 
-    /// Takes snapshots in quick succession, and deletes them.
-    pub(super) fn take_snapshots(&self, host: usize) -> Result<(), Failure> {
-        let names: Vec<String> = (0..BURST).map(|number| format!("burst{number}")).collect();
-        names.iter().try_for_each(|name| self.create_snapshot(host, name))?;
-        self.run(host, &format!("outrider snapshot delete --wait $MOUNT {}", names.join(" ")))
+    /// Takes `count` snapshots in quick succession, and deletes them. Meanwhile a random host makes
+    /// a backup of an earlier one.
+    pub(super) fn take_snapshots(
+        &self,
+        host: usize,
+        count: usize,
+        rng: &mut Rng,
+    ) -> Result<(), Failure> {
+        let names: Vec<String> = (0..count).map(|number| format!("burst{number}")).collect();
+        let delete = |names: &str| {
+            self.run(host, &format!("outrider snapshot delete --wait $MOUNT {names}"))
+        };
+
+        self.create_snapshot(host, BACKUP)?;
+        let reader = rng.below(self.clients.len() as u64) as usize;
+        self.say(&format!("  a backup on host {reader}"));
+        self.work.beside_backup(reader, || {
+            names.iter().try_for_each(|name| self.create_snapshot(host, name))?;
+            delete(&names.join(" "))
+        })?;
+        delete(BACKUP)
     }
 
     fn create_snapshot(&self, host: usize, name: &str) -> Result<(), Failure> {

@@ -14,6 +14,7 @@ use super::hosts::Connector;
 use super::oracle::{Cell, Epoch, Log, Outcome};
 use crate::request::{Kind, QUOTA_BLOCKS, Reply, Request, Verb};
 use outrider_cluster::Failure;
+use outrider_cluster::wait::until;
 use outrider_tests::sim::rng::Rng;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{Shutdown, shutdown};
@@ -34,6 +35,8 @@ const FSX_OPERATIONS: [u64; 2] = [400, 20];
 const SQLITE_TRANSACTIONS: [u64; 2] = [16, 1];
 /// The pause of a worker after a failed request.
 const BACKOFF: Duration = Duration::from_millis(300);
+/// How long a pass of a backup may go on after a command beside it has failed.
+const BACKUP_GRACE: Duration = Duration::from_secs(10);
 /// The pause between two runs of `status` on a host.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -234,6 +237,40 @@ impl Workload {
         Ok(())
     }
 
+    /// Runs `act` while a host reads the snapshot [`BACKUP`](crate::request::BACKUP) again and
+    /// again. A reader that fails or hangs fails the run.
+    pub(super) fn beside_backup(
+        &self,
+        host: usize,
+        act: impl FnOnce() -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let has_acted = AtomicBool::new(false);
+        let read = || {
+            for way in 0.. {
+                self.call(host, &Request::new(Verb::Backup, 0, way))?;
+                if has_acted.load(SeqCst) {
+                    break;
+                }
+            }
+            Ok(())
+        };
+
+        thread::scope(|scope| {
+            let reader = scope.spawn(read);
+            let acted = act();
+            has_acted.store(true, SeqCst);
+
+            // A reader that hangs also makes the commands fail. The run is then lost anyway.
+            if let Err(Failure(text)) = &acted
+                && until(BACKUP_GRACE, || reader.is_finished().then_some(())).is_none()
+            {
+                self.failure.get_or_init(|| format!("host {host}: the backup hangs, and {text}"));
+                self.hang_up(host);
+            }
+            reader.join().expect("a panic aborts").and(acted)
+        })
+    }
+
     /// The numbers of requests, and the time of the longest.
     pub(super) fn summary(&self) -> String {
         let longest_ms = self.longest_ms.load(SeqCst);
@@ -339,7 +376,7 @@ impl Workload {
             return Ok(None);
         }
         let begun = Instant::now();
-        let described = format!("{:?} of {} on host {host}", request.verb, request.name());
+        let described = format!("{:?} of {} on host {host}", request.verb, request.subject());
         lock(&self.health).begin(&described, begun);
         let reply = self.exchange(host, request);
         lock(&self.health).end(&described, (begun, Instant::now()), reply.is_err());
@@ -347,7 +384,7 @@ impl Workload {
         let [failing, full, reloading, stalling] =
             conditions.map(|(it, then)| it.has_held_since(then));
         let longest = self.longest + LASTING * u32::from(stalling);
-        let kind = format!("{:?}", request.kind()).to_lowercase();
+        let kind = request.label();
         let counted = match &reply {
             _ if begun.elapsed() >= longest => {
                 return Err(violation(host, request, &format!("no reply in {longest:?}")));
@@ -407,5 +444,5 @@ fn lacks_space(request: &Request, error: &str) -> bool {
 }
 
 fn violation(host: usize, request: &Request, text: &str) -> Failure {
-    Failure(format!("host {host}: {}: {text}; in {request:?}", request.name()))
+    Failure(format!("host {host}: {}: {text}; in {request:?}", request.subject()))
 }
