@@ -38,8 +38,9 @@ fn threads(process: &Process) -> Vec<(String, char)> {
     all.filter_map(|(_, it)| it.name().zip(it.state())).filter(|it| it.1 != 'Z').collect()
 }
 
-/// Strands a mount. After `remedy`, which gets the device and the mount point, it must exit.
-fn ends_after(remedy: impl FnOnce(&Path, &Path)) {
+/// Strands a mount, which must exit after `remedy`. That gets the device, the mount point, and
+/// whether the mount is stranded: some kernels let SIGKILL end the notification.
+fn ends_after(remedy: impl FnOnce(&Path, &Path, bool)) {
     // On earlier kernels, a notification need not wait for the write-back.
     let can_run = is_linux_at_least([6, 16]) && Need::Python.is_met();
     let Some(volume) = Volume::make("64M").filter(|_| can_run) else { return };
@@ -66,15 +67,16 @@ fn ends_after(remedy: impl FnOnce(&Path, &Path)) {
     kill_process(watchdog, Signal::STOP).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
     drop(write);
-    until("only that thread is left", || {
-        threads(&mount.process).iter().all(|it| *it == blocked).then_some(())
+    let is_stranded = until("no other thread is left", || {
+        let left = threads(&mount.process);
+        left.iter().all(|thread| *thread == blocked).then_some(!left.is_empty())
     });
     let is_aborted = abort_if_stranded(&entry);
     kill_process(watchdog, Signal::KILL).unwrap();
     assert!(!is_aborted.unwrap(), "its watchdog could have restarted it");
-    assert!(mount.process.is_running());
+    assert!(!is_stranded || mount.process.is_running());
 
-    remedy(&device.path(), &at);
+    remedy(&device.path(), &at, is_stranded);
     mount.process.wait();
     user.close_stdin();
     user.wait();
@@ -87,7 +89,7 @@ fn start_mount(device: &Path, at: &Path) -> Mount {
 
 #[test]
 fn umount_ends_a_killed_mount_that_cannot_exit() {
-    ends_after(|_, at| {
+    ends_after(|_, at, _| {
         let mut umount = Process::start(Command::new(program()).args(["umount", "-l"]).arg(at));
         assert!(umount.wait().success());
     });
@@ -95,14 +97,18 @@ fn umount_ends_a_killed_mount_that_cannot_exit() {
 
 #[test]
 fn forced_umount_ends_it_from_another_pid_namespace() {
-    ends_after(|_, at| {
+    ends_after(|_, at, is_stranded| {
         let mut unshare = Command::new("unshare");
         unshare.args(["--pid", "--kill-child", "--mount-proc"]).arg(program());
-        assert!(Process::start(unshare.args(["umount", "-f"]).arg(at)).wait().success());
+        let mut umount = Process::start(unshare.args(["umount", "-f"]).arg(at));
+        if !is_stranded {
+            umount.expect_line("its process died");
+        }
+        assert_eq!(umount.wait().success(), is_stranded);
     });
 }
 
 #[test]
 fn new_mount_replaces_it() {
-    ends_after(|device, at| start_mount(device, at).kill());
+    ends_after(|device, at, _| start_mount(device, at).kill());
 }
