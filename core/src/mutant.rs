@@ -72,7 +72,8 @@ mod switch {
     }
 
     /// Whether any mutant is active on this thread.
-    pub(crate) fn is_any_active() -> bool {
+    #[must_use]
+    pub fn is_any_active() -> bool {
         ACTIVE.get().is_some()
     }
 }
@@ -82,10 +83,12 @@ pub use switch::activate;
 #[cfg(any(test, all(debug_assertions, unix)))]
 pub use switch::is_active;
 #[cfg(any(test, all(debug_assertions, unix)))]
-pub(crate) use switch::is_any_active;
+pub use switch::is_any_active;
 
+/// Always false: this build has no mutants.
 #[cfg(not(any(test, all(debug_assertions, unix))))]
-pub(crate) const fn is_any_active() -> bool {
+#[must_use]
+pub const fn is_any_active() -> bool {
     false
 }
 

@@ -198,9 +198,12 @@ impl Search<'_> {
             let stored = self.lookups.find(manifest, key..=key, |_, value| {
                 Ok(ChecksumItem::parse(value)?.get(number))
             })?;
-            if stored.is_some()
-                && stored != self.checksum(manifest, range.ino, inode.size, unit, number)?
-            {
+            let mut differs = || {
+                self.checksum(manifest, range.ino, inode.size, unit, number)
+                    .map(|sum| sum != stored)
+            };
+            // One read can be wrong.
+            if stored.is_some() && differs()? && differs()? {
                 return Ok(true);
             }
         }

@@ -125,6 +125,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         }
         OldBytesUnverified | CopyOutlivesChecksum => Script(bad_copies::WRONG_COPY),
         RemovalUnannounced => Script(bad_copies::ON_OTHER_HOST),
+        PieceCachedBesideWrite => Script(bad_copies::BESIDE_WRITE),
         CachedCopyVouches => Script(bad_copies::SOUND_COPY),
         AddedFromOneRead => Script(bad_copies::ADDED),
         LastUnitUnverified => Script(bad_data::LAST_UNIT),

@@ -180,6 +180,7 @@ pub const ALL: &[Script] = &[
     checksums::FULL,
     bad_copies::WRONG_COPY,
     bad_copies::ON_OTHER_HOST,
+    bad_copies::BESIDE_WRITE,
     bad_copies::SOUND_COPY,
     bad_copies::ADDED,
     bad_data::STAYS_DETECTED,

@@ -140,9 +140,9 @@ pub(super) fn scrub(
     if let Some(list) = bad_data {
         let sound = pass.verify_listed(files, &list, Unverifiable::Stays, |ino| ino.0 >= from)?;
         let is_whole = from == 0 && !pass.has_failures() && omission.is_none();
-        let updated =
-            list.release(&sound).and_then(|()| record_bad(device, &list, &pass, is_whole));
-        updated.unwrap_or_else(|failure| log::warn(&failure.what));
+        let warn = |failure: Failure| log::warn(&failure.what);
+        list.release(&sound).unwrap_or_else(warn);
+        record_bad(device, &list, &pass, is_whole).unwrap_or_else(warn);
     }
     record(began_ms.to_string());
     files.sync().map_err(failure)?;

@@ -322,7 +322,7 @@ impl DataDevice {
 
     /// Writes `data`, which starts at file offset `base`, to ranges that have no pending block,
     /// with the [old contents](Self::old_blocks) that it needs. Returns it with the result. It
-    /// fails at the first range for which `has_lease` is false.
+    /// calls `has_lease` once before each system call, and fails if that is false.
     pub(in crate::mount) fn write_over(
         &self,
         mut old: OldBlocks,
@@ -333,7 +333,6 @@ impl DataDevice {
     ) -> (Buffer, Result<(), IoError>) {
         let data = WriteData::lend(data, base, &self.memory);
         let result = ranges.iter().try_for_each(|range| {
-            has_lease().then_some(()).ok_or(IoError::Device)?;
             let (first, changes) = data.changes(range, &self.memory)?;
             let images = (first..).zip(changes).map(|(at, mut change)| {
                 change.complete(|| old.remove(&at), &self.memory);

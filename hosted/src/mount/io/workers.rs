@@ -516,9 +516,11 @@ impl IoPool {
     /// its writes, it queues the job again, and returns `None`.
     fn execute(&self, job: Job) -> Option<Finished> {
         let has_lapsed = Cell::new(false);
+        let writes_begun = Cell::new(0);
         let has_lease = || {
             mutant!(TransferOutlivesLease => return true);
             has_lapsed.set(!self.deadline().allows_io());
+            writes_begun.set(writes_begun.get() + usize::from(!has_lapsed.get()));
             !has_lapsed.get()
         };
         let is_in_place = !matches!(job.data, Data::Read(_)) && job.transfer.copy.is_none();
@@ -553,10 +555,7 @@ impl IoPool {
         };
         if has_lapsed.get() {
             if is_in_place {
-                // The job may have written some of its blocks, which then have other sums. Only
-                // bytes past the end of the file do not count in those.
-                let is_past_end = transfer.ranges[0].at >= transfer.file_bytes;
-                transfer.old_sums.retain(|_| is_past_end);
+                forget_outdated_sums(&mut transfer, writes_begun.get());
             }
             self.start(Job { id, ino, transfer, base, data });
             return None;
@@ -641,6 +640,18 @@ impl IoPool {
     }
 }
 
+/// Prepares the repetition of a write in place that has made this many system calls. Each has
+/// changed at most one range, whose blocks then have other sums. Only bytes past the end of the
+/// file do not count in those.
+fn forget_outdated_sums(transfer: &mut Transfer, writes_begun: usize) {
+    if transfer.ranges[0].at >= transfer.file_bytes {
+        return;
+    }
+
+    let changed = &transfer.ranges[..writes_begun.min(transfer.ranges.len())];
+    transfer.old_sums.retain(|old| !extents(changed).any(|blocks| blocks.contains(old.blkno)));
+}
+
 #[cfg(test)]
 mod tests {
     use super::{Arc, Data, Ino, Instant, IoDeadline, IoPool, Job};
@@ -648,10 +659,13 @@ mod tests {
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
     use crate::platform::write_behind::WriteBehind;
-    use outrider_core::client::op::{BlockCopy, Direction, IoRange, Place, RequestId, Transfer};
+    use outrider_core::client::op::{
+        BlockCopy, Direction, IoRange, OldSum, Place, RequestId, Transfer,
+    };
+    use outrider_core::format::checksums::block_sum;
     use outrider_core::format::extent::Extent;
     use outrider_core::lock::client::epochs::{Epoch, Epochs};
-    use outrider_hal::{BLOCK_BYTES, BlockNo};
+    use outrider_hal::{BLOCK_BYTES, BlockNo, IoError};
     use proptest::bool::weighted;
     use proptest::prelude::*;
     use std::sync::mpsc::channel;
@@ -742,6 +756,26 @@ mod tests {
     fn job_writes_only_under_the_lease() {
         let copy = BlockCopy { from: BlockNo(1), to: Extent::new(BlockNo(0), 1) };
         assert_eq!([None, Some(copy)].map(write_waits_for_the_lease), [true; 2]);
+    }
+
+    #[test]
+    fn job_that_has_written_nothing_verifies_its_old_block_again() {
+        let volume = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&volume, [0; BLOCKS * BLOCK_BYTES]).unwrap();
+        let pool = IoPool::new(DataDevice::open(volume.path(), Access::ReadWrite, 0).unwrap());
+        let mut transfer = transfer(Direction::Write, &[false; BLOCKS], 0, 1);
+        let sum = block_sum(0, &[0; BLOCK_BYTES]);
+        transfer.old_sums.push(OldSum { blkno: BlockNo(0), len: 4096, sum }).unwrap();
+        let (id, data) = (RequestId(0), Data::Write(Buffer::copy(&[7])));
+
+        pool.set_deadline(IoDeadline::Until(Instant(0)));
+        assert!(pool.execute(Job { id, ino: None, transfer, base: 0, data }).is_none());
+        std::fs::write(&volume, [1; BLOCKS * BLOCK_BYTES]).unwrap();
+
+        pool.set_deadline(IoDeadline::Until(Instant(u64::MAX)));
+        pool.close();
+        pool.run(|_, _, result| assert_eq!(result, Err(IoError::Device)), |_| {}, || {});
+        assert_eq!(std::fs::read(&volume).unwrap()[0], 1);
     }
 
     #[cfg(debug_assertions)]

@@ -2,7 +2,7 @@
 //! result of one read.
 
 use super::Script;
-use super::calls::{begin, end};
+use super::calls::{begin, begin_with, end};
 use super::checksums::pair::Step::{Checksums, Commit, Punch, Resize, Write};
 use super::checksums::pair::{ADD, Pair, checksum_op};
 use super::clones::{LARGE, set_fault};
@@ -86,6 +86,36 @@ fn on_other_host() -> Result<(), Violation> {
     pair.read_ahead_wrong(OTHER, 5 * BLOCK)?;
     pair.run(&[Checksums(Off)])?;
     pair.compare_on_other()
+}
+
+/// A guest overwrites two blocks at once. The first has no checksum, and lies in the margin of the
+/// second. The read of that margin may get its old contents, and must not cache them.
+pub const BESIDE_WRITE: Script =
+    Script { name: "a margin is read beside a write to a disk", run: beside_write };
+
+fn beside_write() -> Result<(), Violation> {
+    let mut pair = cached_file(Unit::Small)?;
+    pair.run(&[Write(18 * BLOCK, 1), Commit])?;
+
+    set_fault(&mut pair.stage, Some(WriteFault::Unanswered));
+    let data = [7; BLOCK as usize];
+    let mut writes = Vec::new();
+    for at in [18 * BLOCK, 19 * BLOCK] {
+        let op = write_op(pair.files[0], WriteAt::Disk(at), &data);
+        writes.push(begin_with(&mut pair.stage.world, WRITER, op, &data));
+        pair.contents[0][at as usize..][..data.len()].copy_from_slice(&data);
+        pair.stage.wait(SECOND)?;
+    }
+
+    let platform = pair.stage.world.guest::<Platform>(WRITER).expect("it runs");
+    let reads = Vec::from_iter(platform.sums_beside_writes());
+    let is_uncached = matches!(reads[..], [read] if read.epochs.is_none());
+    pair.stage
+        .require(&format!("one read overlaps the write, uncached: {reads:?}"), is_uncached)?;
+
+    set_fault(&mut pair.stage, None);
+    writes.into_iter().try_for_each(|id| end(&mut pair.stage.world, WRITER, id).map(drop))?;
+    pair.compare()
 }
 
 /// A block rots while the cache has a sound copy. That copy does not cost it its checksum.

@@ -4,11 +4,14 @@
 //!
 //! * A write enters write-behind as whole blocks, after it has read all old contents that it needs.
 //! * Old contents are merged only if the transfer accepts them, as in a real mount.
+//! * A read for sums caches no block that another transfer is writing. This is asserted, because
+//!   here a block is cached as soon as it is read. A real mount caches it when all have been read.
 
 use super::running::{BlockIo, Running};
 use super::{Platform, TAG_BASE, WriteFault};
 use crate::check::bad_disk::WrongByte;
-use outrider_core::client::op::{Op, RequestId, Transfer};
+use outrider_core::client::op::{Direction, IoRange, Op, Place, RequestId, Transfer};
+use outrider_core::mutant;
 use outrider_core::node::Action;
 use outrider_hal::{Block, BlockNo, BlockOp, BlockRequest, Completion, Instant, IoError, Tag};
 
@@ -30,7 +33,31 @@ fn accepts(transfer: &Transfer, blkno: BlockNo, block: &Block, wrong: Option<Wro
     transfer.accepts_old(blkno, &seen)
 }
 
+/// Whether two transfers have a byte of the same file.
+fn overlap(one: &Transfer, other: &Transfer) -> bool {
+    let data = |range: &&IoRange| !matches!(range.place, Place::Hole);
+    let end = |range: &IoRange| range.at + u64::from(range.len);
+    let meets = |range: &IoRange| {
+        other
+            .ranges
+            .iter()
+            .filter(data)
+            .any(|second| range.at < end(second) && second.at < end(range))
+    };
+    one.ino == other.ino && one.ranges.iter().filter(data).any(meets)
+}
+
 impl Platform {
+    /// The reads for sums in progress that overlap a write in progress.
+    pub fn sums_beside_writes(&self) -> impl Iterator<Item = &Transfer> {
+        let begun = self.running.values().filter(|running| running.transfer_result.is_some());
+        let all = begun.filter_map(Running::transfer);
+        let writes = all.clone().filter(|transfer| !transfer.direction.reads());
+
+        all.filter(|transfer| transfer.direction == Direction::Sum)
+            .filter(move |read| writes.clone().any(|write| overlap(read, write)))
+    }
+
     fn running(&mut self, id: u64) -> &mut Running {
         self.running.get_mut(&id).expect("the request is running")
     }
@@ -49,6 +76,9 @@ impl Platform {
         let has_room = self.write_behind.len() < self.resources.write_behind_blocks;
         self.shortages += u64::from(may_be_deferred && !has_room);
         self.running(id).begin_transfer(transfer, may_be_deferred && has_room);
+
+        let cached = self.sums_beside_writes().find(|read| read.epochs.is_some());
+        assert!(cached.is_none() || mutant::is_any_active(), "{cached:?} may cache old contents");
     }
 
     /// Advances all transfers. Returns whether one completed.

@@ -7,7 +7,9 @@
 //! * A unit that is to lose its checksum is read from the device, because the data cache may have a
 //!   sound copy of a corrupt block. It may also have a wrong copy of a sound block, which nothing
 //!   could detect afterwards. So that read replaces the cached copies.
-//! * The exception is a block that is rewritten at once from the verified copy, because its
+//! * It only drops them if the piece also has data without a checksum. Nothing verifies that data,
+//!   and a [write to a virtual disk](crate::client::fs::last_transfers) may be changing it.
+//! * The cache may serve only a block that is rewritten at once from the verified copy, because its
 //!   checksum is so new that it has never been stored.
 
 use super::items::{Loaded, overlap};
@@ -39,7 +41,7 @@ pub(super) type CorruptUnits = [u8; (PIECE_BYTES / BLOCK / 8) as usize];
 pub(super) enum Copies {
     /// It reads the device, and leaves them alone.
     Ignored,
-    /// It reads the device, and caches the result in their place.
+    /// It reads the device, and drops them. If all data has checksums, it caches the result.
     Replaced,
     /// They may serve it.
     Used,
@@ -65,6 +67,12 @@ pub(super) struct Piece {
 }
 
 impl Piece {
+    /// Whether its read takes blocks from the cache, or puts them there.
+    fn uses_cache(&self) -> bool {
+        mutant!(PieceCachedBesideWrite => return self.copies != Copies::Ignored);
+        self.copies != Copies::Ignored && self.unprotected == 0
+    }
+
     /// The bytes of data in one of its units.
     pub(super) fn data_bytes(&self, number: u64) -> u64 {
         let span = self.unit.span(number..number + 1);
@@ -146,9 +154,9 @@ impl OpAttempt<'_, '_, '_, '_> {
                 Err(OpError::Io.into())
             }
             Some((_, PieceRead::Succeeded | PieceRead::Failed)) | None => {
-                let epochs = match piece.copies {
-                    Copies::Ignored => None,
-                    Copies::Replaced | Copies::Used => self.transfer_epochs((ino, inode), false),
+                let epochs = match piece.uses_cache() {
+                    true => self.transfer_epochs((ino, inode), false),
+                    false => None,
                 };
                 self.task.transfer = Some(Transfer {
                     epochs,
