@@ -76,7 +76,8 @@ impl OpAttempt<'_, '_, '_, '_> {
         let upto = if end < inode.size { end } else { end.next_multiple_of(BLOCK) };
         let inner = (FileBlock(at.div_ceil(BLOCK)), (upto / BLOCK).checked_sub(1).map(FileBlock));
         if matches!(mode, FallocateMode::Allocate | FallocateMode::Zero) {
-            self.clear_tail(ino, inode.size, end)?;
+            // A last block within a zeroed range has lost its checksum, so it is not rewritten.
+            self.clear_tail(ino, inode.size, if zeroes { at } else { end })?;
         }
         match mode {
             FallocateMode::Allocate | FallocateMode::AllocateKeepSize => {}
