@@ -55,7 +55,7 @@ pub(super) const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Maximum blocks per allocation, including speculative preallocation: 8 MiB.
 const ALLOCATE_MAX: u64 = 2048;
 
-pub(super) type IoRanges = Vec<IoRange, IO_RANGES_MAX>;
+pub(super) type IoRanges = Vec<IoRange, IO_RANGES_MAX, u8>;
 
 /// A write whose place in its file is known.
 struct Write {

@@ -24,7 +24,7 @@ pub struct Transfer {
     /// What it does.
     pub direction: Direction,
     /// Contiguous ranges, in file order.
-    pub ranges: Vec<IoRange, IO_RANGES_MAX>,
+    pub ranges: Vec<IoRange, IO_RANGES_MAX, u8>,
     /// The lock epochs by which the platform may cache the blocks and use cached ones, if any.
     pub epochs: Option<Epochs>,
     /// It is a read that no cached copy may serve or outlast. The platform reads the device, drops
@@ -42,16 +42,18 @@ pub struct Transfer {
     pub copy: Option<BlockCopy>,
     /// For a write or a zeroing: what is known of the blocks that it changes in part. The platform
     /// merges only old contents that it [accepts](Self::accepts_old).
-    pub old_sums: Vec<OldSum, 2>,
+    pub old_sums: Vec<OldSum, 2, u8>,
 }
 
 /// The sum that the old contents of a block must have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+// Without padding, like a range.
+#[repr(Rust, packed(2))]
 pub struct OldSum {
     /// The block that has those contents.
     pub blkno: BlockNo,
     /// The number of its bytes that belong to the file.
-    pub len: u32,
+    pub len: u16,
     /// The [sum](block_sum) of those.
     pub sum: u32,
 }
@@ -73,7 +75,7 @@ impl Transfer {
         ino: Ino,
         file_bytes: u64,
         direction: Direction,
-        ranges: Vec<IoRange, IO_RANGES_MAX>,
+        ranges: Vec<IoRange, IO_RANGES_MAX, u8>,
     ) -> Transfer {
         Transfer {
             ino,
@@ -95,8 +97,8 @@ impl Transfer {
     #[must_use]
     pub fn accepts_old(&self, blkno: BlockNo, block: &[u8]) -> bool {
         mutant!(OldBytesUnverified => return true);
-        let known = self.old_sums.iter().find(|old| old.blkno == blkno);
-        known.is_none_or(|old| block_sum(0, &block[..old.len as usize]) == old.sum)
+        let known = self.old_sums.iter().find(|old| { old.blkno } == blkno);
+        known.is_none_or(|old| block_sum(0, &block[..usize::from(old.len)]) == old.sum)
     }
 
     /// The sums of its data, which begins at file offset `base`. Nothing but the mount may be able

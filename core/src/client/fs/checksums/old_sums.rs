@@ -35,7 +35,7 @@ const LAST_BLOCKS: u32 = 509;
 struct KnownBlock {
     ino: Ino,
     block: u64,
-    len: u32,
+    len: u16,
     sum: u32,
 }
 
@@ -121,7 +121,7 @@ impl OpAttempt<'_, '_, '_, '_> {
             Unit::Small => checksum,
             Unit::Large => self.sum_in_large_unit((ino, inode), &bytes, checksum)?,
         };
-        let known = KnownBlock { ino, block, len: (bytes.end - bytes.start) as u32, sum };
+        let known = KnownBlock { ino, block, len: (bytes.end - bytes.start) as u16, sum };
         self.task.checksums.known.0.push(known).expect("a task changes three blocks in part");
         Ok(())
     }
