@@ -9,7 +9,7 @@
 //! A flaw arises only where a checksum can detect it. The mounts then *owe* its detection for that
 //! block of that file, and for the files that get the block by a clone, a move or a stage. The debt
 //! ends when the block is rewritten, or with a call that the manual allows to drop a checksum
-//! unverified: see [`Effect`].
+//! unverified: see `bad_disk/effects.rs`.
 //!
 //! # Invariants
 //!
