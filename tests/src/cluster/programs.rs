@@ -188,6 +188,11 @@ impl MountProgram {
         }
     }
 
+    /// Has the kernel's listings and ACLs invalidated, although it caches no names.
+    pub fn invalidate_without_ttl(&mut self) {
+        self.limits.locks.brief_lifetime = self.timing.lease / 10;
+    }
+
     /// Lets the kernel cache names and attributes, also soon after an invalidation.
     pub fn cache_metadata(&mut self) {
         self.limits.locks.ttl = self.timing.lease / 10;

@@ -121,6 +121,8 @@ fn populate(cluster: Builder<'_>, seed: u64, schedule: &Schedule, strict: bool) 
         // Names are cached again soon after an invalidation.
         limits.locks.backoff_max = HOLD_TIME_MIN;
     }
+    // As in every real mount. Without it or a TTL, nothing would invalidate the kernel's listings.
+    limits.locks.brief_lifetime = platform::TIMING.lease / 10;
     // No journal, one that is always full, or one of the usual size.
     limits.journal_blocks = [0, 64, 256, 256][Rng::new(seed).fork("journals").below(4) as usize];
     let evicts_at_random = !strict && Rng::new(seed).fork("memory").below(2) == 0;

@@ -46,6 +46,8 @@ fn world(seed: u64) -> World {
     let mut cluster = Builder::new(seed).mounts(3).features(schedule.features());
     if seed & 2 != 0 {
         cluster = cluster.each_mount(MountProgram::cache_metadata);
+    } else {
+        cluster = cluster.each_mount(MountProgram::invalidate_without_ttl);
     }
     let Cluster { mut world, volume, mounts: hosts, .. } = cluster.build();
     schedule.start(&mut world, volume, &hosts);
