@@ -324,7 +324,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         PinIgnored => Seed(&readers::SCENARIO, 0),
         AttributesNotInvalidated => Seed(&coherence::UNDER_FAULTS, 2),
         GarbageKept => Seed(&full::SCENARIO, 56),
-        AnyHandleCompletes => Seed(&listings::SCENARIO, 95),
+        AnyHandleCompletes => Seed(&listings::SCENARIO, 96),
         ClosedListingKept => Seed(&listings::SCENARIO, 5),
         ListingNotInvalidated => Seed(&listings::SCENARIO, 1),
         ListingOutlivesLock => Seed(&listings::SCENARIO, 1),
