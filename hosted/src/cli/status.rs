@@ -109,10 +109,13 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let super_block = reader.volume()?;
     let leader = connection::leader(&reader, &super_block)?;
     let mut wait_paths = WaitPaths::default();
+    // The clocks in the leader's answer are compared with this one. The steps after it can be slow.
+    let mut answered_ms = None;
     let answer = match &leader {
         Some(leader) => {
             connection::verify_leader(&reader, &super_block, leader).and_then(|leader| {
                 let status = LeaderStatus::query(&super_block, &leader)?;
+                answered_ms = Some(host::clock_ms());
                 if !options.brief {
                     wait_paths =
                         WaitPaths::query(&target.device, &super_block, &leader, &status.waits);
@@ -175,7 +178,7 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
             wait_paths,
             paths: answer.as_ref().map(|it| trouble::paths(&target.device, it)).unwrap_or_default(),
         },
-        clock_ms: host::clock_ms(),
+        clock_ms: answered_ms.unwrap_or_else(host::clock_ms),
     };
     let verdict = evaluate(&observations);
     let status = if answer.is_ok() { 0 } else { LEADERLESS };
