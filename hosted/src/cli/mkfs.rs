@@ -157,6 +157,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     for hazard in device_number(path).map(layers::hazards).unwrap_or_default() {
         match hazard {
             Hazard::Stateful(why) => log::warn(&format!("{why}. {}", layers::REMEDY)),
+            Hazard::Opaque(what) => log::notice(&format!("{what}. {}", layers::OPAQUE_REMEDY)),
             Hazard::Unknown(why) => {
                 log::notice(&format!("{why}; run outrider doctor as root on the host"));
             }

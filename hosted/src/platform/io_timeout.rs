@@ -9,8 +9,9 @@
 //! * The result never underestimates the known timeouts: the slowest path counts, and a disabled
 //!   timeout counts as infinite.
 //! * A delay is [bounded](WriteDelay::is_bounded) only if the driver of every path fails a request
-//!   that has timed out.
+//!   that has timed out, and every layer above is known to pass that on.
 
+use super::layers::is_unknown_stack;
 use super::sysfs::{device_dir, entries, name, text, whole_device};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -76,7 +77,9 @@ fn device_delay(sys: &Path, device: &Path) -> WriteDelay {
         // From Linux 6.16 on, an NVMe namespace can queue requests after its last path is gone.
         let queueing = number(&device.join("delayed_removal_secs")).unwrap_or(0);
         let paths = paths.iter().map(|path| device_delay(sys, path));
-        return WriteDelay::slowest(paths).plus(Duration::from_secs(queueing.into()));
+        let below = WriteDelay::slowest(paths).plus(Duration::from_secs(queueing.into()));
+        // DRBD, for one, can suspend I/O without a limit.
+        return WriteDelay { is_bounded: below.is_bounded && !is_unknown_stack(&device), ..below };
     }
     let Some(request) = number(&device.join("queue/io_timeout")) else {
         return WriteDelay::UNKNOWN;
@@ -112,11 +115,12 @@ fn retries(sys: &Path, device: &Path) -> Option<u32> {
 }
 
 /// Whether the driver may restart the timer of a request instead of failing it. NBD does so unless
-/// its client has set a timeout, which sysfs does not show.
+/// its client has set a timeout, which sysfs does not show, and ublk waits for its server.
 fn restarts_timer(device: &Path) -> bool {
     let hosts = device.ancestors().flat_map(|above| entries(&above.join("scsi_host")));
     let mut drivers = hosts.filter_map(|host| text(&host.join("proc_name")));
-    name(device).starts_with("nbd") || drivers.any(|it| RESTARTING_HOSTS.contains(&it.as_str()))
+    let is_served = ["nbd", "ublk"].iter().any(|start| name(device).starts_with(start));
+    is_served || drivers.any(|it| RESTARTING_HOSTS.contains(&it.as_str()))
 }
 
 /// How long requests wait for a lost path.

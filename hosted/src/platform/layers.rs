@@ -7,7 +7,8 @@
 //!
 //! * A device-mapper target counts as safe only if it is listed in `STATELESS`. Only if a map's
 //!   table cannot be read does its UUID decide.
-//! * A device that sysfs does not show never counts as safe.
+//! * A device that sysfs does not show never counts as safe. Nor does one of another driver that
+//!   stacks on disks, or one that a process serves.
 
 mod mapper;
 
@@ -32,11 +33,21 @@ const STATEFUL: [(&str, &str); 8] = [
     ("mirror", "a device-mapper mirror"),
     ("vdo", "VDO"),
 ];
+/// The beginnings of the names of devices whose state cannot be seen from here, and what they are.
+const OPAQUE: [(&str, &str); 3] = [
+    ("drbd", "DRBD, whose hosts each have a copy of their own"),
+    ("nbd", "served by a process, which may have a cache or an image format"),
+    ("ublk", "served by a process, which may have a cache or an image format"),
+];
 const SECTOR_BYTES: u64 = 512;
 
 /// What to do about a [`Stateful`](Hazard::Stateful) layer.
 pub const REMEDY: &str = "Put the volume on the disk itself, on LUKS without integrity, or on a \
     linear logical volume. The layer is harmless only if no other host runs it on the same disk.";
+
+/// What to do about an [`Opaque`](Hazard::Opaque) layer.
+pub const OPAQUE_REMEDY: &str =
+    "Make sure that each host reads at once what any other has written, also after a failure.";
 
 /// A layer through which hosts may not be able to share a disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +56,8 @@ pub enum Hazard {
     Stateful(String),
     /// It cannot be examined. The text names it and the reason.
     Unknown(String),
+    /// Its driver may or may not keep state. The text names it and its kind.
+    Opaque(String),
 }
 
 /// Reads the kinds of the targets of the map with this name.
@@ -74,7 +87,9 @@ fn hazards_below(link: &Path, kinds: Kinds<'_>) -> Vec<Hazard> {
                  below it will corrupt the volume"
             ))];
         }
-        Ok(None) => Vec::new(),
+        Ok(None) => Vec::from_iter(
+            describe_opaque(&dir).map(|kind| Hazard::Opaque(format!("{path} is {kind}"))),
+        ),
         Err(error) => vec![Hazard::Unknown(format!("the table of {path} cannot be read: {error}"))],
     };
     let below = entries(&dir.join("slaves")).into_iter().chain(below_loop(&dir));
@@ -121,6 +136,18 @@ fn describe_driver(dir: &Path) -> Option<&'static str> {
     let is_redundant = !["raid0", "linear"].contains(&&*text(&dir.join("md/level"))?);
     let is_clustered = text(&dir.join("md/bitmap/metadata")).is_some_and(|it| it == "clustered");
     (is_redundant && !is_clustered).then_some("MD RAID without a clustered bitmap")
+}
+
+fn describe_opaque(dir: &Path) -> Option<&'static str> {
+    let listed = OPAQUE.iter().find(|(start, _)| name(dir).starts_with(start));
+    let unlisted = is_unknown_stack(dir).then_some("a layer of an unknown driver");
+    listed.map(|(_, kind)| *kind).or(unlisted)
+}
+
+/// Whether a device lies on others, and belongs neither to device mapper nor to MD.
+pub(super) fn is_unknown_stack(dir: &Path) -> bool {
+    let is_known = dir.join("dm").exists() || dir.join("md").exists();
+    !is_known && !entries(&dir.join("slaves")).is_empty()
 }
 
 /// The block device below this one, if this is a loop device that is not on a file.
@@ -225,6 +252,23 @@ mod tests {
     }
 
     #[test]
+    fn other_stacks_and_devices_of_processes_are_not_safe() {
+        for (stack, start) in [
+            (&["dm linear", "drbd0", "sda"][..], "/dev/drbd0 is DRBD,"),
+            (&["dm linear", "drbd0"], "/dev/drbd0 is DRBD,"),
+            (&["dm crypt", "nbd0"], "/dev/nbd0 is served by a process,"),
+            (&["dm crypt", "ublkb0"], "/dev/ublkb0 is served by a process,"),
+            (&["dm crypt", "cas1-1", "sda"], "/dev/cas1-1 is a layer of an unknown driver"),
+        ] {
+            let found = hazards(stack);
+            assert!(
+                matches!(&found[..], [Hazard::Opaque(why)] if why.starts_with(start)),
+                "{found:?}"
+            );
+        }
+    }
+
+    #[test]
     fn device_that_sysfs_lacks_is_unknown() {
         assert!(matches!(hazards(&[])[..], [Hazard::Unknown(_)]));
     }
@@ -265,6 +309,7 @@ mod tests {
         let sys = tempfile::tempdir().unwrap();
         let at = |path: &str| sys.path().join(path);
         fs::create_dir_all(at("top/slaves")).unwrap();
+        fs::create_dir_all(at("top/md")).unwrap();
         for part in ["p1", "p2"] {
             fs::create_dir_all(at("bcache0").join(part).join("partition")).unwrap();
             symlink(at("bcache0").join(part), at("top/slaves").join(part)).unwrap();

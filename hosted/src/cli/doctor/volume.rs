@@ -7,7 +7,7 @@ use crate::health::conditions::Severity;
 use outrider_core::client::fs::ShownSnapshots;
 use outrider_core::format::super_block::{ClusterLimits, INCOMPAT_KNOWN};
 use outrider_hosted::platform::io_timeout::WriteDelay;
-use outrider_hosted::platform::layers::{Hazard, REMEDY};
+use outrider_hosted::platform::layers::{Hazard, OPAQUE_REMEDY, REMEDY};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The remarks on one volume.
@@ -67,6 +67,10 @@ fn layers(hazards: &[Hazard]) -> Vec<Remark> {
     }
     let remark = |hazard: &Hazard| match hazard {
         Hazard::Stateful(why) => Level::Warning.remark("layers", &format!("{why}."), REMEDY),
+        Hazard::Opaque(what) => {
+            let finding = format!("A layer may keep state on this host: {what}.");
+            Level::Unknown.remark("layers", &finding, OPAQUE_REMEDY)
+        }
         Hazard::Unknown(why) => {
             let finding = format!("A layer may keep state on this host: {why}.");
             Level::Unknown.remark("layers", &finding, "Run this command as root on the host.")

@@ -106,6 +106,10 @@ fn partitions_stacked_devices_and_fibre_channel() {
     sysfs.add("class/fc_remote_ports/rport-3:0-1/fast_io_fail_tmo = 5");
     assert_eq!(sysfs.delay("8:32"), bounded(185));
 
+    sysfs.add("dev/block/147:0/slaves/sdb -> ../../8:16");
+    assert_eq!(sysfs.delay("147:0"), unbounded(300), "an unknown layer passes on no bound");
+
+    sysfs.add("dev/block/253:0/dm/name = paths");
     sysfs.add("dev/block/253:0/slaves/sdb -> ../../8:16\ndev/block/253:0/slaves/sdc -> ../../8:32");
     assert_eq!(sysfs.delay("253:0"), bounded(300));
     sysfs.add("dev/block/253:0/slaves/vda -> ../../254:0");
