@@ -1,6 +1,7 @@
 //! Clients of a running leader and of a running mount, for the admin commands.
 
 pub(crate) mod activity;
+pub(crate) mod age;
 pub(crate) mod bad_blocks;
 pub(crate) mod bad_data;
 pub(crate) mod check;

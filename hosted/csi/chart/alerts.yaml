@@ -53,14 +53,16 @@ groups:
           and outrider_snapshot_timestamp_seconds
           and count_over_time((outrider_snapshot_timestamp_seconds
             > outrider_snapshot_timestamp_seconds offset 6h)[7d:6h]) > 2
+          or outrider_snapshot_timestamp_seconds - time() > 300
       - alert: OutriderReplicaBehind
         expr: time() - max by (uuid, label, replica)
             (last_over_time(outrider_replica_timestamp_seconds[7d])) > 26 * 3600
           or time() - max by (uuid, label, replica)
             (last_over_time(outrider_replica_timestamp_seconds[7d])) > 2 * 3600
           and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
+          or max by (uuid, label, replica) (outrider_replica_timestamp_seconds) - time() > 300
         annotations:
-          summary: "The oldest snapshot for a replica is at least 2 hours old."
+          summary: "The oldest snapshot for a replica is at least 2 hours old, or dated in the future."
           remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, delete its snapshots with `--force`, and silence the alert for 7 days."
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
@@ -223,7 +225,7 @@ groups:
         expr: outrider_condition{condition="scrub-overdue"} > 0
         for: 60m
         annotations:
-          summary: "No scrub has finished for 45 days."
+          summary: "No scrub has finished for 45 days, or the last is dated in the future."
           remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the controller's log."
       - alert: OutriderSnapshotMissed
         expr: outrider_condition{condition="snapshot-missed"} > 0

@@ -11,6 +11,7 @@ mod snapshots;
 
 use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
 use super::{check, output};
+use crate::admin::age::Age;
 use crate::admin::bad_blocks::{self, Reported};
 use crate::admin::check::{Checked, Remedy};
 use crate::admin::connection::Target;
@@ -79,10 +80,9 @@ impl Options {
     /// Whether `--min-age` skips what was last scrubbed at this time. If so, prints that.
     fn skips(&self, name: &str, last_ms: impl FnOnce() -> Option<u64>) -> Result<bool, Failure> {
         if let Some(days) = self.min_age
-        && let Some(last_ms) = last_ms()
-        // A time far in the future, from a wrong clock, must not suppress scrubs.
-        && let age = Duration::from_millis(clock_ms().abs_diff(last_ms))
-        && age < DAY * days
+            && let Some(last_ms) = last_ms()
+            && let Age::Past(age) = Age::of_ms(last_ms, clock_ms())
+            && age < DAY * days
         {
             let line = format!("{name} was scrubbed {} ago; skipped\n", duration(age));
             return output::put(line.as_bytes()).map(|()| true);

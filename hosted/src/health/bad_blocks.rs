@@ -2,6 +2,7 @@
 
 use super::names::duration;
 use super::observations::Observations;
+use crate::admin::age::Age;
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::device::corruption_name;
@@ -18,7 +19,7 @@ use std::time::{Duration, Instant};
 const TREES_TIMEOUT: Duration = Duration::from_secs(2);
 /// A monthly scrub is overdue after this time, which allows for its random delay and its duration.
 const OVERDUE_DAYS: u64 = 45;
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const DAY_S: u64 = 24 * 3600;
 
 fn repair(device: &str) -> String {
     format!("unmount the volume everywhere, stop its servers and run `outrider repair {device}`")
@@ -93,9 +94,22 @@ pub(super) fn unlisted(device: &str, answer: &LeaderStatus) -> Option<String> {
 pub(super) fn overdue(observations: &Observations<'_>, answer: &LeaderStatus) -> Option<String> {
     let stored_ms = observations.stored.scrubbed_ms;
     let last_ms = answer.bad_blocks.as_ref()?.scrubbed_ms().unwrap_or(0).max(stored_ms);
-    let known_ms = if stored_ms == 0 { answer.status.leading_ms } else { u64::MAX };
-    let age_ms = observations.clock_ms.saturating_sub(last_ms).min(known_ms);
-    let days = age_ms / DAY_MS;
+    let age = match Age::of_ms(last_ms, observations.clock_ms) {
+        Age::Past(age) if stored_ms == 0 => {
+            age.min(Duration::from_millis(answer.status.leading_ms))
+        }
+        Age::Past(age) => age,
+        Age::Future(lead) => {
+            return Some(format!(
+                "the last scrub is dated {} in the future, so its age is unknown; synchronize the \
+                 clocks with NTP, and run `outrider scrub {}`",
+                duration(lead),
+                observations.device
+            ));
+        }
+    };
+
+    let days = age.as_secs() / DAY_S;
     (days >= OVERDUE_DAYS).then(|| {
         format!(
             "no scrub has finished for at least {days} days; run `outrider scrub {}`, and check \

@@ -310,7 +310,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     },
     Condition {
         name: "snapshots-deleted-early",
-        severity: Severity::Degraded,
+        severity: Severity::Advice,
         summary: "The schedule has deleted snapshots for lack of space within the last day.",
         remedy: "Delete files, enlarge the volume, or keep fewer snapshots.",
         alert: Alert::AfterMinutes(1),
@@ -344,7 +344,8 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "replica-behind",
         severity: Severity::Advice,
-        summary: "The oldest snapshot for a replica is at least 2 hours old.",
+        summary: "The oldest snapshot for a replica is at least 2 hours old, or dated in the \
+                  future.",
         remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it \
                  is retired, delete its snapshots with `--force`, and silence the alert for 7 \
                  days.",
@@ -354,7 +355,7 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "scrub-overdue",
         severity: Severity::Advice,
-        summary: "No scrub has finished for 45 days.",
+        summary: "No scrub has finished for 45 days, or the last is dated in the future.",
         remedy: "Run `outrider scrub`, and check `outrider-scrub.timer`, or under Kubernetes the \
                  controller's log.",
         alert: Alert::AfterMinutes(60),

@@ -2,6 +2,7 @@
 
 use super::names::duration;
 use super::observations::Observations;
+use crate::admin::age::Age;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::size;
@@ -10,27 +11,33 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The age from which a replica is behind: eight runs of its timer.
-const BEHIND_S: u64 = 2 * 3600;
+const BEHIND: Duration = Duration::from_hours(2);
 
-fn behind_s(seen: &Observations<'_>, replica: &Replica<'_>) -> u64 {
-    replica.behind_s((seen.clock_ms / 1000).cast_signed())
+fn age(seen: &Observations<'_>, replica: &Replica<'_>) -> Age {
+    replica.age((seen.clock_ms / 1000).cast_signed())
 }
 
-/// Reports the replicas whose oldest snapshot is old.
+/// Reports the replicas whose oldest snapshot is old, or dated in the future.
 pub(super) fn behind(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let describe = |it: &Replica<'_>| {
-        format!(
+    let describe = |replica: &Replica<'_>| match age(seen, replica) {
+        Age::Past(age) if age < BEHIND => None,
+        Age::Past(age) => Some(format!(
             "the replica {:?} is {} behind; check outrider-replica@.timer and `outrider replica \
              status` on its host, or if it is retired, run `outrider snapshot delete --force {} \
              {}`",
-            it.name,
-            duration(Duration::from_secs(behind_s(seen, it))),
+            replica.name,
+            duration(age),
             seen.device,
-            it.oldest.spec.name.as_str()
-        )
+            replica.oldest.spec.name.as_str()
+        )),
+        Age::Future(lead) => Some(format!(
+            "the replica {:?} is dated {} in the future, so its age is unknown; synchronize the \
+             clocks with NTP, and update it",
+            replica.name,
+            duration(lead)
+        )),
     };
-    let all = answer.replicas().unwrap_or_default();
-    all.iter().filter(|it| behind_s(seen, it) >= BEHIND_S).map(describe).collect()
+    answer.replicas().unwrap_or_default().iter().filter_map(describe).collect()
 }
 
 /// Reports the replicas whose snapshots are on the way to filling the volume.
@@ -51,7 +58,8 @@ pub(super) fn holding(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<Str
 /// Each replica's name, age and oldest snapshot, for a table.
 pub(crate) fn rows(seen: &Observations<'_>) -> Vec<Vec<String>> {
     let cells = |it: &Replica<'_>| {
-        let age = duration(Duration::from_secs(behind_s(seen, it).max(1)));
+        let known = age(seen, it).past().map(|age| duration(age.max(Duration::from_secs(1))));
+        let age = known.unwrap_or_else(|| "unknown".to_owned());
         vec![it.name.to_owned(), age, it.oldest.spec.name.as_str().to_owned()]
     };
     seen.leader.ok().and_then(LeaderStatus::replicas).iter().flatten().map(cells).collect()
@@ -64,7 +72,7 @@ pub(crate) fn value(seen: &Observations<'_>) -> Value {
             "name": it.name,
             "snapshot": it.oldest.spec.name.as_str(),
             "created": it.oldest.spec.time_s,
-            "behind_seconds": behind_s(seen, it),
+            "behind_seconds": age(seen, it).past().map(|age| age.as_secs()),
         })
     };
     let all = seen.leader.ok().and_then(LeaderStatus::replicas);

@@ -37,16 +37,18 @@ pub(super) fn missed(seen: &Observations<'_>, answer: &LeaderStatus) -> Option<S
     let schedule = Schedule(seen.stored.schedule);
     let period_s = schedule.rules().period_hours() * HOUR_S;
     let hours = answer.snapshots.as_ref().ok()?.iter().filter_map(|it| hour_of(it.spec.name));
-    // One from a clock that was ahead must not hide a stopped timer.
-    let times = hours.map(|hour| hour * HOUR_S).filter(|it| *it <= now_s(seen) + HOUR_S);
-    let last_s = times.fold(schedule.0.since_s.get(), i64::max);
+    // A date from a clock that was ahead must not hide a stopped timer.
+    let times = hours.map(|hour| hour * HOUR_S).chain([schedule.0.since_s.get()]);
+    let last_s = times.filter(|time_s| *time_s <= now_s(seen) + HOUR_S).max();
     let is_expected =
         schedule.is_set() && schedule.0.failure == 0 && answer.status.leading_ms >= START_MS;
-    (is_expected && now_s(seen) / period_s - last_s / period_s > 1).then(|| {
+    let is_recent = last_s.is_some_and(|last_s| now_s(seen) / period_s - last_s / period_s <= 1);
+
+    (is_expected && !is_recent).then(|| {
         format!(
             "the schedule has created no snapshot since {}; check outrider-snapshot@.timer, or \
              end the schedule with `outrider snapshot auto --off {}`",
-            show_time(last_s),
+            last_s.map_or("it was set, by a clock that was ahead".to_owned(), show_time),
             seen.device
         )
     })

@@ -8,6 +8,7 @@
 
 use super::is_ready;
 use super::space::{Costs, reserve};
+use crate::admin::age::Age;
 use crate::volume::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::references::{Hold, SharedExtent};
@@ -43,8 +44,8 @@ impl<'a> Replica<'a> {
     }
 
     /// The age of its oldest snapshot.
-    pub(crate) fn behind_s(&self, now_s: i64) -> u64 {
-        now_s.saturating_sub(self.oldest.spec.time_s).try_into().unwrap_or(0)
+    pub(crate) fn age(&self, now_s: i64) -> Age {
+        Age::of_s(self.oldest.spec.time_s, now_s)
     }
 
     /// The blocks that it holds, apart from the reserve, by the exact costs of `all` snapshots.
@@ -149,7 +150,8 @@ pub(crate) mod tests {
         let mut all =
             Vec::from_iter((1..).zip(names).map(|(era, it)| snapshot(era, it, era.into())));
         all[0].state = SnapshotState::Closing;
-        let found = Replica::all(&all).into_iter().map(|it| (it.name, it.behind_s(5)));
+        let age_s = |replica: Replica<'_>| replica.age(5).past().unwrap().as_secs();
+        let found = Replica::all(&all).into_iter().map(|replica| (replica.name, age_s(replica)));
         assert_eq!(Vec::from_iter(found), [("a-2", 3), ("a", 1), ("b", 0)]);
     }
 

@@ -1,13 +1,16 @@
 //! `outrider replica status`.
 
+use crate::admin::age::Age;
 use crate::admin::snapshots::{now_s, show_time};
 use crate::cli::output;
 use crate::failure::Failure;
+use crate::health::names::duration;
 use crate::size;
 use crate::volume::device::uuid;
 use crate::volume::exclusive::holders::users;
 use crate::volume::replica::{Found, find, no_replica};
 use clap::Args;
+use humantime::format_duration;
 use outrider_api::plural::plural;
 use outrider_hal::BLOCK_BYTES;
 use outrider_hosted::duration;
@@ -19,8 +22,8 @@ use std::time::Duration;
 /// Show what a replica has, and how far it is behind.
 ///
 /// The command reads only the replica, and works during an update. The exit code is 1 if the
-/// replica has no complete state, if that is older than --max-age, or if outrider replica verify
-/// has left differences.
+/// replica has no complete state, if that is older than --max-age or dated in the future, or if
+/// outrider replica verify has left differences.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// The replica: a block device or an image file.
@@ -33,22 +36,32 @@ pub(super) struct Options {
     json: bool,
 }
 
+/// The problem of a replica whose state has a date that lies this far ahead.
+pub(super) fn dated_in_the_future(lead: Duration) -> String {
+    format!(
+        "its state is dated {} in the future, so its age is unknown; synchronize the clocks of \
+         this host and of the source with NTP, and run outrider replica sync",
+        duration(lead)
+    )
+}
+
 /// Returns the exit code.
 pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let path = &options.replica;
     let Found { volume, state, has_bad_super, .. } = find(path)?.ok_or_else(|| no_replica(path))?;
     let (record, base) = (state.record(), state.base().map(|it| &it.spec));
-    let behind_s = base.map(|it| now_s().saturating_sub(it.time_s).max(0).cast_unsigned());
+    let age = base.map(|base| Age::of_s(base.time_s, now_s()));
     let differing = record.verify.differing.get().max(record.verify.differed.get());
     let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
-    let age = |seconds| humantime::format_duration(Duration::from_secs(seconds)).to_string();
-    let problem = match behind_s {
+    let max_age = options.max_age.map(|max_s| Duration::from_secs(max_s.into()));
+    let problem = match age {
         None => Some("it has no complete state yet; run outrider replica sync".to_owned()),
         Some(_) if has_bad_super => {
             Some("its super block is bad; run outrider replica verify --fix".to_owned())
         }
-        Some(behind_s) if options.max_age.is_some_and(|max| behind_s > max.into()) => {
-            Some(format!("it is {} behind; run outrider replica sync", age(behind_s)))
+        Some(Age::Future(lead)) => Some(dated_in_the_future(lead)),
+        Some(Age::Past(age)) if max_age.is_some_and(|max| age > max) => {
+            Some(format!("it is {} behind; run outrider replica sync", format_duration(age)))
         }
         Some(_) if differing > 0 => Some(format!(
             "it has {}; run outrider replica verify",
@@ -69,7 +82,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         "label": volume.label(),
         "snapshot": base.map(|it| it.name.as_str()),
         "created": base.map(|it| time(it.time_s)),
-        "behind_seconds": behind_s,
+        "behind_seconds": age.and_then(Age::past).map(|age| age.as_secs()),
         "snapshots": names,
         "pending": state.pending().last().map(|it| it.spec.name.as_str()),
         "bytes_left": bytes_left,
@@ -88,7 +101,10 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let field = |name: &str| report[name].as_str().map(plain);
     let at = |what: Option<String>, time| Some(format!("{}: {}", field(time)?, what?));
     let accepted = plural(record.accepted_blocks.get(), "bad block") + " of the source";
-    let state = behind_s.map(|it| format!("{} behind", age(it)));
+    let state = age.map(|age| match age {
+        Age::Past(age) => format!("{} behind", format_duration(age)),
+        Age::Future(_) => "in the future".to_owned(),
+    });
     let rows = [
         ("volume", Some(format!("{} {}", uuid(&volume), plain(volume.label())))),
         ("state", at(state, "created")),

@@ -9,7 +9,9 @@
 use super::Owned;
 use super::command::{self, Connection};
 use super::files::Report;
+use super::status::dated_in_the_future;
 use super::terminal::Terminal;
+use crate::admin::age::Age;
 use crate::admin::connection::Target;
 use crate::admin::snapshots::{now_s, show_time};
 use crate::cli::output;
@@ -251,6 +253,9 @@ fn report(
         let received = size::show(connection.bytes_received);
         let end = format!("{name} has the state of {time}; received {received}\n");
         output::put((files.text().to_owned() + &end).as_bytes())?;
+    }
+    if let Age::Future(lead) = Age::of_s(base.time_s, now_s()) {
+        log::warn(&format!("{}: {}", plain(path.display()), dated_in_the_future(lead)));
     }
     if synced.kept.is_empty() {
         return Ok(0);

@@ -57,6 +57,9 @@ const SLOW_CASES: &[(&str, &str, &str, bool)] = &[
     ("SnapshotOverdue", NEWEST, "0x120", false),
     ("SnapshotOverdue", NEWEST, "0x9 36000x110", false),
     ("SnapshotOverdue", NEWEST, "0x9 36000+3600x3 0x110", false),
+    // The newest is dated 30 days ahead.
+    ("SnapshotOverdue", NEWEST, "0+3600x24 2678400x96", true),
+    ("ReplicaBehind", BASE, "0+3600x24 2678400x96", true),
     // Hourly updates go on, or stop; daily ones go on, or stop.
     ("ReplicaBehind", BASE, "0+3600x120", false),
     ("ReplicaBehind", BASE, "0+3600x116 417600x3", true),

@@ -395,7 +395,8 @@ fn scrub_is_overdue_only_if_the_leader_would_know_of_it() {
         (NOON - 45 * DAY, 100, true),
         // Another server has led meanwhile.
         (NOON - 100 * DAY, 1, false),
-        (NOON + DAY, 100, false),
+        (NOON + 60_000, 100, false),
+        (NOON + DAY, 1, true),
     ] {
         let mut answer = scrubbed(finished_ms, 0);
         answer.status.leading_ms = leading_days * DAY;
@@ -436,10 +437,11 @@ fn schedule_reports_missed_hours_failures_and_early_deletions() {
     let (quiet, advice, degraded) =
         ((State::Healthy, 0), (State::Healthy, 1), (State::Degraded, 1));
     assert_eq!([3600, 7200].map(|age_s| found(1 << 30, age_s, &|_| ())), [quiet, advice]);
+    assert_eq!(found(1 << 30, -86_400, &|_| ()), advice);
     assert_eq!([found(1000, 7200, &|_| ()), found(1 << 30, 7200, &Schedule::clear)], [quiet; 2]);
     assert_eq!(found(1 << 30, 7200, &|it| it.note_outcome(Outcome::NoSpace, now_s)), degraded);
     let early = [86_399, 86_400].map(|age_s| found(0, 0, &|it| it.note_early(&[9], now_s - age_s)));
-    assert_eq!(early, [degraded, quiet]);
+    assert_eq!(early, [advice, quiet]);
 }
 
 /// The names of the conditions that hold, and their texts.
@@ -458,6 +460,17 @@ fn replica_that_is_behind_leaves_the_volume_healthy() {
         assert_eq!((evaluate(&seen).state, names), (State::Healthy, vec!["replica-behind"; count]));
         assert_eq!(text.matches("--force /dev/sdb replica-main-00000002").count(), count, "{text}");
     }
+}
+
+#[test]
+fn replica_that_is_dated_in_the_future_has_no_age() {
+    let mut answer = answer();
+    answer.snapshots = Ok(vec![snapshot(1, Some("main"), (NOON / 1000).cast_signed() + 3600)]);
+    let seen = observe(Ok(&answer));
+
+    let (names, text) = findings(&seen);
+    assert!(names == ["replica-behind"] && text.contains("in the future"), "{text}");
+    assert!(crate::health::replicas::value(&seen)[0]["behind_seconds"].is_null());
 }
 
 #[test]

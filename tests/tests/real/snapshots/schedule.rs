@@ -50,7 +50,7 @@ fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
     let auto = "$O snapshot auto one --min-free $(($(df -m --output=avail one | tail -1) + 10))M";
     site.sh(auto);
     assert_eq!(old(&site), "01-00 02-00 03-00 03-01 03-03");
-    site.sh("$O status two | grep 'degraded.*early 1 snapshot (auto-2020-01-03-02)'");
+    site.sh("$O status two | grep '^advice: .*early 1 snapshot (auto-2020-01-03-02)'");
     let forget = "$O snapshot delete --wait one $(ls one/.snapshots | grep -v 2020)";
     for (mib, works) in [(40, true), (20, false)] {
         site.sh(forget);
