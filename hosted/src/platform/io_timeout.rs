@@ -120,7 +120,7 @@ fn restarts_timer(device: &Path) -> bool {
     let hosts = device.ancestors().flat_map(|above| entries(&above.join("scsi_host")));
     let mut drivers = hosts.filter_map(|host| text(&host.join("proc_name")));
     let is_served = ["nbd", "ublk"].iter().any(|start| name(device).starts_with(start));
-    is_served || drivers.any(|it| RESTARTING_HOSTS.contains(&it.as_str()))
+    is_served || drivers.any(|driver| RESTARTING_HOSTS.contains(&driver.as_str()))
 }
 
 /// How long requests wait for a lost path.

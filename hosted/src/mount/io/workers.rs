@@ -766,7 +766,8 @@ mod tests {
         let mut transfer = transfer(Direction::Write, &[false; BLOCKS], 0, 1);
         let sum = block_sum(0, &[0; BLOCK_BYTES]);
         transfer.old_sums.push(OldSum { blkno: BlockNo(0), len: 4096, sum }).unwrap();
-        let (id, data) = (RequestId(0), Data::Write(Buffer::copy(&[7])));
+        let id = RequestId(0);
+        let data = Data::Write(Buffer::copy(&[7]));
 
         pool.set_deadline(IoDeadline::Until(Instant(0)));
         assert!(pool.execute(Job { id, ino: None, transfer, base: 0, data }).is_none());
