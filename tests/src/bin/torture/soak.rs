@@ -14,11 +14,13 @@ mod events;
 mod guests;
 mod health;
 mod hosts;
+mod incidents;
 mod oracle;
 mod processes;
 mod replica;
 mod schedule;
 mod snapshots;
+mod symptoms;
 mod usage;
 mod workload;
 
@@ -131,10 +133,13 @@ impl Options {
 
     fn allows(&self, event: Event) -> bool {
         let is_lasting = matches!(event, Event::LastingHostWrites | Event::LastingFullVolume);
-        let fails_one_host = matches!(event, Event::HostWrites | Event::LastingHostWrites);
+        let needs_faulty_device = matches!(
+            event,
+            Event::HostWrites | Event::LastingHostWrites | Event::LostWrites | Event::LostDevice
+        );
         (!is_lasting || self.minutes >= LASTING_MINUTES_MIN || self.events.contains(&event))
             && (event != Event::OnePath || self.hosts != HostKind::Processes)
-            && (!fails_one_host || self.hosts == HostKind::Processes)
+            && (!needs_faulty_device || self.hosts == HostKind::Processes)
             && (event != Event::ImageLeads || self.has_image())
     }
 }
@@ -151,6 +156,8 @@ struct Soak<'a> {
     meanwhile: Option<(Event, Rng)>,
     /// Whether the current event is the only one.
     is_calm: bool,
+    /// Whether an event since the last acceptance may have caused an incident.
+    expects_incidents: bool,
     replica: replica::Replica,
     mib: u64,
     counts: &'a mut BTreeMap<String, u64>,
@@ -212,6 +219,7 @@ impl<'a> Soak<'a> {
         let work = Arc::new(Workload::new(
             clients.len(),
             hosts.connector(),
+            hosts.node_logs(),
             longest,
             options.fsx.is_some(),
         )?);
@@ -223,6 +231,7 @@ impl<'a> Soak<'a> {
             restarts: vec![0; clients.len()],
             meanwhile: None,
             is_calm: true,
+            expects_incidents: false,
             replica: replica::Replica::New,
             clients,
             mib: VOLUME_MIB,
@@ -273,6 +282,7 @@ impl<'a> Soak<'a> {
         self.run(0, "outrider check --snapshots $DEVICE")?;
         self.delete_snapshots(0)?;
         let _held = work.hold();
+        self.settle_incidents()?;
         self.wait_healthy(None)?;
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;

@@ -27,7 +27,7 @@ impl Soak<'_> {
     /// The workers must be held.
     pub(super) fn corrupt(&self, corruption: Corruption) -> Result<(), Failure> {
         let overwrite = || {
-            let stat = format!("stat --extents $MOUNT/load/{}", self.work.overwrite()?);
+            let stat = format!("stat --extents $MOUNT/load/{}", self.work.overwrite(0)?);
             number(&self.hosts.ask(0, &stat)?["files"][0]["extents"][0]["device_block"])
         };
         let mut old = Vec::new();
@@ -63,6 +63,7 @@ impl Soak<'_> {
             is_empty.then(|| blocks.to_string())
         })?;
         self.say(&format!("all space has come back: {blocks}"));
+        self.require_no_incident()?;
         self.hosts.stop()?;
         self.run(0, "outrider check $DEVICE")?;
         self.say("check is clean");

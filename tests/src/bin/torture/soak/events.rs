@@ -4,8 +4,9 @@
 //!
 //! * A host is marked as failing before an event that may cost it its unsynced changes.
 //! * After each event all servers run, all mounts are connected, no client is quarantined, and
-//!   only failing hosts have become new clients. `status` is healthy on each host, unless the
-//!   volume is still full, or it only recalls an eviction.
+//!   only failing hosts have become new clients. Once its [incidents](super::incidents) are
+//!   accepted, `status` is healthy on each host, unless the volume is still full, or it only
+//!   recalls an eviction.
 //! * An event during the outage of a machine happens on another one.
 
 use super::health::LASTING;
@@ -115,9 +116,10 @@ impl Soak<'_> {
             Event::HostWrites => self.fail(host).outage(host, Outage::Writes, SHORT_MAX + short)?,
             Event::SlowWrites => self.disturb_writes(Writes::Slow, 2 * short)?,
             Event::FailedWrites => {
-                self.work.failing.iter().for_each(|host| host.set(true));
-                self.disturb_writes(Writes::Failing, either)?;
+                self.fail_all().disturb_writes(Writes::Failing, either)?;
             }
+            Event::LostWrites => self.lose_writes(host, short)?,
+            Event::LostDevice => self.lose_device(host, long)?,
             Event::CorruptBlock => self.corrupt_metadata(host, rng)?,
             Event::FullVolume => self.fill(host, SHORT_MAX, rng)?,
             Event::LastingFullVolume => self.fill(host, LASTING, rng)?,
@@ -157,9 +159,14 @@ impl Soak<'_> {
         })
     }
 
-    fn fail(&mut self, slot: usize) -> &mut Self {
+    pub(super) fn fail(&mut self, slot: usize) -> &mut Self {
         self.work.failing.get(slot).inspect(|host| host.set(true));
+        self.expects_incidents = true;
         self
+    }
+
+    pub(super) fn fail_all(&mut self) -> &mut Self {
+        (0..self.clients.len()).fold(self, Self::fail)
     }
 
     fn outage(&mut self, slot: usize, outage: Outage, length: Duration) -> Result<(), Failure> {
@@ -170,6 +177,9 @@ impl Soak<'_> {
         ));
         if is_host && matches!(outage, Outage::Power | Outage::Pause) {
             self.work.absent[slot].set(true);
+        }
+        if is_host && outage == Outage::Power {
+            self.work.note_power_cut(slot);
         }
         self.hosts.set_outage(slot, outage, true)?;
         let slept = self.last(length, Some(slot));
@@ -213,7 +223,11 @@ impl Soak<'_> {
         self.run(host, &format!("kill -KILL {}", mount.pid))
     }
 
-    fn disturb_writes(&mut self, writes: Writes, length: Duration) -> Result<(), Failure> {
+    pub(super) fn disturb_writes(
+        &mut self,
+        writes: Writes,
+        length: Duration,
+    ) -> Result<(), Failure> {
         self.hosts.set_writes(writes)?;
         self.last(length, None).and(self.hosts.set_writes(Writes::Normal))
     }
@@ -263,6 +277,8 @@ impl Soak<'_> {
         let held = (!rng.one_in(3)).then(|| self.work.hold());
         self.run(host, SHARE)?;
         self.work.full.set(true);
+        // Stores that find no space cause EIO.
+        self.expects_incidents = true;
         self.run(host, FILL)?;
         self.work.change_mappings_and_disks(rng)?;
         drop(held);
@@ -366,7 +382,7 @@ impl Soak<'_> {
         work.audit(&mut self.rng)?;
         work.demand_progress()?;
         if !work.full.holds() {
-            work.note_recovery();
+            self.settle_incidents()?;
             // That notice lasts a minute, which would leave time for few events.
             self.wait_healthy(Some("recent-eviction"))?;
         }

@@ -1,6 +1,7 @@
 //! Hosts that are Linux guests, with two paths each to an iSCSI or NVMe disk with reservations.
 
 use super::hosts::{Connector, Hosts, Outage, VOLUME_MIB, Writes};
+use super::symptoms::NodeLog;
 use super::{HostKind, Options, text_of};
 use outrider_cluster::Failure;
 use outrider_cluster::linux::{self, Appliance, LinuxCluster, LinuxGuest};
@@ -142,6 +143,11 @@ impl Hosts for Guests {
 
     fn stop(&mut self) -> Result<(), Failure> {
         (0..=self.hosts).try_for_each(|slot| self.set_outage(slot, Outage::ServerStopped, true))
+    }
+
+    /// An emulated guest is too slow for its journal to be polled.
+    fn node_logs(&self) -> Vec<NodeLog> {
+        Vec::new()
     }
 
     fn logs(&self) -> Vec<(String, String)> {

@@ -2,6 +2,7 @@
 //!
 //! Host N has a mount, and the server of slot N. The image has the next slot.
 
+use super::symptoms::NodeLog;
 use outrider_cluster::Failure;
 use serde_json::Value;
 use std::io;
@@ -70,6 +71,9 @@ pub(super) trait Hosts {
 
     /// The name and the text of each log.
     fn logs(&self) -> Vec<(String, String)>;
+
+    /// The logs whose errors can be told from warnings while they are written.
+    fn node_logs(&self) -> Vec<NodeLog>;
 
     /// The report of an `outrider` command, whatever its exit status.
     fn ask(&self, host: usize, command: &str) -> Result<Value, Failure> {

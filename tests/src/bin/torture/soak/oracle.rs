@@ -63,12 +63,13 @@ impl Cell {
     }
 
     /// Judges a value that was read. `reader` is given if no host was failing meanwhile.
+    /// Returns the host that has lost a later value, as it was allowed to.
     pub(super) fn observe(
         &mut self,
         value: u64,
         hosts: &[Epoch],
         reader: Option<Outcome>,
-    ) -> Result<(), String> {
+    ) -> Result<Option<usize>, String> {
         let certain = self.0.iter().rposition(|(_, outcome)| match *outcome {
             Outcome::Synced => true,
             Outcome::Cached { host, epoch } => !hosts[host].has_held_since(epoch),
@@ -82,8 +83,14 @@ impl Cell {
             };
             return Err(format!("has {shown}, instead of one of {possible:?}"));
         }
+
+        let mut later = possible.iter().rev().take_while(|(other, _)| *other != value);
+        let loser = later.find_map(|(_, outcome)| match *outcome {
+            Outcome::Cached { host, .. } => Some(host),
+            Outcome::Synced | Outcome::Failed => None,
+        });
         self.0.extend(reader.filter(|_| possible.len() > 1).map(|reader| (value, reader)));
-        Ok(())
+        Ok(loser)
     }
 }
 
@@ -143,6 +150,18 @@ mod tests {
         assert_eq!(possible(&mut cell), [1, 2, 3]);
         cell.observe(1, &hosts, Some(Outcome::Cached { host: 1, epoch: 2 })).unwrap();
         assert_eq!(possible(&mut cell), [1]);
+    }
+
+    #[test]
+    fn only_a_missing_acknowledged_value_is_a_loss() {
+        let hosts = [Epoch::default(), Epoch::default()];
+        let mut cell = Cell::new();
+        cell.put(1, Outcome::Cached { host: 1, epoch: 0 });
+        hosts[1].set(true);
+        cell.put(2, Outcome::Failed);
+
+        let losers = [0, 1, 2].map(|value| cell.observe(value, &hosts, None).unwrap());
+        assert_eq!(losers, [Some(1), None, None]);
     }
 
     #[test]

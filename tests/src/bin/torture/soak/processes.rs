@@ -6,13 +6,14 @@ mod faulty_device;
 
 use super::Options;
 use super::hosts::{Connector, Hosts, Outage, VOLUME_MIB, Writes};
+use super::symptoms::NodeLog;
 use faulty_device::{Fault, FaultyDevice};
 use outrider_cluster::guest::{self, Machine, Setup};
 use outrider_cluster::host::{Host, Switch};
 use outrider_cluster::image::Image;
 use outrider_cluster::interrupt::Interrupt;
 use outrider_cluster::machine::Scratch;
-use outrider_cluster::process::Log;
+use outrider_cluster::process::{Log, write_script};
 use outrider_cluster::volume::{Volume, mkfs};
 use outrider_cluster::{Cluster, Failure, Node, output};
 use outrider_hosted::fuse::abort_connection;
@@ -32,6 +33,11 @@ use std::{env, thread};
 
 /// The delay of each slow write. A path carries out one request at a time.
 const WRITE_DELAY: Duration = Duration::from_millis(20);
+/// Starts a node that takes its log for the journal, and so gives each line its priority.
+const START_NODE: &str = r#"#!/bin/sh
+export JOURNAL_STREAM=$(stat -L -c %d:%i /proc/$$/fd/2)
+exec "${0%/*}/outrider" "$@"
+"#;
 
 pub(super) struct Processes {
     cluster: Cluster,
@@ -61,6 +67,8 @@ impl Processes {
         // A build during the run does not change this copy.
         let program = dir.0.join("outrider");
         fs::copy(&options.program, &program).map_err(|it| Failure::at(&options.program, it))?;
+        let start_node = dir.0.join("start-node");
+        write_script(&start_node, START_NODE);
         if let Some(fsx) = &options.fsx {
             fs::copy(fsx, dir.0.join("fsx")).map_err(|it| Failure::at(fsx, it))?;
         }
@@ -84,6 +92,7 @@ impl Processes {
         servers[usize::from(hosts)].image = Some(Image::new(image, setup, None, volume)?);
         for node in servers.iter_mut().chain(mounts) {
             node.log = Log::File(node.at.with_extension("log"));
+            node.program.clone_from(&start_node);
         }
         servers.iter_mut().try_for_each(Node::start)?;
         this.cluster.start_mounts().map_err(|it| Failure(format!("{it}: {:#?}", this.logs())))?;
@@ -208,6 +217,13 @@ impl Hosts for Processes {
 
     fn stop(&mut self) -> Result<(), Failure> {
         self.cluster.servers.iter_mut().try_for_each(Node::stop)
+    }
+
+    /// The image's console has one label for errors and warnings.
+    fn node_logs(&self) -> Vec<NodeLog> {
+        let hosts = self.cluster.mounts.iter().zip(&self.cluster.servers).enumerate();
+        let nodes = hosts.flat_map(|(host, (mount, server))| [(host, mount), (host, server)]);
+        nodes.map(|(host, node)| NodeLog::new(host, node.at.with_extension("log"))).collect()
     }
 
     fn logs(&self) -> Vec<(String, String)> {

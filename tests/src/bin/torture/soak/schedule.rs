@@ -22,6 +22,10 @@ pub(super) enum Event {
     FailedWrites,
     /// Only one host's writes fail, so that a leader goes on.
     HostWrites,
+    /// The device refuses a host's writes until it has lost some, and then those of all hosts.
+    LostWrites,
+    /// A host that keeps its network loses the device, and reads from it.
+    LostDevice,
     CorruptBlock,
     FullVolume,
     Reload,
@@ -44,11 +48,13 @@ pub(super) enum Event {
 use Event::*;
 
 /// The events that end no server and no mount.
-pub(super) const STEADY: [Event; 11] = [
+pub(super) const STEADY: [Event; 13] = [
     Partition,
     LongPartition,
     OnePath,
     SlowWrites,
+    LostWrites,
+    LostDevice,
     CorruptBlock,
     FullVolume,
     Freeze,
@@ -100,7 +106,8 @@ impl Event {
             }
             AllPaths | HostWrites | Freeze => &[MountCrash, ServerCrash, Partition],
             MountCrash | FailedWrites | CorruptBlock | Reload | Snapshots | Trim | Resize
-            | ServerChange | ImageLeads | LastingHostWrites | LastingFullVolume => &[],
+            | ServerChange | ImageLeads | LastingHostWrites | LastingFullVolume | LostWrites
+            | LostDevice => &[],
         }
     }
 }

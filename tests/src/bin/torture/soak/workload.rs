@@ -9,9 +9,10 @@
 //!   its own length to that.
 //! * Each object of a program has a worker of its own, so that events meet the programs at work.
 
-use super::health::{Health, LASTING, says_healthy};
+use super::health::{self, Health, LASTING};
 use super::hosts::Connector;
 use super::oracle::{Cell, Epoch, Log, Outcome};
+use super::symptoms::{NodeLog, Symptom};
 use crate::request::{Kind, QUOTA_BLOCKS, Reply, Request, Verb};
 use outrider_cluster::Failure;
 use outrider_cluster::wait::until;
@@ -39,6 +40,8 @@ const BACKOFF: Duration = Duration::from_millis(300);
 const BACKUP_GRACE: Duration = Duration::from_secs(10);
 /// The pause between two runs of `status` on a host.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
+/// The `way` of a request for data that uses direct I/O.
+const DIRECT: u64 = 1;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("a panic aborts")
@@ -63,6 +66,7 @@ pub(super) struct Workload {
     /// Whether an outage holds up requests for [`LASTING`].
     pub(super) stalling: Epoch,
     health: Mutex<Health>,
+    logs: Mutex<Vec<NodeLog>>,
     connect: Connector,
     agents: Vec<Mutex<Agents>>,
     objects: Vec<Mutex<(Vec<Cell>, Log)>>,
@@ -83,6 +87,7 @@ impl Workload {
     pub(super) fn new(
         hosts: usize,
         connect: Connector,
+        logs: Vec<NodeLog>,
         longest: Duration,
         has_fsx: bool,
     ) -> Result<Workload, Failure> {
@@ -97,6 +102,7 @@ impl Workload {
             reloading: Epoch::default(),
             stalling: Epoch::default(),
             health: Mutex::default(),
+            logs: Mutex::new(logs),
             connect,
             agents: (0..hosts).map(|_| Mutex::default()).collect(),
             objects: requests.clone().map(model).map(Mutex::new).collect(),
@@ -149,30 +155,72 @@ impl Workload {
             let (this, status) = (Arc::clone(self), Arc::clone(&status));
             thread::spawn(move || {
                 while !this.has_ended.load(SeqCst) {
-                    if let Err(text) = this.judge_status(&status, host) {
-                        this.failure.get_or_init(|| text);
+                    let judged = this.read_logs().and_then(|()| this.judge_status(&status, host));
+                    match judged {
+                        Ok(true) => thread::sleep(WATCH_INTERVAL),
+                        Ok(false) => thread::sleep(super::POLL_INTERVAL),
+                        Err(text) => {
+                            this.failure.get_or_init(|| text);
+                            return;
+                        }
                     }
-                    thread::sleep(WATCH_INTERVAL);
                 }
             });
         }
     }
 
-    fn judge_status(&self, status: &Connector, host: usize) -> Result<(), String> {
+    /// Returns whether `status` was due.
+    fn judge_status(&self, status: &Connector, host: usize) -> Result<bool, String> {
         let asked = Instant::now();
         if !lock(&self.health).poll_due(asked) {
-            return Ok(());
+            return Ok(false);
         }
-        let answer = if self.absent[host].holds() { None } else { says_healthy(status, host) };
-        let counted = answer.map_or("missing", |it| if it { "healthy" } else { "not healthy" });
-        *lock(&self.counts).entry(format!("(status {counted} in a long trouble)")).or_default() +=
-            1;
-        lock(&self.health).observe(host, (asked, Instant::now()), answer == Some(true))
+
+        let answer = if self.absent[host].holds() { None } else { health::ask(status, host) };
+        self.count(match &answer {
+            None => "(status missing)",
+            Some(answer) if answer.is_healthy => "(status healthy)",
+            Some(_) => "(status not healthy)",
+        });
+        let span = (asked, Instant::now());
+        lock(&self.health).observe(host, span, &answer.unwrap_or_default()).map(|()| true)
+    }
+
+    /// Notes the errors that the nodes have logged since the last call.
+    fn read_logs(&self) -> Result<(), String> {
+        for log in lock(&self.logs).iter_mut() {
+            for line in log.poll_errors()? {
+                self.note_fault(log.host, Symptom::of_error(&line), &line);
+            }
+        }
+        Ok(())
+    }
+
+    /// Notes something that `status` must show.
+    fn note_fault(&self, host: usize, symptom: Symptom, text: &str) {
+        self.count(symptom.label());
+        lock(&self.health).note_fault(host, symptom, text, Instant::now());
+    }
+
+    /// Notes that a host can report nothing that it has met so far.
+    pub(super) fn note_power_cut(&self, host: usize) {
+        lock(&self.health).note_power_cut(host);
+    }
+
+    /// Whether `status` has shown all faults, including the errors that were logged just now.
+    pub(super) fn are_faults_shown(&self) -> Result<bool, Failure> {
+        self.read_logs().map_err(Failure)?;
+        Ok(lock(&self.health).are_faults_shown())
+    }
+
+    /// Notes that no incident is listed any longer.
+    pub(super) fn note_acceptance(&self) {
+        lock(&self.health).note_acceptance();
     }
 
     /// Notes that no request may fail any longer.
     pub(super) fn note_recovery(&self) {
-        lock(&self.health).note_recovery();
+        lock(&self.health).note_recovery(Instant::now());
     }
 
     /// The first violation that a worker has seen.
@@ -211,10 +259,22 @@ impl Workload {
     }
 
     /// Writes and syncs all of the first file of data, and returns its name.
-    pub(super) fn overwrite(&self) -> Result<String, Failure> {
+    pub(super) fn overwrite(&self, host: usize) -> Result<String, Failure> {
         let (count, value) = (Kind::Data.cells(), self.next_value());
         let request = Request { count, value, ..Request::new(Verb::PutAndSync, 0, 0) };
-        self.put(0, &request, &mut lock(&self.objects[0]).0).map(|()| request.name())
+        self.put(host, &request, &mut lock(&self.objects[0]).0).map(|_| request.name())
+    }
+
+    /// Writes all of that file without a sync. Returns whether that was acknowledged.
+    pub(super) fn write_unsynced(&self, host: usize) -> Result<bool, Failure> {
+        let count = Kind::Data.cells();
+        let request = Request { count, value: self.next_value(), ..Request::new(Verb::Put, 0, 0) };
+        self.put(host, &request, &mut lock(&self.objects[0]).0)
+    }
+
+    /// Reads that file with direct I/O. Returns whether it could be read.
+    pub(super) fn read_directly(&self, host: usize) -> Result<bool, Failure> {
+        self.get(host, &Request::new(Verb::Get, 0, DIRECT), &mut lock(&self.objects[0]))
     }
 
     /// Makes a few random changes to the mapped files and the disks.
@@ -277,6 +337,10 @@ impl Workload {
         format!("{}; the longest took {longest_ms} ms", super::list(&lock(&self.counts)))
     }
 
+    fn count(&self, what: &str) {
+        *lock(&self.counts).entry(what.into()).or_default() += 1;
+    }
+
     fn next_value(&self) -> u64 {
         self.last_value.fetch_add(1, SeqCst) + 1
     }
@@ -298,7 +362,9 @@ impl Workload {
             &Request::new(Verb::Get, request.object, rng.below(6)),
             &mut model,
         )? {
-            true if !self.absent[writer].holds() => self.put(writer, &request, &mut model.0),
+            true if !self.absent[writer].holds() => {
+                self.put(writer, &request, &mut model.0).map(drop)
+            }
             _ => Ok(()),
         }
     }
@@ -346,14 +412,19 @@ impl Workload {
             Kind::Locked => log.observe(&values),
             _ if values.len() != cells.len() => Err(format!("it has {} cells", values.len())),
             _ => cells.iter_mut().zip(values).zip(0..).try_for_each(|((cell, value), index)| {
-                cell.observe(value, &self.failing, reader)
-                    .map_err(|it| format!("cell {index} {it}"))
+                let observed = cell.observe(value, &self.failing, reader);
+                if let Some(loser) = observed.map_err(|text| format!("cell {index} {text}"))? {
+                    let text = format!("{} has lost an acknowledged value", request.name());
+                    self.note_fault(loser, Symptom::Loss, &text);
+                }
+                Ok(())
             }),
         };
         verdict.map(|()| true).map_err(|text| violation(host, request, &text))
     }
 
-    fn put(&self, host: usize, request: &Request, cells: &mut [Cell]) -> Result<(), Failure> {
+    /// Returns whether the put has succeeded.
+    fn put(&self, host: usize, request: &Request, cells: &mut [Cell]) -> Result<bool, Failure> {
         let epoch = self.failing[host].now();
         let outcome = match self.call(host, request)?.as_deref() {
             Some(&[blocks]) if blocks != QUOTA_BLOCKS => {
@@ -365,7 +436,7 @@ impl Workload {
         };
         let written = cells.iter_mut().skip(request.first as usize).take(request.count as usize);
         written.for_each(|cell| cell.put(request.value, outcome));
-        Ok(())
+        Ok(!matches!(outcome, Outcome::Failed))
     }
 
     /// The reply to a request, or `None` if it has failed and was allowed to.
@@ -395,7 +466,13 @@ impl Workload {
             Err(text) if reloading && text.contains("VhostUserProtocol(") => "with a reconnect",
             Err(text) => return Err(violation(host, request, text)),
         };
-        *lock(&self.counts).entry(counted.into()).or_default() += 1;
+        self.count(counted);
+
+        if let Err(text) = &reply
+            && let Some(symptom) = Symptom::of_reply(text, full)
+        {
+            self.note_fault(host, symptom, &format!("{described}: {text}"));
+        }
         Ok(reply.inspect_err(|_| thread::sleep(BACKOFF)).ok())
     }
 
