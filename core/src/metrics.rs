@@ -5,14 +5,13 @@
 pub mod definitions;
 
 use crate::format::BLOCK_BYTES;
+use crate::format::health_block::{REPLICAS_MAX, StoredHealth};
+use crate::format::incident::{IncidentKind, IncidentList};
 use crate::format::replica::REPLICA_NAME_BYTES_MAX;
 use crate::format::snapshots::{Snapshot, SnapshotState};
 use crate::format::wire::message::{BadBlockSummary, ClientStatusRecord, Health, Statfs, Status};
 use definitions::{self as m, Definition};
 use heapless::{String, Vec};
-
-/// The most replicas that have a sample. Those with the oldest snapshots come first.
-pub const REPLICAS_MAX: usize = 8;
 
 /// The value of a sample.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -59,13 +58,21 @@ pub struct SnapshotSummary {
     count: u64,
     /// The time of the newest. Those for replicas and temporary ones would hide a stopped timer.
     newest_s: u64,
-    /// Each replica's name, and the time of its oldest snapshot.
+    /// Each replica's name, and the time of its state.
     replicas: Vec<(String<REPLICA_NAME_BYTES_MAX>, u64), REPLICAS_MAX>,
 }
 
-impl From<&[Snapshot]> for SnapshotSummary {
-    fn from(all: &[Snapshot]) -> SnapshotSummary {
+impl SnapshotSummary {
+    /// Summarizes the snapshots. A replica that the volume does not remember, because a program of
+    /// version 0.5 serves it, is as old as its oldest snapshot.
+    #[must_use]
+    pub fn new(all: &[Snapshot], stored: Option<&StoredHealth>) -> SnapshotSummary {
         let mut summary = SnapshotSummary { count: 0, newest_s: 0, replicas: Vec::new() };
+        for (name, replica) in stored.iter().flat_map(|stored| stored.replicas()) {
+            let time_s = replica.time_s.get().try_into().unwrap_or(0);
+            summary.replicas.extend(name.try_into().map(|name| (name, time_s)));
+        }
+
         for Snapshot { spec, .. } in all.iter().filter(|it| it.state == SnapshotState::Ready) {
             let time_s = spec.time_s.try_into().unwrap_or(0);
             summary.count += 1;
@@ -78,6 +85,19 @@ impl From<&[Snapshot]> for SnapshotSummary {
             }
         }
         summary
+    }
+}
+
+/// The incidents of each of [`IncidentKind::ALL`] that have not been accepted.
+#[derive(Debug, Clone, Copy)]
+pub struct IncidentSummary([u64; IncidentKind::ALL.len()]);
+
+impl From<&IncidentList> for IncidentSummary {
+    fn from(list: &IncidentList) -> IncidentSummary {
+        IncidentSummary(IncidentKind::ALL.map(|kind| {
+            let of_kind = list.iter().filter(|entry| entry.kind() == Some(kind));
+            of_kind.map(|entry| u64::from(entry.count.get())).sum()
+        }))
     }
 }
 
@@ -98,6 +118,8 @@ pub struct LeaderMetrics {
     pub bad_blocks: Option<BadBlockSummary>,
     /// `None` if the leader cannot list them.
     pub snapshots: Option<SnapshotSummary>,
+    /// `None` if the leader keeps none, or cannot read them.
+    pub incidents: Option<IncidentSummary>,
 }
 
 impl LeaderMetrics {
@@ -128,6 +150,11 @@ impl LeaderMetrics {
             let replicas = snapshots.replicas.iter();
             let samples = replicas.map(|it| (Some(("replica", it.0.as_str())), Count(it.1)));
             add(&m::REPLICA_TIMESTAMP_SECONDS, &samples.collect::<Vec<_, REPLICAS_MAX>>());
+        }
+        if let Some(IncidentSummary(counts)) = self.incidents {
+            let sample =
+                |at: usize| (Some(("kind", IncidentKind::ALL[at].name())), Count(counts[at]));
+            add(&m::INCIDENTS, &core::array::from_fn::<_, { IncidentKind::ALL.len() }, _>(sample));
         }
         let mut one = |family: &Definition, value: Value| add(family, &[(None, value)]);
         one(&m::VOLUME_BYTES, bytes(space.blocks));
@@ -191,7 +218,7 @@ mod tests {
         });
         all[0].state = SnapshotState::Deleting;
         all[3].spec.name = SnapshotName::new("csi-0123456789abcdef0123456789abcdef").unwrap();
-        let SnapshotSummary { count, newest_s, replicas } = all[..].into();
+        let SnapshotSummary { count, newest_s, replicas } = SnapshotSummary::new(&all, None);
         assert_eq!((count, newest_s, replicas.len()), (11, 2, REPLICAS_MAX));
         let found = [0, 1, 7].map(|at| (replicas[at].0.as_str(), replicas[at].1));
         assert_eq!(found, [("a", 1), ("b", 4), ("h", 10)]);

@@ -48,6 +48,7 @@ mod counters;
 mod dispatch;
 mod events;
 mod freeze;
+mod health;
 mod limits;
 mod locks;
 mod log;
@@ -55,6 +56,7 @@ mod net;
 mod registration;
 mod request;
 mod settings;
+mod slot_copies;
 mod snapshots;
 mod status;
 mod trace;
@@ -70,10 +72,11 @@ use crate::arena::Arena;
 use crate::block::{Chaos, RequestId};
 use crate::format::address::Address;
 use crate::format::bad_block::BadBlock;
+use crate::format::incident::Incident;
 use crate::format::layout::{QUORUM_BLKNO, spare_blkno};
 use crate::format::wire::PAYLOAD_BYTES_MAX;
 use crate::format::wire::greeting::FEATURE_LARGE_LOCK_TABLES;
-use crate::format::wire::message::Preempt;
+use crate::format::wire::message::{ClientInfo, Preempt};
 use crate::format::{ClientId, Term};
 use crate::net::{Cluster, ClusterKey, ServerSessions, ServerSessionsConfig};
 use crate::node::{Action, ActionQueue, Event, More, Next, Node};
@@ -94,6 +97,7 @@ use commits::Commits;
 use compaction::Compactions;
 use dispatch::transfers::Transfers;
 use freeze::Freeze;
+use health::HealthWriter;
 use locks::LockServices;
 use locks::orphans::Orphans;
 use log::Log;
@@ -167,6 +171,7 @@ pub struct Server<'m> {
     compactions: Compactions<'m>,
     bad_blocks: BadBlocks<'m>,
     admin_block: AdminBlockWriter<'m>,
+    health: HealthWriter<'m>,
     readers: Readers<'m>,
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
@@ -257,6 +262,7 @@ impl<'m> Server<'m> {
             compactions: Compactions::carve(arena, limits, volume)?,
             bad_blocks: BadBlocks::carve(arena, config)?,
             admin_block: AdminBlockWriter::carve(arena, config)?,
+            health: HealthWriter::carve(arena)?,
             readers: Readers::carve(arena, limits, config.timing.pin)?,
             waiters: Waiters::carve(arena, limits.waiters_max)?,
             settings: SettingsState::carve(arena, config.slot)?,
@@ -318,6 +324,17 @@ impl<'m> Server<'m> {
     /// Returns the oldest queued event.
     pub fn poll_event(&mut self) -> Option<ServerEvent> {
         self.log.pop()
+    }
+
+    /// Gives the name and the clock of this host, for the incidents that the server records.
+    pub fn set_host(&mut self, now: Instant, host: &ClientInfo) {
+        self.health.own.set_host(now, host);
+    }
+
+    /// Returns an incident of a server that does not lead. A platform that can report it to the
+    /// leader calls this after each step. Otherwise the server stores it when it next leads.
+    pub fn poll_incident(&mut self) -> Option<Incident> {
+        if self.is_in_term() { None } else { self.health.own.pop() }
     }
 
     /// Ends the current term, if any, and releases the slot, so that a later start can take it at
@@ -494,14 +511,11 @@ impl<'m> Server<'m> {
             next |= self.step_store(now);
         }
         if self.serving().is_some() {
+            next |= self.step_stored_state(now);
             let Server { config, voter, store, clients, requests, commits, locks, log, .. } = self;
             let volume = &config.volume;
             next |= self.settings.step(now, volume, voter, clients, &mut requests.table);
             self.preempts.step(now, voter, clients);
-            if store.trees.era.0 > 0 {
-                self.admin_block.note_deletion(self.snapshots.deleted_s(), self.freeze.holds_io());
-            }
-            self.admin_block.step(store.term(), self.freeze.holds_io(), clients);
             clients.send_limits_notices(commits);
             let forwarder = self.handovers.forwarder(now, commits.root(), &store.cache);
             next |= locks.step_cluster_locks(now, &forwarder, volume, commits, clients, log);
@@ -509,6 +523,32 @@ impl<'m> Server<'m> {
         }
         // Moves the answers into the send buffers.
         self.clients.sessions.step(now);
+        next
+    }
+
+    /// Steps the admin block and the health block.
+    fn step_stored_state(&mut self, now: Instant) -> Next {
+        let Server { clients, client_info, bad_blocks, admin_block, health, log, .. } = self;
+        let term = self.store.term();
+        let is_frozen = self.freeze.holds_io();
+        if self.store.trees.era.0 > 0 {
+            admin_block.note_deletion(self.snapshots.deleted_s(), is_frozen);
+        }
+        admin_block.step(now, term, is_frozen, clients, &mut health.paths);
+
+        let mut next = health.paths.step(now, admin_block.ranges(), admin_block.probed_file(), log);
+        health.own.collect(now, client_info, log);
+        let volume_blocks = self.config.volume.blocks();
+        let mut cx = health::Borrowed {
+            term,
+            is_frozen,
+            volume_blocks,
+            clients,
+            client_info,
+            bad_blocks,
+            admin_block,
+        };
+        next |= health.step(now, &mut cx);
         next
     }
 
@@ -549,6 +589,7 @@ impl<'m> Node<'m> for Server<'m> {
             next |= self.step_leader(now);
         }
         next |= Next::again_if(self.step_notices(now));
+        self.health.own.collect(now, &self.client_info, &mut self.log);
         next |= self.step_actions(now);
         self.trace_election(now);
         self.next |= next;

@@ -7,7 +7,7 @@
 
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
-use outrider_core::format::{admin_block, bad_data, replica};
+use outrider_core::format::{admin_block, bad_data, health_block, incident, replica};
 use outrider_core::format::{
     block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
     run, settings, snapshots, super_block, tags,
@@ -82,6 +82,17 @@ const DISK: &[(&str, &[Structure])] = &[
     (
         "The admin block",
         structures![admin_block::AdminBlock, bad_data::BadRangeRecord, snapshots::ScheduleRecord],
+    ),
+    (
+        "The health block",
+        structures![
+            health_block::HealthBlock,
+            health_block::StoredHealth,
+            incident::IncidentList,
+            incident::Incident,
+            health_block::LostBlock,
+            health_block::KnownReplica,
+        ],
     ),
     (
         "Replicas",

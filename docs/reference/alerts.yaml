@@ -6,7 +6,7 @@ groups:
         expr: up{job=~".*outrider.*"} == 0
         for: 5m
       - alert: OutriderAbsent
-        expr: absent(outrider_up)
+        expr: absent(outrider_up) and absent(outrider_replica_state_timestamp_seconds)
         for: 10m
       - alert: OutriderMountFails
         expr: outrider_mount_works == 0
@@ -62,8 +62,22 @@ groups:
           and max by (uuid, label, replica) (changes(outrider_replica_timestamp_seconds[3d])) > 40
           or max by (uuid, label, replica) (outrider_replica_timestamp_seconds) - time() > 300
         annotations:
-          summary: "The oldest snapshot for a replica is at least 2 hours old, or dated in the future."
-          remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, delete its snapshots with `--force`, and silence the alert for 7 days."
+          summary: "A replica has no state, or one that is 2 hours old or dated in the future."
+          remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it is retired, run `outrider replica retire`, and silence the alert for 7 days."
+      - alert: OutriderReplicaOutdated
+        expr: time() - outrider_replica_state_timestamp_seconds > 26 * 3600
+          or outrider_replica_state_timestamp_seconds - time() > 300
+        for: 1h
+      - alert: OutriderReplicaUpdateFails
+        expr: outrider_replica_update_failed > 0
+        for: 1h
+      - alert: OutriderReplicaDiffers
+        expr: outrider_replica_differing_blocks > 0
+      - alert: OutriderDataLost
+        expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal"} > 0
+        annotations:
+          summary: "A host has lost acknowledged writes, unsynced changes or its last syncs."
+          remedy: "Check or restore the files that `outrider incidents list` names, and accept the loss."
       - alert: OutriderNeedsRepair
         expr: outrider_bad_blocks{state="lost"} > 0 or outrider_scrub_errors > 0
         annotations:
@@ -191,6 +205,12 @@ groups:
         annotations:
           summary: "A server has stopped without a clean shutdown."
           remedy: "Start it again."
+      - alert: OutriderPathFailing
+        expr: outrider_condition{condition="path-failing"} > 0
+        for: 1m
+        annotations:
+          summary: "Within 10 minutes, I/O of a host has failed on blocks that the leader can read."
+          remedy: "Repair that host's path to the device. `outrider incidents accept` ends the wait."
       - alert: OutriderSlowDevice
         expr: outrider_condition{condition="slow-device"} > 0
         for: 5m
@@ -209,6 +229,30 @@ groups:
         annotations:
           summary: "The last run of the schedule could not create its snapshot."
           remedy: "Run `outrider snapshot auto`, and follow its advice."
+      - alert: OutriderArchiverFailing
+        expr: outrider_condition{condition="archiver-failing"} > 0
+        for: 1m
+        annotations:
+          summary: "Within 10 minutes, the archiver was held up, or has found an object lost."
+          remedy: "See `outrider archive status`. `outrider incidents accept` ends the wait."
+      - alert: OutriderCallsFailing
+        expr: outrider_condition{condition="calls-failing"} > 0
+        for: 1m
+        annotations:
+          summary: "Within 10 minutes, a mount has failed a call with EIO, and no bad block was read."
+          remedy: "See that host's log. `outrider incidents accept` ends the wait."
+      - alert: OutriderNodeError
+        expr: outrider_condition{condition="node-error"} > 0
+        for: 1m
+        annotations:
+          summary: "Within 10 minutes, a node has logged an error that has no other condition."
+          remedy: "Follow the advice in that host's log. `outrider incidents accept` ends the wait."
+      - alert: OutriderNotChecked
+        expr: outrider_condition{condition="not-checked"} > 0
+        for: 5m
+        annotations:
+          summary: "A source of the verdict cannot be read, so a problem may be hidden."
+          remedy: "Repair the device or the file that `outrider status` names."
       - alert: OutriderClockSkew
         expr: outrider_condition{condition="clock-skew"} > 0
         for: 15m

@@ -7,6 +7,7 @@ pub(crate) mod bad_data;
 pub(crate) mod check;
 pub(crate) mod checksums;
 pub(crate) mod connection;
+pub(crate) mod incidents;
 pub(crate) mod leader_status;
 pub(crate) mod local_mounts;
 pub(crate) mod lock_holders;

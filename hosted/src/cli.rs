@@ -17,6 +17,7 @@ mod findings;
 mod freeze;
 pub(crate) mod habits;
 pub(crate) mod help;
+mod incidents;
 mod ino_path;
 mod locks;
 mod log_level;
@@ -102,6 +103,7 @@ pub(crate) enum Command {
     Scrub(scrub::Options),
     Checksums(checksums::Options),
     BadData(bad_data::Options),
+    Incidents(incidents::Options),
     Repair(repair::Options),
     Salvage(salvage::Options),
     Tune(tune::Options),
@@ -179,6 +181,7 @@ impl Command {
             Command::Check(options) => Some(&mut options.device),
             Command::Scrub(options) => options.path.as_mut(),
             Command::BadData(options) => Some(options.path()),
+            Command::Incidents(options) => Some(options.path()),
             Command::Repair(options) => Some(&mut options.device),
             Command::Salvage(options) => Some(&mut options.device),
             Command::Tune(options) => Some(&mut options.device),
@@ -270,6 +273,7 @@ pub(crate) fn run(mut program: Program, path: Option<PathBuf>) -> Result<u8, Fai
         Command::Check(options) => check::run(&options),
         Command::Scrub(options) => scrub::run(&options),
         Command::BadData(options) => bad_data::run(&options),
+        Command::Incidents(options) => incidents::run(&options),
         Command::Checksums(options) => checksums::run(&options),
         Command::Repair(options) => match options.dry_run {
             true => repair::run(&options),

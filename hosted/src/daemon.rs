@@ -3,6 +3,7 @@
 pub(crate) mod embedded_server;
 pub(crate) mod exit_report;
 pub(crate) mod fence;
+pub(crate) mod incident_reporter;
 pub(crate) mod metrics_exporter;
 pub(crate) mod mount;
 pub(crate) mod server;

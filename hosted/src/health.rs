@@ -6,7 +6,9 @@
 //! ```
 //!
 //! To add a condition, write a function that describes its cases, add an entry to
-//! [`conditions::CONDITIONS`], and run `OUTRIDER_BLESS=1 cargo test --bin outrider health`.
+//! [`conditions::CONDITIONS`], and run `OUTRIDER_BLESS=1 cargo test --bin outrider health`. Then
+//! give it a row in the real tests' table of conditions. A fault that cannot be observed later
+//! needs no condition of its own: a node [reports](outrider_hosted::sys::fault) it as an incident.
 
 #[cfg(test)]
 mod alerts;
@@ -14,8 +16,10 @@ pub(crate) mod bad_blocks;
 pub(crate) mod bad_data;
 mod clients;
 pub(crate) mod conditions;
+pub(crate) mod evidence;
 mod exports;
 pub(crate) mod fstab;
+pub(crate) mod incidents;
 mod mounts;
 pub(crate) mod names;
 pub(crate) mod observations;

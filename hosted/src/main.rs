@@ -53,7 +53,7 @@ fn run(args: Vec<OsString>) -> u8 {
         Err(error) => return usage_error(&error, &args),
     };
     done.unwrap_or_else(|Failure { status, what }| {
-        log::error(&(what + &cli::habits::advice(&args)));
+        log::command_error(&(what + &cli::habits::advice(&args)));
         status
     })
 }

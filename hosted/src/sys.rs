@@ -3,6 +3,7 @@
 pub mod bundle;
 pub mod calls;
 pub mod control;
+pub mod fault;
 pub mod fitrim;
 pub mod host;
 pub mod kernel;

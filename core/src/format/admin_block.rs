@@ -1,19 +1,13 @@
 //! The admin block: the list of bad data, the last scrub, and the schedule of the snapshots.
 //!
-//! Its copies have fixed addresses that older programs never read. So it needs neither a feature of
-//! the volume nor free space.
-//!
-//! # Invariants
-//!
-//! * Each quorum slot has two copies, which only its own server writes. The valid one with the
-//!   highest (`term`, `seq`) counts, so a deposed leader's late write replaces nothing.
+//! It has [two copies for each slot](super::slot_copies).
 
 use super::bad_data::{BadRangeRecord, BadRanges, ENTRIES_MAX};
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
 use super::layout::ADMIN_BLKNOS;
-use super::quorum::Slot;
+use super::slot_copies::{SlotCopies, Version};
 use super::snapshots::ScheduleRecord;
-use super::{Block, BlockNo, Term};
+use super::{Block, BlockNo};
 use crate::{mutant, record};
 use zerocopy::FromBytes;
 use zerocopy::little_endian::{U32, U64};
@@ -40,12 +34,6 @@ record! {
     }
 }
 
-/// The blocks that a slot's server writes, in that order.
-#[must_use]
-pub fn copies(slot: Slot) -> [BlockNo; 2] {
-    ADMIN_BLKNOS.map(|first| slot.blkno(first))
-}
-
 /// A version of the admin block. The default is that of a volume which has never had one.
 #[derive(Debug, Clone, Default)]
 pub struct AdminState {
@@ -57,40 +45,44 @@ pub struct AdminState {
     pub deleted_s: u32,
     /// The schedule of the snapshots.
     pub schedule: ScheduleRecord,
-    /// Its `term` and `seq`.
-    rank: (u64, u64),
+    version: Version,
 }
 
-impl AdminState {
-    /// Takes the version in a block that was read from `blkno`, if that is valid and newer.
-    pub fn keep_if_newer(&mut self, block: &Block, volume: &Volume, blkno: BlockNo) {
+impl SlotCopies for AdminState {
+    const BLKNOS: [BlockNo; 2] = ADMIN_BLKNOS;
+
+    fn version_mut(&mut self) -> &mut Version {
+        &mut self.version
+    }
+
+    fn keep_if_newer(&mut self, block: &Block, volume: &Volume, blkno: BlockNo) {
         let expected = ExpectedHeader { magic: Magic::Admin, blkno, seq: None };
         let fields = AdminBlock::ref_from_bytes(&block.0).expect("it has the size of a block");
-        let rank = (fields.term.get(), fields.header.seq.get());
-        let is_newer = rank > self.rank;
-        mutant!(OlderBadDataListKept => let is_newer = self.rank == (0, 0));
+        let version = Version { term: fields.term.get(), seq: fields.header.seq.get() };
+        let is_newer = version > self.version;
+        mutant!(OlderBadDataListKept => let is_newer = self.version == Version::default());
+
         if is_newer && block::open(block, volume, &expected).is_ok() {
-            (self.rank, self.scrubbed_ms) = (rank, fields.scrubbed_ms.get());
-            (self.deleted_s, self.schedule) = (fields.deleted_s.get(), fields.schedule);
+            self.version = version;
+            self.scrubbed_ms = fields.scrubbed_ms.get();
+            self.deleted_s = fields.deleted_s.get();
+            self.schedule = fields.schedule;
             self.ranges.load(&fields.entries[..ENTRIES_MAX.min(fields.count.get() as usize)]);
         }
     }
 
-    /// Makes it a new version, which the leader of this term is about to write.
-    pub fn advance(&mut self, term: Term) {
-        self.rank = (self.rank.0.max(U64::from(term).get()), self.rank.1.saturating_add(1));
-    }
-
-    /// Seals it into the block that is to be written at `blkno`.
-    pub fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo) {
+    fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo) {
         block.0.fill(0);
         let fields = AdminBlock::mut_from_bytes(&mut block.0).expect("it has the size of a block");
-        (fields.term, fields.count) = (self.rank.0.into(), (self.ranges.all().len() as u32).into());
-        (fields.scrubbed_ms, fields.deleted_s) = (self.scrubbed_ms.into(), self.deleted_s.into());
+        fields.term = self.version.term.into();
+        fields.scrubbed_ms = self.scrubbed_ms.into();
+        fields.deleted_s = self.deleted_s.into();
         fields.schedule = self.schedule;
+
+        fields.count = (self.ranges.all().len() as u32).into();
         for (record, range) in fields.entries.iter_mut().zip(self.ranges.all()) {
             *record = range.emit();
         }
-        block::seal(block, volume, Magic::Admin, blkno, self.rank.1);
+        block::seal(block, volume, Magic::Admin, blkno, self.version.seq);
     }
 }

@@ -5,12 +5,14 @@
 //!        1..16    never written; a foreign label in block 0 or 1 marks the device as reused
 //!        16       super block
 //!        32..39   quorum blocks, one for each of 7 slots
+//!        40..47   the health block, once for each slot
 //!        48       eviction epoch block: changes whenever a client with a journal is evicted
 //!        49       a copy of it, written when the write of block 48 has completed
 //!        56..63   the admin block, once for each slot
 //!        64..128  ring of 32 pairs of roots
 //!        128..240 unused, except by a replica for its state
 //!        240..247 copies of blocks 56..63
+//!        248..255 copies of blocks 40..47
 //!        256..    everything else: metadata blocks, runs, file data
 //!        last-64  mirror ring: a copy of each root, on a volume with redundancy
 //!        last     spare copy of the super block
@@ -36,6 +38,8 @@ pub const EVICTION_EPOCH_BLKNO: BlockNo = BlockNo(48);
 pub const EVICTION_EPOCH_COPY_BLKNO: BlockNo = BlockNo(49);
 /// The two copies of the [admin block](super::admin_block) of slot 0; the other slots' follow.
 pub const ADMIN_BLKNOS: [BlockNo; 2] = [BlockNo(56), BlockNo(240)];
+/// The same for the [health block](super::health_block).
+pub const HEALTH_BLKNOS: [BlockNo; 2] = [BlockNo(40), BlockNo(248)];
 /// The first block of the first pair of roots.
 pub const ROOT_BLKNO: BlockNo = BlockNo(64);
 /// Number of root pairs in the ring. Round `r` writes pair `r % ROOT_PAIRS`.

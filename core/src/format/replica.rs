@@ -16,14 +16,14 @@ use crate::{mutant, record};
 use core::fmt::Write;
 use zerocopy::little_endian::{I64, U16, U32, U64};
 
+pub use super::health_block::{REPLICA_NAME_BYTES_MAX, is_replica_name};
+
 /// The first blocks of the two copies of the state. A volume does not use them.
 pub const STATE_BLKNOS: [BlockNo; 2] = [BlockNo(128), BlockNo(184)];
 /// The room for each copy, in blocks.
 pub const STATE_BLOCKS: u64 = 56;
 /// The `magic` of a [`ReplicaRecord`].
 pub const STATE_MAGIC: [u8; 4] = *b"ORrs";
-/// The longest name of a replica, in bytes.
-pub const REPLICA_NAME_BYTES_MAX: usize = 32;
 
 const PREFIX: &str = "replica-";
 
@@ -119,13 +119,6 @@ record! {
         /// Why the last update has failed, in UTF-8 and followed by zeros. Empty after a success.
         error: [u8; 720],
     }
-}
-
-/// Whether a replica can have this name: letters, digits, `-` and `_`.
-#[must_use]
-pub fn is_replica_name(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    (1..=REPLICA_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
 /// The name of the snapshot with this token that a volume keeps for a replica: `replica-NAME-` and

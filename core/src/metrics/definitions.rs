@@ -68,8 +68,10 @@ metrics! {
         "When the newest that is neither temporary nor for a replica was created, in seconds since \
          1970; 0 without any";
     REPLICA_TIMESTAMP_SECONDS: Gauge "outrider_replica_timestamp_seconds"
-        "When the oldest snapshot for a replica was created, in seconds since 1970, by replica; \
-         for the 8 oldest";
+        "The time of a replica's state, or of its first attempt if no update has succeeded, in \
+         seconds since 1970, by replica; for at most 8";
+    INCIDENTS: Gauge "outrider_incidents"
+        "Losses and errors that nodes have reported and that have not been accepted, by kind";
     QUARANTINED_BYTES: Gauge "outrider_quarantined_bytes"
         "Space quarantined until evicted clients are fenced";
     COMMITS_TOTAL: Counter "outrider_commits_total"
@@ -109,6 +111,16 @@ metrics! {
         "End of the last scrub that the leader knows of, since the Unix epoch";
     SCRUB_ERRORS: Gauge "outrider_scrub_errors"
         "Findings of the last scrub that need outrider repair";
+    REPLICA_STATE_TIMESTAMP_SECONDS: Gauge "outrider_replica_state_timestamp_seconds"
+        "On a replica: the time of its state, in seconds since 1970; 0 without a complete state";
+    REPLICA_VERIFIED_TIMESTAMP_SECONDS: Gauge "outrider_replica_verified_timestamp_seconds"
+        "On a replica: the end of the last complete comparison with its source; 0 without any";
+    REPLICA_DIFFERING_BLOCKS: Gauge "outrider_replica_differing_blocks"
+        "On a replica: blocks that are bad or differ from the source's, and are not corrected";
+    REPLICA_UPDATE_FAILED: Gauge "outrider_replica_update_failed"
+        "On a replica: whether the last update has failed";
+    REPLICA_LEFT_BYTES: Gauge "outrider_replica_left_bytes"
+        "On a replica: file data that the update in progress has yet to fetch";
     MOUNT_WORKS: Gauge "outrider_mount_works"
         "Whether the client is active. The label gives its state: hangs if it does not respond \
          within 2 s, and dead if its process has exited";

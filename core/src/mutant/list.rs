@@ -4,8 +4,10 @@
 mod snapshots;
 #[macro_use]
 mod data_cache;
+#[macro_use]
+mod replicas;
 
-with_data_cache_mutants! {
+with_replica_mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
     /// An inode's lock is granted while grants of its group still cover it.
@@ -878,52 +880,4 @@ with_data_cache_mutants! {
     TransferOutlivesLease,
     /// An invalidation of attributes can finish before an earlier one that has taken its records.
     InvalidationOvertakes,
-    /// A replica takes the snapshots of another for its own, if that name begins with its name.
-    ReplicaNameByPrefix,
-    /// An update overwrites a block that a listed snapshot of the replica reaches.
-    ReplicaUnguarded,
-    /// An update does not first unlist the snapshots that the source has deleted.
-    ReplicaKeepsExpired,
-    /// An update lists a snapshot that the source has deleted meanwhile.
-    ReplicaListsExpired,
-    /// An update does not fetch blocks that were born before its base.
-    ReplicaSkipsOldBirths,
-    /// The identity of a snapshot does not include the root of its manifest.
-    ReplicaIgnoresMovedManifest,
-    /// A change of a replica's state writes only one of its copies.
-    ReplicaStateWrittenOnce,
-    /// A replica's state is written while the blocks that it describes may not be durable.
-    ReplicaStateBeforeFlush,
-    /// A replica's request to delete a snapshot deletes all its snapshots but the newest.
-    ReplicaDeletesOthers,
-    /// An update deletes the source's base before it lists the next one.
-    ReplicaDeletesBaseEarly,
-    /// An update does not verify the checksums of the data that it has fetched.
-    ReplicaSkipsChecksums,
-    /// An update does not read back the data without checksums.
-    ReplicaSkipsReadBack,
-    /// An update keeps its pending snapshot although the source has lost some of it.
-    ReplicaKeepsBadPending,
-    /// A replica follows a copy of its source that has another cluster key.
-    ReplicaTrustsAnyKey,
-    /// A new start overwrites good data of the discarded state with the source's corrupt data.
-    ReplicaOverwritesRemains,
-    /// A rebase discards held snapshots without consent.
-    RebaseDiscardsHeld,
-    /// A rebase discards newer snapshots without consent.
-    RebaseDiscardsUnasked,
-    /// A comparison overwrites a block although no checksum confirms the source's.
-    VerifyFixesUnconfirmed,
-    /// The source of a replica sends a former spare super block, with the cluster key.
-    SuperBlockServed,
-    /// A promotion erases the replica's state before it writes the super block.
-    PromotionErasesStateEarly,
-    /// A promotion reuses the blocks of snapshots that are still listed.
-    PromotionKeepsList,
-    /// A promotion leaves the update's progress, although it overwrites pending blocks.
-    PromotionKeepsCursor,
-    /// A promotion does not skip the numbers that the source may have used since.
-    PromotionReusesNumbers,
-    /// The trim of a replica leaves the update's progress, although it discards pending blocks.
-    TrimKeepsCursor,
 }

@@ -1,7 +1,7 @@
 //! The leader's changes of the [admin block](crate::format::admin_block), one at a time.
 //!
 //! ```text
-//!   Load (once in a term) --> Probe (an unreadable range) --> Write, Flush (each copy) --> Answer
+//!   Load (once in a term) --> Probe (an unreadable range) --> Store --> Answer
 //! ```
 //!
 //! # Invariants
@@ -10,26 +10,25 @@
 //!   one host's failing path lists a file.
 //! * A request succeeds only once the block is durable, and while the leader may act. So the next
 //!   leader loads it.
-//! * The second copy is written after the flush of the first, so a crash tears at most one.
-//! * A failed flush ends the term: it may have reported the loss of a commit's write.
 
 use super::bad_blocks::probe::{Probe, Probed};
 use super::clients::{Asked, Clients};
 use super::config::ServerConfig;
+use super::health::paths::FailingPaths;
+use super::slot_copies::Copies;
 use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
-use crate::format::Term;
-use crate::format::admin_block::{AdminState, copies};
-use crate::format::bad_data::{BadRange, Fault};
+use crate::format::admin_block::AdminState;
+use crate::format::bad_data::{BadRange, BadRanges, Fault};
 use crate::format::key::FileBlock;
 use crate::format::layout::QUORUM_BLKNO;
-use crate::format::quorum::Slot;
 use crate::format::snapshots::ScheduleRecord;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::ServerAnswer;
+use crate::format::{Ino, Term};
 use crate::mutant;
 use heapless::Deque;
-use outrider_hal::{Block, BlockNo, BlockOp, Completion};
+use outrider_hal::{BlockOp, Completion, Instant};
 
 /// The requests that can wait. Further ones must be repeated.
 const QUEUED_MAX: usize = 8;
@@ -63,25 +62,16 @@ impl Change {
     }
 }
 
-/// The progress of the oldest request. `copy` is 0 or 1, and `has_other` says that the first copy
-/// was read or written.
+/// The progress of the oldest request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
     Begin,
-    Load {
-        slot: usize,
-        copy: usize,
-        has_other: bool,
-    },
+    Load,
     /// This many blocks of the range are readable or listed.
     Probe(BadRange, u32),
-    Write {
-        copy: usize,
-        has_other: bool,
-    },
-    Flush {
-        copy: usize,
-    },
+    /// The leader can read the blocks of this file that were reported as unreadable.
+    Refuted(Ino),
+    Store,
     Answer(Result<(), ErrorCode>),
 }
 
@@ -89,18 +79,14 @@ enum Step {
 pub(super) struct AdminBlockWriter<'m> {
     queue: Deque<(Option<Asked>, Change), QUEUED_MAX>,
     step: Step,
-    state: &'m mut [AdminState],
-    is_loaded: bool,
-    /// This leader has flushed the state as it is. What it has only read may not be durable.
-    is_durable: bool,
+    copies: Copies<'m, AdminState>,
     /// The time of the last deletion of a snapshot that this leader has begun.
     deleted_s: u32,
     /// Its value at the last [`Change::DeletionTime`].
     queued_s: Option<u32>,
     probe: Probe<'m>,
-    block: Option<&'m mut Block>,
-    /// The step whose I/O is in flight.
-    in_flight: Option<Step>,
+    /// A read of the probe is in flight.
+    is_probing: bool,
 }
 
 impl<'m> AdminBlockWriter<'m> {
@@ -111,14 +97,11 @@ impl<'m> AdminBlockWriter<'m> {
         Ok(AdminBlockWriter {
             queue: Deque::new(),
             step: Step::Begin,
-            state: arena.slice(1, |_| AdminState::default())?,
-            is_loaded: false,
-            is_durable: false,
+            copies: Copies::carve(arena)?,
             deleted_s: 0,
             queued_s: None,
             probe: Probe::carve(arena, config.volume.volume(), config.slot.blkno(QUORUM_BLKNO))?,
-            block: arena.one(Block::ZERO)?,
-            in_flight: None,
+            is_probing: false,
         })
     }
 
@@ -126,7 +109,8 @@ impl<'m> AdminBlockWriter<'m> {
     pub(super) fn reset(&mut self) {
         self.queue.clear();
         self.probe.cancel();
-        (self.step, self.is_loaded, self.is_durable) = (Step::Begin, false, false);
+        self.copies.reset();
+        self.step = Step::Begin;
         (self.deleted_s, self.queued_s) = (0, None);
     }
 
@@ -144,8 +128,9 @@ impl<'m> AdminBlockWriter<'m> {
 
     /// The stored time of the last deletion of a snapshot, as far as the block is readable.
     pub(super) fn deleted_s(&self) -> Result<u32, ErrorCode> {
-        let is_loading = !self.is_loaded && self.queue.iter().any(|(asked, _)| asked.is_none());
-        if is_loading { Err(ErrorCode::Busy) } else { Ok(self.state[0].deleted_s) }
+        let is_queued = self.queue.iter().any(|(asked, _)| asked.is_none());
+        let is_loading = !self.copies.is_loaded() && is_queued;
+        if is_loading { Err(ErrorCode::Busy) } else { Ok(self.copies.state().deleted_s) }
     }
 
     /// Queues a request, or refuses it.
@@ -165,14 +150,32 @@ impl<'m> AdminBlockWriter<'m> {
         }
     }
 
+    /// The list of bad data, as far as it is loaded.
+    pub(super) fn ranges(&self) -> &BadRanges {
+        &self.copies.state().ranges
+    }
+
+    /// The file whose blocks are being read.
+    pub(super) fn probed_file(&self) -> Option<Ino> {
+        if let Step::Probe(range, _) = self.step { Some(range.ino) } else { None }
+    }
+
     /// Does all that needs no I/O. Called only while the leader may act.
-    pub(super) fn step(&mut self, term: Term, is_frozen: bool, clients: &mut Clients<'_>) {
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        term: Term,
+        is_frozen: bool,
+        clients: &mut Clients<'_>,
+        paths: &mut FailingPaths,
+    ) {
         while let Some(&(asked, change)) = self.queue.front() {
-            self.step = match (self.step, self.probe.result()) {
-                (Step::Answer(result), _) => {
+            self.step = match (self.step, self.copies.poll_result(), self.probe.result()) {
+                (Step::Answer(result), ..) => {
                     match asked {
                         Some(asked) => {
-                            clients.answer(asked, change.answer(result.map(|()| &self.state[0])));
+                            let state = result.map(|()| self.copies.state());
+                            clients.answer(asked, change.answer(state));
                         }
                         None if is_frozen => self.queued_s = None,
                         // After an error, the next change stores the time.
@@ -181,29 +184,39 @@ impl<'m> AdminBlockWriter<'m> {
                     self.queue.pop_front();
                     Step::Begin
                 }
-                _ if self.in_flight.is_some() => return,
-                _ if is_frozen => Step::Answer(Err(ErrorCode::Busy)),
-                (Step::Begin, _) => self.begin(term, change),
-                (Step::Probe(..), Some(Probed::Outage)) => Step::Answer(Err(ErrorCode::Io)),
-                (Step::Probe(range, read), Some(Probed::Valid)) => {
+                (Step::Refuted(ino), ..) => {
+                    if let Some(client) = asked.and_then(|asked| clients.sessions.client(asked.0)) {
+                        paths.on_refuted(now, client, Some(ino));
+                    }
+                    Step::Answer(Ok(()))
+                }
+                (Step::Load, Some(Ok(())), _) => Step::Begin,
+                (_, Some(result), _) => Step::Answer(result),
+                _ if self.is_probing || self.copies.is_in_flight() => return,
+                _ if is_frozen => {
+                    self.copies.cancel();
+                    Step::Answer(Err(ErrorCode::Busy))
+                }
+                (Step::Begin, ..) => self.begin(term, change),
+                (Step::Probe(..), _, Some(Probed::Outage)) => Step::Answer(Err(ErrorCode::Io)),
+                (Step::Probe(range, read), _, Some(Probed::Valid)) => {
                     self.probe_from(term, &range, read + 1)
                 }
-                (Step::Probe(range, read), Some(Probed::Bad(_))) => {
+                (Step::Probe(range, read), _, Some(Probed::Bad(_))) => {
                     let first = FileBlock(range.first.0 + u64::from(read));
                     let (blkno, blocks) = (range.blkno.plus(read.into()), range.blocks - read);
                     self.apply(term, Change::Record(BadRange { first, blkno, blocks, ..range }))
                 }
-                (Step::Probe(..), None)
-                | (Step::Load { .. } | Step::Write { .. } | Step::Flush { .. }, _) => return,
+                (Step::Probe(..), _, None) | (Step::Load | Step::Store, ..) => return,
             };
         }
     }
 
     fn begin(&mut self, term: Term, change: Change) -> Step {
-        mutant!(BadDataListNotLoaded => self.is_loaded = true);
-        if !self.is_loaded {
-            self.state[0] = AdminState::default();
-            return Step::Load { slot: 0, copy: 0, has_other: false };
+        mutant!(BadDataListNotLoaded => self.copies.skip_load());
+        if !self.copies.is_loaded() {
+            self.copies.begin_load();
+            return Step::Load;
         }
         mutant!(UnreadableDataUnconfirmed => return self.apply(term, change));
         let Change::Record(range @ BadRange { fault: Fault::Unreadable, .. }) = change else {
@@ -217,7 +230,7 @@ impl<'m> AdminBlockWriter<'m> {
         let listed = |skip: u32| {
             let (first, blkno) =
                 (FileBlock(range.first.0 + u64::from(skip)), range.blkno.plus(skip.into()));
-            self.state[0].ranges.all().iter().copied().find(|it| {
+            self.copies.state().ranges.all().iter().copied().find(|it| {
                 (it.ino, it.fault) == (range.ino, range.fault) && it.is_mapped_by(first, blkno, 1)
             })
         };
@@ -229,45 +242,41 @@ impl<'m> AdminBlockWriter<'m> {
         // That entry may not be durable yet.
         (0..end)
             .find_map(listed)
-            .map_or(Step::Answer(Ok(())), |it| self.apply(term, Change::Record(it)))
+            .map_or(Step::Refuted(range.ino), |it| self.apply(term, Change::Record(it)))
     }
 
     fn apply(&mut self, term: Term, change: Change) -> Step {
-        let state = &mut self.state[0];
-        self.is_durable &= !match change {
+        if change == Change::DeletionTime && self.deleted_s == 0 {
+            return Step::Answer(Ok(()));
+        }
+
+        self.copies.change(|state| match change {
             Change::Record(range) => state.ranges.insert(range),
             Change::Forget(range) => state.ranges.remove(&range),
             Change::Scrub(ms) => core::mem::replace(&mut state.scrubbed_ms, ms) != ms,
             Change::Schedule(new) => state.schedule.replace(&new),
-            Change::DeletionTime if self.deleted_s == 0 => return Step::Answer(Ok(())),
             Change::DeletionTime => self.deleted_s > state.deleted_s,
-        };
-        if self.is_durable {
+        });
+        if self.copies.is_durable() {
             return Step::Answer(Ok(()));
         }
-        state.deleted_s = state.deleted_s.max(self.deleted_s);
-        state.advance(term);
-        Step::Write { copy: 0, has_other: false }
+
+        self.copies.change(|state| {
+            state.deleted_s = state.deleted_s.max(self.deleted_s);
+            true
+        });
+        self.copies.begin_store(term);
+        Step::Store
     }
 
     /// The next request for the device.
     pub(super) fn poll_request(&mut self, config: &ServerConfig) -> Option<BlockOp<'m>> {
-        let op = match self.step {
-            _ if self.in_flight.is_some() => return None,
-            Step::Begin | Step::Answer(_) => return None,
-            Step::Probe(..) => self.probe.poll_read()?,
-            Step::Load { slot, copy, .. } => {
-                BlockOp::Read(copies(Slot::ALL[slot])[copy], self.block.take()?)
-            }
-            Step::Write { copy, .. } => {
-                let (blkno, block) = (copies(config.slot)[copy], self.block.take()?);
-                self.state[0].seal(block, &config.volume.volume(), blkno);
-                BlockOp::Write(blkno, block)
-            }
-            Step::Flush { .. } => BlockOp::Flush,
-        };
-        self.in_flight = Some(self.step);
-        Some(op)
+        match self.step {
+            Step::Probe(..) if self.is_probing => None,
+            Step::Probe(..) => self.probe.poll_read().inspect(|_| self.is_probing = true),
+            Step::Load | Step::Store => self.copies.poll_request(config),
+            Step::Begin | Step::Refuted(_) | Step::Answer(_) => None,
+        }
     }
 
     /// Handles the completion of that request. After an error the term must end.
@@ -276,43 +285,10 @@ impl<'m> AdminBlockWriter<'m> {
         done: Completion<'m>,
         config: &ServerConfig,
     ) -> Result<(), Error> {
-        let (step, result) = (self.in_flight.take().expect("a request is in flight"), done.result);
-        if let Step::Probe(..) = step {
+        if core::mem::take(&mut self.is_probing) {
             self.probe.handle_completion(done);
             return Ok(());
         }
-        if let BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) = done.op {
-            if matches!(step, Step::Load { .. }) && result.is_ok() {
-                self.state[0].keep_if_newer(block, &config.volume.volume(), blkno);
-            }
-            self.block = Some(block);
-        }
-        self.step = match (self.step, result) {
-            // The term has ended.
-            (Step::Begin | Step::Probe(..) | Step::Answer(_), _) => self.step,
-            (Step::Flush { .. }, Err(error)) => return Err(Error::Io { blkno: BlockNo(0), error }),
-            (Step::Load { slot, copy: 0, .. }, _) => {
-                Step::Load { slot, copy: 1, has_other: result.is_ok() }
-            }
-            (Step::Write { copy: 0, .. }, Err(_)) => Step::Write { copy: 1, has_other: false },
-            (
-                Step::Load { has_other: false, .. } | Step::Write { has_other: false, .. },
-                Err(_),
-            ) => Step::Answer(Err(ErrorCode::Io)),
-            (Step::Load { slot, .. }, _) if slot + 1 < Slot::ALL.len() => {
-                Step::Load { slot: slot + 1, copy: 0, has_other: false }
-            }
-            (Step::Load { .. }, _) => {
-                self.is_loaded = true;
-                Step::Begin
-            }
-            (Step::Write { copy, .. }, Ok(())) => Step::Flush { copy },
-            (Step::Flush { copy: 0 }, Ok(())) => Step::Write { copy: 1, has_other: true },
-            (Step::Flush { .. }, Ok(())) | (Step::Write { .. }, Err(_)) => {
-                self.is_durable = true;
-                Step::Answer(Ok(()))
-            }
-        };
-        Ok(())
+        self.copies.handle_completion(done, config)
     }
 }

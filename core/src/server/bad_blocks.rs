@@ -20,8 +20,8 @@
 //! * A block counts as healed when the commit that takes it out of use is confirmed.
 //! * One block is checked at a time, and none while a journal entry is verified: its runs are not
 //!   in the manifest yet.
-//! * The list outlives a term, and is checked again when the next one begins. It is not durable:
-//!   mounts report their blocks to each leader.
+//! * The list outlives a term, and is checked again when the next one begins. The first lost
+//!   blocks are in the [health block](super::health). Mounts report theirs to each leader.
 
 mod check;
 mod list;
@@ -39,10 +39,14 @@ use super::request::{Context, Halt, Progress};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::bad_block::BadBlock;
 use crate::format::block::Magic;
+use crate::format::health_block::{LOST_BLOCKS_MAX, LostBlock, StoredHealth};
+use crate::format::incident::{IncidentKind, IncidentList};
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::super_block::Super;
 use crate::format::wire::ErrorCode;
-use crate::format::wire::message::{BadBlockEntry, BadBlockSummary, ScrubRecord, Verdict};
+use crate::format::wire::message::{
+    BadBlockEntry, BadBlockRecord, BadBlockSummary, ScrubRecord, Verdict,
+};
 use crate::format::{ClientId, RunId};
 use crate::node::Next;
 use crate::quorum::{SuperEvent, Voter};
@@ -54,6 +58,7 @@ use list::{Inserted, List, is_same};
 use outrider_hal::{BlockOp, Completion, Instant};
 use probe::Probe;
 use resign::Resignations;
+use zerocopy::{FromZeros, transmute};
 
 /// Capacity of the queue of suspects. A block of the leader's own cache that finds it full is
 /// queued after its next failed read.
@@ -165,6 +170,42 @@ impl<'m> BadBlocks<'m> {
     /// The listed bad blocks.
     pub(super) fn listed(&self, voter: &Voter<'_>) -> impl Iterator<Item = BadBlock> + '_ {
         self.list.blocks().chain(voter.bad_super_block())
+    }
+
+    /// The first lost blocks, for the health block.
+    pub(super) fn lost_blocks(&self) -> [LostBlock; LOST_BLOCKS_MAX] {
+        let mut stored = [LostBlock::new_zeroed(); LOST_BLOCKS_MAX];
+        for (record, entry) in stored.iter_mut().zip(self.list.lost()) {
+            record.block = transmute!(BadBlockRecord::from(&entry.bad));
+            record.is_verified = entry.is_verified.into();
+        }
+        stored
+    }
+
+    /// Lists the lost blocks that an earlier leader has stored, and checks them at once.
+    pub(super) fn restore(&mut self, now: Instant, stored: &StoredHealth) {
+        for record in &stored.lost_blocks {
+            let block: BadBlockRecord = transmute!(record.block);
+            let Some(bad) = block.parse() else { continue };
+            if !self.list.blocks().any(|listed| is_same(&listed, &bad)) {
+                self.list.insert(now, bad, record.is_verified != 0, None);
+                self.list.check_at(now, |listed| is_same(listed, &bad));
+            }
+        }
+        self.follow_scrub_errors(&stored.incidents);
+    }
+
+    /// Takes the errors of the last scrub from the stored incidents.
+    pub(super) fn follow_scrub_errors(&mut self, incidents: &IncidentList) {
+        match incidents.find(IncidentKind::ScrubErrors) {
+            Some(found) => self.scrub = ScrubRecord::new(found.last_ms.get(), 0, found.count.get()),
+            None => self.scrub.findings = 0.into(),
+        }
+    }
+
+    /// Takes the lost blocks off the list, until they are met again.
+    pub(super) fn forget_lost(&mut self) {
+        self.list.forget_lost();
     }
 
     /// Logs what the voter has found out about the super block and its spare.
@@ -306,13 +347,14 @@ impl<'m> BadBlocks<'m> {
         }
     }
 
-    /// Called when the result of the check is confirmed. Returns the report that waits for it.
+    /// Called when the result of the check is confirmed. Returns the report that waits for it, and
+    /// its block.
     pub(super) fn on_checked(
         &mut self,
         now: Instant,
         planner: &mut Planner<'_>,
         log: &mut Log<'_>,
-    ) -> Option<(Asked, Result<Verdict, ErrorCode>)> {
+    ) -> Option<(Asked, BadBlock, Result<Verdict, ErrorCode>)> {
         let (check, source, _) = self.check.take().expect("a check has ended");
         let (bad, list) = (check.bad, &mut self.list);
         let answer = match check.finding().expect("the check has ended") {
@@ -354,7 +396,7 @@ impl<'m> BadBlocks<'m> {
             }
         };
         let Source::Report(asked) = source else { return None };
-        Some((asked, answer))
+        Some((asked, bad, answer))
     }
 
     fn on_cleared(&self, bad: BadBlock, planner: &mut Planner<'_>, log: &mut Log<'_>) {

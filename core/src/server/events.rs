@@ -3,11 +3,12 @@
 use crate::error::Error;
 use crate::format::bad_block::BadBlock;
 use crate::format::features::FEATURES;
+use crate::format::incident::{Condition, IncidentKind};
 use crate::format::quorum::Slot;
 use crate::format::settings::Settings;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{EvictionCause, FreezeResult, Preempt};
-use crate::format::{BlockNo, ClientId, RunId, Term};
+use crate::format::{BlockNo, ClientId, Ino, RunId, Term};
 use crate::net::End;
 use crate::quorum::{Loss, Refusal};
 use crate::store::TakeoverError;
@@ -71,6 +72,8 @@ pub enum ServerEvent {
     RunUnreadable(RunId, Error),
     /// The leader has listed a bad block, or has found that the contents of a listed one are lost.
     BadBlock(BadBlock),
+    /// A client's I/O has failed on blocks that the leader can read: this file's, or metadata.
+    PathFails(ClientId, Option<Ino>),
     /// The contents of a listed block were rewritten.
     BlockHealed(BadBlock),
     /// A listed block is valid again, or no longer in use.
@@ -126,8 +129,30 @@ impl ServerEvent {
     /// The event's log level.
     #[must_use]
     pub fn level(&self) -> Level {
+        self.severity().unwrap_or(Level::Error)
+    }
+
+    /// The condition of an error; `None` for any other event.
+    #[must_use]
+    pub fn condition(&self) -> Option<Condition> {
+        self.severity().err()
+    }
+
+    /// The client and the file that an error is about. Without a client, it is about the server.
+    pub(super) fn subject(&self) -> (Option<ClientId>, Option<Ino>) {
+        match *self {
+            ServerEvent::PathFails(client, file) => (Some(client), file),
+            ServerEvent::JournalEntryLost(client, _) | ServerEvent::JournalCorrupt(client) => {
+                (Some(client), None)
+            }
+            _ => (None, None),
+        }
+    }
+
+    /// The level of an event, or the condition of an error.
+    fn severity(&self) -> Result<Level, Condition> {
         match self {
-            ServerEvent::Elected(_) | ServerEvent::Up(_) => Level::Info,
+            ServerEvent::Elected(_) | ServerEvent::Up(_) => Ok(Level::Info),
             ServerEvent::Serving(_)
             | ServerEvent::Listening(..)
             | ServerEvent::Down(..)
@@ -147,7 +172,7 @@ impl ServerEvent {
             | ServerEvent::Outside(_)
             | ServerEvent::Added
             | ServerEvent::VotersChanged
-            | ServerEvent::Stopped(Ok(())) => Level::Notice,
+            | ServerEvent::Stopped(Ok(())) => Ok(Level::Notice),
             ServerEvent::Evicted(_)
             | ServerEvent::DuplicateMachineId(..)
             | ServerEvent::Courtesy(_)
@@ -160,16 +185,18 @@ impl ServerEvent {
             | ServerEvent::SpareNotWritten(_)
             | ServerEvent::SmallDevice { .. }
             | ServerEvent::BadBlock(BadBlock { is_recovered: true, .. })
-            | ServerEvent::Deposed(..) => Level::Warning,
-            ServerEvent::JournalUnreadable(..)
-            | ServerEvent::JournalCorrupt(_)
-            | ServerEvent::BadBlock(_)
-            | ServerEvent::StoreFailed(_)
+            | ServerEvent::Deposed(..) => Ok(Level::Warning),
+            ServerEvent::JournalUnreadable(..) | ServerEvent::BadBlock(_) => {
+                Err(Condition::MetadataLost)
+            }
+            ServerEvent::JournalCorrupt(_) | ServerEvent::JournalEntryLost(..) => {
+                Err(IncidentKind::LostJournal.into())
+            }
+            ServerEvent::PathFails(..) => Err(IncidentKind::FailedIo.into()),
+            ServerEvent::StoreFailed(_)
             | ServerEvent::ClientsNotLoaded(_)
-            | ServerEvent::JournalEntryLost(..)
-            | ServerEvent::GaveUp(_)
-            | ServerEvent::Refused(_)
-            | ServerEvent::Stopped(Err(_)) => Level::Error,
+            | ServerEvent::GaveUp(_) => Err(IncidentKind::Error.into()),
+            ServerEvent::Refused(_) | ServerEvent::Stopped(Err(_)) => Err(Condition::ServerDown),
         }
     }
 }
@@ -243,6 +270,11 @@ impl fmt::Display for ServerEvent {
                 write!(f, "{bad}; its contents are available from other blocks")
             }
             ServerEvent::BadBlock(bad) => write!(f, "{bad}; {REPAIR}"),
+            ServerEvent::PathFails(client, _) => write!(
+                f,
+                "I/O of client {client} fails on blocks that the leader can read; check its host's \
+                 path to the device"
+            ),
             ServerEvent::BlockHealed(bad) => {
                 write!(f, "healed block {}: its contents were rewritten", bad.blkno)
             }

@@ -3,10 +3,12 @@
 //!
 //! # Invariants
 //!
+//! * Each error that needs an incident becomes one, whether or not the driver polls it.
 //! * At most [`EVENTS`] events are queued. If the driver does not poll, the oldest are dropped.
 
 use super::counters::Counters;
 use super::events::ServerEvent;
+use crate::format::incident::Condition;
 use crate::format::quorum::Slot;
 use crate::quorum::{Role, Voter};
 use crate::trace::Tracer;
@@ -14,6 +16,8 @@ use heapless::Deque;
 
 /// Capacity of the queue.
 const EVENTS: usize = 32;
+/// The errors of one step that become incidents.
+const ERRORS: usize = 16;
 
 /// The output of all parts for the operator.
 #[derive(Default)]
@@ -22,6 +26,8 @@ pub(super) struct Log<'m> {
     pub(super) tracer: Tracer<'m>,
     /// The most recent events that the driver has not polled.
     events: Deque<ServerEvent, EVENTS>,
+    /// The errors that have not become incidents yet. Each step takes them.
+    errors: Deque<ServerEvent, ERRORS>,
     /// The device was last reported to be smaller than the volume.
     has_small_device: bool,
     /// The slot was last reported to be outside the set of voters.
@@ -30,6 +36,11 @@ pub(super) struct Log<'m> {
 
 impl Log<'_> {
     pub(super) fn push(&mut self, event: ServerEvent) {
+        // A step that has more errors than this has repeated some.
+        if matches!(event.condition(), Some(Condition::Incident(_))) && !self.errors.is_full() {
+            self.errors.extend([event]);
+        }
+
         if self.events.is_full() {
             self.events.pop_front();
         }
@@ -38,6 +49,10 @@ impl Log<'_> {
 
     pub(super) fn pop(&mut self) -> Option<ServerEvent> {
         self.events.pop_front()
+    }
+
+    pub(super) fn pop_error(&mut self) -> Option<ServerEvent> {
+        self.errors.pop_front()
     }
 
     /// Reports that the device has become too small or large enough, and that the server's `slot`

@@ -158,6 +158,18 @@ impl Volume {
         self.optional_bytes(HELD_XATTR)
     }
 
+    /// Reports that an archive agent cannot do its work, so that `outrider status` shows it on all
+    /// hosts. The volume is degraded for ten minutes after each call. The message is cut after 96
+    /// bytes. Returns false if the mount is of version 0.5 or older. Needs root.
+    pub fn report_archiver_fault(&self, message: &str) -> Result<bool> {
+        let (name, flags) = (xattr::ARCHIVER_FAULT_XATTR, rustix::fs::XattrFlags::empty());
+        match rustix::fs::setxattr(&self.root, name, message.as_bytes(), flags) {
+            Ok(()) => Ok(true),
+            Err(Errno::OPNOTSUPP) => Ok(false),
+            Err(errno) => Err(errno.into()),
+        }
+    }
+
     /// Reads an attribute with a number of blocks, which not every mount has.
     fn optional_bytes(&self, name: &str) -> Result<Option<u64>> {
         let name = format!("{UNCHECKED_XATTR_PREFIX}{name}");

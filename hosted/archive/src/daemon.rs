@@ -16,6 +16,7 @@ use crate::backend::Target;
 use crate::context::{Context, Policy};
 use crate::copy::{self, Job};
 use crate::error::{Error, Result};
+use crate::faults::Faults;
 use crate::mounted::Mounted;
 use crate::names;
 use crate::parallel::lock;
@@ -137,7 +138,13 @@ impl Session<'_> {
                 scope.spawn(|| self.release());
                 scope.spawn(|| self.serve_requests());
             };
-            scope.spawn(|| self.every(daemon.poll, || self.publish(mounted)));
+            scope.spawn(|| {
+                let mut faults = Faults::default();
+                self.every(daemon.poll, || {
+                    self.tell_faults(mounted, &mut faults);
+                    self.publish(mounted)
+                });
+            });
             scope.spawn(|| self.every(daemon.poll, || mounted.maintain_lock()));
             for _ in 0..cx.policy.threads {
                 let to_finish = to_finish.clone();
@@ -250,6 +257,14 @@ impl Session<'_> {
             }
             Ok(())
         });
+    }
+
+    /// Has `outrider status` show what keeps the agent from working.
+    fn tell_faults(&self, volume: &Mounted, faults: &mut Faults) {
+        let Some(fault) = faults.poll(Instant::now(), &mut self.cx.report()) else { return };
+        if let Err(error) = volume.api.report_archiver_fault(&fault) {
+            log(&format!("cannot tell the volume of a fault: {error}"));
+        }
     }
 
     /// Stores the report for `status`, and the thresholds for users.

@@ -38,6 +38,16 @@ impl Error {
         self.is(Errno::WOULDBLOCK)
     }
 
+    /// Whether a file's owner can cause this as a problem of that file. No user may be able to make
+    /// the volume degraded.
+    pub(crate) fn is_caused_by_user(&self) -> bool {
+        match self {
+            Error::Store(_) | Error::Object { .. } => false,
+            Error::Volume { errno, .. } => *errno != Errno::IO,
+            Error::Deposed | Error::Refused(_) => true,
+        }
+    }
+
     /// Whether the same call may succeed later, on the same mount.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(self, Error::Store(_)) || self.is(Errno::NOSPC)

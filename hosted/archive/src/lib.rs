@@ -35,6 +35,7 @@ mod copy;
 mod daemon;
 mod doubt;
 mod error;
+mod faults;
 mod history;
 mod inventory;
 mod ledger;

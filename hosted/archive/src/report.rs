@@ -52,6 +52,9 @@ pub(crate) struct Report {
     pub(crate) problems: Vec<Problem>,
     #[serde(skip)]
     unwritable: [bool; 2],
+    /// The last failure of one file that the volume has not been told of.
+    #[serde(skip)]
+    pub(crate) untold: Option<String>,
 }
 
 /// Why each activity is held up.
@@ -118,6 +121,12 @@ impl Report {
         }
     }
 
+    /// Why the first activity is held up, if any is.
+    pub(crate) fn obstacle(&self) -> Option<String> {
+        let Errors { copy, catalog, release, stage } = &self.errors;
+        [stage, copy, catalog, release].into_iter().flatten().next().cloned()
+    }
+
     /// Whether the target has refused the last copy or catalog.
     pub(crate) fn is_target_unwritable(&self) -> bool {
         self.unwritable.contains(&true)
@@ -132,7 +141,11 @@ impl Report {
         let known = self.problems.len();
         self.problems.retain(|old| old.ino != ino || old.message != message);
         if self.problems.len() == known {
-            log(&format!("inode {ino}: {message}"));
+            let line = format!("inode {ino}: {message}");
+            log(&line);
+            if !error.is_caused_by_user() {
+                self.untold = Some(line);
+            }
         }
         self.problems.drain(..self.problems.len().saturating_sub(PROBLEMS_MAX - 1));
         self.problems.push(Problem { time_ms: now_ms, ino, object, message });

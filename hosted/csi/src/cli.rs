@@ -102,7 +102,7 @@ pub fn run() -> ExitCode {
         Command::TryProgram { pid, program } => node::upgrade::try_program(&pid, &program),
         Command::Background { arguments } => {
             let Err(error) = process::exec_background(&arguments);
-            log::error(error.message());
+            log::command_error(error.message());
             // As a shell does. For a scrub, 1 would count as success.
             return ExitCode::from(126);
         }
@@ -110,7 +110,7 @@ pub fn run() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            log::error(error.message());
+            log::command_error(error.message());
             ExitCode::FAILURE
         }
     }

@@ -79,7 +79,7 @@ pub(crate) fn run(options: Options) -> Result<()> {
 fn on_registration(_: &Targets, status: &RegistrationStatus) -> Result<Empty> {
     if !status.plugin_registered {
         // Kubelet tries again only for a new socket, which the restarted container creates.
-        log::error(&format!("kubelet has refused the driver: {}", status.error));
+        log::command_error(&format!("kubelet has refused the driver: {}", status.error));
         std::process::exit(1);
     }
     log::notice("registered with kubelet");

@@ -16,6 +16,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{self, HEAD_BLKNOS};
+use outrider_core::format::health_block::HealthState;
 use outrider_core::format::layout::{
     EVICTION_EPOCH_BLKNO, EVICTION_EPOCH_COPY_BLKNO, FIRST_BLKNO, MARKER_BLKNO, QUORUM_BLKNO,
     RING_BLOCKS, ROOT_BLKNO, ROOT_PAIRS, SUPER_BLKNO, root_blkno, spare_blkno,
@@ -27,6 +28,7 @@ use outrider_core::format::quorum::{
 use outrider_core::format::replica::{STATE_BLKNOS, STATE_BLOCKS};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
+use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
 use outrider_core::mutant;
@@ -90,6 +92,7 @@ pub(crate) struct Fixed {
     is_super_overwritten: bool,
     /// The blocks that must be blank on a volume without roots, and are not.
     to_erase: Vec<BlockNo>,
+    health: HealthState,
     /// The device is a replica, so the new root takes effect only with the super block.
     is_replica: bool,
 }
@@ -124,6 +127,7 @@ impl Fixed {
             is_super_lost: cx.volume.is_closed(),
             is_spare_lost: cx.volume.is_closed(),
             to_erase: Vec::new(),
+            health: HealthState::default(),
             is_replica: false,
         };
         fixed.check_supers(cx);
@@ -152,6 +156,9 @@ impl Fixed {
             }
         }
         fixed.read_rings(cx);
+        for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
+            fixed.health.keep_if_newer(&blocks[blkno.0 as usize], &volume, blkno);
+        }
         for blkno in HEAD_BLKNOS {
             if let Some(label) = head::label(blkno, &blocks[blkno.0 as usize].0) {
                 cx.note(NoteKind::SuperBlock, Some(blkno), format!("the label of {label}; erased"));
@@ -199,6 +206,7 @@ impl Fixed {
             is_spare_lost: true,
             is_super_overwritten: true,
             to_erase: fixed.chain(volume.root_blknos()).collect(),
+            health: HealthState::default(),
             is_replica: true,
         }
     }
@@ -382,6 +390,17 @@ impl Fixed {
             }
             write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
         }
+
+        let mut health = self.health.clone();
+        health.stored.forget_repaired();
+        if health.stored != self.health.stored {
+            health.version_mut().advance(Term::NONE);
+            for blkno in HealthState::copies(Slot::ALL[0]) {
+                health.seal(&mut block, &volume.volume(), blkno);
+                write(Stage::Fixed, blkno, &block)?;
+            }
+        }
+
         let is_closing = is_closing && !self.is_replica;
         mutant!(ClosedAfterRoot => let is_closing = false);
         let stages = match is_closing {

@@ -9,8 +9,7 @@
 
 use super::connection::{self, AdminConnection};
 use crate::volume::device::DeviceReader;
-use outrider_core::error::Corruption;
-use outrider_core::format::bad_block::{BadBlock, Cause};
+use outrider_core::format::bad_block::BadBlock;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientRequest, ScrubRecord, ServerAnswer, Verdict,
@@ -95,19 +94,6 @@ pub(crate) enum Reported {
     Refuted(BadBlock),
 }
 
-/// Whether the leader's verdict shows that a block was wrongly taken for lost.
-fn refutes(verdict: Verdict, bad: &BadBlock) -> bool {
-    let is_refuted = match verdict {
-        Verdict::Lost => false,
-        // A block with a valid checksum may still contradict others, which only a check sees.
-        Verdict::Valid | Verdict::Recoverable => {
-            matches!(bad.cause, Cause::Unreadable | Cause::Corrupt(Corruption::Checksum))
-        }
-        Verdict::Unused => bad.cause == Cause::Unreadable,
-    };
-    is_refuted && !bad.is_recovered
-}
-
 /// Reports bad blocks to the leader, and the end of the scrub if it was complete.
 pub(crate) fn report(
     reader: &DeviceReader,
@@ -119,7 +105,7 @@ pub(crate) fn report(
         let mut left = blocks.len();
         for bad in blocks {
             match report_block(connection, *bad)? {
-                Some(verdict) if refutes(verdict, bad) => return Ok(Reported::Refuted(*bad)),
+                Some(verdict) if verdict.refutes(bad) => return Ok(Reported::Refuted(*bad)),
                 Some(_) => left -= 1,
                 None => break,
             }
@@ -168,7 +154,8 @@ pub(super) fn send_report<T>(
 
 #[cfg(test)]
 mod tests {
-    use super::{BadBlock, Cause, Verdict, refutes};
+    use super::{BadBlock, Verdict};
+    use outrider_core::format::bad_block::Cause;
     use outrider_core::format::block::Magic;
     use outrider_hal::BlockNo;
 
@@ -177,8 +164,8 @@ mod tests {
         let (blkno, kind, cause) = (BlockNo(300), Magic::RunItems, Cause::Unreadable);
         let lost = BadBlock { blkno, kind, seq: 1, cause, is_recovered: false };
         for verdict in [Verdict::Lost, Verdict::Recoverable, Verdict::Valid, Verdict::Unused] {
-            assert_eq!(refutes(verdict, &lost), verdict != Verdict::Lost);
-            assert!(!refutes(verdict, &BadBlock { is_recovered: true, ..lost }));
+            assert_eq!(verdict.refutes(&lost), verdict != Verdict::Lost);
+            assert!(!verdict.refutes(&BadBlock { is_recovered: true, ..lost }));
         }
     }
 }

@@ -11,7 +11,6 @@ use super::bad_blocks::{send_report, with_leader};
 use super::checksums::{Files, Found};
 use super::pin::RootPin;
 use crate::failure::Failure;
-use crate::volume::device::DeviceReader;
 use crate::volume::heirs::{self, Heir};
 use crate::volume::lookups::Lookups;
 use crate::volume::reader::Volume;
@@ -88,8 +87,7 @@ pub(crate) struct BadData {
 
 impl BadData {
     pub(crate) fn open(path: &Path) -> Result<BadData, Failure> {
-        let device = DeviceReader::open(path)?;
-        let volume = Volume { super_block: device.volume()?, device };
+        let volume = Volume::open(path)?;
         Ok(BadData { entries: entries(&volume.admin_state()?), path: path.to_owned(), volume })
     }
 

@@ -150,6 +150,13 @@ pub(crate) fn leader(reader: &DeviceReader, volume: &Super) -> Result<Option<Lea
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct VerifiedLeader(Leader);
 
+impl VerifiedLeader {
+    /// The leader with which a mount has a session. The mount has compared the devices itself.
+    pub(crate) fn of_session(leader: Leader) -> VerifiedLeader {
+        VerifiedLeader(leader)
+    }
+}
+
 /// Waits until the leader rewrites its quorum block, and fails if that takes longer than its lease.
 /// A leader whose renewal interval is too long to wait for is accepted unverified.
 pub(crate) fn verify_leader(

@@ -7,9 +7,11 @@
 use crate::admin::bad_blocks::BadBlockList;
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
 use crate::admin::snapshots::replicas::{HeldSpace, Replica};
-use crate::admin::{long_extents, snapshots};
+use crate::admin::{incidents, long_extents, snapshots};
+use crate::failure::Failure;
 use crate::volume::reader::Volume;
 use outrider_core::format::ClientId;
+use outrider_core::format::health_block::StoredHealth;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{
@@ -38,6 +40,8 @@ pub(crate) struct LeaderStatus {
     pub(crate) health: Option<Health>,
     /// The reports of the clients that are in trouble, by client ID.
     pub(crate) troubles: Vec<TroubleRecord>,
+    /// The leader's copy of the health block.
+    pub(crate) stored_health: incidents::Answer<StoredHealth>,
     /// The free blocks in long extents, if the leader reports them.
     pub(crate) long_blocks: Option<u64>,
     /// Oldest first, or why the leader cannot list them.
@@ -47,12 +51,15 @@ pub(crate) struct LeaderStatus {
 }
 
 impl LeaderStatus {
-    /// The shortage of long extents. An unreadable tree is reported as a bad block instead.
-    pub(crate) fn shortage(&self, volume: &Volume) -> Option<long_extents::Shortage> {
+    /// The shortage of long extents.
+    pub(crate) fn shortage(
+        &self,
+        volume: &Volume,
+    ) -> Result<Option<long_extents::Shortage>, Failure> {
         let are_failing = self.troubles.iter().any(|it| it.refusals != 0);
         // A busy leader may overwrite the blocks being read; the retry uses a newer root.
         let measure = || long_extents::Shortage::measure(volume, self.long_blocks, are_failing);
-        measure().or_else(|_| measure()).ok()?
+        measure().or_else(|_| measure()).or_else(|_| measure())
     }
 
     /// The replicas; `None` if the leader cannot list the snapshots.
@@ -99,6 +106,8 @@ impl LeaderStatus {
             waits.extend(more);
         }
         let client_infos = client_infos(&mut connection)?;
+        // A new leader lists the stored lost blocks once it has loaded this.
+        let stored_health = incidents::query(&mut connection)?;
         let bad_blocks = BadBlockList::query(&mut connection)?;
         let health = health(&mut connection)?;
         let troubles = troubles(&mut connection, clients.len())?;
@@ -116,6 +125,7 @@ impl LeaderStatus {
             bad_blocks,
             health,
             troubles,
+            stored_health,
             long_blocks,
             snapshots,
             is_encrypted: connection.is_encrypted(),

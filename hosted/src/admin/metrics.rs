@@ -10,6 +10,7 @@ pub(crate) mod export_metrics;
 mod mount_metrics;
 mod page;
 mod quota_metrics;
+mod replica_metrics;
 
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
@@ -18,21 +19,31 @@ use crate::failure::Failure;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::reader::Volume;
+use crate::volume::replica::find_unless_volume;
 use condition_metrics::Scrape;
 pub(crate) use mount_metrics::MountMetrics;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::{Slot, State, parse};
 use outrider_core::format::super_block::Super;
-use outrider_core::metrics::{ClientCounts, LeaderMetrics, Value, definitions as m};
+use outrider_core::metrics::{
+    ClientCounts, IncidentSummary, LeaderMetrics, SnapshotSummary, Value, definitions as m,
+};
 use outrider_hosted::sys::host::clock_ms;
 use page::Page;
 use std::path::Path;
 use std::time::Duration;
 
-/// Renders the metrics of the volume at `path`, and of the mount if `path` is in one.
+/// Renders the metrics of the volume at `path`, and of the mount if `path` is in one; or those
+/// of a replica.
 pub(crate) fn collect(path: &Path) -> Result<Vec<u8>, Failure> {
     let target = Target::find(path)?;
+    if target.mounted.is_none()
+        && let Ok(Some(replica)) = find_unless_volume(path)
+    {
+        return Ok(replica_metrics::render(&replica));
+    }
+
     let mount = target.mounted.as_deref().map(MountMetrics::query).transpose()?;
     render(&target.device, mount.as_ref())
 }
@@ -79,6 +90,7 @@ fn bytes(blocks: u64) -> f64 {
 
 /// Adds the metrics that the leader reports.
 fn volume(page: &mut Page, answer: &LeaderStatus) {
+    let stored = answer.stored_health.as_ref().and_then(|stored| stored.as_ref().ok());
     let metrics = LeaderMetrics {
         status: answer.status,
         space: answer.space,
@@ -86,7 +98,8 @@ fn volume(page: &mut Page, answer: &LeaderStatus) {
         lock_wait_ms: answer.waits.iter().map(|wait| wait.waits_ms.get()).max().unwrap_or(0),
         health: answer.health,
         bad_blocks: answer.bad_blocks.as_ref().map(|list| list.summary),
-        snapshots: answer.snapshots.as_deref().ok().map(Into::into),
+        snapshots: answer.snapshots.as_deref().ok().map(|all| SnapshotSummary::new(all, stored)),
+        incidents: stored.map(|stored| IncidentSummary::from(&stored.incidents)),
     };
     let convert = |value: &Value| match *value {
         Value::Count(count) => float(count),

@@ -9,7 +9,6 @@ use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
-use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use clap::{Args, Subcommand};
 use outrider_api::checksums::ChecksumAction;
@@ -128,8 +127,7 @@ fn accept(device: &Path, listed: &BadData, numbers: &[u64]) -> Result<(), Failur
 }
 
 fn report(path: &Path) -> Result<BadFiles, Failure> {
-    let device = DeviceReader::open(path)?;
-    let volume = Volume { super_block: device.volume()?, device };
+    let volume = Volume::open(path)?;
     Ok(BadFiles::new(path, &volume, Ok(&volume.admin_state()?)))
 }
 

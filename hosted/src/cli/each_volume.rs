@@ -29,7 +29,7 @@ pub(super) fn run(
     let (mut highest, mut volumes) = (0, Vec::new());
     for target in targets {
         let (status, value) = report(target).unwrap_or_else(|failure| {
-            log::error(&failure.what);
+            log::command_error(&failure.what);
             (failure.status, None)
         });
         highest = highest.max(status);

@@ -50,9 +50,18 @@ pub(super) const GROUPS: &[Group] = &[
         commands: &["resize", "servers", "enable", "trim", "tune", "checksums"],
     },
     Group {
-        purpose: "Monitor and debug",
+        purpose: "Monitor",
         shown: Shown::Named,
-        commands: &["bad-data", "metrics", "locks", "counters", "log-level", "print", "probe"],
+        commands: &[
+            "incidents",
+            "bad-data",
+            "metrics",
+            "locks",
+            "counters",
+            "log-level",
+            "print",
+            "probe",
+        ],
     },
     Group {
         purpose: "Track changes",

@@ -13,7 +13,7 @@ use std::path::PathBuf;
 ///
 /// Prints the leader's metrics of the volume and, for a path in a mount, that mount's counters and
 /// latencies. Without --listen they are printed once, as for the node exporter's textfile
-/// collector.
+/// collector. For a replica, it prints the age of its state and the result of its comparison.
 ///
 /// Those of a mount need root. The HTTP server ignores a query string. It keeps up to 64
 /// connections, and a further one replaces the oldest. A peer has 5 s to send its request, of at
@@ -24,7 +24,7 @@ pub(crate) struct Options {
     /// 127.0.0.1.
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = metrics_http::parse_address)]
     listen: Option<SocketAddr>,
-    /// A path in a mount, or the block device or image file of a volume.
+    /// A path in a mount, or the block device or image file of a volume or a replica.
     pub(super) path: PathBuf,
 }
 

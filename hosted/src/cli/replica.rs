@@ -4,6 +4,7 @@ mod command;
 mod demote;
 mod files;
 mod promote;
+mod retire;
 mod serve;
 mod status;
 mod sync;
@@ -35,6 +36,7 @@ enum Action {
     Verify(verify::Options),
     Promote(promote::Options),
     Demote(demote::Options),
+    Retire(retire::Options),
 }
 
 /// A replica that a command writes.
@@ -56,6 +58,7 @@ impl Options {
     pub(super) fn path(&mut self) -> Option<&mut PathBuf> {
         match &mut self.action {
             Action::Demote(options) => Some(&mut options.device),
+            Action::Retire(options) => Some(&mut options.path),
             Action::Serve(options) => Some(&mut options.path),
             Action::Sync(_) | Action::Status(_) | Action::Verify(_) | Action::Promote(_) => None,
         }
@@ -73,5 +76,6 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
         }
         Action::Promote(options) => promote::run(options).map(|()| 0),
         Action::Demote(options) => demote::run(options).map(|()| 0),
+        Action::Retire(options) => retire::run(options).map(|()| 0),
     }
 }

@@ -109,7 +109,7 @@ pub(crate) fn run(options: &Options) -> Result<u8, Failure> {
 }
 
 fn log_failure(failure: &Failure) -> u8 {
-    log::error(&failure.what);
+    log::command_error(&failure.what);
     OPERATIONAL_ERROR
 }
 

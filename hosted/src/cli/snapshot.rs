@@ -17,6 +17,7 @@ mod names;
 mod requests;
 
 use super::output;
+use crate::admin::incidents;
 use crate::admin::snapshots::{find, is_ready};
 use crate::failure::Failure;
 use clap::builder::NonEmptyStringValueParser;
@@ -75,7 +76,7 @@ enum Action {
     /// Delete snapshots.
     ///
     /// Their open files give ESTALE from then on. This works on a full volume. Without the snapshot
-    /// that is kept for it, a replica must be rebased or created again.
+    /// that is kept for it, a replica is retired, and must be rebased or created again.
     #[command(aliases = ["destroy", "remove", "rm"])]
     Delete {
         #[command(flatten)]
@@ -246,6 +247,14 @@ fn delete(
                  created again",
                 snapshot.spec.name.as_str()
             ));
+        }
+    }
+
+    // This is how version 0.5 retires a replica.
+    let stays = |snapshot: &&Snapshot| is_ready(snapshot) && !old.contains(snapshot);
+    for replica in old.iter().filter_map(kept_for) {
+        if !all.iter().filter(stays).any(|snapshot| snapshot.spec.is_of_replica(replica)) {
+            incidents::forget_replica(&snapshots.served.reader, &snapshots.served.volume, replica)?;
         }
     }
     snapshots.await_removal(if wait { &old } else { &[] })

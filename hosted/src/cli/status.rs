@@ -16,13 +16,14 @@ use crate::admin::{local_mounts, reachability};
 use crate::daemon::server::io_lifetime::IoLifetime;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
+use crate::health::evidence::Evidence;
 use crate::health::names::{Names, plain};
 use crate::health::observations::Observations;
 use crate::health::retained::Retained;
 use crate::health::servers::why_no_leader;
 use crate::health::verdict::{Finding, evaluate};
 use crate::health::wait_paths::WaitPaths;
-use crate::health::{bad_blocks, fstab, replicas, silence, trouble};
+use crate::health::{bad_blocks, incidents, replicas, silence, trouble};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, SlotState};
@@ -52,8 +53,8 @@ const WATCH: Timespec = Timespec { tv_sec: 2, tv_nsec: 0 };
 /// Exits with 0 if the leader responds, and 3 otherwise. With --brief: 0 healthy, 1 degraded, 2
 /// down.
 ///
-/// healthy means that no request is blocked, and that every client and every server that was
-/// started is reachable.
+/// healthy means that no request is blocked, that every client and every server that was started
+/// is reachable, and that no node has reported a loss or a recent error. See outrider incidents.
 ///
 /// degraded means that files are usable, but requests are blocked or fail, or soon will, or a part
 /// has failed. See conditions.md in the manual. Advice changes no exit code.
@@ -149,15 +150,15 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let slowest_read = reader.slowest_read();
     let volume = Volume { device: reader, super_block };
     let unservable = answer.is_err().then(|| bad_blocks::unservable(&device, &volume)).flatten();
-    // Unreadable records are reported as a bad block; the clients are still shown as evicted.
-    let retained = answer.as_ref().ok().map(|answer| Retained::read(&volume, &answer.clients));
-    let retained = retained.and_then(Result::ok).unwrap_or_default();
+    let evidence = Evidence::read(&target.device, &volume, answer.as_ref().ok());
+    let mut paths = incidents::paths(&target.device, &evidence.health.incidents);
+    paths.extend(answer.iter().flat_map(|answer| trouble::paths(&target.device, answer)));
     let mounts_here = local_mounts::query(&target.device);
     let exports = super::export::of_mounts(&mounts_here);
     let stored = volume.admin_state();
     let observations = Observations {
-        retained: &retained,
-        shortage: answer.as_ref().ok().and_then(|it| it.shortage(&volume)),
+        retained: &evidence.retained,
+        shortage: evidence.shortage,
         replica_space: answer.as_ref().map(|it| it.replica_space(&volume)).unwrap_or_default(),
         unservable: unservable.as_deref(),
         device: &device,
@@ -169,14 +170,16 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         exports: &exports,
         bad_files: BadFiles::new(&target.device, &volume, stored.as_ref()),
         stored: stored.unwrap_or_default(),
-        mounts_missing: &fstab::missing(&target.device, &super_block),
+        mounts_missing: &evidence.mounts_missing,
+        health: evidence.health,
+        missing: &evidence.missing,
         has_snapshots: super_block.has_snapshots(),
         slowest_read,
         names: Names {
             here: host.into_iter().chain(host::legacy_host_id(&super_block)).collect(),
             client_infos: answer.as_ref().map_or(Vec::new(), |answer| answer.client_infos.clone()),
             wait_paths,
-            paths: answer.as_ref().map(|it| trouble::paths(&target.device, it)).unwrap_or_default(),
+            paths,
         },
         clock_ms: answered_ms.unwrap_or_else(host::clock_ms),
     };
@@ -216,6 +219,9 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
     let running = voters.iter().filter(|voter| voter.state == SlotState::Running);
     let leader =
         leader.map(|leader| show_leader(&leader, answer.as_ref().ok(), &observations.names));
+    let incident =
+        |incident| incidents::value(incident, &observations.names, observations.clock_ms);
+    let incidents: Value = evidence.health.incidents.iter().map(incident).collect();
     let value = json!({
         "state": verdict.state.name(),
         "reasons": verdict.reasons,
@@ -233,7 +239,8 @@ fn report_volume(options: &Options, target: Target, before: &str) -> Result<Repo
         "exports": exports,
         "bad_data": observations.bad_files.value(),
         "journals": journals.iter().map(journal::summary).collect::<Value>(),
-        "retained": retained.iter().map(Retained::value).collect::<Value>(),
+        "incidents": incidents,
+        "retained": evidence.retained.iter().map(Retained::value).collect::<Value>(),
         "replicas": replicas::value(&observations),
         "io_lifetime_ms": ms(lifetime.longest()),
         "device_holds_ms": lifetime.device.map(ms),

@@ -22,13 +22,15 @@
 //! * After a [`reload`] or a crash, the process takes over a mounted file system ([`inheritance`]).
 //!   It serves at once, and its requests wait for a server like any others.
 //! * A serverless mount uses no server, no watchdog and no network.
-//! * If changes were lost, the exit report records that, and `outrider umount` shows it.
+//! * If changes were lost, the leader is told ([`losses`]). The exit report records that too, and
+//!   `outrider umount` shows it.
 
 pub(crate) mod background;
 mod driver;
 pub(crate) mod existing;
 pub(crate) mod follow;
 pub(crate) mod inheritance;
+mod losses;
 mod memory;
 mod messages;
 mod phases;
@@ -42,6 +44,7 @@ mod watchdog_feed;
 
 use super::embedded_server::{EmbeddedServer, ServerState, Settings};
 use super::exit_report::{ExitReport, LEFT, LEFT_AFTER_LOSS};
+use super::incident_reporter;
 use super::metrics_exporter::MetricsExporter;
 use super::superblock::Handler;
 use super::syncfs::SyncQueue;
@@ -183,6 +186,9 @@ pub(crate) fn run_checked(
     let predecessors = Predecessors::open(config, probe.as_ref()).map_err(failed)?;
     let watchdog = WatchdogFeed::start(config, &shared, node_waker.clone(), probe)?;
     inheritance.commit().map_err(failed)?;
+    if inheritance.purpose == Purpose::Restart {
+        losses::report_crash(config.dir, pump.node_mut());
+    }
     let start =
         |slot| start_server(config, slot, &shared.main_waker, &mut signals, &mut inheritance);
     let server = options.quorum_slot.map(start).transpose()?;
@@ -203,6 +209,11 @@ pub(crate) fn run_checked(
         priority::with_raised(|| Runner::start(pump, node_waker, driver)).map_err(failed)?;
     let node = runner.handle();
     predecessors.map(|it| it.start(node.clone())).transpose().map_err(failed)?;
+    if !options.serverless {
+        let node = node.clone();
+        let connected = move || node.with(|client, _| client.leader());
+        incident_reporter::start(device, config.volume, connected).map_err(failed)?;
+    }
     let requests = Dispatcher::new(node.clone(), data).map_err(failed)?;
     requests.fail_offline(config.options.fails_offline);
     requests.clone_copies(config.options.clones_copies);
@@ -216,6 +227,7 @@ pub(crate) fn run_checked(
         serve_metrics(metrics, device, &requests).map_err(failed)?;
     }
 
+    let mut losses = losses::Losses::default();
     let serve = || {
         if !inheritance.is_successor() {
             phases::join(config, &shared, &mut signals).and_then(|()| check())?;
@@ -255,7 +267,8 @@ pub(crate) fn run_checked(
             listener,
         };
         parts.start().map_err(failed)?;
-        phases::serve(&parts, mount, &at, &shared, &mut signals, &mut exit_report).map_err(failed)
+        phases::serve(&parts, mount, &at, &shared, &mut signals, &mut exit_report, &mut losses)
+            .map_err(failed)
     };
     let served = serve();
     requests.pause_filler(true);
@@ -265,6 +278,10 @@ pub(crate) fn run_checked(
     *handler.marker() = None;
     node.with(|node, now| node.leave(now));
     let left = phases::leave(device, &shared, &mut signals);
+    if served.is_ok() && !options.serverless {
+        losses.report_end(config.dir, &node, shared.status());
+        incident_reporter::finish();
+    }
     // Without a report, `outrider umount` still sees that the process has exited.
     let _ = exit_report.write(&match (&left, node.with(|client, _| cause_of_loss(client))) {
         (Err(failure), _) => failure.what.clone(),

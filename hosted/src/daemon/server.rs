@@ -22,6 +22,7 @@ use super::embedded_server::FAILED;
 use super::fence::{fencer, is_program, start_obstacle};
 use super::metrics_exporter::MetricsExporter;
 use super::watchdog::{Watchdog, server_grace};
+use crate::daemon::incident_reporter;
 use crate::failure::Failure;
 use crate::volume::address::GivenAddress;
 use crate::volume::device::{DeviceReader, system_error};
@@ -148,6 +149,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
     if let Some(metrics) = metrics {
         metrics.serve(device.to_owned(), || None).map_err(failed)?;
     }
+    incident_reporter::start(device, &volume, || None).map_err(failed)?;
     address::follow_name(runner.handle(), slot, address).map_err(failed)?;
     let node = runner.handle();
     let on_result = move |client, is_fenced| {
@@ -170,6 +172,9 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
         false => main_loop::standalone(runner, &mut signals, &main_waker, &outcome, device),
     };
     let outcome = outcome.map_err(failed)?;
+    if outcome.is_err() && !signals.is_repeated() {
+        incident_reporter::finish();
+    }
     // The thread kills a fencing program that still runs. After a second signal, do not wait.
     drop(fencer.filter(|_| outcome.is_ok()).map(JoinHandle::join));
     outcome.map_err(|what| Failure::new(format!("{}: {what}", device.display())))

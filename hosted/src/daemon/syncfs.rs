@@ -14,6 +14,7 @@
 use outrider_core::client::mount::Mount;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::PendingReply;
+use outrider_hosted::sys::fault::{self, IncidentKind};
 use outrider_hosted::sys::log::warn;
 use rustix::io::Errno;
 use std::sync::mpsc::Receiver;
@@ -98,6 +99,9 @@ impl SyncQueue {
                     continue;
                 }
             };
+            if !is_durable {
+                fault::report_repeated(IncidentKind::FailedCall, &[], "syncfs fails with EIO");
+            }
             self.done.push((waiting.reply, if is_durable { Ok(()) } else { Err(Errno::IO) }));
         }
         Some(next)

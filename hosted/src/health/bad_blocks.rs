@@ -11,6 +11,7 @@ use outrider_api::plural::plural;
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
+use outrider_core::format::incident::IncidentKind;
 use outrider_repair::walk::Tree;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -67,8 +68,21 @@ pub(super) fn lost(observations: &Observations<'_>, answer: &LeaderStatus) -> Ve
             "the last scrub found {}, which `outrider check {device}` lists; {remedy}",
             plural(errors, "error"),
         ));
+    } else if answer.stored_health.is_none() && is_stored_as_lost(observations) {
+        problems.push(format!(
+            "an earlier leader has stored that metadata is lost, which this version of the leader \
+             cannot check; upgrade the servers, or {}",
+            repair(device)
+        ));
     }
     problems
+}
+
+/// Whether the health block has lost metadata that no later scrub has looked for.
+fn is_stored_as_lost(observations: &Observations<'_>) -> bool {
+    let kinds = [IncidentKind::LostMetadata, IncidentKind::ScrubErrors];
+    let mut stored = kinds.into_iter().filter_map(|kind| observations.health.incidents.find(kind));
+    stored.any(|incident| incident.last_ms >= observations.stored.scrubbed_ms)
 }
 
 /// The recoverable blocks in the leader's list.
@@ -164,13 +178,16 @@ pub(crate) fn text(observations: &Observations<'_>, answer: &LeaderStatus) -> St
     if let healed @ 1.. = list.summary.healed.get() {
         text += &format!("Bad blocks that this leader has healed: {healed}.\n");
     }
-    let age = |ms| duration(Duration::from_millis(observations.clock_ms.saturating_sub(ms)));
+    let when = |ms| match Age::of_ms(ms, observations.clock_ms) {
+        Age::Past(age) => format!("{} ago", duration(age)),
+        Age::Future(_) => "dated in the future".to_owned(),
+    };
     text + &match (list.scrubbed_ms(), observations.stored.scrubbed_ms) {
         (None, 0) => "Last scrub: none that this leader knows of.\n".to_owned(),
-        (None, ms) => format!("Last scrub: {} ago, under an earlier leader.\n", age(ms)),
+        (None, ms) => format!("Last scrub: {}, under an earlier leader.\n", when(ms)),
         (Some(ms), _) => {
             let errors = plural(list.summary.scrub_findings, "error");
-            format!("Last scrub: {} ago, {errors} to repair.\n", age(ms))
+            format!("Last scrub: {}, {errors} to repair.\n", when(ms))
         }
     }
 }

@@ -9,8 +9,8 @@
 
 use super::observations::Observations;
 use super::{
-    bad_blocks, bad_data, clients, exports, mounts, replicas, schedule, servers, silence, space,
-    trouble,
+    bad_blocks, bad_data, clients, exports, incidents, mounts, replicas, schedule, servers,
+    silence, space, trouble,
 };
 use crate::admin::leader_status::LeaderStatus;
 use crate::volume::closed;
@@ -117,6 +117,15 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         remedy: "Follow the advice of `outrider check`, and scrub again.",
         alert: Alert::Basic("OutriderNeedsRepair"),
         check: WithLeader(bad_blocks::lost),
+    },
+    Condition {
+        name: "data-lost",
+        severity: Severity::Degraded,
+        summary: "A host has lost acknowledged writes, unsynced changes or its last syncs.",
+        remedy: "Check or restore the files that `outrider incidents list` names, and accept the \
+                 loss.",
+        alert: Alert::Basic("OutriderDataLost"),
+        check: Always(incidents::data_lost),
     },
     Condition {
         name: "metadata-healing",
@@ -283,6 +292,14 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: WithLeader(|seen, _| silence::unreachable(seen.voters, seen.unreachable)),
     },
     Condition {
+        name: "path-failing",
+        severity: Severity::Degraded,
+        summary: "Within 10 minutes, I/O of a host has failed on blocks that the leader can read.",
+        remedy: "Repair that host's path to the device. `outrider incidents accept` ends the wait.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(incidents::path_failing),
+    },
+    Condition {
         name: "recent-eviction",
         severity: Severity::Degraded,
         summary: "A client was evicted within the last minute.",
@@ -325,6 +342,38 @@ pub(crate) const CONDITIONS: &[Condition] = &[
         check: Always(|seen| Vec::from_iter(schedule::failed(seen))),
     },
     Condition {
+        name: "archiver-failing",
+        severity: Severity::Degraded,
+        summary: "Within 10 minutes, the archiver was held up, or has found an object lost.",
+        remedy: "See `outrider archive status`. `outrider incidents accept` ends the wait.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(incidents::archiver_failing),
+    },
+    Condition {
+        name: "calls-failing",
+        severity: Severity::Degraded,
+        summary: "Within 10 minutes, a mount has given EIO for another cause than a bad block.",
+        remedy: "See that host's log. `outrider incidents accept` ends the wait.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(incidents::calls_failing),
+    },
+    Condition {
+        name: "node-error",
+        severity: Severity::Degraded,
+        summary: "Within 10 minutes, a node has logged an error that has no other condition.",
+        remedy: "Follow the advice in that host's log. `outrider incidents accept` ends the wait.",
+        alert: Alert::AfterMinutes(1),
+        check: Always(incidents::node_errors),
+    },
+    Condition {
+        name: "not-checked",
+        severity: Severity::Degraded,
+        summary: "A source of the verdict cannot be read, so a problem may be hidden.",
+        remedy: "Repair the device or the file that `outrider status` names.",
+        alert: Alert::AfterMinutes(5),
+        check: Always(|seen| seen.missing.to_vec()),
+    },
+    Condition {
         name: "clock-skew",
         severity: Severity::Degraded,
         summary: "The clock of a client is 5 s off that of this host.",
@@ -344,13 +393,11 @@ pub(crate) const CONDITIONS: &[Condition] = &[
     Condition {
         name: "replica-behind",
         severity: Severity::Advice,
-        summary: "The oldest snapshot for a replica is at least 2 hours old, or dated in the \
-                  future.",
+        summary: "A replica has no state, or one that is 2 hours old or dated in the future.",
         remedy: "Check `outrider-replica@.timer` and `outrider replica status` on its host. If it \
-                 is retired, delete its snapshots with `--force`, and silence the alert for 7 \
-                 days.",
+                 is retired, run `outrider replica retire`, and silence the alert for 7 days.",
         alert: Alert::Basic("OutriderReplicaBehind"),
-        check: WithLeader(replicas::behind),
+        check: WithLeader(|seen, _| replicas::behind(seen)),
     },
     Condition {
         name: "scrub-overdue",

@@ -2,6 +2,7 @@
 
 use super::names::{duration, plain};
 use super::observations::Observations;
+use crate::admin::age::Age;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use serde_json::Value;
 use std::time::Duration;
@@ -41,10 +42,13 @@ fn problem(export: &Value, clock_ms: u64) -> Option<String> {
         }
         ("no_space", _) => "waits for space; delete files, or raise its image's quota".to_owned(),
         _ => {
-            let age_ms = clock_ms.saturating_sub(export["last_error_ms"].as_u64()?);
-            let age = duration(Some(Duration::from_millis(age_ms)).filter(|age| *age < RECENT)?);
+            let when = match Age::of_ms(export["last_error_ms"].as_u64()?, clock_ms) {
+                Age::Past(age) if age >= RECENT => return None,
+                Age::Past(age) => format!("{} ago", duration(age)),
+                Age::Future(_) => "before this host's clock was set back".to_owned(),
+            };
             let (count, why) = (&export["errors"], export["last_error"].as_str()?);
-            format!("failed a request {age} ago ({count} so far): {why}; check its guest")
+            format!("failed a request {when} ({count} so far): {why}; check its guest")
         }
     };
     Some(plain(format!("the export {} {what}", export["socket"].as_str()?).as_bytes()))

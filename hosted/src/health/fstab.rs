@@ -1,9 +1,11 @@
 //! The mounts that this host should have, according to fstab(5).
 
+use crate::failure::Failure;
 use crate::volume::device::uuid;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::mountinfo::{MountEntry, mounts, resolve, unescape};
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 /// A mount of a volume that is made at boot.
@@ -14,24 +16,29 @@ pub(crate) struct Entry {
 }
 
 /// The entries that are not in the mount table. A host need not have an fstab.
-pub(crate) fn unmounted(table: &[MountEntry]) -> Vec<Entry> {
+pub(crate) fn unmounted(table: &[MountEntry]) -> Result<Vec<Entry>, Failure> {
     let is_absent = |entry: &Entry| {
         let is_mounted = |at| table.iter().any(|it| it.is_outrider() && it.path == at);
         !resolve(table, &entry.at).is_ok_and(is_mounted)
     };
-    let text = fs::read("/etc/fstab").unwrap_or_default();
-    text.split(|byte| *byte == b'\n').filter_map(parse).filter(is_absent).collect()
+    let text = match fs::read("/etc/fstab") {
+        Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
+        read => read.map_err(|error| Failure::new(format!("cannot read /etc/fstab: {error}")))?,
+    };
+    Ok(text.split(|byte| *byte == b'\n').filter_map(parse).filter(is_absent).collect())
 }
 
 /// The mount points of those of them that name this volume.
-pub(crate) fn missing(device: &Path, volume: &Super) -> Vec<PathBuf> {
-    let Ok(table) = mounts() else { return Vec::new() };
+pub(crate) fn missing(device: &Path, volume: &Super) -> Result<Vec<PathBuf>, Failure> {
+    let table =
+        mounts().map_err(|error| Failure::new(format!("cannot read the mount table: {error}")))?;
+    let unmounted = unmounted(&table)?;
     let is_ours = |entry: &Entry| match entry.source.split_once('=') {
         Some(("LABEL", label)) => label == volume.label(),
         Some(("UUID", id)) => id.eq_ignore_ascii_case(&uuid(volume).to_string()),
         _ => resolve(&table, entry.source.as_ref()).ok() == resolve(&table, device).ok(),
     };
-    unmounted(&table).into_iter().filter(is_ours).map(|entry| entry.at).collect()
+    Ok(unmounted.into_iter().filter(is_ours).map(|entry| entry.at).collect())
 }
 
 fn parse(line: &[u8]) -> Option<Entry> {

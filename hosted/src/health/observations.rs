@@ -9,6 +9,7 @@ use crate::admin::long_extents::Shortage;
 use crate::admin::snapshots::replicas::HeldSpace;
 use crate::volume::servers::ServerSlot;
 use outrider_core::format::admin_block::AdminState;
+use outrider_core::format::health_block::StoredHealth;
 use outrider_core::format::quorum::Slot;
 use serde_json::Value;
 use std::path::PathBuf;
@@ -38,6 +39,10 @@ pub(crate) struct Observations<'a> {
     pub(crate) bad_files: BadFiles,
     /// The admin block; empty if it is unreadable, which `bad_files` reports.
     pub(crate) stored: AdminState,
+    /// The health block; empty if it is unreadable, which `missing` reports.
+    pub(crate) health: StoredHealth,
+    /// The sources that cannot be read, with their remedies.
+    pub(crate) missing: &'a [String],
     /// This host's mounts.
     pub(crate) mounts_here: &'a [LocalMount],
     /// Their exports, if this user can list them.

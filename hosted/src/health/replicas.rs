@@ -1,4 +1,7 @@
-//! The problems of a volume's replicas, as far as its snapshots show them.
+//! The problems of a volume's replicas, as the source sees them.
+//!
+//! The volume remembers each replica and its last update. A replica that only a program of version
+//! 0.5 has served is known by its snapshots, and is as old as the oldest.
 
 use super::names::duration;
 use super::observations::Observations;
@@ -7,37 +10,87 @@ use crate::admin::leader_status::LeaderStatus;
 use crate::admin::snapshots::replicas::{Replica, SPACE_REMEDY};
 use crate::size;
 use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::snapshots::Snapshot;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The age from which a replica is behind: eight runs of its timer.
 const BEHIND: Duration = Duration::from_hours(2);
 
-fn age(seen: &Observations<'_>, replica: &Replica<'_>) -> Age {
-    replica.age((seen.clock_ms / 1000).cast_signed())
+/// A replica, and how far it has got.
+struct Progress<'a> {
+    name: &'a str,
+    /// The time of its state, or of its first attempt.
+    time_s: i64,
+    has_state: bool,
+    oldest: Option<&'a Snapshot>,
 }
 
-/// Reports the replicas whose oldest snapshot is old, or dated in the future.
-pub(super) fn behind(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<String> {
-    let describe = |replica: &Replica<'_>| match age(seen, replica) {
-        Age::Past(age) if age < BEHIND => None,
-        Age::Past(age) => Some(format!(
-            "the replica {:?} is {} behind; check outrider-replica@.timer and `outrider replica \
-             status` on its host, or if it is retired, run `outrider snapshot delete --force {} \
-             {}`",
-            replica.name,
-            duration(age),
-            seen.device,
-            replica.oldest.spec.name.as_str()
-        )),
-        Age::Future(lead) => Some(format!(
-            "the replica {:?} is dated {} in the future, so its age is unknown; synchronize the \
-             clocks with NTP, and update it",
-            replica.name,
-            duration(lead)
-        )),
+impl Progress<'_> {
+    fn age(&self, seen: &Observations<'_>) -> Age {
+        Age::of_s(self.time_s, (seen.clock_ms / 1000).cast_signed())
+    }
+
+    /// How far it is behind, if that is known.
+    fn behind(&self, seen: &Observations<'_>) -> Option<Duration> {
+        self.age(seen).past().filter(|_| self.has_state)
+    }
+
+    fn oldest_name(&self) -> Option<&str> {
+        self.oldest.map(|snapshot| snapshot.spec.name.as_str())
+    }
+}
+
+/// All replicas, beginning with the one that is furthest behind.
+fn all<'a>(seen: &'a Observations<'_>) -> Vec<Progress<'a>> {
+    let with_snapshots = seen.leader.ok().and_then(LeaderStatus::replicas).unwrap_or_default();
+    let mut all = Vec::from_iter(with_snapshots.into_iter().map(|Replica { name, oldest }| {
+        Progress { name, time_s: oldest.spec.time_s, has_state: true, oldest: Some(oldest) }
+    }));
+
+    // An old leader does not keep what the volume remembers up to date.
+    let is_current = seen.leader.is_ok_and(|leader| leader.stored_health.is_some());
+    for (name, known) in seen.health.replicas().filter(|_| is_current) {
+        let listed = all.iter().position(|replica| replica.name == name);
+        let oldest = listed.and_then(|at| all.remove(at).oldest);
+        all.push(Progress {
+            name,
+            time_s: known.time_s.get(),
+            has_state: known.has_state(),
+            oldest,
+        });
+    }
+
+    all.sort_by_key(|replica| replica.time_s);
+    all
+}
+
+/// Reports the replicas that have no state, an old one, or one that is dated in the future.
+pub(super) fn behind(seen: &Observations<'_>) -> Vec<String> {
+    let describe = |replica: &Progress<'_>| {
+        let name = replica.name;
+        let remedy = format!(
+            "check outrider-replica@.timer and `outrider replica status` on its host, or if it is \
+             retired, run `outrider replica retire {} {name}`",
+            seen.device
+        );
+        match replica.age(seen) {
+            Age::Future(lead) => Some(format!(
+                "the replica {name:?} is dated {} in the future, so its age is unknown; \
+                 synchronize the clocks with NTP, and update it",
+                duration(lead)
+            )),
+            Age::Past(age) if !replica.has_state => Some(format!(
+                "the replica {name:?} has finished no update in {}; {remedy}",
+                duration(age)
+            )),
+            Age::Past(age) if age < BEHIND => None,
+            Age::Past(age) => {
+                Some(format!("the replica {name:?} is {} behind; {remedy}", duration(age)))
+            }
+        }
     };
-    answer.replicas().unwrap_or_default().iter().filter_map(describe).collect()
+    all(seen).iter().filter_map(describe).collect()
 }
 
 /// Reports the replicas whose snapshots are on the way to filling the volume.
@@ -57,24 +110,27 @@ pub(super) fn holding(seen: &Observations<'_>, answer: &LeaderStatus) -> Vec<Str
 
 /// Each replica's name, age and oldest snapshot, for a table.
 pub(crate) fn rows(seen: &Observations<'_>) -> Vec<Vec<String>> {
-    let cells = |it: &Replica<'_>| {
-        let known = age(seen, it).past().map(|age| duration(age.max(Duration::from_secs(1))));
+    let cells = |replica: &Progress<'_>| {
+        let known = replica.behind(seen).map(|age| duration(age.max(Duration::from_secs(1))));
         let age = known.unwrap_or_else(|| "unknown".to_owned());
-        vec![it.name.to_owned(), age, it.oldest.spec.name.as_str().to_owned()]
+        vec![replica.name.to_owned(), age, replica.oldest_name().unwrap_or("-").to_owned()]
     };
-    seen.leader.ok().and_then(LeaderStatus::replicas).iter().flatten().map(cells).collect()
+    all(seen).iter().map(cells).collect()
 }
 
 /// The replicas as JSON; null if no leader lists the snapshots.
 pub(crate) fn value(seen: &Observations<'_>) -> Value {
-    let one = |it: &Replica<'_>| {
+    let one = |replica: &Progress<'_>| {
         json!({
-            "name": it.name,
-            "snapshot": it.oldest.spec.name.as_str(),
-            "created": it.oldest.spec.time_s,
-            "behind_seconds": age(seen, it).past().map(|age| age.as_secs()),
+            "name": replica.name,
+            "snapshot": replica.oldest_name(),
+            "created": replica.oldest.map(|snapshot| snapshot.spec.time_s),
+            "has_state": replica.has_state,
+            "behind_seconds": replica.behind(seen).map(|age| age.as_secs()),
         })
     };
-    let all = seen.leader.ok().and_then(LeaderStatus::replicas);
-    all.map_or(Value::Null, |all| all.iter().map(one).collect())
+    match seen.leader.is_ok_and(|leader| leader.snapshots.is_ok()) {
+        true => all(seen).iter().map(one).collect(),
+        false => Value::Null,
+    }
 }

@@ -26,8 +26,11 @@ pub(super) fn failed(seen: &Observations<'_>) -> Option<String> {
     let record = &seen.stored.schedule;
     let (since, device) = (show_time(record.failed_s.get()), seen.device);
     let remedy = match record.failure == Outcome::NoSpace as u8 {
-        true => " for lack of space; delete files or snapshots, or enlarge the volume",
-        false => &format!("; `outrider snapshot auto {device}` tries again, and says why"),
+        true => format!(
+            " for lack of space; delete files or snapshots, or enlarge the volume, and run \
+             `outrider snapshot auto {device}`"
+        ),
+        false => format!("; `outrider snapshot auto {device}` tries again, and says why"),
     };
     (record.failure != 0).then(|| format!("no snapshot could be created since {since}{remedy}"))
 }

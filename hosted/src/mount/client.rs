@@ -49,6 +49,11 @@ pub trait Client {
     /// Reports that write-behind has given up a write. See [`Mount::handle_lost_write`].
     fn note_lost_write(&mut self, now: Instant, is_initializing: bool);
 
+    /// Whether the leader is being told of a bad block, which explains a failed call.
+    fn is_reporting_bad_read(&self, _: Instant) -> bool {
+        false
+    }
+
     /// Submits a file lock request. Returns false if there is no slot for it.
     fn request_file_lock(
         &mut self,
@@ -199,6 +204,10 @@ impl Client for MountNode {
 
     fn note_lost_write(&mut self, now: Instant, is_initializing: bool) {
         Mount::handle_lost_write(self, now, is_initializing);
+    }
+
+    fn is_reporting_bad_read(&self, now: Instant) -> bool {
+        Mount::is_reporting_bad_read(self, now)
     }
 
     fn request_file_lock(

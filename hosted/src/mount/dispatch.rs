@@ -76,6 +76,7 @@ mod cancel;
 mod copy;
 mod copying;
 mod errno;
+mod faults;
 mod filler;
 pub(super) mod internal;
 mod invalidation;
@@ -383,6 +384,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         (copying, inbox): (Option<Box<Copying>>, Option<Arc<Inbox>>),
     ) {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
+        let pending = Pending { subject: request.op.subject(), ..pending };
         let changed = Changed::of(&request.op);
         let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
             || !changed.is_empty())
@@ -480,6 +482,9 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
         if let Some(value) = self.status_xattr(&request) {
             let capacity = request.buffer.map(|op_buffer| op_buffer.buf.len());
             return self.reply_xattr(id, value, capacity);
+        }
+        if let Some(result) = faults::report_for_archiver(&request) {
+            return self.reply_at_once(id, result);
         }
         if let Op::Forget { .. } = request.op {
             let Request { caller, now: time, op, buffer: _ } = request;

@@ -7,6 +7,7 @@
 //! that is not possible, the kernel's log reports the change a moment after the machine resumes.
 #![expect(unsafe_code, reason = "the id is in a page of physical memory")]
 
+use crate::sys::fault::{self, Condition};
 use crate::sys::host::is_local_file;
 use crate::sys::log;
 use rustix::mm::{MapFlags, ProtFlags, mmap};
@@ -61,7 +62,9 @@ fn end_process() -> ! {
     static LOGGED: Once = Once::new();
     CHANGED.get_or_init(|| ());
     LOGGED.call_once(|| {
-        log::error(
+        fault::report(
+            Condition::MountBroken,
+            &[],
             "the VM generation id has changed, as after a revert to a memory snapshot; this \
              process ends, because its memory may be older than the volume; run outrider check",
         );

@@ -18,6 +18,7 @@
 
 use crate::platform::buffer::Buffer;
 use crate::sync::{locked, unpoisoned};
+use crate::sys::fault::{self, IncidentKind};
 use crate::sys::log;
 use blocks::{Batch, Caching, PendingBlocks, WriteSeq};
 use image::{Image, Memory, WriteData};
@@ -152,7 +153,7 @@ impl WriteBehind {
         self.writes().pending.requeue(batch);
     }
 
-    /// Records that a batch has failed, and logs the first failure and the first loss. Returns
+    /// Records that a batch has failed, logs the first failure, and reports each loss. Returns
     /// whether to retry it.
     pub(crate) fn note_failure(&self, batch: &mut Batch, now: Instant) -> bool {
         let mut writes = self.writes();
@@ -170,8 +171,14 @@ impl WriteBehind {
             let limit = RETRY_LIMIT.as_secs();
             log::warn(&format!("cannot write file data; retrying for {limit} s"));
         }
-        if is_first_loss {
-            log::error("file data was lost; check the device and its free space");
+        if !retries {
+            let files =
+                Vec::from_iter(batch.writes.iter().map(|write| write.ino.unwrap_or(Ino(0))));
+            let message = "file data was lost; check the device and its free space";
+            match is_first_loss {
+                true => fault::report(IncidentKind::LostWrite, &files, message),
+                false => fault::report_repeated(IncidentKind::LostWrite, &files, message),
+            }
         }
         retries
     }

@@ -3,7 +3,7 @@
 //! ```text
 //!   core's Tracer --> events ---------------------------------------+
 //!                                                                   v
-//!   error(), warn(), notice(), info() ------------> subscriber --> queue --> output
+//!   fault::report(), warn(), notice(), info() ----> subscriber --> queue --> output
 //!                                                       ^
 //!   OUTRIDER_LOG, -v, -q, --log-level, -o log= --> filter <-- control
 //! ```
@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! * One event is one line. Control characters are escaped.
-//! * Errors pass every filter.
+//! * Errors pass every filter. A node logs them only [with a condition](super::fault).
 //! * In a daemon, a stalled log blocks only [the thread that writes it](start_thread).
 //!
 //! # Why the subscriber is our own
@@ -53,7 +53,8 @@ pub fn init() {
     let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         if output::is_system_log() {
-            error(&panic.to_string());
+            // The process ends, which `status` shows as a broken mount or a server that is down.
+            fault(&panic.to_string());
         }
         // The events before a panic are the ones that explain it.
         flush();
@@ -66,8 +67,13 @@ pub fn pass_filter_to(command: &mut Command) {
     command.env(ENVIRONMENT, current().to_string());
 }
 
-/// Logs a failure.
-pub fn error(message: &str) {
+/// Tells the caller of a command why it has failed. Its exit code must say so too.
+pub fn command_error(message: &str) {
+    at(Level::Error, message);
+}
+
+/// Logs a fault of a node.
+pub(super) fn fault(message: &str) {
     at(Level::Error, message);
 }
 
@@ -86,8 +92,7 @@ pub fn info(message: &str) {
     at(Level::Info, message);
 }
 
-/// Logs a message at a level that is chosen at run time.
-pub fn at(level: Level, message: &str) {
+fn at(level: Level, message: &str) {
     install();
     match level {
         Level::Error => tracing::error!("{message}"),

@@ -10,7 +10,7 @@ use super::device::{DeviceReader, corruption_name};
 use super::exclusive::in_use::QuorumBlocks;
 use crate::failure::Failure;
 use outrider_core::error::Corruption;
-use outrider_core::format::admin_block::{AdminState, copies};
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::btree::Node;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
@@ -22,12 +22,14 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::Root;
+use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
 use outrider_repair::walk::{Place, Tree, Walk};
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
+use std::path::Path;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The nodes of a tree that are read together.
@@ -58,6 +60,12 @@ where
 type Each<'a> = dyn FnMut(&[u8], &[u8]) -> Result<(), Corruption> + 'a;
 
 impl Volume {
+    /// Opens the volume on a device.
+    pub(crate) fn open(path: &Path) -> Result<Volume, Failure> {
+        let device = DeviceReader::open(path)?;
+        Ok(Volume { super_block: device.volume()?, device })
+    }
+
     pub(crate) fn corrupt(&self, blkno: BlockNo, what: Corruption) -> Failure {
         let (name, what) = (self.device.name(), corruption_name(what));
         Failure::new(format!("block {blkno} of {name} is corrupt ({what}); run outrider check"))
@@ -257,9 +265,14 @@ impl Volume {
 
     /// The newest version of the admin block.
     pub(crate) fn admin_state(&self) -> Result<AdminState, Failure> {
-        let (mut state, volume) = (AdminState::default(), self.super_block.volume());
+        self.newest_copy()
+    }
+
+    /// The newest version of a state that has two copies for each slot.
+    pub(crate) fn newest_copy<S: SlotCopies>(&self) -> Result<S, Failure> {
+        let (mut state, volume) = (S::default(), self.super_block.volume());
         for slot in Slot::ALL {
-            let [first, second] = copies(slot).map(|blkno| {
+            let [first, second] = S::copies(slot).map(|blkno| {
                 self.device.read(blkno).map(|block| state.keep_if_newer(&block, &volume, blkno))
             });
             first.or(second)?;

@@ -3,8 +3,9 @@
 use crate::scenario::coherence::{self, listings, rejoin};
 use crate::scenario::scripted::{
     self, aborted_writes, bad_blocks, bad_copies, bad_data, busy_loops, checksums, clones,
-    courtesy, freezes, handovers, journals, offline, orphans, quotas, reloads, reservations,
-    retained, settings, sharing, snapshots, tags, trims, trouble, unchanged, waiters, write_errors,
+    courtesy, freezes, handovers, incidents, journals, offline, orphans, quotas, reloads,
+    reservations, retained, settings, sharing, snapshots, tags, trims, trouble, unchanged, waiters,
+    write_errors,
 };
 use crate::scenario::{Scenario, chaos, full, mount, readers, register, server};
 use outrider_core::mutant::Mutant;
@@ -138,6 +139,10 @@ pub fn detector(mutant: Mutant) -> Detector {
         BadDataNotReported | BadDataListNotLoaded | OlderBadDataListKept => {
             Script(bad_data::LISTED)
         }
+        HealthBlockNotLoaded | IncidentAnsweredEarly => Script(incidents::REMEMBERED),
+        BadSectorBlamesHost => Script(incidents::PATHS),
+        LostBlocksNotStored => Script(bad_blocks::LOSS_REMEMBERED),
+        AttemptRenewsReplica => Core("only_a_success_renews_a_replica"),
         UnreadableDataUnconfirmed => Script(bad_data::UNREADABLE),
         RemovalAwaitedOnce => Script(checksums::NO_SYNC),
         ReadListedNarrow => Script(checksums::MARGIN),

@@ -23,6 +23,7 @@ pub mod disks;
 mod feeds;
 pub mod freezes;
 pub mod handovers;
+pub mod incidents;
 pub mod journals;
 mod kernel_cache;
 pub mod offline;
@@ -194,6 +195,9 @@ pub const ALL: &[Script] = &[
     bad_data::BAD_MARGIN,
     bad_data::LISTED,
     bad_data::UNREADABLE,
+    bad_blocks::LOSS_REMEMBERED,
+    incidents::REMEMBERED,
+    incidents::PATHS,
     clones::POWER_CUTS,
     clones::RANDOM,
     clones::FRAGMENTED,

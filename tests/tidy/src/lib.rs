@@ -24,6 +24,7 @@
 //! The rules match words and know no types, so they catch accidents only.
 
 mod cycles;
+mod error_logs;
 pub mod message_kinds;
 mod retired_words;
 #[cfg(test)]
@@ -347,6 +348,9 @@ impl File<'_> {
             }
             for used in words(line).filter_map(|word| word.strip_prefix("outrider_")) {
                 self.check_crate_edge(index + 1, used);
+            }
+            if let Some(what) = error_logs::find(self.path, line).filter(|_| index < lines) {
+                self.find(index + 1, what);
             }
             if in_core && index < lines {
                 self.check_core_line(index + 1, line);

@@ -47,6 +47,8 @@ pub(super) struct Flushes {
     in_flight: u32,
     /// Successful flushes that wait for the others to complete.
     done: Vec<Tag, FLUSHES_MAX>,
+    /// A flush has failed, and the platform has not polled that.
+    has_failed: bool,
 }
 
 impl<'m> Mount<'m> {
@@ -93,6 +95,11 @@ impl<'m> Mount<'m> {
         Next::Idle
     }
 
+    /// Whether a flush has failed since the last call. The device may have lost any recent write.
+    pub fn poll_failed_flush(&mut self) -> bool {
+        core::mem::take(&mut self.flushes.has_failed)
+    }
+
     pub(super) fn on_completed(&mut self, now: Instant, done: Completion<'m>) {
         self.freeze.on_completed(&done.op);
         if !matches!(done.op, BlockOp::Flush) {
@@ -102,6 +109,7 @@ impl<'m> Mount<'m> {
         if done.result.is_ok() {
             self.flushes.done.push(done.tag).expect("one flush per component");
         } else {
+            self.flushes.has_failed = true;
             self.on_flush_failed(now);
             self.engine.transactions.handle_failed_flush();
             self.engine.journal.handle_failed_flush();

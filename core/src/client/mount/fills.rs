@@ -5,6 +5,7 @@ use super::Mount;
 use super::slots::{Park, Stage};
 use crate::client::op::OpError;
 use crate::client::reader::ReaderEvent;
+use crate::format::bad_block::Cause;
 use crate::node::Next;
 use outrider_hal::Instant;
 
@@ -41,6 +42,9 @@ impl Mount<'_> {
         | ReaderEvent::Scanned(Err(error)) = &event
         {
             self.bad_blocks.on_read_failed(error, self.conditions(), &mut self.engine);
+            if Cause::of(error).is_some() {
+                self.trouble.on_bad_read(now);
+            }
         }
         match event {
             ReaderEvent::Filled { range } => self.engine.slots.wake(

@@ -224,7 +224,10 @@ impl<'m> Mount<'m> {
             ServerAnswer::AnnounceLimits(waiting) => self.quotas.on_announced(now, waiting),
             ServerAnswer::Statfs(numbers) => self.statfs.update(now, &numbers, &mut engine.space),
             ServerAnswer::ReportBadBlock(it) => self.bad_blocks.on_verdict(now, Ok(it), engine),
-            ServerAnswer::RecordBadData => self.bad_data.on_answer(now, Ok(()), &mut engine.fs),
+            ServerAnswer::RecordBadData => {
+                self.trouble.on_bad_read(now);
+                self.bad_data.on_answer(now, Ok(()), &mut engine.fs);
+            }
             ServerAnswer::Shard(grant) => rest = Received::Shard(grant),
             ServerAnswer::Root(root) => rest = Received::Root(root),
             ServerAnswer::CompactReady | ServerAnswer::Compacted => rest = Received::Compaction,

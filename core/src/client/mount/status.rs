@@ -16,6 +16,7 @@ use crate::format::wire::greeting::FEATURE_FILE_LOCKS;
 use crate::format::{ClientId, CommitNo, Ino, Seq};
 use crate::lock::Mode;
 use crate::lock::client::View;
+use crate::quorum::Leader;
 use outrider_hal::Instant;
 
 /// The externally visible state of a mount.
@@ -60,6 +61,20 @@ impl Mount<'_> {
     #[must_use]
     pub fn refusal(&self) -> Option<Refusal> {
         self.membership.refusal()
+    }
+
+    /// Whether the mount has just met bad data or metadata. The leader then either lists the
+    /// blocks, or blames this host's path to the device. So a call that fails now needs no incident
+    /// of its own, which would outlast the remedy.
+    #[must_use]
+    pub fn is_reporting_bad_read(&self, now: Instant) -> bool {
+        self.engine.fs.bad_data.first().is_some() || self.trouble.has_bad_read(now)
+    }
+
+    /// The leader with which the client has a session.
+    #[must_use]
+    pub fn leader(&self) -> Option<Leader> {
+        self.link.leader.greeted().filter(|_| self.link.is_up())
     }
 
     /// The error from the last server that refused the client, if none has admitted it since.

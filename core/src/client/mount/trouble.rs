@@ -40,6 +40,9 @@ const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// A series of such failures ends after this time without one. A job may run once a minute.
 const REFUSALS_TTL: Duration = Duration::from_secs(90);
 
+/// A call that fails this soon after a bad read is taken to have failed by it.
+const BAD_READ_TTL: Duration = Duration::from_secs(5);
+
 /// A series of calls that have failed for lack of space.
 struct Refusals {
     count: u32,
@@ -69,6 +72,8 @@ pub(super) struct Trouble {
     refusals: Option<Refusals>,
     /// The last report that was sent was not empty.
     is_reported: bool,
+    /// When the mount last met a bad block, or the leader judged one.
+    bad_read_at: Option<Instant>,
 }
 
 /// Notes whether an attempt has made progress. `edits` is the count of edits before it.
@@ -112,6 +117,16 @@ impl Trouble {
             }
             _ => {}
         }
+    }
+
+    /// Notes that a read has met a bad block, of which the leader is told.
+    pub(super) fn on_bad_read(&mut self, now: Instant) {
+        self.bad_read_at = Some(now);
+    }
+
+    /// Whether there has just been such a read.
+    pub(super) fn has_bad_read(&self, now: Instant) -> bool {
+        self.bad_read_at.is_some_and(|at| now.since(at) < BAD_READ_TTL)
     }
 
     /// Checks for trouble and reports it, if that is due. The session is up.

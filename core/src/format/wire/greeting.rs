@@ -186,6 +186,8 @@ pub const FEATURE_WRITE_BACK: u64 = 1 << 26;
 /// In [`Hello::features`]: mounts report the writes that have not raised a file's data version, and
 /// the leader passes that on.
 pub const FEATURE_VERSIONS: u64 = 1 << 27;
+/// In [`Hello::features`]: the leader keeps the health block.
+pub const FEATURE_INCIDENTS: u64 = 1 << 28;
 /// In [`Hello::flags`]: the client is leaving, and may have left already.
 pub const HELLO_FAREWELL: u8 = 1;
 /// In [`Hello::flags`]: the mount is read-only.

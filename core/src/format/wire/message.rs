@@ -30,6 +30,7 @@ mod file_lock;
 mod file_set;
 mod freeze;
 mod health;
+mod health_block;
 mod kind;
 mod lock;
 mod orphan;
@@ -103,9 +104,9 @@ pub use waiter::{
 
 use super::greeting::{
     FEATURE_ACTIVITY, FEATURE_BAD_BLOCKS, FEATURE_BAD_DATA, FEATURE_CLIENT_INFO,
-    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_SETTINGS,
-    FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_SPACE_QUERIES, FEATURE_TRIM,
-    FEATURE_TROUBLE, FEATURE_VERSIONS, FEATURE_WATCH, FEATURE_WRITE_BACK,
+    FEATURE_FILE_LOCKS, FEATURE_FREEZE, FEATURE_HEALTH, FEATURE_HOLDERS, FEATURE_INCIDENTS,
+    FEATURE_SETTINGS, FEATURE_SNAPSHOT_HOLDS, FEATURE_SNAPSHOTS, FEATURE_SPACE_QUERIES,
+    FEATURE_TRIM, FEATURE_TROUBLE, FEATURE_VERSIONS, FEATURE_WATCH, FEATURE_WRITE_BACK,
 };
 use super::{ErrorCode, Malformed};
 use crate::format::ClientId;
@@ -116,6 +117,8 @@ use crate::format::features::{
     INCOMPAT_SNAPSHOTS,
 };
 use crate::format::file_set::FileRanges;
+use crate::format::health_block::{KnownReplica, StoredHealth};
+use crate::format::incident::Incident;
 use crate::format::key::KeyBytes;
 use crate::format::settings::Settings;
 use content::Content;
@@ -257,7 +260,9 @@ messages! {
         /// Reports that a scrub has read all metadata and reported all bad blocks.
         ///
         /// * Request: a `ScrubRecord`.
-        /// * Reply: nothing, once the leader has tried to store the time.
+        /// * Reply: nothing, once the findings are durable, and the leader has tried to store the
+        ///   time.
+        /// * Errors: if there are findings, as for [`Kind::ReportIncident`].
         ScrubFinished = 22, SHARED.term_scoped().for_admin().requires(FEATURE_BAD_BLOCKS),
             (scrub: ScrubRecord) -> ();
         /// Requests the confirmed settings.
@@ -459,6 +464,33 @@ messages! {
         ///
         /// * Reply: nothing, immediately.
         UnversionedWrite = 61, SHARED.term_scoped().requires(FEATURE_VERSIONS), () -> ();
+        /// Adds incidents to the health block.
+        ///
+        /// * Request: an `Incident`, as on the disk.
+        /// * Reply: nothing, once the health block is durable.
+        /// * Errors: `Busy` if the request must be repeated later; `Io` if the health block cannot
+        ///   be read or written.
+        ReportIncident = 62, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+            (incident: &'p Incident) -> ();
+        /// Removes exactly this entry from the health block, if it is there. For lost metadata, the
+        /// leader also takes the lost blocks off its list.
+        ///
+        /// * Request: an `Incident`.
+        /// * Reply and errors: as for [`Kind::ReportIncident`].
+        AcceptIncident = 63, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+            (incident: &'p Incident) -> ();
+        /// Notes that an update of a replica has begun or succeeded, or that it is retired.
+        ///
+        /// * Request: a `KnownReplica`, as on the disk.
+        /// * Reply and errors: as for [`Kind::ReportIncident`]; `TooMany` if there is no room.
+        NoteReplica = 64, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+            (replica: &'p KnownReplica) -> ();
+        /// Fetches the health block's contents, including those that are not durable yet.
+        ///
+        /// * Reply: a `StoredHealth`, as on the disk.
+        /// * Errors: `Busy` while the leader loads it; `Io` if it cannot be read.
+        GetStoredHealth = 65, ONE.term_scoped().for_admin().requires(FEATURE_INCIDENTS),
+            () -> (stored: &'p StoredHealth);
     }
 
     /// A request from the server.

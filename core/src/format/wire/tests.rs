@@ -200,6 +200,7 @@ fn written() -> BTreeMap<&'static str, Vec<u8>> {
     vectors.extend(quota_messages());
     vectors.extend(activity_messages());
     vectors.extend(trouble_messages());
+    vectors.extend(health_block_messages());
     vectors.extend(snapshot_mount_messages());
     vectors.extend(space_and_write_back_messages());
     vectors.extend(version_messages());
@@ -445,6 +446,27 @@ fn trouble_messages() -> [(&'static str, Vec<u8>); 4] {
         ("answer reporttrouble", payload(&ServerAnswer::ReportTrouble)),
         ("request nexttrouble", payload(&ClientRequest::NextTrouble(ClientId(1)))),
         ("answer nexttrouble", payload(&ServerAnswer::NextTrouble(trouble))),
+    ]
+}
+
+fn health_block_messages() -> [(&'static str, Vec<u8>); 8] {
+    use crate::format::health_block::{KnownReplica, ReplicaProgress, StoredHealth};
+    use crate::format::incident::{Incident, IncidentKind};
+    let incident = &Incident::new(IncidentKind::LostWrite, b"web1", 2, b"why");
+    let incident = &incident.with_files([crate::format::Ino(3)]);
+    let replica = &KnownReplica::new("main", ReplicaProgress::Updated, 4);
+    let mut stored = StoredHealth::default();
+    stored.incidents.add(incident);
+    stored.note_replica(replica);
+    [
+        ("request reportincident", payload(&ClientRequest::ReportIncident(incident))),
+        ("answer reportincident", payload(&ServerAnswer::ReportIncident)),
+        ("request acceptincident", payload(&ClientRequest::AcceptIncident(incident))),
+        ("answer acceptincident", payload(&ServerAnswer::AcceptIncident)),
+        ("request notereplica", payload(&ClientRequest::NoteReplica(replica))),
+        ("answer notereplica", payload(&ServerAnswer::NoteReplica)),
+        ("request getstoredhealth", payload(&ClientRequest::GetStoredHealth)),
+        ("answer getstoredhealth", payload(&ServerAnswer::GetStoredHealth(&stored))),
     ]
 }
 

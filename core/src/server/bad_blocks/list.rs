@@ -10,6 +10,7 @@
 
 use crate::format::RunId;
 use crate::format::bad_block::BadBlock;
+use crate::format::block::Magic;
 use crate::server::compaction::rewrite::RunRef;
 use core::time::Duration;
 use heapless::Vec;
@@ -35,6 +36,13 @@ pub(super) struct Entry {
     reported_at: Instant,
     check_at: Instant,
     delay: Duration,
+}
+
+impl Entry {
+    /// A journal's block is free after the replay, whose loss is an incident of its own.
+    fn is_lost(&self) -> bool {
+        !self.bad.is_recovered && self.bad.kind != Magic::JournalEntry
+    }
 }
 
 /// The effect of [`List::insert`].
@@ -65,6 +73,15 @@ pub(super) fn is_same(a: &BadBlock, b: &BadBlock) -> bool {
 impl List {
     pub(super) fn blocks(&self) -> impl Iterator<Item = BadBlock> + '_ {
         self.entries.iter().map(|entry| entry.bad)
+    }
+
+    /// The blocks whose contents are lost for good.
+    pub(super) fn lost(&self) -> impl Iterator<Item = &Entry> {
+        self.entries.iter().filter(|entry| entry.is_lost())
+    }
+
+    pub(super) fn forget_lost(&mut self) {
+        self.entries.retain(|entry| !entry.is_lost());
     }
 
     pub(super) fn overflow(&self) -> u32 {
@@ -187,7 +204,6 @@ mod tests {
     use super::*;
     use crate::format::BlockNo;
     use crate::format::bad_block::Cause;
-    use crate::format::block::Magic;
 
     fn second(at: u64) -> Instant {
         Instant(0).plus(Duration::from_secs(at))

@@ -93,9 +93,16 @@ impl<'m> ClientInfoTable<'m> {
     }
 
     /// A client's information, with its clock advanced to `now`.
-    fn find(&self, now: Instant, client: ClientId) -> Option<ClientInfo> {
+    pub(in crate::server) fn find(&self, now: Instant, client: ClientId) -> Option<ClientInfo> {
         let entry = self.0.iter().find(|entry| entry.info.client.get() == client.0)?;
         Some(entry.info.after(now.since(entry.received_at)))
+    }
+
+    /// The information of any client that has a clock.
+    pub(in crate::server) fn any_with_clock(&self, now: Instant) -> Option<ClientInfo> {
+        let has_clock = |info: &&ClientInfo| info.client != 0 && info.clock_ms != 0;
+        let info = self.0.iter().map(|entry| &entry.info).find(has_clock)?;
+        self.find(now, ClientId(info.client.get()))
     }
 
     /// Answers with the information of the clients whose id is at least `from`.

@@ -21,7 +21,7 @@
 use crate::error::{Error, Stop, Wait};
 use crate::format::CommitNo;
 use crate::format::wire::message::{
-    ClientRequest, Payload, ServerAnswer, ShardGrant, TransactionDone,
+    ClientRequest, Payload, ServerAnswer, ShardGrant, TransactionDone, Verdict,
 };
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
@@ -447,9 +447,15 @@ impl Server<'_> {
                 ServerAnswer::Registered
             }
             Work::CheckBlock => {
-                if let Some((asked, verdict)) =
+                if let Some((asked, bad, verdict)) =
                     bad_blocks.on_checked(now, &mut compactions.planner, log)
                 {
+                    // A block that is out of use may well be bad.
+                    if verdict.is_ok_and(|found| found != Verdict::Unused && found.refutes(&bad))
+                        && let Some(client) = self.clients.sessions.client(asked.0)
+                    {
+                        self.health.paths.on_refuted(now, client, None);
+                    }
                     self.send_verdict(asked, verdict);
                 }
                 return;

@@ -23,6 +23,7 @@ use crate::server::admin_block::Change;
 use crate::server::clients::Asked;
 use crate::server::clients::members::Member;
 use crate::server::events::ServerEvent;
+use crate::server::health;
 use crate::server::locks::cluster_locks::ProtocolViolation;
 use crate::server::locks::file_locks::Records;
 use crate::server::request::eviction::RecordUpdate;
@@ -183,8 +184,16 @@ impl Server<'_> {
             }
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
-                let change = Change::Scrub(scrub.finished_ms.get());
-                self.admin_block.on_request(asked, change, volume.blocks(), clients);
+                self.health.on_request(asked, health::Change::Scrub(scrub), clients);
+            }
+            ClientRequest::ReportIncident(incident) => {
+                self.health.on_request(asked, health::Change::Report(*incident), clients);
+            }
+            ClientRequest::AcceptIncident(incident) => {
+                self.health.on_request(asked, health::Change::Accept(*incident), clients);
+            }
+            ClientRequest::NoteReplica(news) => {
+                self.health.on_request(asked, health::Change::Replica(*news), clients);
             }
             ClientRequest::RecordBadData(range) => {
                 self.admin_block.on_request(asked, Change::Record(range), volume.blocks(), clients);
@@ -230,6 +239,9 @@ impl Server<'_> {
             }
             ClientRequest::GetSettings => {
                 clients.answer(asked, Ok(ServerAnswer::GetSettings(*volume.settings())));
+            }
+            ClientRequest::GetStoredHealth => {
+                clients.answer(asked, self.health.stored().map(ServerAnswer::GetStoredHealth));
             }
             ClientRequest::ListBadBlocks(from) => {
                 let entry = self.bad_blocks.entry(from, voter, log);

@@ -11,7 +11,7 @@ use crate::format::wire::message::{
     ServerAnswer, Statfs, Status, WaitList,
 };
 use crate::lock::Mode;
-use crate::metrics::{ClientCounts, LeaderMetrics};
+use crate::metrics::{ClientCounts, IncidentSummary, LeaderMetrics, SnapshotSummary};
 use crate::server::Server;
 use crate::server::clients::Asked;
 use crate::server::clients::members::{Member, MemberState, Retention};
@@ -31,6 +31,7 @@ impl Server<'_> {
         let health = Some(self.health(now));
         let clients = self.clients.members.all().iter().map(|it| self.client_status(now, it));
         let oldest = self.locks.cluster().waiting().map(|wait| wait.since).min();
+        let stored = self.health.stored().ok();
         Some(LeaderMetrics {
             status: self.status(now),
             space: self.statfs(),
@@ -38,7 +39,8 @@ impl Server<'_> {
             lock_wait_ms: oldest.map_or(0, |since| ms(now.since(since))),
             health,
             bad_blocks: Some(self.bad_blocks.entry(0, &self.voter, &self.log).summary),
-            snapshots: self.snapshots.all().ok().map(Into::into),
+            snapshots: self.snapshots.all().ok().map(|all| SnapshotSummary::new(all, stored)),
+            incidents: stored.map(|stored| IncidentSummary::from(&stored.incidents)),
         })
     }
 

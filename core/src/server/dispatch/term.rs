@@ -167,6 +167,7 @@ impl Server<'_> {
             compactions,
             bad_blocks,
             admin_block,
+            health,
             readers,
             waiters,
             settings,
@@ -204,6 +205,7 @@ impl Server<'_> {
         compactions.reset();
         bad_blocks.end_term();
         admin_block.reset();
+        health.reset();
         readers.reset();
         waiters.reset();
         settings.reset();

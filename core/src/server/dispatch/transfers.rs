@@ -31,8 +31,9 @@ const TAG_EPOCH: Tag = Tag(TAG_FLUSH.0 + 1);
 const TAG_PROBE: Tag = Tag(TAG_EPOCH.0 + 1);
 const TAG_SUPER: Tag = Tag(TAG_PROBE.0 + 1);
 const TAG_ADMIN_BLOCK: Tag = Tag(TAG_SUPER.0 + 1);
+const TAG_HEALTH_BLOCK: Tag = Tag(TAG_ADMIN_BLOCK.0 + 1);
 /// The first tag of the local compaction's writes.
-const TAG_COMPACTION: Tag = Tag(TAG_ADMIN_BLOCK.0 + 1);
+const TAG_COMPACTION: Tag = Tag(TAG_HEALTH_BLOCK.0 + 1);
 const _: () = assert!(TAG_COMPACTION.0.checked_add(LocalCompaction::TAGS).is_some());
 
 /// The device I/O of a term.
@@ -135,6 +136,11 @@ impl<'m> Server<'m> {
                 .poll_request(&self.config)
                 .map(|op| BlockRequest { tag: TAG_ADMIN_BLOCK, op })
         });
+        let request = request.or_else(|| {
+            self.health
+                .poll_request(&self.config)
+                .map(|op| BlockRequest { tag: TAG_HEALTH_BLOCK, op })
+        });
         let request = request.or_else(|| self.store.poll_request());
         let request = request.or_else(|| self.compactions.local.poll_request(TAG_COMPACTION))?;
         self.transfers.in_flight += 1;
@@ -166,6 +172,11 @@ impl<'m> Server<'m> {
         } else if done.tag == TAG_ADMIN_BLOCK {
             self.transfers.in_flight -= 1;
             if let Err(error) = self.admin_block.handle_completion(done, &self.config) {
+                self.resign(error);
+            }
+        } else if done.tag == TAG_HEALTH_BLOCK {
+            self.transfers.in_flight -= 1;
+            if let Err(error) = self.health.handle_completion(done, &self.config) {
                 self.resign(error);
             }
         } else if done.tag == TAG_PROBE {

@@ -8,6 +8,7 @@ use crate::state::{INSTALL_LOCK, State};
 use crate::volume::device;
 use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::MountOptions;
+use outrider_hosted::sys::fault::{self, Condition};
 use outrider_hosted::sys::host::CLIENTS_VARIABLE;
 use outrider_hosted::sys::log;
 use rustix::fs::FlockOperation;
@@ -95,10 +96,11 @@ impl Mount {
         }
         let known = std::mem::replace(&mut self.connection, Connection::find(&mount)?);
         if self.connection.is_none() {
-            log::error(&format!(
-                "the {} is dead; the containers that use it must restart",
-                self.name
-            ));
+            fault::report(
+                Condition::MountBroken,
+                &[],
+                &format!("the {} is dead; the containers that use it must restart", self.name),
+            );
             unmount(&mount.path, UnmountFlags::DETACH).cannot("detach the dead mount")?;
         } else if known.is_none() {
             log::notice(&format!("the {} is ready", self.name));

@@ -21,13 +21,17 @@ use outrider_core::mutant;
 use zerocopy::little_endian::{U16, U32, U64};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
-/// The version of the protocol.
+/// The version of the protocol that every source speaks.
 pub(super) const VERSION: u32 = 1;
+/// The version that adds [`Request::Confirm`]. An older source refuses a list in this version, but
+/// would end the connection at that request.
+pub(super) const CONFIRMING_VERSION: u32 = 2;
 
 const LIST: u8 = 1;
 const CREATE: u8 = 2;
 const DELETE: u8 = 3;
 const COMPARE: u8 = 4;
+const CONFIRM: u8 = 5;
 const REFUSED: u8 = 128;
 const LISTING: u8 = 129;
 const DONE: u8 = 130;
@@ -91,6 +95,8 @@ pub(super) enum Request<'a> {
     Delete(Era),
     /// Asks for those of at most [`REQUEST_BLOCKS`] blocks that have other digests.
     Compare(&'a [Piece]),
+    /// Says that the replica durably has its snapshot of this era.
+    Confirm(Era),
 }
 
 impl<'a> Request<'a> {
@@ -101,6 +107,7 @@ impl<'a> Request<'a> {
             }
             Request::Create(token) => body.extend([&[CREATE][..], &token.to_le_bytes()].concat()),
             Request::Delete(era) => body.extend([&[DELETE][..], &era.0.to_le_bytes()].concat()),
+            Request::Confirm(era) => body.extend([&[CONFIRM][..], &era.0.to_le_bytes()].concat()),
             Request::Compare(pieces) => body.extend([&[COMPARE], pieces.as_bytes()].concat()),
         }
     }
@@ -113,6 +120,9 @@ impl<'a> Request<'a> {
             (&CREATE, rest) => U64::read_from_bytes(rest).ok().map(|it| Request::Create(it.get())),
             (&DELETE, rest) => {
                 U32::read_from_bytes(rest).ok().map(|era| Request::Delete(Era(era.get())))
+            }
+            (&CONFIRM, rest) => {
+                U32::read_from_bytes(rest).ok().map(|era| Request::Confirm(Era(era.get())))
             }
             (&COMPARE, rest) => <[Piece]>::ref_from_bytes(rest).ok().and_then(|pieces| {
                 let lengths = || pieces.iter().map(|piece| piece.extent().len());

@@ -8,7 +8,7 @@
 use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
-use super::message::{self, Answer, Listing, Piece, Request, UNKNOWN, VERSION};
+use super::message::{self, Answer, CONFIRMING_VERSION, Listing, Piece, Request, UNKNOWN, VERSION};
 use crate::device::{Device, REQUEST_BLOCKS, requests};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Era;
@@ -81,6 +81,16 @@ impl<'p> Remote<'p> {
     /// Has the source delete the replica's snapshot of this era, if it has one.
     pub fn delete(&mut self, era: Era) -> Result<(), Error> {
         self.command(&Request::Delete(era))
+    }
+
+    /// Tells the source that the replica has its snapshot of this era, unless it is too old.
+    pub(super) fn confirm(&mut self, era: Era) -> Result<(), Error> {
+        let hash = self.send(&Request::List { version: CONFIRMING_VERSION, nonce: self.nonce })?;
+        match receive(self.pipe, hash, &mut self.answer) {
+            Ok(_) => self.command(&Request::Confirm(era)),
+            Err(Error::Refused(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
     }
 
     fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {

@@ -3,11 +3,15 @@
 //! # Invariants
 //!
 //! * It never writes the device, and changes only the snapshots that have its replica's name.
+//! * The source learns of a replica before it creates a snapshot for it. The replica's age starts
+//!   again only when the replica has shown that an update has succeeded.
 //! * It sends only blocks of the allocatable area, and no super block, which has the cluster key.
 
 use super::error::Error;
 use super::frame::{self, Hash, Place};
-use super::message::{self, Answer, Listing, Piece, Request, UNKNOWN, VERSION, ZEROS};
+use super::message::{
+    self, Answer, CONFIRMING_VERSION, Listing, Piece, Request, UNKNOWN, VERSION, ZEROS,
+};
 use crate::device::{Device, REQUEST_BLOCKS, read_each};
 use outrider_core::format::replica::snapshot_name;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotName};
@@ -33,6 +37,12 @@ pub trait Served {
     /// Ends that protection, and deletes the snapshot.
     fn delete(&mut self, snapshot: &Snapshot) -> Result<(), String>;
 
+    /// Remembers the replica, if it is new. `base` is its oldest snapshot, if it has any.
+    fn note_attempt(&mut self, base: Option<&Snapshot>);
+
+    /// Remembers that the replica has this snapshot.
+    fn note_update(&mut self, snapshot: &Snapshot) -> Result<(), String>;
+
     /// The device, after a successful [`list`](Self::list). Fails if that is down.
     fn device(&mut self) -> Result<&mut dyn Device, String>;
 }
@@ -44,6 +54,8 @@ pub struct Server {
     last: Hash,
     /// The volume as of the last listing.
     volume: Option<Super>,
+    /// The snapshot that this connection has created last, until the replica confirms it.
+    unconfirmed: Option<Snapshot>,
     request: Vec<u8>,
     answer: Vec<u8>,
     differences: Vec<u8>,
@@ -59,6 +71,7 @@ impl Server {
             name: name.to_owned(),
             last: Hash::default(),
             volume: None,
+            unconfirmed: None,
             request: Vec::new(),
             answer: Vec::new(),
             differences: Vec::new(),
@@ -79,14 +92,15 @@ impl Server {
         let Some(hash) = frame::read(input, place, &mut request)? else { return Ok(false) };
         self.last = hash;
         let answer = match Request::parse(&request)? {
-            Request::List { version: VERSION, .. } => {
+            Request::List { version: VERSION | CONFIRMING_VERSION, .. } => {
                 self.list(served).map(|it| Answer::Listing(Box::new(it)))
             }
             Request::List { version, .. } => Err(format!(
-                "it speaks version {VERSION} of the protocol, not {version}; upgrade it"
+                "it speaks version {CONFIRMING_VERSION} of the protocol, not {version}; upgrade it"
             )),
             Request::Create(token) => self.create(served, token).map(|()| Answer::Done),
             Request::Delete(era) => self.delete(served, era).map(|()| Answer::Done),
+            Request::Confirm(era) => self.confirm(served, era).map(|()| Answer::Done),
             Request::Compare(pieces) => {
                 self.compare(served, pieces).map(|()| Answer::Blocks(&self.differences))
             }
@@ -111,6 +125,7 @@ impl Server {
         if listing.is_replica {
             return Ok(());
         }
+        served.note_attempt(listing.named().next());
         if find(&listing).is_none() {
             if listing.named().count() >= OWN_SNAPSHOTS_MAX {
                 return Err(format!(
@@ -122,7 +137,15 @@ impl Server {
             served.create(snapshot_name(&self.name, token).ok_or("the name is invalid")?, token)?;
         }
         let created = find(&self.list(served)?).ok_or("the new snapshot has been deleted")?;
+        self.unconfirmed = Some(created);
         served.hold(&created)
+    }
+
+    fn confirm(&mut self, served: &mut dyn Served, era: Era) -> Result<(), String> {
+        match self.unconfirmed.take_if(|created| created.era == era) {
+            Some(snapshot) => served.note_update(&snapshot),
+            None => Err("that snapshot was not created for this update".to_owned()),
+        }
     }
 
     fn delete(&mut self, served: &mut dyn Served, era: Era) -> Result<(), String> {
@@ -131,7 +154,11 @@ impl Server {
         mutant!(ReplicaDeletesOthers =>
             let doomed = Vec::from_iter(listing.named().take(listing.named().count().max(1) - 1))
         );
-        doomed.into_iter().try_for_each(|snapshot| served.delete(snapshot))
+
+        // A replica of version 0.5 confirms nothing, but gives up its base only for a newer one.
+        let successor = self.unconfirmed.filter(|new| doomed.iter().any(|old| old.era < new.era));
+        let confirmed = successor.map_or(Ok(()), |new| self.confirm(served, new.era));
+        doomed.into_iter().try_for_each(|snapshot| served.delete(snapshot)).and(confirmed)
     }
 
     fn compare(&mut self, served: &mut dyn Served, pieces: &[Piece]) -> Result<(), String> {

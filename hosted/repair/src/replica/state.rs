@@ -38,6 +38,13 @@ pub struct State {
 }
 
 impl State {
+    /// The blocks that were found to differ from the source's, until a complete comparison has
+    /// shown that they no longer do.
+    #[must_use]
+    pub fn differing_blocks(&self) -> u64 {
+        self.record.verify.differing.get().max(self.record.verify.differed.get())
+    }
+
     /// Whether a user's hold on a listed snapshot was in force at the time of the base.
     #[must_use]
     pub fn is_held(&self, snapshot: &Snapshot) -> bool {

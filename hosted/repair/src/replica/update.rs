@@ -481,6 +481,15 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             synced.accepted.append(&self.accepted);
         }
         self.replica.store()?;
+
+        if let Some(base) = self.replica.state.base().filter(|_| !source.is_replica) {
+            match self.remote.confirm(base.era) {
+                Err(Error::Refused(why)) => {
+                    self.host.warn(&format!("the source has not recorded this update: {why}"));
+                }
+                confirmed => confirmed?,
+            }
+        }
         self.replica.delete_older(self.remote, &source, self.host)
     }
 

@@ -11,10 +11,9 @@ use crate::admin::local_mounts::LocalMount;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
 use crate::health::conditions::{CONDITIONS, Condition};
-use crate::health::fstab;
+use crate::health::evidence::Evidence;
 use crate::health::names::Names;
 use crate::health::observations::Observations;
-use crate::health::retained::Retained;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{ServerSlot, SlotState, watch_for, watch_time};
 use outrider_core::format::quorum::Slot;
@@ -43,8 +42,7 @@ impl Scrape<'_> {
         let voters = self.voters(volume)?;
         let running = voters.iter().filter(|it| it.state == SlotState::Running).map(|it| it.slot);
         let unreachable: Vec<_> = running.filter(|it| self.unreachable.contains(it)).collect();
-        // Unreadable records are reported as a bad block.
-        let retained = self.leader.and_then(|it| Retained::read(volume, &it.clients).ok());
+        let evidence = Evidence::read(self.device, volume, self.leader);
         let mount = self.mount.map(|it| LocalMount { at: PathBuf::new(), health: it.health() });
         let client_infos = self.leader.map_or(Vec::new(), |it| it.client_infos.clone());
         let stored = volume.admin_state();
@@ -56,14 +54,16 @@ impl Scrape<'_> {
             unservable: None,
             voters: &voters,
             unreachable: &unreachable,
-            retained: &retained.unwrap_or_default(),
-            shortage: self.leader.and_then(|it| it.shortage(volume)),
+            retained: &evidence.retained,
+            shortage: evidence.shortage,
             replica_space: self.leader.map(|it| it.replica_space(volume)).unwrap_or_default(),
             mounts_here: mount.as_slice(),
             exports: &[],
             bad_files: BadFiles::new(self.device, volume, stored.as_ref()),
             stored: stored.unwrap_or_default(),
-            mounts_missing: &fstab::missing(self.device, &volume.super_block),
+            mounts_missing: &evidence.mounts_missing,
+            health: evidence.health,
+            missing: &evidence.missing,
             slowest_read: volume.device.slowest_read(),
             names: Names { client_infos, ..Names::default() },
             clock_ms: self.clock_ms,

@@ -8,7 +8,6 @@
 
 use super::is_ready;
 use super::space::{Costs, reserve};
-use crate::admin::age::Age;
 use crate::volume::reader::Volume;
 use outrider_core::error::Corruption;
 use outrider_core::format::references::{Hold, SharedExtent};
@@ -41,11 +40,6 @@ impl<'a> Replica<'a> {
             all.extend(name.map(|name| Replica { name, oldest }));
         }
         all
-    }
-
-    /// The age of its oldest snapshot.
-    pub(crate) fn age(&self, now_s: i64) -> Age {
-        Age::of_s(self.oldest.spec.time_s, now_s)
     }
 
     /// The blocks that it holds, apart from the reserve, by the exact costs of `all` snapshots.
@@ -150,7 +144,7 @@ pub(crate) mod tests {
         let mut all =
             Vec::from_iter((1..).zip(names).map(|(era, it)| snapshot(era, it, era.into())));
         all[0].state = SnapshotState::Closing;
-        let age_s = |replica: Replica<'_>| replica.age(5).past().unwrap().as_secs();
+        let age_s = |replica: Replica<'_>| (5 - replica.oldest.spec.time_s).max(0);
         let found = Replica::all(&all).into_iter().map(|replica| (replica.name, age_s(replica)));
         assert_eq!(Vec::from_iter(found), [("a-2", 3), ("a", 1), ("b", 0)]);
     }

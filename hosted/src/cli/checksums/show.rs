@@ -78,7 +78,7 @@ pub(super) fn run(Selection { json, recursive, paths }: &Selection) -> Result<u8
         }
         Err(failure) => {
             progress.erase();
-            log::error(&failure.what);
+            log::command_error(&failure.what);
             has_failed = true;
         }
     };

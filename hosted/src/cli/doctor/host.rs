@@ -167,5 +167,11 @@ pub(super) fn fstab(table: &[MountEntry]) -> Vec<Remark> {
         let finding = format!("{} is in /etc/fstab, but is not mounted.", entry.at.display());
         Level::Warning.remark("fstab", &finding, "Mount it, or mark it `noauto`.")
     };
-    unmounted(table).into_iter().map(remark).collect()
+    match unmounted(table) {
+        Ok(entries) => entries.into_iter().map(remark).collect(),
+        Err(failure) => {
+            let finding = format!("The mounts of this host are unknown: {}.", failure.what);
+            vec![Level::Unknown.remark("fstab", &finding, "Repair that file.")]
+        }
+    }
 }

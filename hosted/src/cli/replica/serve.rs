@@ -8,6 +8,8 @@
 
 use super::command::PIPE_BYTES;
 use crate::admin::connection::Target;
+use crate::admin::incidents;
+use crate::admin::snapshots::now_s;
 use crate::cli::freeze::parse_timeout;
 use crate::cli::snapshot::for_replica;
 use crate::failure::Failure;
@@ -16,9 +18,11 @@ use crate::volume::direct_device::DirectDevice;
 use crate::volume::reader::Volume;
 use crate::volume::replica::find_unless_volume;
 use clap::Args;
+use outrider_core::format::health_block::{KnownReplica, ReplicaProgress};
 use outrider_core::format::replica::{REPLICA_NAME_BYTES_MAX, is_replica_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::platform::disk::Access;
+use outrider_hosted::sys::log;
 use outrider_repair::replica::{Listing, Served, Server};
 use outrider_repair::{Device, Retrying};
 use rustix::event::{PollFd, PollFlags, poll};
@@ -38,7 +42,8 @@ const LIST_TRIES: usize = 5;
 ///
 /// The volume keeps a private snapshot for the replica, replica-NAME-..., until the next update has
 /// ended. That has a hold, which enables the feature snapshot-holds unless nodes of version 0.4
-/// are running. A replica or a demoted volume can be served too, and offers its newest state.
+/// are running. The volume remembers the replica and the time of its last update, until outrider
+/// replica retire. A replica or a demoted volume can be served too, and offers its newest state.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// A path in a mount, or the block device or image file.
@@ -51,7 +56,7 @@ pub(super) struct Options {
     timeout: u32,
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+pub(super) fn parse_name(text: &str) -> Result<String, String> {
     let wrong = || format!("give up to {REPLICA_NAME_BYTES_MAX} letters, digits, - and _");
     is_replica_name(text).then(|| text.to_owned()).ok_or_else(wrong)
 }
@@ -113,6 +118,16 @@ struct Source<'a> {
     device: Option<Retrying<DirectDevice>>,
 }
 
+impl Source<'_> {
+    fn note(&self, progress: ReplicaProgress, time_s: i64) -> Result<(), String> {
+        let news = KnownReplica::new(&self.options.name, progress, time_s);
+        let volume = device_of(&self.options.path).and_then(|device| Volume::open(&device));
+        let noted = volume
+            .and_then(|volume| incidents::note_replica(&volume.device, &volume.super_block, &news));
+        noted.map_err(|failure| failure.what)
+    }
+}
+
 /// What the unlocked volume or replica on a device has now.
 fn listing(device: &Path) -> Result<Listing, Failure> {
     if let Some(replica) = find_unless_volume(device)? {
@@ -169,6 +184,19 @@ impl Served for Source<'_> {
 
     fn delete(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         for_replica::delete(&self.options.path, snapshot).map_err(|it| it.what)
+    }
+
+    fn note_attempt(&mut self, base: Option<&Snapshot>) {
+        // An unknown replica that has a snapshot was served by version 0.5, and keeps that age.
+        let time_s = base.map_or_else(now_s, |base| base.spec.time_s);
+        let noted = self.note(ReplicaProgress::Begun, time_s);
+
+        // The update is worth more than its record.
+        noted.unwrap_or_else(|why| log::warn(&why));
+    }
+
+    fn note_update(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        self.note(ReplicaProgress::Updated, snapshot.spec.time_s)
     }
 
     fn device(&mut self) -> Result<&mut dyn Device, String> {

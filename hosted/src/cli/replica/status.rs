@@ -51,7 +51,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let Found { volume, state, has_bad_super, .. } = find(path)?.ok_or_else(|| no_replica(path))?;
     let (record, base) = (state.record(), state.base().map(|it| &it.spec));
     let age = base.map(|base| Age::of_s(base.time_s, now_s()));
-    let differing = record.verify.differing.get().max(record.verify.differed.get());
+    let differing = state.differing_blocks();
     let bytes_left = record.update.blocks_left.get().saturating_mul(BLOCK_BYTES as u64);
     let max_age = options.max_age.map(|max_s| Duration::from_secs(max_s.into()));
     let problem = match age {

@@ -27,7 +27,8 @@ const ERRORS_LEFT: u8 = 4;
 /// sent. The replica's metadata is verified by its own checksums. No update can run meanwhile.
 ///
 /// Exit codes follow fsck(8): 0 no differences, 1 all were corrected, 4 some are left, 8 the
-/// command failed.
+/// command failed. With --for, the differences that earlier runs have left count too, until a
+/// complete pass has found none.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -71,6 +72,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     report(options, &replica, &verified, fix)?;
     Ok(match verified {
         Verified { left: 1.., .. } => ERRORS_LEFT,
+        _ if options.time_s.is_some() && replica.state().differing_blocks() > 0 => ERRORS_LEFT,
         Verified { fixed: 1.., .. } => CORRECTED,
         Verified { .. } => 0,
     })
@@ -120,5 +122,12 @@ fn report(
     let (left, fixed) = (plural(verified.left, "differing block"), verified.fixed);
     let rest = if verified.is_complete { "" } else { "; the pass is not complete" };
     text += &format!("{name}: compared {compared}: {left}, {fixed} corrected{rest}\n");
+    if let earlier @ 1.. = replica.state().differing_blocks()
+        && verified.left == 0
+        && options.time_s.is_some()
+    {
+        let blocks = plural(earlier, "differing block");
+        text += &format!("an earlier run has left {blocks}; a run without --for names the files\n");
+    }
     output::put(text.as_bytes())
 }

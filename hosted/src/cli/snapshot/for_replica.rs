@@ -2,6 +2,7 @@
 
 use super::create;
 use super::requests::Snapshots;
+use crate::admin::snapshots::is_ready;
 use crate::failure::Failure;
 use outrider_core::format::snapshots::{HOLD_FOREVER_S, Snapshot, SnapshotName};
 use outrider_core::format::wire::ErrorCode;
@@ -49,6 +50,14 @@ pub(in crate::cli) fn delete(path: &Path, snapshot: &Snapshot) -> Result<(), Fai
         true => Ok(()),
         false => Err(Failure::new("it is mounted or on hold; a later update deletes it")),
     }
+}
+
+/// Deletes all snapshots of a replica, and returns their number.
+pub(in crate::cli) fn delete_all(path: &Path, replica: &str) -> Result<usize, Failure> {
+    let mut own = Snapshots::open(path)?.list()?;
+    own.retain(|snapshot| is_ready(snapshot) && snapshot.spec.is_of_replica(replica));
+    own.iter().try_for_each(|snapshot| delete(path, snapshot))?;
+    Ok(own.len())
 }
 
 fn change(

@@ -1,5 +1,6 @@
 //! The text form of the status: the verdict, then tables of servers, clients and lock waits.
 
+use crate::admin::age::Age;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::cli::output::{heading, table};
@@ -103,6 +104,7 @@ pub(super) fn page(
     if !observations.bad_files.is_empty() {
         text.extend(["\n", &crate::cli::bad_data::text(&observations.bad_files)]);
     }
+    incidents(&mut text, observations);
     checksum_errors(&mut text, observations.mounts_here);
     if let Some(answer) = answer {
         text += &bad_blocks::text(observations, answer);
@@ -168,6 +170,16 @@ fn replicas(text: &mut String, observations: &Observations<'_>) {
     }
 }
 
+fn incidents(text: &mut String, observations: &Observations<'_>) {
+    let list = &observations.health.incidents;
+    if !list.is_empty() {
+        text.extend(["\n", &crate::cli::incidents::text(list, &observations.names)]);
+    }
+    if observations.leader.is_ok_and(|leader| leader.stored_health.is_none()) {
+        text.push_str("\nLosses and errors of nodes: unknown to this version of the leader.\n");
+    }
+}
+
 fn retained(text: &mut String, all: &[Retained]) {
     if all.is_empty() {
         return;
@@ -191,12 +203,12 @@ fn journals(text: &mut String, journals: &[Journal], observations: &Observations
             .iter()
             .find(|info| info.client.get() == journal.client.0);
         let clock_ms = info.map_or(observations.clock_ms, |info| info.clock_ms.get());
-        let age = journal.since_ms().map(|since| clock_ms.saturating_sub(since));
+        let age = journal.since_ms().map(|since_ms| Age::of_ms(since_ms, clock_ms).past());
         rows.push(vec![
             format!("client {}", journal.client),
             bytes(journal.blocks.len()),
             bytes(journal.blocks_filled()),
-            age.map_or("-".to_owned(), |age| duration(Duration::from_millis(age))),
+            age.map_or("-".to_owned(), |age| age.map_or("unknown".to_owned(), duration)),
         ]);
     }
     text.push('\n');

@@ -23,6 +23,7 @@ use outrider_hosted::mount::{DataLog, IoDeadline, LimitLog, MountNode, PoolBuf};
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::platform::reservation::Keeper;
+use outrider_hosted::sys::fault::{self, IncidentKind};
 use outrider_hosted::sys::log::warn;
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering;
@@ -108,6 +109,11 @@ impl Owner<MountNode> for MountDriver {
         self.warnings.extend(std::iter::from_fn(|| node.poll_bad_block()).map(describe_bad_block));
         let corrupt = std::iter::from_fn(|| node.poll_mismatch());
         self.warnings.extend(corrupt.filter_map(|it| self.mismatches.mismatch(now, it)));
+        if node.poll_failed_flush() {
+            let message = "the device has failed a flush, so recent writes may be lost";
+            let files = Vec::from_iter(node.inodes_with_write_error());
+            fault::report_repeated(IncidentKind::LostWrite, &files, message);
+        }
         let status = Status::of(node);
         self.no_server_since = match status.state {
             MountState::Joining | MountState::Suspended => self.no_server_since.or(Some(now)),

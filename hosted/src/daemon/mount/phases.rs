@@ -1,5 +1,6 @@
 //! The three waits of a mount's main thread: for a server, for the unmount, and for the farewell.
 
+use super::losses::Losses;
 use super::rejoin::{Progress, Rejoiner};
 use super::reload::Reloader;
 use super::status::{Shared, Status};
@@ -96,6 +97,7 @@ pub(super) fn serve(
     shared: &Arc<Shared>,
     signals: &mut Signals,
     exit_report: &mut ExitReport,
+    losses: &mut Losses,
 ) -> io::Result<()> {
     let (config, inheritance, node) = (parts.config, parts.inheritance, parts.requests.client());
     if let Some(limitation) =
@@ -169,6 +171,7 @@ pub(super) fn serve(
         if status.state != logged_state && !status.will_rejoin && !is_starting {
             logged_state = status.state;
             log_state(config.dir, status, exit_report);
+            losses.report_end(config.dir, node, status);
         }
         // After a rejoin or a restart, only the log can tell why requests keep waiting.
         let rejection = status.rejection.filter(|_| status.state == MountState::Joining);
@@ -177,7 +180,7 @@ pub(super) fn serve(
         {
             log::warn(&format!("{}: requests are blocked: {why}", config.dir.display()));
         }
-        let until = match rejoiner.step(config.dir, node, status) {
+        let until = match rejoiner.step(config.dir, node, status, losses) {
             Progress::Waiting(until) => until.map_or(info_due, |until| until.min(info_due)),
             Progress::Replaced => {
                 super::memory::lock(config, parts.requests);
@@ -230,7 +233,6 @@ fn log_state(dir: &Path, status: Status, exit_report: &mut ExitReport) {
         MountState::Evicted | MountState::Refused => {
             // A lazy unmount does not wait for the final report.
             let _ = exit_report.write(&message);
-            log::error(&format!("{message}; unmount the file system"));
         }
         MountState::Suspended => log::warn(&message),
         MountState::Leaving | MountState::Left => log::info(&message),

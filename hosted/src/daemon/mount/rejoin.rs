@@ -1,15 +1,16 @@
-//! The main thread's part in a rejoin: it builds the next client, and logs what was lost.
+//! The main thread's part in a rejoin: it builds the next client, and reports what was lost.
 //!
 //! [`outrider_hosted::mount::rejoin`] decides when the evicted client can be replaced.
 
+use super::losses::Losses;
 use super::status::Status;
 use super::{NodeHandle, setup};
 use crate::failure::Failure;
-use outrider_core::client::mount::{MountConfig, MountState, Refusal};
+use outrider_core::client::mount::{MountConfig, MountState};
 use outrider_hal::{Clock, Instant};
-use outrider_hosted::mount::rejoin::RejoinCounters;
 use outrider_hosted::mount::{MountNode, NewClient};
 use outrider_hosted::platform::clock::BootClock;
+use outrider_hosted::sys::fault::{self, IncidentKind};
 use outrider_hosted::sys::log;
 use std::path::Path;
 use std::time::Duration;
@@ -26,8 +27,6 @@ pub(super) struct Rejoiner {
     retry_at: Instant,
     /// No server has admitted the new client yet.
     is_joining: bool,
-    /// The counters at the last log line.
-    logged: RejoinCounters,
 }
 
 /// The result of a step.
@@ -40,7 +39,13 @@ pub(super) enum Progress {
 
 impl Rejoiner {
     /// Does what the status calls for. `dir` is the mount point.
-    pub(super) fn step(&mut self, dir: &Path, node: &NodeHandle, status: Status) -> Progress {
+    pub(super) fn step(
+        &mut self,
+        dir: &Path,
+        node: &NodeHandle,
+        status: Status,
+        losses: &mut Losses,
+    ) -> Progress {
         if status.state == MountState::Mounted
             && std::mem::take(&mut self.is_joining)
             && let Some(client) = node.with(|client, _| client.client())
@@ -51,10 +56,8 @@ impl Rejoiner {
             return Progress::Waiting(None);
         }
         // The status may predate the last replacement.
-        let (counters, is_pending, refusal) = node.with(|client, _| {
-            (client.rejoin().counters(), client.rejoin().is_pending(client), client.refusal())
-        });
-        self.log_loss(dir, counters, refusal);
+        let is_pending = node.with(|client, _| client.rejoin().is_pending(client));
+        losses.report_rejoin(dir, node);
         let now = BootClock.now();
         if !is_pending {
             return Progress::Waiting(None);
@@ -64,7 +67,11 @@ impl Rejoiner {
             match next_client(dir, node) {
                 Ok(client) => self.next = Some(client),
                 Err(failure) => {
-                    log::error(&format!("cannot rejoin yet: {}", failure.what));
+                    fault::report(
+                        IncidentKind::Error,
+                        &[],
+                        &format!("cannot rejoin yet: {}", failure.what),
+                    );
                     self.retry_at = now.plus(RETRY_DELAY);
                 }
             }
@@ -78,25 +85,6 @@ impl Rejoiner {
         }
         self.is_joining = true;
         Progress::Replaced
-    }
-
-    fn log_loss(&mut self, dir: &Path, total: RejoinCounters, refusal: Option<Refusal>) {
-        if total.evictions == self.logged.evictions {
-            return;
-        }
-        let before = std::mem::replace(&mut self.logged, total);
-        let cause = match refusal {
-            Some(Refusal::LostWrite) => "has withdrawn after a lost write",
-            _ => "was evicted",
-        };
-        log::error(&format!(
-            "{}: this client {cause}, and rejoins. Inodes that may have lost unsynced changes: \
-             {}. Open files that fail with EIO until they are closed: {}, of which {} held locks",
-            dir.display(),
-            total.inodes_lost - before.inodes_lost,
-            total.files_lost - before.files_lost,
-            total.locks_lost - before.locks_lost,
-        ));
     }
 }
 

@@ -23,6 +23,7 @@ use super::status::Shared;
 use super::{Config, Requests, memory, program, setup};
 use crate::daemon::embedded_server::EmbeddedServer;
 use crate::daemon::exit_report::ExitReport;
+use crate::daemon::incident_reporter;
 use crate::volume::exclusive::acquire::Held;
 use outrider_core::client::mount::Obstacle;
 use outrider_hal::{Clock, Instant};
@@ -166,6 +167,12 @@ impl Attempt<'_> {
         let bundle = Bundle::of(&client).map_err(system_error)?;
         let mut trial = Trial::start(&program, inheritance, &bundle).map_err(refused)?;
         self.sync()?;
+        if incident_reporter::has_unreported_loss() {
+            return Err(
+                "the leader has not recorded a loss of this mount yet; see outrider status"
+                    .to_owned(),
+            );
+        }
         // Otherwise execve(2) would free it, during the pause.
         requests.shrink_data_cache();
         let (mut attempt, mut attempts) = (0, ATTEMPTS);

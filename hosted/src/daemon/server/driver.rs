@@ -8,18 +8,27 @@ use super::event_log::{EventLog, describe_role};
 use super::{Config, Node, Outcome};
 use crate::daemon::fence::FenceQueue;
 use crate::daemon::watchdog::{Report, Watchdog};
+use outrider_core::format::wire::message::ClientInfo;
 use outrider_core::quorum::Role;
 use outrider_core::server::Fence;
 use outrider_hal::Instant;
 use outrider_hosted::platform::node::{Next, Owner};
 use outrider_hosted::platform::reservation::Keeper;
 use outrider_hosted::platform::wait::Waker;
+use outrider_hosted::sys::fault::OUTBOX;
+use outrider_hosted::sys::host::clock_ms;
 use outrider_hosted::sys::log::Level;
+use outrider_hosted::sys::procfs::host_name;
 use outrider_hosted::sys::sd_notify;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::time::Duration;
+
+/// The interval at which the server gets this host's clock, which may be set.
+const HOST_INTERVAL: Duration = Duration::from_mins(1);
 
 pub(super) struct ServerDriver {
     log: EventLog,
+    host_due: Instant,
     watchdog: Option<Watchdog>,
     /// The next report to the watchdog.
     report: Report,
@@ -53,6 +62,7 @@ impl ServerDriver {
         let (sender, receiver) = sync_channel(1);
         let driver = ServerDriver {
             log,
+            host_due: Instant(0),
             watchdog,
             report: Report::Idle,
             watchdog_lost: false,
@@ -73,6 +83,13 @@ impl ServerDriver {
 
 impl Owner<Node> for ServerDriver {
     fn collect(&mut self, now: Instant, server: &mut Node) -> Next {
+        if self.host_due <= now {
+            server.set_host(now, &ClientInfo::new(&host_name(), b"", clock_ms()));
+            self.host_due = now.plus(HOST_INTERVAL);
+        }
+        while let Some(incident) = server.poll_incident() {
+            OUTBOX.add(&incident);
+        }
         while let Some(event) = server.poll_event() {
             if let Some(outcome) = self.log.on_event(event) {
                 self.outcome.get_or_insert(outcome);

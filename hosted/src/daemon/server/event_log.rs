@@ -6,18 +6,22 @@ use outrider_core::format::quorum::Slot;
 use outrider_core::quorum::{DeviceProblem, Refusal, Role};
 use outrider_core::server::ServerEvent;
 use outrider_hal::Endpoint;
+use outrider_hosted::sys::fault::{self, Condition};
 use outrider_hosted::sys::host::show_id;
 use outrider_hosted::sys::log::{self, Level};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 
+/// The level of a line, or the condition of an error.
+type Severity = Result<Level, Condition>;
+
 pub(super) struct EventLog {
     slot: Slot,
     /// The address that the server listens on.
     endpoint: Endpoint,
     /// Messages that are not written yet.
-    lines: Vec<(Level, String)>,
+    lines: Vec<(Severity, String)>,
     connected: BTreeSet<ClientId>,
     /// The quorum block problem that was logged last.
     problem: Option<DeviceProblem>,
@@ -43,12 +47,18 @@ impl EventLog {
     }
 
     pub(super) fn push(&mut self, level: Level, line: String) {
-        self.lines.push((level, line));
+        self.lines.push((Ok(level), line));
     }
 
     pub(super) fn flush(&mut self) {
-        for (level, line) in self.lines.drain(..) {
-            log::at(level, &format!("slot {}: {line}", self.slot));
+        for (severity, line) in self.lines.drain(..) {
+            let line = format!("slot {}: {line}", self.slot);
+            match severity {
+                Err(condition) => fault::log_server_error(condition, &line),
+                Ok(Level::Info) => log::info(&line),
+                Ok(Level::Notice) => log::notice(&line),
+                Ok(_) => log::warn(&line),
+            }
         }
     }
 
@@ -74,7 +84,7 @@ impl EventLog {
             }
             _ => {}
         }
-        self.push(level, event.to_string());
+        self.lines.push((event.condition().map_or(Ok(level), Err), event.to_string()));
         outcome
     }
 

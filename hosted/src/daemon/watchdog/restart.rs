@@ -21,7 +21,8 @@ use outrider_hosted::fuse::SpareConnection;
 use outrider_hosted::platform::clock::BootClock;
 use outrider_hosted::platform::wait::Waker;
 use outrider_hosted::sys::bundle::Bundle;
-use outrider_hosted::sys::log::{error, pass_filter_to};
+use outrider_hosted::sys::fault::{self, Condition};
+use outrider_hosted::sys::log::pass_filter_to;
 use outrider_hosted::sys::priority;
 use outrider_hosted::sys::saved;
 use outrider_hosted::sys::signals::{Signals, defer};
@@ -60,7 +61,7 @@ impl Restart {
         match self.try_all(signals, &dir.display().to_string()) {
             Ok(true) => return true,
             Ok(false) => {}
-            Err(why) => error(&format!("{} is not restarted: {why}; {remedy}", dir.display())),
+            Err(why) => report(&format!("{} is not restarted: {why}; {remedy}", dir.display())),
         }
         self.connection.shut_down();
         false
@@ -87,7 +88,7 @@ impl Restart {
                     return Ok(false);
                 }
             }
-            error(&format!(
+            report(&format!(
                 "{dir}: the mount's process has died; starting another. Unsynced changes are lost, \
                  and files that are open for writing or hold locks fail with EIO"
             ));
@@ -96,11 +97,16 @@ impl Restart {
             match start(&self.saved, &mut is_wanted) {
                 Ok(Some(is_ready)) => return Ok(is_ready),
                 Ok(None) => {}
-                Err(why) => error(&format!("{dir}: cannot start a process: {why}")),
+                Err(why) => report(&format!("{dir}: cannot start a process: {why}")),
             }
         }
         Err(io::Error::other(format!("its process has died after each of {RESTARTS_MAX} restarts")))
     }
+}
+
+/// Logs an error. The mount is broken until a new process serves it, and reports the crash.
+fn report(message: &str) {
+    fault::report(Condition::MountBroken, &[], message);
 }
 
 /// Starts a process. Returns true when it is ready, false if it is no longer wanted, and `None` if

@@ -31,6 +31,11 @@ const FAULTS: &[(&str, &str, Course)] = &[
     ("NearlyFull", "outrider_free_bytes", ["6x70", "4x70"]),
     ("NeedsRepair", "outrider_bad_blocks{state='lost'}", RISES),
     ("NeedsRepair", "outrider_scrub_errors", RISES),
+    ("DataLost", "outrider_incidents{kind='lost-write'}", RISES),
+    ("DataLost", "outrider_incidents{kind='lost-changes'}", RISES),
+    ("DataLost", "outrider_incidents{kind='lost-journal'}", RISES),
+    ("ReplicaDiffers", "outrider_replica_differing_blocks", RISES),
+    ("ReplicaUpdateFails", "outrider_replica_update_failed", RISES),
     ("BadBlockNotHealed", "outrider_bad_blocks{state='recoverable'}", RISES),
     ("DeviceCorruptsBlocks", "outrider_bad_blocks_found_total", GROWS),
     ("FileDataCorrupt", "outrider_mount_events_total{event='checksum_errors'}", GROWS),
@@ -69,7 +74,13 @@ const SLOW_CASES: &[(&str, &str, &str, bool)] = &[
     // The base was deleted four days ago; or the replica was then created again.
     ("ReplicaBehind", BASE, "0+3600x24 stale", true),
     ("ReplicaBehind", BASE, "0+3600x24 stale _x84 396000+3600x10", false),
+    // On the replica: daily updates go on, or stop; it has no state; its state is dated ahead.
+    ("ReplicaOutdated", STATE, "0x23 86400x23 172800x23 259200x23 345600x24", false),
+    ("ReplicaOutdated", STATE, "0x23 86400x23 172800x23 259200x48", true),
+    ("ReplicaOutdated", STATE, "0x120", true),
+    ("ReplicaOutdated", STATE, "0+3600x24 2678400x96", true),
 ];
+const STATE: &str = "outrider_replica_state_timestamp_seconds";
 const BASE: &str = "outrider_replica_timestamp_seconds{replica='main'}";
 const NEWEST: &str = "outrider_snapshot_timestamp_seconds";
 

@@ -14,6 +14,8 @@ use crate::volume::servers::{ServerSlot, SlotState};
 use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
+use outrider_core::format::health_block::{KnownReplica, ReplicaProgress, StoredHealth};
+use outrider_core::format::incident::{Incident, IncidentKind};
 use outrider_core::format::quorum::{HostId, Slot};
 use outrider_core::format::wire::message::{
     BadBlockSummary, ClientInfo, ClientLifecycle, ClientStatusRecord, EvictionCause, Health,
@@ -78,6 +80,7 @@ fn answer() -> LeaderStatus {
         bad_blocks: None,
         health: None,
         troubles: Vec::new(),
+        stored_health: Some(Ok(StoredHealth::default())),
         long_blocks: None,
         snapshots: Ok(Vec::new()),
         is_encrypted: true,
@@ -104,6 +107,8 @@ fn observe<'a>(leader: Result<&'a LeaderStatus, &'a str>) -> Observations<'a> {
         exports: &[],
         bad_files: BadFiles::default(),
         stored: AdminState::default(),
+        health: StoredHealth::default(),
+        missing: &[],
         mounts_missing: &[],
         shortage: None,
         replica_space: Vec::new(),
@@ -458,7 +463,7 @@ fn replica_that_is_behind_leaves_the_volume_healthy() {
         let seen = observe(Ok(&answer));
         let (names, text) = findings(&seen);
         assert_eq!((evaluate(&seen).state, names), (State::Healthy, vec!["replica-behind"; count]));
-        assert_eq!(text.matches("--force /dev/sdb replica-main-00000002").count(), count, "{text}");
+        assert_eq!(text.matches("replica retire /dev/sdb main`").count(), count, "{text}");
     }
 }
 
@@ -471,6 +476,45 @@ fn replica_that_is_dated_in_the_future_has_no_age() {
     let (names, text) = findings(&seen);
     assert!(names == ["replica-behind"] && text.contains("in the future"), "{text}");
     assert!(crate::health::replicas::value(&seen)[0]["behind_seconds"].is_null());
+}
+
+#[test]
+fn remembered_replica_is_as_old_as_its_last_update_whatever_its_snapshots() {
+    let (mut answer, now_s) = (answer(), (NOON / 1000).cast_signed());
+    answer.snapshots = Ok(vec![snapshot(1, Some("main"), now_s)]);
+    let mut seen = observe(Ok(&answer));
+
+    for (progress, age_s, words) in [
+        (ReplicaProgress::Begun, 60, "has finished no update in 1 min"),
+        (ReplicaProgress::Updated, 7200, "is 2 h 0 min behind"),
+    ] {
+        seen.health.note_replica(&KnownReplica::new("main", progress, now_s - age_s));
+        let (names, text) = findings(&seen);
+        assert!(names == ["replica-behind"] && text.contains(words), "{text}");
+        let behind = crate::health::replicas::value(&seen)[0]["behind_seconds"].as_i64();
+        assert_eq!(behind, Some(age_s).filter(|_| progress == ReplicaProgress::Updated));
+    }
+}
+
+#[test]
+fn only_time_that_is_known_to_have_passed_ends_an_incident_and_never_a_loss() {
+    let answer = answer();
+    let state = |kind: u8, time_ms| {
+        let mut seen = observe(Ok(&answer));
+        let incident = Incident::new(IncidentKind::Error, b"web1", time_ms, b"why");
+        seen.health.incidents.add(&Incident { kind, ..incident });
+        evaluate(&seen).state
+    };
+
+    // The leader's list of bad blocks reports the other two. Kind 200 is of a later version.
+    let listed = [IncidentKind::LostMetadata, IncidentKind::ScrubErrors];
+    let kinds = IncidentKind::ALL.into_iter().filter(|kind| !listed.contains(kind));
+    for (kind, is_loss) in kinds.map(|kind| (kind as u8, kind.is_loss())).chain([(200, true)]) {
+        for time_ms in [NOON - 599_000, 0, NOON + 3_600_000] {
+            assert_eq!(state(kind, time_ms), State::Degraded, "{kind} at {time_ms}");
+        }
+        assert_eq!(state(kind, NOON - 600_000) == State::Degraded, is_loss, "{kind}");
+    }
 }
 
 #[test]

@@ -10,6 +10,7 @@ use super::{DiskExports, Export, Spec, Table};
 use crate::mount::continuity::Record;
 use crate::sync::locked;
 use crate::sys::bundle::{Bundle, Fd, Slot};
+use crate::sys::fault::{self, IncidentKind};
 use crate::sys::{log, saved};
 use outrider_core::client::op::Handle;
 use serde::{Deserialize, Serialize};
@@ -103,7 +104,11 @@ impl DiskExports {
         };
         let report = |result: io::Result<()>| {
             result.unwrap_or_else(|error| {
-                log::error(&format!("an export has ended: {error}; add it again"));
+                fault::report(
+                    IncidentKind::Error,
+                    &[],
+                    &format!("an export has ended: {error}; add it again"),
+                );
             });
         };
         if let Some((count, Fd(socket))) = reloaded.disk_count.zip(reloaded.disks) {

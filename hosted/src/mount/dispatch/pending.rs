@@ -19,6 +19,8 @@ use std::time::Instant;
 pub(super) struct Pending {
     /// The calling thread.
     pub(super) pid: u32,
+    /// The file or directory that it is about.
+    pub(super) subject: Option<Ino>,
     /// The state that its reply depends on.
     pub(super) kind: RequestKind,
     pub(super) tracked: Tracked,
@@ -45,6 +47,7 @@ impl Pending {
         let (tracked, changed) = (Tracked::default(), Changed::default());
         Pending {
             pid,
+            subject: None,
             kind,
             tracked,
             changed,

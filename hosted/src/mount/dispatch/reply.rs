@@ -9,6 +9,7 @@ use crate::mount::coherence::Kernel;
 use crate::mount::coherence::{Outcome, block_on};
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
+use crate::sys::fault::{self, IncidentKind};
 use crate::sys::log;
 use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
 use std::io::IoSlice;
@@ -81,14 +82,24 @@ impl<H: ClientHandle> Dispatcher<H> {
             self.stats.note_reply(timer, &result);
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
+            // EIO also stands for a signal, which is no fault.
+            let is_interrupted = result == Err(OpError::Interrupted);
             let mut result = result.map_err(|error| self.kernel_error(error, &pending));
             let tracked = std::mem::take(&mut pending.tracked);
             if self.coherence.closes_with_lost_stores(&tracked) {
                 result = result.and(Err(OpError::Io));
             }
+            if result == Err(OpError::Io) && !is_interrupted {
+                self.report_failed_call(&pending);
+            }
             if let (Some(ino), Err(error)) = (tracked.mapped_file(), result) {
                 let line = locked(&self.data_log).lost_stores(kernel.now(), ino, errno(error));
                 line.inspect(|line| log::warn(line));
+                // A lack of space or quota is the caller's to see, at the next fsync or close.
+                if error == OpError::Io {
+                    let message = "stores to a shared mapping were lost";
+                    fault::report_repeated(IncidentKind::LostWrite, &[ino], message);
+                }
             }
             let bytes =
                 op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);

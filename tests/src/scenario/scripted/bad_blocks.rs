@@ -1,6 +1,7 @@
 //! Bad block scripts: a metadata block goes bad on a volume in use. It is reported, and healed if
 //! its contents are recoverable.
 
+use super::bad_data::durable;
 use super::calls::{begin, call, create_named, outcome};
 use super::journals::fill;
 use super::journals::stage::{OTHER, WRITER, counted};
@@ -24,9 +25,12 @@ use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::btree::TreeRoot;
+use outrider_core::format::health_block::{HealthState, StoredHealth};
+use outrider_core::format::quorum::Slot;
 use outrider_core::format::records::ManifestEntry;
 use outrider_core::format::root::Root;
 use outrider_core::format::run_faults::nth_block;
+use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{ClientRequest, Verdict};
 use outrider_core::format::{Block, BlockNo};
@@ -125,6 +129,10 @@ fn without_redundancy() -> Result<(), Violation> {
     stage.require("the mount logs the block once", logged == [lost])?;
     run(&mut stage.world, SECOND * 20)?;
     stage.require("the block stays listed", listed(&stage.world) == [lost])?;
+    // A leader of version 0.5 stores nothing, so the next one needs the mount's report.
+    for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
+        stage.world.disk_mut().overwrite(blkno, Rc::new(Block::ZERO));
+    }
     let leader = stage.leader();
     stage.world.crash(leader);
     stage.until("the next leader lists the block", |world| listed(world) == [lost])?;
@@ -132,6 +140,30 @@ fn without_redundancy() -> Result<(), Violation> {
     await_events(&mut stage.world, &[ServerEvent::BlockCleared(lost)])?;
     stage.require("the list is empty", listed(&stage.world).is_empty())?;
     stage.audit()
+}
+
+/// Only a scrub has met a lost block, so no mount tells the next leader of it.
+pub const LOSS_REMEMBERED: Script =
+    Script { name: "a lost block outlasts its leader", run: loss_remembered };
+
+fn loss_remembered() -> Result<(), Violation> {
+    let mut stage = populated(false)?;
+    let lost =
+        BadBlock { is_recovered: false, ..block_of_run(&largest(&stage), Magic::RunItems, NOISE) };
+    let contents = stage.world.disk().content(lost.blkno).clone();
+    spoil(&mut stage.world, &lost);
+    report(&mut stage.world, &stage.volume, lost)?;
+    run(&mut stage.world, SECOND)?;
+
+    let leader = stage.leader();
+    stage.world.crash(leader);
+    stage.until("the next leader lists the block", |world| listed(world) == [lost])?;
+
+    stage.world.disk_mut().overwrite(lost.blkno, contents);
+    await_events(&mut stage.world, &[ServerEvent::BlockCleared(lost)])?;
+    run(&mut stage.world, SECOND)?;
+    let stored = durable::<HealthState>(&stage).stored;
+    stage.require("the volume forgets the loss", stored == StoredHealth::default())
 }
 
 /// Blocks are reported that are valid, or that only an older root refers to.

@@ -19,10 +19,11 @@ use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::format::BlockNo;
-use outrider_core::format::admin_block::{AdminState, copies};
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::bad_data::Fault;
 use outrider_core::format::checksums::Unit;
 use outrider_core::format::quorum::Slot;
+use outrider_core::format::slot_copies::SlotCopies;
 
 impl Pair {
     /// Corrupts the block with this byte of the first file.
@@ -43,8 +44,13 @@ impl Pair {
 
 /// The admin block that is durable.
 pub(super) fn admin_state(stage: &Cluster) -> AdminState {
-    let (mut state, image) = (AdminState::default(), stage.world.disk().durable());
-    for blkno in Slot::ALL.into_iter().flat_map(copies) {
+    durable(stage)
+}
+
+/// The newest durable version of a state with two copies for each slot.
+pub(super) fn durable<S: SlotCopies>(stage: &Cluster) -> S {
+    let (mut state, image) = (S::default(), stage.world.disk().durable());
+    for blkno in Slot::ALL.into_iter().flat_map(S::copies) {
         state.keep_if_newer(image.block(blkno.0), &stage.volume.volume(), blkno);
     }
     state
@@ -251,7 +257,7 @@ fn listed() -> Result<(), Violation> {
         pair.stage.boot()?;
         pair.stage.wait(SECOND * 10)?;
         lists(&pair.stage, Fault::Corrupt, &firsts[..count])?;
-        pair.flip(copies(Slot::ALL[usize::from(pair.stage.leader().0)])[count % 2]);
+        pair.flip(AdminState::copies(Slot::ALL[usize::from(pair.stage.leader().0)])[count % 2]);
     }
     pair.cannot_read(7 * BLOCK)?;
     pair.stage.world.with(OTHER, |at: &mut Platform, now| at.mount.leave(now));

@@ -121,12 +121,14 @@ fn unit_verifies_after_each_update_and_fails_with_either_command() {
     let dir = tempfile::tempdir().unwrap();
     let fake = "printf '%s,' \"$@\"; [ $2 = sync ] && exit $SYNC; exit $VERIFY";
     std::fs::write(dir.path().join("fake"), fake).unwrap();
-    for (sync, verify, status) in [(0, 0, 0), (4, 0, 4), (0, 8, 8), (4, 4, 4), (1, 0, 1)] {
+    for (sync, verify, status) in
+        [(0, 0, 0), (4, 0, 4), (0, 8, 8), (4, 4, 4), (1, 0, 1), (0, 1, 0), (0, 4, 4)]
+    {
         let script = format!(
             "chmod +x fake; export REPLICA='a b' SOURCE='ssh h' OPTIONS='--rate 1M'
             SYNC={sync} VERIFY={verify} {start} && echo 0 || echo $?"
         );
-        let second = if sync == 1 { "" } else { "replica,verify,a b,--for,1m,--,ssh,h," };
+        let second = if sync == 1 { "" } else { "replica,verify,a b,--fix,--for,1m,--,ssh,h," };
         let expected = format!("replica,sync,--rate,1M,a b,--,ssh,h,{second}{status}\n");
         assert_eq!(sh(dir.path(), &script), expected);
     }

@@ -214,3 +214,17 @@ fn import_cycles_are_found() {
     let d = ("core/src/d.rs", "use crate::e::b;\nmacro_rules! m { () => { $crate::a::c::f() } }");
     assert_eq!(cycles(&[face, b, c, d]), Vec::<String>::new());
 }
+
+#[test]
+fn errors_are_logged_only_with_a_condition() {
+    for (path, code) in [
+        ("hosted/src/mount/a.rs", "fn f() { tracing::error!(\"lost\") }"),
+        ("hosted/src/daemon/a.rs", "fn f() { log::command_error(\"lost\") }"),
+        ("hosted/csi/src/a.rs", "use outrider_hosted::sys::log::command_error;"),
+        ("unikernel/src/a.rs", "fn f() { log::line(Level::Error, text) }"),
+    ] {
+        assert_found(path, code, "use fault::report");
+    }
+    assert_clean("hosted/src/cli/a.rs", "fn f() { log::command_error(\"usage\") }");
+    assert_clean("hosted/src/a.rs", "compile_error!(\"Linux\");");
+}

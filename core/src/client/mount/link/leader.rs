@@ -145,7 +145,7 @@ impl<'m> LeaderLink<'m> {
     }
 
     /// The leader that was last greeted, as its block described it.
-    pub(super) fn greeted(&self) -> Option<Leader> {
+    pub(crate) fn greeted(&self) -> Option<Leader> {
         self.tried
     }
 

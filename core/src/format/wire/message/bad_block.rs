@@ -19,6 +19,7 @@ use crate::format::BlockNo;
 use crate::format::bad_block::{BadBlock, Cause};
 use crate::format::block::Magic;
 use crate::record;
+use zerocopy::IntoBytes;
 use zerocopy::little_endian::{U32, U64};
 
 record! {
@@ -76,6 +77,12 @@ record! {
 impl BadBlockRecord {
     /// In `flags`: the block's contents are available from other blocks.
     pub const RECOVERABLE: u8 = 1;
+
+    /// The block that it describes, if it is valid.
+    #[must_use]
+    pub fn parse(&self) -> Option<BadBlock> {
+        <BadBlock as Content<'_>>::parse(self.as_bytes()).ok()
+    }
 }
 
 /// The causes, in the order of their wire values from 1.
@@ -130,15 +137,21 @@ impl Content<'_> for BadBlock {
     }
 
     fn emit(&self, to: &mut Emitter<'_>) {
-        let cause = CAUSES.iter().position(|cause| *cause == self.cause);
-        to.put(&BadBlockRecord {
-            blkno: self.blkno.0.into(),
-            seq: self.seq.into(),
-            magic: (self.kind as u32).into(),
+        to.put(&BadBlockRecord::from(self));
+    }
+}
+
+impl From<&BadBlock> for BadBlockRecord {
+    fn from(bad: &BadBlock) -> BadBlockRecord {
+        let cause = CAUSES.iter().position(|cause| *cause == bad.cause);
+        BadBlockRecord {
+            blkno: bad.blkno.0.into(),
+            seq: bad.seq.into(),
+            magic: (bad.kind as u32).into(),
             cause: cause.expect("every cause has a wire value") as u8 + 1,
-            flags: if self.is_recovered { BadBlockRecord::RECOVERABLE } else { 0 },
+            flags: if bad.is_recovered { BadBlockRecord::RECOVERABLE } else { 0 },
             reserved: [0; 2],
-        });
+        }
     }
 }
 
@@ -154,6 +167,22 @@ pub enum Verdict {
     /// The volume does not use this version of the block: it is healed, or the reporter's root was
     /// stale. Also the answer for quorum blocks and journals, which the leader does not check.
     Unused = 4,
+}
+
+impl Verdict {
+    /// Whether it shows that the reporter has wrongly taken this block for lost.
+    #[must_use]
+    pub fn refutes(self, reported: &BadBlock) -> bool {
+        let is_refuted = match self {
+            Verdict::Lost => false,
+            // A block with a valid checksum may still contradict others, which only a check sees.
+            Verdict::Valid | Verdict::Recoverable => {
+                matches!(reported.cause, Cause::Unreadable | Cause::Corrupt(Corruption::Checksum))
+            }
+            Verdict::Unused => reported.cause == Cause::Unreadable,
+        };
+        is_refuted && !reported.is_recovered
+    }
 }
 
 impl Content<'_> for Verdict {

@@ -7,6 +7,7 @@ use super::super::repair::disk::{contents_of, root, runs_of, spoiled};
 use outrider_core::format::btree::Node;
 use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::snapshots::Era;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_hal::IoError;
@@ -28,11 +29,20 @@ pub(super) struct Source {
     pub(super) unreadable: BTreeSet<u64>,
     /// A snapshot that expires when one of these blocks is first read. They are then overwritten.
     pub(super) expiring: Option<(Snapshot, BTreeSet<u64>)>,
+    /// The snapshot of the last update that the replica has confirmed.
+    pub(super) confirmed: Option<Era>,
 }
 
 impl Source {
     pub(super) fn new(image: DiskImage, shown: Vec<Snapshot>) -> Source {
-        Source { image, shown, spare: VecDeque::new(), unreadable: BTreeSet::new(), expiring: None }
+        Source {
+            image,
+            shown,
+            spare: VecDeque::new(),
+            unreadable: BTreeSet::new(),
+            expiring: None,
+            confirmed: None,
+        }
     }
 
     pub(super) fn spoil(&mut self, blknos: impl IntoIterator<Item = u64>) {
@@ -66,6 +76,13 @@ impl Served for Source {
 
     fn delete(&mut self, snapshot: &Snapshot) -> Result<(), String> {
         self.shown.retain(|it| it.era != snapshot.era);
+        Ok(())
+    }
+
+    fn note_attempt(&mut self, _: Option<&Snapshot>) {}
+
+    fn note_update(&mut self, snapshot: &Snapshot) -> Result<(), String> {
+        self.confirmed = Some(snapshot.era);
         Ok(())
     }
 

@@ -40,6 +40,7 @@ fn replica_follows_a_random_history_and_can_be_promoted_at_each_step() {
             history.change(6).unwrap();
             site.update(&mut history).unwrap();
             assert_eq!(site.state().listed(), site.source.shown, "seed {seed}");
+            assert_eq!(site.source.confirmed, site.state().base().map(|base| base.era));
             assert_eq!(site.verify(Default::default()).unwrap().left, 0);
             site.promoted().unwrap();
         }

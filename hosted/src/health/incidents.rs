@@ -1,0 +1,165 @@
+//! The problems that nodes have [reported](outrider_core::format::incident).
+//!
+//! # Invariants
+//!
+//! * A loss is a problem until it is accepted. Any other incident is one for [`RECENT`], or until
+//!   it is accepted.
+//! * An incident without a believable time counts as recent.
+
+use super::names::{Names, duration, plain};
+use super::observations::Observations;
+use crate::admin::age::Age;
+use crate::volume::paths::Paths;
+use outrider_api::plural::plural;
+use outrider_core::format::incident::{Incident, IncidentKind, IncidentList};
+use serde_json::{Value, json};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+/// The time for which an incident that is no loss keeps the volume degraded.
+const RECENT: Duration = Duration::from_mins(10);
+
+/// The paths of the files that the incidents name.
+pub(crate) fn paths(device: &Path, list: &IncidentList) -> BTreeMap<u64, String> {
+    let mut paths = Paths::new(device);
+    let files = list.iter().flat_map(Incident::files);
+    files.filter_map(|ino| Some((ino.0, paths.of(ino)?))).collect()
+}
+
+/// The time since the last incident of an entry, if that is known.
+fn age(incident: &Incident, clock_ms: u64) -> Option<Duration> {
+    let time_ms = Some(incident.last_ms.get()).filter(|ms| *ms > 0)?;
+    Age::of_ms(time_ms, clock_ms).past()
+}
+
+/// Whether an entry keeps the volume degraded.
+pub(crate) fn is_open(incident: &Incident, clock_ms: u64) -> bool {
+    incident.is_loss() || age(incident, clock_ms).is_none_or(|age| age < RECENT)
+}
+
+pub(crate) fn kind_name(incident: &Incident) -> &'static str {
+    incident.kind().map_or("unknown", IncidentKind::name)
+}
+
+/// The hosts of an entry, if any is known.
+pub(crate) fn hosts(incident: &Incident) -> Option<String> {
+    let others = if incident.flags & Incident::MORE_HOSTS == 0 { "" } else { " and others" };
+    Some(plain(incident.host())).filter(|host| !host.is_empty()).map(|host| host + others)
+}
+
+/// The files of an entry, if any is known.
+pub(crate) fn files(incident: &Incident, names: &Names) -> Option<String> {
+    let others = if incident.flags & Incident::MORE_FILES == 0 { "" } else { ", and others" };
+    let known = Vec::from_iter(incident.files().map(|ino| names.file(ino.0)));
+    (!known.is_empty()).then(|| known.join(", ") + others)
+}
+
+/// The last message of an entry, which may have been cut.
+pub(crate) fn message(incident: &Incident) -> String {
+    let is_cut = incident.text().len() == incident.text.len();
+    plain(incident.text()) + if is_cut { "..." } else { "" }
+}
+
+/// What an entry stands for, with its host, time and files.
+fn describe(incident: &Incident, seen: &Observations<'_>) -> String {
+    let text = message(incident);
+    let (what, unit) = match incident.kind() {
+        Some(IncidentKind::LostWrite) => ("has lost acknowledged writes", "time"),
+        Some(IncidentKind::LostChanges) => ("may have lost unsynced changes", "time"),
+        Some(IncidentKind::LostJournal) => ("has lost its last syncs", "time"),
+        Some(IncidentKind::FailedIo) => {
+            ("has failed to use blocks that the leader can read", "time")
+        }
+        Some(IncidentKind::FailedCall) => ("has failed calls with EIO", "call"),
+        Some(IncidentKind::ArchiverError) => ("has an archiver that cannot work", "report"),
+        Some(IncidentKind::Error) => ("has logged an error", "error"),
+        Some(IncidentKind::LostMetadata | IncidentKind::ScrubErrors) | None => {
+            ("has reported a loss", "time")
+        }
+    };
+    let mut line = format!("{} {what}", hosts(incident).unwrap_or_else(|| "a node".to_owned()));
+
+    line += &match age(incident, seen.clock_ms) {
+        Some(age) => format!(" {} ago", duration(age.max(Duration::from_secs(1)))),
+        None => " at an unknown time".to_owned(),
+    };
+    if incident.count > 1 {
+        line += &format!(" ({} so far)", plural(incident.count.get(), unit));
+    }
+    if let Some(files) = files(incident, &seen.names) {
+        line += &format!(", in {files}");
+    }
+
+    let is_told_by_kind = matches!(
+        incident.kind(),
+        Some(IncidentKind::LostWrite | IncidentKind::FailedIo | IncidentKind::FailedCall)
+    );
+    if is_told_by_kind || text.is_empty() { line } else { format!("{line}: \"{text}\"") }
+}
+
+/// Describes the open entries of these kinds. `None` is a kind of a later version.
+fn problems(seen: &Observations<'_>, kinds: &[Option<IncidentKind>], remedy: &str) -> Vec<String> {
+    let is_meant =
+        |incident: &&Incident| kinds.contains(&incident.kind()) && is_open(incident, seen.clock_ms);
+    let problem = |incident: &Incident| {
+        let accept = format!("`outrider incidents accept {} {}`", seen.device, kind_name(incident));
+        let end = match incident.is_loss() || age(incident, seen.clock_ms).is_none() {
+            true => format!("run {accept}"),
+            false => format!("wait {}, or run {accept}", duration(RECENT)),
+        };
+        format!("{}; {remedy}. Then {end}", describe(incident, seen))
+    };
+    seen.health.incidents.iter().filter(is_meant).map(problem).collect()
+}
+
+/// The losses of file data and of changes.
+pub(super) fn data_lost(seen: &Observations<'_>) -> Vec<String> {
+    let remedy = "check the device and its free space, and check or restore the files";
+    let mut all = problems(seen, &[Some(IncidentKind::LostWrite)], remedy);
+
+    let kinds = [Some(IncidentKind::LostChanges), Some(IncidentKind::LostJournal), None];
+    let remedy = "see that host's log, and check the files that its programs were changing";
+    all.extend(problems(seen, &kinds, remedy));
+    all
+}
+
+/// The hosts that cannot use the device.
+pub(super) fn path_failing(seen: &Observations<'_>) -> Vec<String> {
+    problems(seen, &[Some(IncidentKind::FailedIo)], "repair that host's path to the device")
+}
+
+/// The hosts whose programs have got EIO for no other known reason.
+pub(super) fn calls_failing(seen: &Observations<'_>) -> Vec<String> {
+    let remedy = "see that host's log, and restart the programs that have failed";
+    problems(seen, &[Some(IncidentKind::FailedCall)], remedy)
+}
+
+/// The archivers that cannot work.
+pub(super) fn archiver_failing(seen: &Observations<'_>) -> Vec<String> {
+    problems(seen, &[Some(IncidentKind::ArchiverError)], "see `outrider archive status`")
+}
+
+/// The errors that have no condition of their own.
+pub(super) fn node_errors(seen: &Observations<'_>) -> Vec<String> {
+    problems(seen, &[Some(IncidentKind::Error)], "follow the advice in that host's log")
+}
+
+/// An entry as JSON.
+pub(crate) fn value(incident: &Incident, names: &Names, clock_ms: u64) -> Value {
+    let time = |ms: u64| Some(ms).filter(|ms| *ms > 0);
+    let file = |ino: u64| json!({ "ino": ino, "path": names.paths.get(&ino) });
+    json!({
+        "kind": kind_name(incident),
+        "loss": incident.is_loss(),
+        "open": is_open(incident, clock_ms),
+        "host": Some(plain(incident.host())).filter(|host| !host.is_empty()),
+        "more_hosts": incident.flags & Incident::MORE_HOSTS != 0,
+        "count": incident.count.get(),
+        "first_ms": time(incident.first_ms.get()),
+        "last_ms": time(incident.last_ms.get()),
+        "files": incident.files().map(|ino| file(ino.0)).collect::<Value>(),
+        "more_files": incident.flags & Incident::MORE_FILES != 0,
+        "text": plain(incident.text()),
+    })
+}

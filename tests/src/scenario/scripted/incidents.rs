@@ -1,0 +1,115 @@
+//! Scripts for the incidents that the leader stores in the health block.
+
+use super::Script;
+use super::bad_data::durable;
+use super::checksums::pair::Pair;
+use super::checksums::pair::Step::{Checksums, Commit, Swap, Write};
+use super::freezes::ask;
+use super::journals::stage::OTHER;
+use super::offline::agent::{BLOCK, blocks, read_op};
+use crate::check::Violation;
+use crate::cluster::Cluster;
+use crate::scenario::operator::Operator;
+use crate::sim::time::SECOND;
+use crate::sim::world::World;
+use outrider_core::client::op::OpError;
+use outrider_core::client::op::checksums::ChecksumAction::Off;
+use outrider_core::format::Ino;
+use outrider_core::format::checksums::Unit;
+use outrider_core::format::health_block::HealthState;
+use outrider_core::format::incident::{Incident, IncidentKind};
+use outrider_core::format::quorum::Slot;
+use outrider_core::format::slot_copies::SlotCopies;
+use outrider_core::format::wire::message::{ClientRequest, ScrubRecord};
+
+/// Runs until a leader has answered the request. Returns what is durable at that moment.
+fn send(stage: &mut Cluster, request: ClientRequest<'static>) -> Result<Vec<Incident>, Violation> {
+    let operator = ask(stage, request);
+    let is_accepted =
+        |world: &World| world.guest(operator).is_some_and(|at: &Operator| at.is_accepted);
+    stage.until("the leader has answered", is_accepted)?;
+    let durable = stored(stage);
+
+    stage.world.with(operator, |at: &mut Operator, now| at.hang_up(now));
+    stage.wait(SECOND)?;
+    stage.world.crash(operator);
+    Ok(durable)
+}
+
+/// The durable incidents.
+fn stored(stage: &Cluster) -> Vec<Incident> {
+    durable::<HealthState>(stage).stored.incidents.iter().copied().collect()
+}
+
+fn replace_leader(stage: &mut Cluster) -> Result<(), Violation> {
+    let leader = stage.leader();
+    stage.world.crash(leader);
+    stage.wait(SECOND * 30)?;
+    stage.world.boot(leader);
+    stage.wait(SECOND * 10)
+}
+
+/// Each leader dies after it has answered a report, and a copy of its block goes bad.
+pub const REMEMBERED: Script = Script { name: "losses outlast their leaders", run: remembered };
+
+fn remembered() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    let losses: &'static [Incident] = Vec::leak(Vec::from_iter((1..=3).map(|host| {
+        Incident::new(IncidentKind::LostWrite, &[host], 1000, b"").with_files([Ino(7)])
+    })));
+    for (count, loss) in (1..).zip(losses) {
+        let durable = send(&mut pair.stage, ClientRequest::ReportIncident(loss))?;
+        pair.stage.require("an answered report is durable", durable == losses[..count])?;
+
+        let slot = Slot::ALL[usize::from(pair.stage.leader().0)];
+        pair.flip(HealthState::copies(slot)[count % 2]);
+        replace_leader(&mut pair.stage)?;
+        // The reporter may have missed the answer.
+        send(&mut pair.stage, ClientRequest::ReportIncident(loss))?;
+        pair.stage.require("it counts once", stored(&pair.stage) == losses[..count])?;
+    }
+
+    // The operator has not seen the first host's second loss.
+    let stage = &mut pair.stage;
+    let again = Box::leak(Box::new(Incident { last_ms: 2000.into(), ..losses[0] }));
+    send(stage, ClientRequest::ReportIncident(again))?;
+    losses
+        .iter()
+        .try_for_each(|loss| send(stage, ClientRequest::AcceptIncident(loss)).map(drop))?;
+    let left = stored(stage);
+    stage.require("only that entry stays", left.len() == 1 && left[0].count == 2)?;
+
+    for findings in [5, 0] {
+        send(stage, ClientRequest::ScrubFinished(ScrubRecord::new(3000, 1, findings)))?;
+        replace_leader(stage)?;
+        let errors: u32 = stored(stage).iter().skip(1).map(|entry| entry.count.get()).sum();
+        stage.require("the last scrub's errors are stored", errors == findings)?;
+    }
+    Ok(())
+}
+
+/// One transfer of a mount fails for a bad sector, and another although the leader can read it.
+pub const PATHS: Script = Script { name: "a failing path is told from a bad sector", run: paths };
+
+fn paths() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    // The file has two extents, and the sector will be in the second.
+    pair.run(&[Checksums(Off), Write(0, BLOCK), Commit, Swap, Write(0, 64 * BLOCK), Commit, Swap])?;
+    pair.run(&[Write(2 * BLOCK, BLOCK), Commit])?;
+    let blkno = pair.blkno(2 * BLOCK)?;
+    let file = pair.stage.open_at_once(OTHER, pair.files[0].ino)?;
+
+    for is_sector_bad in [false, true] {
+        pair.stage.world.disk_mut().make_unreadable(blkno, true);
+        pair.stage.answers(OTHER, &read_op(file, blocks(0, 3)), Err(OpError::Io))?;
+        pair.stage.world.disk_mut().make_unreadable(blkno, is_sector_bad);
+        pair.stage.wait(SECOND * 10)?;
+
+        let found = stored(&pair.stage);
+        let is_first_only = matches!(&found[..], [only] if only.count == 1
+            && only.kind() == Some(IncidentKind::FailedIo)
+            && only.files().eq([file.ino]));
+        pair.stage.require(&format!("only the first blames the host: {found:?}"), is_first_only)?;
+    }
+    Ok(())
+}
