@@ -1,6 +1,7 @@
 //! The nightly run: tests that are too slow for the gate. It covers more seeds, every power cut,
 //! every mutant, and real clusters for minutes instead of seconds.
 
+use crate::ci::test::NIGHTLY;
 use crate::ci::timetable::Timetable;
 use crate::stress::fuzz::TARGETS;
 use crate::stress::upgrade::RELEASES;
@@ -94,6 +95,7 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         format!("{sim} --twice --demand --pairs{limit}"),
         "sim --mutants --jobs 2".to_owned(),
         "test".to_owned(),
+        format!("test {NIGHTLY}"),
         "boots".to_owned(),
         "crash".to_owned(),
         "trace --check".to_owned(),

@@ -21,7 +21,7 @@ use crate::tools::{
     FORMATTERS, FUSERMOUNT, Failure, IP, NO_INSTALL, PGREP, PYTHON, QEMU, RSYNC, SQLITE, Tool,
     Tools, check_fuse, free_ports, output_or_log, root,
 };
-pub(crate) use crates::WITHOUT_CORE;
+pub(crate) use crates::{NIGHTLY, WITHOUT_CORE};
 use outrider_cluster::machine::Scratch;
 use outrider_cluster::needs::Need;
 use rustix::process::{Pid, Signal, kill_process};
@@ -50,6 +50,8 @@ const ECHO_PORT: u16 = 7;
 
 /// The program with which tests kill the Kubernetes driver at a system call.
 const STRACE: Tool = Tool { program: "strace", package: "strace" };
+/// The program with which tests shift the clock of a command or a mount.
+const FAKETIME: Tool = Tool { program: "faketime", package: "faketime" };
 
 /// The tests that run before the lanes start. The first waits for a loop device to be removed,
 /// which the mounts and namespaces of other tests can prevent. The others let a guest run for 3 ms.
@@ -70,7 +72,8 @@ pub(crate) fn run(tools: &Tools, filter: Option<&str>) -> Result<(), Failure> {
 /// Gets the tools of all tests that can run here, with one question before the long build. A test
 /// that still lacks one is skipped.
 fn provide_tools(tools: &Tools) {
-    let for_mounts = FORMATTERS.iter().chain(&[FUSERMOUNT, IP, PGREP, RSYNC, SQLITE, STRACE]);
+    let for_mounts =
+        FORMATTERS.iter().chain(&[FAKETIME, FUSERMOUNT, IP, PGREP, RSYNC, SQLITE, STRACE]);
     let for_mounts = for_mounts.chain(boots::needed_tools().filter(|_| image::IS_BUILT_HERE));
     let for_all = [&PYTHON].into_iter().chain(image::IS_BUILT_HERE.then_some(&QEMU));
     tools.provide(for_mounts.filter(|_| Need::Mounts.missing().is_none()).chain(for_all));

@@ -19,6 +19,10 @@ use std::{env, fs, io, thread};
 /// Programs whose tests start processes and mounts, and mostly wait for them.
 const WAITING: [&str; 4] = ["real", "driver", "outrider_hosted", "outrider"];
 
+/// A part of the names of the tests that are too slow for the gate. They are marked `#[ignore]`,
+/// and run only if the filter has this part.
+pub(crate) const NIGHTLY: &str = "::nightly::";
+
 /// The variable that sets a test program's number of threads, and its value for those that wait.
 const THREADS: &str = "RUST_TEST_THREADS";
 const WAITING_THREADS: usize = 8;
@@ -136,12 +140,15 @@ impl Program {
             Ok(tests) => tests,
             Err(failure) => return Tally::of(&self.name, Err(failure.into())),
         };
-        let wanted = tests.iter().filter(|test| is_wanted(&self.full_name(test)));
+        let is_nightly = filter.is_some_and(|filter| filter.contains(NIGHTLY));
+        let due = tests.iter().filter(|test| is_nightly || !test.contains(NIGHTLY));
+        let wanted = due.filter(|test| is_wanted(&self.full_name(test)));
         let mut arguments: Vec<&str> = wanted.map(String::as_str).collect();
         if arguments.is_empty() {
             return Tally::default();
         }
         arguments.push("--exact");
+        arguments.extend(is_nightly.then_some("--include-ignored"));
         times.time(&format!("tests of {}", self.name), || self.run(&arguments))
     }
 
