@@ -37,6 +37,8 @@ pub(crate) enum Fault {
     NoWrites,
     /// None, but each write takes this long.
     SlowWrites(Duration),
+    /// None, but each read of this block takes this long.
+    SlowRead(u64, Duration),
     /// One in this many reads, at random.
     Flaky {
         one_in: u64,
@@ -67,6 +69,16 @@ impl Fault {
             }
         }
         faults
+    }
+
+    fn delay(&self, request: &Request) -> Option<Duration> {
+        match (self, request) {
+            (Fault::SlowWrites(delay), Request::Write(_)) => Some(*delay),
+            (Fault::SlowRead(blkno, delay), Request::Read(blocks)) => {
+                blocks.contains(blkno).then_some(*delay)
+            }
+            _ => None,
+        }
     }
 
     fn fails(&mut self, number: usize, request: &Request) -> bool {
@@ -186,7 +198,7 @@ impl Behaviour for Server {
     fn admit(&mut self, request: Request) -> Result<(), Errno> {
         let (mut log, mut fault) = (self.log.lock().unwrap(), self.fault.lock().unwrap());
         let fails = fault.fails(log.len(), &request);
-        if let (&Fault::SlowWrites(delay), Request::Write(_)) = (&*fault, &request) {
+        if let Some(delay) = fault.delay(&request) {
             drop(fault);
             thread::sleep(delay);
         }

@@ -13,6 +13,7 @@ mod clones;
 mod cluster;
 mod coherence;
 mod compat;
+mod conditions;
 mod device_costs;
 mod exports;
 mod failure;

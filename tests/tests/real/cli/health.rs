@@ -4,9 +4,8 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use super::json::compare;
-use crate::loop_device::LoopDevice;
 use crate::namespace::Namespace;
-use crate::process::{Process, program, until, unused_port};
+use crate::process::{Process, program, until};
 use crate::volume::Volume;
 use outrider_core::format::layout::QUORUM_BLKNO;
 use outrider_core::format::quorum::Slot;
@@ -16,7 +15,6 @@ use rustix::process::Signal;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::FileExt;
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 /// The exit code and output of `status --brief`.
 fn brief(volume: &Volume) -> (i32, String) {
@@ -108,39 +106,6 @@ fn corrupt_quorum_block_is_reported() {
     server.expect_line("no leader can be elected");
     await_verdict(&volume, 2, "down: no server can be elected: the quorum block of slot 1");
     server.stop();
-}
-
-/// The volume is stored in a mount of another volume, whose process is paused repeatedly.
-#[test]
-fn slow_device_is_reported() {
-    let Some(beneath) = Volume::make("256M") else { return };
-    let mut below = beneath.serve();
-    let (mount, at) = beneath.mount_with("at", "nowatchdog");
-    std::fs::File::create_new(at.join("file")).unwrap().set_len(64 << 20).unwrap();
-    // A path inside a mount would select that mount's volume.
-    let Some(device) = LoopDevice::over(&at.join("file")) else { return };
-    let voter = format!("0,127.0.0.1,{}", unused_port());
-    let mut mkfs = Command::new(program());
-    mkfs.args(["mkfs", "--lease-ms", "20000", "--recovery-ms", "60000", "-Q", &voter]);
-    assert!(mkfs.arg(&device.0).stdout(Stdio::null()).status().unwrap().success());
-    let mut server = Command::new(program());
-    let mut server = Process::start(server.args(["server", "--slot", "0"]).arg(&device.0));
-    server.expect_line("listens at");
-    until("it is slow", || {
-        let mut status = Command::new(program());
-        mount.process.signal(Signal::STOP);
-        let status =
-            status.args(["status", "--brief"]).arg(&device.0).stdout(Stdio::piped()).spawn();
-        std::thread::sleep(Duration::from_secs(1));
-        mount.process.signal(Signal::CONT);
-        let output = status.unwrap().wait_with_output().unwrap();
-        let text = String::from_utf8(output.stdout).unwrap();
-        text.contains("to read a 4 KiB block; check the device").then_some(())
-    });
-    server.stop();
-    drop(device);
-    mount.stop();
-    below.stop();
 }
 
 #[test]

@@ -1,0 +1,82 @@
+//! The faults of a replica: as conditions of its source, and as alerts on its own metrics.
+
+use super::site::Site;
+use super::{CLOCKS, Remedy, SNAPSHOTS, alerts, remedy};
+use crate::checksums::locate;
+
+const SYNC: &str = "outrider replica sync replica --create -- outrider replica serve one";
+const VERIFY: &str = "outrider replica verify replica";
+const SOURCE: &str = "-- outrider replica serve one";
+
+fn sync(site: &Site) {
+    site.sh(SYNC);
+}
+
+fn update() -> Remedy {
+    remedy(|site, _| sync(site))
+}
+
+pub(super) fn base_holds_space(site: &mut Site) -> Remedy {
+    site.sh("fallocate -l 50M one/filler");
+    site.sh(&format!("head -c 14M /dev/zero >one/large; {SYNC}; rm one/large; sync one"));
+
+    update()
+}
+
+pub(super) fn replica_is_abandoned(site: &mut Site) -> Remedy {
+    site.sh_at("-2d", SYNC);
+
+    // The alert cannot tell a retired replica from a lost one, so the remedy is to silence it.
+    site.lasting_alerts = &["OutriderReplicaBehind"];
+    remedy(|site, finding| _ = site.sh(finding.command("outrider replica retire")))
+}
+
+pub(super) fn replica_is_dated_ahead(site: &mut Site) -> Remedy {
+    site.sh_at("+30d", SYNC);
+
+    update()
+}
+
+/// Asserts that the alert follows the metrics of a replica through a fault and its remedy.
+fn assert_alert(mut site: Site, alert: &str, cause: fn(&mut Site), remedy: fn(&Site)) {
+    site.sh(&format!("head -c 64K /dev/urandom >one/file; sync one; {SYNC}"));
+    let before = site.scrape_of("replica");
+
+    cause(&mut site);
+    let during = site.scrape_of("replica");
+
+    remedy(&site);
+    let after = site.scrape_of("replica");
+
+    site.finish();
+    alerts::assert_course(alert, [&before, &during, &after], &[]);
+}
+
+#[test]
+fn corrupt_replica_raises_its_alert() {
+    let Some(site) = Site::new(SNAPSHOTS) else { return };
+    let corrupt = |site: &mut Site| {
+        let blkno = locate(&site.volume, "one/file", 0);
+        site.sh(&format!("dd if=/dev/zero of=replica bs=4K seek={blkno} count=1 conv=notrunc"));
+        site.exits(&format!("{VERIFY} {SOURCE}"), 4);
+    };
+
+    // The code 1 says that blocks were corrected.
+    let fix = |site: &Site| _ = site.exits(&format!("{VERIFY} --fix {SOURCE}"), 1);
+    assert_alert(site, "OutriderReplicaDiffers", corrupt, fix);
+}
+
+#[test]
+fn outdated_replica_raises_its_alert() {
+    let Some(site) = Site::new(CLOCKS) else { return };
+
+    assert_alert(site, "OutriderReplicaOutdated", |site| site.clock = Some("+2d"), sync);
+}
+
+#[test]
+fn failed_update_raises_its_alert() {
+    let Some(site) = Site::new(SNAPSHOTS) else { return };
+    let fail = |site: &mut Site| _ = site.exits("outrider replica sync replica -- false", 1);
+
+    assert_alert(site, "OutriderReplicaUpdateFails", fail, sync);
+}

@@ -1,0 +1,109 @@
+//! The lack of space, and the faults of the schedule of snapshots.
+
+use super::site::{Site, poll};
+use super::{Remedy, remedy};
+use rustix::fs::{FallocateFlags, XattrFlags, fallocate, fsetxattr, statvfs};
+use std::fs::File;
+use std::io::{self, ErrorKind};
+use std::thread;
+use std::time::Duration;
+
+const BLOCK: u64 = 4096;
+const MIB: u64 = 1 << 20;
+const ENOSPC: &str = "No space left on device";
+
+/// The time for which a new leader expects no run of the schedule.
+const GRACE: Duration = Duration::from_mins(10);
+
+fn free_bytes(site: &Site) -> u64 {
+    let space = statvfs(site.path("one")).unwrap();
+    space.f_bavail * space.f_frsize
+}
+
+fn delete_large_file() -> Remedy {
+    remedy(|site, _| _ = site.sh("rm two/large"))
+}
+
+pub(super) fn volume_is_full(site: &mut Site) -> Remedy {
+    site.fails("head -c 64M /dev/zero >one/large", ENOSPC);
+
+    delete_large_file()
+}
+
+pub(super) fn volume_is_nearly_full(site: &mut Site) -> Remedy {
+    site.sh(&format!("fallocate -l {} one/large; sync one", free_bytes(site) - 6 * MIB));
+
+    delete_large_file()
+}
+
+pub(super) fn calls_lack_space(site: &mut Site) -> Remedy {
+    const ALLOCATE: &str = "fallocate -l 120M one/second";
+    site.sh("fallocate -l 120M one/large");
+    poll("the failures are reported", || {
+        site.fails(ALLOCATE, ENOSPC);
+        site.finding("no-space", "")
+    });
+
+    remedy(|site, _| {
+        site.sh("rm two/large");
+        poll("the call succeeds", || site.try_sh(ALLOCATE).status.success().then_some(()));
+    })
+}
+
+pub(super) fn free_space_is_fragmented(site: &mut Site) -> Remedy {
+    site.sh("fallocate -l 40M one/large; sync one");
+    let filler = File::create(site.path("one/filler")).unwrap();
+    fallocate(&filler, FallocateFlags::empty(), 0, free_bytes(site) - 4 * MIB).unwrap();
+
+    // No run fits in three blocks.
+    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+    (0..3000).for_each(|nth| fallocate(&filler, punch, 4 * nth * BLOCK, 3 * BLOCK).unwrap());
+    drop(filler);
+    site.sh("sync one");
+
+    let create = |name: u32| -> io::Result<()> {
+        let file = File::create(site.path(&format!("one/{name}")))?;
+        Ok(fsetxattr(file, "user.a", &[1; 12_000], XattrFlags::empty())?)
+    };
+    let error = (0..u32::MAX).find_map(|name| create(name).err()).unwrap();
+    assert_eq!(error.kind(), ErrorKind::StorageFull);
+
+    delete_large_file()
+}
+
+pub(super) fn schedule_lacks_space(site: &mut Site) -> Remedy {
+    site.sh("fallocate -l 60M one/large; sync one");
+    site.exits("outrider snapshot auto one --min-free 70M", 1);
+
+    remedy(|site, finding| {
+        site.sh("rm two/large; sync two");
+        poll("the space is free", || (free_bytes(site) > 80 * MIB).then_some(()));
+        site.sh(finding.command("outrider snapshot auto"));
+    })
+}
+
+/// The advice tells of the last day, so it ends on the first day without an early deletion.
+pub(super) fn schedule_deletes_early(site: &mut Site) -> Remedy {
+    site.sh("new() { outrider snapshot create one auto-2020-01-$1; }
+        new 01-00; head -c 20M /dev/zero >one/large; new 01-01; rm one/large; new 01-02; sync one");
+    poll("the snapshot holds the file", || {
+        (site.scrape().value("outrider_held_bytes") >= f64::from(20 << 20)).then_some(())
+    });
+    site.sh(&format!("outrider snapshot auto one --min-free {}M", free_bytes(site) / MIB + 10));
+
+    remedy(|site, _| {
+        site.sh("outrider snapshot auto two --hourly 1 --daily 1");
+
+        site.stop();
+        site.clock = Some("+25h");
+        site.start();
+        site.sh("outrider snapshot auto two");
+    })
+}
+
+pub(super) fn timer_is_stopped(site: &mut Site) -> Remedy {
+    site.sh_at("-3h", "outrider snapshot auto one");
+    thread::sleep(GRACE);
+
+    remedy(|site, finding| _ = site.sh(finding.command("outrider snapshot auto --off")))
+}
