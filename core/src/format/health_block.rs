@@ -5,9 +5,10 @@
 //! admin block, so a repair of version 0.5 keeps them.
 
 use super::block::{self, BlockHeader, ExpectedHeader, Magic, Volume};
-use super::incident::{IncidentKind, IncidentList, padded, unpadded};
+use super::incident::{Incident, IncidentKind, IncidentList, padded, unpadded};
 use super::layout::HEALTH_BLKNOS;
-use super::slot_copies::{SlotCopies, Version};
+use super::quorum::SLOTS;
+use super::slot_copies::{LostSlots, SlotCopies, Version};
 use super::{Block, BlockNo};
 use crate::{mutant, record};
 use zerocopy::little_endian::{I64, U64};
@@ -29,8 +30,10 @@ record! {
         term: U64,
         /// Its contents.
         stored: StoredHealth,
+        /// For each slot, 1 if both its copies are corrupt, and an incident has said so.
+        lost_slots: [u8; SLOTS],
         /// Zero.
-        reserved: [u8; 40],
+        reserved: [u8; 33],
     }
 
     /// The contents of the health block.
@@ -154,6 +157,7 @@ impl StoredHealth {
 pub struct HealthState {
     /// Its contents.
     pub stored: StoredHealth,
+    lost_slots: LostSlots,
     version: Version,
 }
 
@@ -172,7 +176,20 @@ impl SlotCopies for HealthState {
         if version > self.version && block::open(block, volume, &expected).is_ok() {
             self.version = version;
             self.stored = fields.stored;
+            self.lost_slots = fields.lost_slots.map(|flag| flag != 0);
         }
+    }
+
+    fn note_lost_slots(&mut self, lost: LostSlots) {
+        // Only a slot's own server writes its copies, so they may stay corrupt for good.
+        let is_news =
+            lost.iter().zip(self.lost_slots).any(|(is_lost, was_lost)| *is_lost && !was_lost);
+        mutant!(CorruptHealthBlockIsEmpty => let is_news = false);
+        if is_news {
+            let text = b"the health block was corrupt, so incidents and replicas may be missing";
+            self.stored.incidents.add(&Incident::new(IncidentKind::LostIncidents, b"", 0, text));
+        }
+        self.lost_slots = lost;
     }
 
     fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo) {
@@ -180,6 +197,7 @@ impl SlotCopies for HealthState {
         let fields = HealthBlock::mut_from_bytes(&mut block.0).expect("it has the size of a block");
         fields.term = self.version.term.into();
         fields.stored = self.stored;
+        fields.lost_slots = self.lost_slots.map(u8::from);
         block::seal(block, volume, Magic::Admin, blkno, self.version.seq);
     }
 }

@@ -30,7 +30,8 @@ record! {
         count: U32,
         /// 1: a lost write; 2: lost unsynced changes; 3: a lost journal entry; 4: lost metadata; 5:
         /// errors that a scrub has found; 6: failed I/O on one host's path; 7: a failed call; 8: a
-        /// failure of the archiver; 9: any other error. A reader takes an unknown kind for a loss.
+        /// failure of the archiver; 9: any other error; 10: a corrupt health block. A reader takes
+        /// an unknown kind for a loss.
         kind: u8,
         /// 1: more files are affected; 2: more hosts are affected.
         flags: u8,
@@ -73,6 +74,8 @@ pub enum IncidentKind {
     ArchiverError = 8,
     /// A node has logged any other error.
     Error = 9,
+    /// Both copies of a slot's health block were corrupt.
+    LostIncidents = 10,
 }
 
 /// The condition under which `outrider status` shows a fault.
@@ -100,12 +103,13 @@ impl From<IncidentKind> for Condition {
 
 impl IncidentKind {
     /// All kinds, losses first.
-    pub const ALL: [IncidentKind; 9] = [
+    pub const ALL: [IncidentKind; 10] = [
         IncidentKind::LostWrite,
         IncidentKind::LostChanges,
         IncidentKind::LostJournal,
         IncidentKind::LostMetadata,
         IncidentKind::ScrubErrors,
+        IncidentKind::LostIncidents,
         IncidentKind::FailedIo,
         IncidentKind::FailedCall,
         IncidentKind::ArchiverError,
@@ -121,6 +125,7 @@ impl IncidentKind {
             IncidentKind::LostJournal => "lost-journal",
             IncidentKind::LostMetadata => "lost-metadata",
             IncidentKind::ScrubErrors => "scrub-errors",
+            IncidentKind::LostIncidents => "lost-incidents",
             IncidentKind::FailedIo => "failed-io",
             IncidentKind::FailedCall => "failed-call",
             IncidentKind::ArchiverError => "archiver-error",
@@ -131,7 +136,13 @@ impl IncidentKind {
     /// Whether it is a loss, which no passing of time ends.
     #[must_use]
     pub fn is_loss(self) -> bool {
-        self as u8 <= IncidentKind::ScrubErrors as u8
+        !matches!(
+            self,
+            IncidentKind::FailedIo
+                | IncidentKind::FailedCall
+                | IncidentKind::ArchiverError
+                | IncidentKind::Error
+        )
     }
 }
 
@@ -344,7 +355,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_incident_is_dropped(reports in prop::collection::vec((0..9usize, 1..30u8), 0..200)) {
+        fn no_incident_is_dropped(reports in prop::collection::vec((0..10usize, 1..30u8), 0..200)) {
             let mut list = IncidentList::default();
             for (time_ms, (kind, host)) in (1..).zip(&reports) {
                 list.add_report(&Incident::new(IncidentKind::ALL[*kind], &[*host], time_ms, b""));

@@ -10,8 +10,8 @@
 //! * The valid copy with the highest [`Version`] counts, so a deposed leader's late write replaces
 //!   nothing.
 
-use super::block::Volume;
-use super::quorum::Slot;
+use super::block::{self, ExpectedHeader, Magic, Volume};
+use super::quorum::{SLOTS, Slot};
 use super::{Block, BlockNo, Term};
 use zerocopy::little_endian::U64;
 
@@ -32,6 +32,19 @@ impl Version {
     }
 }
 
+/// Whether a block that was read from `blkno` is a valid copy, or has never been written.
+///
+/// A crash tears at most one copy. So if neither copy of a slot is intact, the device has lost what
+/// may have been the newest state.
+#[must_use]
+pub fn is_intact(block: &Block, volume: &Volume, blkno: BlockNo) -> bool {
+    let expected = ExpectedHeader { magic: Magic::Admin, blkno, seq: None };
+    block.0 == Block::ZERO.0 || block::open(block, volume, &expected).is_ok()
+}
+
+/// For each slot, whether neither of its copies is [intact](is_intact).
+pub type LostSlots = [bool; SLOTS];
+
 /// State with two copies for each slot. Its default is that of a volume which has never had it.
 pub trait SlotCopies: Default {
     /// The two copies of slot 0. Those of the other slots follow each.
@@ -48,6 +61,9 @@ pub trait SlotCopies: Default {
 
     /// Takes the state in a block that was read from `blkno`, if that is valid and newer.
     fn keep_if_newer(&mut self, block: &Block, volume: &Volume, blkno: BlockNo);
+
+    /// Called after all copies have been read.
+    fn note_lost_slots(&mut self, _lost: LostSlots) {}
 
     /// Seals it into the block that is to be written at `blkno`.
     fn seal(&self, block: &mut Block, volume: &Volume, blkno: BlockNo);

@@ -17,7 +17,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::error::Error;
 use crate::format::Term;
 use crate::format::quorum::Slot;
-use crate::format::slot_copies::SlotCopies;
+use crate::format::slot_copies::{LostSlots, SlotCopies, is_intact};
 use crate::format::wire::ErrorCode;
 use outrider_hal::{Block, BlockNo, BlockOp, Completion};
 
@@ -36,6 +36,8 @@ pub(super) struct Copies<'m, S> {
     state: &'m mut [S],
     step: Step,
     is_loaded: bool,
+    /// The slots of which the load in progress has read no intact copy.
+    lost_slots: LostSlots,
     /// This leader has flushed the state as it is. What it has only read may not be durable.
     is_durable: bool,
     block: Option<&'m mut Block>,
@@ -48,6 +50,7 @@ impl<'m, S: SlotCopies> Copies<'m, S> {
             state: arena.slice(1, |_| S::default())?,
             step: Step::Idle,
             is_loaded: false,
+            lost_slots: LostSlots::default(),
             is_durable: false,
             block: arena.one(Block::ZERO)?,
             is_in_flight: false,
@@ -91,6 +94,7 @@ impl<'m, S: SlotCopies> Copies<'m, S> {
     pub(super) fn begin_load(&mut self) {
         assert!(self.is_idle() && !self.is_loaded, "a state is loaded once in a term");
         self.state[0] = S::default();
+        self.lost_slots.fill(true);
         self.step = Step::Read { slot: 0, copy: 0, has_other: false };
     }
 
@@ -147,8 +151,10 @@ impl<'m, S: SlotCopies> Copies<'m, S> {
         assert!(core::mem::take(&mut self.is_in_flight), "a request is in flight");
         let is_ok = done.result.is_ok();
         if let BlockOp::Read(blkno, block) | BlockOp::Write(blkno, block) = done.op {
-            if matches!(self.step, Step::Read { .. }) && is_ok {
-                self.state[0].keep_if_newer(block, &config.volume.volume(), blkno);
+            if let (Step::Read { slot, .. }, true) = (self.step, is_ok) {
+                let volume = config.volume.volume();
+                self.state[0].keep_if_newer(block, &volume, blkno);
+                self.lost_slots[slot] &= !is_intact(block, &volume, blkno);
             }
             self.block = Some(block);
         }
@@ -167,6 +173,7 @@ impl<'m, S: SlotCopies> Copies<'m, S> {
                 Step::Read { slot: slot + 1, copy: 0, has_other: false }
             }
             (Step::Read { .. }, _) => {
+                self.state[0].note_lost_slots(self.lost_slots);
                 self.is_loaded = true;
                 Step::Ended(Ok(()))
             }

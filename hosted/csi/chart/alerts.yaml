@@ -74,7 +74,7 @@ groups:
       - alert: OutriderReplicaDiffers
         expr: outrider_replica_differing_blocks > 0
       - alert: OutriderDataLost
-        expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal"} > 0
+        expr: outrider_incidents{kind=~"lost-write|lost-changes|lost-journal|lost-incidents"} > 0
         annotations:
           summary: "A host has lost acknowledged writes, unsynced changes or its last syncs."
           remedy: "Check or restore the files that `outrider incidents list` names, and accept the loss."
@@ -239,7 +239,7 @@ groups:
         expr: outrider_condition{condition="calls-failing"} > 0
         for: 1m
         annotations:
-          summary: "Within 10 minutes, a mount has failed a call with EIO, and no bad block was read."
+          summary: "Within 10 minutes, a mount has given EIO for another cause than a bad block."
           remedy: "See that host's log. `outrider incidents accept` ends the wait."
       - alert: OutriderNodeError
         expr: outrider_condition{condition="node-error"} > 0

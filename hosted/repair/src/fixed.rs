@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::overlay::{Overlay, Stage};
 use crate::report::NoteKind;
 use outrider_core::error::Corruption;
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::block::{self, ExpectedHeader, Magic};
 use outrider_core::format::find_settings::{Roots, find_settings};
 use outrider_core::format::head::{self, HEAD_BLKNOS};
@@ -28,7 +29,7 @@ use outrider_core::format::quorum::{
 use outrider_core::format::replica::{STATE_BLKNOS, STATE_BLOCKS};
 use outrider_core::format::root::{Root, RootBlock};
 use outrider_core::format::settings::Settings;
-use outrider_core::format::slot_copies::SlotCopies;
+use outrider_core::format::slot_copies::{SlotCopies, is_intact};
 use outrider_core::format::super_block::{Super, SuperError, Unverified};
 use outrider_core::format::{Block, BlockNo, CommitNo, Term, marker};
 use outrider_core::mutant;
@@ -159,6 +160,12 @@ impl Fixed {
         for blkno in Slot::ALL.into_iter().flat_map(HealthState::copies) {
             fixed.health.keep_if_newer(&blocks[blkno.0 as usize], &volume, blkno);
         }
+        fixed.check_copies::<AdminState>(
+            cx,
+            &blocks,
+            "the list of bad data and the schedule of snapshots",
+        );
+        fixed.check_copies::<HealthState>(cx, &blocks, "the incidents and the list of replicas");
         for blkno in HEAD_BLKNOS {
             if let Some(label) = head::label(blkno, &blocks[blkno.0 as usize].0) {
                 cx.note(NoteKind::SuperBlock, Some(blkno), format!("the label of {label}; erased"));
@@ -187,6 +194,29 @@ impl Fixed {
             }
         }
         fixed
+    }
+
+    /// Notes each slot that has no intact copy of a state. If both are unreadable, no leader can
+    /// load the state until they are written.
+    fn check_copies<S: SlotCopies>(
+        &mut self,
+        cx: &mut Context<'_, '_>,
+        blocks: &[Block],
+        contents: &str,
+    ) {
+        let volume = cx.volume.volume();
+        for copies in Slot::ALL.map(S::copies) {
+            if copies.iter().any(|blkno| is_intact(&blocks[blkno.0 as usize], &volume, *blkno)) {
+                continue;
+            }
+
+            let fault = cx.fault(copies[0]);
+            let text = format!(
+                "both copies of a fixed block are {fault}, so {contents} may be outdated; erased"
+            );
+            cx.note(NoteKind::SuperBlock, Some(copies[0]), text);
+            self.to_erase.extend(copies);
+        }
     }
 
     /// The fixed blocks of a replica whose source has reached this round. None of them counts. The

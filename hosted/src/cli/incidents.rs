@@ -96,6 +96,9 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
         true => log::notice("no such incident is listed"),
         false => incidents::accept(&volume, &seen)?,
     }
+    if incidents::read(&volume)?.incidents.iter().any(|incident| is_meant(&incident)) {
+        log::warn("further incidents have occurred meanwhile, and stay listed");
+    }
     list(&target.device, &volume, place.json).map(|_| CLEAN)
 }
 

@@ -57,7 +57,7 @@ pub(crate) fn has_unreported_loss() -> bool {
 
 /// Called before the process exits.
 pub(crate) fn finish() {
-    if has_unreported_loss() {
+    if has_unreported_loss() || OUTBOX.has_loss() {
         log::warn("no leader has recorded the loss above, so outrider status will not show it");
     }
 }

@@ -172,7 +172,7 @@ fn serve(config: &Config<'_>) -> Result<(), Failure> {
         false => main_loop::standalone(runner, &mut signals, &main_waker, &outcome, device),
     };
     let outcome = outcome.map_err(failed)?;
-    if outcome.is_err() && !signals.is_repeated() {
+    if !signals.is_repeated() {
         incident_reporter::finish();
     }
     // The thread kills a fencing program that still runs. After a second signal, do not wait.

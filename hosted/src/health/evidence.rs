@@ -15,6 +15,8 @@ use std::path::{Path, PathBuf};
 
 /// The remedy for a source on the device.
 const DEVICE: &str = "check the device and the path to it, and run `outrider check`";
+/// The same for fixed blocks, which a check does not read.
+const FIXED: &str = "check the device and the path to it; if blocks are bad, run `outrider repair`";
 
 /// The observations that are read from this host, and may fail.
 pub(crate) struct Evidence {
@@ -37,7 +39,7 @@ impl Evidence {
 
         let mut missing = Vec::new();
         Evidence {
-            health: or_note(health, "the losses in the health block", DEVICE, &mut missing),
+            health: or_note(health, "the losses in the health block", FIXED, &mut missing),
             retained: or_note(retained, "the files of evicted clients", DEVICE, &mut missing),
             shortage: or_note(shortage, "the lengths of the free extents", DEVICE, &mut missing),
             mounts_missing: or_note(mounts, "this host's mounts", "repair that file", &mut missing),

@@ -74,9 +74,10 @@ fn describe(incident: &Incident, seen: &Observations<'_>) -> String {
         Some(IncidentKind::FailedCall) => ("has failed calls with EIO", "call"),
         Some(IncidentKind::ArchiverError) => ("has an archiver that cannot work", "report"),
         Some(IncidentKind::Error) => ("has logged an error", "error"),
-        Some(IncidentKind::LostMetadata | IncidentKind::ScrubErrors) | None => {
-            ("has reported a loss", "time")
-        }
+        Some(
+            IncidentKind::LostMetadata | IncidentKind::ScrubErrors | IncidentKind::LostIncidents,
+        )
+        | None => ("has reported a loss", "time"),
     };
     let mut line = format!("{} {what}", hosts(incident).unwrap_or_else(|| "a node".to_owned()));
 
@@ -121,6 +122,9 @@ pub(super) fn data_lost(seen: &Observations<'_>) -> Vec<String> {
     let kinds = [Some(IncidentKind::LostChanges), Some(IncidentKind::LostJournal), None];
     let remedy = "see that host's log, and check the files that its programs were changing";
     all.extend(problems(seen, &kinds, remedy));
+
+    let remedy = "check the device, and search the hosts' logs for losses";
+    all.extend(problems(seen, &[Some(IncidentKind::LostIncidents)], remedy));
     all
 }
 

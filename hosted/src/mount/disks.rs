@@ -43,7 +43,6 @@ use crate::mount::control::latency::Latency;
 use crate::mount::inbox::Inbox;
 use crate::sync::locked;
 use crate::sys::bundle::Slot;
-use crate::sys::fault::{self, IncidentKind};
 use crate::sys::log;
 use outrider_core::client::op::{Handle, OpError};
 use outrider_core::format::Ino;
@@ -176,11 +175,6 @@ impl Export {
         locked(&self.control).last_error = Some((why, crate::sys::host::clock_ms()));
         if number.is_power_of_two() {
             self.warn(&format!("a request of the guest has failed ({number} so far): {why}"));
-        }
-        // Any other failure is the guest's, or comes from a lack of space.
-        if error == Some(OpError::Io) {
-            let message = format!("requests of the export {} fail", self.spec.socket);
-            fault::report_repeated(IncidentKind::FailedCall, &[], &message);
         }
     }
 

@@ -501,10 +501,11 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
             if let Some(handle) = write_handle(&request.op) {
                 self.failed_writes.add(handle, pid);
             }
-            if let Some(replies) = self.replies.get() {
-                let _ = replies.reply(id, Err(error), &[]);
+            // Every other rejection follows a fault that has been reported, or is the caller's.
+            if self.is_failing() {
+                self.report_failed_call(None);
             }
-            return;
+            return self.reply_at_once(id, Err(error));
         }
         let is_watch = matches!(request.op, Op::Query(Query::AwaitWaiters { .. }));
         self.register(id, request, Some(timer).filter(|_| !is_watch));

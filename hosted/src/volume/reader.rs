@@ -22,7 +22,7 @@ use outrider_core::format::records::{
 };
 use outrider_core::format::references::{SharedExtent, queued};
 use outrider_core::format::root::Root;
-use outrider_core::format::slot_copies::SlotCopies;
+use outrider_core::format::slot_copies::{LostSlots, SlotCopies, is_intact};
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Seq};
@@ -270,13 +270,20 @@ impl Volume {
 
     /// The newest version of a state that has two copies for each slot.
     pub(crate) fn newest_copy<S: SlotCopies>(&self) -> Result<S, Failure> {
-        let (mut state, volume) = (S::default(), self.super_block.volume());
+        let volume = self.super_block.volume();
+        let mut state = S::default();
+        let mut lost = LostSlots::default();
         for slot in Slot::ALL {
             let [first, second] = S::copies(slot).map(|blkno| {
-                self.device.read(blkno).map(|block| state.keep_if_newer(&block, &volume, blkno))
+                let block = self.device.read(blkno)?;
+                state.keep_if_newer(&block, &volume, blkno);
+                Ok::<bool, Failure>(is_intact(&block, &volume, blkno))
             });
+            lost[slot.index()] = !matches!((&first, &second), (Ok(true), _) | (_, Ok(true)));
             first.or(second)?;
         }
+
+        state.note_lost_slots(lost);
         Ok(state)
     }
 

@@ -141,6 +141,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         }
         HealthBlockNotLoaded | IncidentAnsweredEarly => Script(incidents::REMEMBERED),
         BadSectorBlamesHost => Script(incidents::PATHS),
+        CorruptHealthBlockIsEmpty => Script(incidents::CORRUPT),
         LostBlocksNotStored => Script(bad_blocks::LOSS_REMEMBERED),
         AttemptRenewsReplica => Core("only_a_success_renews_a_replica"),
         UnreadableDataUnconfirmed => Script(bad_data::UNREADABLE),

@@ -198,6 +198,7 @@ pub const ALL: &[Script] = &[
     bad_blocks::LOSS_REMEMBERED,
     incidents::REMEMBERED,
     incidents::PATHS,
+    incidents::CORRUPT,
     clones::POWER_CUTS,
     clones::RANDOM,
     clones::FRAGMENTED,

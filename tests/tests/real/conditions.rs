@@ -81,6 +81,7 @@ table! {
         device::write_is_lost, FAULTY => "data-lost", "in /file";
         device::write_is_lost_before_an_unmount, FAULTY => "data-lost", "in /file";
         device::write_is_lost_without_a_leader, FAULTY => "data-lost", "in /file";
+        device::health_block_is_corrupt, PLAIN => "data-lost", "the health block was corrupt";
         device::host_loses_its_path, FAULTY => "path-failing", "that the leader can read";
         device::file_data_is_corrupt, PLAIN => "bad-data", "1 file (/file)";
         device::item_block_is_lost, FRAGILE => "metadata-lost", "fail with EIO";
@@ -89,6 +90,7 @@ table! {
         device::last_scrub_is_old, CLOCKS => "scrub-overdue", "at least 50 days";
 
         space::volume_is_full, PLAIN => "full", "the volume is full: delete files";
+        space::mapped_stores_lack_space, PLAIN => "data-lost", "in /mapped";
         space::volume_is_nearly_full, LARGE => "nearly-full", "delete files";
         space::calls_lack_space, LARGE => "no-space", "ago on /second: delete files";
         space::free_space_is_fragmented, LARGE => "fragmented", "of large files";
@@ -97,10 +99,12 @@ table! {
 
         replicas::base_holds_space, SNAPSHOTS => "replica-holds-space", "update the replica";
         replicas::replica_is_abandoned, CLOCKS => "replica-behind", "behind";
+        replicas::base_is_deleted, CLOCKS => "replica-behind", "has finished no update";
         replicas::replica_is_dated_ahead, CLOCKS => "replica-behind", "in the future";
     }
     nightly {
         servers::quorum_block_is_corrupt, TWO_SLOTS => "quorum-block-corrupt", "slot 1";
+        servers::calls_time_out, TIMING_OUT => "calls-failing", "with EIO";
         clients::client_blocks_a_reader, PLAIN => "lock-wait", "/one blocks 1 request";
         clients::host_dies, EVICTING => "client-unfenced", "/one is evicted but not fenced";
         clients::client_is_evicted, EVICTING => "recent-eviction", "was evicted";
@@ -121,6 +125,7 @@ const SNAPSHOTS: Setup = Setup { size: "128M", mkfs: &["-O", "snapshots"], ..PLA
 const CLOCKS: Setup = Setup { shifts_clocks: true, ..SNAPSHOTS };
 const FRAGILE: Setup = Setup { mkfs: &["--no-redundancy"], ..PLAIN };
 const EVICTING: Setup = Setup { recovery_ms: "15000", options: "nowatchdog", ..PLAIN };
+const TIMING_OUT: Setup = Setup { recovery_ms: "15000", options: "noserver=eio:1", ..PLAIN };
 const HERE: Setup = Setup { observer: "one", ..PLAIN };
 const FSTAB: Setup = Setup { has_fstab: true, ..PLAIN };
 const FAULTY: Setup = Setup { faulty: Some(site::Node::Mount), ..PLAIN };

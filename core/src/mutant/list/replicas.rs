@@ -7,6 +7,8 @@ macro_rules! with_replica_mutants {
             $($others)*
             /// A leader begins with an empty health block.
             HealthBlockNotLoaded,
+            /// A health block of which both copies are corrupt counts as empty.
+            CorruptHealthBlockIsEmpty,
             /// The leader answers the report of an incident before it is durable.
             IncidentAnsweredEarly,
             /// The leader keeps its lost blocks only in memory.

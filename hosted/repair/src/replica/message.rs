@@ -23,8 +23,8 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The version of the protocol that every source speaks.
 pub(super) const VERSION: u32 = 1;
-/// The version that adds [`Request::Confirm`]. An older source refuses a list in this version, but
-/// would end the connection at that request.
+/// The version that adds [`Request::Confirm`] and [`Request::MissBase`]. An older source refuses a
+/// list in this version, but would end the connection at those requests.
 pub(super) const CONFIRMING_VERSION: u32 = 2;
 
 const LIST: u8 = 1;
@@ -32,6 +32,7 @@ const CREATE: u8 = 2;
 const DELETE: u8 = 3;
 const COMPARE: u8 = 4;
 const CONFIRM: u8 = 5;
+const MISS_BASE: u8 = 6;
 const REFUSED: u8 = 128;
 const LISTING: u8 = 129;
 const DONE: u8 = 130;
@@ -97,6 +98,8 @@ pub(super) enum Request<'a> {
     Compare(&'a [Piece]),
     /// Says that the replica durably has its snapshot of this era.
     Confirm(Era),
+    /// Says that an update has failed because the source lacks the replica's base.
+    MissBase,
 }
 
 impl<'a> Request<'a> {
@@ -108,6 +111,7 @@ impl<'a> Request<'a> {
             Request::Create(token) => body.extend([&[CREATE][..], &token.to_le_bytes()].concat()),
             Request::Delete(era) => body.extend([&[DELETE][..], &era.0.to_le_bytes()].concat()),
             Request::Confirm(era) => body.extend([&[CONFIRM][..], &era.0.to_le_bytes()].concat()),
+            Request::MissBase => body.push(MISS_BASE),
             Request::Compare(pieces) => body.extend([&[COMPARE], pieces.as_bytes()].concat()),
         }
     }
@@ -124,6 +128,7 @@ impl<'a> Request<'a> {
             (&CONFIRM, rest) => {
                 U32::read_from_bytes(rest).ok().map(|era| Request::Confirm(Era(era.get())))
             }
+            (&MISS_BASE, []) => Some(Request::MissBase),
             (&COMPARE, rest) => <[Piece]>::ref_from_bytes(rest).ok().and_then(|pieces| {
                 let lengths = || pieces.iter().map(|piece| piece.extent().len());
                 let fits = lengths().all(|it| it > 0) && lengths().sum::<u64>() <= REQUEST_BLOCKS;

@@ -83,11 +83,11 @@ impl<'p> Remote<'p> {
         self.command(&Request::Delete(era))
     }
 
-    /// Tells the source that the replica has its snapshot of this era, unless it is too old.
-    pub(super) fn confirm(&mut self, era: Era) -> Result<(), Error> {
+    /// Tells the source how an update has ended, unless its version does not know that request.
+    pub(super) fn tell(&mut self, outcome: &Request<'_>) -> Result<(), Error> {
         let hash = self.send(&Request::List { version: CONFIRMING_VERSION, nonce: self.nonce })?;
         match receive(self.pipe, hash, &mut self.answer) {
-            Ok(_) => self.command(&Request::Confirm(era)),
+            Ok(_) => self.command(outcome),
             Err(Error::Refused(_)) => Ok(()),
             Err(error) => Err(error),
         }

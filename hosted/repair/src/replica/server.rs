@@ -101,6 +101,7 @@ impl Server {
             Request::Create(token) => self.create(served, token).map(|()| Answer::Done),
             Request::Delete(era) => self.delete(served, era).map(|()| Answer::Done),
             Request::Confirm(era) => self.confirm(served, era).map(|()| Answer::Done),
+            Request::MissBase => self.miss_base(served).map(|()| Answer::Done),
             Request::Compare(pieces) => {
                 self.compare(served, pieces).map(|()| Answer::Blocks(&self.differences))
             }
@@ -139,6 +140,14 @@ impl Server {
         let created = find(&self.list(served)?).ok_or("the new snapshot has been deleted")?;
         self.unconfirmed = Some(created);
         served.hold(&created)
+    }
+
+    /// The deletion of its base has retired a replica that is still wanted.
+    fn miss_base(&mut self, served: &mut dyn Served) -> Result<(), String> {
+        if !self.list(served)?.is_replica {
+            served.note_attempt(None);
+        }
+        Ok(())
     }
 
     fn confirm(&mut self, served: &mut dyn Served, era: Era) -> Result<(), String> {

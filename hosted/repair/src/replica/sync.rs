@@ -10,7 +10,7 @@
 
 use super::error::Error;
 use super::host::Host;
-use super::message::Listing;
+use super::message::{Listing, Request};
 use super::options::{Start, SyncOptions, Synced};
 use super::remote::Remote;
 use super::storage::Replica;
@@ -146,7 +146,12 @@ impl Replica<'_> {
             true => Ok(()),
             false => it.check_base(source),
         };
-        check_base(self, &source)?;
+        if let Err(error) = check_base(self, &source) {
+            remote.tell(&Request::MissBase).unwrap_or_else(|why| {
+                host.warn(&format!("the source has not noted this attempt: {why}"));
+            });
+            return Err(error);
+        }
         self.state.set_pending(Vec::new());
         self.store()?;
         self.state.record.source_key = source.key;

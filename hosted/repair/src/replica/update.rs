@@ -19,6 +19,7 @@ use super::error::{Error, Files};
 use super::guard::Guard;
 use super::host::Host;
 use super::items::{Blocks, Mapped, extent, range};
+use super::message::Request;
 use super::metadata::Fetcher;
 use super::options::{SyncOptions, Synced};
 use super::remains::Remains;
@@ -483,7 +484,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         self.replica.store()?;
 
         if let Some(base) = self.replica.state.base().filter(|_| !source.is_replica) {
-            match self.remote.confirm(base.era) {
+            match self.remote.tell(&Request::Confirm(base.era)) {
                 Err(Error::Refused(why)) => {
                     self.host.warn(&format!("the source has not recorded this update: {why}"));
                 }

@@ -453,6 +453,11 @@ impl InFlight {
 
     fn fail(&mut self, image: &Image, taken: Taken, error: Option<OpError>) {
         image.export.log_failure(error);
+        // Any other failure is the guest's, or comes from a lack of space.
+        if error == Some(OpError::Io) {
+            let message = format!("requests of the export {} fail", image.export.spec.socket);
+            image.requests.report_failure(Some(image.ino()), &message);
+        }
         self.end(image, taken, Status::Error);
     }
 }

@@ -1,25 +1,27 @@
 //! The faults that the dispatcher [reports](fault): calls that fail, and those of the archiver.
 
-use super::pending::Pending;
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::sys::fault::{self, IncidentKind};
 use outrider_api::xattr::ARCHIVER_FAULT_XATTR;
 use outrider_core::client::op::{Op, OpError, Reply, Request, RequestId};
+use outrider_core::format::Ino;
 
 impl<H: ClientHandle> Dispatcher<H> {
     /// Reports a call that has failed with EIO. Every other error has its cause in the call, or is
     /// a lack of space, which is a condition of its own.
-    pub(super) fn report_failed_call(&self, pending: &Pending) {
-        // An internal request has no caller. Its owner decides whether anything has failed.
-        if pending.inbox.is_some()
-            || self.client.with(|client, now| client.is_reporting_bad_read(now))
-        {
-            return;
-        }
+    pub(super) fn report_failed_call(&self, subject: Option<Ino>) {
+        self.report_failure(
+            subject,
+            "calls on a mount fail with EIO; outrider status names the files",
+        );
+    }
 
-        let message = "calls on a mount fail with EIO; outrider status names the files";
-        fault::report_repeated(IncidentKind::FailedCall, pending.subject.as_slice(), message);
+    /// Reports the failure of a program's or a guest's request, unless bad data explains it.
+    pub(in crate::mount) fn report_failure(&self, subject: Option<Ino>, message: &str) {
+        if !self.client.with(|client, now| client.is_reporting_bad_read(now)) {
+            fault::report_repeated(IncidentKind::FailedCall, subject.as_slice(), message);
+        }
     }
 
     pub(super) fn reply_at_once(&self, id: RequestId, result: Result<Reply, OpError>) {

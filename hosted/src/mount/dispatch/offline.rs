@@ -46,8 +46,11 @@ impl<H: ClientHandle> Dispatcher<H> {
             refusal = self.waiters.page_refusal((awaited.ino, awaited.block), refusal);
         }
         if let Some((errno, replies)) = refusal.zip(self.replies.get()) {
-            replies.set_errno(id, Errno::from_raw_os_error(errno.into()));
-            self.fail(id, OpError::Io, None);
+            let errno = Errno::from_raw_os_error(errno.into());
+            replies.set_errno(id, errno);
+            // Only EIO makes an incident.
+            let error = if errno == Errno::IO { OpError::Io } else { OpError::Offline(awaited) };
+            self.fail(id, error, None);
             return answers;
         }
         self.waiters.park(id, awaited.ino, waited);

@@ -82,21 +82,25 @@ impl<H: ClientHandle> Dispatcher<H> {
             self.stats.note_reply(timer, &result);
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
-            // EIO also stands for a signal, which is no fault.
-            let is_interrupted = result == Err(OpError::Interrupted);
+            let is_cancelled = result == Err(OpError::Interrupted);
             let mut result = result.map_err(|error| self.kernel_error(error, &pending));
+            // A signal also cancels a request, and can end in EIO, but is no fault.
+            let is_fault =
+                if is_cancelled { self.is_failing() } else { result == Err(OpError::Io) };
+            // An internal request has no caller. Its owner decides whether anything has failed.
+            if is_fault && pending.inbox.is_none() {
+                self.report_failed_call(pending.subject);
+            }
+
             let tracked = std::mem::take(&mut pending.tracked);
             if self.coherence.closes_with_lost_stores(&tracked) {
                 result = result.and(Err(OpError::Io));
             }
-            if result == Err(OpError::Io) && !is_interrupted {
-                self.report_failed_call(&pending);
-            }
             if let (Some(ino), Err(error)) = (tracked.mapped_file(), result) {
                 let line = locked(&self.data_log).lost_stores(kernel.now(), ino, errno(error));
                 line.inspect(|line| log::warn(line));
-                // A lack of space or quota is the caller's to see, at the next fsync or close.
-                if error == OpError::Io {
+                // No fsync or close may follow. But a user's quota must not degrade the volume.
+                if matches!(error, OpError::Io | OpError::NoSpace) {
                     let message = "stores to a shared mapping were lost";
                     fault::report_repeated(IncidentKind::LostWrite, &[ino], message);
                 }

@@ -88,6 +88,31 @@ fn remembered() -> Result<(), Violation> {
     Ok(())
 }
 
+/// Both copies of the newest health block go bad.
+pub const CORRUPT: Script = Script { name: "a corrupt health block is a loss", run: corrupt };
+
+fn corrupt() -> Result<(), Violation> {
+    let mut pair = Pair::new(Unit::Small)?;
+    let error = Box::leak(Box::new(Incident::new(IncidentKind::Error, b"a", 1000, b"")));
+    send(&mut pair.stage, ClientRequest::ReportIncident(error))?;
+
+    // The server of the last slot never leads, so its copies are never written again.
+    let slots = [Slot::ALL[usize::from(pair.stage.leader().0)], Slot::ALL[Slot::ALL.len() - 1]];
+    slots.into_iter().flat_map(HealthState::copies).for_each(|blkno| pair.flip(blkno));
+    let stage = &mut pair.stage;
+    replace_leader(stage)?;
+
+    let found = send(stage, ClientRequest::ReportIncident(error))?;
+    let loss = found.into_iter().find(|entry| entry.kind() == Some(IncidentKind::LostIncidents));
+    stage.require("the loss of the block is stored", loss.is_some())?;
+
+    let loss = Box::leak(Box::new(loss.expect("it was required")));
+    send(stage, ClientRequest::AcceptIncident(loss))?;
+    replace_leader(stage)?;
+    let found = send(stage, ClientRequest::ReportIncident(error))?;
+    stage.require("once it is accepted, it does not return", found == [*error])
+}
+
 /// One transfer of a mount fails for a bad sector, and another although the leader can read it.
 pub const PATHS: Script = Script { name: "a failing path is told from a bad sector", run: paths };
 

@@ -5,7 +5,7 @@ use super::{Remedy, remedy};
 use crate::checksums::{corrupt, locate};
 use crate::faulty_device::Fault;
 use crate::process::TIMEOUT;
-use outrider_core::format::layout::spare_blkno;
+use outrider_core::format::layout::{HEALTH_BLKNOS, spare_blkno};
 use serde_json::Value;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -74,6 +74,16 @@ pub(super) fn write_is_lost_without_a_leader(site: &mut Site) -> Remedy {
     site.start_server();
     site.await_finding("data-lost", "");
     restore_file()
+}
+
+pub(super) fn health_block_is_corrupt(site: &mut Site) -> Remedy {
+    HEALTH_BLKNOS.into_iter().for_each(|blkno| overwrite(site, blkno.0));
+    site.stop();
+    site.exits("outrider incidents list volume", 4);
+    site.sh("outrider repair --dry-run volume | grep 'the incidents .* may be outdated'");
+    site.start();
+
+    remedy(|site, _| site.accepted = &["data-lost"])
 }
 
 pub(super) fn host_loses_its_path(site: &mut Site) -> Remedy {

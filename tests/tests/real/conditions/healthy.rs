@@ -61,6 +61,13 @@ fn errors_of_users_leave_the_volume_healthy() {
         outrider quota set one --user 1000 --bytes 1M");
     let before = site.scrape();
 
+    let map = r#"python3 -c 'import mmap, os
+os.setgid(1000); os.setuid(1000); fd = os.open("one/open/mapped", os.O_RDWR | os.O_CREAT)
+os.ftruncate(fd, 16 << 20); pages = mmap.mmap(fd, 0); pages[:] = b"x" * len(pages)
+pages.close(); os.close(fd)'"#;
+    site.fails(map, "OSError");
+    site.sh("rm one/open/mapped");
+
     let during = stay_healthy(&site, || {
         site.fails(&format!("{USER} cat one/absent"), "No such file or directory");
         site.fails(&format!("{USER} ls one/private"), "Permission denied");

@@ -31,6 +31,14 @@ pub(super) fn replica_is_abandoned(site: &mut Site) -> Remedy {
     remedy(|site, finding| _ = site.sh(finding.command("outrider replica retire")))
 }
 
+/// That retires the replica, but its timer goes on.
+pub(super) fn base_is_deleted(site: &mut Site) -> Remedy {
+    site.sh(&format!("{SYNC}; outrider snapshot delete --force --wait one $(ls one/.snapshots)"));
+    site.sh_at("-2d", &format!("{SYNC} 2>&1 | grep -e --rebase"));
+
+    remedy(|site, _| _ = site.sh(&SYNC.replace("--create", "--create -f")))
+}
+
 pub(super) fn replica_is_dated_ahead(site: &mut Site) -> Remedy {
     site.sh_at("+30d", SYNC);
 

@@ -72,3 +72,11 @@ pub(super) fn volume_is_closed(site: &mut Site) -> Remedy {
         site.start();
     })
 }
+
+pub(super) fn calls_time_out(site: &mut Site) -> Remedy {
+    site.stop_server();
+    site.fails("while touch one; do sleep 0.2; done; false", "Input/output error");
+    site.start_server();
+
+    remedy(|site, _| site.accepted = &["calls-failing"])
+}

@@ -107,3 +107,19 @@ pub(super) fn timer_is_stopped(site: &mut Site) -> Remedy {
 
     remedy(|site, finding| _ = site.sh(finding.command("outrider snapshot auto --off")))
 }
+
+/// The program exits with 0, and has no descriptor through which it could learn of the loss.
+pub(super) fn mapped_stores_lack_space(site: &mut Site) -> Remedy {
+    site.sh("truncate -s 8M one/mapped");
+    site.fails("cat /dev/zero >one/filler", "No space left");
+    site.sh("python3 -c 'import ctypes, os
+mmap = ctypes.CDLL(None).mmap
+mmap.restype, fd = ctypes.c_void_p, os.open(\"one/mapped\", os.O_RDWR)
+pages = mmap(None, ctypes.c_size_t(8 << 20), 3, 1, fd, ctypes.c_long(0))
+os.close(fd); ctypes.memset(pages, 1, 8 << 20)'");
+
+    remedy(|site, _| {
+        site.sh("rm two/filler two/mapped");
+        site.accepted = &["data-lost"];
+    })
+}
