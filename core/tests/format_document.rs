@@ -7,10 +7,10 @@
 
 use outrider_core::format::wire::message::{Bytes, Structure};
 use outrider_core::format::wire::{self, ErrorCode, Kind, Party, Window, greeting};
-use outrider_core::format::{admin_block, bad_data, health_block, incident, replica};
 use outrider_core::format::{
-    block, btree, extent, item, journal, key, parity, quorum, quota, records, references, root,
-    run, settings, snapshots, super_block, tags,
+    admin_block, bad_data, block, btree, extent, health_block, incident, item, journal, key,
+    parity, quorum, quota, records, references, replica, root, run, settings, snapshots,
+    super_block, tags,
 };
 use std::path::{Path, PathBuf};
 
@@ -101,6 +101,7 @@ const DISK: &[(&str, &[Structure])] = &[
             replica::CountersRecord,
             replica::UpdateRecord,
             replica::VerifyRecord,
+            replica::AnnexRecord,
         ],
     ),
 ];

@@ -1,6 +1,7 @@
 """Replicas between two hosts, through ssh. Needs root, and the program in $OUTRIDER.
 
-page           runs the commands of docs/replicas.md as typed, with PostgreSQL on the volume
+page           runs the commands of docs/replicas.md and docs/replica-history.md as typed, with
+               PostgreSQL on the volume
 numbers [DIR]  measures traffic, time and memory. DIR keeps the volumes with many files, and
                rsync's copy, for the next run. $SHRINK divides the counts
 """
@@ -23,7 +24,7 @@ from sites import Site, sites
 from snapshot_diff import overwrite
 from snapshots import BALANCES, SHRINK, populate
 
-PAGE = Path(__file__).parents[2] / "docs/replicas.md"
+DOCS = Path(__file__).parents[2] / "docs"
 KIB, MIB = 1 << 10, 1 << 20
 DISK_MIB, BALLAST_MIB, UPDATES = 2048, 512, 4
 ROUNDS = 5
@@ -39,10 +40,10 @@ SERVE = "host1 outrider replica serve /data"
 class Page:
     """The page's blocks of commands, which must be run in their order."""
 
-    def __init__(self, *hosts: Site) -> None:
+    def __init__(self, name: str, *hosts: Site) -> None:
         self.hosts = {host.name: host for host in hosts}
         self.blocks = [(section.split("\n")[0], block)
-                       for section in PAGE.read_text().split("\n## ")
+                       for section in (DOCS / name).read_text().split("\n## ")
                        for block in section.split("```")[1::2]]
 
     def run(self, heading: str, blocks: int = 1) -> None:
@@ -155,7 +156,7 @@ def follow_page(srv: Path) -> None:
             host.attach(disk, srv / disk, DISK_MIB)
         one.boot()
         two.boot()
-        page = Page(one, two)
+        page = Page("replicas.md", one, two)
         begin(one)
         page.run("Set it up", 3)
         two.sh("ssh data-source touch /root/escaped || true")
@@ -189,6 +190,45 @@ def follow_page(srv: Path) -> None:
             systemctl stop outrider-server@0; outrider check --snapshots /dev/sde""")
         assert not page.blocks, page.blocks
         print("the moved and the restored volume have the same files, and check is clean")
+
+
+def follow_history(srv: Path) -> None:
+    """A tree and all its snapshots are deleted on the source, and return from the second site."""
+    with sites(srv) as (one, two):
+        one.attach("sdb", srv / "source", DISK_MIB)
+        two.attach("sdc", srv / "xfs", 2 * DISK_MIB)
+        one.boot()
+        two.boot()
+        two.sh("mkfs.xfs -q /dev/sdc; mkdir /replicas; mount /dev/sdc /replicas")
+        begin(one)
+        Page("replicas.md", one, two).run("Set it up", 2)
+        one.sh("""mkdir /data/projects; cp -a /etc/default /opt /data/projects
+            outrider snapshot create /data monday""")
+        contents = "cd /data/projects; find . -type f -exec cksum {} + | sort"
+        wanted, least = one.sh(contents), commits(one)
+
+        page = Page("replica-history.md", one, two)
+        page.run("Set it up")
+        one.sh("rm -r /data/projects; outrider snapshot delete --wait /data monday")
+        for _ in range(2):
+            updated(one, two)
+        two.sh("""outrider mount -o ro,snapshot /replicas/data /mnt
+            test ! -e /mnt/projects -a ! -e /mnt/.snapshots/monday; outrider umount /mnt""")
+        page.run("Restore files")
+        assert wanted and one.sh(contents) == wanted
+
+        page.run("Rehearse")
+        updated(one, two)
+        assert recovered(two, "/mnt") >= least
+        page.run("Rehearse")
+        assert not page.blocks, page.blocks
+        print("the deleted tree is restored, and an update has run during a rehearsal")
+
+
+def follow_pages(srv: Path) -> None:
+    """Runs both pages, each on new hosts."""
+    follow_history(srv)
+    follow_page(srv)
 
 
 class Cost(NamedTuple):
@@ -322,6 +362,6 @@ if __name__ == "__main__":
             numbers(Path(kept).resolve())
         case ["page" | "numbers" as mode]:
             with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:
-                (follow_page if mode == "page" else numbers)(Path(scratch))
+                (follow_pages if mode == "page" else numbers)(Path(scratch))
         case _:
             sys.exit(__doc__)

@@ -69,7 +69,7 @@ class Site(contextlib.ExitStack):
             path.mkdir(parents=True)
         shutil.copy(shutil.which(OUTRIDER) or OUTRIDER, upper / "usr/bin/outrider")
         shutil.copy(SCRIPTS / "systemctl.py", upper / "usr/bin/systemctl")
-        for unit in (SCRIPTS.parents[1] / "xtask/packaging").glob("*@.*"):
+        for unit in (SCRIPTS.parents[1] / "xtask/packaging").glob("outrider-*.*"):
             shutil.copy(unit, units)
         (upper / "etc/machine-id").write_text(f"{uuid.uuid4().hex}\n")
         (upper / "etc/hosts").write_text("".join(f"{ADDRESSES[it]} {it}\n" for it in ADDRESSES))

@@ -27,7 +27,9 @@ def assignments(text: str) -> list[tuple[str, str]]:
 
 
 def settings(unit: str) -> list[tuple[str, str]]:
-    """The settings of an instance."""
+    """The settings of a unit, which may be an instance."""
+    if "@" not in unit:
+        return assignments((UNITS / unit).read_text())
     name, instance, kind = re.split(r"[@.]", unit)
     return assignments((UNITS / f"{name}@.{kind}").read_text().replace("%i", instance))
 

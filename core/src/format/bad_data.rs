@@ -30,7 +30,7 @@ record! {
         /// The number of blocks, which is 0 exactly with fault 3.
         blocks: U32,
         /// 1: a checksum does not match; 2: the device cannot read some of the blocks; 3: there is
-        /// more bad data than is listed.
+        /// more bad data than is listed; 4: the blocks can be read, but may be wrong.
         fault: u8,
         /// Zero.
         reserved: [u8; 3],
@@ -47,6 +47,9 @@ pub enum Fault {
     Unreadable = 2,
     /// The entry has no blocks, and stands for ranges that found no room.
     More = 3,
+    /// A replica has had no good copy, or no checksum has told which of two copies is right. The
+    /// blocks can be read.
+    Doubtful = 4,
 }
 
 /// Bad blocks that are consecutive in a file and on the device.
@@ -74,7 +77,8 @@ impl BadRange {
 
     /// Verifies a record.
     pub fn parse(record: &BadRangeRecord) -> Result<BadRange, Corruption> {
-        let mut faults = [Fault::Corrupt, Fault::Unreadable, Fault::More].into_iter();
+        let mut faults =
+            [Fault::Corrupt, Fault::Unreadable, Fault::More, Fault::Doubtful].into_iter();
         let range = BadRange {
             ino: Ino(record.ino.get()),
             first: FileBlock(record.first.get()),
@@ -85,7 +89,7 @@ impl BadRange {
         let BadRange { ino, first, blkno, blocks, fault } = range;
         let is_valid = match fault {
             Fault::More => range == BadRange::more(ino),
-            Fault::Corrupt | Fault::Unreadable => {
+            Fault::Corrupt | Fault::Unreadable | Fault::Doubtful => {
                 ino.0 > 0 && blocks > 0 && first <= FileBlock::MAX && blkno.0 < BLOCKS_MAX
             }
         };
@@ -138,7 +142,7 @@ impl BadRange {
 }
 
 /// At most `N` entries, oldest first.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BadRanges<const N: usize = ENTRIES_MAX>(Vec<BadRange, N>);
 
 impl<const N: usize> BadRanges<N> {
@@ -149,7 +153,7 @@ impl<const N: usize> BadRanges<N> {
     }
 
     /// Replaces the entries with the first `N` of these.
-    pub(super) fn load(&mut self, records: &[BadRangeRecord]) {
+    pub fn load(&mut self, records: &[BadRangeRecord]) {
         // A later program may know further faults.
         let parse = |it| BadRange::parse(it).unwrap_or(BadRange::more(Ino(it.ino.get())));
         self.0.clear();

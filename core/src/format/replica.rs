@@ -11,7 +11,7 @@
 //!   that an operator has chosen passes for one.
 
 use super::BlockNo;
-use super::snapshots::{NAME_BYTES_MAX, SnapshotName, SnapshotSpec};
+use super::snapshots::{NAME_BYTES_MAX, ScheduleRecord, SnapshotName, SnapshotSpec};
 use crate::{mutant, record};
 use core::fmt::Write;
 use zerocopy::little_endian::{I64, U16, U32, U64};
@@ -76,6 +76,28 @@ record! {
         differed: U64,
     }
 
+    /// What a state has had since version 0.6. Both lists of bad data follow it.
+    pub struct AnnexRecord [416] {
+        /// CRC-32C, seeded as for metadata, of the rest of this record and of the lists.
+        crc: U32,
+        /// The highest era of any base. The replica may have a good copy of any older block.
+        known_era: U32,
+        /// The number of `BadRangeRecord`s for the replica's own bad blocks.
+        own_ranges: U16,
+        /// The number of those from the source's list, which follow them.
+        source_ranges: U16,
+        /// 1 if the last update came from a source that is not in use.
+        was_passive: u8,
+        /// Zero.
+        reserved: [u8; 3],
+        /// The blocks that files have given up since the last trim.
+        freed_blocks: U64,
+        /// The time of that trim, in seconds since 1970; 0 without one.
+        trimmed_s: I64,
+        /// The source's schedule of snapshots.
+        schedule: ScheduleRecord,
+    }
+
     /// The start of a copy of a replica's state.
     pub struct ReplicaRecord [1024] {
         /// CRC-32C, seeded as for metadata, of the rest of this record and of those that follow.
@@ -96,8 +118,11 @@ record! {
         is_final: u8,
         /// 1 if the operator has agreed that a rebase discards snapshots.
         may_discard: u8,
+        /// The lower half of `seq` if an `AnnexRecord` follows the snapshots. Version 0.5 drops
+        /// that, and raises only `seq`.
+        annex_seq: U32,
         /// Zero.
-        reserved: [u8; 6],
+        reserved: [u8; 2],
         /// A hash of the source's cluster key.
         source_key: [u8; 16],
         /// The ID of the host that updates the replica.

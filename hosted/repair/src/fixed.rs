@@ -94,6 +94,8 @@ pub(crate) struct Fixed {
     /// The blocks that must be blank on a volume without roots, and are not.
     to_erase: Vec<BlockNo>,
     health: HealthState,
+    /// The admin block of a replica that is promoted.
+    admin: Option<AdminState>,
     /// The device is a replica, so the new root takes effect only with the super block.
     is_replica: bool,
 }
@@ -128,6 +130,7 @@ impl Fixed {
             is_super_lost: cx.volume.is_closed(),
             is_spare_lost: cx.volume.is_closed(),
             to_erase: Vec::new(),
+            admin: None,
             health: HealthState::default(),
             is_replica: false,
         };
@@ -221,7 +224,7 @@ impl Fixed {
 
     /// The fixed blocks of a replica whose source has reached this round. None of them counts. The
     /// replica's state is left to the caller, which must erase it last.
-    pub(crate) fn of_replica(volume: &Super, round_max: u64) -> Fixed {
+    pub(crate) fn of_replica(volume: &Super, round_max: u64, admin: &AdminState) -> Fixed {
         let state = STATE_BLKNOS[0]..STATE_BLKNOS[1].plus(STATE_BLOCKS);
         mutant!(PromotionErasesStateEarly => let state = SUPER_BLKNO..SUPER_BLKNO);
         let fixed = (0..FIRST_BLKNO.0).map(BlockNo).filter(|blkno| !state.contains(blkno));
@@ -237,6 +240,7 @@ impl Fixed {
             is_super_overwritten: true,
             to_erase: fixed.chain(volume.root_blknos()).collect(),
             health: HealthState::default(),
+            admin: Some(admin.clone()),
             is_replica: true,
         }
     }
@@ -419,6 +423,15 @@ impl Fixed {
                 None => quorum::emit_blank(&mut block, &volume.volume(), QUORUM_BLKNO, slot),
             }
             write(Stage::Fixed, slot.blkno(QUORUM_BLKNO), &block)?;
+        }
+
+        if let Some(mut admin) = self.admin.clone() {
+            admin.version_mut().advance(Term::NONE);
+            // The replica's state has a block of slot 0, which is erased after this.
+            for blkno in AdminState::copies(Slot::ALL[1]) {
+                admin.seal(&mut block, &volume.volume(), blkno);
+                write(Stage::Fixed, blkno, &block)?;
+            }
         }
 
         let mut health = self.health.clone();

@@ -127,7 +127,7 @@ impl Request<'_> {
             if self.options.drops_corrupt_snapshots {
                 state.snapshots.drop_corrupt(cx);
             }
-            let fixed = Fixed::of_replica(&cx.volume, replica.counters.round.get());
+            let fixed = Fixed::of_replica(&cx.volume, replica.counters.round.get(), &replica.admin);
             return self.rebuild(cx, overlay, &fixed, state, None)?.ok_or(Error::NoManifest);
         }
         let fixed = Fixed::read(cx);
@@ -212,6 +212,7 @@ impl Request<'_> {
         let rank = fixed.root.map(|root| root.rank()).unwrap_or_default();
         overlay.seal(Origin { fsid: cx.volume.fsid(), rank })?;
         let report = Report {
+            live: self.replica.and_then(|replica| replica.live.get()),
             notes: std::mem::take(&mut cx.notes),
             files,
             gaps,

@@ -12,12 +12,14 @@
 //!
 //! * Snapshots that were ready at one instant agree on every block that both reach.
 //! * No write changes a block that a listed snapshot reaches, except to correct it.
+//! * No write puts a block that is known to be bad over one that is not.
 //! * A snapshot is listed only after all its blocks are durable and have been read back, and the
 //!   source still has it after that.
 //! * The source's base is deleted only after a newer one is listed.
 //! * Only a rebase moves a replica backwards, and only a new start leaves it without a state.
 //! * A device is a volume or a replica, never both: one write of its super block changes that.
 
+mod annex;
 mod checksums;
 mod disk;
 mod error;
@@ -30,7 +32,6 @@ mod metadata;
 mod options;
 mod promote;
 mod rebase;
-mod remains;
 mod remote;
 mod server;
 mod state;
@@ -38,10 +39,13 @@ mod storage;
 mod sync;
 mod update;
 mod verify;
+mod writer;
 
+pub use annex::SourceAdmin;
 pub use error::{Error, File, Files};
 pub use frame::BODY_BYTES_MAX;
 pub use host::Host;
+pub use items::is_only_read;
 pub use message::Listing;
 pub use options::{Start, SyncOptions, Synced};
 pub use promote::{Promotion, plan_promotion, promote};

@@ -9,6 +9,7 @@
 //!   the root, it starts with `<INO>`, the number of the highest directory that is known.
 
 use outrider_core::format::item::FileKind;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BlockNo, Ino};
 use std::fmt;
 
@@ -21,6 +22,8 @@ pub struct Report {
     pub files: Vec<AffectedFile>,
     /// The places where more may be missing than `files` lists.
     pub gaps: Vec<Gap>,
+    /// After a promotion, the snapshot whose files the volume has.
+    pub live: Option<Snapshot>,
     /// The number of inodes after the repair.
     pub inodes: u64,
     /// Whether the volume is [closed](outrider_core::format::super_block::Super::is_closed) after

@@ -19,10 +19,8 @@ use crate::error::Error;
 use crate::fixed::{Fixed, LostRoots};
 use crate::holdings::{Counters, Holdings, raise};
 use crate::journals::Journals;
-use crate::lost_roots;
 use crate::lost_runs::{self, Recovered};
 use crate::options::Phase;
-use crate::order;
 use crate::report::NoteKind;
 use crate::run::{self, Run, seq_max};
 use crate::scan::Found;
@@ -30,7 +28,9 @@ use crate::shared::Counts;
 use crate::snapshots::Snapshots;
 use crate::tree::{self, Walked};
 use crate::walk::Tree;
+use crate::{lost_roots, order};
 use outrider_core::format::BlockNo;
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::btree::TreeRoot;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::records::{ManifestEntry, ManifestKey};
@@ -38,6 +38,7 @@ use outrider_core::format::replica::CountersRecord;
 use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Super;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use zerocopy::IntoBytes;
 
@@ -105,11 +106,15 @@ impl State {
 pub(crate) struct ReplicaState {
     /// The super block of the volume that it is to become.
     pub(crate) volume: Super,
-    /// Oldest first. The newest has the live files.
+    /// Oldest first.
     pub(crate) snapshots: Vec<Snapshot>,
     pub(crate) counters: CountersRecord,
     /// Whether the source has used no numbers beyond `counters`.
     pub(crate) is_final: bool,
+    /// The admin block of the volume.
+    pub(crate) admin: AdminState,
+    /// The snapshot that has the live files, once the state is loaded.
+    pub(crate) live: Cell<Option<Snapshot>>,
 }
 
 impl ReplicaState {
@@ -117,7 +122,9 @@ impl ReplicaState {
     pub(crate) fn load(&self, cx: &mut Context<'_, '_>) -> Result<State, Error> {
         let (counters, mut in_use) = (&self.counters, BlockMap::new(cx.volume.blocks()));
         let mut snapshots = Snapshots::of_replica(cx, &self.snapshots, counters, &mut in_use);
-        let mut runs = read_runs(cx, &snapshots.ready.last().ok_or(Error::NoManifest)?.manifest);
+        let live = snapshots.ready.last().ok_or(Error::NoManifest)?;
+        self.live.set(Some(live.record));
+        let mut runs = read_runs(cx, &live.manifest);
         runs.iter().for_each(|run| run.note(cx));
         let bad = runs.iter().flat_map(|run| run.bad.clone()).collect();
         order::settle(cx, &mut runs, None)?;

@@ -216,7 +216,7 @@ impl BadData {
     }
 
     /// Verifies a listed file. That includes its listed ranges that have no checksums. Returns
-    /// whether a corrupt range has lost its checksum, so that its repair cannot be verified.
+    /// whether a range is doubtful or has lost its checksum, so that its repair cannot be verified.
     pub(crate) fn verify(&self, files: &Files, ino: Ino, found: &mut Found) -> Result<bool, Error> {
         // The blocks of a deleted file are freed a little later.
         if files.volume.stat(ino)?.nlink == 0 {
@@ -234,8 +234,10 @@ impl BadData {
             let ranges = ranges_of(ino, &extents, bytes(entry), entry.fault);
             ranges.filter(|it| entry.is_mapped_by(it.first, it.blkno, it.blocks.into()))
         });
+        let (doubtful, others): (Vec<_>, Vec<_>) =
+            mapped.partition(|range| range.fault == Fault::Doubtful);
         let (corrupt, mut to_read): (Vec<_>, Vec<_>) =
-            mapped.partition(|it| it.fault == Fault::Corrupt);
+            others.into_iter().partition(|range| range.fault == Fault::Corrupt);
         // Version 0.4 turns a file's checksums off by itself, which repairs nothing.
         if !state.is_on && !state.is_excluded {
             found.corrupt.extend(corrupt.iter().map(bytes));
@@ -250,6 +252,7 @@ impl BadData {
             found.unreadable.extend(bad.map(|at| at..at + BLOCK_BYTES));
         }
         let is_unprotected = |range| files.is_protected(ino, bytes(range)) != Ok(true);
-        Ok(found.is_sound() && !state.is_excluded && corrupt.iter().any(is_unprotected))
+        let has_lost_checksum = !state.is_excluded && corrupt.iter().any(is_unprotected);
+        Ok(found.is_sound() && (has_lost_checksum || !doubtful.is_empty()))
     }
 }

@@ -1,6 +1,7 @@
 //! The list of a volume's snapshots.
 
 pub(crate) mod replicas;
+pub(crate) mod retention;
 pub(crate) mod schedule;
 pub(crate) mod space;
 

@@ -89,6 +89,22 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
     clone(options).map_err(|why| Failure::new(format!("cannot clone {from} to {to}: {why}")))
 }
 
+/// Clones a file to a new name. `None` unless both are in one mount of a volume.
+pub(super) fn clone_on_volume(from: &Path, to: &Path) -> Option<node::Result<()>> {
+    let volume = Volume::open(parent(to)).ok()?;
+    volume.ino_of(File::open(from).ok()?).ok()?;
+
+    let (source, target) = (from.to_owned(), to.to_owned());
+    Some(clone(&Options {
+        recursive: false,
+        replace: false,
+        force: false,
+        in_place: false,
+        source,
+        target,
+    }))
+}
+
 fn clone(options: &Options) -> node::Result<()> {
     let (from, to) = (&options.source, &options.target);
     if from.symlink_metadata().is_ok_and(|it| it.is_symlink() && kind_of(&it) == InoKind::InView) {

@@ -3,12 +3,14 @@
 mod command;
 mod demote;
 mod files;
+mod history;
 mod promote;
 mod retire;
 mod serve;
 mod status;
 mod sync;
 mod terminal;
+mod upkeep;
 mod verify;
 
 use super::server::parse_manual_fence;
@@ -21,7 +23,8 @@ use std::path::PathBuf;
 ///
 /// A replica is a passive device or image file that has the snapshots of its source, and pulls
 /// their changes through any pipe. After its first update it has one complete state at every
-/// moment. It follows deletions too, so it is no backup. The source needs the feature snapshots.
+/// moment. It follows deletions too, so it is no backup, unless sync --history keeps its older
+/// states. The source needs the feature snapshots.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(subcommand)]

@@ -126,13 +126,17 @@ enum Action {
     /// Protect a snapshot from deletion.
     ///
     /// A snapshot has one hold, which a later command can only extend. The first hold enables the
-    /// feature snapshot-holds, and version 0.4 refuses the volume from then on.
+    /// feature snapshot-holds, and version 0.4 refuses the volume from then on. The snapshots of
+    /// replicas and of the Kubernetes driver have their programs' holds, and take no other.
     Hold {
         #[command(flatten)]
         named: Named,
         /// End the hold after this time, such as 12h or 30d. Default: at its release.
         #[arg(long = "for", value_name = "TIME", value_parser = holds::parse_time)]
         time_s: Option<u32>,
+        /// The caller is the Kubernetes driver, and the snapshot is its own.
+        #[arg(long, hide = true)]
+        temporary: bool,
     },
     /// End the hold on a snapshot.
     Release {
@@ -201,7 +205,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
             prune(&mut Snapshots::open(&place.path)?, &prefix, keep, dry_run, wait)
         }
         Action::Auto { place, options } => options.run(&mut Snapshots::open(&place.path)?),
-        Action::Hold { named, time_s } => holds::hold(named, time_s),
+        Action::Hold { named, time_s, temporary } => holds::hold(named, time_s, temporary),
         Action::Release { named } => holds::release(named),
         Action::Mount { place, name, dir } => {
             return mount::run(&mut Snapshots::open(&place.path)?, name, &dir);

@@ -67,6 +67,7 @@ impl BadFile {
             "is_untraced": self.is_untraced,
             "corrupt": ranges(Fault::Corrupt),
             "unreadable": ranges(Fault::Unreadable),
+            "doubtful": ranges(Fault::Doubtful),
             "has_more": !ranges(Fault::More).is_empty(),
         })
     }
@@ -136,6 +137,7 @@ impl BadFiles {
             let fault = match range.fault {
                 Fault::Corrupt => "corrupt",
                 Fault::Unreadable => "unreadable",
+                Fault::Doubtful => "doubtful",
                 Fault::More => return [ino, "more".to_owned(), dash(), dash(), name],
             };
             [

@@ -186,6 +186,10 @@ impl Search<'_> {
             self.lookups.find(manifest, key..=key, |_, value| Inode::parse(value).map(Some))?;
         let Some(inode) = inode.filter(|inode| inode.nlink > 0) else { return Ok(false) };
 
+        // No read can clear such blocks.
+        if range.fault == Fault::Doubtful {
+            return Ok(true);
+        }
         if range.fault == Fault::Unreadable {
             let mut skips = 0..u64::from(range.blocks);
             return Ok(skips.any(|skip| self.read(range.blkno.plus(skip)).is_none()));

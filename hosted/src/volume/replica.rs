@@ -11,6 +11,7 @@ use super::direct_device::DirectDevice;
 use super::exclusive::acquire::open_exclusive;
 use super::random::random;
 use super::repair;
+use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
 use outrider_core::format::root::Root;
 use outrider_core::format::super_block::Super;
@@ -18,7 +19,7 @@ use outrider_core::quorum::ManualFence;
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::host::{is_local_file, machine};
-use outrider_repair::replica::{Error, Listing, Owner, Replica, State};
+use outrider_repair::replica::{Error, Files, Listing, Owner, Replica, State};
 use std::fs::File;
 use std::path::Path;
 
@@ -30,6 +31,8 @@ pub(crate) struct Found {
     pub(crate) listing: Listing,
     /// A root whose live files are those of the base, if there is one.
     pub(crate) root: Option<Root>,
+    /// The files with bad data, unless their snapshots' metadata is lost.
+    pub(crate) bad_files: Option<Files>,
 }
 
 /// Reads a replica without a lock. `None` if the device is none.
@@ -42,6 +45,7 @@ pub(crate) fn find(path: &Path) -> Result<Option<Found>, Failure> {
             has_bad_super: it.has_bad_super(),
             listing: it.listing(),
             root: it.root(),
+            bad_files: it.bad_files().ok(),
         }))
     };
     // An update may write one copy of the state after the other, each while it is read.
@@ -166,9 +170,20 @@ pub(crate) fn explain(path: &Path, error: &Error) -> Failure {
              good, run outrider snapshot delete --force on the source. After a failover, the old \
              site needs that snapshot to come back"
         }
-        Error::WouldDiscard(_) => {
-            "the replica may have the only copy of their changes. Mount it with -o ro,snapshot and \
-             save those, then add -f"
+        Error::WouldDiscard { from_s, to_s, .. } => &format!(
+            "a rebase goes back from the state of {} to that of {}, and the replica may have the \
+             only copy of the changes between. Mount it with -o ro,snapshot and save those, then \
+             add -f",
+            show_time(*from_s),
+            show_time(*to_s)
+        ),
+        Error::NothingNewer => {
+            "if the volume has moved, point COMMAND at its new device. If this is expected, add \
+             --accept-stale-source"
+        }
+        Error::SourceListsBadData => {
+            "see outrider bad-data list on the source, and restore those files first, perhaps from \
+             a mount of the replica. Otherwise add --accept-bad-data"
         }
         Error::NothingCommon | Error::InTheWay(_) | Error::Diverged(_) => {
             "make another replica, or start this one again with --create -f, which discards its \

@@ -171,6 +171,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         HoldIgnored | HoldShortened | HoldWithoutFeature => Script(snapshots::holds::HOLDS),
         OutdatedScheduleStored | SnapshotChangesUncounted => Script(snapshots::holds::STORED),
         FloorNotRaised => Script(snapshots::FULL),
+        FullVolumeKeepsBase => Script(snapshots::replicas::BASE_REPLACED),
         OverwriteReserveUnused | OverwriteReserveServesGrowth | ReloadForgetsOverwriteReserve => {
             Script(snapshots::overwrites::RESERVE)
         }
@@ -472,6 +473,9 @@ pub fn detector(mutant: Mutant) -> Detector {
         | ReplicaKeepsBadPending
         | ReplicaTrustsAnyKey
         | ReplicaOverwritesRemains
+        | ReplicaWritesStandIn
+        | ReplicaForgetsAcceptedFiles
+        | StaleSourceSucceeds
         | RebaseDiscardsHeld
         | RebaseDiscardsUnasked
         | VerifyFixesUnconfirmed

@@ -232,6 +232,7 @@ pub const ALL: &[Script] = &[
     snapshots::WRITE_BACK,
     snapshots::LONG_TRUNCATION,
     snapshots::FULL,
+    snapshots::replicas::BASE_REPLACED,
     snapshots::holds::HOLDS,
     snapshots::holds::STORED,
     snapshots::LIMITS,

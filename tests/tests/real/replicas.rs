@@ -3,6 +3,8 @@
 //! Needs root and /dev/fuse.
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
+mod history;
+
 use crate::checksums::{Site, corrupt};
 use crate::cli::json::compare;
 use crate::cli::offline_data::{assert_fails, sh};
@@ -134,6 +136,55 @@ fn mounted_replica_shows_its_snapshots_and_keeps_updates_out() {
         assert_eq!(own["snapshots"].as_object().unwrap().len(), 2);
         assert_eq!(own["snapshots"], source["snapshots"]);
     }
+    site.finish();
+}
+
+#[test]
+fn operator_gets_no_hold_that_a_program_would_end() {
+    let Some(site) = site() else { return };
+    let temporary = format!("csi-{:032x}", 7);
+    site.fails("$O snapshot hold one $(ls one/.snapshots) --for 30d", "the next update of the");
+    site.sh(&format!("$O snapshot create one {temporary}"));
+    site.fails(&format!("$O snapshot hold one {temporary}"), "the Kubernetes driver deletes it");
+
+    // The remedy keeps the file through an update.
+    site.sh(&format!(
+        "$O clone one/.snapshots/replica-main-*/a one/kept; rm one/a; {SYNC}; cmp good one/kept"
+    ));
+    site.finish();
+}
+
+#[test]
+fn thin_replica_gives_space_back_and_a_preallocated_one_keeps_it() {
+    let Some(site) = site() else { return };
+    let mib = || site.sh("du -m replica | cut -f1").trim().parse::<u32>().unwrap();
+    let churn = |options: &str| {
+        let sync = SYNC.replace("sync replica", &format!("sync replica {options}"));
+        site.sh(&format!("head -c 12M /dev/urandom >one/b; {sync}; rm one/b; {sync}"));
+        mib()
+    };
+
+    assert!(churn("--no-trim") > 12);
+    assert!(churn("") < 8);
+    site.sh("fallocate -l $(stat -c %s replica) replica");
+    assert_eq!(mib(), churn(""));
+    site.sh("$O replica verify replica -- $O replica serve one");
+    site.finish();
+}
+
+#[test]
+fn host_that_could_not_promote_learns_that_when_the_replica_is_made() {
+    let Some(site) = site() else { return };
+    let create = CREATE.replace("sync replica", "sync second").replace("one", "one --name b");
+    let limited = |bytes: u32| {
+        format!(
+            "unshare -m sh -ec 'mount -t tmpfs none /sys/fs/cgroup
+            echo {bytes} >/sys/fs/cgroup/memory.max; O=$0; {create}' $O 2>&1"
+        )
+    };
+
+    assert!(site.sh(&limited(4096)).contains("promote will need at least"));
+    assert!(!site.sh(&limited(1 << 30)).contains("promote"));
     site.finish();
 }
 

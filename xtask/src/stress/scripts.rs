@@ -19,6 +19,7 @@ const RESTIC: Tool = Tool { program: "restic", package: "restic" };
 const SMBD: Tool = Tool { program: "smbd", package: "samba" };
 const SMBCLIENT: Tool = Tool { program: "smbclient", package: "smbclient" };
 const SSHD: Tool = Tool { program: "sshd", package: "openssh-server" };
+const MKFS_XFS: Tool = Tool { program: "mkfs.xfs", package: "xfsprogs" };
 const GIT: Tool = Tool { program: "git", package: "git" };
 
 #[derive(Debug, clap::Args)]
@@ -104,7 +105,7 @@ impl Script {
             Script::Sizing => &[PGREP],
             Script::VirtualMachine | Script::Clones | Script::FsxMemory => &guests::TOOLS,
             Script::Snapshots => &[IP, POSTGRES, BORG, RESTIC, SMBD, SMBCLIENT],
-            Script::Replicas => &[IP, POSTGRES, SSHD],
+            Script::Replicas => &[IP, POSTGRES, SSHD, MKFS_XFS],
             Script::Checksums => &[IP, POSTGRES, RSYNC, CURL, QEMU_IMG, ZIP],
         }
     }

@@ -49,6 +49,14 @@ macro_rules! with_replica_mutants {
             /// A new start overwrites good data of the discarded state with the source's corrupt
             /// data.
             ReplicaOverwritesRemains,
+            /// An update writes zeros over an old block that the source cannot read.
+            ReplicaWritesStandIn,
+            /// A replica records only the number of the bad blocks that it has accepted.
+            ReplicaForgetsAcceptedFiles,
+            /// An update from a source that is not in use succeeds although it brings nothing.
+            StaleSourceSucceeds,
+            /// The snapshot that would replace a replica's base needs the whole reserve.
+            FullVolumeKeepsBase,
             /// A rebase discards held snapshots without consent.
             RebaseDiscardsHeld,
             /// A rebase discards newer snapshots without consent.

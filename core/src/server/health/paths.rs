@@ -62,7 +62,7 @@ impl FailingPaths {
         let mut next = Next::Idle;
         self.0.retain(|&Refutation { client, file, due }| {
             let may_be_unreadable = |range: &BadRange| {
-                range.fault != Fault::Corrupt
+                matches!(range.fault, Fault::Unreadable | Fault::More)
                     && (Some(range.ino) == file || *range == BadRange::MORE_FILES)
             };
             let has_bad_sector = file.is_some() && listed.all().iter().any(may_be_unreadable);

@@ -55,6 +55,8 @@ pub(super) struct Creation {
     asked: Asked,
     timeout: Duration,
     spec: SnapshotSpec,
+    /// It is for a replica that has exactly one snapshot.
+    replaces_base: bool,
     pub(super) stage: Stage,
     /// Present once it has a record.
     pub(super) copy: Option<ManifestCopy>,
@@ -94,7 +96,7 @@ impl Creation {
             Stage::Waiting(..) if cx.freeze.is_commanded() => {
                 Some(Stage::Ended(Ok(FreezeResult::AlreadyFrozen.into())))
             }
-            Stage::Waiting(..) if !has_room(trees.snapshot_run_blocks, cx) => {
+            Stage::Waiting(..) if !self.has_room(trees.snapshot_run_blocks, cx) => {
                 Some(Stage::Ended(Err(ErrorCode::NoSpace)))
             }
             Stage::Waiting(until, commit) => {
@@ -128,7 +130,7 @@ impl Creation {
             }),
             Stage::Thawing => {
                 let copy = report.and(self.copy.as_ref()).filter(|copy| copy.is_complete())?;
-                Some(match has_room(copy.snapshot.run_blocks, cx) {
+                Some(match self.has_room(copy.snapshot.run_blocks, cx) {
                     true => Stage::Finishing,
                     false => Stage::Ended(Err(ErrorCode::NoSpace)),
                 })
@@ -137,10 +139,22 @@ impl Creation {
     }
 }
 
-/// Whether the volume has the reserve for a snapshot whose runs have this many blocks.
-fn has_room(run_blocks: u64, cx: &Borrowed<'_, '_>) -> bool {
-    let free = cx.store.trees.free.free_blocks() + cx.store.freed_blocks();
-    free + cx.clients.members.lent_blocks() > cx.store.floors().with_snapshots(run_blocks).data()
+impl Creation {
+    /// Whether the volume has room for the snapshot, if its runs have this many blocks.
+    fn has_room(&self, run_blocks: u64, cx: &Borrowed<'_, '_>) -> bool {
+        let floors = cx.store.floors();
+        let replaces_base = self.replaces_base;
+        mutant!(FullVolumeKeepsBase => let replaces_base = false);
+
+        // A replica's base holds all that users have deleted since, and only the next snapshot can
+        // end it. So that one may go without its reserve, which the deleted files then fill.
+        let floor = match replaces_base {
+            true => floors.lend(),
+            false => floors.with_snapshots(run_blocks).data(),
+        };
+        let free = cx.store.trees.free.free_blocks() + cx.store.freed_blocks();
+        free + cx.clients.members.lent_blocks() > floor
+    }
 }
 
 impl Snapshots<'_> {
@@ -164,7 +178,11 @@ impl Snapshots<'_> {
             Err(error) => return clients.answer(asked, Err(error)),
         };
         let timeout = Duration::from_millis(request.timeout_ms.get().into());
-        self.creation = Some(Creation { asked, timeout, spec, stage, copy: None });
+        let replaces_base = spec.replica().is_some_and(|name| {
+            let all = self.all().unwrap_or_default().iter();
+            all.filter(|other| other.is_holding() && other.spec.is_of_replica(name)).count() == 1
+        });
+        self.creation = Some(Creation { asked, timeout, spec, replaces_base, stage, copy: None });
     }
 
     /// Whether this request has already created its snapshot. Fails if it cannot create one now.

@@ -125,7 +125,8 @@ fn create(volume: &Mounted, pause: Duration) -> Result<String> {
 
 /// Older nodes prevent a hold. The jobs then do without one.
 fn hold(volume: &Mounted, name: &str, time: Duration) {
-    let hold = outrider(&["snapshot", "hold", &format!("--for={}s", time.as_secs())]);
+    let hold =
+        outrider(&["snapshot", "hold", "--temporary", &format!("--for={}s", time.as_secs())]);
     if let Err(error) = hold.and_then(|mut it| output(it.arg(volume.root().path()).arg(name))) {
         log::warn(&format!("the temporary snapshot {name} has no hold: {}", error.message()));
     }
@@ -151,8 +152,11 @@ pub(crate) fn collect(volume: &Mounted) -> Result<()> {
     names.iter().map(|name| delete(volume, name)).fold(Ok(()), Result::and)
 }
 
+/// Ends the driver's own hold. The deletion then fails while an operator has the snapshot mounted.
 fn delete(volume: &Mounted, name: &str) -> Result<()> {
-    output(outrider(&["snapshot", "delete", "--force"])?.arg(volume.root().path()).arg(name))?;
+    for action in ["release", "delete"] {
+        output(outrider(&["snapshot", action])?.arg(volume.root().path()).arg(name))?;
+    }
     log::notice(&format!("deleted the temporary snapshot {name}"));
     Ok(())
 }

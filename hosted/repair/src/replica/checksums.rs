@@ -6,6 +6,7 @@
 
 use super::error::Error;
 use super::items::Items;
+use crate::block_map::BlockMap;
 use crate::device::REQUEST_BLOCKS;
 use crate::diff::Lookups;
 use crate::manifest::Manifest;
@@ -13,6 +14,7 @@ use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS, Unit, block_sum
 use outrider_core::format::extent::Extent;
 use outrider_core::format::item::Inode;
 use outrider_core::format::key::{FileBlock, Key};
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
 use std::ops::Range;
 
@@ -170,4 +172,31 @@ impl<'a, 'd> Checksums<'a, 'd> {
         }
         Ok(())
     }
+}
+
+/// The file data of a snapshot that no checksum covers.
+pub(super) fn unchecked_data(
+    items: &Items<'_>,
+    snapshot: &Snapshot,
+    volume_blocks: u64,
+) -> Result<BlockMap, Error> {
+    let (empty, manifest) = (items.manifest(None)?, items.manifest(Some(snapshot))?);
+    let mut checksums = Checksums::new(items, &manifest);
+    let (mut all, mut checked) = (BlockMap::new(volume_blocks), BlockMap::new(volume_blocks));
+    items.diff([&empty, &manifest], |key, [_, value]| {
+        let Some(mapped) = value.and_then(|value| items.mapped(key, value)) else { return Ok(()) };
+        all.insert(mapped.blocks);
+
+        let Some(file) = checksums.file(mapped.ino)? else { return Ok(()) };
+        let mut units = file.units(&mapped.positions());
+        while !units.is_empty() {
+            let mut batch = Batch::default();
+            checksums.add(file, &mut units, &mut batch)?;
+            batch.blocks_from(0).for_each(|block| checked.insert(block));
+        }
+        Ok(())
+    })?;
+
+    all.subtract(&checked);
+    Ok(all)
 }

@@ -35,6 +35,11 @@ impl Files {
         }
     }
 
+    /// Notes that there are further files, which are not known.
+    pub(super) fn add_unknown(&mut self) {
+        self.has_more = true;
+    }
+
     pub(super) fn append(&mut self, other: &Files) {
         other.files.iter().for_each(|file| self.add(&file.snapshot, file.ino));
         self.has_more |= other.has_more;
@@ -55,7 +60,7 @@ impl Files {
     /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.files.is_empty()
+        self.files.is_empty() && !self.has_more
     }
 }
 
@@ -96,8 +101,19 @@ pub enum Error {
     NoBase(SnapshotName),
     /// The source has none of the listed snapshots.
     NothingCommon,
-    /// A rebase would discard these snapshots, which are held, or newer than all common ones.
-    WouldDiscard(Vec<SnapshotName>),
+    /// A rebase would discard snapshots that are held, or have changes that the source lacks.
+    WouldDiscard {
+        /// Those snapshots.
+        names: Vec<SnapshotName>,
+        /// The time of the replica's state, in seconds since 1970.
+        from_s: i64,
+        /// That of the snapshot that it would go back to.
+        to_s: i64,
+    },
+    /// The source is a replica or was demoted, and has nothing newer than the base.
+    NothingNewer,
+    /// The run would discard a state, and the source lists bad data.
+    SourceListsBadData,
     /// A rebase would overwrite this block of a listed snapshot.
     InTheWay(BlockNo),
     /// The source's snapshot of this name and token has other items.
@@ -155,7 +171,13 @@ impl fmt::Display for Error {
                 write!(f, "the source no longer has the replica's newest snapshot {name:?}")
             }
             Error::NothingCommon => f.write_str("the source has none of the replica's snapshots"),
-            Error::WouldDiscard(names) => {
+            Error::NothingNewer => {
+                f.write_str("the source is a replica or a demoted volume, and has nothing newer")
+            }
+            Error::SourceListsBadData => f.write_str(
+                "the source lists bad data, so the replica keeps the state that it would discard",
+            ),
+            Error::WouldDiscard { names, .. } => {
                 write!(f, "the source lacks the replica's newest or held snapshots, {names:?}")
             }
             Error::InTheWay(blkno) => {

@@ -31,16 +31,25 @@ impl<'d> Guard<'d> {
         Guard { disk, volume: replica.volume, listed, reached: None, kept: Blocks::new() }
     }
 
+    /// What the listed snapshots reach.
+    fn reached(&mut self) -> Result<&BlockMap, Error> {
+        if self.reached.is_none() {
+            let listed = &self.listed[..];
+            mutant!(ReplicaUnguarded => let listed = &listed[..0]);
+            self.reached = Some(Items::new(self.disk.clone(), &self.volume).reach(listed)?);
+        }
+        Ok(self.reached.as_ref().expect("it has been set"))
+    }
+
+    /// Whether a listed snapshot reaches this block.
+    pub(super) fn reaches(&mut self, blkno: u64) -> Result<bool, Error> {
+        Ok(self.reached()?.overlaps(Extent::new(BlockNo(blkno), 1)))
+    }
+
     /// Writes those of the blocks that no listed snapshot reaches.
     pub(super) fn write(&mut self, start: BlockNo, theirs: &[Block]) -> Result<(), Error> {
-        mutant!(ReplicaUnguarded => return self.disk.put(start, theirs));
-        let reached = match &self.reached {
-            Some(reached) => reached,
-            None => {
-                let items = Items::new(self.disk.clone(), &self.volume);
-                &*self.reached.insert(items.reach(&self.listed)?)
-            }
-        };
+        self.reached()?;
+        let reached = self.reached.as_ref().expect("it has been set");
         let extent = Extent::new(start, theirs.len() as u64);
         let part = |it: Extent| &theirs[(it.start().0 - start.0) as usize..][..it.len() as usize];
         for free in reached.clear_extents(extent) {

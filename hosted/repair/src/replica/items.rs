@@ -13,11 +13,12 @@ use crate::diff::try_diff;
 use crate::manifest::Manifest;
 use crate::run::{Record, parse_record};
 use crate::walk::{Place, Tree, Walk};
+use outrider_core::format::bad_data::BadRange;
 use outrider_core::format::block::Volume;
 use outrider_core::format::btree::Node;
 use outrider_core::format::extent::Extent;
-use outrider_core::format::item::{FileExtent, Mapping};
-use outrider_core::format::key::{ItemKey, Key};
+use outrider_core::format::item::{FileExtent, Inode, Mapping};
+use outrider_core::format::key::{FileBlock, ItemKey, Key};
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, Ino};
@@ -68,6 +69,15 @@ impl Mapped {
     pub(super) fn positions(&self) -> Range<u64> {
         self.first..self.first + self.blocks.len()
     }
+}
+
+/// Whether the two values of an item differ only in that its inode was read.
+#[must_use]
+pub fn is_only_read(key: &Key, values: [Option<&[u8]>; 2]) -> bool {
+    let inodes = values.map(|value| Inode::parse(value?).ok());
+    let [Some(old), Some(new)] = inodes else { return false };
+    *key == Key::inode(Ino(key.first))
+        && old == Inode { atime: old.atime, meta_seq: old.meta_seq, ..new }
 }
 
 /// The manifest of a snapshot.
@@ -209,6 +219,53 @@ impl<'d> Items<'d> {
             })?;
         }
         Ok(files)
+    }
+
+    /// Those of the entries whose blocks a snapshot has in their file, each with the newest such.
+    pub(super) fn locate(
+        &self,
+        entries: &[BadRange],
+        snapshots: &[Snapshot],
+    ) -> Result<Vec<(BadRange, Snapshot)>, Error> {
+        let (mut left, mut found) = (entries.to_vec(), Vec::new());
+        left.retain(|entry| *entry != BadRange::MORE_FILES);
+        for snapshot in snapshots.iter().rev() {
+            if left.is_empty() {
+                break;
+            }
+
+            let manifest = self.tables(snapshot)?.manifest;
+            for entry in std::mem::take(&mut left) {
+                match self.maps(&manifest, &entry)? {
+                    true => found.push((entry, *snapshot)),
+                    false => left.push(entry),
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Whether the entry's file has any of its blocks. An entry without blocks stands for all.
+    fn maps(&self, manifest: &Manifest, entry: &BadRange) -> Result<bool, Error> {
+        let keys = Key::extent(entry.ino, entry.first)..=Key::extent(entry.ino, FileBlock::MAX);
+        let found = manifest.find(keys, &|blkno| self.read(blkno), |key, value| {
+            let Mapped { first, blocks, .. } = self.mapped(key, value)?;
+            let is_mapped = entry.blocks == 0
+                || entry.is_mapped_by(FileBlock(first), blocks.start(), blocks.len());
+            (is_mapped || first >= entry.end()).then_some(is_mapped)
+        })?;
+        Ok(found == Some(true))
+    }
+
+    /// Whether a user has changed any file between two snapshots.
+    pub(super) fn has_changes(&self, older: &Snapshot, newer: &Snapshot) -> Result<bool, Error> {
+        let (older, newer) = (self.tables(older)?.manifest, self.tables(newer)?.manifest);
+        let mut has_changes = false;
+        self.diff([&older, &newer], |key, values| {
+            has_changes |= !is_only_read(key, values);
+            Ok(())
+        })?;
+        Ok(has_changes)
     }
 
     /// The file data of these snapshots. That of the newest is found without a diff.

@@ -6,6 +6,7 @@
 //! * A parsed message has been verified, except for what depends on its request or on the volume.
 //! * The form of `List` and of a refusal is the same in every version.
 
+use super::annex::SourceAdmin;
 use super::error::Error;
 use crate::device::REQUEST_BLOCKS;
 use outrider_core::format::extent::Extent;
@@ -23,9 +24,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout, Unaligned};
 
 /// The version of the protocol that every source speaks.
 pub(super) const VERSION: u32 = 1;
-/// The version that adds [`Request::Confirm`] and [`Request::MissBase`]. An older source refuses a
-/// list in this version, but would end the connection at those requests.
-pub(super) const CONFIRMING_VERSION: u32 = 2;
+/// The version that adds the requests from [`Request::Confirm`] on. An older source refuses a list
+/// in this version, but would end the connection at those requests.
+pub(super) const NEWEST_VERSION: u32 = 2;
 
 const LIST: u8 = 1;
 const CREATE: u8 = 2;
@@ -33,10 +34,12 @@ const DELETE: u8 = 3;
 const COMPARE: u8 = 4;
 const CONFIRM: u8 = 5;
 const MISS_BASE: u8 = 6;
+const ADMIN: u8 = 7;
 const REFUSED: u8 = 128;
 const LISTING: u8 = 129;
 const DONE: u8 = 130;
 const BLOCKS: u8 = 131;
+const ADMIN_BLOCK: u8 = 132;
 
 /// The longest reason of a refusal that is sent or shown.
 const REASON_BYTES_MAX: usize = 2048;
@@ -100,6 +103,8 @@ pub(super) enum Request<'a> {
     Confirm(Era),
     /// Says that an update has failed because the source lacks the replica's base.
     MissBase,
+    /// Asks for the source's schedule and its list of bad data.
+    Admin,
 }
 
 impl<'a> Request<'a> {
@@ -112,6 +117,7 @@ impl<'a> Request<'a> {
             Request::Delete(era) => body.extend([&[DELETE][..], &era.0.to_le_bytes()].concat()),
             Request::Confirm(era) => body.extend([&[CONFIRM][..], &era.0.to_le_bytes()].concat()),
             Request::MissBase => body.push(MISS_BASE),
+            Request::Admin => body.push(ADMIN),
             Request::Compare(pieces) => body.extend([&[COMPARE], pieces.as_bytes()].concat()),
         }
     }
@@ -129,6 +135,7 @@ impl<'a> Request<'a> {
                 U32::read_from_bytes(rest).ok().map(|era| Request::Confirm(Era(era.get())))
             }
             (&MISS_BASE, []) => Some(Request::MissBase),
+            (&ADMIN, []) => Some(Request::Admin),
             (&COMPARE, rest) => <[Piece]>::ref_from_bytes(rest).ok().and_then(|pieces| {
                 let lengths = || pieces.iter().map(|piece| piece.extent().len());
                 let fits = lengths().all(|it| it > 0) && lengths().sum::<u64>() <= REQUEST_BLOCKS;
@@ -233,6 +240,12 @@ impl Listing {
         &self.snapshots
     }
 
+    /// Whether the source is a replica or a demoted volume, and so not in use.
+    #[must_use]
+    pub fn is_passive(&self) -> bool {
+        self.is_replica
+    }
+
     /// Whether this is the listing of the volume or replica with that very super block.
     #[must_use]
     pub fn is_of(&self, volume: &Super) -> bool {
@@ -305,6 +318,7 @@ pub(super) enum Answer<'a> {
     /// For each piece, a byte that is 0 if it has the digest. Otherwise it is 1, and is followed by
     /// one byte for each block, 1 if it is unreadable, and by the blocks.
     Blocks(&'a [u8]),
+    Admin(Box<SourceAdmin>),
 }
 
 impl<'a> Answer<'a> {
@@ -316,6 +330,10 @@ impl<'a> Answer<'a> {
             }
             Answer::Listing(listing) => listing.emit(body),
             Answer::Done => body.push(DONE),
+            Answer::Admin(admin) => {
+                body.push(ADMIN_BLOCK);
+                admin.emit(body);
+            }
             Answer::Blocks(bytes) => {
                 body.push(BLOCKS);
                 body.extend_from_slice(bytes);
@@ -330,6 +348,9 @@ impl<'a> Answer<'a> {
             }
             (&LISTING, rest) => Ok(Answer::Listing(Box::new(Listing::parse(rest)?))),
             (&DONE, []) => Ok(Answer::Done),
+            (&ADMIN_BLOCK, rest) => {
+                Ok(Answer::Admin(Box::new(SourceAdmin::parse(rest).ok_or(INVALID)?)))
+            }
             (&BLOCKS, rest) => Ok(Answer::Blocks(rest)),
             _ => Err(INVALID),
         }

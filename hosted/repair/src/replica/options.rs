@@ -24,6 +24,8 @@ pub struct SyncOptions {
     pub start: Start,
     /// Whether to list snapshots that have corrupt or unreadable data on the source.
     pub accepts_bad_data: bool,
+    /// Whether a source that is not in use may have nothing newer.
+    pub accepts_stale_source: bool,
 }
 
 /// What a successful run has to report.
@@ -31,6 +33,8 @@ pub struct SyncOptions {
 pub struct Synced {
     /// The files with old blocks that differ on the source. The replica has kept its own.
     pub kept: Files,
+    /// The files whose old blocks were bad on the replica, and are corrected.
+    pub corrected: Files,
     /// The files whose bad data was accepted.
     pub accepted: Files,
 }

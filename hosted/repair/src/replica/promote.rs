@@ -9,6 +9,7 @@
 //! * Until the super block is written, the device is a replica with all snapshots that are kept.
 //! * Nothing is written before the plan has passed the checker, and has been confirmed.
 
+use super::annex::SourceAdmin;
 use super::disk::Disk;
 use super::error::Error;
 use super::storage::Replica;
@@ -21,10 +22,12 @@ use crate::plan::Request;
 use crate::publish::Undo;
 use crate::report::Report;
 use crate::state::ReplicaState;
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::Changes;
 use outrider_core::mutant;
 use outrider_hal::Endpoint;
+use std::cell::Cell;
 
 /// What the new volume gets.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +38,8 @@ pub struct Promotion {
     pub uuid: Option<[u8; 16]>,
     /// Another label than the source's.
     pub label: Option<[u8; 64]>,
-    /// How many of the newest snapshots it keeps, at least the base. Those with a hold stay too.
+    /// How many of the newest snapshots it keeps, at least one. Only those with a whole manifest
+    /// count. Those with a hold stay too.
     pub keep: usize,
 }
 
@@ -44,7 +48,8 @@ fn read(
     promotion: &Promotion,
     options: &Options,
 ) -> Result<ReplicaState, Error> {
-    let Replica { volume, state, .. } = Replica::open(device)?.ok_or(Error::NoState)?;
+    let replica = Replica::open(device)?.ok_or(Error::NoState)?;
+    let (items, Replica { volume, state, .. }) = (replica.items(), replica);
     state.base().ok_or(Error::NoState)?;
     let Promotion { voters, uuid, label, keep } = *promotion;
     // The reservations were those of the source's device.
@@ -53,12 +58,21 @@ fn read(
     let volume = volume.changed(&changes, options.cluster_key);
     let is_final = state.record.is_final != 0;
     mutant!(PromotionReusesNumbers => let is_final = true);
-    let (older, newest) = state.listed.split_at(state.listed.len().saturating_sub(keep.max(1)));
+
+    let is_whole = |at: &usize| items.tables(&state.listed[*at]).is_ok();
+    let candidates = (0..state.listed.len()).rev().filter(|_| keep < state.listed.len());
+    let oldest_kept = candidates.filter(is_whole).nth(keep.max(1) - 1);
+    let (older, newest) = state.listed.split_at(oldest_kept.unwrap_or(0));
+
+    let mut admin = AdminState::default();
+    SourceAdmin { schedule: admin.schedule, bad_data: admin.ranges } = state.admin();
     Ok(ReplicaState {
         volume: volume.map_err(|_| crate::Error::NoNumbers)?,
         snapshots: older.iter().filter(|it| state.is_held(it)).chain(newest).copied().collect(),
         counters: state.record.counters,
         is_final,
+        admin,
+        live: Cell::new(None),
     })
 }
 

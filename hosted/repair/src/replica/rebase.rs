@@ -4,7 +4,8 @@
 //!
 //! # Invariants
 //!
-//! * No snapshot is discarded without consent if it has a hold, or is newer than all common ones.
+//! * No snapshot is discarded without consent if it has a hold, or a change that the newest
+//!   common one lacks.
 //! * The old manifests stay listed until the new ones are durable, and have the same items.
 //! * The source's key is stored last. So an interrupted rebase can only be repeated.
 
@@ -23,7 +24,7 @@ impl Replica<'_> {
         &mut self,
         remote: &mut Remote<'_>,
         source: &Listing,
-        may_discard: bool,
+        (may_discard, accepts_bad_data): (bool, bool),
         host: &mut dyn Host,
     ) -> Result<(), Error> {
         let theirs = |own: &Snapshot| source.snapshots.iter().find(|it| has_same_origin(it, own));
@@ -32,18 +33,30 @@ impl Replica<'_> {
             return Ok(());
         }
         let newest = listed.iter().rposition(|it| theirs(it).is_some());
-        let (older, newer) = listed.split_at(newest.ok_or(Error::NothingCommon)? + 1);
+        let newest = newest.ok_or(Error::NothingCommon)?;
+        let (common, (older, newer)) = (&listed[newest], listed.split_at(newest + 1));
         mutant!(RebaseDiscardsHeld => let older = &older[..0]);
         let held = older.iter().filter(|it| theirs(it).is_none() && self.state.is_held(it));
-        let missed = Vec::from_iter(held.chain(newer).map(|it| it.spec.name));
         let may_discard = may_discard || self.state.record.may_discard != 0;
         mutant!(RebaseDiscardsUnasked => let may_discard = true);
-        if !missed.is_empty() && !may_discard {
-            return Err(Error::WouldDiscard(missed));
+
+        // A snapshot that cannot be read may have changes.
+        let is_needed = |snapshot: &&Snapshot| {
+            self.state.is_held(snapshot) || self.items().has_changes(common, snapshot) != Ok(false)
+        };
+        let names =
+            Vec::from_iter(held.chain(newer.iter().filter(is_needed)).map(|lost| lost.spec.name));
+        if !names.is_empty() && !may_discard {
+            let from_s = listed[listed.len() - 1].spec.time_s;
+            return Err(Error::WouldDiscard { names, from_s, to_s: common.spec.time_s });
         }
+        if !names.is_empty() && !accepts_bad_data {
+            remote.refuse_listed_bad_data()?;
+        }
+
         let pairs = Vec::from_iter(listed.iter().filter_map(|own| Some((*own, *theirs(own)?))));
         let is_moved = |(own, theirs): &&(Snapshot, Snapshot)| own.manifest != theirs.manifest;
-        if missed.is_empty() && !pairs.iter().any(|pair| is_moved(&pair)) {
+        if names.is_empty() && newer.is_empty() && !pairs.iter().any(|pair| is_moved(&pair)) {
             return Ok(());
         }
         for gone in listed.iter().filter(|it| theirs(it).is_none()) {

@@ -5,10 +5,11 @@
 //! * Answers are taken in the order of their requests, and each must fit its request.
 //! * At most [`WINDOW`] requests are unanswered. Their blocks are not kept in memory.
 
+use super::annex::SourceAdmin;
 use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
-use super::message::{self, Answer, CONFIRMING_VERSION, Listing, Piece, Request, UNKNOWN, VERSION};
+use super::message::{self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION};
 use crate::device::{Device, REQUEST_BLOCKS, requests};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Era;
@@ -33,6 +34,7 @@ pub struct Remote<'p> {
     nonce: [u8; 16],
     /// The hash of the last request.
     last: Hash,
+    is_recent: Option<bool>,
     request: Vec<u8>,
     answer: Vec<u8>,
     scratch: Vec<u8>,
@@ -57,6 +59,7 @@ impl<'p> Remote<'p> {
             pipe,
             nonce,
             last: Hash::default(),
+            is_recent: None,
             request: Vec::new(),
             answer: Vec::new(),
             scratch: Vec::new(),
@@ -69,7 +72,9 @@ impl<'p> Remote<'p> {
         let hash = self.send(&Request::List { version: VERSION, nonce: self.nonce })?;
         match receive(self.pipe, hash, &mut self.answer)? {
             Answer::Listing(listing) => Ok(*listing),
-            Answer::Refused(_) | Answer::Done | Answer::Blocks(_) => Err(UNEXPECTED),
+            Answer::Refused(_) | Answer::Done | Answer::Blocks(_) | Answer::Admin(_) => {
+                Err(UNEXPECTED)
+            }
         }
     }
 
@@ -83,13 +88,45 @@ impl<'p> Remote<'p> {
         self.command(&Request::Delete(era))
     }
 
-    /// Tells the source how an update has ended, unless its version does not know that request.
-    pub(super) fn tell(&mut self, outcome: &Request<'_>) -> Result<(), Error> {
-        let hash = self.send(&Request::List { version: CONFIRMING_VERSION, nonce: self.nonce })?;
+    /// Whether the source speaks [`NEWEST_VERSION`].
+    fn is_recent(&mut self) -> Result<bool, Error> {
+        if let Some(is_recent) = self.is_recent {
+            return Ok(is_recent);
+        }
+
+        let hash = self.send(&Request::List { version: NEWEST_VERSION, nonce: self.nonce })?;
         match receive(self.pipe, hash, &mut self.answer) {
-            Ok(_) => self.command(outcome),
-            Err(Error::Refused(_)) => Ok(()),
+            Ok(_) => Ok(*self.is_recent.insert(true)),
+            Err(Error::Refused(_)) => Ok(*self.is_recent.insert(false)),
             Err(error) => Err(error),
+        }
+    }
+
+    /// Tells the source how an update has ended, unless it is too old.
+    pub(super) fn tell(&mut self, outcome: &Request<'_>) -> Result<(), Error> {
+        if self.is_recent()? { self.command(outcome) } else { Ok(()) }
+    }
+
+    /// What the source has in its admin block, unless it is too old or cannot read that.
+    pub(super) fn admin(&mut self) -> Result<Option<SourceAdmin>, Error> {
+        if !self.is_recent()? {
+            return Ok(None);
+        }
+
+        let hash = self.send(&Request::Admin)?;
+        match receive(self.pipe, hash, &mut self.answer) {
+            Ok(Answer::Admin(admin)) => Ok(Some(*admin)),
+            Ok(_) => Err(UNEXPECTED),
+            Err(Error::Refused(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Fails if the source lists data that an update could not copy.
+    pub(super) fn refuse_listed_bad_data(&mut self) -> Result<(), Error> {
+        match self.admin()?.is_some_and(|admin| admin.has_bad_data()) {
+            true => Err(Error::SourceListsBadData),
+            false => Ok(()),
         }
     }
 
@@ -97,7 +134,9 @@ impl<'p> Remote<'p> {
         let hash = self.send(request)?;
         match receive(self.pipe, hash, &mut self.answer)? {
             Answer::Done => Ok(()),
-            Answer::Refused(_) | Answer::Listing(_) | Answer::Blocks(_) => Err(UNEXPECTED),
+            Answer::Refused(_) | Answer::Listing(_) | Answer::Blocks(_) | Answer::Admin(_) => {
+                Err(UNEXPECTED)
+            }
         }
     }
 

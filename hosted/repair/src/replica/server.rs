@@ -7,10 +7,11 @@
 //!   again only when the replica has shown that an update has succeeded.
 //! * It sends only blocks of the allocatable area, and no super block, which has the cluster key.
 
+use super::annex::SourceAdmin;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
 use super::message::{
-    self, Answer, CONFIRMING_VERSION, Listing, Piece, Request, UNKNOWN, VERSION, ZEROS,
+    self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION, ZEROS,
 };
 use crate::device::{Device, REQUEST_BLOCKS, read_each};
 use outrider_core::format::replica::snapshot_name;
@@ -27,6 +28,9 @@ const OWN_SNAPSHOTS_MAX: usize = 4;
 pub trait Served {
     /// Reads the newest state.
     fn list(&mut self) -> Result<Listing, String>;
+
+    /// Reads the admin block, or what a replica has of it.
+    fn admin(&mut self) -> Result<SourceAdmin, String>;
 
     /// Creates a private snapshot.
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String>;
@@ -92,16 +96,17 @@ impl Server {
         let Some(hash) = frame::read(input, place, &mut request)? else { return Ok(false) };
         self.last = hash;
         let answer = match Request::parse(&request)? {
-            Request::List { version: VERSION | CONFIRMING_VERSION, .. } => {
+            Request::List { version: VERSION | NEWEST_VERSION, .. } => {
                 self.list(served).map(|it| Answer::Listing(Box::new(it)))
             }
             Request::List { version, .. } => Err(format!(
-                "it speaks version {CONFIRMING_VERSION} of the protocol, not {version}; upgrade it"
+                "it speaks version {NEWEST_VERSION} of the protocol, not {version}; upgrade it"
             )),
             Request::Create(token) => self.create(served, token).map(|()| Answer::Done),
             Request::Delete(era) => self.delete(served, era).map(|()| Answer::Done),
             Request::Confirm(era) => self.confirm(served, era).map(|()| Answer::Done),
             Request::MissBase => self.miss_base(served).map(|()| Answer::Done),
+            Request::Admin => served.admin().map(|admin| Answer::Admin(Box::new(admin))),
             Request::Compare(pieces) => {
                 self.compare(served, pieces).map(|()| Answer::Blocks(&self.differences))
             }

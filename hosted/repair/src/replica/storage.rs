@@ -5,12 +5,14 @@
 //! * The state's blocks are blank or valid before the super block gets the mark.
 //! * Once it has been written to, a replica has blank quorum blocks and no root.
 
+use super::annex::SourceAdmin;
 use super::disk::{Disk, SIZE_BLKNO};
-use super::error::Error;
+use super::error::{Error, Files};
 use super::items::Items;
 use super::message::{Listing, key_hash};
 use super::state::{State, put_text};
 use crate::device::{Device, read_one};
+use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::head::{self, HEAD_BLKNOS};
 use outrider_core::format::layout::{
@@ -74,7 +76,7 @@ impl<'d> Replica<'d> {
         if let Some(what) = HEAD_BLKNOS.into_iter().find_map(label) {
             return Err(Error::Foreign(what));
         }
-        let state = State::load(&disk, &volume.volume())?;
+        let state = State::load(&disk, &volume)?;
         Ok(Some(Replica { disk, volume, state, has_bad_super }))
     }
 
@@ -90,17 +92,19 @@ impl<'d> Replica<'d> {
         replica.check_name(source)?;
         replica.make_room(source)?;
         replica.disk.erase_state()?;
+        replica.write_ring()?;
         replica.disk.replace(MARKER_BLKNO, &vec![Block::ZERO; HEAD_BLKNOS.len()])?;
         replica.write_super(SUPER_BLKNO)?;
         replica.take_over(owner)?;
         Ok(replica)
     }
 
-    /// Makes the unused volume with this listing a replica that has its snapshots. Its live files
-    /// are lost. With `may_discard`, a rebase needs no further consent.
+    /// Makes the unused volume with this listing and admin block a replica that has its snapshots.
+    /// Its live files are lost. With `may_discard`, a rebase needs no further consent.
     pub fn demote(
         device: &'d mut dyn Device,
         own: &Listing,
+        admin: SourceAdmin,
         owner: &Owner,
         may_discard: bool,
     ) -> Result<Replica<'d>, Error> {
@@ -113,7 +117,14 @@ impl<'d> Replica<'d> {
         let mut replica = Replica { disk, volume, state, has_bad_super: false };
         replica.state.base().ok_or(Error::NoState)?;
         replica.set_owner(owner);
-        replica.store()?;
+        // What the device could not read may be readable later, and is no stand-in.
+        for entry in admin.bad_data.all().iter().filter(|entry| entry.fault == Fault::Corrupt) {
+            replica.state.annex.own.insert(*entry);
+        }
+        replica.state.annex.source = admin;
+
+        // Until the super block has the mark, the mirror ring has the volume's roots.
+        replica.state.store_near(&replica.disk, &replica.volume)?;
         replica.write_super(SUPER_BLKNO)?;
         replica.write_fixed()?;
         Ok(replica)
@@ -181,7 +192,7 @@ impl<'d> Replica<'d> {
 
     /// Records why an update has failed. The rest of the state stays as it is on the device.
     pub fn record_error(&mut self, what: &str, now_s: i64) -> Result<(), Error> {
-        self.state = State::load(&self.disk, &self.volume.volume())?;
+        self.state = State::load(&self.disk, &self.volume)?;
         put_text(&mut self.state.record.error, what);
         self.state.record.error_s = now_s.into();
         self.store()
@@ -203,6 +214,25 @@ impl<'d> Replica<'d> {
         Ok(kept.clear_extents(self.area()).try_for_each(discard))
     }
 
+    /// Records that a trim has ended, or cannot be done.
+    pub fn note_trim(&mut self, now_s: i64) -> Result<(), Error> {
+        self.state.annex.freed_blocks = 0;
+        self.state.annex.trimmed_s = now_s;
+        self.store()
+    }
+
+    /// The listed files with bad data, each in the newest snapshot that has it.
+    pub fn bad_files(&self) -> Result<Files, Error> {
+        let (entries, mut files) = (self.state.annex.bad_data(), Files::default());
+        for (entry, snapshot) in self.items().locate(entries.all(), &self.state.listed)? {
+            files.add(&snapshot, entry.ino);
+        }
+        if entries.all().contains(&BadRange::MORE_FILES) {
+            files.add_unknown();
+        }
+        Ok(files)
+    }
+
     pub(super) fn items(&self) -> Items<'d> {
         Items::new(self.disk.clone(), &self.volume)
     }
@@ -213,7 +243,7 @@ impl<'d> Replica<'d> {
     }
 
     pub(super) fn store(&mut self) -> Result<(), Error> {
-        self.state.store(&self.disk, &self.volume.volume())
+        self.state.store(&self.disk, &self.volume)
     }
 
     /// Fails unless the device has the source's size, or can be given it.
@@ -247,8 +277,15 @@ impl<'d> Replica<'d> {
         }
         self.disk.replace(BlockNo(0), &blocks[..STATE_BLKNOS[0].0 as usize])?;
         self.disk.replace(SIZE_BLKNO, &blocks[SIZE_BLKNO.0 as usize..])?;
+        self.write_ring()
+    }
+
+    /// Leaves only the far copy of the state in the mirror ring.
+    fn write_ring(&self) -> Result<(), Error> {
         let Some(ring) = self.volume.mirror_ring() else { return Ok(()) };
-        self.disk.replace(ring.start(), &vec![Block::ZERO; ring.len() as usize])
+        let mut blocks = self.state.stored_blocks();
+        blocks.resize(ring.len() as usize, Block::ZERO);
+        self.disk.replace(ring.start(), &blocks)
     }
 
     fn write_super(&self, blkno: BlockNo) -> Result<(), Error> {

@@ -5,16 +5,22 @@
 //! * The pending snapshots and the listed ones were all ready at one instant.
 //! * A run ends with an update to a snapshot that it has had created, so that the replica has all
 //!   that was written before the run began.
+//! * A source that is not in use creates none. A run that gets nothing new from it fails.
+//! * No state is discarded for a source that is known to have bad data, unless that is accepted.
 //! * The upper half of a token is the replica's ID, which is durable before the snapshot exists. So
 //!   a replica deletes no snapshot of another, and knows its own after any interruption.
 
+use super::checksums::unchecked_data;
 use super::error::Error;
 use super::host::Host;
+use super::items::Blocks;
 use super::message::{Listing, Request};
 use super::options::{Start, SyncOptions, Synced};
 use super::remote::Remote;
 use super::storage::Replica;
 use super::update::Update;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::layout::spare_blkno;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::mutant;
 
@@ -31,8 +37,57 @@ impl Replica<'_> {
         options: SyncOptions,
         host: &mut dyn Host,
     ) -> Result<Synced, Error> {
+        let base = self.state.base().copied();
+        let was_passive = self.state.annex.was_passive || self.state.record.is_final != 0;
+        let synced = self.update(remote, source, options, host)?;
+
+        let has_news = self.state.base().copied() != base || options.start == Start::Again;
+        // The last update of a move brings no snapshot, only that the volume has ended.
+        let is_current = !source.is_replica || has_news || source.is_final && !was_passive;
+        mutant!(StaleSourceSucceeds => let is_current = true);
+        self.note_source(source, is_current, base.is_some())?;
+        if is_current || options.accepts_stale_source {
+            Ok(synced)
+        } else {
+            Err(Error::NothingNewer)
+        }
+    }
+
+    /// Records whether the source is in use, and whether it has shown that no later inode numbers
+    /// were used. A demoted volume shows that only to the replica to which it is being moved.
+    fn note_source(
+        &mut self,
+        source: &Listing,
+        is_current: bool,
+        had_base: bool,
+    ) -> Result<(), Error> {
+        let newest = source.snapshots.iter().rfind(|snapshot| snapshot.spec.replica().is_some());
+        let is_for_other =
+            had_base && newest.is_some_and(|newest| id_of(newest) != self.state.record.id.get());
+        let is_final = source.is_final && is_current && !is_for_other;
+        if !is_final && self.state.annex.was_passive == source.is_replica {
+            return Ok(());
+        }
+
+        self.state.record.is_final = is_final.into();
+        self.state.annex.was_passive = source.is_replica;
+        self.store()
+    }
+
+    fn update(
+        &mut self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+        options: SyncOptions,
+        host: &mut dyn Host,
+    ) -> Result<Synced, Error> {
         let discards = options.start == Start::Again && self.state.base().is_some();
-        self.begin(remote, source, options.start, host)?;
+        self.begin(remote, source, options, host)?;
+        if discards && !options.accepts_bad_data {
+            remote.refuse_listed_bad_data()?;
+            self.refuse_unreadable_data(remote, source)?;
+        }
+
         let mut synced = Synced::default();
         let mut source = source.clone();
         if !discards && self.state.pending.last().is_some_and(|goal| source.find(goal).is_some()) {
@@ -61,9 +116,10 @@ impl Replica<'_> {
         &mut self,
         remote: &mut Remote<'_>,
         source: &Listing,
-        start: Start,
+        options: SyncOptions,
         host: &mut dyn Host,
     ) -> Result<(), Error> {
+        let start = options.start;
         if self.has_bad_super && start != Start::Again {
             return Err(Error::BadSuper);
         }
@@ -90,10 +146,40 @@ impl Replica<'_> {
         match start {
             Start::Again if self.state.base().is_some() => return Ok(()),
             Start::Continue | Start::Again => {}
-            Start::Rebase { may_discard } => self.rebase(remote, source, may_discard, host)?,
+            Start::Rebase { may_discard } => {
+                self.rebase(remote, source, (may_discard, options.accepts_bad_data), host)?;
+            }
         }
         (self.state.record.source_key, self.state.record.may_discard) = (source.key, 0);
         Ok(())
+    }
+
+    /// Fails if the source cannot read data of the base that has no checksums. Without those, a new
+    /// start could not tell that the replica's copy is still right, and would end without a state.
+    fn refuse_unreadable_data(
+        &self,
+        remote: &mut Remote<'_>,
+        source: &Listing,
+    ) -> Result<(), Error> {
+        let (items, base) = (self.items(), self.state.base().ok_or(Error::NoState)?);
+        let unchecked = match unchecked_data(&items, base, self.volume.blocks()) {
+            // Such a state is what a new start is for.
+            Err(Error::Corrupt(_)) => return Ok(()),
+            found => found?,
+        };
+
+        let end = spare_blkno(source.volume.blocks()).min(self.area().end());
+        let mut extents = unchecked.set_extents(Extent::between(self.area().start(), end));
+        let mut unreadable = Blocks::new();
+        remote.compare(&self.disk, &mut extents, &mut |compared| {
+            unreadable.extend(compared.unreadable.iter().map(|blkno| blkno.0..blkno.0 + 1));
+            Ok(())
+        })?;
+
+        match items.files(base, &unreadable)? {
+            files if files.is_empty() => Ok(()),
+            files => Err(Error::BadData(files)),
+        }
     }
 
     /// Fails unless the source is the replica's volume, or a copy of it, in working order.

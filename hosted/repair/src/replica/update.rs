@@ -16,23 +16,23 @@
 
 use super::checksums::{Batch, Checksums};
 use super::error::{Error, Files};
-use super::guard::Guard;
 use super::host::Host;
 use super::items::{Blocks, Mapped, extent, range};
 use super::message::Request;
 use super::metadata::Fetcher;
 use super::options::{SyncOptions, Synced};
-use super::remains::Remains;
-use super::remote::{Compared, Remote};
+use super::remote::Remote;
 use super::storage::Replica;
+use super::writer::Writer;
 use crate::block_map::BlockMap;
 use crate::device::read_each;
 use crate::manifest::Manifest;
 use crate::options::{Phase, Progress};
+use outrider_core::format::bad_data::{BadRange, Fault};
 use outrider_core::format::checksums::{ChecksumItem, ITEM_UNITS};
 use outrider_core::format::extent::Extent;
 use outrider_core::format::key::ItemKey;
-use outrider_core::format::snapshots::{Era, Snapshot};
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::{BlockNo, Ino};
 use outrider_core::mutant;
 use zerocopy::little_endian::U64;
@@ -75,45 +75,13 @@ pub(super) struct Update<'a, 'd, 'p> {
     stored_s: i64,
     /// The bad data that has been accepted. No progress is stored after it, so that it is reported.
     accepted: Files,
-    accepted_blocks: Blocks,
-}
-
-/// Writes the source's blocks.
-struct Writer<'d> {
-    guard: Guard<'d>,
-    /// The planned blocks that were born before the base. Only these can be in a listed snapshot.
-    old: BlockMap,
-    remains: Option<Remains>,
-}
-
-impl Writer<'_> {
-    fn write(&mut self, replica: &Replica<'_>, compared: &Compared<'_>) -> Result<(), Error> {
-        let start = compared.extent.start();
-        let Some(theirs) = compared.theirs else { return Ok(()) };
-        match &mut self.remains {
-            Some(it) => it.write(replica, (compared.extent, theirs), &mut self.guard.kept),
-            None if self.old.overlaps(compared.extent) => self.guard.write(start, theirs),
-            None => replica.disk.put(start, theirs),
-        }
-    }
-
-    /// The same for blocks that were fetched before. Adds those that it changes to `copied`.
-    fn write_again(
-        &mut self,
-        replica: &Replica<'_>,
-        compared: &Compared<'_>,
-        copied: &mut Blocks,
-    ) -> Result<(), Error> {
-        let Some(theirs) = compared.theirs else { return Ok(()) };
-        let mine = replica.disk.get(compared.extent);
-        self.write(replica, compared)?;
-        for (blkno, (mine, theirs)) in range(compared.extent).zip(mine.iter().zip(theirs)) {
-            if mine.0 != theirs.0 && !self.guard.kept.contains(&blkno) {
-                copied.insert(blkno..blkno + 1);
-            }
-        }
-        Ok(())
-    }
+    /// Its blocks that fail their checksums, and those that the source cannot read.
+    corrupt: Blocks,
+    unreadable: Blocks,
+    /// The bad data of the newest pending snapshot, unless it is accepted.
+    refused: Files,
+    /// The blocks that files have given up.
+    freed: u64,
 }
 
 impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
@@ -123,14 +91,16 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         options: SyncOptions,
         host: &'a mut dyn Host,
     ) -> Update<'a, 'd, 'p> {
-        let [plan, old] = [replica.volume.blocks(); 2].map(BlockMap::new);
         Update {
-            writer: Writer { guard: Guard::new(replica), old, remains: None },
-            plan,
+            writer: Writer::new(replica),
+            plan: BlockMap::new(replica.volume.blocks()),
             meter: Progress { phase: Phase::FetchMetadata, done: 0, total: 0 },
             stored_s: host.now_s(),
             accepted: Files::default(),
-            accepted_blocks: Blocks::new(),
+            corrupt: Blocks::new(),
+            unreadable: Blocks::new(),
+            refused: Files::default(),
+            freed: 0,
             replica,
             remote,
             options,
@@ -161,10 +131,24 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         });
         self.fetch_metadata()?;
         self.plan()?;
-        self.writer.remains = Remains::find(self.replica, &self.plan)?;
         self.fetch_data()?;
         self.check_all()?;
-        self.compare_again()
+        self.compare_again()?;
+
+        // Both steps have run, so that the refusal names all files that an option would accept.
+        match std::mem::take(&mut self.refused) {
+            refused if refused.is_empty() => Ok(()),
+            refused => Err(Error::BadData(refused)),
+        }
+    }
+
+    /// Refuses these files of the newest pending snapshot, and skips any other snapshot.
+    fn refuse(&mut self, snapshot: &Snapshot, files: Files) -> Result<(), Error> {
+        if self.replica.state.pending.last() != Some(snapshot) {
+            return self.give_up(snapshot, Error::BadData(files));
+        }
+        self.refused.append(&files);
+        Ok(())
     }
 
     /// Fails with `error` for the newest pending snapshot, and skips any other.
@@ -231,17 +215,18 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
 
     fn plan(&mut self) -> Result<(), Error> {
         let (items, pending) = (self.replica.items(), self.replica.state.pending.clone());
-        let base = self.replica.state.base().map_or(Era(0), |base| base.era);
+        let known_era = self.replica.state.annex.known_era;
         let mut older = items.manifest(self.replica.state.base())?;
         self.begin(Phase::Plan, pending.len() as u64);
         for snapshot in &pending {
             let newer = items.manifest(Some(snapshot))?;
             self.each_file([&older, &newer], &mut |this, file| {
+                this.freed += file.removed.iter().map(|gone| gone.end - gone.start).sum::<u64>();
                 for added in &file.added {
-                    mutant!(ReplicaSkipsOldBirths if added.birth < base => continue);
+                    mutant!(ReplicaSkipsOldBirths if added.birth < known_era => continue);
                     for new in file.removed.gaps(&range(added.blocks)) {
                         this.plan.insert(extent(&new));
-                        if added.birth < base {
+                        if added.birth < known_era {
                             this.writer.old.insert(extent(&new));
                         }
                     }
@@ -269,20 +254,18 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         self.replica.store()?;
         let Update { replica, remote, host, writer, plan, meter, stored_s, .. } = self;
         remote.compare(&replica.disk.clone(), &mut plan.set_extents(rest), &mut |compared| {
-            writer.write(replica, &compared)?;
+            writer.write(replica, &compared, None)?;
             meter.done += compared.extent.len();
             host.on_progress(*meter);
             let update = &mut replica.state.record.update;
             update.blocks_left = (total - meter.done).into();
-            // The blocks that the guard has kept must be reported, also after an interruption.
-            if writer.guard.kept.is_empty() {
+            // The blocks that are kept must be reported, also after an interruption.
+            if writer.is_settled() {
                 update.fetched = compared.extent.end().0.into();
             }
             checkpoint(replica, *host, stored_s)
         })?;
-        if let Some(remains) = &mut writer.remains {
-            remains.decide(replica, &mut writer.guard.kept)?;
-        }
+        writer.decide(replica, &mut Blocks::new())?;
         self.replica.store()
     }
 
@@ -296,10 +279,11 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             match self.check(&snapshot, [&older, &newer])? {
                 (bad, _) if bad.is_empty() => older = newer,
                 (bad, blocks) if self.options.accepts_bad_data => {
-                    self.accept(&bad, &blocks);
+                    self.accepted.append(&bad);
+                    self.corrupt.extend(blocks.iter().cloned());
                     older = newer;
                 }
-                (bad, _) => self.give_up(&snapshot, Error::BadData(bad))?,
+                (bad, _) => self.refuse(&snapshot, bad)?,
             }
         }
         Ok(())
@@ -362,8 +346,9 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             // They may not have been planned.
             failed.iter().for_each(|blocks| self.writer.old.insert(extent(blocks)));
             self.remote.compare(&disk, &mut failed.iter().map(extent), &mut |it| {
-                self.writer.write_again(self.replica, &it, &mut copied)
+                self.writer.write(self.replica, &it, Some(&mut copied))
             })?;
+            self.writer.decide(self.replica, &mut copied)?;
             let Some(first) = copied.first() else { break };
             disk.sync()?;
             batch.verify(&mut read);
@@ -381,7 +366,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         }
         let update = &mut self.replica.state.record.update;
         let stored = (update.checked_era.get(), update.checked_ino.get());
-        if files.is_empty() && self.accepted.is_empty() {
+        if files.is_empty() && self.accepted.is_empty() && self.writer.is_settled() {
             let (era, ino) = stored.max((snapshot.era.0.into(), next.0));
             (update.checked_era, update.checked_ino) = (era.into(), ino.into());
         }
@@ -401,23 +386,22 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             let again = std::mem::take(&mut copied);
             let first = plan.set_extents(rest).take(if round == 0 { usize::MAX } else { 0 });
             remote.compare(&disk, &mut first.chain(again.iter().map(extent)), &mut |it| {
-                writer.write_again(replica, &it, &mut copied)?;
-                let lost = it.unreadable.iter().filter(|at| !writer.guard.kept.contains(&at.0));
-                unreadable.extend(lost.map(|blkno| blkno.0..blkno.0 + 1));
+                writer.write(replica, &it, Some(&mut copied))?;
+                unreadable.extend(it.unreadable.iter().map(|blkno| blkno.0..blkno.0 + 1));
                 meter.done = total.min(meter.done + it.extent.len());
                 host.on_progress(*meter);
-                if round == 0
-                    && [&copied, &unreadable, &writer.guard.kept].iter().all(|it| it.is_empty())
-                {
+                if round == 0 && copied.is_empty() && unreadable.is_empty() && writer.is_settled() {
                     replica.state.record.update.compared = it.extent.end().0.into();
                 }
                 checkpoint(replica, *host, stored_s)
             })?;
+            writer.decide(replica, &mut copied)?;
             if copied.is_empty() {
                 break;
             }
             disk.sync()?;
         }
+        self.writer.kept.iter().for_each(|kept| unreadable.remove(kept.clone()));
         self.settle(&unreadable, &copied)
     }
 
@@ -438,16 +422,42 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             }
             match items.files(&snapshot, unreadable)? {
                 bad if bad.is_empty() => {}
-                bad if self.options.accepts_bad_data => self.accept(&bad, unreadable),
-                bad => self.give_up(&snapshot, Error::BadData(bad))?,
+                bad if self.options.accepts_bad_data => {
+                    self.accepted.append(&bad);
+                    self.unreadable.clone_from(unreadable);
+                }
+                bad => self.refuse(&snapshot, bad)?,
             }
         }
         Ok(())
     }
 
-    fn accept(&mut self, files: &Files, blocks: &Blocks) {
-        self.accepted.append(files);
-        self.accepted_blocks.extend(blocks.iter().cloned());
+    /// Brings the replica's list of its bad blocks up to date. `new` have just been listed.
+    fn record_bad_data(&mut self, new: &[Snapshot]) -> Result<(), Error> {
+        let items = self.replica.items();
+        let state = &mut self.replica.state;
+        state.annex.forget(&self.writer.corrected, |_| true);
+
+        let located = items.locate(state.annex.own.all(), &state.listed)?;
+        for entry in state.annex.own.clone().all() {
+            if *entry != BadRange::MORE_FILES && located.iter().all(|(other, _)| other != entry) {
+                state.annex.own.remove(entry);
+            }
+        }
+
+        mutant!(ReplicaForgetsAcceptedFiles => return Ok(()));
+        let found = [
+            (&self.unreadable, Fault::Unreadable),
+            (&self.corrupt, Fault::Corrupt),
+            (&self.writer.doubtful, Fault::Doubtful),
+        ];
+        for (blocks, fault) in found.into_iter().filter(|(blocks, _)| !blocks.is_empty()) {
+            for snapshot in new.iter().rev() {
+                let owners = items.owners(&items.manifest(Some(snapshot))?, blocks)?;
+                owners.iter().for_each(|mapped| state.annex.add(mapped, fault));
+            }
+        }
+        Ok(())
     }
 
     /// Lists the pending snapshots that the source still has, and has it delete the old base.
@@ -460,24 +470,34 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
             return Err(Error::Deleted);
         }
         for snapshot in new.iter().rev() {
-            synced.kept.append(&items.files(snapshot, &self.writer.guard.kept)?);
+            synced.kept.append(&items.files(snapshot, &self.writer.kept)?);
+            synced.corrected.append(&items.files(snapshot, &self.writer.corrected)?);
         }
+        let admin = self.remote.admin()?;
         self.replica.follow(&source)?;
         let state = &mut self.replica.state;
         if !new.is_empty() {
             state.listed = source.remaining(&state.listed);
             state.listed.retain(|it| it.spec.replica().is_none());
-            state.listed.extend(new);
+            state.listed.extend(&new);
         }
         state.set_pending(Vec::new());
+        state.annex.freed_blocks = state.annex.freed_blocks.saturating_add(self.freed);
+        if let Some(admin) = admin {
+            state.annex.source = admin;
+        }
+        self.record_bad_data(&new)?;
+
+        let state = &mut self.replica.state;
         let record = &mut state.record;
         let own = <[U64]>::mut_from_bytes(record.counters.as_mut_bytes()).expect("it has numbers");
         let theirs = <[U64]>::ref_from_bytes(source.counters.as_bytes()).expect("it has numbers");
         own.iter_mut().zip(theirs).for_each(|(own, theirs)| own.set(own.get().max(theirs.get())));
-        (record.is_final, record.error, record.error_s) =
-            (source.is_final.into(), [0; _], 0.into());
+        // The caller decides whether the source has used no further numbers.
+        (record.is_final, record.error, record.error_s) = (0, [0; _], 0.into());
         if !self.accepted.is_empty() {
-            let blocks: u64 = self.accepted_blocks.iter().map(|it| it.end - it.start).sum();
+            let bad = self.corrupt.union(&self.unreadable);
+            let blocks: u64 = bad.map(|blocks| blocks.end - blocks.start).sum();
             (record.accepted_blocks, record.accepted_s) = (blocks.into(), now_s.into());
             synced.accepted.append(&self.accepted);
         }

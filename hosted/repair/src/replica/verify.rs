@@ -6,8 +6,10 @@
 //!
 //! * A block that a checksum confirms is never replaced by one that fails it.
 //! * Without [`Fix::Forced`], a readable block is replaced only by one that a checksum confirms.
+//! * Each block that stays bad or doubtful on the replica is recorded in its [annex](super::annex).
 //! * A difference counts only in snapshots that the source still has after it was found.
 
+use super::annex::Annex;
 use super::checksums::{Batch, Checksums, ReadData};
 use super::error::{Error, Files};
 use super::host::Host;
@@ -20,9 +22,10 @@ use super::update::checkpoint;
 use crate::block_map::BlockMap;
 use crate::device::{read_each, requests};
 use crate::options::{Phase, Progress};
+use outrider_core::format::bad_data::Fault;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::snapshots::Snapshot;
-use outrider_core::format::{Block, BlockNo};
+use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_core::mutant;
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -57,8 +60,10 @@ pub struct VerifyOptions {
 pub enum Difference {
     /// The replica's block is corrupt or unreadable.
     ReplicaBad,
-    /// The source's block is.
+    /// The source's block is, and the replica's is not known to be.
     SourceBad,
+    /// Both are.
+    BothBad,
     /// No checksum tells which one is right.
     Undecided,
 }
@@ -86,7 +91,7 @@ impl Fix {
     pub fn corrects(self, difference: Difference) -> bool {
         match difference {
             Difference::ReplicaBad => self != Fix::No,
-            Difference::SourceBad => false,
+            Difference::SourceBad | Difference::BothBad => false,
             Difference::Undecided => {
                 mutant!(VerifyFixesUnconfirmed => return self != Fix::No);
                 self == Fix::Forced
@@ -102,23 +107,27 @@ struct Round {
     theirs: BTreeMap<BlockNo, Option<Box<Block>>>,
     /// Those that the replica cannot read.
     unreadable: Blocks,
-    /// Those that pass a checksum on the replica.
+    /// Those that pass a checksum on the replica, and those that fail one.
     mine_good: Blocks,
+    mine_bad: Blocks,
     /// Those that pass one, and those that fail one, with the source's contents.
     theirs_good: Blocks,
     theirs_bad: Blocks,
 }
 
 impl Round {
-    fn difference(&self, BlockNo(blkno): BlockNo) -> Difference {
-        let is_theirs_bad = self.theirs_bad.contains(&blkno);
-        if self.theirs[&BlockNo(blkno)].is_none()
-            || is_theirs_bad && self.mine_good.contains(&blkno)
-        {
-            Difference::SourceBad
-        } else if self.theirs_good.contains(&blkno)
-            || self.unreadable.contains(&blkno) && !is_theirs_bad
-        {
+    fn difference(&self, ino: Ino, BlockNo(blkno): BlockNo, annex: &Annex) -> Difference {
+        let is_mine_good = self.mine_good.contains(&blkno);
+        let is_mine_lost = self.unreadable.contains(&blkno) || annex.is_stand_in(blkno);
+        let is_theirs_good = self.theirs_good.contains(&blkno);
+        let is_theirs_bad = self.theirs[&BlockNo(blkno)].is_none()
+            || self.theirs_bad.contains(&blkno) && !is_theirs_good;
+
+        if is_theirs_bad {
+            let is_suspect =
+                is_mine_lost || self.mine_bad.contains(&blkno) || annex.may_be_bad(ino, blkno);
+            if is_suspect && !is_mine_good { Difference::BothBad } else { Difference::SourceBad }
+        } else if is_theirs_good || is_mine_lost {
             Difference::ReplicaBad
         } else {
             Difference::Undecided
@@ -128,7 +137,10 @@ impl Round {
     /// Verifies a batch with the replica's blocks, and again with the source's.
     fn verify(&mut self, mut batch: Batch, read: &mut ReadData<'_>) {
         let one = |blkno: BlockNo| blkno.0..blkno.0 + 1;
-        self.mine_good.extend(batch.clone().verify(read).into_iter().map(one));
+        let mut mine = batch.clone();
+        self.mine_good.extend(mine.verify(read).into_iter().map(one));
+        self.mine_bad.extend(mine.blocks_from(0).map(range));
+
         let good = batch.verify(&mut |start, blocks| {
             read(start, blocks);
             for (blkno, theirs) in self.theirs.range(start..start.plus(blocks.len() as u64)) {
@@ -169,6 +181,9 @@ impl Replica<'_> {
             let (round, end) =
                 self.find_differences(remote, (&data, rest), end_s, &mut verified, host)?;
             let (is_full, left) = (round.theirs.len() >= ROUND_BLOCKS, verified.left);
+            // The comparison has just judged these blocks again.
+            let compared = Blocks::from_iter((start < end).then_some(start.0..end.0));
+            self.state.annex.forget(&compared, |fault| fault == Fault::Doubtful);
             self.examine(remote, round, options.fix, &mut verified)?;
             verified.is_complete =
                 data.set_extents(Extent::between(end, area.end())).next().is_none();
@@ -316,15 +331,32 @@ impl Replica<'_> {
             round.verify(batch, &mut read);
             owners.push((snapshot, found));
         }
-        let mut owned = BTreeMap::new();
+        let (mut owned, mut left) = (BTreeMap::new(), Vec::new());
         for (snapshot, found) in &owners {
             for mapped in found {
                 for blkno in range(mapped.blocks).map(BlockNo) {
-                    let difference = *owned.entry(blkno).or_insert_with(|| round.difference(blkno));
+                    let difference = *owned
+                        .entry(blkno)
+                        .or_insert_with(|| round.difference(mapped.ino, blkno, &self.state.annex));
                     verified.files.entry(difference).or_default().add(snapshot, mapped.ino);
+
+                    let fault = match difference {
+                        _ if fix.corrects(difference) || self.state.annex.is_stand_in(blkno.0) => {
+                            continue;
+                        }
+                        Difference::SourceBad => continue,
+                        Difference::BothBad if !round.mine_bad.contains(&blkno.0) => {
+                            Fault::Doubtful
+                        }
+                        Difference::ReplicaBad | Difference::BothBad => Fault::Corrupt,
+                        Difference::Undecided => Fault::Doubtful,
+                    };
+                    left.push((mapped.within(&(blkno.0..blkno.0 + 1)), fault));
                 }
             }
         }
+        left.iter().for_each(|(mapped, fault)| self.state.annex.add(mapped, *fault));
+
         let mut written = Vec::new();
         for (blkno, difference) in owned {
             match round.theirs[&blkno].as_deref().filter(|_| fix.corrects(difference)) {
@@ -336,6 +368,8 @@ impl Replica<'_> {
         }
         disk.sync()?;
         verified.fixed += written.len() as u64;
+        let corrected = Blocks::from_iter(written.iter().map(|(blkno, _)| blkno.0..blkno.0 + 1));
+        self.state.annex.forget(&corrected, |_| true);
         let is_lost =
             |(blkno, it): &(BlockNo, &Block)| disk.get(Extent::new(*blkno, 1))[0].0 != it.0;
         let lost = written.into_iter().find(is_lost);

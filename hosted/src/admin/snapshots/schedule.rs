@@ -40,6 +40,26 @@ pub(crate) fn hour_of(name: SnapshotName) -> Option<i64> {
     (name_of(hour) == name).then_some(hour)
 }
 
+/// The value of `--hourly`.
+pub(crate) fn parse_hours(text: &str) -> Result<u8, &'static str> {
+    parse_count(text, HOUR_S)
+}
+
+/// The value of `--daily`.
+pub(crate) fn parse_days(text: &str) -> Result<u8, &'static str> {
+    parse_count(text, DAY_HOURS * HOUR_S)
+}
+
+/// Parses a count, or the time that so many periods take.
+fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
+    let time_s = outrider_hosted::duration::seconds(text)
+        .ok()
+        .filter(|_| text.ends_with(char::is_alphabetic));
+    let periods = time_s.map(i64::from).filter(|it| it % period_s == 0).map(|it| it / period_s);
+    let count = periods.map_or(text.parse().ok(), |it| it.try_into().ok());
+    count.ok_or("give a count up to 255, or that many hours or days, as in 48h or 30d")
+}
+
 /// The space that is to stay free.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum MinFree {

@@ -22,7 +22,8 @@ use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::Snapshot;
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::replica::{Listing, Replica};
+use outrider_hosted::sys::log;
+use outrider_repair::replica::{Listing, Replica, is_only_read};
 use outrider_repair::walk::Tree;
 use std::path::PathBuf;
 
@@ -90,10 +91,27 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
              of those changes; mount it and save them, then add -f"
         )));
     }
-    let demoted = Replica::demote(&mut target.device, &own, &this_host(&volume)?, options.force);
+    // The schedule is worth less than the move.
+    let admin = lookups.volume.admin_state().inspect_err(|failure| log::warn(&failure.what));
+    let admin = admin.unwrap_or_default().into();
+    let demoted =
+        Replica::demote(&mut target.device, &own, admin, &this_host(&volume)?, options.force);
     let demoted = demoted.map(drop).map_err(|error| explain(path, &error));
     target.device.interruption(path).map_or(demoted, Err)?;
-    output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())
+    output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())?;
+
+    // The newest is the one to which the volume moves.
+    let mut others = Vec::from_iter(own.snapshots().iter().filter_map(|kept| kept.spec.replica()));
+    let successor = others.pop();
+    others.retain(|other| Some(*other) != successor);
+    others.dedup();
+    for other in others {
+        log::warn(&format!(
+            "the replica {other:?} gets nothing more from {name}; point it at the new volume, and \
+             run outrider replica sync --rebase there"
+        ));
+    }
+    Ok(())
 }
 
 /// A line for each of the first files that have changed since a snapshot.
@@ -101,9 +119,11 @@ fn changes(lookups: &Lookups, root: &Root, since: &Snapshot) -> Result<Vec<Strin
     let old = lookups.manifest(&since.manifest, Tree::SnapshotManifest)?;
     let live = lookups.manifest(&root.fields().manifest, Tree::Manifest)?;
     let (mut first, mut count, mut last, mut has_others) = (Vec::new(), 0, None, false);
-    lookups.diff([&old, &live], Key::MIN..=Key::MAX, |key, _| {
+    lookups.diff([&old, &live], Key::MIN..=Key::MAX, |key, values| {
         if key.zone != Zone::Fs as u8 {
-            has_others = true;
+            has_others |= key.zone != Zone::Index as u8;
+        } else if is_only_read(key, values) {
+            // An access time is nothing that a user wrote.
         } else if last.replace(key.first) != Some(key.first) {
             first.extend((count < NAMED_MAX).then_some(Ino(key.first)));
             count += 1;

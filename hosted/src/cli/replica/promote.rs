@@ -1,12 +1,14 @@
 //! `outrider replica promote`.
 
-use super::Owned;
-use crate::admin::snapshots::show_time;
+use super::{Owned, files};
+use crate::admin::age::Age;
+use crate::admin::snapshots::{now_s, show_time};
 use crate::cli::mkfs::{Label, Voter, addresses, endpoints, parse_label, parse_uuid, parse_voter};
 use crate::cli::output;
 use crate::cli::progress::Progress;
 use crate::cli::repair::report::findings;
 use crate::failure::Failure;
+use crate::health::names::duration;
 use crate::volume::direct_device::DirectDevice;
 use crate::volume::random::random;
 use crate::volume::repair::{self, scratch_file};
@@ -15,6 +17,7 @@ use crate::volume::slot_writer::record_names;
 use crate::volume::tag::twins;
 use clap::Args;
 use outrider_api::plural::plural;
+use outrider_core::format::snapshots::Snapshot;
 use outrider_core::format::super_block::Changes;
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::escape::plain;
@@ -24,6 +27,7 @@ use outrider_repair::replica::{Error, Promotion, Replica, plan_promotion, promot
 use outrider_repair::report::Report;
 use std::cell::RefCell;
 use std::num::NonZeroUsize;
+use std::time::Duration;
 use uuid::{Builder, Uuid};
 
 /// Make a replica a volume, whose files are those of its newest state.
@@ -32,9 +36,9 @@ use uuid::{Builder, Uuid};
 /// The command reads all metadata several times, and builds the new trees in TMPDIR, by default
 /// /var/tmp. It may be interrupted at any time, and run again. Afterwards start the servers.
 ///
-/// The volume has the source's UUID, label, inode numbers and snapshots. It has a new cluster key,
-/// and reservations are off. Unless the last update came from a demoted volume, new inodes get
-/// numbers above 2^32, so that none is used twice.
+/// The volume has the source's UUID, label, inode numbers, snapshots and their schedule. It lists
+/// the replica's bad data. It has a new cluster key, and reservations are off. Unless the last
+/// update ended a move, new inodes get numbers above 2^32, so that none is used twice.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -96,7 +100,7 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     let mut accepted = Ok(());
     let mut confirm = |report: &Report| {
         bar.borrow_mut().erase();
-        accepted = accept(options, report);
+        accepted = accept(options, &found, report);
         accepted.is_ok()
     };
     let report = match &mut locked {
@@ -126,16 +130,40 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
         record_names(path, &addresses)?;
     }
     let verb = if options.dry_run { "can become" } else { "is now" };
-    let (name, time) = (plain(path.display()), show_time(base.spec.time_s));
+    let (name, time) = (plain(path.display()), show_time(report.live.unwrap_or(base).spec.time_s));
     let inodes = plural(report.inodes, "inode");
     output::put(format!("{name} {verb} a volume with the state of {time}: {inodes}\n").as_bytes())
 }
 
+/// Says which state becomes live, and how much time is lost with that.
+fn describe_live(found: &Found, live: &Snapshot) -> String {
+    let lost =
+        Age::of_s(live.spec.time_s, now_s()).past().map_or("an unknown time".into(), duration);
+    let mut text = format!(
+        "the files are those of the snapshot {}, of {}; any changes in the {lost} since are lost\n",
+        plain(live.spec.name.as_str()),
+        show_time(live.spec.time_s)
+    );
+
+    if let Some(base) = found.state.base().filter(|base| base.era != live.era) {
+        let older = duration(Duration::from_secs(base.spec.time_s.abs_diff(live.spec.time_s)));
+        text += &format!("that is {older} older than the replica's newest, which is corrupt\n");
+    }
+    text
+}
+
 /// Shows what the plan has found, and fails if that needs a consent which is missing.
-fn accept(options: &Options, report: &Report) -> Result<(), Failure> {
+fn accept(options: &Options, found: &Found, report: &Report) -> Result<(), Failure> {
     let path = &options.owned.replica;
     let lines = findings(path, report).into_iter().map(|line| line + "\n");
     output::put(String::from_iter(lines).as_bytes())?;
+
+    let mut files = files::Report::new(path, &found.volume)?;
+    let what = "has bad or doubtful data; outrider bad-data list will name it";
+    files.add(&found.bad_files.clone().unwrap_or_default(), "bad", what);
+    let live = report.live.map(|live| describe_live(found, &live)).unwrap_or_default();
+    output::put((live + files.text()).as_bytes())?;
+
     if report.missing_blocks > 0 {
         let what = outrider_repair::Error::TooFull { missing: report.missing_blocks };
         log::warn(&format!("{what}; delete snapshots, or enlarge it with outrider resize"));

@@ -23,7 +23,7 @@ use outrider_core::format::replica::{REPLICA_NAME_BYTES_MAX, is_replica_name};
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::platform::disk::Access;
 use outrider_hosted::sys::log;
-use outrider_repair::replica::{Listing, Served, Server};
+use outrider_repair::replica::{Listing, Served, Server, SourceAdmin};
 use outrider_repair::{Device, Retrying};
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::pipe::fcntl_setpipe_size;
@@ -43,7 +43,8 @@ const LIST_TRIES: usize = 5;
 /// The volume keeps a private snapshot for the replica, replica-NAME-..., until the next update has
 /// ended. That has a hold, which enables the feature snapshot-holds unless nodes of version 0.4
 /// are running. The volume remembers the replica and the time of its last update, until outrider
-/// replica retire. A replica or a demoted volume can be served too, and offers its newest state.
+/// replica retire. A replica or a demoted volume can be served too. It offers
+/// its newest state, for a single copy or the end of a move: such a copy cannot follow it.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     /// A path in a mount, or the block device or image file.
@@ -144,6 +145,13 @@ fn listing(device: &Path) -> Result<Listing, Failure> {
     (1..LIST_TRIES).fold(read(), |last, _| last.or_else(|_: Failure| read()))
 }
 
+/// The device of the volume or the replica that `path` means.
+fn served_device(path: &Path) -> Result<PathBuf, Failure> {
+    // An image file may itself lie on a volume.
+    let is_replica = path.is_file() && find_unless_volume(path).is_ok_and(|found| found.is_some());
+    if is_replica { Ok(path.to_owned()) } else { device_of(path) }
+}
+
 /// The device of the volume that `path` means.
 fn device_of(path: &Path) -> Result<PathBuf, Failure> {
     let target = Target::find(path)?;
@@ -161,16 +169,21 @@ fn device_of(path: &Path) -> Result<PathBuf, Failure> {
 impl Served for Source<'_> {
     fn list(&mut self) -> Result<Listing, String> {
         let open = |path: &Path| {
-            // An image file may itself lie on a volume.
-            let is_replica =
-                path.is_file() && find_unless_volume(path).is_ok_and(|it| it.is_some());
-            let device = if is_replica { path.to_owned() } else { device_of(path)? };
+            let device = served_device(path)?;
             let listing = listing(&device)?;
             Ok((DirectDevice::open(&device, listing.volume(), Access::ReadOnly)?, listing))
         };
         let (device, listing) = open(&self.options.path).map_err(|it: Failure| it.what)?;
         self.device = Some(Retrying::new(device));
         Ok(listing)
+    }
+
+    fn admin(&mut self) -> Result<SourceAdmin, String> {
+        let read = |device: PathBuf| match find_unless_volume(&device)? {
+            Some(replica) => Ok(replica.state.admin()),
+            None => Volume::open(&device)?.admin_state().map(SourceAdmin::from),
+        };
+        served_device(&self.options.path).and_then(read).map_err(|failure| failure.what)
     }
 
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {

@@ -1,5 +1,6 @@
 //! `outrider replica status`.
 
+use super::files::Report;
 use crate::admin::age::Age;
 use crate::admin::snapshots::{now_s, show_time};
 use crate::cli::output;
@@ -48,7 +49,8 @@ pub(super) fn dated_in_the_future(lead: Duration) -> String {
 /// Returns the exit code.
 pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let path = &options.replica;
-    let Found { volume, state, has_bad_super, .. } = find(path)?.ok_or_else(|| no_replica(path))?;
+    let Found { volume, state, has_bad_super, bad_files, .. } =
+        find(path)?.ok_or_else(|| no_replica(path))?;
     let (record, base) = (state.record(), state.base().map(|it| &it.spec));
     let age = base.map(|base| Age::of_s(base.time_s, now_s()));
     let differing = state.differing_blocks();
@@ -74,6 +76,8 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         _ if options.json => time_s.into(),
         _ => show_time(time_s).into(),
     };
+    let mut files = Report::new(path, &volume)?;
+    files.add(&bad_files.unwrap_or_default(), "bad", "has bad or doubtful data on the replica");
     let names = Vec::from_iter(state.listed().iter().map(|it| it.spec.name.as_str()));
     let report = json!({
         "replica": path.display().to_string(),
@@ -96,7 +100,7 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         "used_by": users(path),
     });
     if options.json {
-        return output::show(&report, true).map(|()| problem.is_some().into());
+        return output::show(&files.extend(report), true).map(|()| problem.is_some().into());
     }
     let field = |name: &str| report[name].as_str().map(plain);
     let at = |what: Option<String>, time| Some(format!("{}: {}", field(time)?, what?));
@@ -128,5 +132,6 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     let verdict = problem.as_deref().unwrap_or("the replica has a complete state");
     let mut text = format!("{}: {verdict}\n", plain(path.display()));
     output::table(&mut text, &Vec::from_iter(rows.into_iter().filter_map(row)));
+    text += files.text();
     output::put(text.as_bytes()).map(|()| problem.is_some().into())
 }

@@ -6,11 +6,12 @@
 //! * Only `--create -f` overwrites what is not this volume's replica, and never a volume in use.
 //! * A failure is recorded on the replica, for `status`.
 
-use super::Owned;
 use super::command::{self, Connection};
 use super::files::Report;
+use super::history::{self, History};
 use super::status::dated_in_the_future;
 use super::terminal::Terminal;
+use super::{Owned, upkeep};
 use crate::admin::age::Age;
 use crate::admin::connection::Target;
 use crate::admin::snapshots::{now_s, show_time};
@@ -26,13 +27,13 @@ use crate::volume::replica::{Locked, claim, explain, no_replica, this_host};
 use clap::{ArgGroup, Args};
 use outrider_core::format::super_block::SuperError;
 use outrider_hosted::sys::escape::plain;
-use outrider_hosted::sys::log;
+use outrider_hosted::sys::{log, memory_limit};
 use outrider_repair::replica::{Error, Listing, Remote, Replica, Start, SyncOptions, Synced};
 use outrider_repair::{Device, Retrying};
 use serde_json::json;
 use std::fs::File;
 use std::io::ErrorKind;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// The exit code if the source's copy of an old block differs.
 const DIFFERS: u8 = 4;
@@ -46,8 +47,9 @@ const DIFFERS: u8 = 4;
 /// the update names the files and fails, and the replica keeps any state that it has.
 ///
 /// The exit code is 0 if the replica durably has all that was written before the command began, and
-/// 1 if the update has failed. It is 4 if the update has succeeded, but the source's copy of an old
-/// block differs: the replica then keeps its own, and the files are named.
+/// 1 if the update has failed, or a source that is not in use has nothing newer.
+/// It is 4 if the update has succeeded, but the source's copy of an old block differs, and no
+/// checksum confirms it: the replica then keeps its own, and the files are named.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("start").args(["create", "rebase"])))]
 pub(super) struct Options {
@@ -66,9 +68,18 @@ pub(super) struct Options {
     #[arg(short, long, requires = "start")]
     force: bool,
     /// Copy files although their data is corrupt or unreadable on the source. Unreadable blocks
-    /// become zeros.
+    /// become zeros, unless the replica may have had them. It records those files.
     #[arg(long, visible_alias = "accept-unreadable")]
     accept_bad_data: bool,
+    /// Succeed although the source is a replica or a demoted volume that has nothing newer.
+    #[arg(long)]
+    accept_stale_source: bool,
+    /// Discard nothing. Otherwise a sparse file, or a device that supports discards, gives unused
+    /// blocks back once a day, and whenever files have freed 1% of the volume.
+    #[arg(long)]
+    no_trim: bool,
+    #[command(flatten)]
+    history: history::Options,
     /// Report as JSON.
     #[arg(long)]
     json: bool,
@@ -95,7 +106,13 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         let instead = if options.create { "lsblk lists the devices" } else { "--create makes it" };
         return Err(Failure::new(format!("{} does not exist; {instead}", path.display())));
     }
+    let history = options.history.history(path)?;
     let mut locked = (!is_missing).then(|| Locked::take(path, false)).transpose()?;
+    // The update is worth more than its history.
+    if let Some(Err(failure)) = history.as_ref().map(History::make_room) {
+        log::warn(&failure.what);
+    }
+
     let mut connection = Connection::start(&options.source);
     let (mut remote, listed) = match &mut connection {
         Ok(connection) => {
@@ -132,20 +149,55 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         return Err(explain(path, &Error::Itself));
     }
     claim(path, &mut replica, options.owned.fenced)?;
-    let how = SyncOptions { start: options.start(), accepts_bad_data: options.accept_bad_data };
+    if let Some(warning) = upkeep::lack_of_memory(replica.volume().blocks(), memory_limit::bytes())
+    {
+        log::warn(&warning);
+    }
+
+    let how = SyncOptions {
+        start: options.start(),
+        accepts_bad_data: options.accept_bad_data,
+        accepts_stale_source: options.accept_stale_source,
+    };
     let mut terminal = Terminal::new()?;
+    let is_passive = listed.as_ref().is_ok_and(Listing::is_passive);
     let synced = listed.and_then(|source| {
         replica.sync(remote.as_mut().expect("it has listed"), &source, how, &mut terminal)
     });
     drop(terminal);
     match (synced, &mut connection) {
-        (Ok(synced), Ok(connection)) => report(options, &replica, &synced, connection),
+        (Ok(synced), Ok(connection)) => {
+            if !options.no_trim {
+                upkeep::trim(path, &locked.file, &mut replica)
+                    .unwrap_or_else(|failure| log::warn(&failure.what));
+            }
+
+            let cloned = keep_history(path, history.as_ref(), &mut replica);
+            let clone = cloned.as_ref().ok().and_then(Option::as_deref);
+            let status = report(options, &replica, (&synced, clone), connection)?;
+            cloned.map(|_| status)
+        }
         (Ok(_), Err(_)) => unreachable!("it has listed"),
         (Err(error), connection) => {
-            let failure = fail(options, &mut replica, &with_status(connection, &error));
+            let failure = fail(options, &mut replica, &with_status(connection, &error), is_passive);
             Err(locked.device.interruption(path).unwrap_or(failure))
         }
     }
+}
+
+/// Adds the updated replica to its history. A failure is recorded, so that it raises an alert.
+fn keep_history(
+    path: &Path,
+    history: Option<&History>,
+    replica: &mut Replica<'_>,
+) -> Result<Option<PathBuf>, Failure> {
+    let Some(history) = history else { return Ok(None) };
+    let time_s = replica.state().base().expect("it has been updated").spec.time_s;
+
+    history.keep(time_s).map_err(|Failure { what, .. }| {
+        let what = format!("{} is updated, but its history is not: {what}", plain(path.display()));
+        record(replica, Failure::new(what))
+    })
 }
 
 fn with_status(connection: &mut Result<Connection, Failure>, error: &Error) -> Error {
@@ -197,6 +249,12 @@ fn create(options: &Options, device: &mut dyn Device, source: &Listing) -> Resul
     };
     let created = Replica::create(device, source, &this_host(source.volume())?);
     created.map_err(|error| explain(path, &error))?;
+    if source.is_passive() {
+        log::warn(
+            "warning: the source is not in use, so this is a single copy that cannot follow it; a \
+             further replica must follow the volume itself, with another --name",
+        );
+    }
     overwritten.inspect(|what| log::warn(&format!("overwriting {what}")));
     Ok(())
 }
@@ -231,13 +289,14 @@ fn check_unused(path: &Path, source: &Listing) -> Result<Option<String>, Failure
 fn report(
     options: &Options,
     replica: &Replica<'_>,
-    synced: &Synced,
+    (synced, clone): (&Synced, Option<&Path>),
     connection: &Connection,
 ) -> Result<u8, Failure> {
     let path = &options.owned.replica;
     let base = replica.state().base().expect("it has been updated").spec;
     let mut files = Report::new(path, replica.volume())?;
     files.add(&synced.kept, "kept", "the source's data differs from the replica's older copy");
+    files.add(&synced.corrected, "corrected", "bad on the replica, and corrected");
     files.add(&synced.accepted, "accepted", "copied with corrupt or unreadable data");
     if options.json {
         let report = json!({
@@ -246,12 +305,15 @@ fn report(
             "created": base.time_s,
             "bytes_received": connection.bytes_received,
             "bytes_sent": connection.bytes_sent,
+            "clone": clone.map(|clone| clone.display().to_string()),
         });
         output::show(&files.extend(report), true)?;
     } else {
         let (name, time) = (plain(path.display()), show_time(base.time_s));
         let received = size::show(connection.bytes_received);
-        let end = format!("{name} has the state of {time}; received {received}\n");
+        let kept = clone.map(|clone| format!("; kept as {}", plain(clone.display())));
+        let kept = kept.unwrap_or_default();
+        let end = format!("{name} has the state of {time}; received {received}{kept}\n");
         output::put((files.text().to_owned() + &end).as_bytes())?;
     }
     if let Age::Future(lead) = Age::of_s(base.time_s, now_s()) {
@@ -265,9 +327,17 @@ fn report(
 }
 
 /// Names the files of an error, and records it.
-fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error) -> Failure {
+fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error, is_passive: bool) -> Failure {
     let path = &options.owned.replica;
     let mut failure = explain(path, error);
+    if is_passive && matches!(error, Error::NoBase(_) | Error::NothingCommon) {
+        failure = Failure::new(format!(
+            "{}: {}. A replica of a replica is a single copy; follow the volume itself with \
+             another --name, or copy it again with --create -f",
+            path.display(),
+            plain(error)
+        ));
+    }
     if let Error::BadData(bad) = error {
         let named = Report::new(path, replica.volume()).and_then(|mut files| {
             files.add(bad, "bad", "corrupt or unreadable on the source");
@@ -280,6 +350,11 @@ fn fail(options: &Options, replica: &mut Replica<'_>, error: &Error) -> Failure 
         });
         named.unwrap_or_else(|it| log::warn(&it.what));
     }
+    record(replica, failure)
+}
+
+/// Stores a failure on the replica, for `status`.
+fn record(replica: &mut Replica<'_>, mut failure: Failure) -> Failure {
     // With a bad super block, the device may have another use by now.
     if !replica.has_bad_super()
         && let Err(error) = replica.record_error(&failure.what, now_s())

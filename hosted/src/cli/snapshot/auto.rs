@@ -6,12 +6,11 @@
 //! * No user can stop the schedule by changing a directory.
 
 mod plan;
-mod retention;
 mod run;
 
 use super::create::{self, live_directory};
 use super::requests::Snapshots;
-use crate::admin::snapshots::schedule::{DAY_HOURS, HOUR_S, MinFree, Rules, Schedule};
+use crate::admin::snapshots::schedule::{MinFree, Rules, Schedule, parse_days, parse_hours};
 use crate::admin::snapshots::{is_ready, now_s};
 use crate::cli::freeze::ANSWER_MARGIN;
 use crate::failure::{Failure, USAGE};
@@ -23,7 +22,6 @@ use outrider_core::client::fs::ROOT;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, Snapshot, VIEWS_MAX};
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
-use outrider_hosted::duration;
 use outrider_hosted::sys::log;
 use run::Run;
 use std::path::PathBuf;
@@ -33,11 +31,10 @@ use std::path::PathBuf;
 pub(super) struct Options {
     /// Keep the snapshots of this many hours that have one. With 0, one is created each day.
     /// Default: 24.
-    #[arg(long, value_name = "COUNT", value_parser = |it: &str| parse_count(it, HOUR_S))]
+    #[arg(long, value_name = "COUNT", value_parser = parse_hours)]
     hourly: Option<u8>,
     /// Keep the first snapshot of this many days that have one. Default: 14.
-    #[arg(long, value_name = "COUNT")]
-    #[arg(value_parser = |it: &str| parse_count(it, DAY_HOURS * HOUR_S))]
+    #[arg(long, value_name = "COUNT", value_parser = parse_days)]
     daily: Option<u8>,
     /// While less is free, create no snapshot, and delete the fewest that help. With 0, none is
     /// deleted early. Default: 5%.
@@ -58,14 +55,6 @@ pub(super) struct Options {
     #[arg(long)]
     #[arg(conflicts_with_all = ["hourly", "daily", "min_free", "at", "no_at", "private", "once"])]
     off: bool,
-}
-
-/// Parses a count, or the time that so many periods take.
-fn parse_count(text: &str, period_s: i64) -> Result<u8, &'static str> {
-    let time_s = duration::seconds(text).ok().filter(|_| text.ends_with(char::is_alphabetic));
-    let periods = time_s.map(i64::from).filter(|it| it % period_s == 0).map(|it| it / period_s);
-    let count = periods.map_or(text.parse().ok(), |it| it.try_into().ok());
-    count.ok_or("give a count up to 255, or that many hours or days, as in 48h or 30d")
 }
 
 impl Options {

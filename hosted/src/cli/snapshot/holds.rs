@@ -4,6 +4,8 @@
 //!
 //! * A hold's time is counted from the later of this host's clock and that of most hosts, and ends
 //!   by the earlier. So one wrong clock shortens none.
+//! * No program ends a hold that it did not place. A snapshot has only one hold, so an operator
+//!   gets none on a snapshot that a program holds and deletes.
 
 use super::names::Named;
 use super::requests::Snapshots;
@@ -13,6 +15,7 @@ use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
 use outrider_hosted::sys::log;
+use std::path::Path;
 
 /// The holds as of one moment.
 pub(super) struct Holds {
@@ -72,10 +75,27 @@ pub(super) fn parse_time(text: &str) -> Result<u32, &'static str> {
     seconds.ok_or("give a time such as 90s, 12h, 30d or 8w")
 }
 
+/// What will release and delete this snapshot, if a program owns it.
+fn deleter(snapshot: &Snapshot) -> Option<String> {
+    let replica = kept_for(snapshot).map(|name| format!("the next update of the replica {name:?}"));
+    replica
+        .or_else(|| snapshot.spec.name.is_temporary().then(|| "the Kubernetes driver".to_owned()))
+}
+
 /// `outrider snapshot hold`.
-pub(super) fn hold(mut named: Named, time_s: Option<u32>) -> Result<(), Failure> {
+pub(super) fn hold(mut named: Named, time_s: Option<u32>, is_driver: bool) -> Result<(), Failure> {
     let (mut snapshots, name) = named.open()?;
     let snapshot = snapshots.find(name)?;
+    if let Some(deleter) = deleter(&snapshot).filter(|_| !(is_driver && name.is_temporary())) {
+        let at = snapshots.mounted.as_deref().unwrap_or(Path::new("MOUNT")).display();
+        return Err(Failure::new(format!(
+            "the snapshot {name:?} cannot be held, because {deleter} deletes it. To keep its \
+             files, run outrider clone {at}/.snapshots/{}/DIR {at}/COPY. It also stays for as \
+             long as outrider snapshot mount shows it",
+            name.as_str()
+        )));
+    }
+
     snapshots.enable_holds()?;
     // The present second has partly passed.
     let from_s = narrow(snapshots.median_time_s()?.max(now_s()) + 1);

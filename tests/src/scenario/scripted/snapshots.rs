@@ -6,6 +6,7 @@ pub mod history;
 pub mod holds;
 pub mod mounts;
 pub mod overwrites;
+pub mod replicas;
 
 use super::Script;
 use super::calls::{File, begin, begin_with, call, create_named, end, outcome, write};

@@ -122,14 +122,15 @@ fn unit_verifies_after_each_update_and_fails_with_either_command() {
     let fake = "printf '%s,' \"$@\"; [ $2 = sync ] && exit $SYNC; exit $VERIFY";
     std::fs::write(dir.path().join("fake"), fake).unwrap();
     for (sync, verify, status) in
-        [(0, 0, 0), (4, 0, 4), (0, 8, 8), (4, 4, 4), (1, 0, 1), (0, 1, 0), (0, 4, 4)]
+        [(0, 0, 0), (4, 0, 4), (0, 8, 8), (4, 4, 4), (1, 8, 1), (0, 1, 0), (0, 4, 4)]
     {
         let script = format!(
-            "chmod +x fake; export REPLICA='a b' SOURCE='ssh h' OPTIONS='--rate 1M'
+            "chmod +x fake; export REPLICA='a b' SOURCE='ssh h' OPTIONS='--rate 1M' HISTORY='c d'
             SYNC={sync} VERIFY={verify} {start} && echo 0 || echo $?"
         );
-        let second = if sync == 1 { "" } else { "replica,verify,a b,--fix,--for,1m,--,ssh,h," };
-        let expected = format!("replica,sync,--rate,1M,a b,--,ssh,h,{second}{status}\n");
+        let second = "replica,verify,a b,--fix,--for,1m,--,ssh,h,";
+        let expected =
+            format!("replica,sync,--rate,1M,--history=c d,a b,--,ssh,h,{second}{status}\n");
         assert_eq!(sh(dir.path(), &script), expected);
     }
 }

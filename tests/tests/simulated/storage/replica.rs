@@ -1,6 +1,7 @@
 //! Replicas in memory, whose sources are images of a simulated cluster.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod bad_copies;
 mod bad_data;
 mod failover;
 #[cfg(debug_assertions)]

@@ -7,7 +7,7 @@
 //! * The newest daily snapshot is deleted early only if that ends a writer's ENOSPC or wait.
 //! * No snapshot is created whose reserve would cause an early deletion.
 
-use super::retention::{expired, is_daily, surplus};
+use crate::admin::snapshots::retention::{expired, is_daily, surplus};
 use crate::admin::snapshots::schedule::Rules;
 use crate::admin::snapshots::space::{Costs, FULL_BLOCKS};
 use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX};

@@ -13,7 +13,8 @@ use outrider_repair::replica::{
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
-const ACCEPT: SyncOptions = SyncOptions { start: Start::Continue, accepts_bad_data: true };
+const ACCEPT: SyncOptions =
+    SyncOptions { start: Start::Continue, accepts_bad_data: true, accepts_stale_source: false };
 
 fn inos(files: &Files) -> Vec<Ino> {
     files.first().iter().map(|file| file.ino).collect()

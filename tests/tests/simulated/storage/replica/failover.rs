@@ -1,12 +1,14 @@
 //! The failover, the way back, and the move to another device.
 
-use super::super::repair::disk::{Disk, OPTIONS, root, runs_of, spoiled};
-use super::site::{Outcome, Site, owner, records, require};
+use super::super::repair::disk::{Disk, OPTIONS, root, runs_of, spoiled, zeroed};
+use super::site::{Outcome, Site, admin_state, owner, records, require};
 use super::source::Source;
 use super::updates::rebase;
 use outrider_core::format::snapshots::HOLD_FOREVER_S;
 use outrider_core::format::{BLOCK_BYTES, Ino};
-use outrider_repair::replica::{Error, Replica, Served, plan_promotion, promote};
+use outrider_repair::replica::{
+    Error, Replica, Served, SourceAdmin, SyncOptions, plan_promotion, promote,
+};
 use outrider_repair::report::Report;
 use outrider_repair::{Memory, Options, Overlay};
 use outrider_tests::scenario::scripted::snapshots::history::History;
@@ -14,7 +16,14 @@ use outrider_tests::sim::disk_image::DiskImage;
 
 fn demoted(source: &mut Source, may_discard: bool) -> DiskImage {
     let mut disk = Disk::new(&source.image);
-    Replica::demote(&mut disk, &source.list().unwrap(), &owner(), may_discard).unwrap();
+    Replica::demote(
+        &mut disk,
+        &source.list().unwrap(),
+        SourceAdmin::default(),
+        &owner(),
+        may_discard,
+    )
+    .unwrap();
     disk.image
 }
 
@@ -44,7 +53,7 @@ fn old_site_follows_the_promoted_replica_without_a_full_copy() {
         let (mut history, mut site, _) = failed_over(seed, seed == 0);
         assert_eq!(site.sync(), Err(Error::OtherKey));
         if seed == 1 {
-            assert!(matches!(site.sync_with(rebase(false)), Err(Error::WouldDiscard(_))));
+            assert!(matches!(site.sync_with(rebase(false)), Err(Error::WouldDiscard { .. })));
         }
         site.sync_with(rebase(seed == 1)).unwrap();
         assert!(site.bytes < 150 * BLOCK_BYTES, "{}", site.bytes);
@@ -77,7 +86,10 @@ pub(super) fn held_snapshot_is_not_lost_unasked() -> Outcome {
     site.is_promoted(&disk.image, &[site.source.shown[0], site.source.shown[2]])?;
     site.source.shown.drain(..2);
     let refused = site.sync_with(rebase(false));
-    require(refused == Err(Error::WouldDiscard(vec![held])), format!("it gives {refused:?}"))
+    require(
+        matches!(&refused, Err(Error::WouldDiscard { names, .. }) if *names == [held]),
+        format!("it gives {refused:?}"),
+    )
 }
 
 #[test]
@@ -92,6 +104,54 @@ fn move_from_a_demoted_source_skips_no_numbers() {
     site.source.image = demoted(&mut site.source, false);
     site.follows().unwrap();
     assert_eq!(root(&site.promoted().unwrap().0).fields().next_ino, next_ino);
+}
+
+pub(super) fn demoted_source_ends_a_move_only_once() -> Outcome {
+    let (_, mut site) = Site::synced(0);
+    site.source.image = demoted(&mut site.source, false);
+    site.follows()?;
+
+    for _ in 0..2 {
+        let again = site.sync();
+        require(again == Err(Error::NothingNewer), format!("a further update gives {again:?}"))?;
+    }
+    let expected = SyncOptions { accepts_stale_source: true, ..SyncOptions::default() };
+    site.sync_with(expected).map_err(|error| error.to_string())?;
+
+    // The volume has gone on elsewhere.
+    let next_ino = root(&site.promoted()?.0).fields().next_ino.get();
+    require(next_ino > 1 << 32, "inode numbers are used twice")
+}
+
+#[test]
+fn source_that_is_not_in_use_is_no_success_for_ever() {
+    demoted_source_ends_a_move_only_once().unwrap();
+}
+
+#[test]
+fn promotion_names_the_whole_snapshot_that_it_uses() {
+    let (mut history, mut site) = Site::start(0);
+    let older = site.snapshot(&mut history, "older");
+    history.change(4).unwrap();
+    site.update(&mut history).unwrap();
+
+    let node = site.state().base().unwrap().manifest.node.blkno().0;
+    let mut disk = Disk::new(&spoiled(&site.replica, [node, node + 1]));
+    let options = Options { drops_corrupt_snapshots: true, ..OPTIONS };
+    let report = site.promote_with(&mut disk, 1, &options).unwrap();
+    assert!(report.has_loss() && report.live == Some(older), "{report:?}");
+    site.is_promoted(&disk.image, &[older]).unwrap();
+}
+
+#[test]
+fn replica_outlasts_the_loss_of_its_first_mib_with_its_schedule() {
+    let (mut history, mut site) = Site::start(0);
+    site.source.admin.schedule.daily = 90;
+    site.update(&mut history).unwrap();
+
+    site.replica = zeroed(&site.replica, 0..256);
+    let (image, volume) = site.promoted().unwrap();
+    assert_eq!(admin_state(&image, &volume).schedule.daily, 90);
 }
 
 #[test]

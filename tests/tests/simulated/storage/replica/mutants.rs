@@ -1,14 +1,14 @@
 //! The rules that keep a replica complete. Each detector also runs as a test without its mutant.
 
 use super::site::Outcome;
-use super::{bad_data, failover, power_cuts, streams, updates};
+use super::{bad_copies, bad_data, failover, power_cuts, streams, updates};
 use outrider_core::mutant::{Mutant, activate};
 
 type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 24] = [
+    let detectors: [(Mutant, Detector); 27] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -24,6 +24,9 @@ fn replica_mutants_are_caught() {
         (Mutant::ReplicaKeepsBadPending, bad_data::new_bad_data_fails_until_it_is_gone),
         (Mutant::ReplicaTrustsAnyKey, updates::copy_of_the_source_needs_a_rebase),
         (Mutant::ReplicaOverwritesRemains, bad_data::new_start_spares_the_good_copy),
+        (Mutant::ReplicaWritesStandIn, bad_copies::better_copy_wins),
+        (Mutant::ReplicaForgetsAcceptedFiles, bad_copies::better_copy_wins),
+        (Mutant::StaleSourceSucceeds, failover::demoted_source_ends_a_move_only_once),
         (Mutant::RebaseDiscardsHeld, failover::held_snapshot_is_not_lost_unasked),
         (Mutant::RebaseDiscardsUnasked, updates::rebase_needs_consent_to_go_back),
         (Mutant::VerifyFixesUnconfirmed, bad_data::comparison_never_replaces_a_good_block),

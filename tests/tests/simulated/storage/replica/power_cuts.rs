@@ -10,7 +10,7 @@ use outrider_core::format::replica::STATE_BLKNOS;
 use outrider_core::format::{Block, BlockNo};
 use outrider_hal::IoError;
 use outrider_repair::Device;
-use outrider_repair::replica::{Replica, Served, SyncOptions};
+use outrider_repair::replica::{Replica, Served, SourceAdmin, SyncOptions};
 use outrider_tests::check::image::check;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::scenario::scripted::snapshots::history::History;
@@ -77,6 +77,12 @@ fn run_survives_cuts(site: &Site, options: SyncOptions) -> Outcome {
 
 /// A replica that lists an expired snapshot, whose blocks the source has used again.
 fn behind(seed: u64) -> (History, Site) {
+    let mut seeds = (seed..).step_by(4).take(10);
+    seeds.find_map(behind_if_reused).expect("no block is used again")
+}
+
+/// `None` if the leader has happened to lend other blocks.
+fn behind_if_reused(seed: u64) -> Option<(History, Site)> {
     let (mut history, mut site) = Site::start(seed);
     // The leader prefers to lend long extents.
     let names = ["a", "b", "c", "d", "e", "f"];
@@ -96,7 +102,7 @@ fn behind(seed: u64) -> (History, Site) {
     let inos = Vec::from_iter((0..150).map(|it| history.put(&it.to_string(), 12, 1).unwrap()));
     let (probe, image) = (history.create("probe").unwrap(), history.image());
     let is_reused = |(_, blocks): &(_, Range<u64>)| old.range(blocks.clone()).next().is_some();
-    let (stays, _) = extents(&image, &probe).into_iter().rfind(is_reused).unwrap();
+    let (stays, _) = extents(&image, &probe).into_iter().rfind(is_reused)?;
     assert!(inos.contains(&stays), "no block is used again");
     let others = (0..inos.len()).filter(|it| inos[*it] != stays);
     others.for_each(|it| history.unlink(&it.to_string()).unwrap());
@@ -104,7 +110,7 @@ fn behind(seed: u64) -> (History, Site) {
     history.change(6).unwrap();
     history.put("unchecked", 3, 2).unwrap();
     site.publish(&mut history);
-    (history, site)
+    Some((history, site))
 }
 
 /// The same after an update that has stored some progress, and then failed.
@@ -181,7 +187,7 @@ fn device_is_a_volume_or_a_replica_after_any_power_cut_in_a_demotion() {
     let (_, mut site) = behind(0);
     let (image, own) = (site.source.image.clone(), site.source.list().unwrap());
     let (mut whole, findings) = (Disk::new(&image), check(&image, &volume(&image).unwrap()));
-    Replica::demote(&mut whole, &own, &owner(), false).unwrap();
+    Replica::demote(&mut whole, &own, SourceAdmin::default(), &owner(), false).unwrap();
     cut_each_write(&whole.recording, |_, cut| match volume(&cut) {
         Some(volume) => {
             require(check(&cut, &volume) == findings, "check finds something")?;

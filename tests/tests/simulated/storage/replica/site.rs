@@ -2,7 +2,9 @@
 
 use super::super::repair::disk::{Disk, OPTIONS, contents, contents_of, root, spoiled};
 use super::source::{Link, Source, Tap, data, metadata};
+use outrider_core::format::admin_block::AdminState;
 use outrider_core::format::replica::STATE_BLKNOS;
+use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, quorum::Slot};
@@ -258,7 +260,16 @@ impl Site {
 
     pub(super) fn promote_on(&self, disk: &mut Disk, keep: usize) -> Result<Report, Error> {
         let options = Options { cluster_key: [self.host.now_s as u8; 32], ..OPTIONS };
-        let (mut store, how) = (Memory::default(), (&self.promotion(keep), &options));
+        self.promote_with(disk, keep, &options)
+    }
+
+    pub(super) fn promote_with(
+        &self,
+        disk: &mut Disk,
+        keep: usize,
+        options: &Options,
+    ) -> Result<Report, Error> {
+        let (mut store, how) = (Memory::default(), (&self.promotion(keep), options));
         promote(disk, &mut Overlay::new(&mut store), how, &mut |_| true, &mut |_| ())
     }
 
@@ -300,4 +311,13 @@ pub(super) fn records(image: &DiskImage) -> Vec<Snapshot> {
 pub(super) fn state(image: &DiskImage) -> Result<Option<State>, Error> {
     let mut device = Source::new(image.clone(), Vec::new());
     Ok(Replica::open(&mut device)?.map(|it| it.state().clone()))
+}
+
+/// The admin block of a volume.
+pub(super) fn admin_state(image: &DiskImage, volume: &Super) -> AdminState {
+    let mut state = AdminState::default();
+    for blkno in Slot::ALL.into_iter().flat_map(AdminState::copies) {
+        state.keep_if_newer(image.block(blkno.0), &volume.volume(), blkno);
+    }
+    state
 }

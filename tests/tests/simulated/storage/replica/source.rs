@@ -7,12 +7,11 @@ use super::super::repair::disk::{contents_of, root, runs_of, spoiled};
 use outrider_core::format::btree::Node;
 use outrider_core::format::item::{FileExtent, Mapping};
 use outrider_core::format::key::{ItemKey, Key};
-use outrider_core::format::snapshots::Era;
-use outrider_core::format::snapshots::{Snapshot, SnapshotName};
+use outrider_core::format::snapshots::{Era, Snapshot, SnapshotName};
 use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_hal::IoError;
 use outrider_repair::Device;
-use outrider_repair::replica::{Listing, Replica, Served, Server};
+use outrider_repair::replica::{Listing, Replica, Served, Server, SourceAdmin};
 use outrider_tests::check::image::amended;
 use outrider_tests::cluster::volume::volume;
 use outrider_tests::sim::disk_image::DiskImage;
@@ -31,6 +30,7 @@ pub(super) struct Source {
     pub(super) expiring: Option<(Snapshot, BTreeSet<u64>)>,
     /// The snapshot of the last update that the replica has confirmed.
     pub(super) confirmed: Option<Era>,
+    pub(super) admin: SourceAdmin,
 }
 
 impl Source {
@@ -42,6 +42,7 @@ impl Source {
             unreadable: BTreeSet::new(),
             expiring: None,
             confirmed: None,
+            admin: SourceAdmin::default(),
         }
     }
 
@@ -61,6 +62,13 @@ impl Served for Source {
         };
         let volume = amended(&self.image, &found);
         Ok(Listing::of_volume(&volume, &root(&self.image), self.shown.clone()))
+    }
+
+    fn admin(&mut self) -> Result<SourceAdmin, String> {
+        match volume(&self.image) {
+            Some(_) => Ok(self.admin.clone()),
+            None => Ok(Replica::open(self).unwrap().unwrap().state().admin()),
+        }
     }
 
     fn create(&mut self, name: SnapshotName, token: u64) -> Result<(), String> {

@@ -18,7 +18,8 @@ use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;
 use std::rc::Rc;
 
-pub(super) const AGAIN: SyncOptions = SyncOptions { start: Start::Again, accepts_bad_data: false };
+pub(super) const AGAIN: SyncOptions =
+    SyncOptions { start: Start::Again, accepts_bad_data: false, accepts_stale_source: false };
 
 pub(super) fn rebase(may_discard: bool) -> SyncOptions {
     SyncOptions { start: Start::Rebase { may_discard }, ..SyncOptions::default() }
@@ -190,7 +191,8 @@ fn wrong_sources_and_devices_are_refused_without_a_write() {
         |it: &mut Site| (it.source.shown, it.replica) = (Vec::new(), DiskImage::new(20_000));
     assert_eq!(refusal(&small), Error::TooSmall(site.replica.blocks()));
     assert_eq!(refusal(&|it| it.replica = zeroed(&it.replica, [SUPER_BLKNO.0])), Error::BadSuper);
-    let states = STATE_BLKNOS.map(|it| it.0);
+    let far = volume(&site.source.image).unwrap().mirror_ring().unwrap().start();
+    let states = [STATE_BLKNOS[0].0, STATE_BLKNOS[1].0, far.0];
     assert_eq!(refusal(&|it| it.replica = spoiled(&it.replica, states)), Error::LostState);
     let mut xfs = Block::ZERO;
     xfs.0[..4].copy_from_slice(b"XFSB");
@@ -275,7 +277,7 @@ pub(super) fn rebase_needs_consent_to_go_back() -> Outcome {
     require(site.sync() == Err(Error::NoBase(base)), "the missing base is not noticed")?;
     let refused = site.sync_with(rebase(false));
     require(
-        refused == Err(Error::WouldDiscard(vec![base])),
+        matches!(&refused, Err(Error::WouldDiscard { names, .. }) if *names == [base]),
         format!("a rebase gives {refused:?}"),
     )?;
     require(site.state().listed() == before.listed(), "a refused rebase has an effect")?;

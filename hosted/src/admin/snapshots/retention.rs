@@ -1,4 +1,4 @@
-//! Which automatic snapshots are kept.
+//! Which automatic snapshots are kept, and which clones in the history of a replica.
 //!
 //! The hours in their names come in the order of their creation. Each is a reading of some host's
 //! clock, which may have been wrong.
@@ -14,14 +14,14 @@
 //! * A snapshot that is in the future for most hosts displaces none that is in their past. Their
 //!   clocks can only keep more.
 
-use crate::admin::snapshots::schedule::DAY_HOURS;
+use super::schedule::DAY_HOURS;
 
 /// The hours between the runs of a schedule that skips hours, but no day.
 const GAP_HOURS: std::ops::Range<i64> = 2..2 * DAY_HOURS;
 
 /// The positions of the expired ones among snapshots of these hours. For most hosts, the hour is
 /// `now`.
-pub(super) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usize> {
+pub(crate) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usize> {
     let past: Vec<_> = hours.iter().copied().filter(|hour| *hour <= now).collect();
     let due: Vec<_> = displaced(&past, hourly, daily).into_iter().map(|at| past[at]).collect();
     let mut expired = displaced(hours, hourly, daily);
@@ -30,13 +30,13 @@ pub(super) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usi
 }
 
 /// Whether the one at this position is the first of its day.
-pub(super) fn is_daily(hours: &[i64], at: usize) -> bool {
+pub(crate) fn is_daily(hours: &[i64], at: usize) -> bool {
     let earlier = hours[at] - hours[at] % DAY_HOURS..hours[at];
     !hours[..at].iter().rev().any(|older| earlier.contains(older))
 }
 
 /// The positions of those that exceed the counts, whatever their hours say of the elapsed time.
-pub(super) fn surplus(hours: &[i64], hourly: u8, daily: u8) -> impl Iterator<Item = usize> {
+pub(crate) fn surplus(hours: &[i64], hourly: u8, daily: u8) -> impl Iterator<Item = usize> {
     let days = (0..hours.len()).rev().filter(|at| is_daily(hours, *at));
     let days = Vec::from_iter(days.take(daily.into()));
     (0..hours.len().saturating_sub(hourly.into())).filter(move |at| !days.contains(at))

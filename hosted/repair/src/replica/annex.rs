@@ -1,0 +1,209 @@
+//! The annex of a replica's state: what it knows about bad data, and what a promotion needs beside
+//! the snapshots.
+//!
+//! A block that was accepted as bad looks like any other: zeros without a checksum read well. So
+//! the replica keeps a list of such blocks, and the promoted volume starts with it.
+//!
+//! | fault in the replica's own list | meaning |
+//! |---|---|
+//! | `Unreadable` | the source could not read the block, and this is a stand-in |
+//! | `Corrupt` | the block fails its checksum |
+//! | `Doubtful` | it differs from the source's, and no checksum tells which is right |
+//!
+//! # Invariants
+//!
+//! * An entry leaves only when its blocks are corrected, or no listed snapshot maps them in its
+//!   file.
+
+use super::items::{Blocks, Mapped};
+use outrider_core::crc32c::crc32c_seeded;
+use outrider_core::format::admin_block::AdminState;
+use outrider_core::format::bad_data::{BadRange, BadRangeRecord, BadRanges, ENTRIES_MAX, Fault};
+use outrider_core::format::block::Volume;
+use outrider_core::format::key::FileBlock;
+use outrider_core::format::replica::AnnexRecord;
+use outrider_core::format::snapshots::{Era, ScheduleRecord};
+use outrider_core::format::{BlockNo, Ino};
+use std::ops::Range;
+use zerocopy::{FromBytes, IntoBytes};
+
+/// The most bytes of an annex.
+pub(super) const BYTES_MAX: usize =
+    size_of::<AnnexRecord>() + 2 * ENTRIES_MAX * size_of::<BadRangeRecord>();
+const CRC_BYTES: usize = size_of::<u32>();
+
+/// What a source has in its admin block.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SourceAdmin {
+    /// The schedule of its snapshots.
+    pub schedule: ScheduleRecord,
+    /// Its list of bad data.
+    pub bad_data: BadRanges,
+}
+
+impl From<AdminState> for SourceAdmin {
+    fn from(state: AdminState) -> SourceAdmin {
+        SourceAdmin { schedule: state.schedule, bad_data: state.ranges }
+    }
+}
+
+impl SourceAdmin {
+    pub(super) fn emit(&self, bytes: &mut Vec<u8>) {
+        bytes.extend(self.schedule.as_bytes());
+        emit_ranges(&self.bad_data, bytes);
+    }
+
+    pub(super) fn parse(bytes: &[u8]) -> Option<SourceAdmin> {
+        let (schedule, rest) = ScheduleRecord::read_from_prefix(bytes).ok()?;
+        Some(SourceAdmin {
+            schedule,
+            bad_data: load(<[BadRangeRecord]>::ref_from_bytes(rest).ok()?),
+        })
+    }
+
+    /// Whether it lists data that an update could not copy.
+    pub(super) fn has_bad_data(&self) -> bool {
+        self.bad_data
+            .all()
+            .iter()
+            .any(|entry| matches!(entry.fault, Fault::Corrupt | Fault::Unreadable))
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Annex {
+    pub(super) known_era: Era,
+    pub(super) was_passive: bool,
+    pub(super) freed_blocks: u64,
+    pub(super) trimmed_s: i64,
+    /// The replica's own bad blocks.
+    pub(super) own: BadRanges,
+    pub(super) source: SourceAdmin,
+}
+
+fn emit_ranges(ranges: &BadRanges, bytes: &mut Vec<u8>) {
+    ranges.all().iter().for_each(|entry| bytes.extend(entry.emit().as_bytes()));
+}
+
+fn load(records: &[BadRangeRecord]) -> BadRanges {
+    let mut ranges = BadRanges::default();
+    ranges.load(records);
+    ranges
+}
+
+/// The device blocks of an entry.
+pub(super) fn blocks_of(entry: &BadRange) -> Range<u64> {
+    entry.blkno.0..entry.blkno.0 + u64::from(entry.blocks)
+}
+
+impl Annex {
+    pub(super) fn emit(&self, volume: &Volume) -> Vec<u8> {
+        let record = AnnexRecord {
+            crc: 0.into(),
+            known_era: self.known_era.0.into(),
+            own_ranges: (self.own.all().len() as u16).into(),
+            source_ranges: (self.source.bad_data.all().len() as u16).into(),
+            was_passive: self.was_passive.into(),
+            reserved: [0; 3],
+            freed_blocks: self.freed_blocks.into(),
+            trimmed_s: self.trimmed_s.into(),
+            schedule: self.source.schedule,
+        };
+        let mut bytes = record.as_bytes().to_vec();
+        emit_ranges(&self.own, &mut bytes);
+        emit_ranges(&self.source.bad_data, &mut bytes);
+
+        let crc = crc32c_seeded(volume.crc_seed, &bytes[CRC_BYTES..]);
+        bytes[..CRC_BYTES].copy_from_slice(&crc.to_le_bytes());
+        bytes
+    }
+
+    /// The annex at the start of these bytes, and its length.
+    pub(super) fn parse(bytes: &[u8], volume: &Volume) -> Option<(Annex, usize)> {
+        let (record, rest) = AnnexRecord::read_from_prefix(bytes).ok()?;
+        let take = |bytes, count: u16| {
+            <[BadRangeRecord]>::ref_from_prefix_with_elems(bytes, count.into()).ok()
+        };
+        let (own, rest) = take(rest, record.own_ranges.get())?;
+        let (of_source, rest) = take(rest, record.source_ranges.get())?;
+
+        let len = bytes.len() - rest.len();
+        let annex = Annex {
+            known_era: Era(record.known_era.get()),
+            was_passive: record.was_passive != 0,
+            freed_blocks: record.freed_blocks.get(),
+            trimmed_s: record.trimmed_s.get(),
+            own: load(own),
+            source: SourceAdmin { schedule: record.schedule, bad_data: load(of_source) },
+        };
+        (record.crc == crc32c_seeded(volume.crc_seed, &bytes[CRC_BYTES..len]))
+            .then_some((annex, len))
+    }
+
+    /// Records bad blocks of a file.
+    pub(super) fn add(&mut self, mapped: &Mapped, fault: Fault) {
+        self.own.insert(BadRange {
+            ino: mapped.ino,
+            first: FileBlock(mapped.first),
+            blkno: mapped.blocks.start(),
+            blocks: mapped.blocks.len().try_into().unwrap_or(u32::MAX),
+            fault,
+        });
+    }
+
+    /// Takes these blocks out of the entries whose fault `is_meant`.
+    pub(super) fn forget(&mut self, blocks: &Blocks, is_meant: impl Fn(Fault) -> bool) {
+        for entry in std::mem::take(&mut self.own).all() {
+            if entry.fault == Fault::More || !is_meant(entry.fault) {
+                self.own.insert(*entry);
+                continue;
+            }
+
+            for left in blocks.gaps(&blocks_of(entry)) {
+                let first = FileBlock(entry.first.0 + (left.start - entry.blkno.0));
+                let blocks = (left.end - left.start) as u32;
+                self.own.insert(BadRange { first, blkno: BlockNo(left.start), blocks, ..*entry });
+            }
+        }
+    }
+
+    /// Whether the replica has only a stand-in for this block.
+    pub(super) fn is_stand_in(&self, blkno: u64) -> bool {
+        let has_it = |entry: &BadRange| blocks_of(entry).contains(&blkno);
+        self.own.all().iter().any(|entry| entry.fault == Fault::Unreadable && has_it(entry))
+    }
+
+    /// Whether the list cannot tell that the replica's copy of this block of a file is good.
+    pub(super) fn may_be_bad(&self, ino: Ino, blkno: u64) -> bool {
+        let covers = |entry: &BadRange| match entry.fault {
+            Fault::More => entry.ino == ino || *entry == BadRange::MORE_FILES,
+            Fault::Corrupt | Fault::Unreadable | Fault::Doubtful => {
+                blocks_of(entry).contains(&blkno)
+            }
+        };
+        self.bad_data().all().iter().any(covers)
+    }
+
+    /// The list of a volume with the replica's blocks. Of the source's entries only the doubtful
+    /// ones count: an update has verified or recorded all other blocks.
+    pub(super) fn bad_data(&self) -> BadRanges {
+        let mut all = BadRanges::default();
+        for entry in self.own.all() {
+            let fault =
+                if entry.fault == Fault::Unreadable { Fault::Doubtful } else { entry.fault };
+            all.insert(BadRange { fault, ..*entry });
+        }
+
+        let of_source = self.source.bad_data.all();
+        let is_doubtful =
+            |ino| of_source.iter().any(|entry| (entry.ino, entry.fault) == (ino, Fault::Doubtful));
+        for entry in of_source {
+            if entry.fault == Fault::Doubtful
+                || entry.fault == Fault::More && is_doubtful(entry.ino)
+            {
+                all.insert(*entry);
+            }
+        }
+        all
+    }
+}

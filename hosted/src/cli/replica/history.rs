@@ -1,0 +1,197 @@
+//! The history of a replica: clones of its image file, which no deletion on the source reaches.
+//!
+//! The file system that holds the image makes the clones, so they are no part of the format. Each
+//! is a whole replica, which can be mounted during updates, or cloned again and promoted.
+//!
+//! # Invariants
+//!
+//! * A clone is made while the replica is locked, and gets its name only when it is durable.
+//! * Only files with this replica's name and an hour are deleted, and none that is in use.
+//! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
+//!   displace them.
+
+use crate::admin::snapshots::now_s;
+use crate::admin::snapshots::retention::expired;
+use crate::admin::snapshots::schedule::{
+    HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
+};
+use crate::cli::clone::clone_on_volume;
+use crate::failure::{Failure, USAGE};
+use crate::volume::device::system_error;
+use clap::Args;
+use outrider_core::format::BLOCK_BYTES;
+use outrider_core::format::snapshots::SnapshotName;
+use outrider_hosted::sys::escape::plain;
+use outrider_hosted::sys::log;
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, ioctl_ficlone, linkat, statvfs};
+use rustix::io::Errno;
+use std::ffi::{OsStr, OsString};
+use std::fs::{self, File, TryLockError};
+use std::io;
+use std::os::fd::AsRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// The options of `outrider replica sync` for the history.
+#[derive(Debug, Args)]
+#[group(skip)]
+pub(super) struct Options {
+    /// Keep clones of the replica in this directory: that of the first update in each hour. The
+    /// replica must be an image file on the same XFS, btrfs or Outrider volume.
+    #[arg(long, value_name = "DIR")]
+    history: Option<PathBuf>,
+    /// Keep the clones of this many hours that have one. With 0, one is made each day. Default: 24.
+    #[arg(long, value_name = "COUNT", value_parser = parse_hours, requires = "history")]
+    hourly: Option<u8>,
+    /// Keep the first clone of this many days that have one. Default: 14.
+    #[arg(long, value_name = "COUNT", value_parser = parse_days, requires = "history")]
+    daily: Option<u8>,
+    /// While less is free in DIR, each run first deletes the oldest clone, but never the last. With
+    /// 0, none is deleted early. Default: 5%.
+    #[arg(long, value_name = "PERCENT|SIZE", value_parser = MinFree::parse, requires = "history")]
+    min_free: Option<MinFree>,
+}
+
+/// The clones of one replica.
+pub(super) struct History {
+    replica: PathBuf,
+    dir: PathBuf,
+    /// The start of each clone's name.
+    prefix: OsString,
+    rules: Rules,
+}
+
+impl Options {
+    /// The history of this replica, if it is to have one.
+    pub(super) fn history(&self, replica: &Path) -> Result<Option<History>, Failure> {
+        let Some(dir) = self.history.clone() else { return Ok(None) };
+        let rules = Rules {
+            hourly: self.hourly.unwrap_or(Rules::DEFAULT.hourly),
+            daily: self.daily.unwrap_or(Rules::DEFAULT.daily),
+            min_free: self.min_free.unwrap_or(Rules::DEFAULT.min_free),
+            ..Rules::DEFAULT
+        };
+        if (rules.hourly, rules.daily) == (0, 0) {
+            let what = "--hourly and --daily cannot both be 0".to_owned();
+            return Err(Failure { status: USAGE, what });
+        }
+        if replica.metadata().is_ok_and(|found| !found.is_file()) {
+            return Err(Failure::new(format!(
+                "only an image file can have a history; make a file system on {}, and the replica \
+                 in that, or take snapshots of the device",
+                plain(replica.display())
+            )));
+        }
+
+        let mut prefix = replica.file_name().unwrap_or_default().to_owned();
+        prefix.push(".");
+        Ok(Some(History { replica: replica.to_owned(), dir, prefix, rules }))
+    }
+}
+
+impl History {
+    /// Called before an update, which fails if the clones have taken all space.
+    ///
+    /// A file system may free the blocks of a deleted file much later. So a run deletes only one.
+    pub(super) fn make_room(&self) -> Result<(), Failure> {
+        let space = statvfs(&self.dir).map_err(|errno| self.failure(&errno.into()))?;
+        let blocks = |units: u64| units.saturating_mul(space.f_frsize) / BLOCK_BYTES as u64;
+        if blocks(space.f_bavail).cast_signed()
+            >= self.rules.min_free.blocks(blocks(space.f_blocks))
+        {
+            return Ok(());
+        }
+
+        let mut hours = self.hours()?;
+        hours.pop();
+        for hour in hours {
+            if self.delete(hour)? {
+                let (path, min_free) = (plain(self.path(hour).display()), self.rules.min_free);
+                log::warn(&format!("deleted {path} early, because less than {min_free} is free"));
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Clones the locked replica, whose state has this time, unless that hour or day has its clone.
+    /// Then deletes those that have expired. Returns the new clone.
+    pub(super) fn keep(&self, time_s: i64) -> Result<Option<PathBuf>, Failure> {
+        let (hour, period) = (time_s.div_euclid(HOUR_S), self.rules.period_hours());
+        let is_due = self.hours()?.iter().all(|other| other / period != hour / period);
+        let new = is_due.then(|| self.path(hour));
+        new.as_deref().map(|path| self.clone_to(path)).transpose()?;
+
+        let hours = self.hours()?;
+        for at in expired(&hours, now_s() / HOUR_S, self.rules.hourly, self.rules.daily) {
+            self.delete(hours[at])?;
+        }
+        Ok(new)
+    }
+
+    fn path(&self, hour: i64) -> PathBuf {
+        let mut name = self.prefix.clone();
+        name.push(name_of(hour).as_str());
+        self.dir.join(name)
+    }
+
+    /// The hours that have a clone, in ascending order.
+    fn hours(&self) -> Result<Vec<i64>, Failure> {
+        let hour_in = |name: &OsStr| {
+            let rest = name.as_bytes().strip_prefix(self.prefix.as_bytes())?;
+            hour_of(SnapshotName::new(str::from_utf8(rest).ok()?)?)
+        };
+
+        let mut hours = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(|error| self.failure(&error))? {
+            hours.extend(hour_in(&entry.map_err(|error| self.failure(&error))?.file_name()));
+        }
+        hours.sort_unstable();
+        Ok(hours)
+    }
+
+    fn failure(&self, error: &io::Error) -> Failure {
+        system_error(&self.dir, "use the directory", error)
+    }
+
+    fn clone_to(&self, path: &Path) -> Result<(), Failure> {
+        let why = match reflink(&self.replica, &self.dir, path) {
+            Ok(()) => return Ok(()),
+            // FUSE does not pass that call on, so an Outrider volume has its own.
+            Err(error) if is_unsupported(&error) => match clone_on_volume(&self.replica, path) {
+                Some(Ok(())) => return Ok(()),
+                Some(Err(why)) => why,
+                None => "both must be in one mount of XFS, btrfs or an Outrider volume".to_owned(),
+            },
+            Err(error) => error.to_string(),
+        };
+        Err(Failure::new(format!("cannot clone it into {}: {why}", plain(self.dir.display()))))
+    }
+
+    /// Deletes a clone. Returns false if it is mounted, or a command has locked it.
+    fn delete(&self, hour: i64) -> Result<bool, Failure> {
+        let path = self.path(hour);
+        let deleted = File::open(&path).and_then(|clone| match clone.try_lock() {
+            Ok(()) => fs::remove_file(&path).map(|()| true),
+            Err(TryLockError::WouldBlock) => Ok(false),
+            Err(TryLockError::Error(error)) => Err(error),
+        });
+        deleted.map_err(|error| system_error(&path, "delete", &error))
+    }
+}
+
+fn is_unsupported(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::OPNOTSUPP | Errno::XDEV | Errno::NOTTY))
+}
+
+/// Makes `target`, which is in `dir`, a durable file that shares all blocks with `source`.
+fn reflink(source: &Path, dir: &Path, target: &Path) -> io::Result<()> {
+    let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
+    let clone = File::from(rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?);
+    ioctl_ficlone(&clone, File::open(source)?)?;
+    clone.sync_all()?;
+
+    let unnamed = format!("/proc/self/fd/{}", clone.as_raw_fd());
+    linkat(CWD, unnamed, CWD, target, AtFlags::SYMLINK_FOLLOW)?;
+    File::open(dir)?.sync_all()
+}
