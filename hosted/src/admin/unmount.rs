@@ -6,10 +6,13 @@
 //! * It does not wait while the file system stays mounted elsewhere in this mount namespace or in
 //!   the daemon's: the volume is still in use, as after unmounting a bind mount.
 //! * If the daemon cannot be seen from here, the changes are made durable before the unmount.
+//! * The daemon can detach its mount at any time, and the path then leads to what lay below. So a
+//!   forced or lazy unmount names the mount by a descriptor, and any other checks the path first.
 
 use crate::daemon::exit_report::{ExitReport, LEFT};
 use crate::failure::Failure;
 use crate::volume::device::{capability_hint, system_error};
+use outrider_api::owner::path_of;
 use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
 use outrider_hosted::mount::disks::Call;
@@ -24,6 +27,7 @@ use outrider_hosted::sys::timed_call::with_timeout;
 use outrider_hosted::sys::waiting::Waiting;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fd::OwnedFd;
+use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 use rustix::mount::{UnmountFlags, unmount};
 use rustix::process::{Pid, PidfdFlags, pidfd_open};
@@ -137,31 +141,49 @@ fn still_mounted(dir: &Path, foreign: &[ForeignProcess]) -> Failure {
 
 fn detach(mount: &MountEntry, options: &Options) -> Result<(), Failure> {
     let dir = &mount.path;
-    let mut flags = UnmountFlags::NOFOLLOW;
-    if options.lazy {
-        flags |= UnmountFlags::DETACH;
-    }
-    if options.force {
-        flags |= UnmountFlags::FORCE;
-    }
-    match unmount(dir, flags) {
+    let Some(root) = open_root(mount)? else { return Ok(()) };
+
+    let result = if options.lazy || options.force {
+        // The users of an aborted connection only get errors, so they need not keep the mount.
+        let mut flags = UnmountFlags::DETACH;
+        flags.set(UnmountFlags::FORCE, options.force);
+        let result = unmount(path_of(&root), flags);
+        drop(root);
+        result
+    } else {
+        // The descriptor would make the mount busy.
+        drop(root);
+        unmount(dir, UnmountFlags::NOFOLLOW)
+    };
+
+    match result {
         Err(Errno::PERM) => unmount_by_helper(dir, options.lazy),
         // MNT_FORCE first aborts the connection. The daemon then detaches the mount itself, and
         // can finish before this call does.
-        Err(Errno::INVAL) if options.force && mounts().is_ok_and(|now| !now.contains(mount)) => {
-            Ok(())
-        }
-        // The connection is aborted, so its users only get errors by now.
-        Err(Errno::BUSY) if options.force => {
-            match unmount(dir, UnmountFlags::NOFOLLOW | UnmountFlags::DETACH) {
-                // The daemon detached it first.
-                Err(Errno::INVAL) => Ok(()),
-                result => result.map_err(|error| system_error(dir, "unmount", &error.into())),
-            }
-        }
+        Err(Errno::INVAL) if mounts().is_ok_and(|now| !now.contains(mount)) => Ok(()),
         Err(Errno::BUSY) => Err(in_use(dir)),
         result => result.map_err(|error| system_error(dir, "unmount", &error.into())),
     }
+}
+
+/// Opens the root of a mount, without a request to its daemon. `None` if it has been detached.
+fn open_root(mount: &MountEntry) -> Result<Option<OwnedFd>, Failure> {
+    let dir = &mount.path;
+    let failed = |error: io::Error| system_error(dir, "unmount", &error);
+    let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let root = rustix::fs::open(dir, flags, Mode::empty()).map_err(|error| failed(error.into()))?;
+
+    // The table is read afterwards. If the mount is still there, the path has not led below it.
+    let table = mounts().map_err(failed)?;
+    let is_same = |entry: &MountEntry| entry.id == mount.id && entry.device == mount.device;
+    if table.iter().rfind(|entry| entry.path == *dir).is_some_and(is_same) {
+        return Ok(Some(root));
+    }
+    if table.iter().any(is_same) {
+        let dir = dir.display();
+        return Err(Failure::new(format!("{dir} was moved or covered meanwhile; see findmnt")));
+    }
+    Ok(None)
 }
 
 /// The exports of the mount at a path. One that cannot be asked has none.

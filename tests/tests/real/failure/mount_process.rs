@@ -4,8 +4,10 @@
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use crate::namespace::Namespace;
+use crate::needs::skip;
 use crate::process::{Process, is_alone, program, until};
 use crate::volume::{Mount, Volume};
+use rustix::mount::{MountFlags, UnmountFlags};
 use rustix::process::Signal;
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -180,6 +182,29 @@ fn forced_umount_ignores_open_files() {
     mount.stop();
     server.stop();
     volume.check();
+}
+
+#[test]
+fn forced_umount_leaves_the_mount_below() {
+    let Some(volume) = Volume::make("64M") else { return };
+    if !Command::new("strace").arg("true").output().is_ok_and(|run| run.status.success()) {
+        return skip("strace");
+    }
+    let mut server = volume.serve();
+    rustix::mount::mount("below", volume.at("at"), "tmpfs", MountFlags::empty(), None).unwrap();
+    fs::write(volume.at("at").join("below"), "").unwrap();
+    let (mut mount, at) = volume.mount("at");
+    let _used = fs::File::open(&at).unwrap();
+
+    // The first call aborts the connection. In the delay, the daemon detaches what is left.
+    let mut strace = Command::new("strace");
+    strace.args(["-o/dev/null", "--inject=umount2:delay_exit=2000000:when=1"]);
+    let forced = strace.arg(program()).args(["umount", "-f"]).arg(&at).status().unwrap();
+    assert!(forced.success() && mount.process.wait().success());
+
+    assert!(at.join("below").exists());
+    rustix::mount::unmount(&at, UnmountFlags::DETACH).unwrap();
+    server.stop();
 }
 
 /// The background process that a mount command has started.
