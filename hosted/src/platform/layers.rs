@@ -40,6 +40,9 @@ const OPAQUE: [(&str, &str); 3] = [
     ("ublk", "served by a process, which may have a cache or an image format"),
 ];
 const SECTOR_BYTES: u64 = 512;
+/// The most of a disk that plain dm-crypt may leave out and still count as all of it. That is the
+/// default size of a LUKS2 header.
+const PLAIN_MARGIN_BYTES: u64 = 16 << 20;
 
 /// What to do about a [`Stateful`](Hazard::Stateful) layer.
 pub const REMEDY: &str = "Put the volume on the disk itself, on LUKS without integrity, or on a \
@@ -162,6 +165,20 @@ pub(super) fn below_encryption(dir: &Path) -> Option<PathBuf> {
     let is_encrypted = ["CRYPT-LUKS", "CRYPT-PLAIN-"].iter().any(|start| uuid.starts_with(start));
     let [below] = entries(&dir.join("slaves")).try_into().ok().filter(|_| is_encrypted)?;
     Some(below)
+}
+
+/// Whether this is, or is encryption on, a plain dm-crypt device that covers only a part of the
+/// device below it. Unlike LUKS, that has no header to claim the rest, which may have other users.
+pub(super) fn encrypts_a_part(dir: &Path) -> bool {
+    let Some(below) = below_encryption(dir) else { return false };
+    let is_plain = text(&dir.join("dm/uuid")).is_some_and(|uuid| uuid.starts_with("CRYPT-PLAIN-"));
+
+    // The sizes bound what is left out at both ends. The offset is only in the table.
+    let sectors = |device: &Path| text(&device.join("size"))?.parse::<u64>().ok();
+    let is_whole = sectors(dir)
+        .zip(sectors(&below))
+        .is_some_and(|(own, all)| all.saturating_sub(own) <= PLAIN_MARGIN_BYTES / SECTOR_BYTES);
+    (is_plain && !is_whole) || encrypts_a_part(&below)
 }
 
 /// The place of a device's first byte on the device below its encryption. It is 0 without any.

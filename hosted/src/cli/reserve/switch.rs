@@ -66,6 +66,7 @@ pub(super) fn on(target: &Target, force: bool) -> Result<(), Failure> {
         host.register_once().and_then(|()| reserve(&host)).map_err(failed)?;
         return report(path, "reservations are on");
     }
+    host.device().check_whole().map_err(failed)?;
     let nodes = nodes::list(&reader, &volume, &leader)?;
     set_mode(target, Mode::Register)?;
     let registered = register_all(path, &mut host, &volume, &nodes, force);

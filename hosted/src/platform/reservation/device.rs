@@ -13,7 +13,7 @@ use super::paths::{self, DevicePath, Protocol};
 use super::state::State;
 use super::{nvme, scsi};
 use crate::platform::disk::{Access, open_file};
-use crate::platform::layers::encrypted_offset;
+use crate::platform::layers::{encrypted_offset, encrypts_a_part};
 use crate::sync::unpoisoned;
 use outrider_core::format::wire::message::ReservationKey;
 use outrider_hal::{BLOCK_BYTES, Block, BlockNo};
@@ -75,6 +75,19 @@ impl Device {
             verified: None,
             was_uniform: false,
         })
+    }
+
+    /// Fails if a reservation would cover more than this device, because of its encryption.
+    ///
+    /// Only a new reservation may depend on this. It also fails between the growth of a disk and
+    /// that of its encryption, and a host must keep its registration during that time.
+    pub fn check_whole(&self) -> Result<(), Error> {
+        if encrypts_a_part(&self.dir) {
+            let why =
+                "it is plain dm-crypt on a part of a disk, and a reservation covers all of it";
+            return Err(Error::Unsupported(why.to_owned()));
+        }
+        Ok(())
     }
 
     /// The name and protocol of each path, and whether it is up.

@@ -130,6 +130,34 @@ fn encrypted_device_has_the_paths_of_a_whole_device_below_it() {
     }
 }
 
+#[test]
+fn plain_encryption_of_a_part_of_a_disk_is_not_reserved_but_keeps_its_paths() {
+    let tree = Tree::new();
+    tree.add_path("dm-0", "sda");
+    let put_size = |device: &str, mib: u64| {
+        tree.put(&format!("{device}/size"), &(mib << 11).to_string());
+    };
+    put_size("dm-0", 1024);
+
+    for (map, kind, mib, below, is_whole) in [
+        ("all", "PLAIN", 1024, "dm-0", true),
+        ("offset", "PLAIN", 1008, "dm-0", true),
+        ("most", "PLAIN", 1007, "dm-0", false),
+        ("half", "PLAIN", 512, "dm-0", false),
+        ("large-header", "LUKS2", 896, "dm-0", true),
+        ("on-half", "LUKS2", 496, "half", false),
+    ] {
+        tree.put(&format!("{map}/dm/uuid"), &format!("CRYPT-{kind}-data"));
+        put_size(map, mib);
+        fs::create_dir(tree.at(map).join("slaves")).unwrap();
+        symlink(tree.at(below), tree.at(map).join("slaves/below")).unwrap();
+
+        let device = Device::at(tree.at(map), Arc::new(|_| Err(Error::Unavailable))).unwrap();
+        assert_eq!(device.check_whole().is_ok(), is_whole, "{map}");
+        assert_eq!(device.paths(), tree.paths("dm-0"), "{map}");
+    }
+}
+
 /// The state of a fake target: the key of each path, by the path's name.
 #[derive(Default)]
 struct Target {
