@@ -19,6 +19,10 @@ pub(crate) enum Mutant {
     UnnamedTreeCollected,
     /// A tree is deleted during its restore.
     DeletionIgnoresRestores,
+    /// Temporary snapshots stay until the volume is full.
+    HeldSpaceUnlimited,
+    /// The temporary snapshot with the only copy of a deleted claim is deleted like any other.
+    OnlyCopyNotSpared,
 }
 
 impl Mutant {

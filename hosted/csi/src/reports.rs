@@ -1,6 +1,7 @@
 //! The fields that the driver uses of the JSON reports of `outrider`. A missing one is an error.
 
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 
 /// `outrider df`.
 #[derive(Debug, Deserialize)]
@@ -44,6 +45,30 @@ pub(crate) struct SharedRange {
     pub(crate) blocks: u64,
     /// The number of live extents that map each block.
     pub(crate) count: u64,
+}
+
+/// `outrider snapshot list`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct SnapshotList {
+    pub(crate) bytes_held: u64,
+    /// Oldest first.
+    pub(crate) snapshots: Vec<ListedSnapshot>,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct ListedSnapshot {
+    pub(crate) name: String,
+    pub(crate) state: String,
+    /// The space that deleting it alone would free, if that can be read.
+    pub(crate) bytes_exclusive: Option<u64>,
+    pub(crate) mounts: Vec<IgnoredAny>,
+}
+
+impl ListedSnapshot {
+    /// Whether it is deleted, and its space has yet to return.
+    pub(crate) fn is_leaving(&self) -> bool {
+        matches!(&*self.state, "closing" | "deleting")
+    }
 }
 
 /// `outrider reserve status`.

@@ -22,6 +22,7 @@ pub(crate) mod claims;
 mod clones;
 pub(crate) mod device;
 pub(crate) mod dir;
+pub(crate) mod held_space;
 pub(crate) mod id;
 pub(crate) mod jobs;
 pub(crate) mod metadata_quotas;

@@ -17,7 +17,7 @@ use crate::metrics::{JOBS, record_task};
 use crate::process::RETRY_DELAY;
 use crate::volume::id::Tree;
 use crate::volume::jobs::{self, Job, Stage};
-use crate::volume::{Mounted, temporary, walk};
+use crate::volume::{Mounted, held_space, temporary, walk};
 use lanes::Lane;
 use outrider_api::escape::plain;
 use outrider_hosted::sys::log;
@@ -139,6 +139,8 @@ impl Runner {
     fn step(&mut self) -> Result<()> {
         let (volume, mut survey) = (self.controller.volume()?, Survey::default());
         let enabled = self.enable(&volume);
+        // It comes before the survey, which then finds the jobs that have lost their snapshots.
+        let limited = held_space::limit(&volume);
         let targets = jobs::targets(&volume)?;
         for (target, known) in Vec::from_iter(self.known.extract_if(|it, _| !targets.contains(it)))
         {
@@ -150,7 +152,7 @@ impl Runner {
         let examined = examined.fold(Ok(()), Result::and);
         self.start_walks(survey.walking);
         self.take_snapshot(&volume, survey.waiting, &survey.snapshots_needed);
-        enabled.and(examined).and(temporary::collect(&volume))
+        enabled.and(limited).and(examined).and(temporary::collect(&volume))
     }
 
     fn enable(&mut self, volume: &Mounted) -> Result<()> {

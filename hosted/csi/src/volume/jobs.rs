@@ -29,6 +29,8 @@ use tonic::Status;
 
 const REQUEST: &str = "trusted.csi.request";
 const OUTCOME: &str = "trusted.csi.outcome";
+/// Marks a job whose temporary snapshot is deleted because the volume is short of space.
+const SHORTAGE: &str = "trusted.csi.shortage";
 const LOCK_FILE: &str = "lock";
 
 /// What a job is to do.
@@ -199,6 +201,17 @@ impl Job {
         let Some(instant) = self.instant.clone() else { return Ok(()) };
         self.dir.set_attribute(OUTCOME, &Outcome::Taken(Instant { snapshot: None, ..instant }))?;
         self.dir.sync()
+    }
+
+    /// Records that its temporary snapshot is about to be deleted for space. This needs no lock,
+    /// because it changes only the reason with which the job fails.
+    pub(super) fn note_shortage(&self) -> Result<()> {
+        self.dir.set_attribute(SHORTAGE, &true)
+    }
+
+    /// Whether that has been recorded by now.
+    pub(super) fn has_met_shortage(&self) -> Result<bool> {
+        Ok(self.dir.attribute(SHORTAGE)? == Some(true))
     }
 
     /// For a mutant.

@@ -15,12 +15,13 @@ use super::mounted::{Lock, Mounted};
 use crate::error::{Context, Result};
 use crate::mutant::mutant;
 use crate::process::{output, outrider};
+use outrider_api::Space;
 use outrider_core::format::snapshots::{DIRECTORY_NAME, SnapshotName, TEMPORARY_PREFIX};
 use outrider_hosted::sys::log;
 use std::time::{Duration, SystemTime};
 use tonic::Status;
 
-/// With less of the volume free, none is created.
+/// With less of the volume free, none is created, and those that hold space are deleted.
 const FREE_MIN_PERCENT: u64 = 5;
 /// The time by which a hold outlasts the deadline of its jobs.
 const HOLD_MARGIN: Duration = Duration::from_hours(1);
@@ -38,10 +39,15 @@ pub(crate) fn enable(volume: &Mounted) -> Result<()> {
     Ok(())
 }
 
+/// The free space below which the volume is too full for one.
+pub(super) fn bytes_free_min(space: Space) -> u64 {
+    space.bytes / 100 * FREE_MIN_PERCENT
+}
+
 /// Fails if the volume is too full for one.
 pub(crate) fn check_space(volume: &Mounted) -> Result<()> {
     let space = volume.calls()?.space().cannot("read the free space")?;
-    if space.bytes_free >= space.bytes / 100 * FREE_MIN_PERCENT {
+    if space.bytes_free >= bytes_free_min(space) {
         return Ok(());
     }
     Err(Status::resource_exhausted(format!(

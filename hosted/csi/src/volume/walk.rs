@@ -36,6 +36,9 @@ const SHORTAGES: [(&str, &str); 2] = [
     ("the volume is full", "the volume is full"),
     ("a clone counts in full", "they exceed a quota of the volume or of their owner"),
 ];
+/// The reason of a job whose temporary snapshot the driver has deleted.
+const NEARLY_FULL: &str = "it was stopped on a nearly full volume, where it would have taken the \
+                           space that claims need for their writes";
 
 /// Why a job can no longer be completed, if it cannot. `snapshots` are those that exist.
 pub(crate) fn obstacle(job: &Job, snapshots: &[String], deadline: Duration) -> Option<String> {
@@ -69,7 +72,7 @@ pub(crate) fn run(
     let check = || if job.is_building(volume)? { check() } else { Err(cancelled(target)) };
     if let Some(why) = clone_files(volume, &job, deadline, &check)? {
         mutant!(SnapshotTakenAgain => return job.wait_again());
-        return job.fail(&why);
+        return job.fail(if job.has_met_shortage()? { NEARLY_FULL } else { &why });
     }
     job.discard_leftovers(volume)?;
     if target.kind == Kind::Claim {

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use tonic::Code;
 
 /// Starts a snapshot whose walk waits, and returns it once it has its instant.
-fn unfinished(node: &Node, name: &str, source: &str) -> Snapshot {
+pub(crate) fn unfinished(node: &Node, name: &str, source: &str) -> Snapshot {
     node.sh(&format!("touch gate-{name}"));
     let snapshot = until("an instant", || node.controller.try_snapshot(name, source).ok());
     assert!(!snapshot.ready_to_use);
@@ -167,6 +167,8 @@ fn full_volume_ends_a_walk_that_holds_space_and_delays_a_restore() {
         write(node, "a", "touch $(seq 900)");
         let id = node.controller.snapshot("s", &source).unwrap().snapshot_id;
         node.sh("head -c 30M /dev/zero >mnt/held");
+        // Without the list, the controller deletes no temporary snapshot before the walk fails.
+        node.sh("echo '[ $2 != list ] || exit 1' >hook");
         unfinished(node, "t", &source);
         node.sh("touch gate-b; cat /dev/zero >mnt/fill || truncate -s -1M mnt/fill; sync mnt");
         let waiting = until("a refused walk", || {
@@ -204,6 +206,23 @@ fn deadline_ends_a_walk_and_a_job_that_waits_for_it() {
             result.err().filter(|it| it.code() != Code::ResourceExhausted)
         });
         assert!(late.message().contains("snapshots.deadline"), "{late}");
+    });
+}
+
+#[test]
+fn deadline_ends_both_jobs_on_a_volume_with_free_space() {
+    Node::test(|node| {
+        node.restart_for_snapshots("--no-watch", "");
+        let source = node.controller.create("a").unwrap();
+        for name in ["s", "t"] {
+            unfinished(node, name, &source);
+        }
+
+        node.restart_for_snapshots("--no-watch --snapshot-deadline 1s", "");
+        for name in ["s", "t"] {
+            let late = node.controller.snapshot(name, &source).unwrap_err();
+            assert!(late.message().contains("snapshots.deadline"), "{late}");
+        }
     });
 }
 

@@ -6,6 +6,7 @@ mod claims;
 mod contents;
 mod failures;
 mod formatting;
+mod held_space;
 mod jobs;
 mod labels;
 mod metadata_quotas;
