@@ -47,6 +47,14 @@ pub(crate) fn had_space(result: Result<()>) -> Result<bool> {
     }
 }
 
+/// Turns the refusal to delete a tree that a job needs into an error that is retried early.
+pub(crate) fn retry_if_needed(error: Status) -> Status {
+    match error.code() {
+        Code::FailedPrecondition => Status::unavailable(error.message()),
+        _ => error,
+    }
+}
+
 /// The log of a step that is repeated. It shows an error once, until the result changes.
 #[derive(Default)]
 pub(crate) struct ErrorLog {

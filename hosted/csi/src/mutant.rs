@@ -19,6 +19,8 @@ pub(crate) enum Mutant {
     UnnamedTreeCollected,
     /// A tree is deleted during its restore.
     DeletionIgnoresRestores,
+    /// A claim is deleted before a job that clones it has its instant.
+    DeletionIgnoresWaitingJobs,
     /// Temporary snapshots stay until the volume is full.
     HeldSpaceUnlimited,
     /// The temporary snapshot with the only copy of a deleted claim is deleted like any other.

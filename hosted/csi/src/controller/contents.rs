@@ -12,7 +12,7 @@
 
 use super::jobs::Progress;
 use super::service::Controller;
-use crate::error::Result;
+use crate::error::{Result, retry_if_needed};
 use crate::kubernetes::api::Api;
 use crate::kubernetes::objects::{self, is_terminating, items, snapshot_of, text};
 use crate::messages::Identified;
@@ -151,13 +151,7 @@ impl Content<'_> {
 
     fn delete(&self, name: &Name) -> Result<()> {
         let id = Tree::snapshot(name.clone()).id(self.controller.state().uuid());
-        match self.controller.delete_snapshot(&Identified { id }) {
-            // It is being restored, which is worth an early retry.
-            Err(error) if error.code() == Code::FailedPrecondition => {
-                Err(Status::unavailable(error.message()))
-            }
-            result => result.map(drop),
-        }
+        self.controller.delete_snapshot(&Identified { id }).map(drop).map_err(retry_if_needed)
     }
 }
 

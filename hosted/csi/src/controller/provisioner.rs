@@ -18,7 +18,7 @@ use super::jobs::Progress;
 use super::parameters::{CLAIM_NAME, CLAIM_NAMESPACE};
 use super::service::Controller;
 use super::sources;
-use crate::error::Result;
+use crate::error::{Result, retry_if_needed};
 use crate::kubernetes::api::Api;
 use crate::kubernetes::events::Events;
 use crate::kubernetes::nodes::Nodes;
@@ -312,7 +312,7 @@ impl Provisioner {
         }
         self.copies.check_none(&self.api, uuid, &name, volume)?;
         self.record_owner(volume)?;
-        self.controller.delete(&DeleteVolumeRequest { volume_id })?;
+        self.controller.delete(&DeleteVolumeRequest { volume_id }).map_err(retry_if_needed)?;
         let volume = objects::set_finalizer(&self.api, volume, FINALIZER, false)?;
         if is_terminating(&volume) {
             Ok(())

@@ -13,7 +13,8 @@
 //! * A job exists once it has its [`Request`], which never changes.
 //! * A job gets at most one [`Instant`], because its application goes on once that is reported.
 //! * Only the holder of a job's [lock](Job::try_lock) completes it, or fails it after its instant.
-//! * Jobs are recorded and moved under [`Lock::Claims`], so the source of a restore stays.
+//! * Jobs are recorded and trees are moved under [`Lock::Claims`]. So the source of a restore stays
+//!   until that has ended, and a claim until each job that clones it has its instant.
 //! * Neither a failure after the instant nor a deletion needs free space.
 
 use super::claims::{self, RECORD, Record};
@@ -21,6 +22,7 @@ use super::dir::Dir;
 use super::id::{BUILDING, DATA, EXPIRED, Kind, Name, TOP, Tree};
 use super::mounted::{Lock, Mounted};
 use crate::error::{Context, Result, had_space};
+use crate::mutant::mutant;
 use outrider_hosted::sys::log;
 use serde::{Deserialize, Serialize};
 use std::os::fd::OwnedFd;
@@ -301,6 +303,22 @@ pub(crate) fn targets(volume: &Mounted) -> Result<Vec<Tree>> {
 /// Reads the jobs below `building`, one at a time.
 pub(crate) fn building(volume: &Mounted) -> Result<impl Iterator<Item = Result<Job>>> {
     Ok(targets(volume)?.into_iter().filter_map(|it| Job::find_building(volume, &it).transpose()))
+}
+
+/// Fails while a job waits for its instant of this claim. The caller has [`Lock::Claims`].
+pub(super) fn check_none_waits(volume: &Mounted, claim: &Tree) -> Result<()> {
+    mutant!(DeletionIgnoresWaitingJobs => return Ok(()));
+    for job in building(volume)? {
+        let job = job?;
+        if job.request.source == *claim && job.stage == Stage::Waiting {
+            return Err(Status::failed_precondition(format!(
+                "{claim} stays until its state is taken for {}; to delete it sooner, delete that \
+                 request",
+                job.target
+            )));
+        }
+    }
+    Ok(())
 }
 
 /// Deletes a target's directory below `building`, if it has one. With `keeps_job`, that must lack

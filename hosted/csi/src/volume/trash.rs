@@ -10,7 +10,8 @@
 
 use super::claims::{RECORD, Record};
 use super::dir::Dir;
-use super::id::{CLAIMS, EXPIRED, Name, TRASH};
+use super::id::{CLAIMS, EXPIRED, Name, TRASH, Tree};
+use super::jobs;
 use super::mounted::{Lock, Mounted};
 use super::removal::remove_tree;
 use crate::error::{Context, Result, had_space};
@@ -67,12 +68,14 @@ impl<'v> Trash<'v> {
         Ok(Trash { volume, claims: claims?, entries: entries?, expired: expired? })
     }
 
-    /// Moves a claim here, if it exists.
+    /// Moves a claim here, if it exists. Fails with FAILED_PRECONDITION while a job needs it.
     pub(crate) fn add(&self, claim: &Name) -> Result<()> {
         let _lock = self.volume.lock(Lock::Claims)?;
         if self.claims.find(claim.as_str())?.is_none() {
             return self.claims.sync();
         }
+        jobs::check_none_waits(self.volume, &Tree::claim(claim.clone()))?;
+
         if !had_space(self.add_with_time(&self.claims, claim))? {
             self.claims.rename(claim.as_str(), &self.entries, claim.as_str())?;
         }

@@ -4,6 +4,7 @@ use crate::api_server::ApiServer;
 use crate::node::{Node, OTHER_UUID, UUID, check_rule, size};
 use crate::plugin::{MIB, fails, range};
 use outrider_api::xattr;
+use outrider_cluster::process::until;
 use outrider_csi::messages::{
     Capabilities, CreateVolumeRequest, ListSnapshotsRequest, ListSnapshotsResponse,
 };
@@ -157,5 +158,27 @@ fn tree_stays_during_its_restore() {
         node.controller.delete_snapshot(&id).unwrap();
         node.await_tidy();
         deleted == Err(Code::FailedPrecondition)
+    });
+}
+
+#[test]
+fn claim_stays_until_its_accepted_clone_has_an_instant() {
+    check_rule("DeletionIgnoresWaitingJobs", |node, mutant, name| {
+        let api = ApiServer::start(node.volume.dir());
+        node.restart_for_snapshots("--no-watch", mutant);
+        let [source, other] = ["a", "b"].map(|claim| node.controller.create(claim).unwrap());
+        write(node, "a", "echo rows >f");
+        node.sh("echo '[ $2 != create ] || exit 1' >hook");
+        node.controller.try_copy(name, &source, MIB).unwrap_err();
+
+        node.controller.delete(&other).unwrap();
+        node.sh(&format!("$CSI claims {} delete a 2>&1 | grep 'stays until'", api.options));
+        if let Err(refusal) = node.controller.delete(&source) {
+            assert_eq!(refusal.code(), Code::FailedPrecondition, "{refusal}");
+        }
+
+        node.sh("rm hook");
+        until("the deletion", || node.controller.delete(&source).ok());
+        node.controller.copy(name, &source, MIB).is_ok() && node.data(name).join("f").exists()
     });
 }
