@@ -25,6 +25,8 @@ pub(crate) enum Mutant {
     HeldSpaceUnlimited,
     /// The temporary snapshot with the only copy of a deleted claim is deleted like any other.
     OnlyCopyNotSpared,
+    /// A snapshot counts for the namespace of its claim, whichever has asked for it.
+    SnapshotsCountForOwner,
 }
 
 impl Mutant {

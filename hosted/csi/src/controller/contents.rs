@@ -71,7 +71,13 @@ impl Content<'_> {
         let begin = || {
             let handle = text(&self.object["spec"]["source"]["volumeHandle"]);
             let source = Tree::of_volume_id(handle, controller.state().uuid())?;
-            controller.begin_snapshot(&tree, &source, Some(objects::requester(self.object)))
+            let namespace = self.object["spec"]["volumeSnapshotRef"]["namespace"].as_str();
+            controller.begin_snapshot(
+                &tree,
+                &source,
+                namespace,
+                Some(objects::requester(self.object)),
+            )
         };
         mutant!(ReportedContentStartsAgain => return begin());
         if self.is_new() {

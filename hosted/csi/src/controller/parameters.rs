@@ -14,7 +14,7 @@ pub(super) const CLAIM_NAME: &str = "csi.storage.k8s.io/pvc/name";
 const VOLUME_NAME: &str = "csi.storage.k8s.io/pv/name";
 /// Classes that were written for other drivers have it. A directory has no type to choose.
 const FS_TYPE: &str = "csi.storage.k8s.io/fstype";
-const OBJECT_NAME_BYTES_MAX: usize = 253;
+pub(super) const OBJECT_NAME_BYTES_MAX: usize = 253;
 
 /// The sizes in whole blocks that satisfy a request. There is at least one.
 pub(super) fn sizes(range: &CapacityRange) -> Result<RangeInclusive<u64>> {

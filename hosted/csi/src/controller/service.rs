@@ -235,7 +235,7 @@ fn plan_clone(
     if source.kind == Kind::Claim {
         temporary::check_space(volume)?;
     }
-    Ok(Request { source: source.clone(), record, inodes, requester })
+    Ok(Request { source: source.clone(), record, inodes, requester, namespace: None })
 }
 
 fn required(capabilities: &[VolumeCapability]) -> Result<&[VolumeCapability]> {

@@ -45,6 +45,19 @@ pub(crate) struct Request {
     pub(crate) inodes: u64,
     /// `None` for a call on the socket.
     pub(crate) requester: Option<Requester>,
+    /// The namespace of the VolumeSnapshot, which may only share the claim. Version 0.5 does not
+    /// record it, and a sidecar may not tell it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) namespace: Option<String>,
+}
+
+impl Request {
+    /// The namespace to whose limits and lanes the job counts, if that is known.
+    pub(crate) fn tenant(&self) -> Option<&str> {
+        let owner = self.record.owner.as_ref().map(|(namespace, _)| namespace.as_str());
+        mutant!(SnapshotsCountForOwner => return owner);
+        self.namespace.as_deref().or(owner).filter(|namespace| !namespace.is_empty())
+    }
 }
 
 /// The PersistentVolumeClaim or the VolumeSnapshotContent that waits for a job.

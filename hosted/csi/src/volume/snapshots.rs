@@ -6,7 +6,7 @@
 //! * No tree is deleted while a job restores it.
 
 use super::id::{BUILDING, Kind, Tree};
-use super::jobs::{self, Job, Stage};
+use super::jobs::{self, Job, Request, Stage};
 use super::mounted::{Lock, Mounted};
 use crate::error::Result;
 use crate::mutant::mutant;
@@ -21,17 +21,22 @@ pub(crate) fn list(volume: &Mounted) -> Result<impl Iterator<Item = Result<Job>>
     Ok(all.into_iter().filter_map(|it| Job::find(volume, &it).transpose()))
 }
 
-/// Fails if a claim has this many already.
-pub(crate) fn check_count(volume: &Mounted, source: &Tree, most: usize) -> Result<()> {
+/// Fails if the tenant of a request has this many of its claim already. Where a tenant is not
+/// known, it may be any.
+pub(crate) fn check_count(volume: &Mounted, request: &Request, most: usize) -> Result<()> {
     let mut count = 0;
     for job in list(volume)? {
-        count += usize::from(job?.request.source == *source);
+        let earlier = job?.request;
+        let tenants = earlier.tenant().zip(request.tenant());
+        let is_same_tenant = tenants.is_none_or(|(one, other)| one == other);
+        count += usize::from(earlier.source == request.source && is_same_tenant);
     }
+
     if count < most {
         return Ok(());
     }
     Err(Status::resource_exhausted(format!(
-        "a claim can have {most} snapshots; delete some, or raise snapshots.perClaim"
+        "a namespace can have {most} snapshots of a claim; delete some, or raise snapshots.perClaim"
     )))
 }
 

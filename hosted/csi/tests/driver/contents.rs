@@ -26,7 +26,11 @@ impl Cluster {
 
     /// Adds a content, and a VolumeSnapshot that is bound to it. The name is also the UID of that.
     fn add_content(&self, name: &str, policy: &str, source: &Value) {
-        let reference = json!({ "namespace": "team", "name": name, "uid": name });
+        self.add_content_in("team", name, policy, source);
+    }
+
+    fn add_content_in(&self, namespace: &str, name: &str, policy: &str, source: &Value) {
+        let reference = json!({ "namespace": namespace, "name": name, "uid": name });
         let finalizers = [format!("{PREFIX}/volumesnapshotcontent-bound-protection")];
         let content = json!({
             "kind": "VolumeSnapshotContent",
@@ -36,7 +40,7 @@ impl Cluster {
                 "volumeSnapshotRef": reference,
             },
         });
-        self.add_snapshot("team", name, name);
+        self.add_snapshot(namespace, name, name);
         self.change(name, &content);
     }
 
@@ -287,5 +291,33 @@ fn content_that_has_reported_its_time_gets_no_later_state() {
         let status =
             cluster.await_status(name, |it| it["error"].is_object() || it["readyToUse"] == true);
         status["readyToUse"] == false
+    });
+}
+
+#[test]
+fn reader_of_a_claim_takes_neither_the_snapshots_nor_the_lane_of_its_owner() {
+    check_rule("SnapshotsCountForOwner", |node, mutant, name| {
+        let cluster = Cluster::start(node, mutant);
+        let options = format!("{} --snapshots-per-claim 1", cluster.0.options);
+        node.restart_for_snapshots(&options, mutant);
+        let source = json!({ "volumeHandle": format!("{UUID}/pvc-7") });
+        let [first, second] = ["first", "second"].map(|order| format!("{order}-{name}"));
+
+        node.sh(&format!("touch gate-snapshot-{first}"));
+        cluster.add_content_in("reader", &first, "Delete", &source);
+        cluster.await_status(&first, |status| status["creationTime"].is_i64());
+        cluster.add_content_in("reader", &second, "Delete", &source);
+        cluster.await_status(&second, |status| status["error"].is_object());
+
+        cluster.snapshot(name, "Delete");
+        let has_ended =
+            |status: &Value| status["error"].is_object() || status["readyToUse"] == true;
+        let status = cluster.await_status(name, has_ended);
+
+        for content in [&second, &first, name] {
+            cluster.delete(content);
+            cluster.await_release(content);
+        }
+        status["readyToUse"] == true
     });
 }

@@ -6,7 +6,8 @@ use crate::plugin::{MIB, fails, range};
 use outrider_api::xattr;
 use outrider_cluster::process::until;
 use outrider_csi::messages::{
-    Capabilities, CreateVolumeRequest, ListSnapshotsRequest, ListSnapshotsResponse,
+    Capabilities, CreateSnapshotRequest, CreateVolumeRequest, ListSnapshotsRequest,
+    ListSnapshotsResponse, SnapshotEntry,
 };
 use rustix::fs::{XattrFlags, setxattr};
 use tonic::Code;
@@ -180,5 +181,34 @@ fn claim_stays_until_its_accepted_clone_has_an_instant() {
         node.sh("rm hook");
         until("the deletion", || node.controller.delete(&source).ok());
         node.controller.copy(name, &source, MIB).is_ok() && node.data(name).join("f").exists()
+    });
+}
+
+#[test]
+fn sidecar_names_the_namespace_whose_limit_applies() {
+    Node::test(|node| {
+        node.restart_for_snapshots("--no-watch --snapshots-per-claim 1", "");
+        let owned = |request: &mut CreateVolumeRequest| {
+            for (key, value) in [("namespace", "owner"), ("name", "files")] {
+                request.parameters.insert(format!("csi.storage.k8s.io/pvc/{key}"), value.into());
+            }
+        };
+        let source = node.controller.create_with("a", owned).unwrap().volume_id;
+        let ask = |name: &str, namespace: &str| {
+            let key = "csi.storage.k8s.io/volumesnapshot/namespace";
+            let request = CreateSnapshotRequest {
+                name: name.into(),
+                source_volume_id: source.clone(),
+                parameters: [(key.into(), namespace.into())].into(),
+            };
+            node.controller.call::<SnapshotEntry>("/csi.v1.Controller/CreateSnapshot", request)
+        };
+
+        // Its record has no namespace, like those of version 0.5.
+        node.controller.snapshot("s", &source).unwrap();
+        fails(ask("t", "owner"), Code::ResourceExhausted);
+        ask("t", "reader").unwrap();
+        fails(ask("u", "reader"), Code::ResourceExhausted);
+        fails(ask("u", &"n".repeat(5000)), Code::InvalidArgument);
     });
 }

@@ -19,7 +19,7 @@ const OWN_SNAPSHOTS: usize = 4;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Lane {
-    /// The namespace. If a sidecar does not tell it, the source counts as a tenant of its own.
+    /// The namespace that asks. If that is not known, the source counts as a tenant of its own.
     tenant: String,
     is_small: bool,
 }
@@ -27,8 +27,7 @@ pub(super) struct Lane {
 impl Lane {
     pub(super) fn of(job: &Job) -> Lane {
         let request = &job.request;
-        let namespace = request.record.owner.as_ref().map(|(namespace, _)| namespace.clone());
-        let tenant = namespace.unwrap_or_else(|| request.source.to_string());
+        let tenant = request.tenant().map_or_else(|| request.source.to_string(), str::to_owned);
         Lane { tenant, is_small: request.inodes < SMALL_INODES }
     }
 

@@ -1,6 +1,7 @@
 //! The calls of the CSI Controller service for snapshots.
 
 use super::{Controller, WALK_WAIT};
+use crate::controller::parameters::OBJECT_NAME_BYTES_MAX;
 use crate::error::Result;
 use crate::messages::{
     CreateSnapshotRequest, Empty, Identified, ListSnapshotsRequest, ListSnapshotsResponse,
@@ -18,6 +19,7 @@ use tonic::{Code, Status};
 const INSTANT_WAIT: Duration = Duration::from_secs(45);
 /// The parameters in which the sidecar names the objects.
 const OBJECT_PARAMETERS: &str = "csi.storage.k8s.io/volumesnapshot";
+const NAMESPACE_PARAMETER: &str = "csi.storage.k8s.io/volumesnapshot/namespace";
 /// In a token, it comes before the name of the last snapshot of the previous page.
 const TOKEN: &str = "after:";
 
@@ -30,10 +32,15 @@ impl Controller {
         if let Some(key) = request.parameters.keys().find(|it| !it.starts_with(OBJECT_PARAMETERS)) {
             return Err(Status::invalid_argument(format!("a snapshot has no parameter {key:?}")));
         }
+        let namespace = request.parameters.get(NAMESPACE_PARAMETER).map(String::as_str);
+        if namespace.is_some_and(|name| name.len() > OBJECT_NAME_BYTES_MAX) {
+            return Err(Status::invalid_argument("the name of the namespace is too long"));
+        }
+
         let source = Tree::of_volume_id(&request.source_volume_id, self.state.uuid())?;
         let _call = self.calls.begin(&target.to_string())?;
         let (began, polling) = (Instant::now(), Polling::start(INSTANT_WAIT, POLL_INTERVAL));
-        let mut job = self.begin_snapshot(&target, &source, None)?;
+        let mut job = self.begin_snapshot(&target, &source, namespace, None)?;
         loop {
             job.check()?;
             let snapshot = self.describe(&job);
@@ -48,19 +55,23 @@ impl Controller {
         }
     }
 
-    /// Records the job of a snapshot, unless it exists.
+    /// Records the job of a snapshot for a VolumeSnapshot in this namespace, unless it exists.
     pub(in crate::controller) fn begin_snapshot(
         &self,
         target: &Tree,
         source: &Tree,
+        namespace: Option<&str>,
         requester: Option<Requester>,
     ) -> Result<Job> {
         let volume = self.state.volume()?;
         let job = Job::record(&volume, target, || {
             let (record, inodes) = jobs::examine_source(&volume, source)?;
-            snapshots::check_count(&volume, source, self.jobs.rules.snapshots_per_claim)?;
+            let namespace = namespace.map(str::to_owned);
+            let request = Request { source: source.clone(), record, inodes, requester, namespace };
+
+            snapshots::check_count(&volume, &request, self.jobs.rules.snapshots_per_claim)?;
             temporary::check_space(&volume)?;
-            Ok(Request { source: source.clone(), record, inodes, requester })
+            Ok(request)
         })?;
         if job.request.source != *source {
             return Err(Status::already_exists(format!("{target} exists with another source")));
