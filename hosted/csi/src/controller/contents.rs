@@ -141,7 +141,8 @@ impl Content<'_> {
             match self.tree() {
                 // No tree can have that handle.
                 Err(error) if matches!(error.code(), Code::NotFound | Code::InvalidArgument) => {}
-                tree => self.delete(&tree?.name)?,
+                Err(error) => return Err(self.refuse_deletion(&error)),
+                Ok(tree) => self.delete(&tree.name)?,
             }
         } else if let Ok(tree) = self.tree()
             && let Some(job) = Job::find_building(&volume, &tree)?
@@ -153,6 +154,15 @@ impl Content<'_> {
             return Ok(Progress::Pending);
         }
         objects::set_finalizer(self.api, self.object, FINALIZER, false).map(|_| Progress::Done)
+    }
+
+    /// Its tree may well exist on another volume, so only an operator can let the content go.
+    fn refuse_deletion(&self, cause: &Status) -> Status {
+        let (cause, name) = (cause.message(), text(&self.object["metadata"]["name"]));
+        Status::failed_precondition(format!(
+            "{cause}; to delete only the objects, set the deletionPolicy of VolumeSnapshotContent \
+             {name} to Retain"
+        ))
     }
 
     fn delete(&self, name: &Name) -> Result<()> {

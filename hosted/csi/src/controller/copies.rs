@@ -39,7 +39,11 @@ impl Copies {
         // A retry thus gets a new list.
         let all = listed.remove(claim).unwrap_or_default();
         let Some(copy) = all.iter().find(|it| it.name != own.name) else { return Ok(()) };
-        let why = format!("PersistentVolume {:?} has the same directory", copy.name);
+        let why = format!(
+            "PersistentVolume {:?} has the same directory; delete that, or set the reclaim policy \
+             of this one to Retain",
+            copy.name
+        );
         Err(Status::failed_precondition(why))
     }
 }

@@ -194,15 +194,24 @@ impl Provisioner {
     }
 
     fn warn(&self, object: &Value, change: Change, message: &str) {
+        let Some(reason) = change.reason() else { return };
+        let warn = |object: &Value| {
+            if let Err(error) = self.events.warn(object, reason, message) {
+                log::warn(&format!("cannot record an event: {}", error.message()));
+            }
+        };
+
         // A tenant cannot see the events of a content.
         let metadata = &object["spec"]["volumeSnapshotRef"];
-        let version = format!("{SNAPSHOT_GROUP}/v1");
-        let snapshot =
-            json!({ "apiVersion": version, "kind": "VolumeSnapshot", "metadata": metadata });
-        let is_for_tenant = change == Change::UpdateContent && metadata["uid"].is_string();
-        let object = if is_for_tenant { &snapshot } else { object };
-        if let Some(Err(error)) = change.reason().map(|it| self.events.warn(object, it, message)) {
-            log::warn(&format!("cannot record an event: {}", error.message()));
+        let has_snapshot = objects::is_content(object) && metadata["uid"].is_string();
+        if has_snapshot {
+            let version = format!("{SNAPSHOT_GROUP}/v1");
+            warn(&json!({ "apiVersion": version, "kind": "VolumeSnapshot", "metadata": metadata }));
+        }
+
+        // A content can outlast its VolumeSnapshot, and a deleted namespace takes no events.
+        if !has_snapshot || change == Change::ReleaseContent {
+            warn(object);
         }
     }
 

@@ -112,9 +112,9 @@ impl Tree {
     pub(crate) fn of_volume_id(id: &str, uuid: Uuid) -> Result<Tree> {
         match Source::parse(id, uuid)? {
             Source::Claim(name) => Ok(Tree::claim(name)),
-            Source::Static(_) => {
-                Err(Status::invalid_argument("a static volume has no snapshots or clones"))
-            }
+            Source::Static(_) => Err(Status::invalid_argument(
+                "a static volume has no snapshots or clones; copy its files instead",
+            )),
         }
     }
 

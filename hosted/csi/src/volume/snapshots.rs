@@ -47,7 +47,10 @@ pub(crate) fn delete(volume: &Mounted, tree: &Tree) -> Result<()> {
         mutant!(DeletionIgnoresRestores => break);
         let job = job?;
         if job.request.source == *tree && job.stage == Stage::Walking {
-            let why = format!("{tree} stays until {} is restored from it", job.target);
+            let why = format!(
+                "{tree} stays until {} is restored from it; to delete it sooner, delete that claim",
+                job.target
+            );
             return Err(Status::failed_precondition(why));
         }
     }

@@ -1,7 +1,7 @@
 //! VolumeSnapshotContents, and claims with a source. The tests play the snapshot controller.
 
 use crate::api_server::{ApiServer, CONTENTS, VOLUMES};
-use crate::node::{DRIVER, Node, UUID, check_rule, size};
+use crate::node::{DRIVER, Node, OTHER_UUID, UUID, check_rule, size};
 use crate::plugin::MIB;
 use crate::provisioner::{CLAIM, VOLUME, expect_event, request, start, warned};
 use crate::snapshots::write;
@@ -319,5 +319,26 @@ fn reader_of_a_claim_takes_neither_the_snapshots_nor_the_lane_of_its_owner() {
             cluster.await_release(content);
         }
         status["readyToUse"] == true
+    });
+}
+
+#[test]
+fn refusal_to_delete_a_snapshot_of_another_volume_names_its_remedy_on_both_objects() {
+    Node::test(|node| {
+        let cluster = Cluster::start(node, "");
+        let source = json!({ "snapshotHandle": format!("{OTHER_UUID}@snapshot-old") });
+        cluster.add_content("old", "Delete", &source);
+        cluster.delete("old");
+
+        for kind in ["VolumeSnapshot", "VolumeSnapshotContent"] {
+            let has_remedy = |event: &Value| {
+                let message = event["message"].as_str().unwrap_or_default();
+                event["involvedObject"]["kind"] == kind && message.contains("old to Retain")
+            };
+            until(kind, || cluster.0.store().objects.values().any(has_remedy).then_some(()));
+        }
+
+        cluster.change("old", &json!({ "spec": { "deletionPolicy": "Retain" } }));
+        cluster.await_release("old");
     });
 }
