@@ -1,10 +1,12 @@
 """Plays the snapshot controller of kubernetes-csi/external-snapshotter.
 
 It makes the writes on which a driver depends. Unlike the real one, it polls, has no default class,
-reports no errors of its own, and puts no finalizer on the source of a snapshot or a restore.
+and reports no errors or events of its own.
 """
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import api
 from api import CONTENTS, SNAPSHOT_API, Object
@@ -13,6 +15,10 @@ from commands import Failure, expect
 PREFIX = "snapshot.storage.kubernetes.io"
 SNAPSHOT_FINALIZER = f"{PREFIX}/volumesnapshot-bound-protection"
 CONTENT_FINALIZER = f"{PREFIX}/volumesnapshotcontent-bound-protection"
+# These keep a VolumeSnapshot that a pending claim names, and a claim with an unready snapshot.
+RESTORED_FINALIZER = f"{PREFIX}/volumesnapshot-as-source-protection"
+CLAIM_FINALIZER = f"{PREFIX}/pvc-as-source-protection"
+SNAPSHOT_FINALIZERS = [RESTORED_FINALIZER, SNAPSHOT_FINALIZER]
 BEING_DELETED = f"{PREFIX}/volumesnapshot-being-deleted"
 
 
@@ -34,12 +40,49 @@ def reference(snapshot: Object) -> Object:
     return {"apiVersion": f"{api.SNAPSHOT_GROUP}/v1", "kind": "VolumeSnapshot"} | fields
 
 
+def protect(claim: Object, is_protected: bool) -> None:
+    """Adds or removes the finalizer of a snapshot's source, and keeps those of Kubernetes."""
+    metadata = claim["metadata"]
+    old = metadata.get("finalizers", [])
+    if (CLAIM_FINALIZER in old) == is_protected:
+        return
+
+    new = [name for name in old if name != CLAIM_FINALIZER] + [CLAIM_FINALIZER] * is_protected
+    change = {"finalizers": new, "resourceVersion": metadata["resourceVersion"]}
+    path = f"namespaces/{metadata['namespace']}/persistentvolumeclaims/{metadata['name']}"
+    api.request("PATCH", path, {"metadata": change})
+
+
+def keeps_claim(snapshot: Object, claim: Object) -> bool:
+    """A snapshot keeps its source until it is ready, and so for good if it has failed."""
+    source = snapshot["spec"]["source"].get("persistentVolumeClaimName")
+    return (
+        snapshot["metadata"]["namespace"] == claim["metadata"]["namespace"]
+        and source == claim["metadata"]["name"]
+        and not snapshot.get("status", {}).get("readyToUse")
+    )
+
+
+def keeps_snapshot(claim: Object, snapshot: Object) -> bool:
+    """A claim keeps the snapshot that it names for as long as it is pending, for any reason."""
+    source = claim["spec"].get("dataSource", {})
+    return bool(
+        claim["metadata"]["namespace"] == snapshot["metadata"]["namespace"]
+        and source.get("kind") == "VolumeSnapshot"
+        and source.get("name") == snapshot["metadata"]["name"]
+        and claim["status"]["phase"] == "Pending"
+    )
+
+
 def create_content(name: str, snapshot: Object) -> None:
     namespace, spec = snapshot["metadata"]["namespace"], snapshot["spec"]
     policy = api.get(f"{SNAPSHOT_API}/volumesnapshotclasses/{spec['volumeSnapshotClassName']}")
     claims = f"namespaces/{namespace}/persistentvolumeclaims"
     claim = api.get(f"{claims}/{spec['source']['persistentVolumeClaimName']}")
     expect(claim["status"]["phase"] == "Bound", f"the source of {name} is not bound")
+    # The API server refuses this for a claim that is being deleted.
+    protect(claim, True)
+
     volume = api.get(f"persistentvolumes/{claim['spec']['volumeName']}")
     content = {
         "driver": policy["driver"],
@@ -54,7 +97,7 @@ def create_content(name: str, snapshot: Object) -> None:
 
 def bind(snapshot: Object, content: Object) -> None:
     """Binds the two, and copies the content's status."""
-    update(snapshot, "metadata", finalizers=[SNAPSHOT_FINALIZER])
+    update(snapshot, "metadata", finalizers=SNAPSHOT_FINALIZERS)
     update(content, "spec", volumeSnapshotRef=reference(snapshot))
     if "deletionTimestamp" not in content["metadata"]:
         update(content, "metadata", finalizers=[CONTENT_FINALIZER])
@@ -85,7 +128,7 @@ def release(snapshot: Object, content: Object | None) -> None:
     update(snapshot, "metadata", finalizers=None)
 
 
-def reconcile(snapshot: Object, contents: dict[str, Object]) -> None:
+def reconcile(snapshot: Object, contents: dict[str, Object], claims: list[Object]) -> None:
     metadata, given = snapshot["metadata"], snapshot["spec"]["source"]
     name = given.get("volumeSnapshotContentName", f"snapcontent-{metadata['uid']}")
     content = contents.get(name)
@@ -95,23 +138,37 @@ def reconcile(snapshot: Object, contents: dict[str, Object]) -> None:
         if any(owner[key] != metadata[key] for key in ("name", "namespace", "uid")):
             content = None
     if "deletionTimestamp" in metadata:
-        release(snapshot, content)
+        if not (content and any(keeps_snapshot(claim, snapshot) for claim in claims)):
+            release(snapshot, content)
     elif content:
         bind(snapshot, content)
     elif "persistentVolumeClaimName" in given:
-        update(snapshot, "metadata", finalizers=[SNAPSHOT_FINALIZER])
+        update(snapshot, "metadata", finalizers=SNAPSHOT_FINALIZERS)
         create_content(name, snapshot)
+
+
+@contextmanager
+def printing_failure() -> Iterator[None]:
+    """The next round repeats a change that has failed."""
+    try:
+        yield
+    except Failure as failure:
+        print(failure, flush=True)
 
 
 def main() -> None:
     while True:
         snapshots = api.items(f"{SNAPSHOT_API}/volumesnapshots")
         contents = {it["metadata"]["name"]: it for it in api.items(CONTENTS)}
+        claims = api.items("persistentvolumeclaims")
+
         for snapshot in snapshots:
-            try:
-                reconcile(snapshot, contents)
-            except Failure as failure:
-                print(failure, flush=True)
+            with printing_failure():
+                reconcile(snapshot, contents, claims)
+        for claim in claims:
+            if not any(keeps_claim(snapshot, claim) for snapshot in snapshots):
+                with printing_failure():
+                    protect(claim, False)
         time.sleep(0.2)
 
 

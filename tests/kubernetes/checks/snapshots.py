@@ -8,7 +8,7 @@ from pathlib import Path
 import api
 import pods
 import volume_snapshots
-from api import CONTENTS, SNAPSHOT_API
+from api import CLAIMS, CONTENTS, SNAPSHOT_API, SNAPSHOTS
 from checks import postgres
 from checks.numbers import report
 from checks.upgrades import change
@@ -16,6 +16,7 @@ from cluster import Node
 from commands import HERE, expect, expect_equal, expect_refusal, run, wait
 from pods import MOUNT, Pod, create_claim, create_pod, is_bound, pod_spec, request_claim
 from release import Release, driver, helm, kubectl, own_pods
+from snapshot_controller import CLAIM_FINALIZER
 from volume_snapshots import Snapshot, create_content, request_snapshot, take, trees
 
 MIB = 1 << 20
@@ -45,6 +46,7 @@ def check(release: Release) -> None:
     sources = fill_sources()
     expect(free - free_mib(node) > DATA_MIB - CLONE_MAX_MIB, "the free space does not show writes")
     check_copies(node, sources, "clone")
+    check_rename(node)
     expect_equal("lines about missing CRDs", controller_log().count(NO_CRDS), 1)
     if release.snapshot_crds:
         check_with_crds(release, release.snapshot_crds, sources, free)
@@ -73,6 +75,7 @@ def check_with_crds(release: Release, crds: Path, sources: dict[str, Pod], free:
     check_postgres()
     check_long_walk(node)
     check_limit()
+    check_finalizers()
     expect_equal("lines about missing CRDs", controller_log().count(NO_CRDS), 1)
     volume_snapshots.delete_all()
     pods.delete_all()
@@ -155,6 +158,27 @@ def check_copies(node: Node, sources: dict[str, Pod], verb: str) -> None:
         expect(not is_bound(small), f"{small} is smaller than its source, but bound")
         run("kubectl", "delete", f"pod/{copy.name}", f"pvc/{copy.name}", f"pvc/{small}")
     wait("the space of the copies", lambda: free - free_mib(node) < CLONE_MAX_MIB, interval=1)
+
+
+def check_rename(node: Node) -> None:
+    """Each source is deleted as soon as its clone is accepted. The second must wait for its
+    temporary snapshot, because that of the first was only just taken."""
+    names = "first", "second"
+    for name in names:
+        create_claim(f"{name}-old")
+        node.sh(f"echo {name} >{pods.directory_of(f'{name}-old')}/file")
+
+    for name in names:
+        request_claim(name, dataSource={"kind": "PersistentVolumeClaim", "name": f"{name}-old"})
+        tree = f"claims/pvc-{api.get(f'{CLAIMS}/{name}')['metadata']['uid']}"
+        is_accepted = f"[ -e building/{tree} ] || [ -e {tree} ]"
+        node.sh(f"cd {MOUNT}/kubernetes; until {is_accepted}; do sleep 0.1; done")
+        api.request("DELETE", f"{CLAIMS}/{name}-old")
+
+    for name in names:
+        wait(f"the claim {name}", lambda: is_bound(name))
+        expect_equal("the renamed file", node.sh(f"cat {pods.directory_of(name)}/file"), name)
+        api.request("DELETE", f"{CLAIMS}/{name}")
 
 
 def check_foreign(original: Snapshot) -> None:
@@ -289,6 +313,32 @@ def check_limit() -> None:
     refused = take("refused", "meanwhile")
     refused.wait_for("error", 30)
     wait_event(refused.name, "SnapshotCreationFailed", "snapshots.perClaim")
+
+
+def exists(collection: str, name: str) -> bool:
+    return any(item["metadata"]["name"] == name for item in api.items(collection))
+
+
+def finalizers_of(claim: str) -> list[str]:
+    return list(api.get(f"{CLAIMS}/{claim}")["metadata"]["finalizers"])
+
+
+def check_finalizers() -> None:
+    """The failed snapshot of `check_limit` keeps its claim, and a pending claim its source."""
+    api.request("DELETE", f"{CLAIMS}/meanwhile")
+    wait("the last finalizer", lambda: finalizers_of("meanwhile") == [CLAIM_FINALIZER])
+    api.request("DELETE", f"{SNAPSHOTS}/refused")
+    wait("the deletion of the claim", lambda: not exists(CLAIMS, "meanwhile"))
+
+    kept = Snapshot("allowed-0")
+    request_claim("small", "1Mi", dataSource=kept.source())
+    wait_event("small", "ProvisioningFailed", "ask for as many")
+    for name in kept.name, "allowed-1":
+        api.request("DELETE", f"{SNAPSHOTS}/{name}")
+    wait("the deletion of another snapshot", lambda: not exists(SNAPSHOTS, "allowed-1"))
+    expect("deletionTimestamp" not in kept.content()["metadata"], "a pending claim names it")
+    api.request("DELETE", f"{CLAIMS}/small")
+    wait("the deletion of the snapshot", lambda: not exists(SNAPSHOTS, kept.name))
 
 
 def stored(node: Node) -> list[str]:
