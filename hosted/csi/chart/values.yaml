@@ -83,7 +83,8 @@ snapshots:
   enabled: false
   # Create a VolumeSnapshotClass with the name of the StorageClass, and with Velero's label.
   class: false
-  # The most snapshots of one claim. Each can come to hold as much space as the claim's size.
+  # The most snapshots that a namespace can have of one claim. Each can come to hold as much space
+  # as the claim's size.
   perClaim: 64
   # A VolumeSnapshot or a clone of a claim fails if it is not finished in this time.
   deadline: 4h

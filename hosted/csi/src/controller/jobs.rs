@@ -13,7 +13,7 @@ pub(super) struct Rules {
     /// Serve VolumeSnapshots and clones of claims. This enables the volume's feature snapshots.
     #[arg(long, env = "OUTRIDER_VOLUME_SNAPSHOTS")]
     pub(super) volume_snapshots: bool,
-    /// The most snapshots of one claim.
+    /// The most snapshots that a namespace can have of one claim.
     #[arg(long, env = "OUTRIDER_SNAPSHOTS_PER_CLAIM", default_value_t = 64)]
     pub(super) snapshots_per_claim: usize,
     /// A snapshot or a clone fails if it is not ready this long after its instant.
