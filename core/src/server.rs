@@ -171,7 +171,8 @@ pub struct Server<'m> {
     compactions: Compactions<'m>,
     bad_blocks: BadBlocks<'m>,
     admin_block: AdminBlockWriter<'m>,
-    health: HealthWriter<'m>,
+    /// One, which is in the arena because the image moves the server on a small stack.
+    health: &'m mut [HealthWriter<'m>],
     readers: Readers<'m>,
     waiters: Waiters<'m>,
     settings: SettingsState<'m>,
@@ -328,13 +329,13 @@ impl<'m> Server<'m> {
 
     /// Gives the name and the clock of this host, for the incidents that the server records.
     pub fn set_host(&mut self, now: Instant, host: &ClientInfo) {
-        self.health.own.set_host(now, host);
+        self.health[0].own.set_host(now, host);
     }
 
     /// Returns an incident of a server that does not lead. A platform that can report it to the
     /// leader calls this after each step. Otherwise the server stores it when it next leads.
     pub fn poll_incident(&mut self) -> Option<Incident> {
-        if self.is_in_term() { None } else { self.health.own.pop() }
+        if self.is_in_term() { None } else { self.health[0].own.pop() }
     }
 
     /// Ends the current term, if any, and releases the slot, so that a later start can take it at
@@ -529,6 +530,7 @@ impl<'m> Server<'m> {
     /// Steps the admin block and the health block.
     fn step_stored_state(&mut self, now: Instant) -> Next {
         let Server { clients, client_info, bad_blocks, admin_block, health, log, .. } = self;
+        let health = &mut health[0];
         let term = self.store.term();
         let is_frozen = self.freeze.holds_io();
         if self.store.trees.era.0 > 0 {
@@ -589,7 +591,7 @@ impl<'m> Node<'m> for Server<'m> {
             next |= self.step_leader(now);
         }
         next |= Next::again_if(self.step_notices(now));
-        self.health.own.collect(now, &self.client_info, &mut self.log);
+        self.health[0].own.collect(now, &self.client_info, &mut self.log);
         next |= self.step_actions(now);
         self.trace_election(now);
         self.next |= next;

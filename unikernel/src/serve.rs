@@ -14,7 +14,7 @@ mod services;
 mod setup;
 mod volume;
 
-use crate::event_loop::{advance, sleep};
+use crate::event_loop::{MachinePump, advance, sleep};
 use crate::machine::exit::{self, refuse};
 use crate::machine::log::{self, info};
 use crate::machine::serial::{self, say};
@@ -24,9 +24,10 @@ use core::time::Duration;
 use outrider_core::format::quorum::Slot;
 use outrider_core::pump::Wake;
 use outrider_core::quorum::Refusal;
-use outrider_core::server::ServerEvent;
+use outrider_core::server::{Server, ServerEvent};
 use outrider_core::trace::Traced;
 use outrider_hal::{Clock, Instant};
+use services::Services;
 
 /// The console byte that requests a clean shutdown.
 const STOP: u8 = 4;
@@ -37,11 +38,14 @@ const LAST_TURNS: u32 = 64;
 
 /// Serves until a shutdown is requested.
 pub(crate) fn run(platform: Platform, slot: Option<Slot>) -> ! {
-    let (mut pump, mut services) = setup::build(platform, slot);
+    setup::build(platform, slot, serve)
+}
+
+fn serve(pump: &mut MachinePump<Server<'static>>, services: &mut Services) -> ! {
     serial::stop_waiting();
     let (mut last, mut poll_at) = (None, Instant(0));
     loop {
-        let wake = advance(&mut pump, &mut |pump, now| services.step(pump, now));
+        let wake = advance(pump, &mut |pump, now| services.step(pump, now));
         trace::drain(pump.node_mut().tracer());
         while let Some(event) = pump.node_mut().poll_event() {
             // A fatal event is printed once, as the last line.
@@ -62,11 +66,11 @@ pub(crate) fn run(platform: Platform, slot: Option<Slot>) -> ! {
                 continue;
             }
         }
-        sleep(&mut pump, wake);
+        sleep(pump, wake);
     }
     // Send the last messages.
     for _ in 0..LAST_TURNS {
-        if advance(&mut pump, &mut |_, _| None) != Wake::Now {
+        if advance(pump, &mut |_, _| None) != Wake::Now {
             break;
         }
     }

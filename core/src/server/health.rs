@@ -79,9 +79,10 @@ pub(super) struct HealthWriter<'m> {
 }
 
 impl<'m> HealthWriter<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<HealthWriter<'m>, ArenaFull> {
-        Ok(HealthWriter {
-            copies: Copies::carve(arena)?,
+    pub(super) fn carve(arena: &mut Arena<'m>) -> Result<&'m mut [HealthWriter<'m>], ArenaFull> {
+        let mut copies = Some(Copies::carve(arena)?);
+        arena.slice(1, |_| HealthWriter {
+            copies: copies.take().expect("it is called once"),
             queue: Deque::new(),
             is_applied: false,
             is_dirty: false,

@@ -393,11 +393,14 @@ pub const MOUNT_PAUSED_COMPACTING: Script =
     Script { name: "a mount is paused during a compaction", run: mount_paused_compacting };
 
 fn mount_paused_compacting() -> Result<(), Violation> {
-    let mut world = server::quiet(7, &[]);
-    for _ in 0..4 {
-        world.run_until(MINUTE, |world| server::merging_mount(world).is_some())?;
-        world.pause(server::merging_mount(&world).expect("mounts merge"), SECOND * 4);
-        run(&mut world, SECOND * 6)?;
+    // The seed varies whether another compaction is due during a pause.
+    for seed in 7..10 {
+        let mut world = server::quiet(seed, &[]);
+        for _ in 0..4 {
+            world.run_until(MINUTE, |world| server::merging_mount(world).is_some())?;
+            world.pause(server::merging_mount(&world).expect("mounts merge"), SECOND * 4);
+            run(&mut world, SECOND * 6)?;
+        }
     }
     Ok(())
 }

@@ -20,7 +20,8 @@ const DATA: u16 = 16;
 const TASK: u16 = 24;
 
 /// Size of the main stack. A node of several tens of KiB is constructed on it and then moved.
-pub(crate) const MAIN_STACK_BYTES: usize = 768 << 10;
+/// Much more would keep a server of four clients from booting in 12 MiB.
+pub(crate) const MAIN_STACK_BYTES: usize = 488 << 10;
 const VECTOR_STACK_BYTES: usize = 8 << 10;
 
 #[repr(C, align(4096))]

@@ -28,10 +28,13 @@ use outrider_unikernel::sizing::Sizes;
 const TRACE_RECORDS: u32 = 512;
 
 /// Finds the volume and the slot, and builds the server.
+///
+/// It lends the result to `serve`, because each move of a pump takes its size from the stack again.
 pub(super) fn build(
     mut platform: Platform,
     slot: Option<Slot>,
-) -> (MachinePump<Server<'static>>, Services) {
+    serve: fn(&mut MachinePump<Server<'static>>, &mut Services) -> !,
+) -> ! {
     const MEASURED: &str = "the memory was measured";
     let mut arena = take_arena(&mut platform);
     let (mut disk, volume, addresses) = volume::open(&mut platform, slot, &mut arena);
@@ -60,8 +63,8 @@ pub(super) fn build(
     let keeper =
         ReservationKey::of(config.identity.host).and_then(|key| Keeper::start(&mut disk, key));
     let restores = Restores::start(network.device_mut(), &mut disk);
-    let pump = Pump::new(server, disk, network, clock, pump_limits(&sizes), &mut arena);
-    (pump.expect(MEASURED), Services::new(volume, keeper, restores, exporter))
+    let mut pump = Pump::new(server, disk, network, clock, pump_limits(&sizes), &mut arena);
+    serve(pump.as_mut().expect(MEASURED), &mut Services::new(volume, keeper, restores, exporter))
 }
 
 fn pump_limits(sizes: &Sizes) -> PumpLimits {

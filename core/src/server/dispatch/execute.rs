@@ -454,7 +454,7 @@ impl Server<'_> {
                     if verdict.is_ok_and(|found| found != Verdict::Unused && found.refutes(&bad))
                         && let Some(client) = self.clients.sessions.client(asked.0)
                     {
-                        self.health.paths.on_refuted(now, client, None);
+                        self.health[0].paths.on_refuted(now, client, None);
                     }
                     self.send_verdict(asked, verdict);
                 }

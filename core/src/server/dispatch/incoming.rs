@@ -184,16 +184,16 @@ impl Server<'_> {
             }
             ClientRequest::ScrubFinished(scrub) => {
                 self.bad_blocks.on_scrub_finished(now, scrub, &mut self.compactions.planner, log);
-                self.health.on_request(asked, health::Change::Scrub(scrub), clients);
+                self.health[0].on_request(asked, health::Change::Scrub(scrub), clients);
             }
             ClientRequest::ReportIncident(incident) => {
-                self.health.on_request(asked, health::Change::Report(*incident), clients);
+                self.health[0].on_request(asked, health::Change::Report(*incident), clients);
             }
             ClientRequest::AcceptIncident(incident) => {
-                self.health.on_request(asked, health::Change::Accept(*incident), clients);
+                self.health[0].on_request(asked, health::Change::Accept(*incident), clients);
             }
             ClientRequest::NoteReplica(news) => {
-                self.health.on_request(asked, health::Change::Replica(*news), clients);
+                self.health[0].on_request(asked, health::Change::Replica(*news), clients);
             }
             ClientRequest::RecordBadData(range) => {
                 self.admin_block.on_request(asked, Change::Record(range), volume.blocks(), clients);
@@ -241,7 +241,7 @@ impl Server<'_> {
                 clients.answer(asked, Ok(ServerAnswer::GetSettings(*volume.settings())));
             }
             ClientRequest::GetStoredHealth => {
-                clients.answer(asked, self.health.stored().map(ServerAnswer::GetStoredHealth));
+                clients.answer(asked, self.health[0].stored().map(ServerAnswer::GetStoredHealth));
             }
             ClientRequest::ListBadBlocks(from) => {
                 let entry = self.bad_blocks.entry(from, voter, log);

@@ -31,7 +31,7 @@ impl Server<'_> {
         let health = Some(self.health(now));
         let clients = self.clients.members.all().iter().map(|it| self.client_status(now, it));
         let oldest = self.locks.cluster().waiting().map(|wait| wait.since).min();
-        let stored = self.health.stored().ok();
+        let stored = self.health[0].stored().ok();
         Some(LeaderMetrics {
             status: self.status(now),
             space: self.statfs(),

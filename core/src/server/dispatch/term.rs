@@ -205,7 +205,7 @@ impl Server<'_> {
         compactions.reset();
         bad_blocks.end_term();
         admin_block.reset();
-        health.reset();
+        health[0].reset();
         readers.reset();
         waiters.reset();
         settings.reset();

@@ -137,7 +137,7 @@ impl<'m> Server<'m> {
                 .map(|op| BlockRequest { tag: TAG_ADMIN_BLOCK, op })
         });
         let request = request.or_else(|| {
-            self.health
+            self.health[0]
                 .poll_request(&self.config)
                 .map(|op| BlockRequest { tag: TAG_HEALTH_BLOCK, op })
         });
@@ -176,7 +176,7 @@ impl<'m> Server<'m> {
             }
         } else if done.tag == TAG_HEALTH_BLOCK {
             self.transfers.in_flight -= 1;
-            if let Err(error) = self.health.handle_completion(done, &self.config) {
+            if let Err(error) = self.health[0].handle_completion(done, &self.config) {
                 self.resign(error);
             }
         } else if done.tag == TAG_PROBE {
