@@ -1,5 +1,7 @@
 //! Parsing and formatting of sizes, with the binary suffixes K, M, G, T and P.
 
+use std::num::NonZeroU64;
+
 /// The most digits after the decimal point.
 const FRACTION_DIGITS_MAX: usize = 18;
 
@@ -71,6 +73,13 @@ pub fn parse(text: &str) -> Result<u64, String> {
     u64::try_from((u128::from(whole?) << shift) + part).map_err(|_| format!("{text} is too large"))
 }
 
+/// Parses a size for each second, with or without `/s`, that is at least `least` bytes.
+pub fn parse_rate(text: &str, least: u64) -> Result<NonZeroU64, String> {
+    let bytes = parse(text.strip_suffix("/s").unwrap_or(text))?;
+    let rate = NonZeroU64::new(bytes).filter(|rate| rate.get() >= least);
+    rate.ok_or_else(|| format!("the minimum is {} per second", show(least)))
+}
+
 /// Formats a size in the largest unit that fits, with one decimal place unless it is exact.
 #[must_use]
 pub fn show(bytes: u64) -> String {
@@ -97,6 +106,15 @@ mod tests {
             let error = parse(text).unwrap_err();
             assert!(error.contains(instead), "{error}");
         }
+    }
+
+    #[test]
+    fn rates_may_end_in_per_second() {
+        let rate = |text| super::parse_rate(text, 1024).map(u64::from).ok();
+        assert_eq!(
+            ["1K", "1K/s", "1023/s", "1K/m"].map(rate),
+            [Some(1024), Some(1024), None, None]
+        );
     }
 
     #[test]

@@ -33,6 +33,13 @@ pub(crate) fn replica(path: &Path, warns: bool) -> Result<Option<Super>, Failure
             path.display()
         ));
     }
+    if warns && found.bad_files.is_some_and(|files| !files.is_empty()) {
+        log::warn(&format!(
+            "some files have bad or doubtful data, which may read without an error; outrider \
+             replica status {} names them",
+            path.display()
+        ));
+    }
     Ok(Some(found.volume))
 }
 

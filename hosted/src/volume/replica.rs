@@ -11,6 +11,7 @@ use super::direct_device::DirectDevice;
 use super::exclusive::acquire::open_exclusive;
 use super::random::random;
 use super::repair;
+use super::search::replica_bytes;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
 use outrider_core::format::root::Root;
@@ -68,6 +69,15 @@ pub(crate) fn no_replica(path: &Path) -> Failure {
             "{name} is a volume, not a replica; if it was promoted, stop the timer that updates \
              it. outrider replica demote makes a volume a replica"
         ),
+        Err(_)
+            if let Some(bytes) =
+                DeviceReader::open(path).ok().and_then(|reader| replica_bytes(&reader)) =>
+        {
+            format!(
+                "{name} is not a replica, but was one whose start is lost. To use that, give the \
+             device from: losetup --find --show --sizelimit {bytes} {name}"
+            )
+        }
         Err(_) => format!("{name} is not a replica; outrider replica sync --create makes it one"),
     })
 }

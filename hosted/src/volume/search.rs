@@ -64,13 +64,26 @@ impl Spare {
     }
 }
 
-/// The spares at the ends of round sizes, in ascending order. That takes 128 reads for each
-/// doubling of the device's size.
-pub(super) fn at_round_sizes(reader: &DeviceReader) -> Vec<Spare> {
+/// The last blocks of round sizes, in ascending order: 128 for each doubling of the device's size.
+fn round_ends(reader: &DeviceReader) -> impl Iterator<Item = BlockNo> {
     let next = |mib: &u64| Some(mib + (1 << (mib.ilog2() + 1).saturating_sub(ROUND_BITS)));
     let ends = std::iter::successors(Some(BLOCKS_MIN / MIB), next).map(|mib| mib * MIB);
-    let blknos = ends.take_while(|end| *end <= reader.blocks()).map(|end| BlockNo(end - 1));
-    blknos.filter_map(|at| Spare::of(at, &*reader.read(at).ok()?, reader.blocks())).collect()
+    ends.take_while(|end| *end <= reader.blocks()).map(|end| BlockNo(end - 1))
+}
+
+/// The spares at the ends of round sizes, in ascending order.
+pub(super) fn at_round_sizes(reader: &DeviceReader) -> Vec<Spare> {
+    let spare = |at| Spare::of(at, &*reader.read(at).ok()?, reader.blocks());
+    round_ends(reader).filter_map(spare).collect()
+}
+
+/// The largest round size, in bytes, at whose end a replica has left its spare.
+pub(super) fn replica_bytes(reader: &DeviceReader) -> Option<u64> {
+    let is_spare = |at: &BlockNo| {
+        let verify = |block: &Block| Unverified::new(block).verify_replica(*at, reader.blocks());
+        reader.read(*at).is_ok_and(|block| matches!(verify(&block), Ok(Some(_))))
+    };
+    round_ends(reader).filter(is_spare).last().map(|at| (at.0 + 1) * BLOCK_BYTES as u64)
 }
 
 /// Whether a spare at a round size may be the current one of its volume, or leads to that. Growth

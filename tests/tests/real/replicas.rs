@@ -155,6 +155,19 @@ fn operator_gets_no_hold_that_a_program_would_end() {
 }
 
 #[test]
+fn replica_on_a_larger_device_outlasts_the_loss_of_its_first_mib() {
+    let Some(site) = site() else { return };
+    let bytes = site.sh("stat -c %s volume").trim().to_owned();
+    site.sh("truncate -s +50M replica; dd if=/dev/zero of=replica bs=1M count=1 conv=notrunc");
+    site.fails("$O replica status replica", &format!("--sizelimit {bytes} replica"));
+
+    site.sh(&format!(
+        "truncate -s {bytes} replica; $O replica promote -n replica -Q 0,127.0.0.1,1"
+    ));
+    site.finish();
+}
+
+#[test]
 fn thin_replica_gives_space_back_and_a_preallocated_one_keeps_it() {
     let Some(site) = site() else { return };
     let mib = || site.sh("du -m replica | cut -f1").trim().parse::<u32>().unwrap();

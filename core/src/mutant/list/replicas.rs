@@ -5,6 +5,8 @@ macro_rules! with_replica_mutants {
     ($($others:tt)*) => {
         with_data_cache_mutants! {
             $($others)*
+            /// The schedule deletes its state from three days ago although writes succeed.
+            ScheduleKeepsNoOldState,
             /// A leader begins with an empty health block.
             HealthBlockNotLoaded,
             /// A health block of which both copies are corrupt counts as empty.
@@ -51,6 +53,10 @@ macro_rules! with_replica_mutants {
             ReplicaOverwritesRemains,
             /// An update writes zeros over an old block that the source cannot read.
             ReplicaWritesStandIn,
+            /// A replica takes the blocks that its source lists as bad for good ones.
+            ReplicaTrustsListedBlocks,
+            /// An old block that the source cannot read is recorded as zeros, although it is kept.
+            KeptBlockIsStandIn,
             /// A replica records only the number of the bad blocks that it has accepted.
             ReplicaForgetsAcceptedFiles,
             /// An update from a source that is not in use succeeds although it brings nothing.

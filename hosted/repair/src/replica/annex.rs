@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `Unreadable` | the source could not read the block, and this is a stand-in |
 //! | `Corrupt` | the block fails its checksum |
-//! | `Doubtful` | it differs from the source's, and no checksum tells which is right |
+//! | `Doubtful` | it differs from the source's, or that is unreadable, and no checksum confirms it |
 //!
 //! # Invariants
 //!
@@ -24,6 +24,7 @@ use outrider_core::format::key::FileBlock;
 use outrider_core::format::replica::AnnexRecord;
 use outrider_core::format::snapshots::{Era, ScheduleRecord};
 use outrider_core::format::{BlockNo, Ino};
+use outrider_core::mutant;
 use std::ops::Range;
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -61,12 +62,10 @@ impl SourceAdmin {
         })
     }
 
-    /// Whether it lists data that an update could not copy.
-    pub(super) fn has_bad_data(&self) -> bool {
-        self.bad_data
-            .all()
-            .iter()
-            .any(|entry| matches!(entry.fault, Fault::Corrupt | Fault::Unreadable))
+    /// The blocks that it lists. They may read well, and have no checksum that tells otherwise.
+    pub(super) fn bad_blocks(&self) -> Blocks {
+        mutant!(ReplicaTrustsListedBlocks => return Blocks::new());
+        self.bad_data.all().iter().map(blocks_of).filter(|blocks| !blocks.is_empty()).collect()
     }
 }
 
@@ -173,7 +172,7 @@ impl Annex {
         self.own.all().iter().any(|entry| entry.fault == Fault::Unreadable && has_it(entry))
     }
 
-    /// Whether the list cannot tell that the replica's copy of this block of a file is good.
+    /// Whether the replica's own list cannot tell that its copy of this block of a file is good.
     pub(super) fn may_be_bad(&self, ino: Ino, blkno: u64) -> bool {
         let covers = |entry: &BadRange| match entry.fault {
             Fault::More => entry.ino == ino || *entry == BadRange::MORE_FILES,
@@ -181,7 +180,7 @@ impl Annex {
                 blocks_of(entry).contains(&blkno)
             }
         };
-        self.bad_data().all().iter().any(covers)
+        self.own.all().iter().any(covers)
     }
 
     /// The list of a volume with the replica's blocks. Of the source's entries only the doubtful

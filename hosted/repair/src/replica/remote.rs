@@ -9,6 +9,7 @@ use super::annex::SourceAdmin;
 use super::disk::Disk;
 use super::error::Error;
 use super::frame::{self, Hash, Place};
+use super::items::Blocks;
 use super::message::{self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION};
 use crate::device::{Device, REQUEST_BLOCKS, requests};
 use outrider_core::format::extent::Extent;
@@ -122,12 +123,14 @@ impl<'p> Remote<'p> {
         }
     }
 
-    /// Fails if the source lists data that an update could not copy.
+    /// The blocks in the source's list of bad data.
+    pub(super) fn bad_blocks(&mut self) -> Result<Blocks, Error> {
+        Ok(self.admin()?.map(|admin| admin.bad_blocks()).unwrap_or_default())
+    }
+
+    /// Fails if the source lists bad data.
     pub(super) fn refuse_listed_bad_data(&mut self) -> Result<(), Error> {
-        match self.admin()?.is_some_and(|admin| admin.has_bad_data()) {
-            true => Err(Error::SourceListsBadData),
-            false => Ok(()),
-        }
+        if self.bad_blocks()?.is_empty() { Ok(()) } else { Err(Error::SourceListsBadData) }
     }
 
     fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {

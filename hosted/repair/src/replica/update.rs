@@ -129,6 +129,7 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         mutant!(ReplicaDeletesBaseEarly => {
             self.replica.state.base().map_or(Ok(()), |base| self.remote.delete(base.era))?;
         });
+        self.writer.listed_bad = self.remote.bad_blocks()?;
         self.fetch_metadata()?;
         self.plan()?;
         self.fetch_data()?;
@@ -446,8 +447,10 @@ impl<'a, 'd, 'p> Update<'a, 'd, 'p> {
         }
 
         mutant!(ReplicaForgetsAcceptedFiles => return Ok(()));
+        let mut stand_ins = self.unreadable.clone();
+        self.writer.doubtful.iter().for_each(|blocks| stand_ins.remove(blocks.clone()));
         let found = [
-            (&self.unreadable, Fault::Unreadable),
+            (&stand_ins, Fault::Unreadable),
             (&self.corrupt, Fault::Corrupt),
             (&self.writer.doubtful, Fault::Doubtful),
         ];

@@ -9,11 +9,11 @@
 //! * Each block that stays bad or doubtful on the replica is recorded in its [annex](super::annex).
 //! * A difference counts only in snapshots that the source still has after it was found.
 
-use super::annex::Annex;
+use super::annex::{Annex, blocks_of};
 use super::checksums::{Batch, Checksums, ReadData};
 use super::error::{Error, Files};
 use super::host::Host;
-use super::items::{Blocks, Mapped, range};
+use super::items::{Blocks, Mapped, extent, range};
 use super::message::Listing;
 use super::metadata::Fetcher;
 use super::remote::Remote;
@@ -29,6 +29,7 @@ use outrider_core::format::{Block, BlockNo, Ino};
 use outrider_core::mutant;
 use std::cell::Cell;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::slice::from_ref;
 
 /// The differing blocks after which no more are requested until those are examined: 32 MiB.
@@ -62,7 +63,7 @@ pub enum Difference {
     ReplicaBad,
     /// The source's block is, and the replica's is not known to be.
     SourceBad,
-    /// Both are.
+    /// The source's block is, and the replica's is bad or doubtful too.
     BothBad,
     /// No checksum tells which one is right.
     Undecided,
@@ -113,6 +114,8 @@ struct Round {
     /// Those that pass one, and those that fail one, with the source's contents.
     theirs_good: Blocks,
     theirs_bad: Blocks,
+    /// The blocks that the source lists as bad.
+    theirs_listed: Blocks,
 }
 
 impl Round {
@@ -120,8 +123,10 @@ impl Round {
         let is_mine_good = self.mine_good.contains(&blkno);
         let is_mine_lost = self.unreadable.contains(&blkno) || annex.is_stand_in(blkno);
         let is_theirs_good = self.theirs_good.contains(&blkno);
-        let is_theirs_bad = self.theirs[&BlockNo(blkno)].is_none()
-            || self.theirs_bad.contains(&blkno) && !is_theirs_good;
+        let is_theirs_suspect =
+            self.theirs_bad.contains(&blkno) || self.theirs_listed.contains(&blkno);
+        let is_theirs_bad =
+            self.theirs[&BlockNo(blkno)].is_none() || is_theirs_suspect && !is_theirs_good;
 
         if is_theirs_bad {
             let is_suspect =
@@ -181,9 +186,7 @@ impl Replica<'_> {
             let (round, end) =
                 self.find_differences(remote, (&data, rest), end_s, &mut verified, host)?;
             let (is_full, left) = (round.theirs.len() >= ROUND_BLOCKS, verified.left);
-            // The comparison has just judged these blocks again.
-            let compared = Blocks::from_iter((start < end).then_some(start.0..end.0));
-            self.state.annex.forget(&compared, |fault| fault == Fault::Doubtful);
+            self.forget_equal(&data, start..end, &round);
             self.examine(remote, round, options.fix, &mut verified)?;
             verified.is_complete =
                 data.set_extents(Extent::between(end, area.end())).next().is_none();
@@ -200,6 +203,20 @@ impl Replica<'_> {
                 return Ok(verified);
             }
         }
+    }
+
+    /// Ends the doubt about the blocks of `data` that were `compared`, and equal the source's.
+    fn forget_equal(&mut self, data: &BlockMap, compared: Range<BlockNo>, round: &Round) {
+        let mut equal = Blocks::new();
+        for listed in self.state.annex.own.all().iter().map(blocks_of) {
+            let part = listed.start.max(compared.start.0)..listed.end.min(compared.end.0);
+            if !part.is_empty() {
+                equal.extend(data.set_extents(extent(&part)).map(range));
+            }
+        }
+
+        round.theirs.keys().for_each(|blkno| equal.remove(blkno.0..blkno.0 + 1));
+        self.state.annex.forget(&equal, |fault| fault == Fault::Doubtful);
     }
 
     /// Returns the snapshots whose file data can be compared.
@@ -304,6 +321,8 @@ impl Replica<'_> {
         if round.theirs.is_empty() {
             return Ok(());
         }
+        round.theirs_listed = remote.bad_blocks()?;
+
         let (items, disk, mut owners) = (self.items(), self.disk.clone(), Vec::new());
         let mut read = |start, blocks: &mut [_]| drop(read_each(&mut disk.clone(), start, blocks));
         let blocks = Blocks::from_iter(round.theirs.keys().map(|blkno| blkno.0..blkno.0 + 1));

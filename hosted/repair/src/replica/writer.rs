@@ -9,8 +9,9 @@
 //! |---|---|---|
 //! | passes | fails, or no listed snapshot reaches it | written |
 //! | fails, or is unreadable | passes | kept |
-//! | is unreadable | has no checksum | never written; kept if a listed snapshot reaches it |
+//! | is unreadable | has no checksum | kept; doubtful unless a listed snapshot reaches it |
 //! | otherwise | a listed snapshot reaches it, and it is no stand-in | kept, and doubtful |
+//! | is listed as bad | is not zero | kept, and doubtful |
 //! | fails | fails too, and is not zero | kept, and doubtful: the fault may be in another block |
 //! | otherwise | | written |
 //!
@@ -41,13 +42,15 @@ pub(super) struct Writer<'d> {
     guard: Guard<'d>,
     /// The planned blocks of which the replica may have a good copy.
     pub(super) old: BlockMap,
+    /// The blocks that the source lists as bad.
+    pub(super) listed_bad: Blocks,
     /// The source's other contents of such blocks, unless it cannot read them.
     undecided: BTreeMap<u64, Option<Block>>,
     /// What the checksums say of the replica's old blocks, once `undecided` has been full.
     verdicts: Option<Verdicts>,
     /// The blocks that differ, and stay as they are.
     pub(super) kept: Blocks,
-    /// Those of them of which no checksum tells which copy is right.
+    /// The blocks that stay as they are, although nothing confirms them.
     pub(super) doubtful: Blocks,
     /// The blocks of listed snapshots that were bad, and are replaced.
     pub(super) corrected: Blocks,
@@ -62,6 +65,7 @@ impl<'d> Writer<'d> {
         Writer {
             guard: Guard::new(replica),
             old: BlockMap::new(replica.volume.blocks()),
+            listed_bad: Blocks::new(),
             undecided: BTreeMap::new(),
             verdicts: None,
             kept: Blocks::new(),
@@ -176,9 +180,11 @@ impl<'d> Writer<'d> {
         mutant!(ReplicaOverwritesRemains => let here = Verdict::Unknown);
         let is_mine_sound = here == Verdict::Passes;
         let is_reached = self.guard.reaches(blkno)?;
-        let do_both_fail = (here, there) == (Verdict::Fails, Verdict::Fails);
+        let is_theirs_suspect =
+            (here, there) == (Verdict::Fails, Verdict::Fails) || self.listed_bad.contains(&blkno);
         let may_be_good = !replica.state.annex.is_stand_in(blkno)
-            && (is_reached || do_both_fail && replica.disk.get(one(blkno))[0].0 != Block::ZERO.0);
+            && (is_reached
+                || is_theirs_suspect && replica.disk.get(one(blkno))[0].0 != Block::ZERO.0);
         let is_kept = match there == Verdict::Passes && theirs.is_some() {
             true => is_mine_sound && is_reached,
             false => is_mine_sound || may_be_good,
@@ -191,7 +197,12 @@ impl<'d> Writer<'d> {
             return Ok(false);
         }
 
-        let Some(theirs) = theirs else { return Ok(false) };
+        let Some(theirs) = theirs else {
+            // It may be the only good copy, so it must not count as a stand-in.
+            mutant!(KeptBlockIsStandIn => return Ok(false));
+            self.doubtful.insert(block);
+            return Ok(false);
+        };
         self.corrected.extend(is_reached.then_some(block));
         replica.disk.put(BlockNo(blkno), from_ref(theirs)).map(|()| true)
     }

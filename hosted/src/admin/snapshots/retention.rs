@@ -15,7 +15,10 @@
 //!   clocks can only keep more.
 
 use super::schedule::DAY_HOURS;
+use outrider_core::mutant;
 
+/// The time that an operator has to notice an accident: a weekend, and the next working day.
+const NOTICE_HOURS: i64 = 3 * DAY_HOURS;
 /// The hours between the runs of a schedule that skips hours, but no day.
 const GAP_HOURS: std::ops::Range<i64> = 2..2 * DAY_HOURS;
 
@@ -26,6 +29,15 @@ pub(crate) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usi
     let due: Vec<_> = displaced(&past, hourly, daily).into_iter().map(|at| past[at]).collect();
     let mut expired = displaced(hours, hourly, daily);
     expired.retain(|at| hours[*at] > now || due.contains(&hours[*at]));
+
+    // After early deletions, the first one of a day may be from its evening.
+    let has_old =
+        (0..hours.len()).any(|at| !expired.contains(&at) && age(hours, at, now) >= NOTICE_HOURS);
+    if !has_old && (i64::from(hourly) > NOTICE_HOURS || i64::from(daily) * DAY_HOURS > NOTICE_HOURS)
+    {
+        let fallback = fallback(hours, now);
+        expired.retain(|at| Some(*at) != fallback);
+    }
     expired
 }
 
@@ -33,6 +45,20 @@ pub(crate) fn expired(hours: &[i64], now: i64, hourly: u8, daily: u8) -> Vec<usi
 pub(crate) fn is_daily(hours: &[i64], at: usize) -> bool {
     let earlier = hours[at] - hours[at] % DAY_HOURS..hours[at];
     !hours[..at].iter().rev().any(|older| earlier.contains(older))
+}
+
+/// The position of the one from before any accident that may still be unnoticed: the newest daily
+/// one that is older than [`NOTICE_HOURS`], or else the oldest, which will be.
+pub(crate) fn fallback(hours: &[i64], now: i64) -> Option<usize> {
+    mutant!(ScheduleKeepsNoOldState => return None);
+    let is_old = |at: &usize| age(hours, *at, now) > NOTICE_HOURS && is_daily(hours, *at);
+    (0..hours.len()).rfind(is_old).or((!hours.is_empty()).then_some(0))
+}
+
+/// The age of the one at this position. Despite its clock, it is no older than an earlier one.
+fn age(hours: &[i64], at: usize, now: i64) -> i64 {
+    let earlier = hours[..at].iter().copied().filter(|hour| *hour <= now);
+    now - earlier.fold(hours[at], i64::max)
 }
 
 /// The positions of those that exceed the counts, whatever their hours say of the elapsed time.

@@ -26,6 +26,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// The size of the pipe for answers, so that the command goes on while one is written to disk.
 pub(super) const PIPE_BYTES: usize = 1 << 20;
+/// The lowest `--rate`, in bytes for each second.
+const RATE_MIN: u64 = 1024;
 /// The time for which a limited rate can be saved up.
 const BURST: Duration = Duration::from_millis(100);
 
@@ -43,8 +45,7 @@ pub(super) struct Options {
 }
 
 fn parse_rate(text: &str) -> Result<u64, String> {
-    let rate = size::parse(text)?;
-    if rate < 1024 { Err("give at least 1K".to_owned()) } else { Ok(rate) }
+    size::parse_rate(text, RATE_MIN).map(u64::from)
 }
 
 /// A running command.

@@ -25,6 +25,7 @@ use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
 use outrider_repair::replica::{Listing, Replica, is_only_read};
 use outrider_repair::walk::Tree;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 /// The most changed files that are named.
@@ -100,15 +101,14 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
     target.device.interruption(path).map_or(demoted, Err)?;
     output::put(format!("{name} is now a replica with the state of {time}\n").as_bytes())?;
 
-    // The newest is the one to which the volume moves.
-    let mut others = Vec::from_iter(own.snapshots().iter().filter_map(|kept| kept.spec.replica()));
-    let successor = others.pop();
-    others.retain(|other| Some(*other) != successor);
-    others.dedup();
-    for other in others {
+    let names = Vec::from_iter(own.snapshots().iter().filter_map(|kept| kept.spec.replica()));
+    let all = BTreeSet::from_iter(&names);
+    if let Some(last) = names.last().filter(|_| all.len() > 1) {
         log::warn(&format!(
-            "the replica {other:?} gets nothing more from {name}; point it at the new volume, and \
-             run outrider replica sync --rebase there"
+            "the replicas {all:?} get no newer state from {name}. Point those to which the volume \
+             does not move at its new device, and run outrider replica sync --rebase there, or \
+             else --create -f. Inode numbers continue without a gap only in {last:?}, which was \
+             updated last"
         ));
     }
     Ok(())

@@ -6,18 +6,22 @@
 //! # Invariants
 //!
 //! * A clone is made while the replica is locked, and gets its name only when it is durable.
-//! * Only files with this replica's name and an hour are deleted, and none that is in use.
+//! * A file is deleted only if it has this replica's name and an hour, is a replica of its volume,
+//!   and is not in use.
+//! * An outage of the source deletes nothing. While updates succeed, a state from at least three
+//!   days ago stays, as in a schedule.
 //! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
 //!   displace them.
 
 use crate::admin::snapshots::now_s;
-use crate::admin::snapshots::retention::expired;
+use crate::admin::snapshots::retention::{expired, fallback};
 use crate::admin::snapshots::schedule::{
     HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
 };
 use crate::cli::clone::clone_on_volume;
 use crate::failure::{Failure, USAGE};
 use crate::volume::device::system_error;
+use crate::volume::replica::find_unless_volume;
 use clap::Args;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::snapshots::SnapshotName;
@@ -46,8 +50,8 @@ pub(super) struct Options {
     /// Keep the first clone of this many days that have one. Default: 14.
     #[arg(long, value_name = "COUNT", value_parser = parse_days, requires = "history")]
     daily: Option<u8>,
-    /// While less is free in DIR, each run first deletes the oldest clone, but never the last. With
-    /// 0, none is deleted early. Default: 5%.
+    /// While less is free in DIR, each update deletes the oldest clone. The one from three days
+    /// ago goes only if updates lack space. With 0, none is deleted early. Default: 5%.
     #[arg(long, value_name = "PERCENT|SIZE", value_parser = MinFree::parse, requires = "history")]
     min_free: Option<MinFree>,
 }
@@ -90,10 +94,10 @@ impl Options {
 }
 
 impl History {
-    /// Called before an update, which fails if the clones have taken all space.
+    /// Deletes a clone if space is short. `is_failing` says that the replica cannot be written.
     ///
     /// A file system may free the blocks of a deleted file much later. So a run deletes only one.
-    pub(super) fn make_room(&self) -> Result<(), Failure> {
+    pub(super) fn make_room(&self, fsid: u64, is_failing: bool) -> Result<(), Failure> {
         let space = statvfs(&self.dir).map_err(|errno| self.failure(&errno.into()))?;
         let blocks = |units: u64| units.saturating_mul(space.f_frsize) / BLOCK_BYTES as u64;
         if blocks(space.f_bavail).cast_signed()
@@ -103,9 +107,12 @@ impl History {
         }
 
         let mut hours = self.hours()?;
+        let fallback = fallback(&hours, now_s() / HOUR_S).map(|at| hours[at]);
         hours.pop();
+        hours.retain(|hour| is_failing || Some(*hour) != fallback);
+        hours.sort_by_key(|hour| Some(*hour) == fallback);
         for hour in hours {
-            if self.delete(hour)? {
+            if self.delete(hour, fsid)? {
                 let (path, min_free) = (plain(self.path(hour).display()), self.rules.min_free);
                 log::warn(&format!("deleted {path} early, because less than {min_free} is free"));
                 break;
@@ -116,17 +123,19 @@ impl History {
 
     /// Clones the locked replica, whose state has this time, unless that hour or day has its clone.
     /// Then deletes those that have expired. Returns the new clone.
-    pub(super) fn keep(&self, time_s: i64) -> Result<Option<PathBuf>, Failure> {
+    pub(super) fn keep(&self, fsid: u64, time_s: i64) -> Result<Option<PathBuf>, Failure> {
         let (hour, period) = (time_s.div_euclid(HOUR_S), self.rules.period_hours());
-        let is_due = self.hours()?.iter().all(|other| other / period != hour / period);
-        let new = is_due.then(|| self.path(hour));
+        let existing = self.hours()?.into_iter().find(|other| other / period == hour / period);
+        existing.map(|hour| check_clone(&self.path(hour), fsid)).transpose()?;
+
+        let new = existing.is_none().then(|| self.path(hour));
         new.as_deref().map(|path| self.clone_to(path)).transpose()?;
 
         let hours = self.hours()?;
         for at in expired(&hours, now_s() / HOUR_S, self.rules.hourly, self.rules.daily) {
-            self.delete(hours[at])?;
+            self.delete(hours[at], fsid)?;
         }
-        Ok(new)
+        self.make_room(fsid, false).map(|()| new)
     }
 
     fn path(&self, hour: i64) -> PathBuf {
@@ -168,15 +177,34 @@ impl History {
         Err(Failure::new(format!("cannot clone it into {}: {why}", plain(self.dir.display()))))
     }
 
-    /// Deletes a clone. Returns false if it is mounted, or a command has locked it.
-    fn delete(&self, hour: i64) -> Result<bool, Failure> {
+    /// Deletes a clone. Returns false if it is mounted or locked, or is something else by now.
+    fn delete(&self, hour: i64, fsid: u64) -> Result<bool, Failure> {
         let path = self.path(hour);
-        let deleted = File::open(&path).and_then(|clone| match clone.try_lock() {
-            Ok(()) => fs::remove_file(&path).map(|()| true),
-            Err(TryLockError::WouldBlock) => Ok(false),
-            Err(TryLockError::Error(error)) => Err(error),
-        });
-        deleted.map_err(|error| system_error(&path, "delete", &error))
+        let failed = |error: io::Error| system_error(&path, "delete", &error);
+        let clone = File::open(&path).map_err(failed)?;
+        match clone.try_lock() {
+            Ok(()) => {}
+            Err(TryLockError::WouldBlock) => return Ok(false),
+            Err(TryLockError::Error(error)) => return Err(failed(error)),
+        }
+
+        if let Err(failure) = check_clone(&path, fsid) {
+            log::warn(&failure.what);
+            return Ok(false);
+        }
+        fs::remove_file(&path).map(|()| true).map_err(failed)
+    }
+}
+
+/// Fails unless a file is a replica of this volume. It may have been promoted, or belong to another
+/// replica with the same file name.
+fn check_clone(path: &Path, fsid: u64) -> Result<(), Failure> {
+    match find_unless_volume(path) {
+        Ok(Some(found)) if found.volume.fsid() == fsid => Ok(()),
+        Ok(_) | Err(_) => Err(Failure::new(format!(
+            "{} is no replica of this volume; move it, or give each replica its own directory",
+            plain(path.display())
+        ))),
     }
 }
 

@@ -137,10 +137,13 @@ pub(super) fn run(options: &Options) -> Result<(), Failure> {
 
 /// Says which state becomes live, and how much time is lost with that.
 fn describe_live(found: &Found, live: &Snapshot) -> String {
-    let lost =
-        Age::of_s(live.spec.time_s, now_s()).past().map_or("an unknown time".into(), duration);
+    let age = Age::of_s(live.spec.time_s, now_s()).past().map_or("unknown time".into(), duration);
+    let lost = match found.state.record().is_final != 0 && found.state.base() == Some(live) {
+        true => "the volume was demoted with that state".to_owned(),
+        false => format!("any changes in the {age} since are lost"),
+    };
     let mut text = format!(
-        "the files are those of the snapshot {}, of {}; any changes in the {lost} since are lost\n",
+        "the files are those of the snapshot {}, of {}; {lost}\n",
         plain(live.spec.name.as_str()),
         show_time(live.spec.time_s)
     );

@@ -108,10 +108,6 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
     }
     let history = options.history.history(path)?;
     let mut locked = (!is_missing).then(|| Locked::take(path, false)).transpose()?;
-    // The update is worth more than its history.
-    if let Some(Err(failure)) = history.as_ref().map(History::make_room) {
-        log::warn(&failure.what);
-    }
 
     let mut connection = Connection::start(&options.source);
     let (mut remote, listed) = match &mut connection {
@@ -179,6 +175,11 @@ pub(super) fn run(options: &Options) -> Result<u8, Failure> {
         }
         (Ok(_), Err(_)) => unreachable!("it has listed"),
         (Err(error), connection) => {
+            if let (Some(history), Error::Device(_)) = (&history, &error) {
+                let made = history.make_room(replica.volume().fsid(), true);
+                made.unwrap_or_else(|failure| log::warn(&failure.what));
+            }
+
             let failure = fail(options, &mut replica, &with_status(connection, &error), is_passive);
             Err(locked.device.interruption(path).unwrap_or(failure))
         }
@@ -191,10 +192,12 @@ fn keep_history(
     history: Option<&History>,
     replica: &mut Replica<'_>,
 ) -> Result<Option<PathBuf>, Failure> {
-    let Some(history) = history else { return Ok(None) };
+    // A clone from the end of a move would go on with the inode numbers of the moved volume.
+    let is_final = replica.state().record().is_final != 0;
+    let Some(history) = history.filter(|_| !is_final) else { return Ok(None) };
     let time_s = replica.state().base().expect("it has been updated").spec.time_s;
 
-    history.keep(time_s).map_err(|Failure { what, .. }| {
+    history.keep(replica.volume().fsid(), time_s).map_err(|Failure { what, .. }| {
         let what = format!("{} is updated, but its history is not: {what}", plain(path.display()));
         record(replica, Failure::new(what))
     })

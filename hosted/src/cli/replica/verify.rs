@@ -93,7 +93,10 @@ fn report(
             Difference::SourceBad => {
                 ("source_bad", "bad on the source; restore it there from a mount of the replica")
             }
-            Difference::BothBad => ("both_bad", "bad on both sides; restore it from a backup"),
+            Difference::BothBad => (
+                "both_bad",
+                "bad on the source, and bad or doubtful on the replica; prefer a backup",
+            ),
             Difference::Undecided => (
                 "undecided",
                 "differs, and no checksum tells which side is right; --fix -f takes the source's",

@@ -41,24 +41,40 @@ fn clone_keeps_what_the_source_deletes_and_stops_no_update() {
     far.finish();
 }
 
+/// Makes the replica, and clones of it with the names of these hours ago.
+fn old_clones<const N: usize>(site: &Site, hours_ago: [u32; N]) -> [String; N] {
+    site.sh(&sync("").replace("--history far/history", ""));
+    hours_ago.map(|hours| {
+        let name = site.sh(&format!("echo {}", clone_of(hours))).trim().to_owned();
+        site.sh(&format!("$O clone far/data {name}"));
+        name
+    })
+}
+
 #[test]
-fn only_expired_clones_that_are_not_in_use_are_deleted() {
+fn only_expired_clones_of_the_replica_that_are_not_in_use_are_deleted() {
     let Some((site, far)) = sites() else { return };
-    let old = Vec::from_iter((1..=5).map(clone_of)).join(" ");
-    let old = site.sh(&format!("echo {old}"));
-    let [newest, _, _, locked, oldest] = old.split_whitespace().collect::<Vec<_>>()[..] else {
-        panic!("{old}")
-    };
+    let [newest, _, _, locked, promoted, oldest] = old_clones(&site, [1, 2, 3, 4, 5, 6]);
     let others = "far/history/data.mine far/history/other.auto-2020-01-01-00";
-    site.sh(&format!("touch {others} {old}"));
+    site.sh(&format!("touch {others}; $O replica promote {promoted} -Q 0,127.0.0.1,1 -U random"));
 
-    site.sh(&format!("flock -s {locked} {}", sync("--hourly 3 --daily 0")));
-    site.sh(&format!("ls {newest} {locked} {others}; [ ! -e {oldest} ]"));
+    let expire = format!("flock -s {locked} {}", sync("--hourly 3 --daily 0"));
+    exits(&site, &expire, 0, &format!("{promoted} is no replica of this volume"));
+    site.sh(&format!("ls {newest} {locked} {promoted} {others}; [ ! -e {oldest} ]"));
+    site.finish();
+    far.finish();
+}
 
-    exits(&site, &sync("--min-free 99%"), 0, &format!("deleted {locked} early"));
-    let early = sync("--min-free 99%");
-    site.sh(&format!("for _ in 1 2 3 4 5; do {early}; done; [ ! -e {newest} ]; ls {others}"));
-    site.sh("$O replica status $(ls far/history/data.auto-* | tail -1)");
+#[test]
+fn lack_of_space_costs_neither_the_state_of_three_days_ago_nor_any_clone_in_an_outage() {
+    let Some((site, far)) = sites() else { return };
+    let [recent, fallback, oldest] = old_clones(&site, [24, 96, 120]);
+    let short = sync("--min-free 99%");
+    site.fails(&short.replace("serve one", "serve absent"), "the source has failed");
+
+    exits(&site, &short, 0, &format!("deleted {oldest} early"));
+    site.sh(&format!("{short}; {short}; [ ! -e {recent} ]; $O replica status {fallback}"));
+    site.sh("[ $(ls far/history | wc -l) = 2 ]");
     site.finish();
     far.finish();
 }

@@ -4,10 +4,13 @@
 //!
 //! * Only automatic snapshots that are not `protected` are deleted.
 //! * An early deletion reaches its goal, which it would miss without any one of its snapshots.
-//! * The newest daily snapshot is deleted early only if that ends a writer's ENOSPC or wait.
+//! * While writes succeed, a state from at least three days ago stays, if there was one. Only
+//!   counts that keep less let it expire.
+//! * That snapshot and the newest daily one are deleted early only to end a writer's ENOSPC or
+//!   wait.
 //! * No snapshot is created whose reserve would cause an early deletion.
 
-use crate::admin::snapshots::retention::{expired, is_daily, surplus};
+use crate::admin::snapshots::retention::{expired, fallback, is_daily, surplus};
 use crate::admin::snapshots::schedule::Rules;
 use crate::admin::snapshots::space::{Costs, FULL_BLOCKS};
 use outrider_core::format::snapshots::{Era, SNAPSHOTS_MAX};
@@ -120,15 +123,42 @@ impl Plan {
         old
     }
 
-    /// The deletion that the lack of space justifies.
-    fn early(&self) -> Option<Step> {
+    /// The position of the snapshot that an unnoticed accident would need.
+    fn fallback(&self) -> Option<usize> {
+        fallback(&self.hours(), self.common_hour)
+    }
+
+    /// The hour of that snapshot, if `--min-free` could be reached by deleting it with others.
+    pub(super) fn costly_fallback(&self) -> Option<i64> {
+        let [hourly, daily, _, fallback] = self.classes();
+        let goal = self.min_free - self.free_after();
+        let is_reached =
+            |classes: &[Vec<Era>]| self.costs.without_reserves().choose(classes, goal).is_some();
+
+        let usable = [hourly, daily, fallback];
+        let is_costly = goal > 0 && !is_reached(&usable[..2]) && is_reached(&usable);
+        Some(self.own[self.fallback()?].1).filter(|_| is_costly)
+    }
+
+    /// The snapshots in the order in which they are given up: the hourly ones, the daily ones, the
+    /// newest daily one, and the [fallback](Self::fallback).
+    fn classes(&self) -> [Vec<Era>; 4] {
         let hours = self.hours();
         let (mut daily, hourly): (Vec<_>, _) =
             (0..hours.len()).partition(|at| is_daily(&hours, *at));
         // A snapshot from a wrong clock must not take the place of the newest daily one.
         let newest = daily.iter().rposition(|at| hours[*at] <= self.common_hour).unwrap_or(0);
-        let newest = daily.split_off(newest);
-        let classes = [hourly, daily, newest].map(|positions| self.deletable(positions));
+        let mut newest = daily.split_off(newest);
+
+        let fallback = self.fallback();
+        daily.retain(|at| Some(*at) != fallback);
+        newest.retain(|at| Some(*at) != fallback);
+        [hourly, daily, newest, Vec::from_iter(fallback)].map(|positions| self.deletable(positions))
+    }
+
+    /// The deletion that the lack of space justifies.
+    fn early(&self) -> Option<Step> {
+        let classes = self.classes();
         let goals = [
             (Reason::MinFree, Some(self.min_free - self.free_after())),
             // With any smaller gain, a user could have all deleted by nearly filling the volume.

@@ -142,10 +142,13 @@ impl<'a> Run<'a> {
                 format!("less than {min_free} of {name} would be free beside a snapshot's reserve")
             }
         };
+        let fallback = plan.costly_fallback().map(|hour| {
+            let name = name_of(hour);
+            format!("; {} stays, because an accident may need it for three days", name.as_str())
+        });
         Failure::new(format!(
-            "{what}, so no snapshot is created; delete files or snapshots, or lower --min-free \
-             and repeat the other options of {}{}",
-            self.rules,
+            "{what}, so no snapshot is created{}; delete files or snapshots, or lower --min-free{}",
+            fallback.unwrap_or_default(),
             self.replica_space(plan)
         ))
     }

@@ -5,8 +5,10 @@ use super::site::{Outcome, Site, require};
 use super::source::{data, metadata};
 use super::updates::AGAIN;
 use outrider_core::crc32c::crc32c;
+use outrider_core::format::bad_data::{BadRange, Fault};
+use outrider_core::format::key::FileBlock;
 use outrider_core::format::layout::SUPER_BLKNO;
-use outrider_core::format::{BLOCK_BYTES, Block, Ino};
+use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, Ino};
 use outrider_repair::replica::{
     Difference, Error, Files, Fix, Start, SyncOptions, Verified, VerifyOptions,
 };
@@ -68,6 +70,68 @@ pub(super) fn new_start_spares_the_good_copy() -> Outcome {
         require(inos(&synced.kept) == [good], format!("it reports {synced:?}"))?;
     }
     Ok(())
+}
+
+const FORCED: VerifyOptions = VerifyOptions { fix: Fix::Forced, time_s: None };
+const AGAIN_ACCEPTING: SyncOptions = SyncOptions { accepts_bad_data: true, ..AGAIN };
+
+/// A replica with a file without checksums. Returns that, one of its blocks, and its contents.
+fn with_unchecked_file() -> Result<(Site, Ino, u64, Rc<Block>), String> {
+    let (mut history, mut site) = Site::start(0);
+    let ino = history.put("table", 20, 2).unwrap();
+    site.update(&mut history)?;
+    site.publish(&mut history);
+
+    let blkno = block_of(&site, ino);
+    let good = Rc::clone(site.replica.block(blkno));
+    Ok((site, ino, blkno, good))
+}
+
+/// The source was promoted from another replica, which had accepted zeros for a block.
+pub(super) fn listed_zeros_replace_no_good_copy() -> Outcome {
+    let (mut site, ino, blkno, good) = with_unchecked_file()?;
+    site.source.image = zeroed(&site.source.image, [blkno]);
+    let entry = BadRange {
+        ino,
+        first: FileBlock(1),
+        blkno: BlockNo(blkno),
+        blocks: 1,
+        fault: Fault::Doubtful,
+    };
+    site.source.admin.bad_data.insert(entry);
+
+    let verified = site.verify(FORCED).map_err(|error| error.to_string())?;
+    require(verified.files.keys().eq(&[Difference::SourceBad]), format!("{verified:?}"))?;
+    let refused = site.sync_with(AGAIN);
+    require(refused == Err(Error::SourceListsBadData), format!("a new start gives {refused:?}"))?;
+
+    let synced = site.sync_with(AGAIN_ACCEPTING).map_err(|error| error.to_string())?;
+    require(inos(&synced.kept) == [ino], format!("it reports {synced:?}"))?;
+    require(site.replica.block(blkno).0 == good.0, "the good copy is gone")
+}
+
+/// A new start meets an unreadable sector, which later reads as zeros.
+pub(super) fn kept_block_outlasts_a_remapped_sector() -> Outcome {
+    let (mut site, _, blkno, good) = with_unchecked_file()?;
+    site.source.unreadable.insert(blkno);
+    site.sync_with(AGAIN_ACCEPTING).map_err(|error| error.to_string())?;
+
+    let timer = VerifyOptions { fix: Fix::Confirmed, time_s: None };
+    for _ in ["unreadable", "zeros"] {
+        site.verify(timer).map_err(|error| error.to_string())?;
+        require(site.replica.block(blkno).0 == good.0, "the good copy is gone")?;
+        require(!site.state().admin().bad_data.all().is_empty(), "the doubt is forgotten")?;
+
+        site.source.unreadable.clear();
+        site.source.image = zeroed(&site.source.image, [blkno]);
+    }
+    Ok(())
+}
+
+#[test]
+fn block_without_a_checksum_yields_to_no_zeros_and_stays_doubtful() {
+    listed_zeros_replace_no_good_copy().unwrap();
+    kept_block_outlasts_a_remapped_sector().unwrap();
 }
 
 pub(super) fn new_bad_data_fails_until_it_is_gone() -> Outcome {

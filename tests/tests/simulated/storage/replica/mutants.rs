@@ -8,7 +8,7 @@ type Detector = fn() -> Outcome;
 
 #[test]
 fn replica_mutants_are_caught() {
-    let detectors: [(Mutant, Detector); 27] = [
+    let detectors: [(Mutant, Detector); 29] = [
         (Mutant::ReplicaNameByPrefix, updates::replicas_leave_each_other_alone),
         (Mutant::ReplicaUnguarded, bad_data::clone_of_a_corrupt_file_spares_the_good_copy),
         (Mutant::ReplicaKeepsExpired, power_cuts::update_survives_power_cuts),
@@ -27,6 +27,8 @@ fn replica_mutants_are_caught() {
         (Mutant::ReplicaWritesStandIn, bad_copies::better_copy_wins),
         (Mutant::ReplicaForgetsAcceptedFiles, bad_copies::better_copy_wins),
         (Mutant::StaleSourceSucceeds, failover::demoted_source_ends_a_move_only_once),
+        (Mutant::ReplicaTrustsListedBlocks, bad_data::listed_zeros_replace_no_good_copy),
+        (Mutant::KeptBlockIsStandIn, bad_data::kept_block_outlasts_a_remapped_sector),
         (Mutant::RebaseDiscardsHeld, failover::held_snapshot_is_not_lost_unasked),
         (Mutant::RebaseDiscardsUnasked, updates::rebase_needs_consent_to_go_back),
         (Mutant::VerifyFixesUnconfirmed, bad_data::comparison_never_replaces_a_good_block),

@@ -1,12 +1,14 @@
 //! A year of `auto` on a model of a volume, which counts its space without [`Costs`].
 
 use super::{Costs, Era, FULL, Plan, Reason, Rules, SNAPSHOTS_MAX, Step};
+use outrider_core::mutant::{Mutant, activate};
 use proptest::prelude::*;
 use proptest::test_runner::TestRng;
 use std::collections::{BTreeMap, BTreeSet};
 
 const BLOCKS: i64 = 100_000;
 const OVERWRITES: i64 = BLOCKS / 128;
+const THREE_DAYS: i64 = 72;
 
 #[derive(Clone, Default)]
 struct Model {
@@ -55,6 +57,21 @@ impl Model {
         self.files.extend((blocks > 0).then_some((self.era, blocks)));
     }
 
+    /// Overwrites this many of the oldest blocks.
+    fn overwrite(&mut self, mut blocks: i64) {
+        while blocks > 0 {
+            let (birth, left) = &mut self.files[0];
+            let taken = blocks.min(*left);
+            *left -= taken;
+            *self.held.entry((*birth, self.era)).or_default() += taken;
+
+            self.files.retain(|(_, blocks)| *blocks > 0);
+            self.files.push((self.era, taken));
+            blocks -= taken;
+        }
+        self.delete(&[]);
+    }
+
     /// What users and the operator do in an hour.
     fn work(&mut self, rng: &mut TestRng) {
         let event = rng.random_range(0..200);
@@ -85,6 +102,11 @@ impl Model {
     fn deletable(&self) -> Vec<Era> {
         let own = self.snapshots.iter().filter(|(_, it)| it.0.is_some() && it.2 <= self.hour);
         own.map(|(era, _)| Era(*era)).collect()
+    }
+
+    /// The age of the oldest automatic snapshot, in hours, but at most three days.
+    fn reach(&self) -> Option<i64> {
+        self.own().first().map(|(_, hour)| (self.hour - hour).min(THREE_DAYS))
     }
 
     /// The first snapshot of each day, newest first.
@@ -163,7 +185,10 @@ impl Year {
             self.archiver_free.is_none_or(|it| free >= it || most < it),
             "writers keep waiting"
         );
-        all.retain(|era| Some(era) != model.daily().first());
+        let daily = model.daily();
+        let is_old = |era: &&Era| model.snapshots[&era.0].0 < Some(model.hour - THREE_DAYS);
+        let kept = [daily.first(), daily.iter().find(is_old).or(daily.last())];
+        all.retain(|era| !kept.contains(&Some(era)));
         let after = model.without(&all);
         let after = after.free() + after.reserve() - model.reserve().max(model.live() / 100);
         let is_at_watermark = self.archiver_free.is_some_and(|it| (it..it + 1000).contains(&free));
@@ -177,6 +202,14 @@ impl Year {
         self.seen.insert(format!("{reason:?}"));
         let (model, allowed, daily) = (&self.model, self.model.deletable(), self.model.daily());
         assert!(eras.iter().all(|era| allowed.contains(era)), "a hold is broken");
+        let may_lose_reach = match reason {
+            Reason::Expired => self.rules.daily <= 3,
+            Reason::Full | Reason::Archiver => true,
+            Reason::MinFree | Reason::Fragmented => false,
+        };
+        let keeps_reach = model.without(eras).reach() == model.reach();
+        assert!(keeps_reach || may_lose_reach, "{reason:?} deletes the state of three days ago");
+
         if reason == Reason::Expired {
             let hourly = model.own().into_iter().rev().take(self.rules.hourly.into());
             let daily = daily.into_iter().take(self.rules.daily.into());
@@ -241,6 +274,49 @@ fn year_of_the_model_has_each_kind_of_step() {
     let seen = [None, Some(15_000)].map(|it| year(1, (24, 14), (5000, it), &mut rng).seen);
     let all = Vec::from_iter(&seen[0] | &seen[1]);
     assert_eq!(all, ["Archiver", "Expired", "Full", "GiveUp", "MinFree"]);
+}
+
+/// A year in which a faulty job overwrites files every 15 days, for three hours, and leaves 4%
+/// free. The accidents begin at every hour of the day, and on every day of the week.
+fn year_of_accidents(pattern: usize) {
+    let (model, seen) = Default::default();
+    let mut year = Year { model, rules: Rules::DEFAULT, min_free: 5000, archiver_free: None, seen };
+    year.model.write(BLOCKS * 7 / 10, 0);
+    let starts = Vec::from_iter((0..24).map(|nth| (10 + 15 * nth) * 24 + nth));
+
+    for hour in 0..365 * 24 {
+        let model = &mut year.model;
+        model.hour = hour;
+        let start = starts.iter().rfind(|start| **start <= hour);
+        if let Some(hours_left @ 1..) = start.map(|start| start + 3 - hour) {
+            let blocks = (model.free() - BLOCKS * 4 / 100) / hours_left;
+            model.overwrite(blocks);
+            assert!(model.free() >= FULL, "writes succeed");
+        }
+        // After five days the operator has restored the files, and makes room.
+        if let Some(start) = start.filter(|start| hour == *start + 5 * 24 && model.free() < 5000) {
+            let before = model.own().into_iter().filter(|(_, hour)| *hour < start + 3);
+            model.delete(&Vec::from_iter(before.map(|(era, _)| era)));
+        }
+        if is_on(pattern, hour) {
+            year.run();
+        }
+
+        let oldest = year.model.own().first().map(|(_, hour)| *hour);
+        let is_unnoticed = start.is_some_and(|start| hour <= start + THREE_DAYS);
+        assert!(!is_unnoticed || oldest < start.copied(), "the state before {start:?} is gone");
+    }
+    assert!(year.seen.contains("GiveUp") && year.model.era > 50, "{:?}", year.seen);
+}
+
+#[test]
+fn state_from_before_an_accident_stays_for_three_days() {
+    (0..3).for_each(year_of_accidents);
+
+    activate(Some(Mutant::ScheduleKeepsNoOldState));
+    let wrong = std::panic::catch_unwind(|| year_of_accidents(0));
+    activate(None);
+    assert!(wrong.is_err());
 }
 
 #[test]
