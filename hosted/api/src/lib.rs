@@ -50,6 +50,8 @@ pub mod quota;
 pub mod resolve;
 mod sys;
 mod tags;
+#[doc(hidden)]
+pub mod time_units;
 mod volume;
 mod waiters;
 pub mod xattr;

@@ -14,6 +14,7 @@ use clap::{Args, Subcommand};
 use outrider_api::checksums::ChecksumAction;
 use outrider_api::{Ino, ROOT};
 use std::num::NonZeroU64;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// List, verify or accept the files with corrupt or unreadable data.
@@ -51,13 +52,13 @@ enum Action {
     /// accepts corrupt data for good, and makes it readable.
     Accept {
         /// Empty the list.
-        #[arg(long, conflicts_with = "inos")]
+        #[arg(long, conflicts_with = "files")]
         all: bool,
         #[command(flatten)]
         place: Place,
-        /// The inode numbers of the files.
-        #[arg(value_name = "INO", required_unless_present = "all")]
-        inos: Vec<u64>,
+        /// The files: their inode numbers, or their paths in a mount.
+        #[arg(value_name = "INO|FILE", required_unless_present = "all")]
+        files: Vec<PathBuf>,
     },
 }
 
@@ -101,19 +102,39 @@ pub(crate) fn run(Options { action }: &Options) -> Result<u8, Failure> {
             )?)?;
             list(&target.device, place.json)
         }
-        Action::Accept { all, inos, .. } => {
+        Action::Accept { all, files, .. } => {
             let listed = open()?;
             match all {
                 true => listed.forget(&Vec::from_iter(listed.entries.keys().copied()))?,
-                false => accept(&target.device, &listed, inos)?,
+                false => accept(&target.device, &listed, files)?,
             }
             list(&target.device, place.json).map(|_| CLEAN)
         }
     }
 }
 
-fn accept(device: &Path, listed: &BadData, numbers: &[u64]) -> Result<(), Failure> {
-    let inos = Vec::from_iter(numbers.iter().copied().map(Ino));
+/// The inode that an argument means.
+fn ino_of(device: &Path, file: &Path) -> Result<Ino, Failure> {
+    if let Some(number) = file.to_str().and_then(|text| text.parse().ok()) {
+        return Ok(Ino(number));
+    }
+
+    // An image file is a target too, but not one that is mounted.
+    let fsid = |device: &Path| Volume::open(device).ok().map(|volume| volume.super_block.fsid());
+    let is_inside =
+        |target: Target| target.mounted.is_some() && fsid(&target.device) == fsid(device);
+    let found = file.metadata().ok().filter(|_| Target::find(file).is_ok_and(is_inside));
+    found.map(|found| Ino(found.ino())).ok_or_else(|| {
+        Failure::new(format!(
+            "{} is no file of this volume; give its path in a mount, or its inode number from \
+             outrider bad-data list",
+            file.display()
+        ))
+    })
+}
+
+fn accept(device: &Path, listed: &BadData, files: &[PathBuf]) -> Result<(), Failure> {
+    let inos = files.iter().map(|file| ino_of(device, file)).collect::<Result<Vec<_>, _>>()?;
     let heirs = report(device)?.heirs;
 
     let is_listed = |ino: &Ino| {

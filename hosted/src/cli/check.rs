@@ -115,9 +115,7 @@ fn usable(device: &Path) -> Result<Option<String>, Failure> {
 
 /// Parses a rate limit.
 pub(super) fn parse_rate(text: &str) -> Result<NonZeroU64, String> {
-    let text = text.strip_suffix("/s").unwrap_or(text);
-    let rate = NonZeroU64::new(size::parse(text)?).filter(|rate| rate.get() >= RATE_MIN);
-    rate.ok_or_else(|| format!("the minimum is {} per second", size::show(RATE_MIN)))
+    size::parse_rate(text, RATE_MIN)
 }
 
 /// Checks the volume on `device`, and shows the progress on a terminal.

@@ -116,7 +116,10 @@ enum Action {
     /// command at least daily, on any number of hosts, as outrider-snapshot@.timer does.
     ///
     /// The schedule is stored on the volume, and a run without options follows it. Any of --hourly,
-    /// --daily and --min-free replaces those three and --private. The directories of --at add up.
+    /// --daily and --min-free replaces those three, but an omitted one returns to its default only
+    /// if that keeps more. The directories of --at add up.
+    ///
+    /// While writes succeed, a state from at least three days ago stays, if the counts keep one.
     Auto {
         #[command(flatten)]
         place: Place,
@@ -131,9 +134,10 @@ enum Action {
     Hold {
         #[command(flatten)]
         named: Named,
-        /// End the hold after this time, such as 12h or 30d. Default: at its release.
+        /// End the hold after this time, such as 12h, 30d or 6months. A bare number is seconds, and
+        /// 6m is six minutes. Default: at its release.
         #[arg(long = "for", value_name = "TIME", value_parser = holds::parse_time)]
-        time_s: Option<u32>,
+        time: Option<holds::HoldTime>,
         /// The caller is the Kubernetes driver, and the snapshot is its own.
         #[arg(long, hide = true)]
         temporary: bool,
@@ -205,7 +209,7 @@ pub(crate) fn run(options: Options) -> Result<u8, Failure> {
             prune(&mut Snapshots::open(&place.path)?, &prefix, keep, dry_run, wait)
         }
         Action::Auto { place, options } => options.run(&mut Snapshots::open(&place.path)?),
-        Action::Hold { named, time_s, temporary } => holds::hold(named, time_s, temporary),
+        Action::Hold { named, time, temporary } => holds::hold(named, time.as_ref(), temporary),
         Action::Release { named } => holds::release(named),
         Action::Mount { place, name, dir } => {
             return mount::run(&mut Snapshots::open(&place.path)?, name, &dir);

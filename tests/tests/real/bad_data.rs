@@ -394,3 +394,17 @@ fn bad_sector_is_listed_on_a_volume_without_checksums() {
     mount.stop();
     server.stop();
 }
+
+#[test]
+fn accept_takes_a_path_in_a_mount() {
+    let Some(site) = Site::new(&[]) else { return };
+    site.sh("cp good one/bad; cp good one/sound; sync one");
+    corrupt(&site.volume, "one/bad", 0, |block| block[9] ^= 1);
+    site.fails("cat two/bad", "Input/output error");
+    until("it is listed", || site.sh("$O bad-data list one || :").contains("/bad").then_some(()));
+
+    site.fails("$O bad-data accept one good", "or its inode number");
+    site.fails("$O bad-data accept one two/sound", "is not listed");
+    site.sh("$O bad-data accept volume two/bad | grep 'no bad data'; rm one/bad");
+    site.finish();
+}

@@ -8,8 +8,11 @@ use crate::daemon::now_ms;
 use crate::error::{Error, Result};
 use crate::ledger::Retention;
 use crate::prune::{Request, prune};
+use crate::report::log;
+use humantime::DurationError;
 use indicatif::HumanBytes;
 use outrider_api::plural::plural;
+use outrider_api::time_units;
 use std::io::{IsTerminal, Write, stderr, stdin};
 use std::time::{Duration, SystemTime};
 
@@ -25,8 +28,8 @@ pub(super) struct Options {
     /// Keep what is needed to rebuild any state of this recent time. 6m is six minutes; write
     /// 6months or 180d for half a year.
     #[arg(long, value_name = "TIME", default_value = "30d")]
-    #[arg(value_parser = humantime::parse_duration)]
-    keep: Duration,
+    #[arg(value_parser = parse_keep)]
+    keep: (Duration, Option<String>),
     /// Do not ask on a terminal before keeping less than a day.
     #[arg(short, long)]
     yes: bool,
@@ -36,7 +39,15 @@ pub(super) struct Options {
     discard_lost: bool,
 }
 
+/// The time, and the warning if it may have been meant otherwise.
+fn parse_keep(text: &str) -> std::result::Result<(Duration, Option<String>), DurationError> {
+    Ok((humantime::parse_duration(text)?, time_units::doubt("--keep", text)))
+}
+
 pub(super) fn run(Options { place, pass, keep, yes, discard_lost }: &Options) -> Result<u8> {
+    let (keep, doubt) = keep;
+    doubt.as_deref().inspect(|doubt| log(doubt));
+
     let (volume, target) = place.open(false)?;
     let (dry_run, words) = (pass.dry_run, in_words(*keep));
     if *keep < DAY && !dry_run && !yes && stdin().is_terminal() && stderr().is_terminal() {

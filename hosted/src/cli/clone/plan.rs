@@ -5,6 +5,7 @@
 //! * Planning changes nothing, and carrying out the plan needs nothing more of the source than the
 //!   inodes in `wanted`.
 //! * An inode of the target stays for at most one of the source, so hard links end up as they were.
+//! * Nothing changes outside the target. Only a twin in its original tree keeps its names there.
 //! * A user may have put any inode at a name, and may have it open. So only a twin or an attached
 //!   directory changes its owner, and no file that stays gains privileges.
 
@@ -63,11 +64,15 @@ impl Plan {
         [source, target]: [&Node; 2],
         staging: &Staging<'_>,
     ) -> Result<Plan> {
-        let (plan, kept_for, unlinked) = Default::default();
-        let mut survey = Survey { comparison, projects, staging, plan, kept_for, unlinked };
+        let (plan, kept_for, unlinked, unseen) = Default::default();
+        let is_original = comparison.is_twin(source, target);
+        let mut survey =
+            Survey { comparison, projects, staging, is_original, plan, kept_for, unlinked, unseen };
         let project = project_of(target)?;
         let key = Key { source: source.ino(), project, charged: project };
         survey.directory(source, Some(target), Path::new(""), key)?;
+        survey.refuse_changes_outside()?;
+
         let mut plan = survey.plan;
         plan.wanted.retain(|key, _| !plan.placed.contains_key(key));
         Ok(plan)
@@ -79,11 +84,15 @@ struct Survey<'a, 'v> {
     comparison: &'a Comparison<'a>,
     projects: &'a mut Projects<'v>,
     staging: &'a Staging<'a>,
+    /// The target is the directory of which the snapshot was taken, and no copy of it.
+    is_original: bool,
     plan: Plan,
     /// For each file with several names that stays, its source.
     kept_for: BTreeMap<Ino, Ino>,
     /// For each file with several names, how many it loses.
     unlinked: BTreeMap<Ino, u64>,
+    /// For each such file that stays, how many of its names have not been seen to stay.
+    unseen: BTreeMap<Ino, u64>,
 }
 
 impl Survey<'_, '_> {
@@ -151,6 +160,10 @@ impl Survey<'_, '_> {
             Some(old) => self.keep_file(source, old, &path, key)?,
             None => false,
         };
+        if let Some(old) = old.filter(|old| stays && !old.stat.is_dir() && old.stat.nlink() > 1) {
+            let unseen = self.unseen.entry(old.ino()).or_insert(old.stat.nlink());
+            *unseen = unseen.saturating_sub(1);
+        }
         if source.stat.is_dir() {
             key = self.directory(source, old.filter(|_| stays), &path, key)?;
         }
@@ -179,9 +192,9 @@ impl Survey<'_, '_> {
         if let Some((_, ino)) = self.plan.placed.get(&key) {
             return Ok(*ino == old.ino());
         }
-        // Another name may be in a live source, from which the clone must be independent.
+        // Another name may be in the live source, from which the clone must be independent.
         let is_linked = old.stat.nlink() > 1;
-        if is_linked && self.comparison.twin(source).is_none()
+        if is_linked && !(self.is_original && self.comparison.is_twin(source, old))
             || self.kept_for.get(&old.ino()).is_some_and(|it| *it != key.source)
             || !self.comparison.is_unchanged(source, old)?
         {
@@ -203,6 +216,21 @@ impl Survey<'_, '_> {
         self.kept_for.extend(is_linked.then_some((old.ino(), key.source)));
         self.plan.placed.extend((source.stat.nlink() > 1).then_some((key, seen)));
         Ok(true)
+    }
+
+    /// Fails if a file gets other attributes, and has a name outside the target. Only an offline
+    /// file does, because a clone replaces any other.
+    fn refuse_changes_outside(&self) -> Result<()> {
+        for ((path, ino), _) in &self.plan.adjusted {
+            if self.unseen.get(ino).unwrap_or(&0) > self.unlinked.get(ino).unwrap_or(&0) {
+                return Err(format!(
+                    "{} is offline, and has a name outside the target that would get the old \
+                     attributes too; remove that name, or restore the file from the archive",
+                    path.display()
+                ));
+            }
+        }
+        Ok(())
     }
 
     /// Counts the removal of a name, and of all that is below it.

@@ -186,6 +186,19 @@ mod tests {
     }
 
     #[test]
+    fn cells_between_single_tabs_stay_in_their_columns() {
+        for row in ["user,1500,,25000,4711", "user,7,1G,5,two words", "project,/a b,1G,5"] {
+            let commas = format!("kind,name,bytes,inodes,comment\n{row}\n");
+            assert_eq!(limits(commas.replace(',', "\t").as_bytes()), limits(commas.as_bytes()));
+        }
+
+        for header in ["kind\tname\tbytes\tinodes", "kind\tname\t\tbytes\tinodes\tcomment"] {
+            let aligned = format!("{header}\nuser\t1000\t\t10G\t500");
+            assert_eq!(limits(aligned.as_bytes()), limits(b"user 1000 10G 500"), "{header}");
+        }
+    }
+
+    #[test]
     fn unknown_titles_are_refused_only_if_they_suggest_another_order_or_unit() {
         let under = |header: &str| limits(format!("{header}\n{CLEAN}").as_bytes());
         for header in [

@@ -3,6 +3,8 @@
 //! # Invariants
 //!
 //! * A change of the schedule names the version that it replaces, so no host undoes another's.
+//! * An omitted option never shortens the history, or makes snapshots public.
+//! * A command that fails does not change the schedule.
 //! * No user can stop the schedule by changing a directory.
 
 mod plan;
@@ -24,6 +26,7 @@ use outrider_core::format::snapshots::{SNAPSHOTS_MAX, ScheduleRecord, Snapshot, 
 use outrider_core::format::wire::message::{ClientRequest, ServerAnswer};
 use outrider_hosted::sys::log;
 use run::Run;
+use std::cmp::min_by_key;
 use std::path::PathBuf;
 
 #[derive(Debug, Args)]
@@ -42,31 +45,49 @@ pub(super) struct Options {
     min_free: Option<MinFree>,
     #[command(flatten)]
     how: create::Options,
+    /// Make new snapshots readable as their files are, after a schedule with --private.
+    #[arg(long, conflicts_with = "private")]
+    public: bool,
     /// Remove this directory from the schedule.
     #[arg(long, value_name = "DIR")]
     no_at: Vec<PathBuf>,
     /// Use the options only for this run.
     #[arg(long)]
     once: bool,
+    /// Only store the schedule. Otherwise it is stored after a run that succeeds.
+    #[arg(long, conflicts_with = "once")]
+    no_run: bool,
     /// Only show what would be done.
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// Only remove the schedule and its warnings, after the timers are disabled.
     #[arg(long)]
     #[arg(conflicts_with_all = ["hourly", "daily", "min_free", "at", "no_at", "private", "once"])]
+    #[arg(conflicts_with = "public")]
     off: bool,
+}
+
+/// The end of the message of a run that has failed.
+const NOT_STORED: &str = "; the schedule is unchanged, and --no-run changes it without a run";
+
+/// What an edit of the schedule needs beside the options.
+struct Change {
+    /// The directories that join the schedule, and those that leave it.
+    added: Vec<Ino>,
+    removed: Vec<Ino>,
+    volume_blocks: u64,
 }
 
 impl Options {
     pub(super) fn run(&self, snapshots: &mut Snapshots) -> Result<(), Failure> {
         let (old, all) = (Schedule::read(&snapshots.volume()?)?, snapshots.list()?);
         let before = old.or_recovered(&all, now_s()).rules();
-        let Rules { hourly, daily, min_free, .. } = self.rules(before);
+        let blocks = snapshots.served.volume.blocks();
+        let Rules { hourly, daily, min_free, .. } = self.rules(before, blocks);
         if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
             let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
             return Err(Failure { status: USAGE, what });
         }
-        let blocks = snapshots.served.volume.blocks();
         if min_free.blocks(blocks) >= blocks.cast_signed() {
             let what = format!("--min-free {min_free} is the whole volume; give less");
             return Err(Failure { status: USAGE, what });
@@ -76,93 +97,128 @@ impl Options {
             let notice = closed::notice(snapshots.served.reader.name());
             return Err(Failure::new(format!("no snapshot is created or deleted: {notice}")));
         }
-        let (new, change) = self.change_schedule(snapshots, &old, &all)?;
-        let result = if self.off { Ok(()) } else { self.follow(snapshots, before, &new) };
-        let Some(change) = change else { return result };
-        // A failure is one line.
-        let with_change = |it: Failure| Failure { what: format!("{}; {change}", it.what), ..it };
-        result.map(|()| log::notice(&change)).map_err(with_change)
-    }
 
-    fn follow(
-        &self,
-        snapshots: &mut Snapshots,
-        before: Rules,
-        new: &Schedule,
-    ) -> Result<(), Failure> {
-        // An option that was only forgotten does no harm before the operator sees the change.
-        let (mut rules, blocks) = (new.rules(), snapshots.served.volume.blocks());
-        let least = std::cmp::min_by_key(rules.min_free, before.min_free, |it| it.blocks(blocks));
-        rules.min_free = self.min_free.unwrap_or(least);
-        rules.hourly = self.hourly.unwrap_or(rules.hourly.max(before.hourly));
-        rules.daily = self.daily.unwrap_or(rules.daily.max(before.daily));
-        rules.is_private |= before.is_private;
-        if rules != new.rules() {
-            log::warn(&format!(
-                "later runs keep fewer snapshots or create public ones, since an omitted option \
-                 returns to its default; to prevent that, repeat the command with {rules}"
-            ));
-        }
-        let token = if self.once { before } else { new.rules() }.token(random()?);
-        Run::new(self, snapshots, rules, new.views(), token)?.finish()
-    }
-
-    /// The rules that follow from these options and the stored ones.
-    fn rules(&self, stored: Rules) -> Rules {
-        let replaces = self.hourly.or(self.daily).is_some() || self.min_free.is_some();
-        let base = if replaces && !self.once { Rules::DEFAULT } else { stored };
-        Rules {
-            hourly: self.hourly.unwrap_or(base.hourly),
-            daily: self.daily.unwrap_or(base.daily),
-            min_free: self.min_free.unwrap_or(base.min_free),
-            is_private: self.how.private || base.is_private,
-        }
-    }
-
-    /// Applies the options. Returns the schedule as this run uses it, and the change in words.
-    fn change_schedule(
-        &self,
-        snapshots: &mut Snapshots,
-        old: &Schedule,
-        all: &[Snapshot],
-    ) -> Result<(Schedule, Option<String>), Failure> {
-        let device = snapshots.served.device.clone();
-        let (added, removed) = self.changed_views(snapshots, old, all)?;
-        let edit = |schedule: &mut Schedule| {
-            *schedule = schedule.or_recovered(all, now_s());
-            let mut views = Vec::new();
-            for dir in schedule.views().iter().chain(&added).filter(|it| !removed.contains(it)) {
-                views.extend((!views.contains(dir)).then_some(dir));
-            }
-            while views.len() >= VIEWS_MAX
-                && let Some(oldest) = views.iter().position(|it| !added.contains(it))
-            {
-                views.remove(oldest);
-            }
-            match self.off {
-                true => schedule.clear(),
-                false => schedule.replace(self.rules(schedule.rules()), &views, now_s()),
-            }
-        };
-        let (mut new, mut change) = (*old, None);
+        let (added, removed) = self.changed_views(snapshots, &old, &all)?;
+        let change = Change { added, removed, volume_blocks: blocks };
+        let edit = |schedule: &mut Schedule| self.edit(schedule, &all, &change);
+        let mut new = old;
         edit(&mut new);
-        if new != *old && !self.once {
-            let verb = match self.dry_run {
-                true => "would change",
-                false if let Some(stored) = store(snapshots, edit)? => {
-                    new = stored;
-                    "changes"
-                }
-                false => "cannot be stored by a leader of version 0.4, so only this run changes it",
-            };
-            let [old, new] = [old, &new].map(|it| it.show(&device));
-            change = Some(format!("the schedule {verb} from {old} to {new}"));
-        }
-        if added.iter().any(|dir| !new.views().contains(dir)) {
+        if change.added.iter().any(|dir| !new.views().contains(dir)) {
             let most = VIEWS_MAX - 1;
             log::warn(&format!("too many directories: the first {most} are used"));
         }
-        Ok((new, change))
+
+        let is_change = new != old && !self.once;
+        if !self.off && !self.no_run {
+            let token = if self.once { before } else { new.rules() }.token(random()?);
+            let is_asked = is_change && (old.is_set() || new.rules() != before);
+            let run = Run::new(self, snapshots, new.rules(), new.views(), token);
+            run.and_then(Run::finish).map_err(|failure| match is_asked && !self.dry_run {
+                true => Failure { what: failure.what + NOT_STORED, ..failure },
+                false => failure,
+            })?;
+        }
+
+        if is_change {
+            self.change_schedule(snapshots, (&old, new), edit)?;
+        }
+        self.describe_kept(new.rules()).inspect(|kept| log::notice(kept));
+        Ok(())
+    }
+
+    /// Whether the command states the counts and `--min-free` again.
+    fn replaces_rules(&self) -> bool {
+        (self.hourly.or(self.daily).is_some() || self.min_free.is_some()) && !self.once
+    }
+
+    /// The rules that follow from these options and the stored ones.
+    fn rules(&self, stored: Rules, volume_blocks: u64) -> Rules {
+        let base = if self.replaces_rules() { Rules::DEFAULT } else { stored };
+        let least = min_by_key(base.min_free, stored.min_free, |free| free.blocks(volume_blocks));
+        Rules {
+            hourly: self.hourly.unwrap_or(base.hourly.max(stored.hourly)),
+            daily: self.daily.unwrap_or(base.daily.max(stored.daily)),
+            min_free: self.min_free.unwrap_or(least),
+            is_private: self.how.private || stored.is_private && !self.public,
+        }
+    }
+
+    /// Names the omitted options that have not returned to their defaults, and how to ask for that.
+    fn describe_kept(&self, rules: Rules) -> Option<String> {
+        let usual = Rules::DEFAULT;
+        let pair = |name: &str, is_omitted: bool, [kept, default]: [String; 2]| {
+            (is_omitted && kept != default)
+                .then(|| [kept, default].map(|value| format!("{name} {value}")))
+        };
+        let is_private = rules.is_private && !self.how.private;
+        let (kept, defaults): (Vec<_>, Vec<_>) = [
+            pair(
+                "--hourly",
+                self.hourly.is_none(),
+                [rules.hourly, usual.hourly].map(|count| count.to_string()),
+            ),
+            pair(
+                "--daily",
+                self.daily.is_none(),
+                [rules.daily, usual.daily].map(|count| count.to_string()),
+            ),
+            pair(
+                "--min-free",
+                self.min_free.is_none(),
+                [rules.min_free, usual.min_free].map(|free| free.to_string()),
+            ),
+            is_private.then(|| ["--private", "--public"].map(String::from)),
+        ]
+        .into_iter()
+        .flatten()
+        .map(<(String, String)>::from)
+        .unzip();
+
+        (self.replaces_rules() && !kept.is_empty()).then(|| {
+            let (kept, defaults) = (kept.join(" "), defaults.join(" "));
+            format!("the schedule keeps {kept}; to return to the defaults, add {defaults}")
+        })
+    }
+
+    /// Applies the options to a schedule.
+    fn edit(&self, schedule: &mut Schedule, all: &[Snapshot], change: &Change) {
+        *schedule = schedule.or_recovered(all, now_s());
+        if self.off {
+            return schedule.clear();
+        }
+
+        let Change { added, removed, volume_blocks } = change;
+        let mut views = Vec::new();
+        for dir in schedule.views().iter().chain(added).filter(|dir| !removed.contains(dir)) {
+            views.extend((!views.contains(dir)).then_some(dir));
+        }
+        while views.len() >= VIEWS_MAX
+            && let Some(oldest) = views.iter().position(|dir| !added.contains(dir))
+        {
+            views.remove(oldest);
+        }
+        schedule.replace(self.rules(schedule.rules(), *volume_blocks), &views, now_s());
+    }
+
+    /// Stores a change of the schedule, and prints it.
+    fn change_schedule(
+        &self,
+        snapshots: &mut Snapshots,
+        (old, mut new): (&Schedule, Schedule),
+        edit: impl Fn(&mut Schedule),
+    ) -> Result<(), Failure> {
+        let verb = match self.dry_run {
+            true => "would change",
+            false if let Some(stored) = store(snapshots, edit)? => {
+                new = stored;
+                "changes"
+            }
+            false => "cannot be stored by a leader of version 0.4, so only this run changes it",
+        };
+
+        let [old, new] = [old, &new].map(|schedule| schedule.show(&snapshots.served.device));
+        log::notice(&format!("the schedule {verb} from {old} to {new}"));
+        Ok(())
     }
 
     /// The directories that join the schedule, and those that leave it.

@@ -11,6 +11,7 @@ use super::names::Named;
 use super::requests::Snapshots;
 use crate::admin::snapshots::{is_ready, missing, now_s, show_time};
 use crate::failure::Failure;
+use outrider_api::time_units;
 use outrider_core::format::snapshots::{Era, HOLD_FOREVER_S, Snapshot};
 use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{SnapshotAction, SnapshotChange};
@@ -70,9 +71,18 @@ fn narrow(time_s: i64) -> u32 {
     time_s.max(0).try_into().unwrap_or(HOLD_FOREVER_S)
 }
 
-pub(super) fn parse_time(text: &str) -> Result<u32, &'static str> {
-    let seconds = outrider_hosted::duration::seconds(text).ok().filter(|it| *it > 0);
-    seconds.ok_or("give a time such as 90s, 12h, 30d or 8w")
+/// The length of a hold.
+#[derive(Debug, Clone)]
+pub(super) struct HoldTime {
+    seconds: u32,
+    /// The warning if it may have been meant otherwise.
+    doubt: Option<String>,
+}
+
+pub(super) fn parse_time(text: &str) -> Result<HoldTime, &'static str> {
+    let seconds = outrider_hosted::duration::seconds(text).ok().filter(|seconds| *seconds > 0);
+    let seconds = seconds.ok_or("give a time such as 90s, 12h, 30d, 8w or 6months")?;
+    Ok(HoldTime { seconds, doubt: time_units::doubt("--for", text) })
 }
 
 /// What will release and delete this snapshot, if a program owns it.
@@ -83,7 +93,11 @@ fn deleter(snapshot: &Snapshot) -> Option<String> {
 }
 
 /// `outrider snapshot hold`.
-pub(super) fn hold(mut named: Named, time_s: Option<u32>, is_driver: bool) -> Result<(), Failure> {
+pub(super) fn hold(
+    mut named: Named,
+    time: Option<&HoldTime>,
+    is_driver: bool,
+) -> Result<(), Failure> {
     let (mut snapshots, name) = named.open()?;
     let snapshot = snapshots.find(name)?;
     if let Some(deleter) = deleter(&snapshot).filter(|_| !(is_driver && name.is_temporary())) {
@@ -99,12 +113,20 @@ pub(super) fn hold(mut named: Named, time_s: Option<u32>, is_driver: bool) -> Re
     snapshots.enable_holds()?;
     // The present second has partly passed.
     let from_s = narrow(snapshots.median_time_s()?.max(now_s()) + 1);
-    let until_s = time_s.map_or(HOLD_FOREVER_S, |it| from_s.saturating_add(it));
+    let until_s = time.map_or(HOLD_FOREVER_S, |time| from_s.saturating_add(time.seconds));
+    change(&mut snapshots, &snapshot, SnapshotAction::Hold, until_s)?;
+
+    let name = name.as_str();
     if snapshot.spec.hold_until_s > until_s {
         let longer = show_hold(snapshot.spec.hold_until_s);
-        log::notice(&format!("{} stays {longer}; to shorten that, release it", name.as_str()));
+        log::notice(&format!("{name} stays {longer}; to shorten that, release it"));
+    } else if until_s == HOLD_FOREVER_S {
+        log::notice(&format!("{name} is on hold until it is released"));
+    } else {
+        log::notice(&format!("{name} is {}", show_hold(until_s)));
     }
-    change(&mut snapshots, &snapshot, SnapshotAction::Hold, until_s)
+    time.and_then(|time| time.doubt.as_deref()).inspect(|doubt| log::warn(doubt));
+    Ok(())
 }
 
 /// `outrider snapshot release`.

@@ -31,6 +31,22 @@ fn only_its_end_a_release_or_force_ends_a_hold() {
 }
 
 #[test]
+fn hold_says_when_it_ends_and_warns_of_a_doubtful_unit() {
+    let Some(site) = site() else { return };
+    site.sh("$O snapshot create one s");
+    let hold = |options: &str| site.sh(&format!("$O snapshot hold one s {options} 2>&1"));
+
+    assert!(hold("--for 30").contains("means 30 seconds; for days, write 30days"));
+    assert!(hold("--for 6m").contains("means 6 minutes; for months, write 6months"));
+    for time in ["30days", "6months"] {
+        let said = hold(&format!("--for {time}"));
+        assert!(said.contains("s is on hold until 2") && !said.contains("warning"), "{said}");
+    }
+    assert!(hold("").contains("until it is released"));
+    site.finish();
+}
+
+#[test]
 fn habits_from_other_file_systems_are_accepted_or_answered() {
     let Some(site) = site() else { return };
     site.sh("$O snapshot create -r one@a; $O snapshot create one/.snapshots/b

@@ -117,3 +117,24 @@ fn failed_rollback_of_one_file_changes_nothing_or_leaves_a_clone() {
     assert_eq!(site.sh("ls -A two/dir"), "a\n");
     site.finish();
 }
+
+#[test]
+fn nothing_outside_the_target_changes_or_stays_linked() {
+    let Some(site) = site() else { return };
+    let in_place =
+        |target| format!("$O clone -r --replace --force --in-place one/.snapshots/s/dir {target}");
+    site.sh("cp -al one/dir one/copy; $O snapshot create one s");
+    site.sh(&format!(
+        "{}; [ ! one/copy/a -ef one/dir/a ]; cmp good two/copy/a",
+        in_place("one/copy")
+    ));
+
+    site.sh("cd one; chmod 644 dir/a; ln dir/a dir/second; ln dir/a outside
+        $O release -V $($O seal outside) outside
+        $O snapshot delete --wait . s; $O snapshot create . s; chmod 600 outside");
+    site.fails(&in_place("one/dir"), "has a name outside the target");
+    assert_eq!(site.sh("stat -c %a two/outside; rm two/outside"), "600\n");
+    site.sh(&in_place("one/dir"));
+    assert_eq!(site.sh("stat -c %a two/dir/second"), "644\n");
+    site.finish();
+}

@@ -32,7 +32,15 @@ fn only_options_without_once_change_the_schedule() {
     let all = "--hourly 0 --daily 30 --min-free 9MiB --private --at /dir --at /other";
     assert_eq!(schedule(&site), all);
     assert_eq!(compare(&["snapshot", "list"], &site.path("one"), &[])["schedule"]["daily"], 30);
-    site.sh("$O snapshot auto one --hourly 0 --no-at one/dir 2>&1 | grep 'keep fewer'");
+    site.sh("$O snapshot auto one --hourly 0 --no-at one/dir 2>&1 |
+        grep 'keeps --daily 30 --min-free 9MiB --private; .* --daily 14 --min-free 5% --public$'
+        $O snapshot auto one");
+    assert_eq!(schedule(&site), "--hourly 0 --daily 30 --min-free 9MiB --private --at /other");
+    assert!(old(&site).starts_with("10-00 11-00"));
+
+    site.fails("$O snapshot auto one --daily 40 --min-free 99", "the schedule is unchanged");
+    assert!(schedule(&site).starts_with("--hourly 0 --daily 30 --min-free 9MiB"));
+    site.sh("$O snapshot auto one --hourly 0 --daily 14 --min-free 5 --public --no-run");
     assert_eq!(schedule(&site), "--hourly 0 --daily 14 --min-free 5% --at /other");
     assert!(old(&site).starts_with("10-00 11-00"));
     site.sh("$O snapshot auto one; $O snapshot auto --off one");
@@ -64,6 +72,19 @@ fn lack_of_space_costs_the_fewest_snapshots_and_shows_in_the_status() {
         $O snapshot auto one --min-free 5%; cp good two/new");
     assert_eq!(old(&site), "01-00 03-01 03-03");
     assert!(!site.sh("$O status two").contains("no snapshot could"));
+    site.finish();
+}
+
+#[test]
+fn state_from_three_days_ago_stays_and_the_run_says_so() {
+    let Some(site) = site() else { return };
+    site.sh("new() { $O snapshot create one auto-$(date -u -d \"$1 hours ago\" +%F-%H); }
+        head -c 20M /dev/zero >one/large; new 120; new 96; new 48; rm one/large; new 24; sync one");
+    await_held(&site, "volume", 20);
+
+    let auto = "$O snapshot auto one --min-free $(($(df -m --output=avail one | tail -1) + 10))M";
+    site.fails(auto, "stays, because an accident may need it for three days");
+    assert_eq!(site.sh("ls two/.snapshots | wc -l"), "4\n");
     site.finish();
 }
 
@@ -110,11 +131,11 @@ fn lost_schedule_comes_back_and_deleted_directories_leave_it() {
     site.sh("rmdir one/gone; $O snapshot create one s
         $O snapshot auto one --no-at one/gone 2>&1 | grep 'was deleted'
         $O snapshot prune one --prefix auto --keep 0
-        $O snapshot auto one --min-free 2% 2>&1 | grep 'with .* 90 --min-free 2% --private$'
+        $O snapshot auto one --min-free 2% 2>&1 | grep 'keeps --daily 90 --private;'
         $O snapshot list one | grep '^auto.*private'");
-    assert_eq!(schedule(&site), "--hourly 24 --daily 14 --min-free 2%");
+    assert_eq!(schedule(&site), "--hourly 24 --daily 90 --min-free 2% --private");
     site.sh("cd one; mkdir $(seq 32); $O snapshot auto . $(seq -f --at=%g 31)
         $O snapshot auto . --at 32; $O snapshot create . t");
-    assert!(schedule(&site).contains("% --at /2 ") && schedule(&site).ends_with("/32"));
+    assert!(schedule(&site).contains("private --at /2 ") && schedule(&site).ends_with("/32"));
     site.finish();
 }

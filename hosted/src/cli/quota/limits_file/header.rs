@@ -37,17 +37,23 @@ pub(super) struct Columns {
     count: usize,
     /// The header's separator; `None` for white space.
     separator: Option<char>,
+    /// The header has one tab between its titles, as a spreadsheet saves it.
+    has_single_tabs: bool,
 }
 
 impl Columns {
     pub(super) const USUAL: Columns =
-        Columns { positions: [0, 1, 2, 3], count: 4, separator: None };
+        Columns { positions: [0, 1, 2, 3], count: 4, separator: None, has_single_tabs: false };
 
     /// The layout that a line announces, if it is a header.
     pub(super) fn of_header(line: &str) -> Option<Result<Columns, String>> {
         let (titles, separator) = Columns::titles(line)?;
         let usual = |why| may_be_usual(&titles, separator).then_some(Columns::USUAL).ok_or(why);
-        Some(Columns::of_titles(&titles, separator).or_else(usual))
+        let has_single_tabs =
+            separator.is_none() && line.matches('\t').count() >= 3 && !line.contains("\t\t");
+
+        let columns = Columns::of_titles(&titles, separator).or_else(usual);
+        Some(columns.map(|columns| Columns { has_single_tabs, ..columns }))
     }
 
     /// The titles in a line and their separator, if it is a header.
@@ -77,7 +83,12 @@ impl Columns {
             return Err(form.to_owned());
         };
         let count = titles.iter().rposition(|title| !title.is_empty()).map_or(0, |last| last + 1);
-        Ok(Columns { positions: [kind, name, bytes, inodes], count, separator })
+        Ok(Columns {
+            positions: [kind, name, bytes, inodes],
+            count,
+            separator,
+            has_single_tabs: false,
+        })
     }
 
     /// Refuses a comment that may not be one: a failed cell, or the titles in another order.
@@ -94,12 +105,19 @@ impl Columns {
         }
     }
 
+    /// Whether only tabs separate a line's fields. With more than the header has, they align it.
+    fn has_cells(&self, line: &str) -> bool {
+        let cells = split(line, Some('\t')).len();
+        self.has_single_tabs && cells <= self.count && self.positions.iter().all(|at| *at < cells)
+    }
+
     /// The kind, name, bytes and inodes in a line, unless it is blank.
     pub(super) fn fields<'l>(&self, line: &'l str) -> Result<Option<[&'l str; 4]>, String> {
         // The kind is a plain word, so a line that begins with it shows its own separator.
         let rest = line.trim_start_matches(|c: char| c.is_alphabetic() || c == '"').trim_start();
         let own = rest.chars().next().filter(|c| matches!(c, ',' | ';'));
-        let fields = split(line, if self.positions[0] == 0 { own } else { self.separator });
+        let separator = if self.positions[0] == 0 { own } else { self.separator };
+        let fields = split(line, separator.or_else(|| self.has_cells(line).then_some('\t')));
         let is_blank = |fields: &[&str]| fields.iter().all(|field| field.is_empty());
         if is_blank(&fields) {
             return Ok(None);
