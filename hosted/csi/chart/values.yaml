@@ -71,8 +71,8 @@ scrub:
 # The controller runs `outrider snapshot auto`. The volume needs the feature `snapshots`.
 autoSnapshots:
   enabled: false
-  # Its arguments, such as --hourly=48. They replace the whole schedule that is stored on the
-  # volume, including --private. Without any, it follows that schedule.
+  # Its arguments, such as --hourly=48. They change the schedule that is stored on the volume. An
+  # omitted one never shortens the history, and only --public ends --private.
   options: []
 
 # VolumeSnapshots, and claims that are cloned from them or from other claims.

@@ -3,7 +3,8 @@
 use crate::error::Result;
 use crate::messages::CapacityRange;
 use crate::volume::claims::{Record, Settings};
-use outrider_api::BLOCK_BYTES;
+use outrider_api::{BLOCK_BYTES, time_units};
+use outrider_hosted::sys::log;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use tonic::Status;
@@ -47,6 +48,7 @@ pub(super) fn record(parameters: &BTreeMap<String, String>) -> Result<Record> {
             "trashTime" => {
                 let time =
                     humantime::parse_duration(value).map_err(|_| bad("give a time, such as 2h"))?;
+                time_units::doubt("trashTime", value).inspect(|doubt| log::warn(doubt));
                 settings.trash_time_s = Some(time.as_secs());
             }
             FS_TYPE => {}

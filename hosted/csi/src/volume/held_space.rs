@@ -9,7 +9,9 @@
 //! * Snapshots may hold as much space as is free. So a volume that live data nearly fills still
 //!   lets a job end, unless claims are overwritten meanwhile.
 //! * None is deleted while the space of another is returning.
-//! * One with the only copy of a deleted claim goes last. One that is mounted stays.
+//! * One with the only copy of a deleted claim stays, because the same shortage empties the trash.
+//!   So does one that is mounted.
+//! * No job fails for the space that only another kind of snapshot holds.
 
 use super::jobs::{self, Job};
 use super::mounted::{Lock, Mounted};
@@ -68,6 +70,11 @@ impl Figures {
         Figures { bytes_free, bytes_held, ..self }
     }
 
+    /// The figures without held space that no deletion of temporary snapshots frees.
+    fn without(self, bytes: u64) -> Figures {
+        Figures { bytes_held: self.bytes_held.saturating_sub(bytes), ..self }
+    }
+
     fn is_short(self) -> bool {
         self.bytes_free < self.bytes_free_min && self.bytes_held >= self.bytes_free
     }
@@ -94,12 +101,15 @@ pub(crate) fn limit(volume: &Mounted) -> Result<()> {
     let _lock = volume.lock(Lock::Snapshots)?;
     let SnapshotList { bytes_held, mut snapshots } =
         report(outrider(&["snapshot", "list"])?.arg(volume.root().path()))?;
-    snapshots.retain(is_temporary);
-    let figures = figures.with_held(bytes_held);
+    let others = snapshots.extract_if(.., |snapshot| !is_temporary(snapshot));
+    let bytes_of_others = others.filter_map(|snapshot| snapshot.bytes_exclusive).sum();
+    let figures = figures.with_held(bytes_held).without(bytes_of_others);
     if !figures.is_short() || snapshots.iter().any(ListedSnapshot::is_leaving) {
         return Ok(());
     }
 
+    // No claim may be deleted between the choice and the deletion.
+    let _claims = volume.lock(Lock::Claims)?;
     let jobs = jobs::building(volume)?.collect::<Result<Vec<Job>>>()?;
     let mut candidates = Vec::new();
     for snapshot in snapshots.into_iter().filter(|snapshot| snapshot.mounts.is_empty()) {
@@ -132,6 +142,7 @@ fn loss(volume: &Mounted, snapshot: &str, jobs: &[Job]) -> Result<Loss> {
 
 /// The names of the snapshots to delete next. The candidates are ordered by age, oldest first.
 fn choose(mut candidates: Vec<Candidate>, bytes_to_free: u64) -> Vec<String> {
+    candidates.retain(|candidate| candidate.loss != Loss::OnlyCopy);
     let least = candidates.iter().map(|candidate| candidate.loss).min();
     candidates.retain(|candidate| Some(candidate.loss) == least);
 
@@ -204,7 +215,7 @@ mod tests {
     fn smaller_loss_comes_before_more_space() {
         assert_eq!(chosen(&[(90, OnlyCopy), (60, Requests), (0, Nothing)]), "2");
         assert_eq!(chosen(&[(90, OnlyCopy), (60, Requests)]), "1");
-        assert_eq!(chosen(&[(90, OnlyCopy)]), "0");
+        assert_eq!(chosen(&[(90, OnlyCopy)]), "");
     }
 
     #[test]
@@ -214,5 +225,6 @@ mod tests {
         assert!(!figures(50, 900).is_short() && figures(49, 900).is_short());
         assert!(!figures(40, 39).is_short() && figures(40, 40).is_short());
         assert!(!figures(10, 900).with_held(800).is_short(), "space has returned meanwhile");
+        assert!(!figures(10, 900).without(891).is_short(), "other snapshots hold it");
     }
 }

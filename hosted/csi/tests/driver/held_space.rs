@@ -5,6 +5,7 @@ use crate::node::{Node, UUID, check_rule};
 use crate::plugin::{MIB, fails};
 use crate::snapshots::write;
 use outrider_cluster::process::until;
+use serde_json::Value;
 use tonic::Code;
 
 /// Writes a file in place, as a database of another tenant does.
@@ -14,6 +15,14 @@ fn overwrite(node: &Node, file: &str, mib: u32) {
 
 fn mib_free(node: &Node) -> u32 {
     node.sh("df -m --output=avail mnt | tail -n 1").parse().unwrap()
+}
+
+/// Waits until the mount has committed its overwrites, so that their old blocks count as held.
+fn await_held(node: &Node, mib: u64) {
+    until("the snapshots hold the old data", || {
+        let list: Value = serde_json::from_str(&node.sh("$O snapshot list --json mnt")).unwrap();
+        (list["bytes_held"].as_u64()? >= mib << 20).then_some(())
+    });
 }
 
 /// Leaves 3 % of the volume free, and returns when the controller has seen that.
@@ -47,6 +56,7 @@ fn request_whose_snapshot_holds_the_most_fails_before_a_write_does() {
         let id = unfinished(node, &holding, &source).snapshot_id;
         overwrite(node, "database", 60);
         unfinished(node, &late, &source);
+        await_held(node, 60);
 
         nearly_fill(node, name);
         let has_made_room = node.sh("$O snapshot list mnt | grep -c '^csi-.* ready'") != "3";
@@ -67,7 +77,7 @@ fn request_whose_snapshot_holds_the_most_fails_before_a_write_does() {
 }
 
 #[test]
-fn snapshot_with_the_only_copy_of_a_claim_is_deleted_last() {
+fn snapshot_with_the_only_copy_of_a_claim_stays() {
     check_rule("OnlyCopyNotSpared", |node, mutant, name| {
         let source = start(node, mutant);
         overwrite(node, "small", 30);
@@ -82,6 +92,7 @@ fn snapshot_with_the_only_copy_of_a_claim_is_deleted_last() {
         fails(node.controller.try_copy(name, &old, MIB), Code::Aborted);
         until("the deletion", || node.controller.delete(&old).ok());
         overwrite(node, "large", 45);
+        await_held(node, 75);
 
         nearly_fill(node, name);
         node.sh("rm gate-* mnt/fill mnt/small mnt/large");
