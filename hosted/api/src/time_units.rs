@@ -8,7 +8,7 @@ pub fn doubt(option: &str, time: &str) -> Option<String> {
         Some(number) => (number, "minute", "months"),
         None => (time, "second", "days"),
     };
-    let count = number.parse::<u64>().ok().filter(|count| *count > 0)?;
+    let count = number.parse::<f64>().ok().filter(|count| *count > 0.0)?;
 
     let meaning = crate::plural::plural(count, unit);
     Some(format!("warning: {option} {time} means {meaning}; for {other}, write {count}{other}"))
@@ -23,6 +23,7 @@ mod tests {
         let expected = "warning: --for 30 means 30 seconds; for days, write 30days";
         assert_eq!(doubt("--for", "30").unwrap(), expected);
         assert!(doubt("--for", "6m").unwrap().ends_with("6 minutes; for months, write 6months"));
+        assert!(doubt("--for", "1.5m").unwrap().contains("1.5 minutes"));
         for clear in ["30s", "6min", "1h30m", "6months", "30d", "500ms", "0"] {
             assert_eq!(doubt("--for", clear), None, "{clear}");
         }

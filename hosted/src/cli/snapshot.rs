@@ -119,7 +119,8 @@ enum Action {
     /// --daily and --min-free replaces those three, but an omitted one returns to its default only
     /// if that keeps more. The directories of --at add up.
     ///
-    /// While writes succeed, a state from at least three days ago stays, if the counts keep one.
+    /// While writes succeed, a state from at least three days ago stays, if the counts keep one
+    /// and no archiver needs its space.
     Auto {
         #[command(flatten)]
         place: Place,

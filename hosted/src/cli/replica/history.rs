@@ -8,13 +8,14 @@
 //! * A clone is made while the replica is locked, and gets its name only when it is durable.
 //! * A file is deleted only if it has this replica's name and an hour, is a replica of its volume,
 //!   and is not in use.
-//! * An outage of the source deletes nothing. While updates succeed, a state from at least three
-//!   days ago stays, as in a schedule.
+//! * An outage of the source deletes nothing. No file system tells what a clone's deletion would
+//!   free, so daily ones go early only if the replica cannot be written.
+//! * The rules are stored beside the clones, so an omitted option shortens nothing.
 //! * Clones expire as [automatic snapshots](crate::admin::snapshots::retention) do: only newer ones
 //!   displace them.
 
 use crate::admin::snapshots::now_s;
-use crate::admin::snapshots::retention::{expired, fallback};
+use crate::admin::snapshots::retention::{expired, fallback, is_daily};
 use crate::admin::snapshots::schedule::{
     HOUR_S, MinFree, Rules, hour_of, name_of, parse_days, parse_hours,
 };
@@ -36,12 +37,16 @@ use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+/// With more free space, a write has not failed for lack of it: 64 MiB.
+const FULL_BLOCKS: i64 = 1 << 14;
+
 /// The options of `outrider replica sync` for the history.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Args)]
 #[group(skip)]
 pub(super) struct Options {
     /// Keep clones of the replica in this directory: that of the first update in each hour. The
-    /// replica must be an image file on the same XFS, btrfs or Outrider volume.
+    /// replica must be an image file on the same XFS, btrfs or Outrider volume. The next three
+    /// options are stored in DIR, and an omitted one keeps its value.
     #[arg(long, value_name = "DIR")]
     history: Option<PathBuf>,
     /// Keep the clones of this many hours that have one. With 0, one is made each day. Default: 24.
@@ -50,8 +55,8 @@ pub(super) struct Options {
     /// Keep the first clone of this many days that have one. Default: 14.
     #[arg(long, value_name = "COUNT", value_parser = parse_days, requires = "history")]
     daily: Option<u8>,
-    /// While less is free in DIR, each update deletes the oldest clone. The one from three days
-    /// ago goes only if updates lack space. With 0, none is deleted early. Default: 5%.
+    /// While less is free in DIR, each update deletes the oldest hourly clone. Daily ones go only
+    /// if updates fail for lack of space. With 0, none is deleted early. Default: 5%.
     #[arg(long, value_name = "PERCENT|SIZE", value_parser = MinFree::parse, requires = "history")]
     min_free: Option<MinFree>,
 }
@@ -62,23 +67,14 @@ pub(super) struct History {
     dir: PathBuf,
     /// The start of each clone's name.
     prefix: OsString,
-    rules: Rules,
+    options: Options,
 }
 
 impl Options {
     /// The history of this replica, if it is to have one.
     pub(super) fn history(&self, replica: &Path) -> Result<Option<History>, Failure> {
         let Some(dir) = self.history.clone() else { return Ok(None) };
-        let rules = Rules {
-            hourly: self.hourly.unwrap_or(Rules::DEFAULT.hourly),
-            daily: self.daily.unwrap_or(Rules::DEFAULT.daily),
-            min_free: self.min_free.unwrap_or(Rules::DEFAULT.min_free),
-            ..Rules::DEFAULT
-        };
-        if (rules.hourly, rules.daily) == (0, 0) {
-            let what = "--hourly and --daily cannot both be 0".to_owned();
-            return Err(Failure { status: USAGE, what });
-        }
+        self.rules(Rules::DEFAULT)?;
         if replica.metadata().is_ok_and(|found| !found.is_file()) {
             return Err(Failure::new(format!(
                 "only an image file can have a history; make a file system on {}, and the replica \
@@ -89,7 +85,21 @@ impl Options {
 
         let mut prefix = replica.file_name().unwrap_or_default().to_owned();
         prefix.push(".");
-        Ok(Some(History { replica: replica.to_owned(), dir, prefix, rules }))
+        Ok(Some(History { replica: replica.to_owned(), dir, prefix, options: self.clone() }))
+    }
+
+    fn rules(&self, stored: Rules) -> Result<Rules, Failure> {
+        let rules = Rules {
+            hourly: self.hourly.unwrap_or(stored.hourly),
+            daily: self.daily.unwrap_or(stored.daily),
+            min_free: self.min_free.unwrap_or(stored.min_free),
+            ..stored
+        };
+        if (rules.hourly, rules.daily) == (0, 0) {
+            let what = "--hourly and --daily cannot both be 0".to_owned();
+            return Err(Failure { status: USAGE, what });
+        }
+        Ok(rules)
     }
 }
 
@@ -98,23 +108,24 @@ impl History {
     ///
     /// A file system may free the blocks of a deleted file much later. So a run deletes only one.
     pub(super) fn make_room(&self, fsid: u64, is_failing: bool) -> Result<(), Failure> {
+        let min_free = self.options.rules(self.stored_rules()?)?.min_free;
         let space = statvfs(&self.dir).map_err(|errno| self.failure(&errno.into()))?;
         let blocks = |units: u64| units.saturating_mul(space.f_frsize) / BLOCK_BYTES as u64;
-        if blocks(space.f_bavail).cast_signed()
-            >= self.rules.min_free.blocks(blocks(space.f_blocks))
-        {
+        let free = blocks(space.f_bavail).cast_signed();
+        if free >= min_free.blocks(blocks(space.f_blocks)) {
             return Ok(());
         }
 
-        let mut hours = self.hours()?;
-        let fallback = fallback(&hours, now_s() / HOUR_S).map(|at| hours[at]);
-        hours.pop();
-        hours.retain(|hour| is_failing || Some(*hour) != fallback);
-        hours.sort_by_key(|hour| Some(*hour) == fallback);
-        for hour in hours {
-            if self.delete(hour, fsid)? {
-                let (path, min_free) = (plain(self.path(hour).display()), self.rules.min_free);
-                log::warn(&format!("deleted {path} early, because less than {min_free} is free"));
+        // Hourly ones go first, and the one for an unnoticed accident last. The newest stays.
+        let hours = self.hours()?;
+        let fallback = fallback(&hours, now_s() / HOUR_S);
+        let mut order = Vec::from_iter(0..hours.len().saturating_sub(1));
+        order.retain(|at| !is_daily(&hours, *at) || is_failing && free < FULL_BLOCKS);
+        order.sort_by_key(|at| (is_daily(&hours, *at), Some(*at) == fallback));
+
+        let why = format!(" early, because less than {min_free} is free");
+        for at in order {
+            if self.delete(hours[at], fsid, &why)? {
                 break;
             }
         }
@@ -124,18 +135,59 @@ impl History {
     /// Clones the locked replica, whose state has this time, unless that hour or day has its clone.
     /// Then deletes those that have expired. Returns the new clone.
     pub(super) fn keep(&self, fsid: u64, time_s: i64) -> Result<Option<PathBuf>, Failure> {
-        let (hour, period) = (time_s.div_euclid(HOUR_S), self.rules.period_hours());
+        let stored = self.stored_rules()?;
+        let rules = self.options.rules(stored)?;
+        let (hour, period) = (time_s.div_euclid(HOUR_S), rules.period_hours());
         let existing = self.hours()?.into_iter().find(|other| other / period == hour / period);
         existing.map(|hour| check_clone(&self.path(hour), fsid)).transpose()?;
 
         let new = existing.is_none().then(|| self.path(hour));
-        new.as_deref().map(|path| self.clone_to(path)).transpose()?;
+        let cloned = new.as_deref().map_or(Ok(()), |path| self.clone_to(path));
+        if let Err(failure) = cloned.and_then(|()| self.store_rules(stored, rules)) {
+            return self.make_room(fsid, true).and(Err(failure));
+        }
 
         let hours = self.hours()?;
-        for at in expired(&hours, now_s() / HOUR_S, self.rules.hourly, self.rules.daily) {
-            self.delete(hours[at], fsid)?;
+        for at in expired(&hours, now_s() / HOUR_S, rules.hourly, rules.daily) {
+            self.delete(hours[at], fsid, "")?;
         }
         self.make_room(fsid, false).map(|()| new)
+    }
+
+    fn rules_path(&self) -> PathBuf {
+        let mut name = self.prefix.clone();
+        name.push("rules");
+        self.dir.join(name)
+    }
+
+    /// The rules of the last run, or the defaults.
+    fn stored_rules(&self) -> Result<Rules, Failure> {
+        let path = self.rules_path();
+        let text = match fs::read_to_string(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Rules::DEFAULT),
+            read => read.map_err(|error| system_error(&path, "read", &error))?,
+        };
+
+        parse_rules(&text).ok_or_else(|| {
+            let name = plain(path.display());
+            Failure::new(format!("{name} is corrupt; delete it, and give all options again"))
+        })
+    }
+
+    fn store_rules(&self, old: Rules, new: Rules) -> Result<(), Failure> {
+        let (path, text) = (self.rules_path(), format!("{new}\n"));
+        if text == format!("{old}\n") {
+            return Ok(());
+        }
+
+        let temporary = path.with_extension("rules.new");
+        let replace = || {
+            fs::write(&temporary, text)?;
+            File::open(&temporary)?.sync_all()?;
+            fs::rename(&temporary, &path)?;
+            File::open(&self.dir)?.sync_all()
+        };
+        replace().map_err(|error| system_error(&path, "write", &error))
     }
 
     fn path(&self, hour: i64) -> PathBuf {
@@ -178,7 +230,7 @@ impl History {
     }
 
     /// Deletes a clone. Returns false if it is mounted or locked, or is something else by now.
-    fn delete(&self, hour: i64, fsid: u64) -> Result<bool, Failure> {
+    fn delete(&self, hour: i64, fsid: u64, why: &str) -> Result<bool, Failure> {
         let path = self.path(hour);
         let failed = |error: io::Error| system_error(&path, "delete", &error);
         let clone = File::open(&path).map_err(failed)?;
@@ -192,8 +244,24 @@ impl History {
             log::warn(&failure.what);
             return Ok(false);
         }
-        fs::remove_file(&path).map(|()| true).map_err(failed)
+        fs::remove_file(&path).map_err(failed)?;
+        log::notice(&format!("deleted {}{why}", plain(path.display())));
+        Ok(true)
     }
+}
+
+/// Parses rules as they are shown.
+fn parse_rules(text: &str) -> Option<Rules> {
+    let words = Vec::from_iter(text.split_whitespace());
+    let ["--hourly", hourly, "--daily", daily, "--min-free", min_free] = words[..] else {
+        return None;
+    };
+    Some(Rules {
+        hourly: hourly.parse().ok()?,
+        daily: daily.parse().ok()?,
+        min_free: MinFree::parse(min_free).ok()?,
+        is_private: false,
+    })
 }
 
 /// Fails unless a file is a replica of this volume. It may have been promoted, or belong to another

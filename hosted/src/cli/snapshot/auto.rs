@@ -4,7 +4,7 @@
 //!
 //! * A change of the schedule names the version that it replaces, so no host undoes another's.
 //! * An omitted option never shortens the history, or makes snapshots public.
-//! * A command that fails does not change the schedule.
+//! * A command that fails does not change the schedule, or expire what that keeps.
 //! * No user can stop the schedule by changing a directory.
 
 mod plan;
@@ -85,7 +85,10 @@ impl Options {
         let blocks = snapshots.served.volume.blocks();
         let Rules { hourly, daily, min_free, .. } = self.rules(before, blocks);
         if !(1..SNAPSHOTS_MAX).contains(&(usize::from(hourly) + usize::from(daily))) {
-            let what = format!("--hourly and --daily must add up to 1 to {}", SNAPSHOTS_MAX - 1);
+            let what = format!(
+                "--hourly and --daily must add up to 1 to {}, and are {hourly} and {daily}",
+                SNAPSHOTS_MAX - 1
+            );
             return Err(Failure { status: USAGE, what });
         }
         if min_free.blocks(blocks) >= blocks.cast_signed() {
@@ -113,9 +116,11 @@ impl Options {
             let token = if self.once { before } else { new.rules() }.token(random()?);
             let is_asked = is_change && (old.is_set() || new.rules() != before);
             let run = Run::new(self, snapshots, new.rules(), new.views(), token);
-            run.and_then(Run::finish).map_err(|failure| match is_asked && !self.dry_run {
-                true => Failure { what: failure.what + NOT_STORED, ..failure },
-                false => failure,
+            run.and_then(|run| run.finish(before)).map_err(|failure| {
+                match is_asked && !self.dry_run {
+                    true => Failure { what: failure.what + NOT_STORED, ..failure },
+                    false => failure,
+                }
             })?;
         }
 
@@ -135,9 +140,13 @@ impl Options {
     fn rules(&self, stored: Rules, volume_blocks: u64) -> Rules {
         let base = if self.replaces_rules() { Rules::DEFAULT } else { stored };
         let least = min_by_key(base.min_free, stored.min_free, |free| free.blocks(volume_blocks));
+
+        // A default takes only the room that the other count leaves.
+        let daily = self.daily.unwrap_or(stored.daily);
+        let hourly = self.hourly.unwrap_or(stored.hourly.max(base.hourly.min(u8::MAX - daily)));
         Rules {
-            hourly: self.hourly.unwrap_or(base.hourly.max(stored.hourly)),
-            daily: self.daily.unwrap_or(base.daily.max(stored.daily)),
+            hourly,
+            daily: self.daily.unwrap_or(daily.max(base.daily.min(u8::MAX - hourly))),
             min_free: self.min_free.unwrap_or(least),
             is_private: self.how.private || stored.is_private && !self.public,
         }

@@ -3,6 +3,7 @@
 use super::exits;
 use crate::checksums::Site;
 use crate::loop_device::LoopDevice;
+use std::array::from_fn;
 
 /// A source, and the site whose volume holds the replica. The source sees that as `far`.
 fn sites() -> Option<(Site, Site)> {
@@ -66,15 +67,29 @@ fn only_expired_clones_of_the_replica_that_are_not_in_use_are_deleted() {
 }
 
 #[test]
-fn lack_of_space_costs_neither_the_state_of_three_days_ago_nor_any_clone_in_an_outage() {
+fn lack_of_space_costs_no_daily_clone_while_updates_succeed_and_none_in_an_outage() {
     let Some((site, far)) = sites() else { return };
-    let [recent, fallback, oldest] = old_clones(&site, [24, 96, 120]);
+    let [daily] = old_clones(&site, [24]);
+    site.sh("for hour in 00 01; do $O clone far/data far/history/data.auto-2020-01-01-$hour; done");
     let short = sync("--min-free 99%");
     site.fails(&short.replace("serve one", "serve absent"), "the source has failed");
 
-    exits(&site, &short, 0, &format!("deleted {oldest} early"));
-    site.sh(&format!("{short}; {short}; [ ! -e {recent} ]; $O replica status {fallback}"));
-    site.sh("[ $(ls far/history | wc -l) = 2 ]");
+    exits(&site, &short, 0, "deleted far/history/data.auto-2020-01-01-01 early");
+    site.sh(&format!("{short}; {short}; ls {daily} far/history/data.auto-2020-01-01-00"));
+    site.finish();
+    far.finish();
+}
+
+#[test]
+fn omitted_option_keeps_its_value() {
+    let Some((site, far)) = sites() else { return };
+    let [.., oldest] = old_clones(&site, from_fn::<_, 17, _>(|day| 24 * (day as u32 + 1)));
+    site.sh(&format!("{}; {}; ls {oldest}", sync("--hourly 1 --daily 60"), sync("")));
+
+    site.sh("cp far/history/data.rules rules; echo junk >far/history/data.rules");
+    exits(&site, &sync(""), 1, "data.rules is corrupt");
+    site.sh(&format!("cp rules far/history/data.rules; ls {oldest}"));
+    exits(&site, &sync("--daily 14"), 0, &format!("deleted {oldest}"));
     site.finish();
     far.finish();
 }

@@ -38,9 +38,11 @@ fn only_options_without_once_change_the_schedule() {
     assert_eq!(schedule(&site), "--hourly 0 --daily 30 --min-free 9MiB --private --at /other");
     assert!(old(&site).starts_with("10-00 11-00"));
 
-    site.fails("$O snapshot auto one --daily 40 --min-free 99", "the schedule is unchanged");
+    site.fails("$O snapshot auto one --daily 1 --min-free 99", "the schedule is unchanged");
     assert!(schedule(&site).starts_with("--hourly 0 --daily 30 --min-free 9MiB"));
-    site.sh("$O snapshot auto one --hourly 0 --daily 14 --min-free 5 --public --no-run");
+    site.sh("$O snapshot auto one --hourly 0 --daily 240 --no-run
+        $O snapshot auto one --min-free 1M --no-run
+        $O snapshot auto one --hourly 0 --daily 14 --min-free 5 --public --no-run");
     assert_eq!(schedule(&site), "--hourly 0 --daily 14 --min-free 5% --at /other");
     assert!(old(&site).starts_with("10-00 11-00"));
     site.sh("$O snapshot auto one; $O snapshot auto --off one");

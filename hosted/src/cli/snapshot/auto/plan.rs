@@ -110,6 +110,17 @@ impl Plan {
         self.early().unwrap_or(if is_enough { usual } else { Step::GiveUp })
     }
 
+    /// Whether its steps would end without the space that is missing.
+    pub(super) fn is_hopeless(&self) -> bool {
+        let mut plan = self.clone();
+        loop {
+            match plan.next() {
+                Step::Delete(eras, _) => plan.assume_deleted(&eras),
+                last => return last == Step::GiveUp,
+            }
+        }
+    }
+
     /// The snapshots that the rules no longer keep.
     pub(super) fn expired(&self) -> Vec<Era> {
         let (hours, Rules { hourly, daily, .. }) = (self.hours(), self.rules);

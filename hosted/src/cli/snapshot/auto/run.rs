@@ -68,8 +68,12 @@ impl<'a> Run<'a> {
         Ok(Run { options, snapshots, rules, views, token, wait_bytes, all, holds, refused })
     }
 
-    pub(super) fn finish(mut self) -> Result<(), Failure> {
+    /// Carries out the run. If it fails, the `stored` rules stay in effect.
+    pub(super) fn finish(mut self, stored: Rules) -> Result<(), Failure> {
         let mut plan = self.measure()?;
+        if plan.is_hopeless() {
+            self.keep_as_much_as(stored, &mut plan);
+        }
         if let Some((_, newest)) = plan.own.last().filter(|it| it.1 * HOUR_S > now_s() + SKEW_MAX_S)
         {
             log::warn(&format!(
@@ -89,7 +93,16 @@ impl<'a> Run<'a> {
         if !self.options.once || outcome == Outcome::Success {
             self.note(|it| it.note_outcome(outcome, now_s()));
         }
+        if created.is_err() {
+            self.keep_as_much_as(stored, &mut plan);
+        }
         created.and(self.delete(&plan.expired()))
+    }
+
+    fn keep_as_much_as(&mut self, other: Rules, plan: &mut Plan) {
+        self.rules.hourly = self.rules.hourly.max(other.hourly);
+        self.rules.daily = self.rules.daily.max(other.daily);
+        plan.rules = self.rules;
     }
 
     fn make_room_and_create(&mut self, plan: &mut Plan) -> Result<(), Failure> {
