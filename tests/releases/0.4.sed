@@ -1,11 +1,3 @@
-# upgrade.md: JSON reports have more fields
-/let mut there = named(section(args\[0\]));/a \
-let today = named(std::fs::read_to_string("../today/reference/json.md").unwrap().leak()); \
-assert_eq!(&there - &today, BTreeSet::new(), "released fields are gone"); \
-there = today;
-s/assert_eq!(all, \(rows(.*)\));/assert_eq!(\&\1 - \&all, BTreeSet::new());/
-/let page = include_str/s,docs/reference/json,today/reference/json,
-
 # upgrade.md: `--version` lists more features
 s/checksums, metadata-quotas";/checksums, metadata-quotas, snapshot-holds";/
 

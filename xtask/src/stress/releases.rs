@@ -38,24 +38,33 @@ struct Suite {
 /// One for each of [`RELEASES`].
 const SUITES: [Suite; RELEASES.len()] = [
     Suite {
-        edits: "0.1.sed 0.2.sed 0.3.sed 0.4.sed",
+        edits: "0.1.sed 0.2.sed 0.3.sed 0.4.sed 0.5.sed",
         targets: "outrider_program outrider_server tune check_live",
         filters: "",
     },
     Suite {
-        edits: "0.1.sed 0.2.sed 0.3.sed 0.4.sed",
+        edits: "0.1.sed 0.2.sed 0.3.sed 0.4.sed 0.5.sed",
         targets: "real",
         filters: "outrider_program:: outrider_server:: tune:: check_live:: changes:: fencing:: \
                   health:: json:: metrics:: mistakes:: named_volume:: odd_names:: remount:: \
                   snapshots::",
     },
-    Suite { edits: "0.2.sed 0.3.sed 0.4.sed", targets: "real", filters: "cli::" },
-    Suite { edits: "0.2.sed 0.3.sed 0.4.sed races.sed", targets: "real", filters: "cli::" },
-    Suite { edits: "0.3.sed 0.4.sed races.sed", targets: "real", filters: "cli:: exports::" },
+    Suite { edits: "0.2.sed 0.3.sed 0.4.sed 0.5.sed", targets: "real", filters: "cli::" },
+    Suite { edits: "0.2.sed 0.3.sed 0.4.sed 0.5.sed races.sed", targets: "real", filters: "cli::" },
     Suite {
-        edits: "0.4.sed races.sed",
+        edits: "0.3.sed 0.4.sed 0.5.sed races.sed",
+        targets: "real",
+        filters: "cli:: exports::",
+    },
+    Suite {
+        edits: "0.4.sed 0.5.sed races.sed",
         targets: "real",
         filters: "cli:: exports:: checksums:: clones:: snapshots::",
+    },
+    Suite {
+        edits: "0.5.sed",
+        targets: "real",
+        filters: "cli:: exports:: checksums:: clones:: snapshots:: bad_data:: replicas::",
     },
 ];
 

@@ -45,13 +45,14 @@ const WORK_TIMEOUT: Duration = Duration::from_secs(120);
 /// The volume feature that requires encryption.
 const ENCRYPTION: &str = "wire-encryption";
 /// The released commits, oldest first.
-pub(crate) const RELEASES: [&str; 6] = [
+pub(crate) const RELEASES: [&str; 7] = [
     "409f197588377ff51b8ee68018b1a789cb46ee83",
     "ef783b3e3da3eea001ec3e16ce836a97a28e97b4",
     "8b8c06521609f7a2dc03107bbd110392bf2c266e",
     "5c2bacd8020d74dfbde4ee0ddb6ffb7c09e44c1b",
     "8372550c0b3386147b886642de6e47ba98b8bffe",
     "4a21a7e85444abd0447d05cb3fac3cb82dd2a9cc",
+    "0d86108e61ade0bb46eec4473d1f581bef55ed75",
 ];
 
 #[derive(Debug, clap::Args)]
