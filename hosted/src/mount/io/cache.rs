@@ -70,8 +70,8 @@ impl Contents {
         }
     }
 
-    fn was_read(&mut self, blkno: u64, since: Epoch) -> bool {
-        self.extension.as_mut().is_some_and(|it| it.was_read(blkno, since))
+    fn is_worth_keeping(&mut self, blkno: u64, since: Epoch) -> bool {
+        self.extension.as_mut().is_some_and(|extension| extension.is_worth_keeping(blkno, since))
     }
 
     fn note_read(&mut self, at: usize, since: Epoch) {
@@ -112,7 +112,8 @@ impl Contents {
                 all.filter(|blkno| self.presence(*blkno, epochs.since) == Presence::Missing);
             let Some(first) = missing.next() else { continue };
             for blkno in first..=missing.next_back().unwrap_or(first) {
-                let is_repeated = area == Area::Streaming && self.was_read(blkno, epochs.since);
+                let is_repeated =
+                    area == Area::Streaming && self.is_worth_keeping(blkno, epochs.since);
                 let area = if is_repeated { Area::Main } else { area };
                 let Some(at) = self.slots.place(blkno, area) else { return fetches };
                 let slot = &mut self.slots.all[at];
@@ -262,7 +263,7 @@ impl DataCache {
     }
 
     /// Caches whole blocks that a transfer has read: all if it `is_kept`, otherwise those that were
-    /// read before.
+    /// read before, and can stay.
     pub(in crate::mount) fn keep_read(
         &self,
         first: BlockNo,
@@ -272,7 +273,7 @@ impl DataCache {
     ) {
         for (blkno, block) in (first.0..).zip(data.chunks(BLOCK_BYTES)) {
             let contents = &mut *self.contents();
-            if (is_kept || contents.was_read(blkno, epochs.since))
+            if (is_kept || contents.is_worth_keeping(blkno, epochs.since))
                 && let Some(at) = contents.keep(blkno, block, epochs)
             {
                 contents.note_read(at, epochs.since);
@@ -446,6 +447,26 @@ mod tests {
         assert_eq!(pass(&cache, 0..3000, true), 0);
         let misses = [(); 4].map(|()| pass(&cache, 40_000..43_000, true));
         assert_eq!(misses[3], 0, "{misses:?}");
+    }
+
+    #[test]
+    fn cycle_that_is_longer_than_the_cache_keeps_a_part() {
+        for (blocks, is_kept) in [(6000, false), (6000, true), (20_000, false), (50_000, false)] {
+            let cache = extended();
+            let hits = [(); 10].map(|()| blocks as usize - pass(&cache, 0..blocks, is_kept));
+            assert!(hits[7..].iter().all(|hits| *hits >= 3700), "{blocks}: {hits:?}");
+        }
+    }
+
+    #[test]
+    fn new_working_set_replaces_the_part_of_a_cycle() {
+        for (blocks, hits_min) in [(3000, 3000), (6000, 3700)] {
+            let cache = extended();
+            (0..4).for_each(|_| _ = pass(&cache, 100_000..106_000, false));
+
+            let hits = [(); 5].map(|()| blocks as usize - pass(&cache, 0..blocks, false));
+            assert!(hits[4] >= hits_min, "{blocks}: {hits:?}");
+        }
     }
 
     #[test]

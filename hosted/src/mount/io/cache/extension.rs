@@ -8,14 +8,15 @@
 //! # Invariants
 //!
 //! * Only blocks that have served a read are copied. Once the area is full, they must have been
-//!   read before, so one pass over a large tree displaces nothing.
+//!   read before, so one pass over a large tree displaces nothing. The interval between those two
+//!   reads decides what they may displace.
 //! * No request waits for a page of the area. The thread allocates those without the cache's lock,
 //!   and while the queue is full, further blocks are left out.
 //! * A block is copied under that lock, with its epoch, so no write can come between.
 //! * All pages but those of one batch have been offered to the kernel.
 
 use super::history::History;
-use super::reclaimable::{ReclaimableArea, ReclaimablePages};
+use super::reclaimable::{ReclaimableArea, ReclaimablePages, TICK_BLOCKS};
 use super::slots::{Area, Slot, Slots};
 use crate::platform::memory::reclaimable::ReclaimableMemory;
 use crate::sync::locked;
@@ -59,8 +60,9 @@ pub(super) struct Contents {
 pub(super) struct Extension {
     pub(super) area: ReclaimableArea<Arc<ReclaimableMemory>>,
     history: History,
-    /// Positions of slots. The newest wait, so that a small working set is never copied.
-    queue: VecDeque<usize>,
+    /// Positions of slots, each with the ticks between its last two reads, or 0. The newest wait,
+    /// so that a small working set is never copied.
+    queue: VecDeque<(usize, u32)>,
     /// A quarter of the main area. That much waits, and the queue holds three times as much.
     delay_blocks: usize,
     thread: JoinHandle<()>,
@@ -107,29 +109,44 @@ impl Extension {
         Some(extension)
     }
 
-    /// Whether the block's current contents have served a read.
-    pub(super) fn was_read(&mut self, blkno: u64, since: Epoch) -> bool {
-        self.history.contains(blkno, since) || self.area.has_stored(blkno, since)
+    /// Whether the block's current contents have served a read, and the cache could keep them until
+    /// the next if that comes as soon.
+    pub(super) fn is_worth_keeping(&mut self, blkno: u64, since: Epoch) -> bool {
+        if self.area.has_stored(blkno, since) {
+            return true;
+        }
+
+        let Some(last_read) = self.history.last_read(blkno, since) else { return false };
+        let interval = self.area.age(last_read);
+        let fits_main_area = u64::from(interval) * TICK_BLOCKS <= 4 * self.delay_blocks as u64;
+        fits_main_area || self.has_room() || self.area.has_victim(interval)
+    }
+
+    fn has_room(&self) -> bool {
+        self.area.room() > self.queue.len()
     }
 
     /// Records a read of a block that is not cached.
     pub(super) fn note_uncached_read(&mut self, blkno: u64, epoch: Epoch, since: Epoch) {
-        self.history.insert(blkno, epoch, since);
+        self.history.insert(blkno, epoch, since, self.area.count_read());
     }
 
     /// Records that the slot at this position has served a read.
     pub(super) fn note_read(&mut self, (at, slot): (usize, &mut Slot), since: Epoch) {
         let Some(epoch) = slot.epoch.filter(|_| !slot.is_read) else { return };
         slot.is_read = true;
-        let was_read = self.history.insert(slot.blkno, epoch, since);
-        let has_room = self.area.room() > self.queue.len();
+
+        let last_read = self.history.insert(slot.blkno, epoch, since, self.area.count_read());
+        let interval = last_read.map(|then| self.area.age(then));
         if slot.area == Area::Main
             && !slot.is_queued
             && self.queue.len() < 3 * self.delay_blocks
-            && (was_read || has_room || self.area.has_stored(slot.blkno, since))
+            && (self.has_room()
+                || self.area.has_stored(slot.blkno, since)
+                || interval.is_some_and(|ticks| self.area.has_victim(ticks)))
         {
             slot.is_queued = true;
-            self.queue.push_back(at);
+            self.queue.push_back((at, interval.unwrap_or(0)));
             if self.has_batch() {
                 self.thread.thread().unpark();
             }
@@ -152,10 +169,10 @@ impl Extension {
     /// those.
     fn reserve_batch(&mut self, slots: &mut Slots) -> Vec<(usize, usize)> {
         let mut batch = Vec::new();
-        for at in self.queue.drain(..BATCH_BLOCKS) {
+        for (at, interval) in self.queue.drain(..BATCH_BLOCKS) {
             let slot = &mut slots.all[at];
             if let Some((epoch, block)) = read_contents(slot)
-                && let Some(offset) = self.area.reserve(slot.blkno)
+                && let Some(offset) = self.area.reserve_repeated(slot.blkno, interval)
             {
                 if *block != [0; BLOCK_BYTES] {
                     batch.push((at, offset));

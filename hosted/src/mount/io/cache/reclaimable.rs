@@ -6,7 +6,10 @@
 //!   *the copy* has the block's [sum](word_sum), which proves that no byte was lost.
 //! * A block keeps its slot when it is invalidated or discarded, until the clock algorithm gives
 //!   that to another.
-//! * `entries` and `index` cannot be discarded. They grow with use, by under 1 % of a block each.
+//! * A block that was read again after some time displaces only one that has been idle for twice
+//!   as long. So a cycle that is longer than the area keeps the part that it has.
+//! * `entries`, `used_at` and `index` cannot be discarded. Together they grow by under 1 % of each
+//!   block.
 
 use hashbrown::HashTable;
 use outrider_core::lock::client::epochs::Epoch;
@@ -20,6 +23,12 @@ const TABLES: usize = 1021;
 const SEARCH_MAX: usize = 64;
 /// The slots from which the resident part is estimated.
 const SAMPLES: usize = 256;
+/// The blocks that are read in one [`Tick`].
+pub(super) const TICK_BLOCKS: u64 = 32;
+
+/// A time, measured by the blocks that have been read. It wraps around after 512 TiB.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Tick(u32);
 
 /// Memory whose pages may turn into zeros at any time.
 pub trait ReclaimablePages {
@@ -50,6 +59,9 @@ pub struct ReclaimableArea<P> {
     pages: P,
     capacity: usize,
     entries: Vec<Entry>,
+    /// When each entry was last reserved or used. Within an entry, this would need padding.
+    used_at: Vec<Tick>,
+    blocks_read: u64,
     index: Vec<HashTable<u32>>,
     hand: usize,
     /// The slot that was found last. The next one often has the next block.
@@ -70,7 +82,39 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     /// An empty area in memory for this many blocks: at least one.
     pub fn new(pages: P, blocks: u32) -> ReclaimableArea<P> {
         let (capacity, index) = (blocks as usize, vec![HashTable::new(); TABLES]);
-        ReclaimableArea { pages, capacity, entries: Vec::new(), index, hand: 0, last: 0 }
+        let (entries, used_at, blocks_read, hand, last) = Default::default();
+        ReclaimableArea { pages, capacity, entries, used_at, blocks_read, index, hand, last }
+    }
+
+    /// Counts a block that has served a read, from any source. Returns the time.
+    pub(super) fn count_read(&mut self) -> Tick {
+        self.blocks_read += 1;
+        self.now()
+    }
+
+    fn now(&self) -> Tick {
+        Tick((self.blocks_read / TICK_BLOCKS) as u32)
+    }
+
+    /// The ticks that have passed since this one.
+    pub(super) fn age(&self, then: Tick) -> u32 {
+        self.now().0.wrapping_sub(then.0)
+    }
+
+    /// Whether a block that was read again after `interval` ticks may take this slot.
+    fn yields_to(&self, at: usize, interval: u32) -> bool {
+        self.age(self.used_at[at]) / 2 >= interval
+    }
+
+    /// Whether such a block would probably find a slot to take. Moves the hand towards that.
+    pub(super) fn has_victim(&mut self, interval: u32) -> bool {
+        for _ in 0..SEARCH_MAX.min(self.entries.len()) {
+            if self.yields_to(self.hand, interval) {
+                return true;
+            }
+            self.hand = (self.hand + 1) % self.entries.len();
+        }
+        false
     }
 
     /// The number of new blocks that would displace none.
@@ -113,7 +157,8 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     /// have changed `block`.
     pub fn copy(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
         let Some(at) = self.find(blkno, since) else { return false };
-        self.entries[at].is_used = true;
+        (self.entries[at].is_used, self.used_at[at]) = (true, self.count_read());
+
         if self.entries[at].sum == 0 {
             block.fill(0);
             return true;
@@ -130,20 +175,28 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     pub fn invalidate(&mut self, blkno: u64) {
         if let Some(at) = self.slot(blkno) {
             (self.entries[at].is_valid, self.entries[at].is_used) = (false, false);
+            // Any block may take its slot.
+            self.used_at[at] = Tick(self.now().0.wrapping_sub(u32::MAX / 2));
         }
     }
 
     /// Gives a block a slot, which serves no read until [`store`](Self::store). Returns its offset
     /// in the memory, or `None` if all that it has examined were used recently.
     pub fn reserve(&mut self, blkno: u64) -> Option<usize> {
-        let at = self.slot(blkno).or_else(|| self.insert(blkno))?;
-        self.entries[at].is_valid = false;
+        self.reserve_repeated(blkno, 0)
+    }
+
+    /// The same for a block that was read again after `interval` ticks.
+    pub(super) fn reserve_repeated(&mut self, blkno: u64, interval: u32) -> Option<usize> {
+        let at = self.slot(blkno).or_else(|| self.insert(blkno, interval))?;
+        (self.entries[at].is_valid, self.used_at[at]) = (false, self.now());
         Some(at * BLOCK_BYTES)
     }
 
-    fn insert(&mut self, blkno: u64) -> Option<usize> {
-        let at = if self.room() > 0 { self.entries.len() } else { self.evict()? };
+    fn insert(&mut self, blkno: u64, interval: u32) -> Option<usize> {
+        let at = if self.room() > 0 { self.entries.len() } else { self.evict(interval)? };
         self.entries.resize(self.entries.len().max(at + 1), Entry::default());
+        self.used_at.resize(self.entries.len(), Tick::default());
         self.entries[at] = Entry { blkno, ..Entry::default() };
         let rehash = |at: &u32| hash(self.entries[*at as usize].blkno);
         self.index[table_of(blkno)].insert_unique(hash(blkno), at as u32, rehash);
@@ -151,11 +204,12 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     }
 
     /// Removes a slot from the index.
-    fn evict(&mut self) -> Option<usize> {
+    fn evict(&mut self, interval: u32) -> Option<usize> {
         let at = (0..SEARCH_MAX).find_map(|_| {
             let at = self.hand;
             self.hand = (at + 1) % self.capacity;
-            (!std::mem::take(&mut self.entries[at].is_used)).then_some(at)
+            let is_spared = std::mem::take(&mut self.entries[at].is_used);
+            (!is_spared && self.yields_to(at, interval)).then_some(at)
         })?;
         let blkno = self.entries[at].blkno;
         let table = &mut self.index[table_of(blkno)];
@@ -238,7 +292,8 @@ mod tests {
             let mut area = ReclaimableArea::new(Vec::new(), BLOCKS as u32);
             (0..3 * BLOCKS as u64).for_each(|nth| assert!(area.reserve(nth * stride).is_some()));
             let tables: usize = area.index.iter().map(HashTable::allocation_size).sum();
-            assert!(tables + size_of_val(&area.entries[..]) < BLOCKS * BLOCK_BYTES / 100);
+            let entries = size_of_val(&area.entries[..]) + size_of_val(&area.used_at[..]);
+            assert!(tables + entries < BLOCKS * BLOCK_BYTES / 100);
         }
     }
 }
