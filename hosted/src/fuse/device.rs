@@ -37,6 +37,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use superblock::Superblock;
+use write_back::{Observed, WriteBacks};
 use zerocopy::IntoBytes;
 
 mod clone;
@@ -45,6 +46,7 @@ mod reader;
 mod reader_pause;
 mod reload;
 mod superblock;
+mod write_back;
 
 pub use reader::wall_clock;
 pub use superblock::{PendingReply, SuperblockHandler};
@@ -83,6 +85,7 @@ pub(super) struct Device {
     superblock: Superblock,
     copy_targets: CopyTargets,
     scope: Scope,
+    write_backs: WriteBacks,
 }
 
 /// The outcome of writing a reply.
@@ -175,20 +178,28 @@ impl Replies {
         {
             self.0.copy_targets.add(handle);
         }
+
+        let (mut result, mut ttl) = (result, *ttl);
+        let rest = self.0.write_backs.prepare_reply(id, &mut result, &mut ttl);
+
         let mut body = Vec::new();
         match result {
             Err(OpError::NotFound) if !ttl.names.is_zero() => {
-                encode::negative_entry(ttl, &mut body);
+                encode::negative_entry(&ttl, &mut body);
             }
             Err(_) if let ReplyFormat::Refused(errno) = format => {
                 return self.0.refuse(id.0, errno);
             }
             Err(error) => return self.0.refuse(id.0, decode::errno(error)),
             Ok(reply) => {
-                encode::encode(&reply, format, op_buffer, ttl, self.0.numbering, &mut body);
+                encode::encode(&reply, format, op_buffer, &ttl, self.0.numbering, &mut body);
             }
         }
-        self.0.write_reply(id.0, 0, &[IoSlice::new(&body)])
+
+        match rest {
+            Some(rest) => self.reply_after(rest, id, body),
+            None => self.0.write_reply(id.0, 0, &[IoSlice::new(&body)]),
+        }
     }
 
     /// [`Options::caching`].
@@ -361,6 +372,7 @@ impl Mount {
             superblock: Superblock::default(),
             copy_targets: CopyTargets::default(),
             scope: Scope { device: point.device().to_owned(), is_subdir: options.subdir.is_some() },
+            write_backs: WriteBacks::default(),
         });
         Ok(Mount { device, point, flags: 0, anchor: None, readers: Mutex::default() })
     }
@@ -379,6 +391,7 @@ impl Mount {
         let has_locks = self.has_locks();
         self.device.can_expire.store(flags & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&self.device)));
+        let filesystem = Arc::new(Observed { device: Arc::clone(&self.device), filesystem });
         let pool = Arc::new(Pool::default());
         ioctl_fionbio(&self.device.fd, true)?;
         for index in 0..READERS {

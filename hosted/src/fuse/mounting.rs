@@ -32,10 +32,12 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 mod fuseblk;
+mod own_file;
 mod self_wait;
 mod subdir;
 
 pub use fuseblk::remove_loop_device;
+pub(super) use own_file::OwnMount;
 pub(super) use self_wait::NamespacePin;
 pub(super) use subdir::Staging;
 

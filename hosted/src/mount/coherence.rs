@@ -100,6 +100,10 @@ pub trait Kernel {
     /// dirty ones.
     async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified>;
 
+    /// Has the kernel write a file's dirty pages back in large requests, if it can. An invalidation
+    /// would send each page by itself.
+    async fn write_back(&self, ino: Ino);
+
     /// Whether a page can be dropped while a copy of it is still being written back (before Linux
     /// 6.16).
     fn writes_back_copies(&self) -> bool;
@@ -670,6 +674,9 @@ impl Coherence {
     ) {
         loop {
             let Some(attempt) = locked(&self.pages).attempt(id) else { return };
+            if attempt.may_be_dirty {
+                kernel.write_back(attempt.ino).await;
+            }
             for range in attempt.ranges {
                 // An error means that the connection has ended, and nothing more can be done.
                 let _ = kernel.invalidate_pages(attempt.ino, range).await;

@@ -9,3 +9,4 @@ pub(crate) mod reclaimable;
 pub(crate) mod requests;
 pub(crate) mod shared_directory;
 pub(crate) mod threads;
+pub(crate) mod write_back;

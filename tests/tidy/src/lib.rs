@@ -169,6 +169,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/platform/io_ring/batch.rs",
     "hosted/src/fuse/device/clone.rs",
     "hosted/src/fuse/mounting/fuseblk.rs",
+    "hosted/src/fuse/mounting/own_file.rs",
     "hosted/src/fuse/mounting/self_wait.rs",
     "hosted/src/platform/layers/mapper.rs",
     "hosted/src/platform/memory.rs",

@@ -36,20 +36,25 @@ pub(super) fn without_descriptors(
     call: impl FnOnce() -> rustix::io::Result<()> + Send,
 ) -> io::Result<()> {
     let isolated = || {
-        let mut all = MaybeUninit::uninit();
-        // SAFETY: `sigfillset` initializes the set. Signal handlers use the process's descriptors,
-        // so none may run in this thread. Only this thread's copy of the table is closed, and the
-        // thread owns nothing in it. If a seccomp filter refuses `close_range`, the table stays
-        // shared, and only the watchdog can end the wait.
-        unsafe {
-            libc::sigfillset(all.as_mut_ptr());
-            libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), std::ptr::null_mut());
-            libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
-        }
+        shed_descriptors();
         call()
     };
     std::thread::scope(|scope| {
         let thread = std::thread::Builder::new().spawn_scoped(scope, isolated)?;
         Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
     })
+}
+
+/// Gives a new thread, which owns no descriptor, a table without those of the process.
+pub(super) fn shed_descriptors() {
+    let mut all = MaybeUninit::uninit();
+    // SAFETY: `sigfillset` initializes the set. Signal handlers use the process's descriptors,
+    // so none may run in this thread. Only this thread's copy of the table is closed, and the
+    // thread owns nothing in it. If a seccomp filter refuses `close_range`, the table stays
+    // shared, and only the watchdog can end the wait.
+    unsafe {
+        libc::sigfillset(all.as_mut_ptr());
+        libc::pthread_sigmask(libc::SIG_BLOCK, all.as_ptr(), std::ptr::null_mut());
+        libc::syscall(libc::SYS_close_range, 3, u32::MAX, libc::CLOSE_RANGE_UNSHARE);
+    }
 }

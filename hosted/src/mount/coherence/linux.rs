@@ -66,6 +66,10 @@ impl Kernel for Linux {
         self.notifier.invalidate_pages(ino, bytes)
     }
 
+    async fn write_back(&self, ino: Ino) {
+        self.replies.write_back(ino);
+    }
+
     fn writes_back_copies(&self) -> bool {
         self.replies.writes_back_copies()
     }

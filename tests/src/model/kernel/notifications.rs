@@ -61,6 +61,9 @@ impl coherence::Kernel for Kernel {
         Ok(notified)
     }
 
+    /// As for a mount that cannot reach its own files.
+    async fn write_back(&self, _: Ino) {}
+
     fn writes_back_copies(&self) -> bool {
         false
     }

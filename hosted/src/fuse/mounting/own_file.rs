@@ -1,0 +1,138 @@
+//! The daemon's access to a file of its own mount, by the number of its inode.
+//!
+//! # Invariants
+//!
+//! * The file is reached through a private copy of the mount, which makes no umount(2) fail.
+//! * The calling thread has none of the process's descriptors, and a working directory of its own.
+#![expect(unsafe_code, reason = "open_by_handle_at(2) and others have no safe wrappers here")]
+
+use super::self_wait::shed_descriptors;
+use crate::sys::mountinfo::mounts;
+use nix::libc;
+use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
+use rustix::fs::{AtFlags, CWD, OFlags, Statx, StatxFlags, statx};
+use rustix::io::Errno;
+use rustix::mount::{OpenTreeFlags, open_tree};
+use rustix::process::{chdir, fchdir};
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+use std::io;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::thread::{self, JoinHandle};
+
+/// `FILEID_INO64_GEN`: the type of FUSE's file handles.
+const HANDLE_TYPE: i32 = 0x81;
+
+/// A `struct file_handle` of FUSE.
+#[repr(C)]
+struct FileHandle {
+    bytes: u32,
+    kind: i32,
+    /// The high and the low half of the node id, and the generation.
+    words: [u32; 3],
+}
+
+/// A private copy of the mount, which is the working directory of the calling thread.
+#[derive(Debug)]
+pub(in crate::fuse) struct OwnMount {
+    _tree: OwnedFd,
+}
+
+impl OwnMount {
+    /// Starts a thread that passes the file system `major:minor` to `call`, unless it cannot reach
+    /// that. `call` must use only descriptors that it opens itself.
+    pub(in crate::fuse) fn visit(
+        device: String,
+        call: impl FnOnce(&OwnMount) -> io::Result<()> + Send + 'static,
+    ) -> io::Result<JoinHandle<io::Result<()>>> {
+        thread::Builder::new().spawn(move || {
+            shed_descriptors();
+            call(&OwnMount::enter(&device)?)
+        })
+    }
+
+    fn enter(device: &str) -> io::Result<OwnMount> {
+        let table = mounts()?;
+        let topmost = |path| table.iter().rfind(|mount| mount.path == path);
+        let ours = table.iter().filter(|mount| mount.device == device);
+        let mut visible = ours.filter(|mount| topmost(mount.path.as_path()) == Some(mount));
+        let path = &visible.next().ok_or(Errno::NOENT)?.path;
+
+        let flags = OpenTreeFlags::OPEN_TREE_CLONE
+            | OpenTreeFlags::OPEN_TREE_CLOEXEC
+            | OpenTreeFlags::AT_NO_AUTOMOUNT
+            | OpenTreeFlags::AT_SYMLINK_NOFOLLOW;
+        let tree = open_tree(CWD, path, flags)?;
+
+        // A directory above the mount point may be covered.
+        let found = cached_attributes(&tree)?;
+        if format!("{}:{}", found.stx_dev_major, found.stx_dev_minor) != device {
+            return Err(Errno::XDEV.into());
+        }
+
+        // SAFETY: the table of descriptors is not among what is unshared.
+        unsafe { unshare_unsafe(UnshareFlags::FS) }?;
+        fchdir(&tree)?;
+        Ok(OwnMount { _tree: tree })
+    }
+
+    /// The `mtime` that the kernel has cached for a file.
+    pub(in crate::fuse) fn cached_mtime(&self, ino: Ino) -> io::Result<Time> {
+        let mtime = cached_attributes(&self.open(ino, OFlags::PATH)?)?.stx_mtime;
+        Ok(Time { sec: mtime.tv_sec, nsec: mtime.tv_nsec })
+    }
+
+    /// Opens a file, so that it can be written back. That is no access, and uses no page.
+    pub(in crate::fuse) fn open_file(&self, ino: Ino) -> io::Result<OwnFile> {
+        let flags = OFlags::RDONLY | OFlags::DIRECT | OFlags::NOATIME | OFlags::NONBLOCK;
+        self.open(ino, flags).map(OwnFile)
+    }
+
+    #[expect(clippy::unused_self, reason = "the call needs the working directory")]
+    fn open(&self, ino: Ino, flags: OFlags) -> io::Result<OwnedFd> {
+        let words = [(ino.0 >> 32) as u32, ino.0 as u32, 0];
+        let handle = FileHandle { bytes: size_of_val(&words) as u32, kind: HANDLE_TYPE, words };
+        let flags = (flags | OFlags::CLOEXEC).bits();
+
+        // SAFETY: the kernel only reads the handle, which has the length that it states.
+        let fd = unsafe {
+            libc::syscall(libc::SYS_open_by_handle_at, libc::AT_FDCWD, &raw const handle, flags)
+        };
+        if fd < 0 {
+            return Err(io::Error::last_os_error());
+        }
+
+        // SAFETY: the descriptor is new, and has no other owner.
+        Ok(unsafe { OwnedFd::from_raw_fd(fd as i32) })
+    }
+}
+
+impl Drop for OwnMount {
+    fn drop(&mut self) {
+        // The thread's exit does that too, but only after it was joined.
+        let _ = chdir("/");
+    }
+}
+
+/// An open file of the daemon's own mount.
+#[derive(Debug)]
+pub(in crate::fuse) struct OwnFile(OwnedFd);
+
+impl OwnFile {
+    /// Starts the write-back of the dirty pages from this offset on. It does not wait for that, and
+    /// so consumes none of its errors.
+    pub(in crate::fuse) fn start_write_back(&self, from: u64) -> io::Result<()> {
+        let (fd, from) = (self.0.as_raw_fd(), from.cast_signed());
+
+        // SAFETY: the call takes no pointer.
+        match unsafe { libc::sync_file_range(fd, from, 0, libc::SYNC_FILE_RANGE_WRITE) } {
+            0 => Ok(()),
+            _ => Err(io::Error::last_os_error()),
+        }
+    }
+}
+
+/// Attributes, without a request to the file system.
+fn cached_attributes(file: &OwnedFd) -> io::Result<Statx> {
+    Ok(statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MTIME)?)
+}
