@@ -11,7 +11,7 @@ use std::ops::Range;
 const FILES: usize = 16;
 /// Fewer pages are written sooner one by one than the mount opens their file.
 const PAGES_MIN: u64 = 16;
-/// After that many were written together, this many invalidations are expected to find as many.
+/// After that many were written together, this many runs are expected to be as long.
 const EARLY_ATTEMPTS: u32 = 4;
 
 /// Write-backs of single pages of one file, in ascending order.
@@ -23,7 +23,8 @@ struct Run {
     pages: u64,
     /// The mount has announced an invalidation, so the pages need not be adjacent.
     is_announced: bool,
-    /// How many more announced invalidations cause an attempt at their first page.
+    /// How many more runs cause an attempt at once: at their first page if they are announced,
+    /// otherwise at their second. A program can dirty more pages during an invalidation.
     early_attempts: u32,
 }
 
@@ -66,7 +67,7 @@ impl Runs {
         }
 
         run.pages += 1;
-        let is_early = run.is_announced && run.pages == 1 && run.early_attempts > 0;
+        let is_early = run.early_attempts > 0 && run.pages == if run.is_announced { 1 } else { 2 };
         run.early_attempts -= u32::from(is_early);
         is_early || (run.pages >= PAGES_MIN && run.pages.is_power_of_two())
     }
@@ -104,6 +105,14 @@ mod tests {
             runs.announce(Ino(2));
             assert_eq!(due(&mut runs, 3..6), expected);
         }
+    }
+
+    #[test]
+    fn pages_that_were_dirtied_after_a_bulk_write_back_cause_an_early_attempt() {
+        let mut runs = Runs::default();
+        runs.note_write(Ino(2), 0..1000, 10);
+
+        assert_eq!(due(&mut runs, 99..110), [100]);
     }
 
     #[test]
