@@ -6,6 +6,7 @@ use super::pending::{RequestKind, Signal};
 use super::{Answers, Client, ClientHandle, Dispatcher, Starved};
 use crate::fuse::{Buffer, Replies};
 use crate::mount::buffers::PoolBuf;
+use crate::mount::io::cache::Destination;
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::{Accepted, Data, Finished, Job};
 use crate::sync::locked;
@@ -40,7 +41,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         if transfer.direction == Direction::Zero {
             return self.begin_zeroing(id, transfer);
         }
-        let mut read_len = None;
+        let (mut read_len, to) = (None, Destination::Caller);
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
             if let (RequestKind::Read { at, len, .. }, Some(first)) =
                 (&pending.kind, transfer.ranges.first())
@@ -65,7 +66,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             Ok((base, data)) => {
                 self.stats.note_transfer();
                 self.begin_sums(id, &transfer, base, &data);
-                let job = Job { id, ino: Some(transfer.ino), transfer, base, data };
+                let job = Job { id, ino: Some(transfer.ino), transfer, base, data, to };
                 match job.data {
                     Data::Read(_) => self.begin_read(job, read_len),
                     Data::Write(_) | Data::Zeros(_) => self.begin_write(job),
@@ -81,8 +82,8 @@ impl<H: ClientHandle> Dispatcher<H> {
     /// Starts a write of zeros, which leaves the request's own buffer alone.
     fn begin_zeroing(&self, id: RequestId, transfer: Transfer) -> Answers {
         let (base, zeros) = (transfer.ranges[0].at, Buffer::new(transfer.ranges[0].len as usize));
-        let ino = Some(transfer.ino);
-        self.begin_write(Job { id, ino, transfer, base, data: Data::Zeros(zeros) })
+        let (ino, to) = (Some(transfer.ino), Destination::Caller);
+        self.begin_write(Job { id, ino, transfer, base, data: Data::Zeros(zeros), to })
     }
 
     /// Starts the transfer of a write that has its data.

@@ -13,6 +13,8 @@
 //!   nothing, and its error is not reported.
 //! * Every block enters through the locked [`slots`], so progress needs no more memory. Those that
 //!   are read can go on to an [`extension`], which the kernel takes back when it needs to.
+//! * A read for the [page cache](Destination::PageCache) is no use of a block. So it brings none
+//!   into the extension, and prolongs the stay of none.
 
 use crate::mount::buffers::PoolBuf;
 use crate::sync::{locked, unpoisoned};
@@ -41,6 +43,15 @@ pub(in crate::mount) enum Presence {
     Unused,
     /// All were used before, so their neighbours need no readahead.
     Used,
+}
+
+/// Where the data of a read goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::mount) enum Destination {
+    /// To a caller that may ask for it again.
+    Caller,
+    /// Into the page cache, which serves the later reads of a paged descriptor.
+    PageCache,
 }
 
 /// Consecutive blocks that are being read ahead.
@@ -93,14 +104,45 @@ impl Contents {
         self.extension.as_mut().is_some_and(|it| it.area.copy(blkno, since, block))
     }
 
+    /// The same for the page cache.
+    fn hand_over(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
+        if let Some(at) = self.slots.find(blkno, since)
+            && let Some(bytes) = &self.slots.all[at].bytes
+        {
+            block.copy_from_slice(bytes);
+            self.slots.spend(at);
+            return true;
+        }
+        self.extension.as_mut().is_some_and(|extension| extension.area.peek(blkno, since, block))
+    }
+
+    /// Caches a block that the page cache has too, if a slot is spare.
+    fn keep_spent(&mut self, blkno: u64, block: &[u8], epochs: Epochs) {
+        let Some(at) = self.slots.place(blkno, Area::Spare) else { return };
+        let slot = &mut self.slots.all[at];
+        let Some(bytes) = &mut slot.bytes else { return };
+
+        bytes.copy_from_slice(block);
+        slot.renew(epochs, Area::Spare);
+        self.slots.spend(at);
+    }
+
     /// Caches a block, unless it is being read ahead. Returns its position.
     fn keep(&mut self, blkno: u64, block: &[u8], epochs: Epochs) -> Option<usize> {
         let at = self.slots.place(blkno, Area::Main)?;
         let slot = &mut self.slots.all[at];
         slot.bytes.as_mut()?.copy_from_slice(block);
-        slot.is_read &= slot.epoch.replace(epochs.now) >= Some(epochs.since);
+        slot.renew(epochs, Area::Main);
         slot.note_use();
         Some(at)
+    }
+
+    /// The position of a block that is to be read ahead.
+    fn place_ahead(&mut self, blkno: u64, area: Area) -> Option<usize> {
+        match self.slots.place(blkno, area) {
+            None if area == Area::Spare => self.slots.place(blkno, Area::Transit),
+            position => position,
+        }
     }
 
     /// Takes the slots for [`DataCache::fetch`], except those that are being read already.
@@ -115,11 +157,11 @@ impl Contents {
                 let is_repeated =
                     area == Area::Streaming && self.is_worth_keeping(blkno, epochs.since);
                 let area = if is_repeated { Area::Main } else { area };
-                let Some(at) = self.slots.place(blkno, area) else { return fetches };
+                let Some(at) = self.place_ahead(blkno, area) else { return fetches };
                 let slot = &mut self.slots.all[at];
                 let Some(bytes) = slot.bytes.take() else { continue };
-                slot.is_read &= slot.epoch.replace(epochs.now) >= Some(epochs.since);
-                slot.is_used = false;
+                slot.renew(epochs, area);
+                slot.is_used &= area.is_paged();
                 match fetches.last_mut().filter(|it| it.first.0 + it.slots.len() as u64 == blkno) {
                     Some(last) => last.slots.push((at, bytes)),
                     None => fetches.push(Fetch { first: BlockNo(blkno), slots: vec![(at, bytes)] }),
@@ -220,6 +262,23 @@ impl DataCache {
         since: Epoch,
         waits: bool,
     ) -> usize {
+        self.copy_to(Destination::Caller, first, buf, since, waits)
+    }
+
+    /// The same for any destination.
+    pub(in crate::mount) fn copy_to(
+        &self,
+        destination: Destination,
+        first: BlockNo,
+        buf: &mut [u8],
+        since: Epoch,
+        waits: bool,
+    ) -> usize {
+        let copy = match destination {
+            Destination::Caller => Contents::copy,
+            Destination::PageCache => Contents::hand_over,
+        };
+
         let (mut contents, mut done) = (self.contents(), 0);
         for (blkno, block) in (first.0..).zip(buf.as_chunks_mut().0) {
             if done > 0 && blkno.is_multiple_of(CHUNK_BLOCKS) {
@@ -227,7 +286,7 @@ impl DataCache {
                 drop(contents);
                 contents = self.contents();
             }
-            while !contents.copy(blkno, since, block) {
+            while !copy(&mut contents, blkno, since, block) {
                 if !waits || contents.slots.find(blkno, since).is_none() {
                     return done;
                 }
@@ -263,9 +322,10 @@ impl DataCache {
     }
 
     /// Caches whole blocks that a transfer has read: all if it `is_kept`, otherwise those that were
-    /// read before, and can stay.
+    /// read before, and can stay. Those for the page cache stay only briefly.
     pub(in crate::mount) fn keep_read(
         &self,
+        destination: Destination,
         first: BlockNo,
         data: &[u8],
         epochs: Epochs,
@@ -273,7 +333,11 @@ impl DataCache {
     ) {
         for (blkno, block) in (first.0..).zip(data.chunks(BLOCK_BYTES)) {
             let contents = &mut *self.contents();
-            if (is_kept || contents.is_worth_keeping(blkno, epochs.since))
+            if destination == Destination::PageCache {
+                if is_kept {
+                    contents.keep_spent(blkno, block, epochs);
+                }
+            } else if (is_kept || contents.is_worth_keeping(blkno, epochs.since))
                 && let Some(at) = contents.keep(blkno, block, epochs)
             {
                 contents.note_read(at, epochs.since);
@@ -302,8 +366,8 @@ impl Drop for DataCache {
 #[cfg(test)]
 mod tests {
     use super::{
-        Area, BLOCK_BYTES, BlockNo, CHUNK_BLOCKS, CHUNKS, DataCache, Epoch, Epochs, Extent, Fetch,
-        Presence,
+        Area, BLOCK_BYTES, BlockNo, CHUNK_BLOCKS, CHUNKS, DataCache, Destination, Epoch, Epochs,
+        Extent, Fetch, Presence,
     };
 
     const EPOCHS: Epochs = Epochs { since: Epoch(1), now: Epoch(2) };
@@ -424,7 +488,7 @@ mod tests {
             let is_cached = cache.copy(first, &mut found, EPOCHS.since, false) > 0;
             match is_cached {
                 true => assert!(found == block, "block {blkno}"),
-                false => cache.keep_read(first, &block, EPOCHS, is_kept),
+                false => cache.keep_read(Destination::Caller, first, &block, EPOCHS, is_kept),
             }
             !is_cached
         };
@@ -477,6 +541,76 @@ mod tests {
         assert_eq!([(); 2].map(|()| pass(&cache, 0..1024, true)), [1024, 0]);
         cache.extend(4096 * BLOCK_BYTES as u64).unwrap();
         assert_eq!([(); 2].map(|()| pass(&cache, 0..3000, true)), [3000 - 1024, 0]);
+    }
+
+    /// Reads chunks ahead for the page cache.
+    fn fetch_paged(cache: &DataCache, first: u64, count: u64) {
+        cache.fetch(&chunks(first, count), (EPOCHS, Area::Spare), |fetches| {
+            number(fetches);
+            vec![true; fetches.len()]
+        });
+    }
+
+    /// Reads a block for the page cache. Returns whether it was cached.
+    fn read_paged(cache: &DataCache, blkno: u64) -> bool {
+        let (to, mut block) = (Destination::PageCache, [0; BLOCK_BYTES]);
+        let is_cached = cache.copy_to(to, BlockNo(blkno), &mut block, EPOCHS.since, false) > 0;
+        match is_cached {
+            true => assert_eq!(block[0], blkno as u8),
+            false => cache.keep_read(to, BlockNo(blkno), &[blkno as u8; BLOCK_BYTES], EPOCHS, true),
+        }
+        is_cached
+    }
+
+    /// Reads chunks for the page cache, after reading them ahead.
+    fn stream_paged(cache: &DataCache, chunks: std::ops::Range<u64>) {
+        for chunk in chunks {
+            fetch_paged(cache, chunk, 1);
+            let mut blocks = chunk * CHUNK_BLOCKS..(chunk + 1) * CHUNK_BLOCKS;
+            assert!(blocks.all(|blkno| read_paged(cache, blkno)), "chunk {chunk}");
+        }
+    }
+
+    #[test]
+    fn blocks_for_the_page_cache_take_little_memory() {
+        let cache = DataCache::new(8192 * BLOCK_BYTES).unwrap();
+        cache.extend(8192 * BLOCK_BYTES as u64).unwrap();
+
+        for _ in 0..3 {
+            stream_paged(&cache, 0..200);
+            (10_000..16_000).for_each(|blkno| _ = read_paged(&cache, blkno));
+        }
+
+        let contents = cache.contents();
+        assert!(contents.slots.all.len() < 1100, "{}", contents.slots.all.len());
+        assert!(contents.slots.all.iter().all(|slot| !slot.is_queued && !slot.is_used));
+        assert_eq!(contents.extension.as_ref().unwrap().area.room(), 8192);
+    }
+
+    #[test]
+    fn blocks_for_the_page_cache_displace_no_others_and_leave_first() {
+        for useful in [2048, 4096] {
+            let cache = DataCache::new(4096 * BLOCK_BYTES).unwrap();
+            pass(&cache, 0..useful, true);
+
+            stream_paged(&cache, 1000..1400);
+            (10_000..16_000).for_each(|blkno| _ = read_paged(&cache, blkno));
+
+            assert_eq!(pass(&cache, useful..4096, true) as u64, 4096 - useful);
+            assert_eq!(pass(&cache, 0..4096, true), 0);
+        }
+    }
+
+    #[test]
+    fn readahead_for_the_page_cache_waits_for_its_read_but_not_for_ever() {
+        let cache = DataCache::new(8192 * BLOCK_BYTES).unwrap();
+        (1000..1256).for_each(|chunk| fetch_paged(&cache, chunk, 1));
+        stream_paged(&cache, 2000..2600);
+
+        // More than the streaming area holds.
+        (0..128).for_each(|chunk| fetch_paged(&cache, chunk, 1));
+        stream_paged(&cache, 3000..3100);
+        assert!((0..128 * CHUNK_BLOCKS).all(|blkno| read_paged(&cache, blkno)));
     }
 
     fn written_blocks_are_read_again() -> bool {

@@ -11,7 +11,7 @@
 //! * A transfer without epochs neither uses nor fills the cache. Every write invalidates it, and so
 //!   does a read that [drops its copies](Transfer::drops_copies).
 
-use super::cache::{Area, DataCache};
+use super::cache::{Area, DataCache, Destination};
 use crate::fuse::Buffer;
 use crate::platform::async_writes::{AsyncWriter, WriteProbe};
 use crate::platform::disk::{Access, count_blocks, open_file, transfer_error};
@@ -201,12 +201,13 @@ impl DataDevice {
     }
 
     /// The area of the cache for what is read ahead of this read.
-    pub(in crate::mount) fn area(&self, transfer: &Transfer) -> Area {
+    pub(in crate::mount) fn area(&self, transfer: &Transfer, to: Destination) -> Area {
         let is_early = transfer.ranges.first().is_some_and(|it| it.at < CACHED_FILE_BYTES);
-        if is_early || self.cache.admits(transfer.file_bytes) {
-            Area::Main
-        } else {
-            Area::Streaming
+        match to {
+            Destination::PageCache if transfer.file_bytes <= CACHED_FILE_BYTES => Area::Spare,
+            Destination::PageCache => Area::Transit,
+            Destination::Caller if is_early || self.cache.admits(transfer.file_bytes) => Area::Main,
+            Destination::Caller => Area::Streaming,
         }
     }
 
@@ -229,12 +230,13 @@ impl DataDevice {
         transfer: &Transfer,
         base: u64,
         buf: &mut [u8],
+        to: Destination,
     ) -> Result<(), IoError> {
         let (epochs, is_admitted) = (transfer.epochs, self.cache.admits(transfer.file_bytes));
         let usable = epochs.filter(|_| !transfer.drops_copies);
         let mut missing = Vec::new();
         self.fill(&transfer.ranges, base, buf, |range, block, bytes| {
-            let done = usable.map_or(0, |at| self.cache.copy(block, bytes, at.since, true));
+            let done = usable.map_or(0, |at| self.cache.copy_to(to, block, bytes, at.since, true));
             if done < bytes.len() {
                 let (first, bytes) = (block.plus((done / BLOCK) as u64), &mut bytes[done..]);
                 missing.push(Uncached { first, bytes, is_kept: is_admitted || is_kept(range) });
@@ -248,9 +250,9 @@ impl DataDevice {
             missing.iter().for_each(|part| self.cache.invalidate(part.first, part.bytes.len()));
         }
         if let Some(epochs) = epochs {
-            missing
-                .iter()
-                .for_each(|it| self.cache.keep_read(it.first, it.bytes, epochs, it.is_kept));
+            for part in &missing {
+                self.cache.keep_read(to, part.first, part.bytes, epochs, part.is_kept);
+            }
         }
         Ok(())
     }
@@ -276,10 +278,11 @@ impl DataDevice {
         transfer: &Transfer,
         base: u64,
         buf: &mut [u8],
+        to: Destination,
     ) -> bool {
         let usable = transfer.epochs.filter(|_| !transfer.drops_copies);
         let copied = self.fill(&transfer.ranges, base, buf, |_, block, bytes| {
-            let done = usable.map(|at| self.cache.copy(block, bytes, at.since, false));
+            let done = usable.map(|at| self.cache.copy_to(to, block, bytes, at.since, false));
             if done == Some(bytes.len()) { Ok(()) } else { Err(IoError::Device) }
         });
         copied.is_ok()
@@ -415,6 +418,7 @@ fn write_all(
 mod tests {
     use super::{BLOCK, Caching, DataDevice, block_start};
     use crate::fuse::Buffer;
+    use crate::mount::io::cache::Destination::Caller;
     use crate::platform::disk::Access;
     use outrider_core::client::op::{Direction, IoRange, OldSum, Place, Transfer};
     use outrider_core::format::Ino;
@@ -475,7 +479,7 @@ mod tests {
 
     fn read(device: &DataDevice, kinds: &[u8], at: u64, len: u64) -> Vec<u8> {
         let mut buf = Buffer::new(20 * BLOCK);
-        device.read(&uncached(&io_ranges(kinds, at, len)), at, &mut buf).unwrap();
+        device.read(&uncached(&io_ranges(kinds, at, len)), at, &mut buf, Caller).unwrap();
         let from = (at - block_start(at)) as usize;
         buf[from..from + len as usize].to_vec()
     }
@@ -485,7 +489,7 @@ mod tests {
         let (device, _dir) = device();
         device.file.set_len(14 * BLOCK as u64).unwrap();
         let transfer = uncached(&io_ranges(&[2; 8], 0, 8 * BLOCK as u64));
-        device.read(&transfer, 0, &mut Buffer::new(8 * BLOCK))
+        device.read(&transfer, 0, &mut Buffer::new(8 * BLOCK), Caller)
     }
 
     #[test]
@@ -534,8 +538,8 @@ mod tests {
             let fresh = Transfer { epochs, drops_copies: true, ..cached.clone() };
             let mut buf = Buffer::new(BLOCK);
 
-            assert!(!device.read_cached(&fresh, 100, &mut buf));
-            device.read(&fresh, 100, &mut buf).unwrap();
+            assert!(!device.read_cached(&fresh, 100, &mut buf, Caller));
+            device.read(&fresh, 100, &mut buf, Caller).unwrap();
             assert_eq!(buf[0], 0xee);
             let copy = device.cached_block(&cached, 3, false);
             assert_eq!(copy.map(|block| block[0]), epochs.map(|_| 0xee));
@@ -601,7 +605,7 @@ mod tests {
         let mut buf = Buffer::new(13 * BLOCK);
         let range = IoRange { place: Place::Blocks(BlockNo(20)), ..range };
         let hole = IoRange { at: 11 * BLOCK as u64, len: 9, place: Place::Hole };
-        device.read(&uncached(&[range, hole]), at, &mut buf).unwrap();
+        device.read(&uncached(&[range, hole]), at, &mut buf, Caller).unwrap();
         let (zeros, rest) = buf.split_at(7);
         assert!(zeros.iter().all(|byte| *byte == 0));
         assert!(rest[..10 * BLOCK].iter().all(|byte| *byte == b'x'));
@@ -616,7 +620,10 @@ mod tests {
         let far = [BlockNo(BLOCKS), BlockNo(BLOCKS - 1), BlockNo(u64::MAX)];
         for block in far {
             let range = range(BLOCK + 1, Place::Blocks(block));
-            assert_eq!(device.read(&uncached(&[range]), 0, &mut buf), Err(IoError::OutOfRange));
+            assert_eq!(
+                device.read(&uncached(&[range]), 0, &mut buf, Caller),
+                Err(IoError::OutOfRange)
+            );
             let written = device.write(&[range], Caching::default(), 0, Buffer::copy(&buf)).1;
             assert_eq!(written, Err(IoError::OutOfRange));
         }
@@ -626,7 +633,7 @@ mod tests {
             device.write(&[part], Caching { epochs, is_kept: true }, 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Hole);
-        assert_eq!(device.read(&uncached(&[large]), 0, &mut buf), Err(IoError::OutOfRange));
+        assert_eq!(device.read(&uncached(&[large]), 0, &mut buf, Caller), Err(IoError::OutOfRange));
         let large = range(3 * BLOCK, Place::Unwritten(BlockNo(0)));
         let written = device.write(&[large], Caching::default(), 0, Buffer::copy(&buf)).1;
         assert_eq!(written, Err(IoError::OutOfRange));

@@ -17,7 +17,7 @@
 //! * Nor does any write of a job start after it: the job's earlier I/O may have taken long. Such a
 //!   job is queued again.
 
-use super::cache::Area;
+use super::cache::{Area, Destination};
 use super::streams::Streams;
 use super::transfer::partial::{OldBlocks, partial_blocks};
 use super::transfer::{DataDevice, caching, extents};
@@ -87,6 +87,8 @@ pub(in crate::mount) struct Job {
     pub(in crate::mount) base: u64,
     /// The source or destination.
     pub(in crate::mount) data: Data,
+    /// Where the data goes next, if it is a read.
+    pub(in crate::mount) to: Destination,
 }
 
 /// A finished job: its request, its buffer and its result.
@@ -229,12 +231,12 @@ impl IoPool {
         is_busy: bool,
         may_wait: impl FnOnce() -> bool,
     ) -> Option<(Data, Result<(), IoError>)> {
-        if let Job { transfer, base, data: Data::Read(buf), .. } = &mut job
+        if let Job { transfer, base, data: Data::Read(buf), to, .. } = &mut job
             && self.deadline().allows_io()
         {
             // A large copy takes as long as a read, and would delay other requests.
             let is_small = buf.len() <= SMALL_BYTES_MAX;
-            if is_small && self.device.read_cached(transfer, *base, buf) {
+            if is_small && self.device.read_cached(transfer, *base, buf, *to) {
                 return Some((job.data, Ok(())));
             }
             let is_first = transfer.ranges[0].at == *base;
@@ -453,7 +455,7 @@ impl IoPool {
                     job.transfer.ranges[..]
             {
                 let bytes = &buf[..range.blocks() as usize * BLOCK_BYTES];
-                self.device.cache.keep_read(first, bytes, epochs, true);
+                self.device.cache.keep_read(job.to, first, bytes, epochs, true);
             }
             Some((job.id, job.data, Ok(())))
         };
@@ -528,10 +530,10 @@ impl IoPool {
             Ok(old) => old.unwrap_or_default(),
             Err(error) => return Some((job.id, job.data, Err(error))),
         };
-        let Job { id, ino, mut transfer, base, data } = job;
+        let Job { id, ino, mut transfer, base, data, to } = job;
         let (step, result, data) = match (data, transfer.copy) {
             (Data::Read(buf), _) => {
-                (Step::Read, self.device.read(&transfer, base, buf), Data::Read(buf))
+                (Step::Read, self.device.read(&transfer, base, buf, to), Data::Read(buf))
             }
             (data, Some(copy)) => {
                 let (bytes, kind) = data.into_source();
@@ -557,7 +559,7 @@ impl IoPool {
             if is_in_place {
                 forget_outdated_sums(&mut transfer, writes_begun.get());
             }
-            self.start(Job { id, ino, transfer, base, data });
+            self.start(Job { id, ino, transfer, base, data, to });
             return None;
         }
         if let Err(error) = result {
@@ -656,6 +658,7 @@ fn forget_outdated_sums(transfer: &mut Transfer, writes_begun: usize) {
 mod tests {
     use super::{Arc, Data, Ino, Instant, IoDeadline, IoPool, Job};
     use crate::fuse::Buffer;
+    use crate::mount::io::cache::Destination::Caller;
     use crate::mount::io::transfer::DataDevice;
     use crate::platform::disk::Access;
     use crate::platform::write_behind::WriteBehind;
@@ -718,10 +721,10 @@ mod tests {
                 ..transfer(Direction::Write, &[false; BLOCKS], at, BLOCK_BYTES + 1)
             };
             let data = Data::Write(Buffer::copy(&[2; BLOCK_BYTES + 1]));
-            Job { id: RequestId(0), ino: None, transfer, base: at as u64, data }
+            Job { id: RequestId(0), ino: None, transfer, base: at as u64, data, to: Caller }
         };
         let (transfer, data) = (write(0, None), Data::Write(Buffer::copy(&[1; BLOCK_BYTES])));
-        let job = Job { id: RequestId(0), ino: None, transfer, base: 0, data };
+        let job = Job { id: RequestId(0), ino: None, transfer, base: 0, data, to: Caller };
         assert!(pool.write(job, &map).is_some());
 
         assert_eq!(pool.execute(redirect(0, 2)).unwrap().2, Ok(()));
@@ -743,7 +746,7 @@ mod tests {
         let transfer = Transfer { copy, ..transfer(Direction::Write, &[false; BLOCKS], 0, 1) };
         let (id, data) = (RequestId(0), Data::Write(Buffer::copy(&[7])));
         pool.set_deadline(IoDeadline::Until(Instant(0)));
-        let ended = pool.execute(Job { id, ino: None, transfer, base: 0, data });
+        let ended = pool.execute(Job { id, ino: None, transfer, base: 0, data, to: Caller });
         let has_waited = ended.is_none() && std::fs::read(&volume).unwrap()[0] == 0;
         pool.set_deadline(IoDeadline::Until(Instant(u64::MAX)));
         pool.close();
@@ -770,7 +773,7 @@ mod tests {
         let data = Data::Write(Buffer::copy(&[7]));
 
         pool.set_deadline(IoDeadline::Until(Instant(0)));
-        assert!(pool.execute(Job { id, ino: None, transfer, base: 0, data }).is_none());
+        assert!(pool.execute(Job { id, ino: None, transfer, base: 0, data, to: Caller }).is_none());
         std::fs::write(&volume, [1; BLOCKS * BLOCK_BYTES]).unwrap();
 
         pool.set_deadline(IoDeadline::Until(Instant(u64::MAX)));
@@ -829,6 +832,7 @@ mod tests {
                         transfer: transfer(Direction::Read, &fresh, at, len),
                         base: at as u64,
                         data: Data::Read(&mut []),
+                        to: Caller,
                     };
                     pool.read_ahead(&ahead, (BLOCKS * BLOCK_BYTES) as u64, false, &map);
                     if writes {
@@ -836,7 +840,9 @@ mod tests {
                         let transfer = transfer(Direction::Write, &fresh, at, len);
                         // Some writes are synchronous, as when write-behind is full.
                         let (base, data) = (at as u64, Data::Write(Buffer::copy(&bytes)));
-                        let mut job = Job { id: RequestId(0), ino: None, transfer, base, data };
+                        let mut job = Job {
+                            id: RequestId(0), ino: None, transfer, base, data, to: Caller
+                        };
                         // Some bypass the cache, and so must read old contents.
                         job.transfer.epochs.take_if(|_| number % 3 == 0);
                         let mut accepted = None;
@@ -855,7 +861,9 @@ mod tests {
                     let transfer = transfer(Direction::Read, &fresh, at, len);
                     let buf: &'static mut Buffer = Box::leak(Box::new(buf));
                     let data = Data::Read(buf);
-                    let job = Job { id: RequestId(0), ino: None, transfer, base: at as u64, data };
+                    let job = Job {
+                        id: RequestId(0), ino: None, transfer, base: at as u64, data, to: Caller
+                    };
                     let read = pool.read(job, number % 3 == 0, || number % 3 == 1);
                     let read = read.map(|(data, result)| (Some(data), result));
                     let read = read.unwrap_or_else(|| receiver.recv().unwrap());

@@ -158,7 +158,15 @@ impl<P: ReclaimablePages> ReclaimableArea<P> {
     pub fn copy(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
         let Some(at) = self.find(blkno, since) else { return false };
         (self.entries[at].is_used, self.used_at[at]) = (true, self.count_read());
+        self.copy_slot(at, block)
+    }
 
+    /// Like [`copy`](Self::copy), but that does not count as a use.
+    pub(super) fn peek(&mut self, blkno: u64, since: Epoch, block: &mut [u8; BLOCK_BYTES]) -> bool {
+        self.find(blkno, since).is_some_and(|at| self.copy_slot(at, block))
+    }
+
+    fn copy_slot(&mut self, at: usize, block: &mut [u8; BLOCK_BYTES]) -> bool {
         if self.entries[at].sum == 0 {
             block.fill(0);
             return true;

@@ -65,7 +65,9 @@ impl IoPool {
             _ => return,
         };
         drop(jobs);
-        self.queue_extents(self.locate(&read, window, map), (epochs, self.device.area(transfer)));
+
+        let area = self.device.area(transfer, job.to);
+        self.queue_extents(self.locate(&read, window, map), (epochs, area));
     }
 
     /// The device extents of a window, as far as they are known.
