@@ -12,3 +12,6 @@ s/grep 'degraded\.\*early/grep '^advice: .*early/
 # upgrade.md: `snapshot auto` keeps a stored count or `--private` that a command omits
 s,auto one --hourly 0 --no-at,auto one --hourly 0 --daily 14 --min-free 5% --public --no-at,
 s,auto one --min-free 2% 2>&1,auto one --daily 14 --min-free 2% --public 2>\&1,
+# So it has no reason to say that it has reset them.
+s, 2>&1 | grep 'keep fewer'",",
+s, 2>&1 | grep 'with \.\* 90 --min-free 2% --private\$',,

@@ -1,7 +1,8 @@
 """Page cache coherence while two hosts use a file: pages.py MOUNT MOUNT SECONDS CASE...
 
 SECONDS is the duration of each race. The cases "kept" and "asynchronous" need -o pagecache on the
-second mount, and "strict" needs default options.
+second mount, and "strict" needs default options. Those in ALSO_AT_REST run a second time on
+backdated files, which read-only opens read through the page cache.
 """
 
 import ctypes
@@ -19,6 +20,11 @@ import traceback
 PAGE = mmap.PAGESIZE
 HOSTS = sys.argv[1:3]
 SECONDS = float(sys.argv[3])
+# How long the mount holds a reply, as for the first change of size under such a reader.
+REPLY_DELAY_MAX = 0.5
+ALSO_AT_REST = "copied followed forbidden grown mixed rewritten rotated sought trimmed".split()
+
+is_at_rest = False
 
 
 def make(name, data):
@@ -26,6 +32,8 @@ def make(name, data):
     paths = [f"{host}/{name}" for host in HOSTS]
     with open(paths[0], "wb") as file:
         file.write(data)
+    if is_at_rest:
+        os.utime(paths[0], (0, 0))
     # RELEASE arrives after close(2) has returned.
     time.sleep(0.05)
     return paths
@@ -38,7 +46,7 @@ def content(path):
 
 def rounds():
     """1, 2, ... for the duration of a race, and at least a few."""
-    end, count = time.monotonic() + SECONDS, 0
+    end, count = time.monotonic() + SECONDS + REPLY_DELAY_MAX * is_at_rest, 0
     while (began := time.monotonic()) < end or count < 3:
         count += 1
         yield count
@@ -69,7 +77,7 @@ def reads():
 
 
 def strict():
-    """The page cache serves read(2) of immutable files only, until another host changes them."""
+    """The page cache serves read(2) of a fresh file only if it is immutable, until it changes."""
     paths = make("strict", b"first")
 
     def set_immutable(is_set):
@@ -315,7 +323,14 @@ def flushed():
 
 def followed():
     """A reader that follows a file sees all appended data, and nothing else."""
-    paths = make("followed", b"x")
+    if is_at_rest:
+        follow_appends("followed-one", [0], may_end_early=False)
+    # While both hosts append, the kernel can discard the size that a paged read has asked for.
+    follow_appends("followed", [0, 1], may_end_early=is_at_rest)
+
+
+def follow_appends(name, hosts, may_end_early):
+    paths = make(name, b"x")
     readers = [os.open(path, os.O_RDONLY) for path in 2 * paths]
     appended = memoryview(mmap.mmap(-1, 16)).cast("Q")
 
@@ -330,10 +345,11 @@ def followed():
             least, more = 1 + sum(appended), os.read(fd, 1 << 20)
             seen += len(more)
             assert not more.strip(b"x"), (seen, len(more), more.count(0))
-            assert more or seen >= least, (seen, least)
+            assert more or seen >= least or may_end_early, (name, seen, least)
 
-    race((append, 0), (append, 1), *[(follow, fd) for fd in readers])
+    race(*[(append, host) for host in hosts], *[(follow, fd) for fd in readers])
     assert all(content(path) == b"x" * (1 + sum(appended)) for path in paths)
+    assert all(os.pread(fd, 9, sum(appended)) == b"x" for fd in readers)
 
 
 def reread(name, change, *others):
@@ -345,8 +361,7 @@ def reread(name, change, *others):
             change(paths[0], b"x" * random.randrange(random.choice([PAGE, 9 * PAGE, 99 * PAGE])))
             time.sleep(random.random() / 500)
 
-    def read(reopens):
-        fd = os.open(paths[1], os.O_RDONLY)
+    def read(fd, reopens):
         for _ in rounds():
             data = content(paths[1]) if reopens else os.pread(fd, 1 << 20, 0)
             assert 0 not in data, (len(data), data.index(0), data.count(0))
@@ -354,7 +369,9 @@ def reread(name, change, *others):
                 # This causes page reads at any time.
                 os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
-    race((write,), (read, False), (read, False), (read, True), *others)
+    # They are opened before the first change, which ends the file's rest.
+    readers = [(read, os.open(paths[1], os.O_RDONLY), reopens) for reopens in [False, False, True]]
+    race((write,), *readers, *others)
 
 
 def rewritten():
@@ -417,7 +434,6 @@ def attributes():
     Some kernels show a smaller, earlier size while a truncation or an allocation is in flight. The
     mount holds its reply for such a call, unless that begins later or outlasts the delay.
     """
-    reply_delay_max = 0.5
     # When the call in flight began, or else infinity; and the number of such calls so far.
     resizes = memoryview(mmap.mmap(-1, 16)).cast("d")
     resizes[0] = math.inf
@@ -429,7 +445,7 @@ def attributes():
             count = resizes[1]
             began = resizes[0]
             seen = os.stat(paths[1]).st_size
-            is_unheld = resizes[1] != count or time.monotonic() - began >= reply_delay_max
+            is_unheld = resizes[1] != count or time.monotonic() - began >= REPLY_DELAY_MAX
             is_right = seen % 2 or seen == 2 * size or seen < 2 * size and is_unheld
             assert is_right, f"beside {name}, stat shows {seen} after a truncation to {2 * size}"
 
@@ -482,5 +498,10 @@ def crowded():
 
 
 for case in sys.argv[4:]:
-    race((globals()[case],))
-    print(case, "is right", flush=True)
+    for is_at_rest in [False, True] if case in ALSO_AT_REST else [False]:
+        label = f"{case} at rest" if is_at_rest else case
+        try:
+            race((globals()[case],))
+        except AssertionError:
+            sys.exit(f"{label} has failed")
+        print(label, "is right", flush=True)

@@ -60,6 +60,7 @@ pub mod map;
 mod moves;
 mod names;
 mod offline;
+mod pages;
 pub mod pools;
 mod prealloc;
 mod prefetch;

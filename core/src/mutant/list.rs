@@ -6,8 +6,10 @@ mod snapshots;
 mod data_cache;
 #[macro_use]
 mod replicas;
+#[macro_use]
+mod paged_reads;
 
-with_replica_mutants! {
+with_paged_read_mutants! {
     /// All leaders write their roots to the same two blocks.
     SharedRoots,
     /// An inode's lock is granted while grants of its group still cover it.

@@ -50,6 +50,11 @@ impl Relatime {
             opcode::READLINK | opcode::COPY_FILE_RANGE => true,
             _ => false,
         };
-        counts && self.is_enabled.is_set(&self.device)
+        counts && self.is_enabled()
+    }
+
+    /// Whether the mount table shows a mount that updates access times.
+    pub(super) fn is_enabled(&self) -> bool {
+        self.is_enabled.is_set(&self.device)
     }
 }

@@ -72,6 +72,10 @@ pub(super) enum ReplyFormat {
     Plain,
     /// A read or write with O_DIRECT, which bypasses the mount's cache.
     Direct,
+    /// An append, which the kernel takes to begin at this offset: the size that it has cached.
+    Append { at: u64, direct: bool },
+    /// Attributes for a call on this open file, such as a read through the page cache.
+    ForFile(Handle),
     /// A directory listing.
     Entries {
         /// Each entry has room for attributes.
@@ -92,8 +96,8 @@ pub(super) enum ReplyFormat {
     /// A failure has this error, which an archive agent has chosen.
     Refused(Errno),
     /// An open file. The fields determine its `FOPEN_*` flags, and whether the mount
-    /// [copies](super::copy) to it.
-    File { writes: bool, direct: bool, takes_copies: bool, caching: Caching },
+    /// [copies](super::copy) to it. If it `has_atime`, its reads are to update the access time.
+    File { writes: bool, direct: bool, takes_copies: bool, has_atime: bool, caching: Caching },
 }
 
 /// The use of the page cache by an open file or directory. Mappings always use it.
@@ -113,10 +117,12 @@ impl ReplyFormat {
     /// Makes the kernel send FLUSH on every close of the file, because the process may hold locks.
     pub(super) fn with_flush_on_close(self) -> ReplyFormat {
         match self {
-            ReplyFormat::File { direct, takes_copies, caching, .. } => {
-                ReplyFormat::File { writes: true, direct, takes_copies, caching }
+            ReplyFormat::File { direct, takes_copies, has_atime, caching, .. } => {
+                ReplyFormat::File { writes: true, direct, takes_copies, has_atime, caching }
             }
-            ReplyFormat::Plain
+            ReplyFormat::Append { .. }
+            | ReplyFormat::ForFile(_)
+            | ReplyFormat::Plain
             | ReplyFormat::Direct
             | ReplyFormat::Entries { .. }
             | ReplyFormat::UncachedEnd
@@ -229,7 +235,14 @@ fn decode_metadata(header: &InHeader, parts: &mut Parts<'_>) -> Result<Message, 
             b"..\0" => Op::Find { ino, parent: true },
             _ => Op::Lookup { dir: ino, name: parts.name()? },
         },
-        opcode::GETATTR => Op::Getattr { ino },
+        opcode::GETATTR => {
+            let args = parts.record::<wire::GetattrIn>().unwrap_or_default();
+            let format = match args.getattr_flags & wire::GETATTR_FH {
+                0 => ReplyFormat::Plain,
+                _ => ReplyFormat::ForFile(Handle(args.fh)),
+            };
+            return Ok(Message::Operation(Op::Getattr { ino }, BufferSpec::None, format));
+        }
         opcode::STATX => {
             return Ok(Message::Operation(
                 Op::Getattr { ino },
@@ -411,6 +424,7 @@ fn file(how: &OpenHow, flags: u32) -> ReplyFormat {
         writes: how.access.writes(),
         direct: flags & open::DIRECT != 0,
         takes_copies: how.access.writes() && flags & open::DATA_SYNC == 0,
+        has_atime: flags & rustix::fs::OFlags::NOATIME.bits() == 0,
         caching: Caching::DropAndBypass,
     }
 }
@@ -483,11 +497,13 @@ fn decode_data(
                     _ => Some(SyncScope::All),
                 },
             };
-            return Ok(Message::Operation(
-                op,
-                BufferSpec::Received(data_len),
-                data_format(args.flags),
-            ));
+            let format = match at {
+                WriteAt::End => {
+                    ReplyFormat::Append { at: args.offset, direct: args.flags & open::DIRECT != 0 }
+                }
+                _ => data_format(args.flags),
+            };
+            return Ok(Message::Operation(op, BufferSpec::Received(data_len), format));
         }
         opcode::FLUSH => {
             let args: wire::FlushIn = parts.record()?;

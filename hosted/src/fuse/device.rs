@@ -37,17 +37,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use superblock::Superblock;
-use write_back::{Observed, WriteBacks};
+use write_back::WriteBacks;
 use zerocopy::IntoBytes;
 
 mod clone;
+mod details;
 mod negotiate;
+mod own_stat;
 mod reader;
 mod reader_pause;
 mod reload;
 mod superblock;
 mod write_back;
 
+pub use details::Details;
 pub use reader::wall_clock;
 pub use superblock::{PendingReply, SuperblockHandler};
 
@@ -227,21 +230,6 @@ impl Replies {
         }
     }
 
-    /// Whether the request is a read or open with O_DIRECT.
-    #[must_use]
-    pub fn is_direct(&self, id: RequestId) -> bool {
-        matches!(
-            self.0.in_flight().get(&id.0),
-            Some(ReplyFormat::Direct | ReplyFormat::File { direct: true, .. })
-        )
-    }
-
-    /// Whether the request is an ioctl, whose reply has no attributes.
-    #[must_use]
-    pub fn is_ioctl(&self, id: RequestId) -> bool {
-        matches!(self.0.in_flight().get(&id.0), Some(ReplyFormat::Ioctl(_) | ReplyFormat::Call(_)))
-    }
-
     /// Sets the error with which a request is about to fail.
     pub fn set_errno(&self, id: RequestId, errno: Errno) {
         if let Some(format) = self.0.in_flight().get_mut(&id.0) {
@@ -391,7 +379,6 @@ impl Mount {
         let has_locks = self.has_locks();
         self.device.can_expire.store(flags & init::HAS_EXPIRE_ONLY != 0, Ordering::Relaxed);
         let filesystem = filesystem(Replies(Arc::clone(&self.device)));
-        let filesystem = Arc::new(Observed { device: Arc::clone(&self.device), filesystem });
         let pool = Arc::new(Pool::default());
         ioctl_fionbio(&self.device.fd, true)?;
         for index in 0..READERS {

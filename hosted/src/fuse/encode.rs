@@ -82,6 +82,8 @@ pub(super) fn encode(
             ReplyFormat::Plain
             | ReplyFormat::Dir(_)
             | ReplyFormat::Direct
+            | ReplyFormat::Append { .. }
+            | ReplyFormat::ForFile(_)
             | ReplyFormat::Statx
             | ReplyFormat::Trim(_)
             | ReplyFormat::Call(_)
@@ -207,6 +209,8 @@ fn opened(handle: Handle, format: ReplyFormat) -> OpenOut {
         },
         ReplyFormat::Plain
         | ReplyFormat::Direct
+        | ReplyFormat::Append { .. }
+        | ReplyFormat::ForFile(_)
         | ReplyFormat::Entries { .. }
         | ReplyFormat::UncachedEnd
         | ReplyFormat::Statx

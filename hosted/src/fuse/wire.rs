@@ -68,6 +68,7 @@ wire! {
     CreateIn [16] { flags: u32, mode: u32, umask: u32, open_flags: u32 }
     ReleaseIn [24] { fh: u64, flags: u32, release_flags: u32, lock_owner: u64 }
     FlushIn [24] { fh: u64, unused: u32, padding: u32, lock_owner: u64 }
+    GetattrIn [16] { getattr_flags: u32, dummy: u32, fh: u64 }
     ReadIn [40] {
         fh: u64, offset: u64, size: u32, read_flags: u32, lock_owner: u64, flags: u32,
         padding: u32,
@@ -221,6 +222,8 @@ pub(super) const FOPEN_NOFLUSH: u32 = 1 << 5;
 /// The kernel does not serialize non-extending writes (Linux 6.9).
 pub(super) const FOPEN_PARALLEL_DIRECT_WRITES: u32 = 1 << 6;
 pub(super) const OPEN_KILL_SUIDGID: u32 = 1;
+/// A GETATTR is for a call on the open file that it names.
+pub(super) const GETATTR_FH: u32 = 1;
 pub(super) const READ_LOCKOWNER: u32 = 2;
 pub(super) const WRITE_CACHE: u32 = 1;
 pub(super) const WRITE_KILL_SUIDGID: u32 = 4;

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //!   kernel -- request --> begin, enqueue ------------------> Action::Submit ------> client
-//!   kernel <-- reply ---- reply: record, limit the TTLs <-------------------------- client
+//!   kernel <-- reply ---- reply: record, limit the TTLs <-- delay <---------------- client
 //!   kernel <-- notify --- run(Task): barrier, invalidate <-- Invalidation <-------- client
 //!                            '-----------------------------> Action::Invalidated -> client
 //! ```
@@ -20,7 +20,7 @@
 //!   that reads requests never calls them, and every task gets a thread of its own.
 //! * No mutex is held across a call into [`Kernel`] that can block.
 
-use crate::fuse::{Buffer, Caching, Notified};
+use crate::fuse::{Buffer, Caching, Details, Notified};
 use crate::mount::continuity::{CrashState, Record};
 use crate::sync::locked;
 use late_drops::LateDrops;
@@ -30,10 +30,14 @@ use lost_pages::Replaced;
 use metadata::{Metadata, Subject};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneOp;
-use outrider_core::client::op::{Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId};
+use outrider_core::client::op::{
+    Handle, Op, OpError, OpenAccess, Reply, ReplyTtl, Request, RequestId,
+};
 use outrider_core::format::Ino;
+use outrider_core::format::item::Time;
 use outrider_core::format::snapshots::{InoKind, Snapshot};
 use outrider_core::lock::client::kernel_cache::Invalidation;
+use outrider_core::mutant;
 use outrider_hal::Instant;
 use pages::{InvalidationId, Pages, Role};
 use records::EntryKey;
@@ -42,9 +46,11 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
+use turns::{Turn, Turns};
 
 mod barrier;
 mod byte_ranges;
+mod delays;
 pub(super) mod failed_writes;
 mod late_drops;
 mod linux;
@@ -53,12 +59,16 @@ mod listings;
 mod lost_pages;
 mod metadata;
 mod pages;
+mod policy;
 mod records;
 mod rereads;
 mod resizes;
+mod turns;
 
 pub use byte_ranges::PageSize;
+pub use delays::Delay;
 pub(super) use linux::{Linux, block_on};
+pub use policy::PagePolicy;
 
 /// How long a page invalidation gets before a second attempt starts. Pages are requested in bursts,
 /// and each blocked attempt keeps a thread.
@@ -104,6 +114,12 @@ pub trait Kernel {
     /// would send each page by itself.
     async fn write_back(&self, ino: Ino);
 
+    /// The size that the kernel has cached for a file, if the mount can reach its own files.
+    async fn cached_size(&self, ino: Ino) -> Option<u64>;
+
+    /// Makes the kernel send a GETATTR for such a file, from another thread.
+    fn ask_for_attributes(&self, ino: Ino);
+
     /// Whether a page can be dropped while a copy of it is still being written back (before Linux
     /// 6.16).
     fn writes_back_copies(&self) -> bool;
@@ -113,6 +129,9 @@ pub trait Kernel {
 
     /// Observes a thread, and returns only what can be proven about it.
     async fn observe(&self, thread: u32) -> Observed;
+
+    /// The number of read calls from which a thread has returned, if that can be learned.
+    async fn completed_reads(&self, thread: u32) -> Option<u64>;
 }
 
 /// The observed activity of a thread.
@@ -122,6 +141,8 @@ pub enum Observed {
     LeftCall,
     /// It sleeps interruptibly, and has run since any earlier wake-up.
     Asleep,
+    /// It sleeps otherwise, such as for a locked page, and has run since any earlier wake-up.
+    Blocked,
     /// Nothing is proven.
     Unknown,
 }
@@ -132,6 +153,8 @@ pub enum Observed {
 pub enum Action {
     /// Submit this request to the client.
     Submit(RequestId, Request<Buffer>),
+    /// Fail this request, which the client has not seen.
+    Fail(RequestId, OpError),
     /// [Run](Coherence::run) this task on a thread that may block.
     Run(Task),
     /// Report to the client that the reply barrier of this invalidation has passed.
@@ -162,6 +185,8 @@ enum Work {
     /// Another attempt, unless the current one finishes within [`RETRY_DELAY`].
     RetryPages(InvalidationId),
     WatchLateWriteBack(RequestId, Ino),
+    /// Submits a GETATTR that announces a read, when that may begin.
+    AdmitReader(RequestId),
 }
 
 impl From<Work> for Action {
@@ -181,6 +206,11 @@ pub struct Tracked {
     changed_file: Option<Ino>,
     resize: Option<resizes::Step>,
     replaced: Option<Replaced>,
+    turn: Turn,
+    is_direct: bool,
+    is_paged_read: bool,
+    /// The time of day at its arrival.
+    time: Time,
 }
 
 impl Tracked {
@@ -188,11 +218,28 @@ impl Tracked {
     pub(super) fn mapped_file(&self) -> Option<Ino> {
         self.changed_file.filter(|_| matches!(self.replaced, Some(Replaced::WrittenBack { .. })))
     }
-}
 
-/// What a reply must [wait for](Coherence::await_delay) before it is written.
-#[derive(Debug)]
-pub struct Delay(Vec<resizes::Call>);
+    /// Whether it reads pages for a descriptor that reads through the page cache.
+    pub(super) fn is_paged_read(&self) -> bool {
+        self.is_paged_read
+    }
+
+    /// Whether its reply is a listing with attributes.
+    #[must_use]
+    pub fn lists_attributes(&self) -> bool {
+        matches!(self.subject, Subject::Listing(_))
+    }
+
+    /// The user of the calling thread.
+    pub(super) fn user(&self) -> u32 {
+        self.turn.user()
+    }
+
+    /// Whether it is a page read that fails only to make the kernel repeat it.
+    pub(super) fn is_refused(&self) -> bool {
+        self.turn.is_refused()
+    }
+}
 
 /// The result of a request, as the client gave it.
 #[derive(Debug, Clone, Copy)]
@@ -205,20 +252,12 @@ pub struct Outcome<'a> {
     pub ttl: ReplyTtl,
 }
 
-/// The policy that selects which opens read through the page cache.
-#[derive(Debug, Clone, Copy)]
-pub struct PagePolicy {
-    /// The most that a read-only open may use.
-    pub most: Caching,
-    /// Whether that includes files that are not immutable, in a snapshot or opened to be run.
-    pub caches_mutable_files: bool,
-}
-
 /// The record of one kernel's caches.
 #[derive(Debug)]
 pub struct Coherence {
     metadata: Metadata,
     pages: Mutex<Pages>,
+    turns: Turns,
     listings: Mutex<Listings>,
     listers: Mutex<Listers>,
     late_drops: Mutex<LateDrops>,
@@ -231,13 +270,14 @@ impl Coherence {
     pub fn new(page_size: PageSize) -> Coherence {
         let (metadata, listings, listers, late_drops, crash_state) = Default::default();
         let pages = Mutex::new(Pages::new(page_size));
-        Coherence { metadata, pages, listings, listers, late_drops, crash_state }
+        let turns = Turns::new(page_size);
+        Coherence { metadata, pages, turns, listings, listers, late_drops, crash_state }
     }
 
-    /// Records a request, in the order in which the kernel sent them. `is_ioctl` marks a GETATTR or
-    /// SETATTR that was decoded from an ioctl, whose reply has no attributes.
-    pub fn begin(&self, id: RequestId, request: &Request<Buffer>, is_ioctl: bool) -> Tracked {
+    /// Records a request, in the order in which the kernel sent them.
+    pub fn begin(&self, id: RequestId, request: &Request<Buffer>, details: Details) -> Tracked {
         let (op, thread) = (&request.op, request.caller.pid);
+        let turn = self.turns.begin(id, request, details);
         let mut subject = match *op {
             Op::Release { ino, handle } => {
                 let mut pages = locked(&self.pages);
@@ -251,13 +291,15 @@ impl Coherence {
                 locked(&self.pages).note_write(ino);
                 Subject::None
             }
-            _ if is_ioctl => Subject::None,
+            _ if details.is_ioctl => Subject::None,
             _ => Subject::of(op),
         };
         let resize = self.metadata.begin(thread, op, &mut subject);
         let role = Role::of(op);
-        if let Role::WritesBack(ino) = role {
-            locked(&self.pages).begin_write_back(id, ino);
+        match role {
+            Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
+            Role::Opens(Some(ino), _) => locked(&self.pages).begin_open(ino),
+            Role::None | Role::Opens(None, _) | Role::Queued(_) | Role::Flushes(..) => {}
         }
         let changed_file = match *op {
             Op::Open { ino, how } => how.truncate.then_some(ino),
@@ -277,19 +319,36 @@ impl Coherence {
             _ if Listings::concerns(op) => locked(&self.listings).begin(op),
             _ => Listing::None,
         };
-        let changed_dirs = op.changed_dirs();
-        let replaced = Replaced::by(op);
-        Tracked { thread, subject, role, listing, changed_dirs, changed_file, resize, replaced }
+        let is_paged_read = matches!(*op,
+            Op::ReadPages { ino, handle, .. } if locked(&self.pages).is_paged(ino, handle));
+        Tracked {
+            thread,
+            subject,
+            role,
+            listing,
+            changed_dirs: op.changed_dirs(),
+            changed_file,
+            resize,
+            replaced: Replaced::by(op),
+            turn,
+            is_direct: details.is_direct,
+            is_paged_read,
+            time: request.now,
+        }
     }
 
     /// Takes a request after [`begin`](Self::begin). It comes back as [`Action::Submit`], now or
-    /// when no cached page or listing conflicts with it any more.
+    /// when no cached page or listing conflicts with it any more, or else as [`Action::Fail`].
     pub fn enqueue(
         &self,
         kernel: &impl Kernel,
         id: RequestId,
         mut request: Request<Buffer>,
     ) -> Vec<Action> {
+        request = match self.turns.enqueue(|| kernel.now(), id, request) {
+            Ok(request) => request,
+            Err(action) => return vec![*action],
+        };
         if let Op::Readdir { ino, handle, from, omit, rewound, .. } = &mut request.op {
             *rewound = locked(&self.listings).may_have_rewound(*ino, *handle);
             *omit = locked(&self.listers).begin(kernel.now(), request.caller.pid, *ino, *from);
@@ -328,11 +387,15 @@ impl Coherence {
     pub fn withdraw(&self, id: RequestId, tracked: &Tracked) -> bool {
         matches!(tracked.role, Role::Queued(ino) if locked(&self.pages).withdraw(ino, id))
             || locked(&self.late_drops).withdraw(id)
+            || self.turns.withdraw(id)
     }
 
     /// Records whether a request waits for offline data. No invalidation waits for it meanwhile:
     /// the stage may need that.
     pub fn set_paused(&self, id: RequestId, tracked: &Tracked, is_paused: bool) {
+        if is_paused {
+            self.turns.pause(&tracked.turn);
+        }
         match tracked.role {
             Role::WritesBack(_) if is_paused => locked(&self.pages).end_write_back(id, true),
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
@@ -367,27 +430,21 @@ impl Coherence {
         let ranges = locked(&self.pages).readable(ino);
         for range in ranges {
             // An error means that the connection has ended.
-            let _ = kernel.invalidate_pages(ino, range).await;
+            let _ =
+                self.turns.notify(kernel, ino, false, kernel.invalidate_pages(ino, range)).await;
         }
         if kernel.writes_back_copies() {
             self.await_write_backs(kernel, ino).await;
         }
     }
 
-    /// What the reply to a request must wait for, if the kernel would discard it now.
-    pub fn delay(&self, kernel: &impl Kernel, tracked: &Tracked, ttl: &ReplyTtl) -> Option<Delay> {
-        let request = (tracked.thread, &tracked.subject);
-        let resizes = self.metadata.resizes_before(kernel.now(), request, ttl);
-        (!resizes.is_empty()).then_some(Delay(resizes))
+    /// Invalidates the attributes of a file that has changed without the kernel's knowledge.
+    pub fn invalidate_attributes(&self, kernel: &impl Kernel, ino: Ino) {
+        self.turns.invalidate_attributes(kernel, ino);
     }
 
-    /// Waits until a delayed [reply](Self::reply) may be written, for at most half a second.
-    pub async fn await_delay(&self, kernel: &impl Kernel, Delay(resizes): Delay) {
-        self.metadata.await_resizes(kernel, resizes).await;
-    }
-
-    /// Records a reply and has `write` send it, with the TTLs that it may carry and, for an open,
-    /// the file's use of the page cache.
+    /// Records a reply after its [delay](Self::delay), and has `write` send it, with the TTLs that
+    /// it may carry and, for an open, the file's use of the page cache.
     pub fn reply(
         &self,
         kernel: &impl Kernel,
@@ -399,32 +456,20 @@ impl Coherence {
         if !outcome.ttl.attributes.is_zero() && !locked(&self.late_drops).is_empty() {
             outcome.ttl.attributes = Duration::ZERO;
         }
-        let open = |ino, handle, access| {
-            let is_stable = access == OpenAccess::Execute
-                || InoKind::of(ino) == InoKind::InView
-                || outcome.ttl.file_state.is_some_and(|file| file.immutable);
-            let most = match policy.most {
-                // Through the cache, each page would wait by itself.
-                Caching::ReadThrough if outcome.ttl.file_state.is_some_and(|file| file.offline) => {
-                    Caching::Bypass
-                }
-                Caching::ReadThrough if !is_stable && !policy.caches_mutable_files => {
-                    Caching::Bypass
-                }
-                most => most,
-            };
-            Some(locked(&self.pages).open((ino, handle), access, most))
-        };
+        if tracked.turn.forbids_ttl() {
+            outcome.ttl.attributes = Duration::ZERO;
+        }
+        let open = |file, access| Some(self.open(policy, tracked, file, access, &outcome.ttl));
         if let Some((ino, replaced)) = tracked.changed_file.zip(tracked.replaced.clone()) {
             locked(&self.pages).note_replaced(ino, replaced, outcome.result);
         }
         let (mut caching, mut actions) = (None, Vec::new());
         match (tracked.role, outcome.result) {
             (Role::Opens(Some(ino), access), Ok(Reply::Opened(handle))) => {
-                caching = open(ino, *handle, access);
+                caching = open((ino, *handle), access);
             }
             (Role::Opens(_, access), Ok(Reply::Created(attr, handle))) => {
-                caching = open(attr.ino, *handle, access);
+                caching = open((attr.ino, *handle), access);
             }
             (Role::Queued(ino), Ok(Reply::Count(bytes))) => {
                 let mut pages = locked(&self.pages);
@@ -434,6 +479,9 @@ impl Coherence {
             (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
             (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
             (Role::None | Role::Opens(..) | Role::Flushes(..), _) => {}
+        }
+        if let Role::Opens(Some(ino), _) = tracked.role {
+            locked(&self.pages).end_open(ino);
         }
         // Only then does the kernel check a directory's attributes before it lists cached pages, so
         // that it stops when the mount does.
@@ -456,10 +504,11 @@ impl Coherence {
             }
         }
         let Tracked { thread, subject, .. } = tracked;
-        self.metadata.reply(kernel, *thread, subject, outcome, |ttl| {
+        self.metadata.reply(kernel, &self.turns, (*thread, subject), outcome, |ttl| {
             self.note_attribute_use(kernel, tracked, Outcome { ttl: *ttl, ..outcome });
             write(ttl, caching);
         });
+        self.turns.on_written(|| kernel.now(), &tracked.turn);
         tracked.resize.into_iter().for_each(|step| self.metadata.end_step(kernel.now(), step));
         if let (Some(crash_state), Ok(Reply::Opened(handle) | Reply::Created(_, handle))) =
             (self.crash_state.get(), outcome.result)
@@ -467,6 +516,26 @@ impl Coherence {
             crash_state.end_open(*handle);
         }
         actions
+    }
+
+    /// Records a new handle. Returns its use of the page cache.
+    fn open(
+        &self,
+        policy: PagePolicy,
+        tracked: &Tracked,
+        (ino, handle): (Ino, Handle),
+        access: OpenAccess,
+        ttl: &ReplyTtl,
+    ) -> Caching {
+        let most = policy.most_for(tracked, (ino, access), ttl);
+        let mut pages = locked(&self.pages);
+        let caching = pages.open((ino, handle), access, most);
+
+        // The size of a file in a snapshot never changes.
+        if caching == Caching::ReadThrough && InoKind::of(ino) != InoKind::InView {
+            self.turns.open((ino, handle), ttl.file_state, ttl.is_prompt, pages.has(ino));
+        }
+        caching
     }
 
     /// Records what a reply shows about the use of attributes in listings.
@@ -522,19 +591,24 @@ impl Coherence {
     }
 
     /// Takes the client's request to invalidate what is cached under a lock.
-    pub fn start_invalidation(&self, invalidation: Invalidation) -> Option<Action> {
-        match invalidation.pages {
-            Some(kept) => Some(locked(&self.pages).start_invalidation(invalidation, kept)),
-            None => self
-                .metadata
-                .admit(invalidation)
-                .then(|| Work::InvalidateMetadata(invalidation).into()),
-        }
+    pub fn start_invalidation(&self, invalidation: Invalidation) -> Vec<Action> {
+        let Some(kept) = invalidation.pages else {
+            let is_admitted = self.metadata.admit(invalidation);
+            return Vec::from_iter(
+                is_admitted.then(|| Work::InvalidateMetadata(invalidation).into()),
+            );
+        };
+        let mut pages = locked(&self.pages);
+        [pages.start_invalidation(invalidation, kept)]
+            .into_iter()
+            .chain(pages.limit_uncovered())
+            .collect()
     }
 
     /// Invalidates what it can when the lease has expired. Pages that may be dirty stay, unless the
     /// loss `is_permanent`.
     pub fn lose_lease(&self, is_permanent: bool) -> Vec<Action> {
+        self.turns.lose_locks();
         let pages = locked(&self.pages).lose_lease(is_permanent);
         let dirs = locked(&self.listings).outdate(..);
         let listings = dirs.into_iter().map(|dir| {
@@ -568,11 +642,36 @@ impl Coherence {
         Work::InvalidateAll.into()
     }
 
+    /// Starts to drop the pages that no lock covers. They cannot be saved.
+    pub fn drop_uncovered_pages(&self) -> Option<Action> {
+        locked(&self.pages).drop_uncovered()
+    }
+
+    /// Whether any pages are left for [`drop_uncovered_pages`](Self::drop_uncovered_pages).
+    pub fn has_uncovered_pages(&self) -> bool {
+        mutant!(ReloadKeepsUncoveredPages => return false);
+        locked(&self.pages).has_uncovered()
+    }
+
+    /// Whether a thread may still change the size of a paged file, or hold a page that was dropped.
+    /// That cannot be saved either, but ends within a second if no request is served.
+    pub fn awaits_threads(&self, now: Instant) -> bool {
+        self.turns.awaits_threads(now)
+    }
+
     /// Saves the records. No request or task is in progress, and `now` is the kernel's time.
     pub fn save(&self, now: Instant, records: &mut Vec<Record>) {
-        // A late drop has a task, and the listers only save requests.
-        let Coherence { metadata, pages, listings, listers: _, late_drops: _, crash_state: _ } =
-            self;
+        // A late drop has a task, and the listers only save requests. The turns follow from the
+        // open files.
+        let Coherence {
+            metadata,
+            pages,
+            listings,
+            turns: _,
+            listers: _,
+            late_drops: _,
+            crash_state: _,
+        } = self;
         metadata.save(now, records);
         locked(pages).save(records);
         locked(listings).save(records);
@@ -583,6 +682,13 @@ impl Coherence {
         self.metadata.restore(record);
         locked(&self.pages).restore(record);
         locked(&self.listings).restore(record);
+        // No record says whether a read-only handle is paged, so each may be.
+        if let Record::PageUser { ino, handle, access } = *record
+            && !access.writes()
+            && InoKind::of(ino) != InoKind::InView
+        {
+            self.turns.open((ino, handle), None, false, self.has_pages(ino));
+        }
     }
 
     /// Keeps the inodes with pages or changes in this crash state. Call it once, before any record.
@@ -611,10 +717,10 @@ impl Coherence {
                 locked(&self.listings).end_drop(dir, id);
                 perform(Action::Submit(id, *request));
             }
-            Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel),
+            Work::InvalidateAllAttributes => self.metadata.invalidate_all(kernel, &self.turns),
             Work::InvalidateAll => {
                 self.metadata.await_expiry(kernel).await;
-                self.metadata.invalidate_all(kernel);
+                self.metadata.invalidate_all(kernel, &self.turns);
                 let dirs = locked(&self.listings).outdate(..);
                 self.drop_listings(kernel, dirs, &perform).await;
                 let next = locked(&self.pages).invalidate_all();
@@ -626,6 +732,10 @@ impl Coherence {
             Work::RetryPages(id) => {
                 kernel.sleep(RETRY_DELAY).await;
                 self.invalidate_pages(kernel, id, &perform).await;
+            }
+            Work::AdmitReader(id) => {
+                let request = self.turns.admit_reader(kernel, id).await;
+                request.into_iter().for_each(|request| perform(Action::Submit(id, request)));
             }
             Work::WatchLateWriteBack(id, ino) => {
                 self.watch_late_write_back(kernel, id, ino, &perform).await;
@@ -645,7 +755,7 @@ impl Coherence {
             true => Vec::new(),
             false => locked(&self.listings).release(&invalidation.name),
         };
-        self.metadata.invalidate(kernel, invalidation, perform).await;
+        self.metadata.invalidate(kernel, invalidation, &self.turns, perform).await;
         self.drop_listings(kernel, dirs, perform).await;
         let next = self.metadata.finish(&invalidation);
         perform(Action::Invalidated(invalidation));
@@ -677,13 +787,17 @@ impl Coherence {
             if attempt.may_be_dirty {
                 kernel.write_back(attempt.ino).await;
             }
+            let (ino, is_for_lock) = (attempt.ino, attempt.is_for_lock);
+            let page_drop = attempt.is_complete.then(|| self.turns.begin_drop(ino)).flatten();
             for range in attempt.ranges {
+                let notification = kernel.invalidate_pages(ino, range);
                 // An error means that the connection has ended, and nothing more can be done.
-                let _ = kernel.invalidate_pages(attempt.ino, range).await;
-                if !locked(&self.pages).is_at(id, attempt.ino) {
+                let _ = self.turns.notify(kernel, ino, is_for_lock, notification).await;
+                if !locked(&self.pages).is_at(id, ino) {
                     return;
                 }
             }
+            page_drop.into_iter().for_each(|begun| self.turns.end_drop(kernel.now(), ino, begun));
             if attempt.may_be_dirty && kernel.writes_back_copies() {
                 self.await_write_backs(kernel, attempt.ino).await;
             }

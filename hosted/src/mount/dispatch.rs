@@ -11,7 +11,7 @@
 //! | 5 | [`Dispatcher::handle_answers`] | here | routes each answer of the client: a transfer to 6, a result to 8; a credentials check is answered in place |
 //! | 6 | `begin_transfer` | [`transfers`] | reads or writes file data; write-behind can accept a write before it reaches the device |
 //! | 7 | `end_transfer` | [`transfers`] | resumes the client, which leads back to 5 |
-//! | 8 | `complete` | [`reply`] | removes the [`Pending`] record |
+//! | 8 | `complete` | [`reply`] | removes the [`Pending`] record, after any delay that [`Coherence`] needs; that can lead back to 3 |
 //! | 9 | `send_reply` | [`reply`] | chooses the error ([`errno`]), and has [`Coherence`] record the reply and limit its TTLs |
 //! | 10 | `write_reply` | [`reply`] | writes the reply to the kernel |
 //!
@@ -39,7 +39,7 @@ use super::io::transfer::DataDevice;
 use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
-use crate::fuse::{Buffer, CopyRange, Filesystem, Replies, holds_reader_token, verdict};
+use crate::fuse::{Buffer, CopyRange, Details, Filesystem, Replies, holds_reader_token, verdict};
 use crate::mount::disks::DiskExports;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::platform::async_writes::AsyncWriter;
@@ -386,10 +386,14 @@ impl<H: ClientHandle> Dispatcher<H> {
         let pending = Pending::new(request.caller.pid, RequestKind::of(&mut request), timer);
         let pending = Pending { subject: request.op.subject(), ..pending };
         let changed = Changed::of(&request.op);
-        let is_ioctl = (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
-            || !changed.is_empty())
-            && self.replies.get().is_some_and(|replies| replies.is_ioctl(id));
-        let tracked = self.coherence.begin(id, &request, is_ioctl);
+        let details = match self.replies.get() {
+            Some(replies) if inbox.is_none() => replies.details(id),
+            Some(_) | None => Details { is_internal: true, ..Details::default() },
+        };
+        let is_ioctl = details.is_ioctl
+            && (matches!(request.op, Op::Getattr { .. } | Op::Setattr { .. })
+                || !changed.is_empty());
+        let tracked = self.coherence.begin(id, &request, Details { is_ioctl, ..details });
         let is_direct_read = matches!(request.op, Op::Read { .. });
         let changed = match request.op {
             _ if is_ioctl => changed,
@@ -430,6 +434,14 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
             None => self.perform(Action::Submit(id, request)),
         }
+    }
+
+    /// Passes a FORGET to the client. It has no reply.
+    fn forget(&self, id: RequestId, request: Request<Buffer>) {
+        let Request { caller, now: time, op, buffer: _ } = request;
+        let request = Request { caller, now: time, op, buffer: None };
+        // The client rejects a FORGET only after it has shut down.
+        self.drive_client(|client, now| drop(client.submit(now, id, request)));
     }
 
     /// Records a file lock request, and passes it to the client.
@@ -487,10 +499,7 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
             return self.reply_at_once(id, result);
         }
         if let Op::Forget { .. } = request.op {
-            let Request { caller, now: time, op, buffer: _ } = request;
-            let request = Request { caller, now: time, op, buffer: None };
-            // The client rejects a FORGET only after it has shut down.
-            return self.drive_client(|client, now| drop(client.submit(now, id, request)));
+            return self.forget(id, request);
         }
         let pid = request.caller.pid;
         let rejection = match self.failed_writes.is_rollback(pid, &request.op) {

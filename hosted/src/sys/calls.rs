@@ -94,15 +94,24 @@ pub fn is_in_unrelated_call(thread: u32) -> bool {
         .is_ok_and(|status| status.is_zombie() || is_unrelated && !status.is_dumping_core())
 }
 
-/// Whether a thread was off the run queue, and was then seen to sleep interruptibly. If it had been
-/// woken before this call, it has reached a later sleep.
+/// The state of a thread that was off the run queue: `S` if it sleeps interruptibly, and `D` if it
+/// sleeps otherwise. If it had been woken before this call, it has reached a later sleep.
 ///
 /// The state alone would not show that: a thread that is preempted just before it waits has the
 /// state of a sleeping one. `/proc/TID/syscall` reports such a thread as running.
 #[must_use]
-pub fn is_asleep(thread: u32) -> bool {
-    let Some(thread) = Process::thread(thread) else { return false };
-    thread.read("syscall").is_ok_and(|line| line.contains("0x")) && thread.state() == Some('S')
+pub fn sleep_state(thread: u32) -> Option<char> {
+    let thread = Process::thread(thread)?;
+    thread.read("syscall").ok().filter(|line| line.contains("0x")).and_then(|_| thread.state())
+}
+
+/// The number of read calls from which a thread has returned. Blocks while its process is in
+/// execve(2).
+#[must_use]
+pub fn completed_reads(thread: u32) -> Option<u64> {
+    // The file `io` beside `task` counts the whole process.
+    let counters = Process::thread(thread)?.read(&format!("task/{thread}/io")).ok()?;
+    counters.lines().find_map(|line| line.strip_prefix("syscr: "))?.parse().ok()
 }
 
 fn parse(line: &str) -> Call {
@@ -127,7 +136,7 @@ fn parse(line: &str) -> Call {
 
 #[cfg(test)]
 mod tests {
-    use super::{Call, has_exited, is_in_unrelated_call, libc, parse};
+    use super::{Call, completed_reads, has_exited, is_in_unrelated_call, libc, parse};
     use std::process::{Command, Stdio};
     use std::time::Duration;
 
@@ -145,6 +154,15 @@ mod tests {
             assert_eq!(call(libc::SYS_wait4, tail), Call::Unknown);
         }
         assert_eq!([parse("running\n"), parse("")], [Call::Unknown, Call::Unknown]);
+    }
+
+    #[test]
+    fn reads_of_other_threads_do_not_count() {
+        let own = rustix::thread::gettid().as_raw_nonzero().get().cast_unsigned();
+        let count = move || completed_reads(own).unwrap();
+        let seen_by_other = std::thread::spawn(move || [count(), count()]).join().unwrap();
+        assert_eq!(seen_by_other[0], seen_by_other[1]);
+        assert!(count() < count());
     }
 
     #[test]

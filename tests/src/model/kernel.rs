@@ -7,8 +7,8 @@
 //!      +----------------------------------------------------------- in flight
 //! ```
 //!
-//! It caches dentries, attributes and ACLs (`cache`), pages (`pages`) and listings (`listing`).
-//! The mount's real coherence code runs between it and the client (`front_end`), and a
+//! It caches dentries, attributes and ACLs (`cache`), pages (`pages`, `paged_reads`) and listings
+//! (`listing`). The mount's real coherence code runs between it and the client (`front_end`), and a
 //! [`Host`](host::Host) connects both to a simulated machine.
 //!
 //! # Invariants
@@ -38,6 +38,7 @@ use outrider_core::client::op::{Attr, NameBuf, Op, OpError, WriteAt};
 use outrider_core::format::Ino;
 use outrider_core::format::item::FileKind;
 use outrider_hal::Instant;
+use outrider_hosted::fuse::Details;
 use pages::{PageCache, PageOrder};
 use sema::{RwMode, RwSem};
 use std::cell::RefCell;
@@ -55,6 +56,7 @@ pub mod instance;
 pub mod linearizability;
 mod listing;
 mod notifications;
+mod paged_reads;
 pub mod pages;
 pub mod sema;
 #[cfg(test)]
@@ -82,6 +84,12 @@ pub struct Behaviour {
     pub opendir_keeps_pages: bool,
     /// The size of its pages.
     pub page_order: PageOrder,
+    /// It keeps each file's size as Linux does, so that programs can read through the page cache.
+    pub reads_pages: bool,
+    /// The mount can see a file's cached size, and make it ask for the attributes.
+    pub reaches_own_files: bool,
+    /// The mount's records of its caches are saved and restored in an idle exchange.
+    pub reloads: Chance,
 }
 
 /// The error of a system call.
@@ -132,6 +140,9 @@ struct Request {
     cache_info: ReplyCacheInfo,
     /// The inodes that its process has found under the names that it removes or renames.
     children: Vec<Ino>,
+    details: Details,
+    /// It reads ahead, so its reply is applied as it is written, and no thread sleeps for it.
+    is_readahead: bool,
 }
 
 #[derive(Debug, Default)]
@@ -143,6 +154,12 @@ struct ProcessState {
     retrying: bool,
     /// `/proc` would prove that it has left its last call.
     is_idle: bool,
+    /// It waits for a locked page.
+    is_blocked: bool,
+    /// The reads through the page cache from which it has returned.
+    completed_reads: u64,
+    /// How much longer it may be stalled in its call, if that is limited.
+    stall_left: Option<Duration>,
     /// `/proc` would show it with a locked file open.
     has_lock_file: bool,
     last_reply: ReplyCacheInfo,
@@ -189,6 +206,10 @@ pub struct Counts {
     pub reloads: u64,
     /// Pages of several blocks that were written back.
     pub large_write_backs: u64,
+    /// Page reads that the mount has refused.
+    pub refused_reads: u64,
+    /// The mount's own requests for attributes.
+    pub own_stats: u64,
 }
 
 /// One kernel's state for one mount.
@@ -213,6 +234,8 @@ struct State {
     /// Held across renames from one directory to another.
     rename: RwSem,
     processes: BTreeMap<Pid, ProcessState>,
+    /// The files whose attributes the mount wants the kernel to ask for.
+    own_stats: Vec<Ino>,
     aborted: bool,
     /// Logical times of the last exchange, and of the last known valid lease.
     exchanged: u64,
@@ -399,6 +422,7 @@ impl State {
 
     fn complete(&mut self, id: u64, result: Result<OpOutput, OpError>) {
         self.note_changes(id, &result);
+        self.pages.note_reply(&self.requests[&id].call.op, &result);
         let request = self.requests.get_mut(&id).expect("the request exists");
         request.cache_info.written = self.now;
         self.counts.borrow_mut().requests += 1;
@@ -408,8 +432,11 @@ impl State {
         }
         request.stage = Stage::Answered(result);
         self.progress.note();
-        if request.pid.is_none() {
-            self.requests.remove(&id);
+        if request.pid.is_none() || request.is_readahead {
+            let request = self.requests.remove(&id).expect("the request exists");
+            if let (true, Stage::Answered(result)) = (request.is_readahead, request.stage) {
+                self.end_page_read(&request.call.op, &request.cache_info, result.as_ref().ok());
+            }
         }
     }
 }
@@ -445,6 +472,7 @@ impl Kernel {
             in_lookup: BTreeSet::new(),
             rename: RwSem::default(),
             processes: BTreeMap::new(),
+            own_stats: Vec::new(),
             aborted: false,
             exchanged: lease_valid_at,
             lease_valid_at,
@@ -522,8 +550,14 @@ impl Kernel {
     }
 
     /// Sometimes takes the calling thread off the processor.
-    async fn preempt(&self) {
-        if let Some(stall) = self.draw_stall() {
+    async fn preempt(&self, pid: Pid) {
+        if let Some(mut stall) = self.draw_stall() {
+            if let Some(ProcessState { stall_left: Some(left), .. }) =
+                self.0.borrow_mut().processes.get_mut(&pid)
+            {
+                stall = stall.min(*left);
+                *left -= stall;
+            }
             self.0.borrow().counts.borrow_mut().stalls += 1;
             let end = self.now().plus(stall);
             until(|| (self.now() >= end || self.0.borrow().aborted).then_some(())).await;
@@ -645,8 +679,19 @@ impl Kernel {
         let signal = pid.and_then(|pid| state.processes.get(&pid)).and_then(|at| at.signal);
         let interrupted = signal.is_some() && !is_forced(&call.op);
         let cache_info = state.cache.on_request();
-        let children = Vec::new();
-        let request = Request { call, pid, stage, interrupted, ticket, cache_info, children };
+        state.pages.note_request(&call.op);
+        let (children, details, is_readahead) = Default::default();
+        let request = Request {
+            call,
+            pid,
+            stage,
+            interrupted,
+            ticket,
+            cache_info,
+            children,
+            details,
+            is_readahead,
+        };
         state.requests.insert(id, request);
         state.queue.push_back(id);
         Some(id)

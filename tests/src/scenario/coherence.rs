@@ -32,6 +32,7 @@ mod files;
 mod hosts;
 pub mod listings;
 mod page_sizes;
+pub(super) mod paged_reads;
 pub mod rejoin;
 pub(super) mod renames;
 pub(super) mod rewinds;

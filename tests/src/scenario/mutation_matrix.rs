@@ -279,6 +279,35 @@ pub fn detector(mutant: Mutant) -> Detector {
         | FreedWrittenAtOnce
         | EvictByOwnClock => Script(scripted::NO_FAULTS),
         ReadaheadOutlivesLock => Script(scripted::READAHEAD_INVALIDATED),
+        ChangedFileKeepsPages
+        | KeptPagesNotCovered
+        | UncoveredPagesKept
+        | OpenOvertakesDrop
+        | MappedFileCountsAsClosed
+        | OpeningFileCountsAsClosed => Script(scripted::REOPENED),
+        RestlessFileKeepsTtl
+        | ReadersNotAwaited
+        | FirstChangeNotAwaited
+        | ShortReadIgnored
+        | TruncationClearsCachedPage
+        | ListingChangesSize => Script(scripted::RESIZED),
+        LaggingSizeKept => Script(scripted::FOLLOWED),
+        LargeFileSharesLock | OpenFileSharesLock => Script(scripted::PAGES_SEPARATED),
+        CrashForgetsReaders => Hosted("forgotten_reader_is_caught"),
+        WaitingWriteBlocksReads => Hosted("read_behind_a_waiting_write_is_caught"),
+        CompletedReadIgnored
+        | SlowReaderNotHeldBack
+        | DelayedAttributesSent
+        | DiscardedModeTrusted
+        | ChangeOvertakesRepeatedRead
+        | RaiseNotAwaited
+        | LoweredBeforeRaise
+        | PaddedPageKept
+        | PageReadEndsCall
+        | RevokeOvertakesNewSize
+        | ReloadKeepsUncoveredPages
+        | NotificationOvertakesShortRead
+        | LateClearingNotAwaited => Hosted("broken_turns_are_caught"),
         ReplyOvertakesResize => Script(scripted::STAT_BESIDE_RESIZE),
         StoresUnderRead | PagesWaitInFile | NoSlotForPages => Script(scripted::STORED_AND_READ),
         GreetingWithoutNonce => Script(scripted::WELCOMES_LOST),

@@ -46,6 +46,7 @@ pub mod unchanged;
 pub mod waiters;
 pub mod write_errors;
 
+use super::coherence::paged_reads;
 use crate::check::Violation;
 use crate::cluster::{Cluster, leader};
 use crate::scenario::{readers, register, server};
@@ -93,6 +94,11 @@ pub const ALL: &[Script] = &[
     INVALIDATION_DURING_FAULT,
     KERNEL_CACHES,
     STAT_BESIDE_RESIZE,
+    FOLLOWED,
+    RESIZED,
+    RESIZED_UNPRIVILEGED,
+    REOPENED,
+    PAGES_SEPARATED,
     CACHED_ENTRY_RENAMED,
     CACHED_LISTING_REWOUND,
     STORED_AND_READ,
@@ -666,6 +672,28 @@ pub const KERNEL_CACHES: Script =
 /// One thread asks for a file's size, while others on its host and on another truncate the file.
 pub const STAT_BESIDE_RESIZE: Script =
     Script { name: "stat runs beside a truncation", run: super::coherence::sizes::first_seeds };
+
+/// Threads read the end of a file through the page cache, while another host appends to it.
+pub const FOLLOWED: Script =
+    Script { name: "a file is followed through the page cache", run: paged_reads::followed };
+
+/// They do so while both hosts append to it and truncate it.
+pub const RESIZED: Script =
+    Script { name: "a file is resized under its readers", run: || paged_reads::resized(true) };
+
+/// The same on a mount that can lower the kernel's size only by short replies.
+pub const RESIZED_UNPRIVILEGED: Script = Script {
+    name: "a file is resized under the readers of an unprivileged mount",
+    run: || paged_reads::resized(false),
+};
+
+/// A file is opened and closed all the time, while it and its neighbour are overwritten.
+pub const REOPENED: Script =
+    Script { name: "a closed file keeps its pages", run: paged_reads::reopened };
+
+/// A large file, and an open one that has lost its pages, take locks of their own.
+pub const PAGES_SEPARATED: Script =
+    Script { name: "pages leave the lock of their group", run: pages::separated };
 
 /// A rename moves a cached entry into a directory that another host keeps changing.
 pub const CACHED_ENTRY_RENAMED: Script =

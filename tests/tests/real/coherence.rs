@@ -4,6 +4,7 @@ pub(crate) mod changes;
 pub(crate) mod data_cache;
 pub(crate) mod feeds;
 pub(crate) mod listings;
+pub(crate) mod paged_reads;
 pub(crate) mod pages;
 pub(crate) mod reclaimable;
 pub(crate) mod requests;

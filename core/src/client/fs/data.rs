@@ -167,7 +167,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             WriteAt::Mapped(_) => self.finish_truncation(ino)?,
             _ => self.finish_earlier_truncation(ino)?,
         }
-        self.file(ino)
+        let inode = self.file(ino)?;
+        self.task.file_state = Some((&inode).into());
+        Ok(inode)
     }
 
     /// The bytes that a write covers, if the file permits it. Write-back ends at EOF.

@@ -544,8 +544,10 @@ impl OpAttempt<'_, '_, '_, '_> {
         if how.access.writes() && !how.truncate && !how.nonblocking {
             self.require_online(ino, &inode, WaitKind::Write)?;
         }
-        let size = if how.truncate { 0 } else { inode.size };
-        self.task.file_state = Some(FileState::from(&Inode { size, ..inode }));
+        self.task.file_state = Some(match how.truncate {
+            true => FileState::from(&Inode { size: 0, ..inode }),
+            false => self.state_for_open(ino, &inode),
+        });
         if how.truncate {
             let set = SetAttr { size: Some(0), clear_setid: how.clear_setid, ..SetAttr::default() };
             if self.task.opened.is_none() {

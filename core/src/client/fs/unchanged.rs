@@ -14,6 +14,8 @@
 //!   the version, but they need a seal, and clearing that raises the version.
 //! * No file keeps it between a greeting and the first notice, nor while the leader says that some
 //!   client does not report its unversioned writes.
+//! * The kernel's pages of a file are valid while its record says so. That ends when `since` moves,
+//!   and when the record leaves the table.
 //! * This client reports its own before it sends another lock message.
 
 use super::{OpAttempt, Task};
@@ -37,6 +39,8 @@ struct File {
     /// The epoch of the grant, and the number of notices, at its last use.
     granted: Epoch,
     notices: u64,
+    /// If the kernel's pages are valid: the epoch of the grant that last covered them.
+    pages: Option<Epoch>,
     spared_turns: u8,
 }
 
@@ -137,7 +141,7 @@ impl<'m> Unchanged<'m> {
         is_read: bool,
     ) -> Epoch {
         let (version, notices) = (inode.data_version, self.notices);
-        let mut new = File { ino, version, since, granted, notices, spared_turns: 0 };
+        let mut new = File { ino, version, since, granted, notices, pages: None, spared_turns: 0 };
         let Some(slot) = self.files.find(ino) else {
             if is_read {
                 self.insert(new);
@@ -152,9 +156,22 @@ impl<'m> Unchanged<'m> {
             // Between its transfers, a write does not read the inode again.
             (new.since, new.version) = (old.since, old.version.max(version));
             new.spared_turns = if old.since < granted { SPARED_TURNS } else { 0 };
+            new.pages = old.pages;
         }
+        mutant!(ChangedFileKeepsPages => new.pages = old.pages);
         self.files.update(slot, |file| *file = new);
         new.since
+    }
+
+    /// The epoch of the grant that last covered a file's pages, if they were valid at its last use.
+    fn pages(&self, ino: Ino) -> Option<Epoch> {
+        self.files[self.files.find(ino)?].pages
+    }
+
+    fn set_pages(&mut self, ino: Ino, granted: Option<Epoch>) {
+        if let Some(slot) = self.files.find(ino) {
+            self.files.update(slot, |file| file.pages = granted);
+        }
     }
 
     /// Adds a file, unless the table is full and the one at the hand is spared.
@@ -178,6 +195,37 @@ impl OpAttempt<'_, '_, '_, '_> {
         }
         let since = self.fs.unchanged.since(file, (granted, epochs.since), is_read);
         Some(self.cx.locks.epochs_since(since))
+    }
+
+    /// Records that the kernel gets pages of a file, after their transfer.
+    pub(super) fn note_pages_read(&mut self, ino: Ino) {
+        self.fs.unchanged.set_pages(ino, self.cx.locks.granted(ino));
+    }
+
+    /// Whether a file's pages were read under an earlier grant, and no open has followed.
+    pub(super) fn has_lost_pages_while_open(&self, ino: Ino) -> bool {
+        let covered = self.fs.unchanged.pages(ino);
+        covered.is_some() && covered != self.cx.locks.granted(ino)
+    }
+
+    /// Lets the lock that the task holds cover the kernel's pages of a file, if they are still
+    /// valid. Returns whether it does.
+    pub(super) fn cover_unchanged_pages(&mut self, ino: Ino, inode: &Inode) -> bool {
+        if self.fs.unchanged.pages(ino).is_none() {
+            return false;
+        }
+
+        // This compares the record with the inode.
+        self.transfer_epochs((ino, inode), false);
+        let locks = &mut *self.cx.locks;
+        let is_valid = |covered: Epoch| locks.epochs_since(covered).since == covered;
+        let is_covered =
+            self.fs.unchanged.pages(ino).is_some_and(is_valid) && locks.cover_pages(ino);
+        self.fs.unchanged.set_pages(ino, locks.granted(ino).filter(|_| is_covered));
+        if is_covered {
+            self.fs.retained.note_pages(ino);
+        }
+        is_covered
     }
 
     /// Invalidates the copies of a file. The lock client does that for a class of inode numbers,

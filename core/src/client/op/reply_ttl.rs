@@ -2,7 +2,7 @@
 
 use super::Attr;
 use crate::format::Ino;
-use crate::format::item::{FileKind, Inode};
+use crate::format::item::{FileKind, Inode, Time};
 use crate::lock::client::epochs::Epoch;
 use crate::lock::client::kernel_cache::BRIEF;
 use core::time::Duration;
@@ -25,7 +25,7 @@ pub struct ReplyTtl {
     pub grant: Epoch,
     /// The operation did not wait for a lock.
     pub is_prompt: bool,
-    /// The state of the file that the operation opened or read.
+    /// The state of the file that the operation opened or read, or before it wrote to it.
     pub file_state: Option<FileState>,
     /// The inodes that a rename has moved or replaced.
     pub renamed: [Option<Ino>; 2],
@@ -42,6 +42,16 @@ pub struct FileState {
     pub immutable: bool,
     /// Some of its data is offline.
     pub offline: bool,
+    /// The time of its last modification.
+    pub mtime: Time,
+    /// Its permissions, owner and group.
+    pub access: (u16, u32, u32),
+    /// The pages that the kernel has of it are still valid, and its lock covers them from now on.
+    /// Only an open sets this.
+    pub keeps_pages: bool,
+    /// It is so large that its pages need a lock of their own, and the volume has no such locks.
+    /// Only an open sets this.
+    pub lacks_own_lock: bool,
 }
 
 impl From<&Inode> for FileState {
@@ -50,6 +60,10 @@ impl From<&Inode> for FileState {
             size: inode.size,
             immutable: inode.protection.immutable,
             offline: inode.is_offline(),
+            mtime: inode.mtime,
+            access: (inode.permissions, inode.uid, inode.gid),
+            keeps_pages: false,
+            lacks_own_lock: false,
         }
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! One lock for a group of inodes saves messages, but hosts that write different files of a group
 //! would take it from each other for ever. So a writer that would wait for the group a second time
-//! requests the lock of its file instead. From then on, grants of the group exclude that file.
+//! requests the lock of its file instead. From then on, grants of the group exclude that file. A
+//! reader does so for pages that are costly to drop.
 //!
 //! # Invariants
 //!
@@ -33,6 +34,10 @@ pub(super) enum Hint {
     Waited,
     /// Its own lock was granted.
     Separate,
+    /// Its pages are to be read under its own lock, even if that of the group is held.
+    PagesApart,
+    /// The leader has refused that lock.
+    PagesInGroup,
 }
 
 /// The hints of recent files, in a direct-mapped table. The files of one group never collide.
@@ -127,7 +132,8 @@ impl LockClient<'_> {
                 let hold = &self.holds[index as usize];
                 hold.state == HoldState::Using && hold.mode.covers(mode)
             };
-            if self.locks[slot].admits(mode, class)
+            let stays_apart = class == Class::Pages && self.hints.of(ino) == Some(Hint::PagesApart);
+            if self.locks[slot].admits(mode, class) && !stays_apart
                 || self.find_hold(op, &group).is_some_and(is_used)
             {
                 return group;
@@ -135,7 +141,8 @@ impl LockClient<'_> {
         }
         let is_separate = match self.hints.of(ino) {
             Some(Hint::Separate) => true,
-            Some(Hint::Waited) => may_narrow,
+            Some(Hint::PagesApart) => may_narrow || class == Class::Pages,
+            Some(Hint::Waited | Hint::PagesInGroup) => may_narrow,
             None => false,
         };
         if is_separate || self.table.find(&single).is_some() { single } else { group }
@@ -144,6 +151,26 @@ impl LockClient<'_> {
     /// Records that a writer of this regular file has waited for the lock of its group.
     pub fn note_group_wait(&mut self, ino: Ino) {
         self.hints.note(ino, self.hints.of(ino).unwrap_or(Hint::Waited));
+    }
+
+    /// Whether the group's lock covers this file, and one of its own has not been refused.
+    #[must_use]
+    pub fn may_separate_pages(&self, ino: Ino) -> bool {
+        !self.lock_of(ino).is_single() && self.hints.of(ino) != Some(Hint::PagesInGroup)
+    }
+
+    /// Makes the page reads of this regular file request its own lock.
+    pub fn separate_pages(&mut self, ino: Ino) {
+        self.hints.note(ino, Hint::PagesApart);
+    }
+
+    /// Makes them use the group again, after a refusal. Returns whether that is a change.
+    pub fn keep_pages_in_group(&mut self, ino: Ino) -> bool {
+        let was_apart = self.hints.of(ino) == Some(Hint::PagesApart);
+        if was_apart {
+            self.hints.note(ino, Hint::PagesInGroup);
+        }
+        was_apart
     }
 
     /// The inodes that a held lock excludes.

@@ -10,7 +10,8 @@
 //! * Meanwhile all other operations use the lock as before. Invalidation writes back dirty pages,
 //!   and may have to wait for any of them.
 
-use super::{Lock, LockClient, LockName, Mode, Phase};
+use super::{Class, Lock, LockClient, LockName, Mode, Phase};
+use crate::format::Ino;
 use crate::mutant;
 use outrider_hal::Instant;
 
@@ -34,6 +35,10 @@ impl Pages {
 
     pub(super) fn begin_read(&mut self, mode: Mode) {
         self.readers += 1;
+        self.cover(mode);
+    }
+
+    fn cover(&mut self, mode: Mode) {
         if !self.mode.covers(mode) {
             self.mode = mode;
         }
@@ -77,6 +82,20 @@ impl LockClient<'_> {
     #[must_use]
     pub fn may_have_dirty_pages(&self, name: &LockName) -> bool {
         self.table.find(name).is_some_and(|slot| self.locks[slot as usize].pages.mode.writes())
+    }
+
+    /// Lets the lock of an inode, which is in use, cover clean pages that the kernel has kept.
+    /// Returns false if it is too late for that in a revoke.
+    pub fn cover_pages(&mut self, ino: Ino) -> bool {
+        let Some(slot) = self.table.find(&self.lock_of(ino)) else { return false };
+        let lock = &mut self.locks[slot as usize];
+        if !lock.admits(Mode::Read, Class::Pages) {
+            return false;
+        }
+
+        mutant!(KeptPagesNotCovered => return true);
+        lock.pages.cover(Mode::Read);
+        true
     }
 
     /// Starts to downgrade every lock under which pages may be dirty, which writes them back.

@@ -48,9 +48,8 @@ pub(super) fn of_mount(mount: &Mount, kernel: &Kernel) -> Vec<Remark> {
         (
             is_live && options.page_cache == Some(true),
             Level::Note,
-            "With pagecache, a read can end early or return zeros while the file's size \
-             changes.",
-            "Use pagecache only for files that do not change while they are read.",
+            "With pagecache, a change of a file's size can wait up to 0.5 s for its readers.",
+            "Mount without pagecache, which still caches the files that are at rest.",
         ),
         (
             is_live && !options.encrypt,

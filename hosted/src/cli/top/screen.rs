@@ -74,7 +74,8 @@ pub(super) fn page(rates: &Rates, rows_max: usize, columns: Option<usize>) -> St
     );
     if !rates.reread.is_empty() {
         text.push_str(
-            "To keep a mapped file's pages, use chattr +i, or mount with -o pagecache.\n",
+            "To keep a mapped file's pages, mount without nopagecache, and open the file over \
+             3 s after its last change.\n",
         );
     }
     if rates.mounts.is_empty() {

@@ -143,7 +143,7 @@ pub(super) fn mmap_limitation(mount: &Mount) -> Option<&'static str> {
     if !mount.maps_shared() {
         return Some(
             "mmap with MAP_SHARED fails on this kernel, and some databases need it: use Linux 6.16 \
-             or later, or -o pagecache for read-only mappings",
+             or later, or -o pagecache for read-only mappings of files that have just changed",
         );
     }
     mount.replies().writes_back_copies().then_some(

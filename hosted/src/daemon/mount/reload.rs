@@ -175,6 +175,11 @@ impl Attempt<'_> {
         }
         // Otherwise execve(2) would free it, during the pause.
         requests.shrink_data_cache();
+        // The successor would take them for valid.
+        let deadline = BootClock.now().plus(SYNC_TIMEOUT);
+        while requests.drop_uncovered_pages() && BootClock.now() < deadline {
+            self.sleep(10 * POLL_INTERVAL)?;
+        }
         let (mut attempt, mut attempts) = (0, ATTEMPTS);
         loop {
             attempt += 1;

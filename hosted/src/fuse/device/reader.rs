@@ -218,6 +218,7 @@ impl<F: Filesystem> Reader<F> {
 
     fn dispatch(&self, header: &InHeader, op: Op, buffer: Option<OpBuffer<Buffer>>) {
         let now = wall_clock();
+        self.device.observe_request(RequestId(header.unique), header.pid, &op);
         let caller = identify(header, &op);
         let request = Request { caller, now, op, buffer };
         self.filesystem.handle_request(RequestId(header.unique), request);

@@ -47,6 +47,7 @@ impl Replies {
                 writes: true,
                 direct,
                 takes_copies: false,
+                has_atime: false,
                 caching: Caching::DropAndBypass,
             },
             _ if direct => ReplyFormat::Direct,

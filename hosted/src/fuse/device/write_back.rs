@@ -39,10 +39,7 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-mod observed;
 mod runs;
-
-pub(super) use observed::Observed;
 
 /// How long an invalidation waits for a helper.
 const HOLD_MAX: Duration = Duration::from_millis(50);
@@ -126,7 +123,7 @@ impl WriteBacks {
 
 impl Device {
     /// Examines a request of this thread, which is in flight, before the file system gets it.
-    fn observe_request(&self, id: RequestId, thread: u32, op: &Op) {
+    pub(super) fn observe_request(&self, id: RequestId, thread: u32, op: &Op) {
         let write_backs = &self.write_backs;
         match *op {
             Op::Write { ino, at: WriteAt::Mapped(at), len, .. } => {

@@ -15,13 +15,16 @@ use rustix::fs::{AtFlags, CWD, OFlags, Statx, StatxFlags, statx};
 use rustix::io::Errno;
 use rustix::mount::{OpenTreeFlags, open_tree};
 use rustix::process::{chdir, fchdir};
-use rustix::thread::{UnshareFlags, unshare_unsafe};
+use rustix::thread::{CapabilitySet, UnshareFlags, capabilities, unshare_unsafe};
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
+use std::sync::OnceLock;
 use std::thread::{self, JoinHandle};
 
 /// `FILEID_INO64_GEN`: the type of FUSE's file handles.
 const HANDLE_TYPE: i32 = 0x81;
+/// `PROC_USER_INIT_INO`: the inode number of the initial user namespace.
+const INITIAL_USER_NAMESPACE: u64 = 0xEFFF_FFFD;
 
 /// A `struct file_handle` of FUSE.
 #[repr(C)]
@@ -39,6 +42,17 @@ pub(in crate::fuse) struct OwnMount {
 }
 
 impl OwnMount {
+    /// Whether this process has the privileges to copy a mount, and to open a file by its handle.
+    pub(in crate::fuse) fn is_permitted() -> bool {
+        static IS_PERMITTED: OnceLock<bool> = OnceLock::new();
+        *IS_PERMITTED.get_or_init(|| {
+            let needed = CapabilitySet::SYS_ADMIN | CapabilitySet::DAC_READ_SEARCH;
+            let namespace = rustix::fs::stat("/proc/self/ns/user");
+            namespace.is_ok_and(|namespace| namespace.st_ino == INITIAL_USER_NAMESPACE)
+                && capabilities(None).is_ok_and(|sets| sets.effective.contains(needed))
+        })
+    }
+
     /// Starts a thread that passes the file system `major:minor` to `call`, unless it cannot reach
     /// that. `call` must use only descriptors that it opens itself.
     pub(in crate::fuse) fn visit(
@@ -80,6 +94,18 @@ impl OwnMount {
     pub(in crate::fuse) fn cached_mtime(&self, ino: Ino) -> io::Result<Time> {
         let mtime = cached_attributes(&self.open(ino, OFlags::PATH)?)?.stx_mtime;
         Ok(Time { sec: mtime.tv_sec, nsec: mtime.tv_nsec })
+    }
+
+    /// The size that the kernel has cached for a file.
+    pub(in crate::fuse) fn cached_size(&self, ino: Ino) -> io::Result<u64> {
+        Ok(cached_attributes(&self.open(ino, OFlags::PATH)?)?.stx_size)
+    }
+
+    /// Makes the kernel ask for a file's attributes.
+    pub(in crate::fuse) fn refresh_attributes(&self, ino: Ino) -> io::Result<()> {
+        let file = self.open(ino, OFlags::PATH)?;
+        statx(&file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC, StatxFlags::SIZE)?;
+        Ok(())
     }
 
     /// Opens a file, so that it can be written back. That is no access, and uses no page.
@@ -134,5 +160,10 @@ impl OwnFile {
 
 /// Attributes, without a request to the file system.
 fn cached_attributes(file: &OwnedFd) -> io::Result<Statx> {
-    Ok(statx(file, "", AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC, StatxFlags::MTIME)?)
+    Ok(statx(
+        file,
+        "",
+        AtFlags::EMPTY_PATH | AtFlags::STATX_DONT_SYNC,
+        StatxFlags::MTIME | StatxFlags::SIZE,
+    )?)
 }

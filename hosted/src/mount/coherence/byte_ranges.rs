@@ -15,6 +15,16 @@ pub(super) fn overlap(one: &Range<u64>, other: &Range<u64>) -> bool {
 pub struct PageSize(u64);
 
 impl PageSize {
+    /// Whether a page begins at this offset.
+    pub(super) fn is_boundary(self, at: u64) -> bool {
+        at.is_multiple_of(self.0)
+    }
+
+    /// Whether this is more than one page.
+    pub(super) fn is_exceeded_by(self, len: u32) -> bool {
+        u64::from(len) > self.0
+    }
+
     /// Pages of this many bytes, which must be a power of two.
     #[must_use]
     pub const fn new(bytes: u64) -> PageSize {

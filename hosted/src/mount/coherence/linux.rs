@@ -4,7 +4,7 @@ use super::{Kernel, Observed, PagePolicy};
 use crate::fuse::{Notified, Notifier, Replies};
 use crate::mount::blocking_pool::BlockingPool;
 use crate::sync::locked;
-use crate::sys::calls::{has_exited, is_asleep, is_in_unrelated_call};
+use crate::sys::calls::{completed_reads, has_exited, is_in_unrelated_call, sleep_state};
 use outrider_core::format::Ino;
 use outrider_hal::Instant;
 use rustix::time::{ClockId, clock_gettime};
@@ -35,8 +35,32 @@ impl Linux {
     }
 
     pub(in crate::mount) fn page_policy(&self) -> PagePolicy {
-        let caches_mutable_files = self.replies.caches_mutable_files();
-        PagePolicy { most: self.replies.caching(), caches_mutable_files }
+        PagePolicy {
+            most: self.replies.caching(),
+            caches_mutable_files: self.replies.caches_mutable_files(),
+            caches_resting_files: Replies::may_stat_own_files(),
+        }
+    }
+
+    /// Reads a thread's files in `/proc`. That waits while the process is in execve(2), which can
+    /// wait for this mount. So another thread reads them, and at most one for each calling thread.
+    fn probe<T: Send + 'static>(
+        &self,
+        thread: u32,
+        read: impl FnOnce() -> T + Send + 'static,
+    ) -> Option<T> {
+        if !locked(&self.probed).insert(thread) {
+            return None;
+        }
+
+        let (probed, (sender, receiver)) = (Arc::clone(&self.probed), sync_channel(1));
+        self.pool.run(move || {
+            let seen = read();
+            locked(&probed).remove(&thread);
+            // After a timeout the receiver is gone, and its caller polls again.
+            let _ = sender.send(seen);
+        });
+        receiver.recv_timeout(PROBE_TIMEOUT).ok()
     }
 }
 
@@ -70,6 +94,14 @@ impl Kernel for Linux {
         self.replies.write_back(ino);
     }
 
+    async fn cached_size(&self, ino: Ino) -> Option<u64> {
+        self.replies.cached_size(ino)
+    }
+
+    fn ask_for_attributes(&self, ino: Ino) {
+        self.replies.ask_for_attributes(ino);
+    }
+
     fn writes_back_copies(&self) -> bool {
         self.replies.writes_back_copies()
     }
@@ -82,25 +114,19 @@ impl Kernel for Linux {
         if has_exited(thread) {
             return Observed::LeftCall;
         }
-        // Reading `/proc` waits while the process is in execve(2), which can wait for this mount.
-        // So another thread reads it, and at most one for each calling thread.
-        if !locked(&self.probed).insert(thread) {
-            return Observed::Unknown;
-        }
-        let (probed, (sender, receiver)) = (Arc::clone(&self.probed), sync_channel(1));
-        self.pool.run(move || {
-            let observed = if is_in_unrelated_call(thread) {
-                Observed::LeftCall
-            } else if is_asleep(thread) {
-                Observed::Asleep
-            } else {
-                Observed::Unknown
-            };
-            locked(&probed).remove(&thread);
-            // After a timeout the receiver is gone, and the barrier polls again.
-            let _ = sender.send(observed);
-        });
-        receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or(Observed::Unknown)
+        let observe = move || match is_in_unrelated_call(thread) {
+            true => Observed::LeftCall,
+            false => match sleep_state(thread) {
+                Some('S') => Observed::Asleep,
+                Some('D') => Observed::Blocked,
+                Some(_) | None => Observed::Unknown,
+            },
+        };
+        self.probe(thread, observe).unwrap_or(Observed::Unknown)
+    }
+
+    async fn completed_reads(&self, thread: u32) -> Option<u64> {
+        self.probe(thread, move || completed_reads(thread)).flatten()
     }
 }
 

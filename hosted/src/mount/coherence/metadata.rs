@@ -20,6 +20,7 @@
 use super::barrier::{Awaited, Barrier, Sent, SentInode};
 use super::records::{EntryKey, Records, Taken};
 use super::resizes::{Call, Resizes, Step};
+use super::turns::Turns;
 use super::{Action, Kernel, Observed, Outcome, Work};
 use crate::mount::continuity::Record;
 use crate::sync::locked;
@@ -38,8 +39,8 @@ use std::time::Duration;
 /// How often expired records are dropped.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 /// The first and the longest pause between two polls of the barrier.
-const POLL_MIN: Duration = Duration::from_micros(50);
-const POLL_MAX: Duration = Duration::from_millis(4);
+pub(super) const POLL_MIN: Duration = Duration::from_micros(50);
+pub(super) const POLL_MAX: Duration = Duration::from_millis(4);
 
 /// The entries and attributes that the reply to a request can put into the kernel's caches.
 #[derive(Debug, Default)]
@@ -163,7 +164,7 @@ impl Metadata {
             let awaited = |call: &Call| locked(&self.0).resizes.awaited(kernel.now(), *call);
             for call in &calls {
                 let Some(seen) = awaited(call).filter(|seen| seen.is_answered()) else { continue };
-                if kernel.observe(call.thread).await != Observed::Unknown {
+                if let Observed::LeftCall | Observed::Asleep = kernel.observe(call.thread).await {
                     // It may sleep for a request that the mount has not read yet.
                     kernel.drain_requests().await;
                     locked(&self.0).resizes.on_left(*call, seen);
@@ -182,8 +183,8 @@ impl Metadata {
     pub(super) fn reply(
         &self,
         kernel: &impl Kernel,
-        thread: u32,
-        subject: &Subject,
+        turns: &Turns,
+        (thread, subject): (u32, &Subject),
         mut outcome: Outcome<'_>,
         write: impl FnOnce(&ReplyTtl),
     ) {
@@ -197,8 +198,7 @@ impl Metadata {
             Subject::WriterClosed { ino, is_written } => {
                 write(&no_ttl);
                 if *is_written && locked(&self.0).records.has_attributes(*ino) {
-                    // An error means that the connection has ended.
-                    let _ = kernel.invalidate_attributes(*ino);
+                    turns.invalidate_attributes(kernel, *ino);
                 }
             }
             Subject::Nested(outer) => {
@@ -243,6 +243,7 @@ impl Metadata {
         &self,
         kernel: &impl Kernel,
         invalidation: Invalidation,
+        turns: &Turns,
         perform: &impl Fn(Action),
     ) {
         let (mut taken, awaited) = {
@@ -255,7 +256,7 @@ impl Metadata {
         if !taken.entries.is_empty() {
             perform(Action::RepliesApplied(invalidation));
         }
-        if notify(kernel, taken).await.is_err() {
+        if notify(kernel, turns, taken).await.is_err() {
             let now = kernel.now();
             let expiry = locked(&self.0).records.last_expiry(now);
             kernel.sleep(expiry.since(now)).await;
@@ -275,10 +276,9 @@ impl Metadata {
 
     /// Invalidates all attributes and ACLs, because the lease has expired. The kernel's clock may
     /// have stopped with the host. Without a directory's attributes it uses no entry there either.
-    pub(super) fn invalidate_all(&self, kernel: &impl Kernel) {
+    pub(super) fn invalidate_all(&self, kernel: &impl Kernel, turns: &Turns) {
         let inodes = locked(&self.0).records.inodes();
-        // An error means that the connection has ended.
-        let _ = inodes.into_iter().try_for_each(|ino| kernel.invalidate_attributes(ino).map(drop));
+        inodes.into_iter().for_each(|ino| turns.invalidate_attributes(kernel, ino));
     }
 
     /// Denies a TTL to replies that were made at an invalidation count below `number`.
@@ -323,7 +323,7 @@ impl Metadata {
                 kernel.drain_requests().await;
                 locked(&self.0).barrier.sleep_mark(reply) == mark
             }
-            Observed::Asleep | Observed::Unknown => false,
+            Observed::Asleep | Observed::Blocked | Observed::Unknown => false,
         }
     }
 
@@ -434,7 +434,11 @@ impl State {
     }
 }
 
-async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> io::Result<()> {
+async fn notify(
+    kernel: &impl Kernel,
+    turns: &Turns,
+    Taken { entries, mut inodes }: Taken,
+) -> io::Result<()> {
     let mut result = Ok(());
     for (dir, name) in &entries {
         mutant!(EntriesNotExpired => continue);
@@ -444,7 +448,8 @@ async fn notify(kernel: &impl Kernel, Taken { entries, mut inodes }: Taken) -> i
     inodes.dedup();
     for ino in inodes {
         mutant!(AttributesNotInvalidated => continue);
-        result = result.and(kernel.invalidate_attributes(ino).map(drop));
+        let notification = async { kernel.invalidate_attributes(ino).map(drop) };
+        result = result.and(turns.notify(kernel, ino, true, notification).await);
     }
     result
 }

@@ -1,21 +1,25 @@
-//! Invalidation of cached pages: before their lock is released, and before a local write bypasses
-//! them.
+//! Invalidation of cached pages: before their lock is released, and around a local write, which
+//! bypasses them.
 //!
 //! ```text
 //!   page read --> [ queue of ] ---------------------------------------> client: transfer, recorded
-//!   write ------> [ its file ] --> invalidation, if there are pages --> client
+//!   write ------> [ its file ] --> invalidation, if they can be dirty -> client -> or one after
 //!   client: Invalidation --------> invalidation ----------------------> client: invalidated
 //! ```
 //!
 //! # Invariants
 //!
+//! * A page that a program can reach is covered by its lock. Those of [closed](closed_files) files
+//!   need not be.
 //! * A file is recorded before its pages are read, under their lock. It stays recorded until all of
 //!   them were dropped while none could be read.
 //! * While a file is open for reading and writing, its pages are read under the write lock. The
 //!   kernel drops older pages itself, before that open returns.
-//! * A write and a read of the same pages reach the client in their order of arrival, the second
-//!   after the reply to the first. So no page is cached while a write bypasses it.
-//! * So do two appends, which may be parts of one asynchronous append.
+//! * If pages can be dirty, a write and a read of them reach the client in their order of arrival,
+//!   the second after the first has been executed. So no such page is cached while a write bypasses
+//!   it. Two appends keep their order too: they may be parts of one asynchronous append.
+//! * Other page reads pass a write, which may be waiting for a thaw, for space or for offline data.
+//!   Their pages are dropped after the write, and before its reply.
 //! * The kernel locks a page while it reads it, and invalidation waits for that lock. So an
 //!   invalidation skips the reads that wait for it. When another read arrives, a new attempt
 //!   starts, and the first attempt to finish counts.
@@ -42,6 +46,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 mod cached_inodes;
+mod closed_files;
 #[cfg(test)]
 mod tests;
 
@@ -88,6 +93,10 @@ pub(super) struct Attempt {
     pub(super) ranges: Vec<Range<u64>>,
     /// They may have been modified through a mapping.
     pub(super) may_be_dirty: bool,
+    /// It leaves none of the pages that the kernel has been given so far.
+    pub(super) is_complete: bool,
+    /// A lock waits for it, so the file's page reads wait too.
+    pub(super) is_for_lock: bool,
 }
 
 #[derive(Debug)]
@@ -101,6 +110,10 @@ struct PageInvalidation {
     awaits_reads: bool,
     /// An attempt is about to begin.
     is_due: bool,
+    /// Although pages can be read meanwhile, none of the current file has been.
+    is_undisturbed: bool,
+    /// It forgets the files whose pages it has dropped undisturbed.
+    forgets: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,6 +133,10 @@ struct Entry {
     id: RequestId,
     act: Act,
     appends: bool,
+    /// Its pages can be dirty.
+    is_ordered: bool,
+    /// It changes the file.
+    is_change: bool,
     /// Whole pages.
     range: Range<u64>,
     /// The request, until it may be submitted.
@@ -129,7 +146,10 @@ struct Entry {
 impl Entry {
     fn excludes(&self, other: &Entry) -> bool {
         let differs = (self.act == Act::Writes) != (other.act == Act::Writes);
-        (differs && overlap(&self.range, &other.range)) || (self.appends && other.appends)
+        let is_ordered = self.is_ordered || other.is_ordered;
+        mutant!(WaitingWriteBlocksReads => let is_ordered = true);
+        (differs && is_ordered && overlap(&self.range, &other.range))
+            || (self.appends && other.appends)
     }
 }
 
@@ -137,6 +157,10 @@ impl Entry {
 #[derive(Debug, Default)]
 struct File {
     handles: BTreeMap<Handle, OpenAccess>,
+    /// Those that read through the page cache.
+    paged: BTreeSet<Handle>,
+    /// The opens that have no reply yet.
+    opening: usize,
     /// How many handles write, and how many of those also read.
     writing: usize,
     storing: usize,
@@ -158,6 +182,11 @@ impl File {
         counts.into_iter().filter_map(|(count, belongs)| belongs.then_some(count))
     }
 
+    /// Whether a program may reach its pages, now or without another request.
+    fn is_open(&self) -> bool {
+        !self.handles.is_empty() || self.opening > 0
+    }
+
     fn pad(&mut self, zeros: Range<u64>) {
         if !zeros.is_empty() {
             let before = self.padding.take().unwrap_or(zeros.clone());
@@ -177,6 +206,8 @@ pub(super) struct Pages {
     write_backs: BTreeMap<RequestId, Ino>,
     /// Files with pages that the kernel takes for clean although their write-back may have failed.
     unwritten: BTreeSet<Ino>,
+    /// The last invalidation of all uncovered pages.
+    uncovered_drop: Option<InvalidationId>,
     pub(super) rereads: Rereads,
 }
 
@@ -191,6 +222,7 @@ impl Pages {
             invalidations_begun: 0,
             write_backs,
             unwritten,
+            uncovered_drop: None,
             rereads,
         }
     }
@@ -213,6 +245,13 @@ impl Pages {
         file.is_bypassed = caching != Caching::ReadThrough;
         file.handles.insert(handle, access);
         file.counts(access).for_each(|count| *count += 1);
+        if caching == Caching::ReadThrough {
+            file.paged.insert(handle);
+        }
+
+        if !access.writes() {
+            self.cached.crash_state.set_reader(handle, Some(ino));
+        }
         caching
     }
 
@@ -221,8 +260,18 @@ impl Pages {
         let file = self.files.get_mut(&ino)?;
         let access = file.handles.remove(&handle)?;
         file.counts(access).for_each(|count| *count -= 1);
+        file.paged.remove(&handle);
+
+        if !access.writes() {
+            self.cached.crash_state.set_reader(handle, None);
+        }
         self.remove_if_unused(ino);
         Some(access)
+    }
+
+    /// Whether this process has let a handle read through the page cache.
+    pub(super) fn is_paged(&self, ino: Ino, handle: Handle) -> bool {
+        self.files.get(&ino).is_some_and(|file| file.paged.contains(&handle))
     }
 
     /// Records a request that may preallocate blocks for an open file.
@@ -250,6 +299,7 @@ impl Pages {
             invalidations: _,
             invalidations_begun: _,
             write_backs: _,
+            uncovered_drop: _,
             // A restore assumes the worst.
             unwritten: _,
             // The counts start again.
@@ -301,24 +351,72 @@ impl Pages {
             _ => (Act::Writes, ALL),
         };
         let appends = matches!(request.op, Op::Write { at: WriteAt::End, .. });
+        let is_change = match request.op {
+            Op::Clone(clone) => clone.ino == ino,
+            _ => act == Act::Writes,
+        };
+        let (is_ordered, held) = (file.storing > 0, Some(Box::new(request)));
         file.queue.push(Entry {
             id,
             act,
             appends,
+            is_ordered,
+            is_change,
             range: range.clone(),
-            held: Some(Box::new(request)),
+            held,
         });
+
         let mut next = self.advance(ino);
         if act != Act::Writes {
-            let may_hang =
-                |at: &PageInvalidation| at.files.last() == Some(&ino) && overlap(&at.range, &range);
-            for (id, invalidation) in &mut self.invalidations {
-                if may_hang(invalidation) && !std::mem::replace(&mut invalidation.is_due, true) {
-                    next.push(Work::RetryPages(*id).into());
-                }
-            }
+            next.extend(self.retry_around(ino, &range));
         }
         next
+    }
+
+    /// A read of these pages waits, and keeps them locked. Starts another attempt of each
+    /// invalidation that may hang at them.
+    fn retry_around(&mut self, ino: Ino, range: &Range<u64>) -> Vec<Action> {
+        let mut retries = Vec::new();
+        for (id, invalidation) in &mut self.invalidations {
+            if invalidation.files.last() != Some(&ino) {
+                continue;
+            }
+            invalidation.is_undisturbed = false;
+            if overlap(&invalidation.range, range) && !invalidation.is_due {
+                invalidation.is_due = true;
+                retries.push(Work::RetryPages(*id).into());
+            }
+        }
+        retries
+    }
+
+    /// A page read gives up its result, and will need its lock again. Returns whether its pages can
+    /// become dirty, and the actions that follow.
+    pub(super) fn restart_read(&mut self, ino: Ino, id: RequestId) -> (bool, Vec<Action>) {
+        let queue = &mut self.file(ino).queue;
+        let entry = queue.iter_mut().find(|entry| entry.id == id).expect("it has no reply yet");
+        let (stores, range) = (entry.is_ordered, entry.range.clone());
+        entry.act = Act::AwaitsLock { stores };
+        (stores, self.retry_around(ino, &range))
+    }
+
+    /// The range that must be dropped after a write, because page reads were able to pass it.
+    pub(super) fn stale_after_write(&self, ino: Ino, id: RequestId) -> Option<Range<u64>> {
+        mutant!(WriteKeepsPages => return None);
+        let queue = &self.files.get(&ino)?.queue;
+        let write = queue.iter().find(|entry| entry.id == id && entry.is_change)?;
+        let has_pages = self.cached.has(ino) || queue.iter().any(|entry| entry.act != Act::Writes);
+        (has_pages && !write.is_ordered).then(|| write.range.clone())
+    }
+
+    /// Starts to drop pages of a file while others can be read.
+    pub(super) fn drop_range(&mut self, ino: Ino, range: Range<u64>) -> (InvalidationId, Action) {
+        self.begin_forgetting(vec![ino], range)
+    }
+
+    /// Whether an invalidation has not finished yet.
+    pub(super) fn is_running(&self, id: InvalidationId) -> bool {
+        self.invalidations.contains_key(&id)
     }
 
     /// Drops a request that is held in its file's queue. Returns whether it was.
@@ -387,7 +485,8 @@ impl Pages {
 
     /// Starts to invalidate the pages under a lock that the mode `kept` does not cover.
     pub(super) fn start_invalidation(&mut self, invalidation: Invalidation, kept: Mode) -> Action {
-        let files = self.cached.under(&invalidation, kept);
+        let mut files = self.cached.under(&invalidation, kept);
+        self.uncover_closed(&mut files);
         if files.is_empty() {
             return Action::Invalidated(invalidation);
         }
@@ -398,6 +497,10 @@ impl Pages {
     /// `is_permanent`.
     pub(super) fn lose_lease(&mut self, is_permanent: bool) -> Option<Action> {
         let files = self.cached.all(is_permanent);
+        if is_permanent {
+            // An open must not overtake the drop.
+            self.uncover_closed(&mut files.clone());
+        }
         (!files.is_empty()).then(|| self.begin(files, ALL, None))
     }
 
@@ -439,13 +542,18 @@ impl Pages {
 
     /// The pages to invalidate next; [`None`] if another attempt has finished the invalidation.
     pub(super) fn attempt(&mut self, id: InvalidationId) -> Option<Attempt> {
-        let PageInvalidation { files, range, awaits_reads, is_due, .. } =
+        let PageInvalidation { files, range, then, awaits_reads, is_due, is_undisturbed, .. } =
             self.invalidations.get_mut(&id)?;
         *is_due = false;
         let ino = *files.last()?;
         let may_be_dirty = self.cached.may_be_dirty(ino);
-        let mut attempt = Attempt { ino, may_be_dirty, ranges: vec![range.clone()] };
+        let is_complete = *range == ALL && *awaits_reads;
+        let is_for_lock = !matches!(then, None | Some(Action::Submit(..)));
+        let ranges = vec![range.clone()];
+        let mut attempt = Attempt { ino, ranges, may_be_dirty, is_complete, is_for_lock };
         let Some(file) = self.files.get(&ino) else { return Some(attempt) };
+
+        *is_undisturbed &= file.queue.iter().all(|entry| entry.act == Act::Writes);
         let waits = |entry: &&Entry| match entry.act {
             Act::AwaitsLock { .. } => {
                 mutant!(InvalidationAwaitsBlockedRead => return false);
@@ -469,10 +577,13 @@ impl Pages {
 
     /// An attempt has finished a file. Returns the next step, if it is the first to do so.
     pub(super) fn finish_attempt(&mut self, id: InvalidationId, ino: Ino) -> Option<Action> {
-        let PageInvalidation { files, range, then, .. } = self.invalidations.get_mut(&id)?;
+        let PageInvalidation { files, range, then, is_undisturbed, forgets, .. } =
+            self.invalidations.get_mut(&id)?;
         files.pop_if(|last| *last == ino)?;
         self.rereads.forget(ino);
-        if then.is_some() {
+
+        let was_undisturbed = std::mem::replace(is_undisturbed, true);
+        if then.is_some() || *forgets && was_undisturbed && !self.cached.may_be_dirty(ino) {
             if *range == ALL {
                 self.cached.remove(ino);
                 self.unwritten.remove(&ino);
@@ -561,9 +672,19 @@ impl Pages {
         self.invalidations_begun += 1;
         let id = InvalidationId(self.invalidations_begun);
         let awaits_reads = then.is_some();
-        self.invalidations
-            .insert(id, PageInvalidation { files, range, then, awaits_reads, is_due: true });
+        let (is_due, is_undisturbed, forgets) = (true, true, false);
+        let invalidation =
+            PageInvalidation { files, range, then, awaits_reads, is_due, is_undisturbed, forgets };
+        self.invalidations.insert(id, invalidation);
         Work::InvalidatePages(id).into()
+    }
+
+    /// Starts an invalidation that waits for the page reads in progress, but blocks no new ones.
+    fn begin_forgetting(&mut self, files: Vec<Ino>, range: Range<u64>) -> (InvalidationId, Action) {
+        let action = self.begin(files, range, None);
+        let mut newest = self.invalidations.last_entry().expect("it has just begun");
+        (newest.get_mut().awaits_reads, newest.get_mut().forgets) = (true, true);
+        (*newest.key(), action)
     }
 
     /// Releases the requests that no earlier one in the queue conflicts with.
@@ -571,14 +692,17 @@ impl Pages {
         let mut queue = std::mem::take(&mut self.file(ino).queue);
         let mut next = Vec::new();
         for at in 0..queue.len() {
-            if queue[at].held.is_none()
-                || queue[..at].iter().any(|other| other.excludes(&queue[at]))
-            {
+            if queue[at].held.is_none() {
                 continue;
             }
-            let Entry { id, act, range, held, .. } = &mut queue[at];
+            queue[at].is_ordered |= queue[at].act == Act::Writes && self.cached.may_be_dirty(ino);
+            if queue[..at].iter().any(|other| other.excludes(&queue[at])) {
+                continue;
+            }
+
+            let Entry { id, act, is_ordered, range, held, .. } = &mut queue[at];
             let then = held.take().map(|request| Action::Submit(*id, *request));
-            let conflicts = *act == Act::Writes && self.cached.has(ino);
+            let conflicts = *act == Act::Writes && *is_ordered && self.cached.has(ino);
             mutant!(WriteKeepsPages => let conflicts = false);
             if conflicts {
                 next.push(self.begin(vec![ino], range.clone(), then));
@@ -598,7 +722,7 @@ impl Pages {
     }
 
     fn remove_if_unused(&mut self, ino: Ino) {
-        if self.files.get(&ino).is_some_and(|at| at.handles.is_empty() && at.queue.is_empty()) {
+        if self.files.get(&ino).is_some_and(|file| !file.is_open() && file.queue.is_empty()) {
             self.files.remove(&ino);
         }
     }

@@ -5,8 +5,9 @@
 //!
 //! # Invariants
 //!
-//! * Before the kernel gets a reply, the crash state has its effect: a file that may hold a lock,
-//!   an inode with cached pages, a handle that caches a listing, or an inode with a change.
+//! * Before the kernel gets a reply, the crash state has its effect: a file that may hold a lock
+//!   or can be mapped, an inode with cached pages, a handle that caches a listing, or an inode with
+//!   a change.
 //! * A file that can be mapped writable is added just after the reply to its open. The kernel never
 //!   releases a handle that it has not received, which would restrict the inode for ever.
 //! * A changed inode stays until the change is durable, or an fsync has reported its loss.
@@ -21,6 +22,7 @@ use crate::sync::locked;
 use outrider_core::client::op::{Handle, OpenAccess};
 use outrider_core::format::Ino;
 use outrider_core::format::reload::byte_fields;
+use outrider_core::mutant;
 use rustix::fs::{MemfdFlags, memfd_create};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -39,6 +41,7 @@ const SLOT_WORDS: usize = 8;
 enum Key {
     Head,
     File(Handle),
+    Reader(Handle),
     Pages(Ino),
     Listing(Handle),
     Changed(Ino),
@@ -90,7 +93,10 @@ impl CrashState {
             {
                 mappable.push(Record::PageUser { ino, handle, access: OpenAccess::ReadWrite });
             }
-            state.records.extend(record);
+            match record {
+                Some(reader @ Record::PageUser { .. }) => mappable.push(reader),
+                record => state.records.extend(record),
+            }
         }
         // These follow the pages, as in a reload.
         state.records.extend(mappable);
@@ -123,6 +129,14 @@ impl CrashState {
                 table.set(Key::File(handle), record);
             }
         });
+    }
+
+    /// Records the file of a read-only handle, through which a program reaches pages without a
+    /// request. `None` removes it.
+    pub(in crate::mount) fn set_reader(&self, handle: Handle, ino: Option<Ino>) {
+        mutant!(CrashForgetsReaders => return);
+        let record = ino.map(|ino| Record::PageUser { ino, handle, access: OpenAccess::Read });
+        self.with(|table| table.set(Key::Reader(handle), record));
     }
 
     /// Records which of 64 inodes have pages, and which may have dirty ones.
@@ -246,6 +260,34 @@ mod tests {
         ];
         assert_eq!(read(&bytes), Some((0, expected)));
         assert_eq!(read(&[0; 64]), None);
+    }
+
+    fn successor_learns_of_open_readers() -> bool {
+        let (crash_state, file) = CrashState::new(0).unwrap();
+        crash_state.set_reader(Handle(1), Some(Ino(5)));
+        crash_state.set_reader(Handle(2), Some(Ino(6)));
+        crash_state.set_pages(0, 3 << 5, 0);
+        crash_state.set_reader(Handle(2), None);
+
+        let mut bytes = [0; 5 * 64];
+        let len = file.read_at(&mut bytes, 0).unwrap();
+        let expected = [
+            Record::Pages { first: Ino(0), cached: 3 << 5, writable: 0 },
+            Record::PageUser { ino: Ino(5), handle: Handle(1), access: OpenAccess::Read },
+        ];
+        read(&bytes[..len]).unwrap().1[1..] == expected
+    }
+
+    #[test]
+    fn open_readers_follow_their_pages() {
+        assert!(successor_learns_of_open_readers());
+    }
+
+    #[cfg(debug_assertions)]
+    #[test]
+    fn forgotten_reader_is_caught() {
+        mutant::activate(Some(mutant::Mutant::CrashForgetsReaders));
+        assert!(!successor_learns_of_open_readers());
     }
 
     #[test]

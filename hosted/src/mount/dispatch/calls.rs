@@ -10,7 +10,7 @@
 
 use super::pending::Changed;
 use super::{ClientHandle, Dispatcher};
-use crate::mount::coherence::{Kernel, block_on};
+use crate::mount::coherence::block_on;
 use outrider_core::format::Ino;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -30,8 +30,7 @@ impl<H: ClientHandle> Dispatcher<H> {
         };
         let files = changed.files.into_iter().flatten();
         for ino in files.clone() {
-            // An error means that the connection has ended.
-            let _ = kernel.invalidate_attributes(ino);
+            self.coherence.invalidate_attributes(kernel, ino);
         }
         if !changed.has_contents || !files.clone().any(|ino| self.coherence.has_pages(ino)) {
             return then(self);

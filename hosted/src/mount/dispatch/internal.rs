@@ -7,7 +7,6 @@ use super::Dispatcher;
 use super::pending::{Pending, RequestKind};
 use crate::fuse::Buffer;
 use crate::mount::client::ClientHandle;
-use crate::mount::coherence::Kernel;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::mount::io::transfer::block_start;
 use crate::mount::io::workers::IoPool;
@@ -131,7 +130,8 @@ impl<H: ClientHandle> Dispatcher<H> {
 
     /// Tells the kernel that internal writes have changed a file's times and block count.
     pub(in crate::mount) fn note_internal_writes(&self, ino: Ino) {
-        // An error means that the connection has ended.
-        let _ = self.kernel.get().map(|kernel| kernel.invalidate_attributes(ino));
+        if let Some(kernel) = self.kernel.get() {
+            self.coherence.invalidate_attributes(kernel, ino);
+        }
     }
 }

@@ -24,6 +24,12 @@ impl<H: ClientHandle> Dispatcher<H> {
         self.coherence.drop_clean_pages().into_iter().for_each(|action| self.defer(action));
     }
 
+    /// Starts to drop the kernel's pages that no lock covers. Returns whether any are left.
+    pub fn drop_uncovered_pages(&self) -> bool {
+        self.coherence.drop_uncovered_pages().into_iter().for_each(|action| self.defer(action));
+        self.coherence.has_uncovered_pages()
+    }
+
     /// Starts the tasks of the client and of a rejoin. Does not block.
     pub fn start_tasks(&self, tasks: impl IntoIterator<Item = Task>) {
         for task in tasks {
@@ -62,6 +68,7 @@ impl<H: ClientHandle> Dispatcher<H> {
                 Some(error) => self.fail(id, error, None),
                 None => self.handle_answers(&mut self.admit(Some(Waiting { id, request }))),
             },
+            Action::Fail(id, error) => self.fail(id, error, None),
             Action::Run(_) => self.defer(action),
             Action::RepliesApplied(invalidation) => {
                 self.drive_client(|client, now| client.replies_applied(now, &invalidation));

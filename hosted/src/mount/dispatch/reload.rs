@@ -91,17 +91,24 @@ impl Dispatcher<Handle<MountNode>> {
         let (Some(replies), Some(kernel)) = (replies.get(), kernel.get()) else {
             return Err(Busy::Client(Obstacle::Ended));
         };
+        if self.drop_uncovered_pages() {
+            return Err(Busy::Invalidating);
+        }
         client.with(|client, _| {
             waiters.hold(|waiters| {
                 let _held = pool.hold().ok_or(Busy::Invalidating)?;
                 if let Some(obstacle) = client.save_obstacle() {
                     return Err(Busy::Client(obstacle));
                 }
+                if coherence.has_uncovered_pages() {
+                    return Err(Busy::Invalidating);
+                }
                 let (mut state, calls) = (State::default(), client.file_lock_calls());
                 let waiting = waiters.iter().map(|id| self.save_waiter(*id).ok_or(Busy::Offline));
                 let waiting = waiting.collect::<Result<Vec<_>, _>>()?;
                 if replies.unanswered() != Some(calls + waiters.len())
                     || !client.rejoin.is_at_rest()
+                    || coherence.awaits_threads(kernel.now())
                 {
                     return Err(Busy::Client(Obstacle::Requests));
                 }

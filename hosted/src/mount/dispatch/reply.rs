@@ -2,16 +2,17 @@
 
 use super::pending::{Pending, RequestKind, Signal};
 use super::{Client, ClientHandle, Dispatcher};
-use crate::fuse::Replies;
-use crate::fuse::errno;
+use crate::fuse::{Caching, Filesystem, Replies, errno, wall_clock};
 use crate::mount::buffers::PoolBuf;
-use crate::mount::coherence::Kernel;
-use crate::mount::coherence::{Outcome, block_on};
+use crate::mount::coherence::{Action, Delay, Kernel, Outcome, Tracked, block_on};
 use crate::mount::io::transfer::block_start;
 use crate::sync::locked;
 use crate::sys::fault::{self, IncidentKind};
 use crate::sys::log;
-use outrider_core::client::op::{OpBuffer, OpError, Reply, ReplyTtl, RequestId};
+use outrider_core::client::op::{
+    Caller, Op, OpBuffer, OpError, Reply, ReplyTtl, Request, RequestId,
+};
+use rustix::io::Errno;
 use std::io::IoSlice;
 
 impl<H: ClientHandle> Dispatcher<H> {
@@ -24,9 +25,9 @@ impl<H: ClientHandle> Dispatcher<H> {
     pub(super) fn complete(
         &self,
         id: RequestId,
-        result: Result<Reply, OpError>,
+        mut result: Result<Reply, OpError>,
         op_buffer: Option<OpBuffer<PoolBuf>>,
-        ttl: ReplyTtl,
+        mut ttl: ReplyTtl,
     ) {
         let pending = locked(&self.pending).remove(&id);
         if self.finish_listing(id, result, op_buffer.as_ref()) {
@@ -52,20 +53,65 @@ impl<H: ClientHandle> Dispatcher<H> {
                     this.send_reply(id, pending, result, op_buffer, ttl);
                 });
             }
-            Some(pending) => {
-                let kernel = self.kernel.get().filter(|_| result.is_ok());
-                let delay = kernel.and_then(|it| self.coherence.delay(it, &pending.tracked, &ttl));
+            Some(mut pending) => {
+                let delay = self.kernel.get().and_then(|kernel| {
+                    self.coherence.delay(kernel, (id, &mut pending.tracked), &mut result, &mut ttl)
+                });
                 match delay.and_then(|delay| Some((delay, self.this.upgrade()?))) {
-                    Some((delay, this)) => self.pool.run(move || {
-                        if let Some(kernel) = this.kernel.get() {
-                            block_on(this.coherence.await_delay(kernel, delay));
-                        }
-                        this.send_reply(id, pending, result, op_buffer, ttl);
-                    }),
+                    Some((delay, this)) => {
+                        // The record stays meanwhile, or the kernel would keep repeating a signal.
+                        let tracked = std::mem::take(&mut pending.tracked);
+                        locked(&self.pending).insert(id, pending);
+                        self.pool.run(move || {
+                            if let Some(pending) = this.await_delay(id, tracked, delay) {
+                                this.send_reply(id, pending, result, op_buffer, ttl);
+                            }
+                        });
+                    }
                     None => self.send_reply(id, pending, result, op_buffer, ttl),
                 }
             }
             None => op_buffer.into_iter().for_each(|op_buffer| self.release_buffer(op_buffer.buf)),
+        }
+    }
+
+    /// Waits for a reply's delay. Returns its record, unless the request was submitted again.
+    fn await_delay(&self, id: RequestId, mut tracked: Tracked, delay: Delay) -> Option<Pending> {
+        if delay.discards_data() {
+            self.free_read_buffer(id);
+        }
+        let mut again = None;
+        if let Some(kernel) = self.kernel.get() {
+            let perform = |action| self.perform(action);
+            block_on(async {
+                again = self.coherence.await_delay(kernel, &mut tracked, delay, perform).await;
+            });
+        }
+
+        let mut all = locked(&self.pending);
+        let pending = Pending { tracked, ..all.remove(&id).expect("the client no longer has it") };
+        let Some(op) = again else {
+            drop(all);
+            if pending.signal != Signal::None {
+                self.interrupts.remove(id);
+            }
+            return Some(pending);
+        };
+
+        let caller = Caller::checked(pending.tracked.user(), 0, pending.pid);
+        all.insert(id, pending);
+        drop(all);
+        self.perform(Action::Submit(id, Request { caller, now: wall_clock(), op, buffer: None }));
+        None
+    }
+
+    /// Removes the attributes that the kernel must not get from a listing.
+    fn withhold_attributes(&self, listing: &mut OpBuffer<PoolBuf>) {
+        let (len, forgotten) = self.coherence.withhold_attributes(&mut listing.buf[..listing.len]);
+        listing.len = len;
+        for ino in forgotten {
+            let (caller, op) = (Caller::checked(0, 0, 0), Op::Forget { ino, lookups: 1 });
+            self.forget(RequestId(0), Request { caller, now: wall_clock(), op, buffer: None });
         }
     }
 
@@ -75,11 +121,14 @@ impl<H: ClientHandle> Dispatcher<H> {
         id: RequestId,
         mut pending: Pending,
         result: Result<Reply, OpError>,
-        op_buffer: Option<OpBuffer<PoolBuf>>,
+        mut op_buffer: Option<OpBuffer<PoolBuf>>,
         ttl: ReplyTtl,
     ) {
         if let Some(timer) = &pending.timer {
             self.stats.note_reply(timer, &result);
+        }
+        if pending.tracked.lists_attributes() && result.is_ok() {
+            op_buffer.iter_mut().for_each(|listing| self.withhold_attributes(listing));
         }
         if let Some((replies, kernel)) = self.replies.get().zip(self.kernel.get()) {
             let is_cancelled = result == Err(OpError::Interrupted);
@@ -93,6 +142,10 @@ impl<H: ClientHandle> Dispatcher<H> {
             }
 
             let tracked = std::mem::take(&mut pending.tracked);
+            if tracked.is_refused() {
+                // If the kernel passes this on, it is the error after which programs try again.
+                replies.set_errno(id, Errno::INTR);
+            }
             if self.coherence.closes_with_lost_stores(&tracked) {
                 result = result.and(Err(OpError::Io));
             }
@@ -109,9 +162,16 @@ impl<H: ClientHandle> Dispatcher<H> {
                 op_buffer.as_ref().map_or(&[][..], |op_buffer| &op_buffer.buf[..op_buffer.len]);
             let outcome = Outcome { result: &result, listing: bytes, ttl };
             let (policy, request) = (kernel.page_policy(), (id, &tracked));
-            let mut copy_step = None;
+            let (mut copy_step, mut accessed) = (None, None);
             let actions = self.coherence.reply(kernel, policy, request, outcome, |ttl, caching| {
                 caching.into_iter().for_each(|caching| replies.set_open_caching(id, caching));
+                // The reads of a paged descriptor need not reach the mount.
+                if caching == Some(Caching::ReadThrough)
+                    && matches!(result, Ok(Reply::Opened(_)))
+                    && replies.opens_with_atime(id)
+                {
+                    accessed = pending.subject;
+                }
                 match (pending.copying, pending.inbox) {
                     (Some(copying), _) => {
                         copy_step = Some((copying, (pending.kind, pending.signal)));
@@ -124,6 +184,7 @@ impl<H: ClientHandle> Dispatcher<H> {
             });
             // Performed here, each request of a file's queue would nest the next one's call.
             actions.into_iter().for_each(|action| self.defer(action));
+            accessed.into_iter().for_each(|ino| self.handle_access(ino, wall_clock()));
             if let Some((copying, request)) = copy_step {
                 self.end_copy_step(id, copying, request, result);
             }

@@ -41,12 +41,15 @@ impl<H: ClientHandle> Dispatcher<H> {
         if transfer.direction == Direction::Zero {
             return self.begin_zeroing(id, transfer);
         }
-        let (mut read_len, to) = (None, Destination::Caller);
+        let (mut read_len, mut to) = (None, Destination::Caller);
         if let Some(pending) = locked(&self.pending).get_mut(&id) {
             if let (RequestKind::Read { at, len, .. }, Some(first)) =
                 (&pending.kind, transfer.ranges.first())
             {
                 read_len = at.checked_sub(first.at).map(|widened| widened + u64::from(*len));
+            }
+            if pending.tracked.is_paged_read() {
+                to = Destination::PageCache;
             }
             if transfer.direction != Direction::Sum {
                 self.coherence.begin_transfer(id, &pending.tracked);

@@ -284,10 +284,11 @@ pub const MOUNT_OPTIONS: &[MountOption] = &[
     },
     MountOption {
         forms: &["pagecache", "nopagecache"],
-        default: "only for snapshots, immutable files and programs",
+        default: "for files that have not changed in the last 3 s, snapshots and programs",
         help: "Whether the page cache serves read(2) for all read-only opens, or for none. \
-               pagecache is faster for data that is read often, but a read that races with a \
-               change of the file's size can end early or return zeros.",
+               With pagecache, a file that is still being written is read through it too, and \
+               the first change of its size waits up to 0.5 s. With nopagecache, every read is \
+               a request to the mount, and never depends on timing.",
         effect: Effect::Flag(|it, name| it.page_cache = Some(name == "pagecache")),
     },
     MountOption {

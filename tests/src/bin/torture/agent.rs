@@ -11,9 +11,11 @@ mod blocks;
 mod disk;
 mod inodes;
 mod programs;
+mod resting;
 
 use crate::request::{GARBAGE, Kind, QUOTA_BLOCKS, Reply, Request, Verb};
 use blocks::{BLOCK, Blocks};
+use resting::Readers;
 use rustix::fs::{FlockOperation, fcntl_lock, flock};
 use serde_json::json;
 use std::fs::{self, File};
@@ -25,11 +27,11 @@ use std::process::Command;
 /// Answers the requests on standard input. The sockets of exports go into `sockets`.
 pub(crate) fn run(dir: &Path, sockets: &Path) -> io::Result<()> {
     std::env::set_current_dir(dir)?;
-    let mut blocks = Blocks::new(sockets);
+    let (mut blocks, mut readers) = (Blocks::new(sockets), Readers::default());
     for line in io::stdin().lines() {
         let request = Request::parse(&line?).ok_or(ErrorKind::InvalidInput)?;
-        let reply: Reply =
-            execute(&mut blocks, &request).map_err(|it| format!("{:?}: {it}", it.kind()));
+        let reply: Reply = execute(&mut blocks, &mut readers, &request)
+            .map_err(|error| format!("{:?}: {error}", error.kind()));
         io::stdout().write_all(
             format!("{}\n", reply.as_ref().map_or_else(|it| json!(it), |it| json!(it))).as_bytes(),
         )?;
@@ -40,7 +42,7 @@ pub(crate) fn run(dir: &Path, sockets: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn execute(blocks: &mut Blocks, request: &Request) -> io::Result<Vec<u64>> {
+fn execute(blocks: &mut Blocks, readers: &mut Readers, request: &Request) -> io::Result<Vec<u64>> {
     let name = request.name();
     match (request.kind(), request.verb) {
         (_, Verb::Backup) => backup::read(request.way).map(|()| Vec::new()),
@@ -50,6 +52,8 @@ fn execute(blocks: &mut Blocks, request: &Request) -> io::Result<Vec<u64>> {
         (_, Verb::Create) => create(request).map(|()| Vec::new()),
         (Kind::Data | Kind::Mapping | Kind::Disk, Verb::Get) => blocks.get(request),
         (Kind::Data | Kind::Mapping | Kind::Disk, _) => blocks.put(request).map(|()| Vec::new()),
+        (Kind::Resting, Verb::Get | Verb::Follow) => readers.read(request),
+        (Kind::Resting, _) => resting::put(request).map(|()| Vec::new()),
         (Kind::Quota, Verb::Get) => Ok(Vec::new()),
         (Kind::Quota, _) => fill_quota(&name).map(|blocks| vec![blocks]),
         (Kind::Locked, Verb::Get) => Ok(words(&fs::read(name)?).collect()),
@@ -68,6 +72,7 @@ fn create(request: &Request) -> io::Result<()> {
             let bytes = (QUOTA_BLOCKS * BLOCK as u64).to_string();
             outrider(&["quota", "set", &name, "--bytes", &bytes])?;
         }
+        Kind::Resting => resting::create(request)?,
         Kind::Locked => File::create_new(name)?.sync_all()?,
         _ => inodes::create(request)?,
     }

@@ -38,14 +38,17 @@ pub(crate) enum Kind {
     Fsx,
     /// In a database that SQLite maps. A put commits `count` transactions, each with the value.
     Sqlite,
+    /// In the first block of a backdated file, which readers keep open. A put also makes `count`
+    /// other changes to the file. One with a sync first restores the bytes that a fault has lost.
+    Resting,
 }
 
 impl Kind {
-    pub(crate) const ALL: [Kind; 16] = {
+    pub(crate) const ALL: [Kind; 17] = {
         use Kind::*;
         [
             Data, Mapping, Disk, Replaced, Offline, Name, Symlink, Size, Xattr, Acl, Owner, Mtime,
-            Quota, Locked, Fsx, Sqlite,
+            Quota, Locked, Fsx, Sqlite, Resting,
         ]
     };
 
@@ -75,6 +78,9 @@ pub(crate) enum Verb {
     /// Reads and verifies a file of the snapshot [`BACKUP`], with many large requests in flight.
     /// It concerns no object.
     Backup,
+    /// Reads a [`Kind::Resting`] again and again, beside a put. Returns the numbers of reads, of
+    /// those that were paged, of zeros, and of other bytes that no put has written.
+    Follow,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -129,7 +135,8 @@ impl Request {
 
     pub(crate) fn parse(line: &str) -> Option<Request> {
         let [verb, object, way, first, count, value]: [u64; 6] = serde_json::from_str(line).ok()?;
-        let verbs = [Verb::Create, Verb::Get, Verb::Put, Verb::PutAndSync, Verb::Backup];
+        let verbs =
+            [Verb::Create, Verb::Get, Verb::Put, Verb::PutAndSync, Verb::Backup, Verb::Follow];
         let verb = *verbs.get(verb as usize)?;
         Some(Request { verb, object, way, first, count, value })
     }

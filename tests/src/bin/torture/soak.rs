@@ -287,7 +287,7 @@ impl<'a> Soak<'a> {
         options.corrupt.into_iter().try_for_each(|it| self.corrupt(it))?;
         work.audit(&mut self.rng)?;
         work.end();
-        Ok(())
+        work.require_paged_reads()
     }
 
     fn say(&self, text: &str) {

@@ -70,6 +70,8 @@ pub(super) struct CachedInode {
     pub(super) attr: Option<Attr>,
     until: Instant,
     version: u64,
+    /// The size up to which pages are read. Writes and short page reads change it too.
+    pub(super) size: u64,
     pub(super) acl: Acl,
     /// The size that a truncation in flight asks for.
     pub(super) resizing_to: Option<u64>,
@@ -143,15 +145,37 @@ impl State {
             (self.cache.version, self.cache.is_changed_since(attr.ino, reply));
         let until = self.expiry(reply, reply.ttl.for_attr(attr));
         let cached = &mut self.inode(attr.ino).cached;
+        if cached.attr.is_none() {
+            cached.size = attr.size;
+        }
         let old = *cached.attr.get_or_insert(*attr);
         let is_discarded =
             is_outdated || cached.version > reply.version || cached.resizing_to.is_some();
         if is_discarded && !reply.is_never_discarded {
             return false;
         }
-        (cached.attr, cached.version) = (Some(*attr), version);
+        (cached.attr, cached.version, cached.size) = (Some(*attr), version, attr.size);
         cached.until = if is_outdated { Instant(0) } else { until };
         old.mtime != attr.mtime
+    }
+
+    /// Sets a file's size after a local change, and invalidates its attributes.
+    pub(super) fn resize(&mut self, ino: Ino, size: impl FnOnce(u64) -> u64) {
+        self.cache.version += 1;
+        let version = self.cache.version;
+        let cached = &mut self.inode(ino).cached;
+        (cached.size, cached.version, cached.until) = (size(cached.size), version, Instant(0));
+    }
+
+    /// Lowers a file's size to the end of a short reply, unless its attributes were touched since
+    /// the request.
+    pub(super) fn apply_short_read(&mut self, ino: Ino, reply: &ReplyCacheInfo, end: u64) {
+        self.cache.version += 1;
+        let version = self.cache.version;
+        let cached = &mut self.inode(ino).cached;
+        if cached.version <= reply.version && cached.resizing_to.is_none() && end < cached.size {
+            (cached.size, cached.version) = (end, version);
+        }
     }
 
     /// Invalidates the attributes and the ACL of an inode. Returns whether it is cached.
@@ -219,6 +243,12 @@ impl State {
         let (op, children, mut reply) =
             (&request.call.op.clone(), request.children.clone(), request.cache_info);
         let changed = match op {
+            // Their threads do that, when they apply the reply.
+            Op::Write { .. } | Op::Release { .. } | Op::Open { .. }
+                if self.behaviour.reads_pages =>
+            {
+                [None; 2]
+            }
             Op::Write { ino, .. }
             | Op::Fallocate { ino, .. }
             | Op::Setattr { ino, .. }

@@ -14,6 +14,7 @@
 
 mod attributes;
 mod directories;
+mod paged_reads;
 mod permissions;
 
 pub use directories::OpenDir;
@@ -66,9 +67,16 @@ pub struct File {
     pin: Pin,
     handle: Handle,
     append: bool,
+    is_paged: bool,
 }
 
 impl File {
+    /// Whether it reads through the page cache.
+    #[must_use]
+    pub fn is_paged(&self) -> bool {
+        self.is_paged
+    }
+
     /// The page at this offset, for a fault.
     #[must_use]
     pub fn page(&self, at: u64) -> (Ino, Handle, u64) {
@@ -225,7 +233,7 @@ impl Process {
     /// Waits for a reply, and until the thread runs again.
     async fn answer(&self, id: u64) -> Result<OpOutput> {
         let result = self.kernel.answer(self.pid, id).await;
-        self.kernel.preempt().await;
+        self.kernel.preempt(self.pid).await;
         result
     }
 
@@ -480,17 +488,21 @@ impl Process {
             panic!("not created");
         };
         let (pin, _) = self.instantiate(dir, name, &attr, self.last_reply()).await?;
-        Ok(File { pin, handle, append: flags.append })
+        Ok(File { pin, handle, append: flags.append, is_paged: false })
     }
 
     async fn open_inode(&self, pin: Pin, flags: OpenFlags) -> Result<File> {
         self.may(&pin, READ | WRITE).await?;
         let done = self.request(Op::Open { ino: pin.ino, how: how(flags) }).await?;
         let Reply::Opened(handle) = done.reply else { panic!("not opened") };
-        if !keeps_pages(self.last_reply()) {
+        let is_paged = self.last_reply().caching == Some(Caching::ReadThrough);
+        if flags.truncate && self.kernel.0.borrow().behaviour.reads_pages {
+            self.kernel.0.borrow_mut().resize(pin.ino, |_| 0);
+            self.kernel.truncate_pages(self.pid, pin.ino, 0).await;
+        } else if !keeps_pages(self.last_reply()) {
             self.kernel.drop_pages(self.pid, pin.ino, 0..u64::MAX).await;
         }
-        Ok(File { pin, handle, append: flags.append })
+        Ok(File { pin, handle, append: flags.append, is_paged })
     }
 
     /// Closes a file. It is closed even if the flush fails.
@@ -548,7 +560,7 @@ impl Process {
         let (ino, handle) = (file.pin.ino, file.handle);
         let _held = self.lock(&file.pin, RwMode::Exclusive).await;
         self.kernel.drop_pages(self.pid, ino, at..at + data.len() as u64).await;
-        self.kernel.preempt().await;
+        self.kernel.preempt(self.pid).await;
         let mut written = 0;
         for piece in data.chunks(IO_BYTES as usize) {
             let at = if file.append { WriteAt::End } else { WriteAt::Offset(at + written as u64) };

@@ -1,6 +1,7 @@
 //! The mount's side of the FUSE connection. As the dispatcher of `outrider mount` does, it passes
 //! requests and replies through the real [`Coherence`], and performs that module's actions.
 
+use super::calls::Process;
 use super::threads::Threads;
 use super::{Kernel, Pid, Stage};
 use crate::model::{OpOutput, User};
@@ -9,7 +10,7 @@ use crate::sim::rng::Chance;
 use outrider_core::client::mount::MountState;
 use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_hal::Instant;
-use outrider_hosted::fuse::Caching;
+use outrider_hosted::fuse::{Caching, Details};
 use outrider_hosted::mount::coherence::{
     Action, Coherence, Outcome, PagePolicy, PageSize, Tracked,
 };
@@ -18,7 +19,13 @@ use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-const POLICY: PagePolicy = PagePolicy { most: Caching::ReadThrough, caches_mutable_files: false };
+const POLICY: PagePolicy = PagePolicy {
+    most: Caching::ReadThrough,
+    caches_mutable_files: false,
+    caches_resting_files: true,
+};
+/// The threads with which the mount asks for attributes have ids above this.
+const OWN_THREADS: u32 = 1 << 30;
 
 /// A request that the mount has read.
 struct InFlight {
@@ -29,13 +36,16 @@ struct InFlight {
     submitted: Option<u64>,
     /// The client's reply, and when the mount gets round to writing it.
     finished: Option<(Result<OpOutput, OpError>, ReplyTtl, Instant)>,
-    /// A task of the coherence code holds the reply back.
-    is_delayed: Rc<Cell<bool>>,
+    /// While a task of the coherence code holds the reply back: where it will leave `tracked`, and
+    /// the operation that replaces the reply.
+    delay: Option<Rc<Cell<Option<AfterDelay>>>>,
 }
+
+type AfterDelay = (Tracked, Option<Op>);
 
 impl InFlight {
     fn is_due(&self, now: Instant) -> bool {
-        self.finished.as_ref().is_some_and(|(.., at)| *at <= now) && !self.is_delayed.get()
+        self.finished.as_ref().is_some_and(|(.., at)| *at <= now) && self.delay.is_none()
     }
 }
 
@@ -50,6 +60,9 @@ pub(super) struct FrontEnd {
     tasks: Threads,
     /// The client's state at the last exchange.
     state: MountState,
+    /// A delay has ended since the last exchange.
+    delays_ended: Rc<Cell<bool>>,
+    is_reload_due: bool,
 }
 
 fn new_coherence(kernel: &Kernel) -> Rc<Coherence> {
@@ -68,6 +81,8 @@ impl FrontEnd {
             actions,
             tasks,
             state: MountState::Joining,
+            delays_ended: Rc::default(),
+            is_reload_due: false,
         }
     }
 
@@ -80,6 +95,18 @@ impl FrontEnd {
     }
 
     pub(super) fn run_tasks(&mut self) {
+        let files = std::mem::take(&mut self.kernel.0.borrow_mut().own_stats);
+        for ino in files {
+            let counts = Rc::clone(&self.kernel.0.borrow().counts);
+            counts.borrow_mut().own_stats += 1;
+            let thread = Pid(OWN_THREADS + counts.borrow().own_stats as u32);
+            let (process, pin) = (Process::new(&self.kernel, thread), self.kernel.pin(ino));
+            self.tasks.spawn(async move {
+                // The mount notices a failure by the lack of its effect.
+                let _ = process.refresh(&pin, Details::default()).await;
+                process.exit();
+            });
+        }
         self.tasks.run(&self.kernel.progress());
     }
 
@@ -94,6 +121,7 @@ impl FrontEnd {
             || !platform.rejoin_tasks.is_empty()
             || platform.has_stale_pages
             || platform.is_reloaded
+            || self.delays_ended.get()
             || platform.has_begun_page_reads()
             || platform.mount.state() != self.state
             || !self.actions.borrow().is_empty()
@@ -105,11 +133,10 @@ impl FrontEnd {
     pub(super) fn exchange(&mut self, platform: &mut Platform, now: Instant) {
         self.collect_replies(platform, now);
         self.follow_client(platform);
+        self.end_delays();
         self.write_replies(now);
         self.follow_rejoin(platform);
-        if std::mem::take(&mut platform.is_reloaded) && self.is_idle() {
-            self.reload(now);
-        }
+        self.follow_reload(std::mem::take(&mut platform.is_reloaded), now);
         self.read_interrupts(platform, now);
         if !platform.holds_calls {
             while self.read_request(platform).is_some() {}
@@ -124,7 +151,7 @@ impl FrontEnd {
 
     fn collect_replies(&mut self, platform: &mut Platform, now: Instant) {
         self.forgets.retain(|call| platform.take(*call).is_none());
-        let begun = platform.take_begun_page_reads();
+        let (begun, mut finished) = (platform.take_begun_page_reads(), Vec::new());
         for (id, request) in &mut self.in_flight {
             if request.submitted.is_some_and(|call| begun.contains(&call)) {
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
@@ -140,19 +167,77 @@ impl FrontEnd {
             if result.is_ok() {
                 // The transfer may have begun and ended since the last exchange.
                 self.coherence.begin_transfer(RequestId(*id), &request.tracked);
-                if let Some(delay) = self.coherence.delay(&self.kernel, &request.tracked, &ttl) {
-                    let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
-                    let is_delayed = Rc::clone(&request.is_delayed);
-                    is_delayed.set(true);
-                    self.tasks.spawn(async move {
-                        coherence.await_delay(&kernel, delay).await;
-                        is_delayed.set(false);
-                    });
-                }
             }
             let is_slow = self.kernel.0.borrow().behaviour.is_mount_slow;
             let stall = if is_slow { self.kernel.draw_stall() } else { None };
             request.finished = Some((result, ttl, now.plus(stall.unwrap_or_default())));
+            finished.push(*id);
+        }
+        finished.into_iter().for_each(|id| self.begin_delay(id));
+    }
+
+    /// Passes a result to the coherence code, which may change it, or hold it back.
+    fn begin_delay(&mut self, id: u64) {
+        let request = self.in_flight.get_mut(&id).expect("it is in flight");
+        let (done, ttl, _) = request.finished.as_mut().expect("it has finished");
+        let mut result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
+        let delay = self.coherence.delay(
+            &self.kernel,
+            (RequestId(id), &mut request.tracked),
+            &mut result,
+            ttl,
+        );
+        let data = done.as_mut().map(|done| std::mem::take(&mut done.data)).unwrap_or_default();
+        *done = result.map(|reply| OpOutput { data, ..reply.into() });
+        let Some(delay) = delay else { return };
+
+        let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());
+        let (actions, delays_ended) = (Rc::clone(&self.actions), Rc::clone(&self.delays_ended));
+        let (mut tracked, after) =
+            (std::mem::take(&mut request.tracked), Rc::clone(request.delay.insert(Rc::default())));
+        self.tasks.spawn(async move {
+            let perform = |action| actions.borrow_mut().push_back(action);
+            let again = coherence.await_delay(&kernel, &mut tracked, delay, perform).await;
+            after.set(Some((tracked, again)));
+            delays_ended.set(true);
+        });
+    }
+
+    /// Lets the replies whose delays have ended be written, or submits what replaces them.
+    fn end_delays(&mut self) {
+        self.delays_ended.set(false);
+        for (id, request) in &mut self.in_flight {
+            let Some((tracked, again)) = request.delay.as_ref().and_then(|after| after.take())
+            else {
+                continue;
+            };
+            (request.tracked, request.delay) = (tracked, None);
+            if let Some(op) = again {
+                request.finished = None;
+                let (caller, now) = (Caller::checked(0, 0, 0), request.call.now);
+                let request = Request { caller, now, op, buffer: None };
+                self.actions.borrow_mut().push_back(Action::Submit(RequestId(*id), request));
+            }
+        }
+    }
+
+    /// Reloads the coherence code with the client, and by chance, as soon as it can be saved.
+    fn follow_reload(&mut self, is_client_reloaded: bool, now: Instant) {
+        let chance = self.kernel.0.borrow().behaviour.reloads;
+        self.is_reload_due |=
+            chance != Chance::default() && self.kernel.0.borrow_mut().rng.chance(chance);
+        if self.is_reload_due && self.coherence.has_uncovered_pages() {
+            self.defer(self.coherence.drop_uncovered_pages());
+        }
+
+        let can_save = || {
+            self.is_idle()
+                && !self.coherence.has_uncovered_pages()
+                && !self.coherence.awaits_threads(now)
+        };
+        if (is_client_reloaded || self.is_reload_due) && can_save() {
+            self.is_reload_due = false;
+            self.reload(now);
         }
     }
 
@@ -206,7 +291,17 @@ impl FrontEnd {
 
     fn write_replies(&mut self, now: Instant) {
         for (id, request) in self.in_flight.extract_if(.., |_, request| request.is_due(now)) {
-            let (done, ttl, _) = request.finished.expect("it has finished");
+            let (mut done, ttl, _) = request.finished.expect("it has finished");
+            if let Some(listing) = done.as_mut().ok().filter(|_| request.tracked.lists_attributes())
+            {
+                let (len, forgotten) = self.coherence.withhold_attributes(&mut listing.data);
+                listing.data.truncate(len);
+                self.kernel
+                    .0
+                    .borrow_mut()
+                    .forgets
+                    .extend(forgotten.into_iter().map(|ino| (ino, 1)));
+            }
             let result = done.as_ref().map(|done| done.reply).map_err(|error| *error);
             let listing = done.as_ref().map_or(&[][..], |done| &done.data);
             let write = |ttl: &ReplyTtl, caching| {
@@ -243,24 +338,22 @@ impl FrontEnd {
 
     /// Reads the next request, most of the time.
     fn read_request(&mut self, platform: &Platform) -> Option<()> {
-        let (id, call, pid) = {
+        let (id, call, pid, details) = {
             let kernel = &mut *self.kernel.0.borrow_mut();
             let id = kernel.queue.pop_front_if(|_| kernel.rng.chance(Chance(800_000)))?;
             let sent = kernel.requests.get_mut(&id)?;
             sent.stage = Stage::InFlight;
             kernel.interrupts.extend(sent.interrupted.then_some(id));
-            (id, sent.call.clone(), sent.pid)
+            (id, sent.call.clone(), sent.pid, sent.details)
         };
         let thread =
             pid.filter(|_| platform.visibility != Visibility::NoThread).map_or(0, |it| it.0);
         let caller = Caller::checked(call.user.uid, call.user.gid, thread);
         let request = Request { caller, now: call.now, op: call.op.clone(), buffer: None };
-        let tracked = self.coherence.begin(RequestId(id), &request, false);
-        let (is_interrupted, submitted, finished, is_delayed) = Default::default();
-        self.in_flight.insert(
-            id,
-            InFlight { call, tracked, is_interrupted, submitted, finished, is_delayed },
-        );
+        let tracked = self.coherence.begin(RequestId(id), &request, details);
+        let (is_interrupted, submitted, finished, delay) = Default::default();
+        self.in_flight
+            .insert(id, InFlight { call, tracked, is_interrupted, submitted, finished, delay });
         self.defer(self.coherence.enqueue(&self.kernel, RequestId(id), request));
         Some(())
     }
@@ -287,6 +380,10 @@ impl FrontEnd {
                 request.submitted =
                     Some(platform.call_checked(Call { op, ..request.call.clone() }, caller.pid));
                 kernel.interrupts.extend(request.is_interrupted.then_some(id));
+            }
+            Action::Fail(RequestId(id), error) => {
+                let request = self.in_flight.get_mut(&id).expect("it is in flight");
+                request.finished = Some((Err(error), ReplyTtl::default(), now));
             }
             Action::Run(task) => {
                 let (coherence, kernel) = (Rc::clone(&self.coherence), self.kernel.clone());

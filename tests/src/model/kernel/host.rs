@@ -94,6 +94,8 @@ impl Checker for Kernels {
             (INVALIDATIONS, counts.invalidations),
             ("cache records saved", counts.reloads),
             (LARGE_WRITE_BACKS, counts.large_write_backs),
+            ("page reads refused", counts.refused_reads),
+            ("attributes asked for by the mount", counts.own_stats),
         ]
     }
 }

@@ -55,6 +55,9 @@ impl coherence::Kernel for Kernel {
     }
 
     async fn invalidate_pages(&self, ino: Ino, bytes: Range<u64>) -> io::Result<Notified> {
+        if self.0.borrow().behaviour.reads_pages {
+            self.preempt(MOUNT_THREAD).await;
+        }
         let notified = self.invalidate_attributes(ino)?;
         self.0.borrow_mut().inodes.entry(ino).and_modify(|inode| inode.listing.drop_pages());
         self.drop_pages(MOUNT_THREAD, ino, bytes).await;
@@ -63,6 +66,17 @@ impl coherence::Kernel for Kernel {
 
     /// As for a mount that cannot reach its own files.
     async fn write_back(&self, _: Ino) {}
+
+    async fn cached_size(&self, ino: Ino) -> Option<u64> {
+        let reaches_own_files = self.0.borrow().behaviour.reaches_own_files;
+        let size = reaches_own_files.then(|| Kernel::cached_size(self, ino));
+        self.preempt(MOUNT_THREAD).await;
+        size
+    }
+
+    fn ask_for_attributes(&self, ino: Ino) {
+        self.0.borrow_mut().own_stats.push(ino);
+    }
 
     fn writes_back_copies(&self) -> bool {
         false
@@ -75,7 +89,8 @@ impl coherence::Kernel for Kernel {
 
     async fn observe(&self, thread: u32) -> Observed {
         let state = self.0.borrow();
-        let mut own = state.requests.values().filter(|request| request.pid == Some(Pid(thread)));
+        let own = state.requests.values().filter(|request| request.pid == Some(Pid(thread)));
+        let mut own = own.filter(|request| !request.is_readahead);
         match state.processes.get(&Pid(thread)) {
             None => Observed::LeftCall,
             Some(process) if process.is_idle && thread.is_multiple_of(2) => Observed::LeftCall,
@@ -84,7 +99,12 @@ impl coherence::Kernel for Kernel {
             Some(_) if own.any(|it| matches!(it.stage, Stage::Queued | Stage::InFlight)) => {
                 Observed::Asleep
             }
+            Some(process) if process.is_blocked => Observed::Blocked,
             Some(_) => Observed::Unknown,
         }
+    }
+
+    async fn completed_reads(&self, thread: u32) -> Option<u64> {
+        self.0.borrow().processes.get(&Pid(thread)).map(|process| process.completed_reads)
     }
 }

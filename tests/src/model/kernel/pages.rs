@@ -1,4 +1,4 @@
-//! The page cache of mapped files.
+//! The page cache, and its use by mappings.
 //!
 //! # Invariants
 //!
@@ -9,12 +9,13 @@ use super::{Failure, Kernel, Pid};
 use crate::model::kernel::threads::until;
 use crate::model::{OpOutput, User};
 use outrider_core::client::mount::Mount;
-use outrider_core::client::op::{Handle, Op, WriteAt};
+use outrider_core::client::op::{Handle, Op, OpError, Reply, WriteAt};
 use outrider_core::format::Ino;
 use outrider_hal::BLOCK_BYTES;
-use std::cell::RefMut;
+use std::cell::{RefCell, RefMut};
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::rc::Rc;
 
 /// The first bytes of a page that must not be written back.
 pub const POISON: &[u8] = b"lost";
@@ -35,18 +36,32 @@ impl PageOrder {
 }
 
 #[derive(Debug)]
-struct Page {
-    /// Empty while it is read.
-    data: Vec<u8>,
-    is_locked: bool,
+pub(super) struct Page {
+    /// Zeros follow it. A reader shares it, and keeps it when the page is dropped.
+    pub(super) data: Rc<RefCell<Vec<u8>>>,
+    /// False while it is read, and after that has failed.
+    pub(super) is_valid: bool,
+    pub(super) is_locked: bool,
     /// The handle through which it was modified.
     dirtied_by: Option<Handle>,
+}
+
+impl Page {
+    pub(super) fn being_read() -> Page {
+        Page { data: Rc::default(), is_valid: false, is_locked: true, dirtied_by: None }
+    }
+
+    pub(super) fn with(data: Vec<u8>) -> Page {
+        Page { data: Rc::new(data.into()), is_valid: true, is_locked: false, dirtied_by: None }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(super) struct PageCache {
     /// By inode and offset.
-    pages: BTreeMap<(Ino, u64), Page>,
+    pub(super) pages: BTreeMap<(Ino, u64), Page>,
+    /// The open files.
+    handles: BTreeMap<Handle, Ino>,
     /// The writable mappings that are known, oldest first.
     mappings: Vec<(Ino, Handle)>,
     has_failed_write: bool,
@@ -54,14 +69,30 @@ pub(super) struct PageCache {
 }
 
 impl PageCache {
-    /// Checks that each page is covered by a lock, and a dirty one by a write lock.
+    pub(super) fn note_request(&mut self, op: &Op) {
+        if let Op::Release { handle, .. } = op {
+            self.handles.remove(handle);
+        }
+    }
+
+    pub(super) fn note_reply(&mut self, op: &Op, result: &Result<OpOutput, OpError>) {
+        match (op, result.as_ref().map(|done| done.reply)) {
+            (Op::Open { ino, .. }, Ok(Reply::Opened(handle))) => self.handles.insert(handle, *ino),
+            (_, Ok(Reply::Created(attr, handle))) => self.handles.insert(handle, attr.ino),
+            _ => None,
+        };
+    }
+
+    /// Checks that each page of an open file is covered by a lock, and a dirty one by a write lock.
     pub(super) fn check(&self, mount: &Mount<'_>) -> Result<(), String> {
         if self.has_written_poison {
             return Err("a lost mapping's page is written".to_owned());
         }
-        for ((ino, _), page) in self.pages.iter().filter(|(_, page)| !page.data.is_empty()) {
+        for ((ino, _), page) in self.pages.iter().filter(|(_, page)| !page.data.borrow().is_empty())
+        {
             let mode = mount.lock_mode(*ino);
-            if !mode.reads() || page.dirtied_by.is_some() && !mode.writes() {
+            let is_uncovered = !mode.reads() && self.handles.values().any(|open| open == ino);
+            if is_uncovered || page.dirtied_by.is_some() && !mode.writes() {
                 return Err(format!("a page of {ino:?} is cached or dirty without its lock"));
             }
         }
@@ -70,7 +101,7 @@ impl PageCache {
 }
 
 impl Kernel {
-    fn page_cache(&self) -> RefMut<'_, PageCache> {
+    pub(super) fn page_cache(&self) -> RefMut<'_, PageCache> {
         RefMut::map(self.0.borrow_mut(), |state| &mut state.pages)
     }
 
@@ -118,22 +149,36 @@ impl Kernel {
         if self.page_cache().pages.contains_key(&key) {
             self.0.borrow().counts.borrow_mut().cache_hits += 1;
         } else {
-            let page = |data, is_locked| Page { data, is_locked, dirtied_by: None };
-            self.page_cache().pages.insert(key, page(Vec::new(), true));
+            self.page_cache().pages.insert(key, Page::being_read());
             let op =
                 Op::ReadPages { ino, handle, at, len: self.page_bytes() as u32, stores: false };
             let read = self.request(pid, op, Vec::new()).await;
             self.page_cache().pages.remove(&key);
             self.progress().note();
-            self.page_cache().pages.insert(key, page(read?.data, false));
+            self.page_cache().pages.insert(key, Page::with(read?.data));
         }
         let mut cache = self.page_cache();
         let page = cache.pages.get_mut(&key).expect("it is cached");
         if let Some((offset, bytes)) = store {
-            page.data[offset..][..bytes.len()].copy_from_slice(bytes);
+            page.data.borrow_mut()[offset..][..bytes.len()].copy_from_slice(bytes);
             page.dirtied_by = Some(handle);
         }
-        Ok(page.data.clone())
+        Ok(page.data.borrow().clone())
+    }
+
+    /// Waits for a locked page, where `/proc` can show that.
+    pub(super) async fn blocked<T>(&self, pid: Pid, wait: impl Future<Output = T>) -> T {
+        let set = |is_blocked| {
+            self.0
+                .borrow_mut()
+                .processes
+                .entry(pid)
+                .and_modify(|process| process.is_blocked = is_blocked);
+        };
+        set(true);
+        let output = wait.await;
+        set(false);
+        output
     }
 
     /// Drops the pages that a range touches in ascending order, after writing back the dirty ones.
@@ -148,11 +193,11 @@ impl Kernel {
                 Some(Page { is_locked: true, .. }) => None,
                 Some(page) => {
                     page.is_locked = true;
-                    Some(page.dirtied_by.map(|handle| (handle, page.data.clone())))
+                    Some(page.dirtied_by.map(|handle| (handle, page.data.borrow().clone())))
                 }
                 None => Some(None),
             });
-            if let Some((handle, data)) = dirty.await {
+            if let Some((handle, data)) = self.blocked(pid, dirty).await {
                 let newest = self.page_cache().mappings.iter().rfind(|at| at.0 == ino).copied();
                 let handle = newest.map_or(handle, |(_, handle)| handle);
                 let is_poisoned = data.starts_with(POISON);

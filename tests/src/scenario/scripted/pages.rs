@@ -10,10 +10,12 @@ use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
+use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::{MountLimits, MountState};
-use outrider_core::client::op::{Op, SetAttr, WriteAt};
+use outrider_core::client::op::{NewMode, NewNode, Op, SetAttr, WriteAt};
 use outrider_core::format::features::INCOMPAT_INODE_LOCKS;
 use outrider_core::lock::Mode;
+use outrider_core::lock::client::kernel_cache::Invalidation;
 
 const MAPPER: HostId = HostId(1);
 const OTHER: HostId = HostId(2);
@@ -100,6 +102,58 @@ fn stored_and_read_with(has_inode_locks: bool) -> Result<(), Violation> {
         require(world, data == b"new", "what was stored is lost")?;
     }
     Ok(())
+}
+
+/// A write to a neighbour costs a large file none of its pages, and another open file only the
+/// first.
+pub(super) fn separated() -> Result<(), Violation> {
+    for (size, expected) in [(3, [true, true]), (1 << 20, [true, false]), (1 << 30, [false, false])]
+    {
+        let mut world = Builder::new(29).mounts(2).boot_ids().build().world;
+        let world = &mut world;
+        run(world, 5 * SECOND)?;
+        let file = create(world, OTHER)?;
+        let set = SetAttr { size: Some(size), ..SetAttr::default() };
+        call(world, OTHER, Op::Setattr { ino: file.ino, handle: None, set })?;
+        let mapped = open(world, MAPPER, file)?;
+
+        let mut recalls = Vec::new();
+        for name in ["first", "second"] {
+            let asked = read_pages(world, mapped, false);
+            serve_recalls(world, MAPPER, asked)?;
+            let (name, mode) = (crate::model::name(name), NewMode { permissions: 0o644, umask: 0 });
+            let made =
+                begin(world, OTHER, Op::Mknod { dir: ROOT, name, mode, node: NewNode::Regular });
+            recalls.push(
+                serve_recalls(world, OTHER, made)?.iter().any(|recall| recall.covers(file.ino)),
+            );
+        }
+        require(
+            world,
+            recalls == expected,
+            &format!("a file of {size} bytes loses its pages: {recalls:?}"),
+        )?;
+    }
+    Ok(())
+}
+
+/// Completes the mapper's invalidations until a call has ended. Returns them.
+fn serve_recalls(
+    world: &mut World,
+    host: HostId,
+    call: u64,
+) -> Result<Vec<Invalidation>, Violation> {
+    let mut served = Vec::new();
+    for _ in 0..20 {
+        run(world, SECOND / 10)?;
+        world.with(MAPPER, |at: &mut Platform, now| {
+            while let Some(invalidation) = at.invalidations.pop_front() {
+                at.mount.invalidated(now, &invalidation);
+                served.push(invalidation);
+            }
+        });
+    }
+    end(world, host, call).map(|_| served)
 }
 
 /// A cached block is not returned after a local or remote change.

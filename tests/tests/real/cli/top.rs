@@ -167,7 +167,7 @@ fn file_that_each_mmap_reads_again_is_named_unless_it_changes_or_has_a_remedy() 
 for name in "two/changed", "one/changed", "two/immutable", "cached/model", "two/model":
     for _ in range(4):
         if "changed" in name: os.system("echo 1<>two/changed")
-        mmap.mmap(os.open(name, os.O_RDONLY), 0, prot=mmap.PROT_READ)[:]'"#);
+        mmap.mmap(os.open(name, os.O_RDONLY | os.O_DIRECT), 0, prot=mmap.PROT_READ)[:]'"#);
     let at = site.path("one");
     let report = report(&at, |it| it["reread"][0]["path"].is_string());
     let (client, ino) =

@@ -51,7 +51,7 @@ fn pages_are_cached_until_a_write() {
 }
 
 #[test]
-fn page_cache_serves_only_immutable_files_by_default() {
+fn page_cache_serves_no_fresh_file_by_default() {
     if !Need::Python.is_met() {
         return;
     }

@@ -125,8 +125,10 @@ fn large_file_stays_in_free_memory_until_it_is_overwritten() {
         return;
     };
     let mut server = volume.serve();
-    let ((one, here), (two, there)) =
-        (volume.mount("one"), volume.mount_with("two", "datacache=64"));
+    let ((one, here), (two, there)) = (
+        volume.mount_with("one", "nopagecache"),
+        volume.mount_with("two", "datacache=64,nopagecache"),
+    );
     fs::write(here.join("edited"), "old").unwrap();
     let mut large = LargeFile::create(&volume, &one);
     (0..3).for_each(|_| assert!(large.read(&two) >= FILE_BYTES - LOCKED_BYTES));
@@ -155,7 +157,7 @@ fn large_file_stays_in_free_memory_until_it_is_overwritten() {
 fn free_memory_is_used_again_after_a_reload_a_refused_reload_and_a_rejoin() {
     let Some(volume) = Volume::make("256M").filter(is_possible) else { return };
     let mut server = volume.serve();
-    let (mut mount, _) = volume.mount_with("one", "nowatchdog,nojournal");
+    let (mut mount, _) = volume.mount_with("one", "nowatchdog,nojournal,nopagecache");
     let large = LargeFile::create(&volume, &mount);
     large.warm(&mount);
     volume.succeeds(&["reload", "one"]);

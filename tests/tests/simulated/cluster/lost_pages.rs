@@ -7,7 +7,7 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
-use outrider_hosted::fuse::Caching;
+use outrider_hosted::fuse::{Caching, Details};
 use outrider_hosted::mount::coherence::{Kernel, Outcome, PagePolicy};
 use outrider_hosted::mount::continuity::Record;
 
@@ -30,8 +30,12 @@ fn after_failure(error: OpError) -> Host {
 
 fn call(host: &Host, op: Op, result: Result<Reply, OpError>) {
     let request = Request { caller: Caller::new(0, 0, 7), now: Time::default(), op, buffer: None };
-    let tracked = host.coherence.begin(RequestId(1), &request, false);
-    let policy = PagePolicy { most: Caching::Bypass, caches_mutable_files: false };
+    let tracked = host.coherence.begin(RequestId(1), &request, Details::default());
+    let policy = PagePolicy {
+        most: Caching::Bypass,
+        caches_mutable_files: false,
+        caches_resting_files: true,
+    };
     let outcome = Outcome { result: &result, listing: &[], ttl: ReplyTtl::default() };
     host.coherence.reply(host, policy, (RequestId(1), &tracked), outcome, |_, _| {});
 }

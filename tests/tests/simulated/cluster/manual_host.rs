@@ -47,6 +47,14 @@ impl Kernel for Host {
         Ok(Notified::Invalidated)
     }
 
+    async fn write_back(&self, _: Ino) {}
+
+    async fn cached_size(&self, _: Ino) -> Option<u64> {
+        None
+    }
+
+    fn ask_for_attributes(&self, _: Ino) {}
+
     fn writes_back_copies(&self) -> bool {
         false
     }
@@ -55,5 +63,9 @@ impl Kernel for Host {
 
     async fn observe(&self, _: u32) -> Observed {
         Observed::LeftCall
+    }
+
+    async fn completed_reads(&self, _: u32) -> Option<u64> {
+        None
     }
 }

@@ -165,11 +165,13 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.check_handle(ino, handle)?;
         mutant!(StoresUnderRead => let stores = false);
         self.claim_to_read(ino, at, len)?;
-        let locked = self.lock_as(Class::Pages, ino, if stores { Mode::Write } else { Mode::Read });
+        let locked = match stores {
+            true => self.lock_as(Class::Pages, ino, Mode::Write),
+            false => self.lock_for_clean_pages(ino),
+        };
         mutant!(PagesWaitInFile => locked?);
-        if locked.is_err() {
+        if locked.is_err() && self.task.claim.take().is_some() {
             // The lock may be waiting for writeback of other pages of this file, so drop the claim.
-            self.task.claim = None;
             self.fs.table.unclaim(ino, false);
         }
         locked?;
@@ -188,7 +190,10 @@ impl OpAttempt<'_, '_, '_, '_> {
                 let inode = Inode { size: at, ..self.file(ino)? };
                 Err(self.start_transfer((ino, &inode), Direction::Read, hole, 0))
             }
-            reply => Ok(reply),
+            reply => {
+                self.note_pages_read(ino);
+                Ok(reply)
+            }
         }
     }
 

@@ -117,7 +117,8 @@ pub(crate) fn reply_ttl(
         _ => None,
     };
     let grant = epochs.map(|epochs| epochs.since).unwrap_or_default();
-    let is_prompt = epochs.is_some() && !body.has_awaited_lock;
+    let is_open = matches!(result, Ok(Reply::Opened(_)));
+    let is_prompt = (epochs.is_some() || is_open) && !body.has_awaited_lock;
     ReplyTtl {
         names,
         attributes,

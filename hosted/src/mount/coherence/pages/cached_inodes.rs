@@ -15,11 +15,14 @@ struct Bits {
     cached: u64,
     /// Those whose pages were read while the file could be mapped writable.
     writable: u64,
+    /// Those that were closed when their lock left, and have not been opened since.
+    uncovered: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct CachedInodes {
     words: BTreeMap<u64, Bits>,
+    uncovered_count: usize,
     pub(super) crash_state: CrashState,
 }
 
@@ -36,6 +39,7 @@ impl CachedInodes {
     }
 
     pub(super) fn remove(&mut self, ino: Ino) {
+        self.set_covered(ino, true);
         let Some(bits) = self.words.get_mut(&(ino.0 / WORD)) else { return };
         bits.cached &= !bit(ino);
         bits.writable &= !bit(ino);
@@ -45,9 +49,33 @@ impl CachedInodes {
         }
     }
 
+    /// Records whether a lock covers the pages of a file, if it has any.
+    pub(super) fn set_covered(&mut self, ino: Ino, is_covered: bool) {
+        let Some(bits) = self.words.get_mut(&(ino.0 / WORD)) else { return };
+        self.uncovered_count -= bits.uncovered.count_ones() as usize;
+        match is_covered {
+            true => bits.uncovered &= !bit(ino),
+            false => bits.uncovered |= bits.cached & bit(ino),
+        }
+        self.uncovered_count += bits.uncovered.count_ones() as usize;
+    }
+
+    pub(super) fn is_uncovered(&self, ino: Ino) -> bool {
+        self.words.get(&(ino.0 / WORD)).is_some_and(|bits| bits.uncovered & bit(ino) != 0)
+    }
+
+    pub(super) fn uncovered_count(&self) -> usize {
+        self.uncovered_count
+    }
+
+    pub(super) fn uncovered(&self) -> Vec<Ino> {
+        self.words.iter().flat_map(|(word, bits)| inodes(*word, bits.uncovered)).collect()
+    }
+
+    /// Saves the files. The pages of all are covered.
     pub(super) fn save(&self, records: &mut Vec<Record>) {
-        let CachedInodes { words, crash_state: _ } = self;
-        for (word, &Bits { cached, writable }) in words {
+        let CachedInodes { words, uncovered_count: _, crash_state: _ } = self;
+        for (word, &Bits { cached, writable, uncovered: _ }) in words {
             records.push(Record::Pages { first: Ino(word * WORD), cached, writable });
         }
     }

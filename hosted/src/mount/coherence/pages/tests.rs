@@ -72,10 +72,10 @@ fn invalidation_skips_blocked_reads_and_completes_once() {
 }
 
 #[test]
-fn no_page_is_cached_while_a_write_bypasses_it() {
+fn no_page_that_can_be_dirty_is_cached_while_a_write_bypasses_it() {
     let pages = &mut Pages::new(PAGE_SIZE);
     open(pages, 1, OpenAccess::Read);
-    open(pages, 2, OpenAccess::Write);
+    open(pages, 2, OpenAccess::ReadWrite);
     assert_eq!(open(pages, 3, OpenAccess::Read), Caching::Bypass, "beside a writer");
     read(pages, 1, 0);
     let (handle, at) = (Handle(2), WriteAt::Offset(100));
@@ -85,6 +85,70 @@ fn no_page_is_cached_while_a_write_bypasses_it() {
     let id = attempted(&complete(pages, 1));
     assert!(matches!(pages.finish_attempt(id, FILE), Some(Action::Submit(RequestId(2), _))));
     assert!(matches!(complete(pages, 2)[..], [Action::Submit(RequestId(3), _)]));
+}
+
+/// Returns whether a page read passes a write that waits in the client.
+fn clean_page_is_read_beside_a_write() -> bool {
+    let pages = &mut Pages::new(PAGE_SIZE);
+    open(pages, 1, OpenAccess::Read);
+    open(pages, 2, OpenAccess::Append);
+    let (handle, at) = (Handle(2), WriteAt::End);
+    let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: None };
+    assert!(matches!(enqueue(pages, 1, write)[..], [Action::Submit(..)]));
+    assert_eq!(pages.stale_after_write(FILE, RequestId(1)), None);
+    if read(pages, 2, 0).is_empty() {
+        return false;
+    }
+
+    complete(pages, 2);
+    assert_eq!(pages.stale_after_write(FILE, RequestId(1)), Some(ALL));
+    true
+}
+
+#[test]
+fn clean_pages_pass_a_write_and_are_dropped_after_it() {
+    assert!(clean_page_is_read_beside_a_write());
+}
+
+#[cfg(debug_assertions)]
+#[test]
+fn read_behind_a_waiting_write_is_caught() {
+    outrider_core::mutant::activate(Some(outrider_core::mutant::Mutant::WaitingWriteBlocksReads));
+    assert!(!clean_page_is_read_beside_a_write());
+}
+
+#[test]
+fn file_is_forgotten_only_if_no_page_was_read_during_the_drop() {
+    for is_read in [false, true] {
+        let pages = &mut Pages::new(PAGE_SIZE);
+        open(pages, 1, OpenAccess::Read);
+        read(pages, 1, 0);
+        complete(pages, 1);
+        let (id, _) = pages.drop_range(FILE, ALL);
+        pages.attempt(id);
+        if is_read {
+            read(pages, 2, 0);
+            complete(pages, 2);
+        }
+        pages.finish_attempt(id, FILE);
+        assert_eq!(pages.has(FILE), is_read);
+    }
+}
+
+#[test]
+fn uncovered_files_are_bounded() {
+    let pages = &mut Pages::new(PAGE_SIZE);
+    let uncover = |pages: &mut Pages, ino| {
+        pages.cached.add(Ino(ino), false);
+        pages.uncover_closed(&mut vec![Ino(ino)]);
+        pages.limit_uncovered()
+    };
+    let id = attempted(&[(0..1 << 19).find_map(|ino| uncover(pages, ino)).unwrap()]);
+    assert!(pages.limit_uncovered().is_none(), "one drop at a time");
+    while let Some(attempt) = pages.attempt(id) {
+        pages.finish_attempt(id, attempt.ino);
+    }
+    assert!(!pages.has_uncovered() && !pages.has(FILE));
 }
 
 #[test]

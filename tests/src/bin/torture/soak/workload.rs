@@ -3,11 +3,14 @@
 //!
 //! # Invariants
 //!
-//! * An object has one request at a time, unless its file lock is the subject.
+//! * An object has one request at a time, unless its file lock is the subject, or it is
+//!   [`resting`].
 //! * A get precedes each put, so that no loss is overwritten unseen.
 //! * A request that takes longer than `longest` fails the run, on any host. A lasting outage adds
 //!   its own length to that.
 //! * Each object of a program has a worker of its own, so that events meet the programs at work.
+
+mod resting;
 
 use super::health::{self, Health, LASTING};
 use super::hosts::Connector;
@@ -122,10 +125,12 @@ impl Workload {
     }
 
     /// Starts the workers, which together change at most `rate` objects a second. Those of
-    /// the programs come on top, with the same pauses.
+    /// the programs and of the resting files come on top, with the same pauses.
     pub(super) fn start(self: &Arc<Self>, rng: &Rng, rate: u32) {
         let workers = WORKERS_PER_HOST * self.agents.len();
         let pause = Duration::from_secs(2 * workers as u64) / rate;
+        self.start_resting(rng, pause);
+
         let programs = self.programs.iter().copied().map(Some);
         for (worker, program) in std::iter::repeat_n(None, workers).chain(programs).enumerate() {
             let (this, mut rng) = (Arc::clone(self), rng.fork(&format!("worker {worker}")));
@@ -138,7 +143,9 @@ impl Workload {
                     }
                     let request = match program {
                         Some(object) => this.run_of(object, |[most, _]| rng.within(1..=most)),
-                        None => this.draw(&mut rng, |kind| !kind.is_program()),
+                        None => {
+                            this.draw(&mut rng, |kind| !kind.is_program() && kind != Kind::Resting)
+                        }
                     };
                     if let Err(Failure(text)) = this.step(worker, request, &mut rng) {
                         this.failure.get_or_init(|| text);
@@ -338,7 +345,11 @@ impl Workload {
     }
 
     fn count(&self, what: &str) {
-        *lock(&self.counts).entry(what.into()).or_default() += 1;
+        self.add(what, 1);
+    }
+
+    fn add(&self, what: &str, count: u64) {
+        *lock(&self.counts).entry(what.into()).or_default() += count;
     }
 
     fn next_value(&self) -> u64 {

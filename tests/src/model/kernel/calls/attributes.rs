@@ -19,12 +19,22 @@ impl Process {
         RefMut::map(self.kernel.0.borrow_mut(), |state| &mut state.inode(pin.ino).cached)
     }
 
-    /// Applies the attributes of a reply. A file's new `mtime` drops its pages.
+    /// Applies the attributes of a reply. A file's new `mtime` or size drops its pages.
     pub(super) async fn apply(&self, reply: &ReplyCacheInfo, attr: &Attr) {
+        let old_size = self.kernel.cached_size(attr.ino);
         let is_modified = self.kernel.0.borrow_mut().cache_attributes(reply, attr);
-        if is_modified && attr.kind == FileKind::Regular {
+        let is_resized = self.kernel.0.borrow().behaviour.reads_pages
+            && self.kernel.cached_size(attr.ino) != old_size;
+        if attr.kind != FileKind::Regular {
+            return;
+        }
+
+        if is_resized {
+            self.kernel.truncate_pages(self.pid, attr.ino, attr.size).await;
+        }
+        if is_modified || is_resized {
             self.kernel.drop_pages(self.pid, attr.ino, 0..u64::MAX).await;
-            self.kernel.preempt().await;
+            self.kernel.preempt(self.pid).await;
         }
     }
 
@@ -94,9 +104,13 @@ impl Process {
         }
         self.cached(pin).resizing_to = set.size;
         let done = self.request(Op::Setattr { ino: pin.ino, handle, set }).await;
-        self.cached(pin).resizing_to = None;
+        // Linux ignores other sizes until it has cleared the pages.
+        if done.is_err() || !self.kernel.0.borrow().behaviour.reads_pages {
+            self.cached(pin).resizing_to = None;
+        }
         let Reply::Attr(attr) = done?.reply else { panic!("no attributes") };
         self.apply(&self.last_reply(), &attr).await;
+        self.cached(pin).resizing_to = None;
         Ok(())
     }
 

@@ -7,7 +7,7 @@ use outrider_core::format::item::Time;
 use outrider_core::format::wire::message::Exclusions;
 use outrider_core::lock::LockName;
 use outrider_core::lock::client::kernel_cache::Invalidation;
-use outrider_hosted::fuse::Caching;
+use outrider_hosted::fuse::{Caching, Details};
 use outrider_hosted::mount::coherence::{Action, Outcome, PagePolicy, Tracked};
 use outrider_hosted::mount::continuity::Record;
 use std::cell::RefCell;
@@ -40,7 +40,7 @@ impl Host {
     fn release(&self) -> Action {
         let (name, excluded) = (LockName::inode(DIR), Exclusions::NONE);
         let last = Invalidation { name, number: 1, includes_entries: false, pages: None, excluded };
-        let mut actions = self.run(self.coherence.start_invalidation(last).unwrap());
+        let mut actions = self.run(self.coherence.start_invalidation(last).remove(0));
         assert!(matches!(actions[..], [Action::Run(_), Action::Invalidated(_)]));
         actions.remove(0)
     }
@@ -49,7 +49,7 @@ impl Host {
     fn getattr(&self, id: u64, ino: Ino) -> (Tracked, bool) {
         let (caller, op) = (Caller::new(0, 0, 7), Op::Getattr { ino });
         let request = Request { caller, now: Time::default(), op, buffer: None };
-        let tracked = self.coherence.begin(RequestId(id), &request, false);
+        let tracked = self.coherence.begin(RequestId(id), &request, Details::default());
         (tracked, self.coherence.enqueue(self, RequestId(id), request).is_empty())
     }
 
@@ -57,7 +57,11 @@ impl Host {
     fn attribute_ttl(&self) -> Duration {
         let (tracked, is_held) = self.getattr(9, Ino(6));
         assert!(!is_held, "other inodes do not wait");
-        let policy = PagePolicy { most: Caching::ReadThrough, caches_mutable_files: false };
+        let policy = PagePolicy {
+            most: Caching::ReadThrough,
+            caches_mutable_files: false,
+            caches_resting_files: true,
+        };
         let ttl = ReplyTtl { attributes: TTL, ..ReplyTtl::default() };
         let outcome = Outcome { result: &Err(OpError::NotFound), listing: &[], ttl };
         let mut left = None;
