@@ -164,6 +164,32 @@ def closed():
         read()
 
 
+def staged():
+    """A release on this host drops the pages, so that a read shows what is staged."""
+    file = File("staged")
+    assert is_cached(file.read)
+    version = subprocess.check_output([PROGRAM, "seal", file.here], text=True).strip()
+    outrider("release", file.here, "-V", version)
+
+    file.data = random.randbytes(len(file.data))
+    with tempfile.NamedTemporaryFile() as copy:
+        copy.write(file.data)
+        copy.flush()
+        outrider("stage", copy.name, file.here, "-V", version)
+    file.read()
+
+
+def changed_by_descriptor():
+    """Calls that the kernel cannot repeat succeed after attributes that have had to wait."""
+    file = File("changed")
+    with file.open_paged() as reader:
+        file.append()
+        os.chmod(file.there, 0o640)
+        os.fstat(reader.fileno())
+        os.fchmod(reader.fileno(), 0o600)
+        os.utime(reader.fileno())
+
+
 def held_open():
     """An open file loses its pages to one upload at most."""
 

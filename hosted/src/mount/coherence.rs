@@ -299,7 +299,11 @@ impl Coherence {
         match role {
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
             Role::Opens(Some(ino), _) => locked(&self.pages).begin_open(ino),
-            Role::None | Role::Opens(None, _) | Role::Queued(_) | Role::Flushes(..) => {}
+            Role::None
+            | Role::Opens(None, _)
+            | Role::Queued(_)
+            | Role::Flushes(..)
+            | Role::Releases(_) => {}
         }
         let changed_file = match *op {
             Op::Open { ino, how } => how.truncate.then_some(ino),
@@ -369,7 +373,11 @@ impl Coherence {
             {
                 vec![Work::WatchLateWriteBack(id, ino).into(), Action::Submit(id, request)]
             }
-            Role::None | Role::Opens(..) | Role::Flushes(..) | Role::WritesBack(_) => {
+            Role::None
+            | Role::Opens(..)
+            | Role::Flushes(..)
+            | Role::Releases(_)
+            | Role::WritesBack(_) => {
                 vec![Action::Submit(id, request)]
             }
         }
@@ -399,7 +407,11 @@ impl Coherence {
         match tracked.role {
             Role::WritesBack(_) if is_paused => locked(&self.pages).end_write_back(id, true),
             Role::WritesBack(ino) => locked(&self.pages).begin_write_back(id, ino),
-            Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Queued(_) => {}
+            Role::None
+            | Role::Opens(..)
+            | Role::Flushes(..)
+            | Role::Releases(_)
+            | Role::Queued(_) => {}
         }
     }
 
@@ -478,7 +490,7 @@ impl Coherence {
             }
             (Role::Queued(ino), _) => actions = locked(&self.pages).dequeue(ino, id, None),
             (Role::WritesBack(_), result) => locked(&self.pages).end_write_back(id, result.is_ok()),
-            (Role::None | Role::Opens(..) | Role::Flushes(..), _) => {}
+            (Role::None | Role::Opens(..) | Role::Flushes(..) | Role::Releases(_), _) => {}
         }
         if let Role::Opens(Some(ino), _) = tracked.role {
             locked(&self.pages).end_open(ino);

@@ -13,7 +13,8 @@
 //! * A record ends for one of these reasons only:
 //!   1. The thread sends a request that it [cannot send](proves_applied) while it applies a reply.
 //!   2. [`Kernel::observe`](super::Kernel::observe) shows that the thread has left the call, or
-//!      that it sleeps interruptibly for something other than a request to this mount.
+//!      that it sleeps for something other than a request to this mount. That sleep must be
+//!      interruptible, except after a GETATTR, whose attributes the thread takes before any sleep.
 //!   3. The kernel is certain to discard the reply, and already has attributes that were read since
 //!      the lock was granted.
 //!   4. The reply's TTL and [`REPLY_DELAY_MAX`] have passed.
@@ -57,6 +58,8 @@ pub(super) struct SentInode {
     pub(super) is_prompt: bool,
     /// Nothing of them stays cached if the inode is invalidated before they are applied.
     pub(super) is_discardable: bool,
+    /// They answer a GETATTR.
+    pub(super) is_getattr: bool,
 }
 
 #[derive(Debug)]
@@ -123,6 +126,12 @@ impl Barrier {
     pub(super) fn sleep_mark(&self, awaited: Awaited) -> Option<u64> {
         let last = self.find(awaited)?;
         (last.unanswered == 0 && last.sent.inode.is_some()).then_some(last.nested)
+    }
+
+    /// Whether an uninterruptible sleep is such a proof too. A reader that waits for another
+    /// thread's page sleeps so, and that page may be waiting for the invalidation.
+    pub(super) fn accepts_any_sleep(&self, awaited: Awaited) -> bool {
+        self.find(awaited).and_then(|last| last.sent.inode).is_some_and(|inode| inode.is_getattr)
     }
 
     /// Takes a request as evidence about its thread's last reply.
@@ -215,7 +224,13 @@ impl Barrier {
     /// Restores one of them. Its reply is never taken to be discardable.
     pub(super) fn restore(&mut self, record: &Record) {
         let Record::Unapplied { thread, deadline, ino, first, is_entry } = *record else { return };
-        let inode = SentInode { ino, grant: Epoch(0), is_prompt: false, is_discardable: false };
+        let inode = SentInode {
+            ino,
+            grant: Epoch(0),
+            is_prompt: false,
+            is_discardable: false,
+            is_getattr: false,
+        };
         let sent = Sent { inode: (ino != Ino(0)).then_some(inode), ..Sent::default() };
         let new = Unapplied {
             sent,

@@ -5,6 +5,7 @@
 //! | attributes that the kernel would discard | the [resizes](super::resizes) of other threads |
 //! | an open | the drop of the file's stale pages |
 //! | a write | the drop of the pages that were read beside it |
+//! | a release to the archive | the drop of the file's pages |
 //! | one that changes the kernel's size of a paged file | its [turn](super::turns) |
 //!
 //! # Invariants
@@ -108,6 +109,7 @@ impl Coherence {
                 let mut pages = locked(&self.pages);
                 pages.has(attr.ino).then(|| pages.drop_range(attr.ino, ALL))
             }
+            (Role::Releases(ino), Ok(_)) => locked(&self.pages).drop_released(ino),
             (Role::Queued(ino), _) => {
                 let mut pages = locked(&self.pages);
                 let stale = pages.stale_after_write(ino, id)?;

@@ -316,15 +316,19 @@ impl Metadata {
     /// Whether observing a reply's thread proves that it has applied the reply.
     async fn has_applied(&self, kernel: &impl Kernel, reply: Awaited) -> bool {
         let mark = locked(&self.0).barrier.sleep_mark(reply);
-        match kernel.observe(reply.thread).await {
-            Observed::LeftCall => true,
-            Observed::Asleep if mark.is_some() => {
-                // It may sleep for a request that the mount has not read yet.
-                kernel.drain_requests().await;
-                locked(&self.0).barrier.sleep_mark(reply) == mark
-            }
-            Observed::Asleep | Observed::Blocked | Observed::Unknown => false,
+        let has_slept = match kernel.observe(reply.thread).await {
+            Observed::LeftCall => return true,
+            Observed::Asleep => true,
+            Observed::Blocked => locked(&self.0).barrier.accepts_any_sleep(reply),
+            Observed::Unknown => false,
+        };
+        if !has_slept || mark.is_none() {
+            return false;
         }
+
+        // It may sleep for a request that the mount has not read yet.
+        kernel.drain_requests().await;
+        locked(&self.0).barrier.sleep_mark(reply) == mark
     }
 
     /// The reply barrier. Adds to `inodes` those whose invalidation replaces waiting.
@@ -406,11 +410,12 @@ impl State {
         if let Some(attr) = attr {
             self.add_attr(now, attr, &ttl, &mut sent);
             // After an invalidation, a LOOKUP reply can still create the inode again.
-            let is_discardable = matches!(subject, Subject::Getattr(_))
-                || matches!(subject, Subject::Lookup(_)) && ttl.for_attr(attr).is_zero();
+            let is_getattr = matches!(subject, Subject::Getattr(_));
+            let is_discardable =
+                is_getattr || matches!(subject, Subject::Lookup(_)) && ttl.for_attr(attr).is_zero();
             let (ino, grant) = (attr.ino, ttl.grant);
             let is_prompt = ttl.is_prompt && self.resizes.of(now, ino, thread).next().is_none();
-            sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable });
+            sent.inode = Some(SentInode { ino, grant, is_prompt, is_discardable, is_getattr });
         }
         if !sent.locks.is_empty() {
             self.barrier.add(now, thread, sent, ttl.names.max(ttl.attributes));

@@ -32,6 +32,7 @@ use crate::fuse::{Buffer, Caching};
 use crate::mount::coherence::records::{WORD, inodes};
 use crate::mount::continuity::{CrashState, Record};
 use cached_inodes::CachedInodes;
+use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{
     Handle, Op, OpError, OpenAccess, Reply, Request, RequestId, WriteAt,
@@ -63,6 +64,8 @@ pub(super) enum Role {
     WritesBack(Ino),
     /// It closes one descriptor of this open file.
     Flushes(Ino, Handle),
+    /// It takes data of this file offline.
+    Releases(Ino),
 }
 
 impl Role {
@@ -78,6 +81,9 @@ impl Role {
             // A mapping of the source must not change between its write-back and the clone.
             Op::Clone(clone) if clone.mode == CloneMode::Whole => Role::Queued(clone.source),
             Op::Clone(clone) => Role::Queued(clone.ino),
+            Op::Archive(ArchiveOp::Release { ino, .. } | ArchiveOp::ReleaseUnheld { ino, .. }) => {
+                Role::Releases(*ino)
+            }
             _ => Role::None,
         }
     }
@@ -159,6 +165,9 @@ struct File {
     handles: BTreeMap<Handle, OpenAccess>,
     /// Those that read through the page cache.
     paged: BTreeSet<Handle>,
+    /// Its pages may be those of such a handle. A write then drops them all, as the kernel would at
+    /// the next `read`, so that later writes need no invalidation.
+    was_paged: bool,
     /// The opens that have no reply yet.
     opening: usize,
     /// How many handles write, and how many of those also read.
@@ -247,6 +256,7 @@ impl Pages {
         file.counts(access).for_each(|count| *count += 1);
         if caching == Caching::ReadThrough {
             file.paged.insert(handle);
+            file.was_paged = true;
         }
 
         if !access.writes() {
@@ -337,14 +347,16 @@ impl Pages {
         id: RequestId,
         mut request: Request<Buffer>,
     ) -> Vec<Action> {
+        let has_pages = self.cached.has(ino);
         let (size, file) = (self.size, self.file(ino));
+        let drops_all = has_pages && file.was_paged;
         let (act, range) = match &mut request.op {
             Op::ReadPages { at, len, stores, .. } => {
                 *stores = file.storing > 0;
                 (Act::AwaitsLock { stores: *stores }, size.whole_pages(*at, *len))
             }
             Op::Write { at: WriteAt::Offset(at) | WriteAt::Disk(at), len, .. }
-                if file.padding != Some(ALL) =>
+                if file.padding != Some(ALL) && !drops_all =>
             {
                 (Act::Writes, size.whole_pages(*at, *len))
             }
@@ -412,6 +424,12 @@ impl Pages {
     /// Starts to drop pages of a file while others can be read.
     pub(super) fn drop_range(&mut self, ino: Ino, range: Range<u64>) -> (InvalidationId, Action) {
         self.begin_forgetting(vec![ino], range)
+    }
+
+    /// Starts to drop the pages of a file whose data has gone offline, so that reads get what is
+    /// staged later. Dirty pages stay, because their write-back would wait for that stage.
+    pub(super) fn drop_released(&mut self, ino: Ino) -> Option<(InvalidationId, Action)> {
+        (self.cached.has(ino) && !self.cached.may_be_dirty(ino)).then(|| self.drop_range(ino, ALL))
     }
 
     /// Whether an invalidation has not finished yet.
@@ -590,6 +608,7 @@ impl Pages {
             }
             if let Some(file) = self.files.get_mut(&ino) {
                 file.padding.take_if(|at| range.start <= at.start && at.end <= range.end);
+                file.was_paged &= *range != ALL || !file.paged.is_empty();
             }
         }
         self.next_step(id)

@@ -37,7 +37,7 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::mutant;
 use outrider_hal::Instant;
-use paged_file::PagedFile;
+use paged_file::{Missed, PagedFile};
 use request::{Call, Kind};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -76,7 +76,7 @@ struct Table {
     threads_kept: usize,
     /// The threads whose last attributes of a file may have been discarded, although they had a new
     /// mode or owner.
-    misinformed: BTreeMap<u32, Ino>,
+    misinformed: BTreeMap<u32, (Ino, Missed)>,
     /// The GETATTRs that announce a read which may not begin yet.
     held: BTreeMap<RequestId, Request<Buffer>>,
 }
@@ -133,7 +133,7 @@ impl Table {
     fn close(&mut self, ino: Ino, handle: Handle) {
         if self.files.get_mut(&ino).is_some_and(|file| file.close(handle)) {
             self.files.remove(&ino);
-            self.misinformed.retain(|_, file| *file != ino);
+            self.misinformed.retain(|_, (file, _)| *file != ino);
         }
     }
 }
@@ -199,13 +199,11 @@ impl Turns {
         let misinformed = if is_check { None } else { table.misinformed.remove(&thread) };
         mutant!(DiscardedModeTrusted => let misinformed = None);
 
+        if misinformed.is_some_and(|(ino, missed)| needs_new_check(&request.op, ino, missed)) {
+            return Err(Box::new(Action::Fail(id, OpError::Stale)));
+        }
+
         match request.op {
-            // The kernel has checked this call by older attributes. This makes it begin again.
-            Op::Open { ino, .. } | Op::Setattr { ino, handle: None, .. }
-                if misinformed == Some(ino) =>
-            {
-                return Err(Box::new(Action::Fail(id, OpError::Stale)));
-            }
             Op::Getattr { ino }
                 if table.files.get(&ino).is_some_and(|file| file.holds_reader(id)) =>
             {
@@ -280,15 +278,15 @@ impl Turns {
         file.check(moment, turn, told).map_err(|obstacle| (told.ino, obstacle))?;
 
         let thread = turn.call.thread;
-        let is_misinformed = file.admit(moment, turn, told);
+        let missed = file.admit(moment, turn, told);
         turn.forbids_ttl = file.is_restless();
         mutant!(RestlessFileKeepsTtl => turn.forbids_ttl = false);
         if file.knows(thread) {
             turn.recorded_in = Some(told.ino);
             table.index(thread, told.ino);
         }
-        if is_misinformed && thread != 0 {
-            table.misinformed.insert(thread, told.ino);
+        if let Some(missed) = missed.filter(|_| thread != 0) {
+            table.misinformed.insert(thread, (told.ino, missed));
         }
         Ok(())
     }
@@ -374,5 +372,18 @@ impl Turns {
             file.expire(moment);
             file.awaits_threads()
         })
+    }
+}
+
+/// Whether the kernel's permission check of this operation is void, if it has missed a change of
+/// this file. ESTALE makes it repeat a call by path. A call on a descriptor, such as `fchmod`,
+/// fails instead, so that is refused only if the new owner forbids it.
+fn needs_new_check(op: &Op, file: Ino, missed: Missed) -> bool {
+    match op {
+        Op::Open { ino, .. } => *ino == file,
+        Op::Setattr { ino, handle: None, set, .. } => {
+            *ino == file && (set.size.is_some() || missed == Missed::Ownership)
+        }
+        _ => false,
     }
 }

@@ -78,6 +78,16 @@ fn closed_file_keeps_its_pages_until_it_changes() {
 }
 
 #[test]
+fn read_shows_what_this_host_has_staged() {
+    run("staged", "rw");
+}
+
+#[test]
+fn fchmod_succeeds_after_a_delayed_new_mode() {
+    run("changed_by_descriptor", "rw");
+}
+
+#[test]
 fn open_file_loses_its_pages_to_one_upload_at_most() {
     run("held_open", "rw");
 }

@@ -118,6 +118,30 @@ fn read_behind_a_waiting_write_is_caught() {
 }
 
 #[test]
+fn only_the_first_write_after_a_paged_read_drops_pages() {
+    let pages = &mut Pages::new(PAGE_SIZE);
+    assert_eq!(open(pages, 1, OpenAccess::Read), Caching::ReadThrough);
+    read(pages, 1, 0);
+    complete(pages, 1);
+    open(pages, 2, OpenAccess::Write);
+
+    let drops = [2, 3].map(|id| {
+        let (handle, at) = (Handle(2), WriteAt::Offset(0));
+        let write = Op::Write { ino: FILE, handle, at, len: 1, clear_setid: false, sync: None };
+        enqueue(pages, id, write);
+        let stale = pages.stale_after_write(FILE, RequestId(id));
+        if let Some(range) = stale.clone() {
+            let (invalidation, _) = pages.drop_range(FILE, range);
+            pages.attempt(invalidation);
+            pages.finish_attempt(invalidation, FILE);
+        }
+        complete(pages, id);
+        stale
+    });
+    assert_eq!(drops, [Some(ALL), None]);
+}
+
+#[test]
 fn file_is_forgotten_only_if_no_page_was_read_during_the_drop() {
     for is_read in [false, true] {
         let pages = &mut Pages::new(PAGE_SIZE);

@@ -53,6 +53,15 @@ pub(in crate::mount::coherence) enum Verdict {
     Refuse,
 }
 
+/// A change that the kernel may have missed when it checks a thread's next call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Missed {
+    /// The file has another mode, owner or group.
+    Access,
+    /// The thread's user no longer owns it.
+    Ownership,
+}
+
 /// The next step of a page read that waits for the kernel's size to fall.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Lowering {
@@ -81,7 +90,7 @@ pub(super) struct PagedFile {
     page_size: PageSize,
     handles: BTreeSet<Handle>,
     is_restless: bool,
-    /// The permissions, owner and group in the last attributes that did not have to wait.
+    /// The permissions, owner and group in the last attributes that the kernel has surely taken.
     access: Option<(u16, u32, u32)>,
     size: KernelSize,
     cached: Cached,
@@ -267,9 +276,9 @@ impl PagedFile {
             || self.page_reads.values().any(|read| read.waits_with.is_some())
     }
 
-    /// Records a reply that has passed [`check`](Self::check). Returns whether its thread may go on
-    /// with an outdated mode or owner, because the kernel can discard attributes that have waited.
-    pub(super) fn admit(&mut self, at: Moment, turn: &Turn, told: Told) -> bool {
+    /// Records a reply that has passed [`check`](Self::check). Returns what its thread may not
+    /// learn, because the kernel can discard attributes that have waited.
+    pub(super) fn admit(&mut self, at: Moment, turn: &Turn, told: Told) -> Option<Missed> {
         let Call { id, thread, user, .. } = turn.call;
         self.waiting_changes.remove(&id);
         for read in self.page_reads.values_mut() {
@@ -293,11 +302,21 @@ impl PagedFile {
             self.readers.announce(at.tick, (thread, user), reads_before);
         }
 
-        let has_waited = turn.waits_since.is_some();
-        if !has_waited {
+        // The kernel never discards the reply to a change.
+        let may_be_discarded =
+            turn.waits_since.is_some() && turn.kind == (Kind::Attributes { is_change: false });
+        if !may_be_discarded {
             self.access = told.access.or(self.access);
         }
-        has_waited && told.effect == Effect::Attributes && told.access != self.access
+        if !may_be_discarded || told.access == self.access {
+            return None;
+        }
+
+        let is_owner = |(_, owner, _): (u16, u32, u32)| user == owner || user == 0;
+        match self.access.is_none_or(is_owner) && !told.access.is_some_and(is_owner) {
+            true => Some(Missed::Ownership),
+            false => Some(Missed::Access),
+        }
     }
 
     /// Whether a listing may give the kernel this size. If so, that is recorded.
