@@ -171,7 +171,7 @@ pub fn detector(mutant: Mutant) -> Detector {
         HoldIgnored | HoldShortened | HoldWithoutFeature => Script(snapshots::holds::HOLDS),
         OutdatedScheduleStored | SnapshotChangesUncounted => Script(snapshots::holds::STORED),
         FloorNotRaised => Script(snapshots::FULL),
-        ScheduleKeepsNoOldState => Test("state_from_before_an_accident_stays_for_three_days"),
+        ScheduleKeepsNoOldState => Hosted("state_from_before_an_accident_stays_for_three_days"),
         FullVolumeKeepsBase => Script(snapshots::replicas::BASE_REPLACED),
         OverwriteReserveUnused | OverwriteReserveServesGrowth | ReloadForgetsOverwriteReserve => {
             Script(snapshots::overwrites::RESERVE)
