@@ -243,8 +243,19 @@ pub(super) const GROUPS: &[Group] = &[
         phases: &[
             phase("", Pattern::Prepares, |it, _| LARGE.write(it)),
             third_use("a file of 256 MiB", |it, _| LARGE.read(it)).after_pause(),
-            third_use("random rows", reuse::read_rows),
+            third_use("random rows", |it, _| reuse::read_rows(it, false)),
             third_use("mapping after another mmap", reuse::touch_pages).after(reuse::map_again),
+            third_use("random rows, O_RDWR", |it, _| reuse::read_rows(it, true)),
+        ],
+    },
+    Group {
+        name: "reused by each thread",
+        threads: &[1, 2],
+        placement: Placement::Directories,
+        phases: &[
+            phase("", Pattern::Checks, |it, _| LARGE.write(it)),
+            phase("", Pattern::Checks, |it, _| LARGE.read(it)).after_pause(),
+            phase("files of 256 MiB", Pattern::Counts, |it, _| LARGE.read(it)),
         ],
     },
     Group {

@@ -69,10 +69,10 @@ impl Files {
     }
 }
 
-/// Reads other rows of the large file each time. It is open for writing, as in a database.
-pub(super) fn read_rows(worker: &mut Worker, _: u64) -> Result<u64> {
+/// Reads other rows of the large file each time. A database has it open for writing too.
+pub(super) fn read_rows(worker: &mut Worker, is_writable: bool) -> Result<u64> {
     let path = worker.place.dir.join(LARGE.name(0));
-    let file = File::options().read(true).write(true).open(path).map_err(errno)?;
+    let file = File::options().read(true).write(is_writable).open(path).map_err(errno)?;
     let mut row = [0; ROW_BYTES];
     for _ in 0..ROWS {
         let at = worker.rng.usize(..FILE_BYTES / ROW_BYTES) * ROW_BYTES;
