@@ -28,6 +28,7 @@ mod old_sums;
 mod pieces;
 mod reads;
 mod removal;
+mod sync_costs;
 mod writes;
 
 pub(super) use gaps::GapState;
@@ -47,6 +48,7 @@ use heapless::{Deque, HistoryBuf};
 use old_sums::{KnownBlocks, LastBlocks};
 use outrider_hal::Instant;
 use pieces::PieceRead;
+use sync_costs::SyncCosts;
 
 /// The overwritten files that a mount remembers, and for how long.
 const OVERWRITTEN_MAX: usize = 64;
@@ -78,6 +80,7 @@ pub(super) struct Checksums<'m> {
     /// A database's journal is created, synced and overwritten in each transaction. So these files
     /// get no checksums when they are emptied or created again.
     overwritten: HistoryBuf<(Overwritten, Instant), OVERWRITTEN_MAX>,
+    pub(super) sync_costs: SyncCosts,
     gaps: GapList<'m>,
     last_blocks: LastBlocks<'m>,
     /// The file and the number of the last MiBs in which a margin was unreadable. A failing device
@@ -93,6 +96,7 @@ impl<'m> Checksums<'m> {
         let (overwritten, errors, recent, unlogged) = Default::default();
         Ok(Checksums {
             overwritten,
+            sync_costs: SyncCosts::default(),
             gaps: GapList::carve(arena, handles)?,
             last_blocks: LastBlocks::carve(arena)?,
             unreadable: HistoryBuf::new(),

@@ -4,7 +4,7 @@
 //!   shared --set aside--> one transfer copies and writes --one change--> new blocks, and a drop
 //! ```
 //!
-//! So are the first small overwrites of data with checksums, which would otherwise wait until the
+//! So are the first overwrites of data with checksums, which would otherwise wait until the
 //! removal of those is durable.
 //!
 //! # Invariants
@@ -31,7 +31,9 @@ use crate::mutant;
 use core::ops::Range;
 use heapless::Vec;
 
-/// The longest write that is redirected only to save a sync.
+/// A redirect that only saves a sync may split an extent of at least this many blocks.
+const SPLIT_BLOCKS_MIN: u64 = 16;
+/// It splits a shorter one only for a write of at most this size.
 const SMALL_BYTES: u64 = 64 << 10;
 
 #[derive(Debug, Clone, Copy)]
@@ -95,10 +97,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         let is_shared = extent.mapping.is_shared(self.cx.horizon);
         mutant!(SharedOverwritten if usage == DataUse::Overwrite => let is_shared = false);
         mutant!(TailZeroedInPlace if self.task.zeroed.is_none() => let is_shared = false);
-        if is_shared || self.saves_sync((ino, extent), &bytes)? {
+        if is_shared {
             return self.redirect((ino, extent), bytes, usage);
         }
+        if self.is_pending(ino) {
+            if self.saves_sync((ino, extent), &bytes)? {
+                self.fs.checksums.sync_costs.on_redirect(ino);
+                return self.redirect((ino, extent), bytes, usage);
+            }
+            self.fs.checksums.sync_costs.on_wait(ino);
+        }
         self.await_not_pending(ino)?;
+
         let place = match extent.mapping {
             Mapping::Data(data) => Place::Blocks(data.at.plus(skip)),
             Mapping::Reserved(at) => Place::Unwritten(at.plus(skip)),
@@ -107,24 +117,38 @@ impl OpAttempt<'_, '_, '_, '_> {
         Ok(IoRange { at: bytes.start, len: (bytes.end - bytes.start) as u32, place })
     }
 
-    /// Whether these bytes are redirected because their file is pending. That fragments the file,
-    /// so it is done only for a few small writes, and while many files can share the sync.
+    /// Whether these bytes of a pending file are redirected, so that they need not wait for a sync.
+    /// That fragments the file, and so ends when its extents have become short.
     fn saves_sync(
         &mut self,
         (ino, extent): (Ino, &FileExtent),
         bytes: &Range<u64>,
     ) -> Result<bool, Stop> {
-        if !self.is_pending(ino) || !matches!(extent.mapping, Mapping::Data(_)) {
+        let inode = self.file(ino)?;
+        let has_space = self.cx.volume.blocks_available >= AVAILABLE_MIN
+            && self.cx.blocks.runs.admits(Effect::Grows);
+        // An append keeps its checksum, and overwrites nothing.
+        if !matches!(extent.mapping, Mapping::Data(_))
+            || inode.checksums.is_often_overwritten()
+            || !has_space
+            || self.has_checksums((ino, &inode), bytes)?
+        {
             return Ok(false);
         }
-        let (inode, blocks) = (self.file(ino)?, bytes.end.div_ceil(BLOCK) - bytes.start / BLOCK);
-        // An append keeps its checksum, and overwrites nothing.
-        Ok(!self.has_checksums((ino, &inode), bytes)?
-            && bytes.end - bytes.start <= SMALL_BYTES
+
+        let first = bytes.start / BLOCK;
+        let blocks = bytes.end.div_ceil(BLOCK) - first;
+        if first == extent.first().0 || extent.len >= SPLIT_BLOCKS_MIN {
+            // An overwrite needs no space, so without any it waits for the sync.
+            return match self.peek_blocks(blocks) {
+                Err(Stop::Fail(OpError::NoSpace)) => Ok(false),
+                run => run.map(|_| true),
+            };
+        }
+
+        // Many files can share one sync, if each takes only a few small writes.
+        Ok(bytes.end - bytes.start <= SMALL_BYTES
             && self.fs.checksums.are_many_overwritten(self.cx.now)
-            && !inode.checksums.is_often_overwritten()
-            && self.cx.volume.blocks_available >= AVAILABLE_MIN
-            && self.cx.blocks.runs.admits(Effect::Grows)
             && self.cx.blocks.peek(blocks).is_some_and(|run| run.len() == blocks)
             && self.fs.pending.admit_redirect(ino))
     }

@@ -37,7 +37,7 @@ use heapless::Vec;
 
 /// Pending files at one time. A further one waits for the sync of the others.
 const PENDING_MAX: usize = 256;
-/// The writes to a pending file that are redirected to save its sync.
+/// The writes into the short extents of a pending file that are redirected to save its sync.
 const REDIRECTS_MAX: u8 = 16;
 
 /// The writes that wait while a file is pending.

@@ -1,8 +1,9 @@
 //! The removal of checksums before their data changes. The task has the file's exclusive claim and
 //! its write lock.
 //!
-//! A removal costs a sync. So that a database pays for few, each further one also takes the
-//! checksums of a growing *margin* on both sides of the change.
+//! A removal costs a sync, unless the write is redirected. So that a database pays for few, a file
+//! that has [paid for one](super::sync_costs) also loses the checksums of a growing *margin* on
+//! both sides of its next change.
 //!
 //! # Invariants
 //!
@@ -188,20 +189,43 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.note_edge_sums((ino, inode), bytes)?;
         self.announce_removal(ino);
 
+        let deserves_margin = self.deserves_margin((ino, inode), bytes)?;
         let mut units = unit.touched(bytes);
         while !units.is_empty() {
             if self.plan_removal(ino, &mut units)? {
                 self.fs.changes.make_pending_in_place(ino);
                 // Such a file needs a sync anyway.
                 if !inode.sealed && !self.is_pending(ino) {
-                    self.task.checksums.margins = margins(inode, unit, &unit.touched(bytes));
-                    self.count_removal(ino, inode)?;
+                    self.note_overwritten(ino)?;
+                    if deserves_margin {
+                        self.task.checksums.margins = margins(inode, unit, &unit.touched(bytes));
+                        self.count_removal(ino, inode);
+                    }
                 }
             }
             self.note_gap(ino);
             self.apply_invisible(Effect::Frees)?;
         }
         Ok(())
+    }
+
+    /// Whether a margin around these bytes is likely to save syncs.
+    fn deserves_margin(
+        &mut self,
+        (ino, inode): (Ino, &Inode),
+        bytes: &Range<u64>,
+    ) -> Result<bool, Stop> {
+        if self.fs.checksums.sync_costs.has_earned_margin(ino) {
+            return Ok(true);
+        }
+        if !inode.checksums.is_often_overwritten() {
+            return Ok(false);
+        }
+
+        // Only the shared blocks of such a file are redirected, so any other write is about to
+        // wait.
+        let (mapping, _) = self.run_at(ino, bytes.start / BLOCK, 1)?;
+        Ok(!mapping.is_some_and(|mapping| mapping.is_shared(self.cx.horizon)))
     }
 
     /// Has other mounts drop their copies of a file that loses checksums, even if the task ends
@@ -211,13 +235,18 @@ impl OpAttempt<'_, '_, '_, '_> {
         self.fs.unchanged.begin_write(self.task, ino);
     }
 
-    /// Counts the sync that the current change costs.
-    fn count_removal(&mut self, ino: Ino, inode: &mut Inode) -> Result<(), Stop> {
+    /// Counts a removal with a margin, which makes the next margin wider.
+    fn count_removal(&mut self, ino: Ino, inode: &mut Inode) {
+        self.fs.checksums.sync_costs.on_margin(ino);
         let state = inode.checksums;
         if !state.is_often_overwritten() {
             let new = ChecksumState { removals: state.removals + 1, ..state };
             self.put_checksum_state(ino, inode, new);
         }
+    }
+
+    /// Records that a file becomes pending because it loses a checksum.
+    fn note_overwritten(&mut self, ino: Ino) -> Result<(), Stop> {
         let [first, last] = [0, u64::MAX].map(|bound| Key::backref(ino, Ino(bound), bound));
         let name = match self.next(first, last, &mut value_buf())? {
             Some(item) => Some((Ino(item.key.key().second), Dirent::parse(item.value)?.hash)),

@@ -47,7 +47,7 @@ fn unshared() -> Result<(), Violation> {
     Ok(())
 }
 
-/// After those of other files, a first overwrite goes to a new block, and the next one stays there.
+/// A first overwrite goes to a new block, and the next one stays there.
 pub const FIRST_OVERWRITE: Script =
     Script { name: "a first overwrite is redirected", run: first_overwrite };
 
@@ -69,6 +69,28 @@ fn first_overwrite() -> Result<(), Violation> {
         finish(pair)?;
     }
     Ok(())
+}
+
+/// Scattered overwrites cost only their own checksums, until syncs have made the file pay for them.
+pub const SCATTERED: Script = Script { name: "margins are earned by syncs", run: scattered };
+
+fn scattered() -> Result<(), Violation> {
+    let mut pair = Pair::on(start(plan().blocks(1 << 15))?, Unit::Small)?;
+    (0..MIB / LARGE).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
+    let overwrite = |number: u64| Write((20 * number + 9) * BLOCK, BLOCK);
+
+    let unsynced = [0, 1, 2].map(overwrite);
+    pair.run_with_cuts(&unsynced)?;
+    pair.lacks(3 * BLOCK, &unsynced)?;
+
+    // After seven of these syncs, the file is overwritten in place.
+    (3..10).try_for_each(|number| pair.run(&[overwrite(number), Fsync]))?;
+    let before = pair.blkno(249 * BLOCK)?;
+    pair.run_with_cuts(&[overwrite(12)])?;
+    let is_in_place = pair.blkno(249 * BLOCK)? == before;
+    pair.stage.require("a database's block stays", is_in_place)?;
+    pair.lacks(MIB, &[])?;
+    finish(pair)
 }
 
 /// Another host gets the lock of a file while its truncation still has extents to free.
