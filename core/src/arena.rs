@@ -190,9 +190,20 @@ impl<T> LazyVec<'_, T> {
         }
     }
 
+    /// Keeps at most the first `len` values. The others are not dropped.
+    pub fn truncate(&mut self, len: usize) {
+        self.len = self.len.min(len);
+    }
+
     /// Removes all values without dropping them.
     pub fn clear(&mut self) {
         self.len = 0;
+    }
+}
+
+impl<T: core::fmt::Debug> core::fmt::Debug for LazyVec<'_, T> {
+    fn fmt(&self, formatter: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        formatter.debug_list().entries(self.iter()).finish()
     }
 }
 

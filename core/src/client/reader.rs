@@ -155,6 +155,8 @@ pub struct Counters {
     pub items: u64,
     /// Blocks read.
     pub reads: u64,
+    /// Times that a fill or a search has waited for a block.
+    pub waits: u64,
     /// Fills and searches that found their root out of date or a block corrupt.
     pub roots_stale: u64,
     /// Root requests.
@@ -549,6 +551,7 @@ impl<'m> Reader<'m> {
             job.renew(&newest);
         }
         let failure = job.step(slice, &mut self.cache, &newest);
+        self.counters.waits += u64::from(job.state == State::Asleep);
         self.counters.io_errors += u64::from(matches!(failure, Some(Error::Io { .. })));
         match job.state {
             State::Done(result) => {

@@ -50,8 +50,9 @@
 //! * A run's items are added atomically, once their block is pinned, and the run needs no blocks
 //!   afterwards. One unit of work pins at most [`PINS_PER_FILL`] blocks and releases them all at
 //!   its end.
-//! * Level 0 may have any number of runs. They are collected into `batch`, [`WIDTH`] at a time and
-//!   newest first.
+//! * Level 0 may have any number of runs. One scan of the manifest collects them into `batch`,
+//!   which has room for as many runs as the window has for items. Only older ones need a further
+//!   scan.
 //! * `parsed` is a prefix of the manifest's runs. Each scan of level 0 begins with it, and
 //!   continues in the tree.
 //! * A fill reads one root. If blocks of that root's runs have been reused, their headers fail
@@ -76,11 +77,12 @@ use crate::format::run::{
 };
 use crate::mutant;
 use crate::node::More;
+use batch::{Batch, Candidate};
 use heapless::Vec;
 use zerocopy::IntoBytes;
 
-/// Number of level-0 runs collected per batch.
-pub const WIDTH: usize = 8;
+mod batch;
+
 /// Runs that stay parsed between fills: twice the number at which level 0 is compacted.
 const PARSED_MAX: usize = 16;
 /// Maximum number of blocks that a step keeps pinned while it waits: two manifest lookups. Probing
@@ -103,19 +105,6 @@ pub enum Reach {
     Point,
     /// Covers as wide a range as the window and one block of each run allow.
     Wide,
-}
-
-/// A run to be probed.
-#[derive(Debug, Clone, Copy)]
-struct Candidate {
-    rank: Rank,
-    place: RunPlace,
-    /// The range of the run's keys in the zone of the window's key.
-    range: KeyRange,
-    /// The range for which this run is authoritative: its level has no other items there.
-    scope: KeyRange,
-    /// Whether the run is in the deepest non-empty level.
-    deepest: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -158,14 +147,9 @@ pub struct Fill<'m> {
     below: Option<Rank>,
     /// The manifest's deepest non-empty level, looked up on first use.
     deepest: Option<u8>,
-    /// The collected runs, oldest first.
-    batch: Vec<Candidate, WIDTH>,
-    /// The progress with the last run of `batch`.
+    batch: Batch<'m>,
+    /// The progress with the newest run of `batch`.
     stage: Stage,
-    /// More runs were found than fit in the batch.
-    overflowed: bool,
-    /// Prefetch hints have been issued for the batch.
-    hinted: bool,
     /// A level-0 run that is not cached is probably new.
     expects_new_runs: bool,
     extras: u32,
@@ -208,10 +192,8 @@ impl<'m> Fill<'m> {
             cursor: None,
             below: None,
             deepest: None,
-            batch: Vec::new(),
+            batch: Batch::carve(arena, limits.items)?,
             stage: Stage::Filter,
-            overflowed: false,
-            hinted: false,
             expects_new_runs: false,
             extras: 0,
             reads: 0,
@@ -258,7 +240,7 @@ impl<'m> Fill<'m> {
         self.hash = filter_hash(&self.filter_key, key);
         (self.reach, self.phase) = (reach, Phase::Collect);
         (self.cursor, self.below) = (None, None);
-        (self.overflowed, self.extras, self.stage) = (false, 0, Stage::Filter);
+        (self.extras, self.stage) = (0, Stage::Filter);
         self.batch.clear();
     }
 
@@ -343,7 +325,8 @@ impl<'m> Fill<'m> {
             for (age, entry) in self.overlay.iter().rev().enumerate() {
                 self.consider(&Run::new(0, u64::MAX - age as u64, *entry));
             }
-            (self.phase, self.hinted) = (Phase::Probe(0), false);
+            self.batch.sort();
+            self.phase = Phase::Probe(0);
         }
         Ok(())
     }
@@ -408,22 +391,8 @@ impl<'m> Fill<'m> {
             }
             self.extras += u32::from(!range.contains(&key));
             let (rank, place, scope) = (run.rank(), run.place(), KeyRange::all());
-            self.add_to_batch(Candidate { rank, place, range, scope, deepest: false });
+            self.batch.add(Candidate { rank, place, range, scope, deepest: false });
         }
-    }
-
-    /// Adds a run to the batch. If the batch is full, the oldest run is left out.
-    fn add_to_batch(&mut self, candidate: Candidate) {
-        let at = self.batch.partition_point(|other| other.rank < candidate.rank);
-        if self.batch.is_full() {
-            self.overflowed = true;
-            if at == 0 {
-                return;
-            }
-            self.batch.remove(0);
-        }
-        let at = self.batch.partition_point(|other| other.rank < candidate.rank);
-        self.batch.insert(at, candidate).map_err(drop).expect("there is room");
     }
 
     /// Probes the newest run of the batch, and moves on when the batch is empty.
@@ -433,12 +402,12 @@ impl<'m> Fill<'m> {
         cache: &mut Cache<'_>,
         pins: &mut Pins<'_>,
     ) -> Result<(), Stop> {
-        if let Some(candidate) = self.batch.last().copied() {
-            if !core::mem::replace(&mut self.hinted, true) {
+        if let Some(candidate) = self.batch.newest() {
+            if level == 0 && self.batch.begin_group() {
                 self.hint(cache);
             }
             self.probe(&candidate, cache, pins)?;
-            self.batch.pop();
+            self.batch.remove_newest();
             (self.below, self.stage) = (Some(candidate.rank), Stage::Filter);
             let KeyRange { first, last } = *self.window.range();
             if first == last && !self.window.is_empty() {
@@ -446,21 +415,21 @@ impl<'m> Fill<'m> {
                 return Ok(());
             }
         }
-        if !self.batch.is_empty() {
+        if self.batch.newest().is_some() {
             return Ok(());
         }
-        if self.overflowed {
-            (self.overflowed, self.cursor) = (false, None);
-            self.phase = Phase::Collect;
+        if self.batch.is_partial() {
+            self.batch.clear();
+            (self.cursor, self.phase) = (None, Phase::Collect);
         } else {
             self.descend(level + 1);
         }
         Ok(())
     }
 
-    /// Prefetches the first block needed from each run of the batch.
+    /// Prefetches the first block needed from each level-0 run of the batch's current group.
     fn hint(&self, cache: &mut Cache<'_>) {
-        for run in self.batch.iter().rev() {
+        for run in self.batch.group().filter(|run| run.range.overlaps(self.window.range())) {
             let (at, magic) = match self.filter_of(run) {
                 Some(at) => (at, Magic::RunFilter),
                 None if run.place.index_blocks() == 0 => {
@@ -471,9 +440,8 @@ impl<'m> Fill<'m> {
             if cache.is_known_bad(&at) {
                 continue;
             }
-            // Only the first batch of level 0 has the newest runs.
-            let is_new =
-                self.phase == Phase::Probe(0) && self.below.is_none() && !cache.has_run(&at);
+            // Only the first group has the newest runs.
+            let is_new = self.below.is_none() && !cache.has_run(&at);
             cache.hint_run(&at, magic);
             if self.expects_new_runs && is_new && run.place.item_blocks() <= WHOLE_BLOCKS_MAX {
                 hint_whole(&run.place, cache);
@@ -537,7 +505,7 @@ impl<'m> Fill<'m> {
         if let Some(run) = &floor {
             let Some(gap) = run.gap(&key) else {
                 scope.first = run.range().first;
-                self.add_to_batch(candidate(run, scope));
+                self.batch.add(candidate(run, scope));
                 return Ok(());
             };
             touches_next = gap.last >= scope.last;
@@ -546,7 +514,7 @@ impl<'m> Fill<'m> {
         match next.filter(|run| touches_next && run.range().overlaps(self.window.range())) {
             Some(run) => {
                 scope.last = run.range().last;
-                self.add_to_batch(candidate(&run, scope));
+                self.batch.add(candidate(&run, scope));
             }
             None => self.window.narrow(&scope),
         }

@@ -3,6 +3,7 @@
 
 extern crate std;
 
+mod backlog;
 mod bad_blocks;
 mod cursor;
 mod heads;

@@ -69,6 +69,7 @@ use crate::node::Next;
 use crate::store::Store;
 use crate::store::trees::Trees;
 use budget::Placement;
+use core::time::Duration;
 use delays::{COMPACTION_RETRY_DELAY, REMOTE_BUSY_DELAY};
 use heapless::Vec;
 use local::{LocalCompaction, Outcome};
@@ -123,6 +124,11 @@ impl<'m> Compactions<'m> {
     /// Whether transactions must wait for compaction.
     pub(super) fn throttles_writes(&self, trees: &Trees) -> bool {
         self.planner.throttles_writes(&trees.level_runs, self.is_local_running())
+    }
+
+    /// The delay of a transaction whose runs have this many blocks.
+    pub(super) fn backlog_delay(&self, trees: &Trees, blocks: impl FnOnce() -> u64) -> Duration {
+        self.planner.backlog_delay(&trees.level_runs, self.is_local_running(), blocks)
     }
 
     fn is_local_running(&self) -> bool {

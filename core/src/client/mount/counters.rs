@@ -43,6 +43,8 @@ pub struct Counters {
     pub reads_failed: u64,
     /// Blocks of metadata that were read from the device.
     pub blocks_read: u64,
+    /// Times that a lookup has waited for such a block.
+    pub block_waits: u64,
     /// Bad blocks met.
     pub bad_blocks: u64,
     /// Reads and verifications of file data that have met a checksum mismatch.

@@ -119,6 +119,7 @@ impl Mount<'_> {
         Counters {
             checksum_errors: self.engine.fs.checksum_errors(),
             blocks_read: self.engine.reader.counters().reads,
+            block_waits: self.engine.reader.counters().waits,
             compaction: self.engine.compactor.counters(),
             journal: self.engine.journal.counters(),
             awaiting_fence: self.engine.slots.waiting(|park| *park == Park::Fence) as u64,

@@ -15,3 +15,6 @@ pub(in crate::server) const REMOTE_BUSY_DELAY: Duration = Duration::from_secs(2)
 pub(in crate::server) const REMOTE_DISCONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A remote compaction is abandoned when it has no result after this long.
 pub(in crate::server) const REMOTE_RESULT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a large transaction waits for each run of the backlog in level 0, and at most.
+pub(in crate::server) const BACKLOG_DELAY_PER_RUN: Duration = Duration::from_millis(10);
+pub(in crate::server) const BACKLOG_DELAY_MAX: Duration = Duration::from_secs(1);

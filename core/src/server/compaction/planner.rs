@@ -29,10 +29,13 @@
 //!   or a run is at fault. A run that the server fails to read [`TRIES`] times, or that has a lost
 //!   block, counts as *corrupt* until that block is found valid: it is not an input, and the
 //!   [picker](crate::lsm::picker) works around it. A busy run is never moved as a corrupt one.
-//! * Only the transactions throttled by [`Planner::throttles_writes`] wait for a compaction.
+//! * Only the transactions throttled by [`Planner::throttles_writes`] wait for a compaction. Large
+//!   ones are also slowed by [`Planner::backlog_delay`], but never for more than a second.
 
 use super::budget::{Placement, SpaceBudget};
-use super::delays::{COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL};
+use super::delays::{
+    BACKLOG_DELAY_MAX, BACKLOG_DELAY_PER_RUN, COMPACTION_RETRY_DELAY, PICKER_POLL_INTERVAL,
+};
 use super::idle::IdleSchedule;
 use super::job::Job;
 use super::reclaim::Reclaim;
@@ -67,6 +70,8 @@ const BUSY_MAX: usize = (JOBS_MAX + 1) * (UPPERS_MAX + LOWERS_MAX);
 const PICKER_STEPS: u32 = 16;
 /// The delay of a pick that waits only for the server's next steps.
 const PICK_DELAY: Duration = Duration::from_millis(1);
+/// Level 0 has a backlog when it has more runs than its limit divided by this: 64 by default.
+const BACKLOG_DIVISOR: u64 = 16;
 /// Failed local reads after which a run counts as corrupt.
 const TRIES: u8 = 3;
 /// Capacity of the list of unreadable runs. On overflow the oldest is dropped, until it fails
@@ -320,11 +325,39 @@ impl<'m> Planner<'m> {
         level_runs: &[u64; LEVELS],
         own: bool,
     ) -> bool {
+        self.is_level_0_full(level_runs) && self.is_progressing(level_runs, own)
+    }
+
+    /// How long after its arrival a transaction with runs of this many blocks is executed. A bulk
+    /// load would otherwise fill level 0 to its limit, and every host's lookups would pay for that.
+    pub(in crate::server) fn backlog_delay(
+        &self,
+        level_runs: &[u64; LEVELS],
+        own: bool,
+        blocks: impl FnOnce() -> u64,
+    ) -> Duration {
+        let allowed = (self.level_0_max / BACKLOG_DIVISOR).max(self.policy.level_0_runs);
+        let backlog = level_runs[0].saturating_sub(allowed);
+        // The transaction may free the space that compaction needs.
+        let needs_space = self.is_tight || self.reclaim.ratio().is_some();
+        if backlog == 0
+            || needs_space
+            || !self.is_progressing(level_runs, own)
+            || blocks() < self.run_blocks
+        {
+            return Duration::ZERO;
+        }
+
+        let backlog = u32::try_from(backlog).unwrap_or(u32::MAX);
+        BACKLOG_DELAY_PER_RUN.saturating_mul(backlog).min(BACKLOG_DELAY_MAX)
+    }
+
+    /// Whether a compaction is running or about to start.
+    fn is_progressing(&self, level_runs: &[u64; LEVELS], own: bool) -> bool {
         let is_quick = |job: &Job| job.pick.is_some() && !job.is_slow;
         let begins =
             || self.not_before.is_none() && self.has_executor && self.is_wanted(level_runs, &[]);
-        let goes_on = || self.place.is_some() || self.jobs.iter().any(is_quick) || begins();
-        self.is_level_0_full(level_runs) && (own || goes_on())
+        own || self.place.is_some() || self.jobs.iter().any(is_quick) || begins()
     }
 
     pub(in crate::server) fn is_level_0_full(&self, level_runs: &[u64; LEVELS]) -> bool {

@@ -5,6 +5,7 @@
 //! * A request is throttled only for work that makes progress. A transaction waits for level 0 to
 //!   shrink only while compaction runs, a request that frees space waits for the freed lists to
 //!   drain, and a loan without space waits for a recall.
+//! * A backlog in level 0 delays a large transaction for a bounded time, so none can starve.
 //! * No request that this work depends on is throttled.
 
 use crate::format::wire::message::LoanPurpose;
@@ -13,7 +14,8 @@ use crate::node::Next;
 use crate::server::Server;
 use crate::server::request::loan::LoanState;
 use crate::server::request::recall_space::{is_returning, recall};
-use crate::server::request::table::{Stage, Work};
+use crate::server::request::table::{Slot, Stage, Work};
+use crate::server::request::transaction::parse_transaction;
 use outrider_hal::Instant;
 
 impl Server<'_> {
@@ -25,6 +27,7 @@ impl Server<'_> {
             Work::Transaction { .. } => {
                 // A freeze waits for transactions, and pauses the clients' compactions.
                 self.compactions.throttles_writes(&self.store.trees) && !self.freeze.is_active()
+                    || self.delayed_until(slot).is_some_and(|end| now < end)
                     || self.is_drain_behind()
                     || !self.freeze.is_active()
                         && self.requests.references.throttles(slot, &self.store.trees)
@@ -65,6 +68,18 @@ impl Server<'_> {
         }
     }
 
+    /// The end of a transaction's delay for the backlog in level 0.
+    fn delayed_until(&self, slot: &Slot<'_>) -> Option<Instant> {
+        let Work::Transaction { arrived, .. } = slot.work else { return None };
+        let blocks = || match parse_transaction(&slot.payload[..slot.payload_len]) {
+            Ok(transaction) => transaction.runs().map(|run| run.blocks()).sum(),
+            // It is refused when it is executed.
+            Err(_) => 0,
+        };
+        let delay = self.compactions.backlog_delay(&self.store.trees, blocks);
+        (!self.freeze.is_active()).then(|| arrived.plus(delay))
+    }
+
     /// Whether requests that free space must wait for the freed lists to drain.
     pub(super) fn is_drain_behind(&self) -> bool {
         self.requests.drain.is_behind(&self.store.trees.freed)
@@ -96,6 +111,7 @@ impl Server<'_> {
                 }
                 if self.should_throttle(now, index) {
                     next |= slot.loan.space_wait.map(|wait| wait.until).filter(|at| *at > now);
+                    next |= self.delayed_until(slot).filter(|at| *at > now);
                 } else {
                     self.requests.table.unthrottle(index);
                 }

@@ -346,7 +346,7 @@ impl Server<'_> {
                 }
                 stepped
             }
-            Work::Transaction { seq_next } => {
+            Work::Transaction { seq_next, .. } => {
                 let request = parse_transaction(payload)?;
                 let (opened, progress) = match transaction(&mut cx, client, &request)? {
                     Opened::Before { seq_next } => (seq_next, Progress::AlreadyDone),
@@ -402,7 +402,7 @@ impl Server<'_> {
         let answer = match &slot.work {
             Work::Loan => loan_answer(slot.number, &slot.loan.lent),
             Work::Trim(state) => ServerAnswer::Trim(state.answer(slot.payload)),
-            Work::Transaction { seq_next } => ServerAnswer::Transaction(TransactionDone {
+            Work::Transaction { seq_next, .. } => ServerAnswer::Transaction(TransactionDone {
                 number: slot.number,
                 seq_next: *seq_next,
                 seq_stable: commits.stable(),

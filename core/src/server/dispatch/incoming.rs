@@ -107,7 +107,9 @@ impl Server<'_> {
             |server: &mut Self, work| server.begin_request(now, asked, client, request, work);
         match *request {
             // Requests for the table.
-            ClientRequest::Transaction(_) => queue(self, Work::Transaction { seq_next: Seq(0) }),
+            ClientRequest::Transaction(_) => {
+                queue(self, Work::Transaction { seq_next: Seq(0), arrived: now });
+            }
             ClientRequest::Loan(_) => queue(self, Work::Loan),
             ClientRequest::Declare(_) if volume.has_declarations() => queue(self, Work::Declare),
             ClientRequest::Declare(_) => clients.answer(asked, Err(ErrorCode::Invalid)),

@@ -21,6 +21,7 @@ use crate::format::{ClientId, CommitNo, Seq};
 use crate::quorum::CheckToken;
 use crate::server::clients::Asked;
 use crate::server::limits::ServerLimits;
+use outrider_hal::Instant;
 use outrider_hal::StreamId;
 
 /// The kind of a request.
@@ -57,7 +58,7 @@ pub(in crate::server) enum Work {
     /// A trim loan.
     Trim(TrimState),
     /// A transaction. Once it is executed, `seq_next` is the number of the next one.
-    Transaction { seq_next: Seq },
+    Transaction { seq_next: Seq, arrived: Instant },
     /// A declaration.
     Declare,
     /// Assigns a shard, which is known once it is executed.

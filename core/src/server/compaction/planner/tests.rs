@@ -53,3 +53,20 @@ fn slow_remote_compaction_stops_throttling_writes() {
     assert!(planner.throttles_writes(&level_0(2 * LIMIT), false), "other runs can be compacted");
     assert_eq!(planner.jobs[0].next().deadline(), Some(asked_at.plus(REMOTE_RESULT_TIMEOUT)));
 }
+
+#[test]
+fn backlog_delays_only_large_transactions_and_for_a_second_at_most() {
+    let limits = ServerLimits::for_clients(1);
+    let mut planner = carve(|arena| Planner::carve(arena, &limits));
+    let delay_ms = |planner: &Planner<'_>, runs, blocks| {
+        planner.backlog_delay(&level_0(runs), false, || blocks).as_millis()
+    };
+    assert_eq!([64, 65, 100, 1000].map(|runs| delay_ms(&planner, runs, 256)), [0, 10, 360, 1000]);
+    assert_eq!(delay_ms(&planner, 100, 255), 0);
+
+    planner.is_tight = true;
+    assert_eq!(delay_ms(&planner, 100, 256), 0, "it may free what compaction needs");
+    planner.is_tight = false;
+    planner.on_failed(Instant(0), Duration::from_secs(5), false);
+    assert_eq!(delay_ms(&planner, 100, 256), 0, "no compaction is running");
+}
