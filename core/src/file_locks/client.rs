@@ -342,6 +342,13 @@ impl<'m> FileLockClient<'m> {
         self.end(File { ino, family: Family::Fcntl }, owner);
     }
 
+    /// Whether that would release any lock.
+    #[must_use]
+    pub fn has_locks_to_close(&self, ino: Ino, owner: u64) -> bool {
+        let owner = Owner { client: ClientId(0), id: owner };
+        self.held.has(File { ino, family: Family::Fcntl }, owner, Span::ALL)
+    }
+
     /// The barrier that a [`close`](Self::close) just made must wait for. There is none for a
     /// delegated file.
     #[must_use]

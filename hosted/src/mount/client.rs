@@ -103,6 +103,11 @@ pub trait Client {
     /// Releases an owner's fcntl(2) locks on a file.
     fn close_file_locks(&mut self, ino: Ino, owner: u64);
 
+    /// Whether that may have any effect.
+    fn has_file_locks_to_close(&self, _ino: Ino, _owner: u64) -> bool {
+        true
+    }
+
     /// The next request to invalidate the kernel's caches.
     fn poll_invalidation(&mut self) -> Option<Invalidation>;
 
@@ -154,6 +159,11 @@ pub trait ClientHandle: Send + Sync + 'static {
 
     /// Calls `act` with the client and the current time. Keep it short: the client is locked.
     fn with<R>(&self, act: impl FnOnce(&mut Self::Client, Instant) -> R) -> R;
+
+    /// Calls `look` with the client. Its driver need not run afterwards.
+    fn peek<R>(&self, look: impl FnOnce(&Self::Client) -> R) -> R {
+        self.with(|client, _| look(client))
+    }
 
     /// Like [`with`](Self::with), and steps the client before returning. `collect` is called
     /// whenever the client may have output.
@@ -256,6 +266,10 @@ impl Client for MountNode {
         Mount::close_file_locks(self, ino, owner);
     }
 
+    fn has_file_locks_to_close(&self, ino: Ino, owner: u64) -> bool {
+        Mount::has_file_locks_to_close(self, ino, owner)
+    }
+
     fn poll_invalidation(&mut self) -> Option<Invalidation> {
         MountNode::poll_invalidation(self)
     }
@@ -334,6 +348,10 @@ impl ClientHandle for Handle<MountNode> {
 
     fn with<R>(&self, act: impl FnOnce(&mut MountNode, Instant) -> R) -> R {
         Handle::with(self, act)
+    }
+
+    fn peek<R>(&self, look: impl FnOnce(&MountNode) -> R) -> R {
+        Handle::peek(self, look)
     }
 
     fn work<R>(

@@ -553,7 +553,10 @@ impl<H: ClientHandle> Filesystem for Dispatcher<H> {
     }
 
     fn handle_close(&self, ino: Ino, owner: u64) {
-        if self.has_locked.load(Ordering::SeqCst) {
+        // Most closes release nothing, and a step of the client costs more than this look.
+        if self.has_locked.load(Ordering::SeqCst)
+            && self.client.peek(|client| client.has_file_locks_to_close(ino, owner))
+        {
             self.drive_client(|client, _| client.close_file_locks(ino, owner));
         }
     }

@@ -169,6 +169,11 @@ impl<N: Node<'static> + Traced<'static>> Handle<N> {
         result
     }
 
+    /// Calls `look` with the node, and wakes no thread.
+    pub fn peek<R>(&self, look: impl FnOnce(&N) -> R) -> R {
+        look(self.0.lock().pump.node_mut())
+    }
+
     /// Like [`with`](Self::with), with the whole pump. `act` may replace the node.
     pub fn with_pump<R>(&self, act: impl FnOnce(&mut HostedPump<N>) -> R) -> R {
         let mut driven = self.0.lock();

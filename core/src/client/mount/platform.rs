@@ -211,6 +211,12 @@ impl<'m> Mount<'m> {
         self.engine.file_locks.close(ino, owner);
     }
 
+    /// Whether [`close_file_locks`](Self::close_file_locks) would have any effect.
+    #[must_use]
+    pub fn has_file_locks_to_close(&self, ino: Ino, owner: u64) -> bool {
+        self.engine.file_locks.has_locks_to_close(ino, owner)
+    }
+
     /// Discards the free space in a range of the device, as for `FITRIM`, after this mount's own
     /// frees have been committed. The answer comes like a request's: [`op::Reply::Offset`] with the
     /// bytes discarded, or [`NotSupported`](OpError::NotSupported) if the volume, its leader or the
