@@ -754,6 +754,18 @@ impl<'m> LockClient<'m> {
         self.advance(now, slot);
     }
 
+    /// Ends the grace period of a lock that is being revoked. A task calls it if it would use all
+    /// of that time, and leave a large transaction for the other host to wait for.
+    pub fn end_grace(&mut self, now: Instant, name: &LockName) {
+        let Some(slot) = self.table.find(name) else { return };
+        if let Some(Revoke { phase: Phase::Grace { until }, .. }) =
+            &mut self.locks[slot as usize].revoke
+        {
+            *until = now.min(*until);
+            self.advance(now, slot);
+        }
+    }
+
     /// Starts to release the longest idle lock, if any.
     fn release_idle(&mut self, now: Instant) {
         if let Some(slot) = self.idle.front() {

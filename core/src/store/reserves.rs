@@ -102,6 +102,14 @@ impl Floors {
         Floors { snapshots: 0, overwrites: 0, ..self }
     }
 
+    /// The free blocks in long extents below which runs prefer fragments. Each snapshot keeps nodes
+    /// of the manifest, and commits need long extents for their successors. So runs leave them more
+    /// while snapshots exist.
+    #[must_use]
+    pub fn long_wanted(self) -> u64 {
+        if self.snapshots > 0 { self.data() } else { self.for_long_extents().data() }
+    }
+
     /// The blocks that must be free in long extents for a loan of runs for this purpose.
     #[must_use]
     pub fn long(self, purpose: LoanPurpose) -> u64 {

@@ -366,7 +366,11 @@ impl OpAttempt<'_, '_, '_, '_> {
         // and inside the file it would stay without ever being charged.
         let is_inside = (last.0 + 1) * BLOCK < inode.size;
         let is_exact = self.fs.accounts.is_enabled() && (inode.unwritten_blocks > 0 || is_inside);
-        let grows = first.0 == inode.online_blocks && !inode.preallocated && !is_exact;
+        // The hole may follow blocks that this write has yet to fill.
+        let from = self.task.at.map(|at| (at + u64::from(self.task.progress)).div_ceil(BLOCK));
+        let is_at_end = first.0 == inode.online_blocks
+            || from == Some(inode.online_blocks) && first.0 * BLOCK >= inode.size;
+        let grows = is_at_end && !inode.preallocated && !is_exact;
         let reserved = writes.filter(|_| grows).map(|it| self.fs.table.blocks_reserved(it).0);
         let is_reopened = reserved == Some(0) && first.0 > 0;
         let ahead = match reserved {

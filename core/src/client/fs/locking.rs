@@ -239,7 +239,9 @@ impl OpAttempt<'_, '_, '_, '_> {
             matches!(held.scope(), Scope::Group(_) | Scope::Inode(_))
                 && !self.cx.locks.is_settled(held)
         };
-        if self.task.is_long_removal() && self.task.held.iter().any(is_revoked) {
+        let revoked = self.task.held.iter().copied().find(is_revoked);
+        if let Some(name) = revoked.filter(|_| self.task.is_long_removal()) {
+            self.cx.locks.end_grace(self.cx.now, &name);
             self.fs.release_locks(self.cx, self.task);
             self.claim(ino, true)?;
             self.lock_inodes(&[(ino, Mode::Write)])?;

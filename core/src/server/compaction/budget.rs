@@ -34,6 +34,8 @@ impl Default for Placement {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct SpaceBudget {
     floors: Floors,
+    /// With fewer free blocks in long extents, runs go into fragments.
+    long_wanted: u64,
     free: u64,
     /// Free blocks in long extents, counted up to the amount that affects the budget.
     long: u64,
@@ -43,11 +45,13 @@ pub(super) struct SpaceBudget {
 impl SpaceBudget {
     pub(super) fn measure(cx: &mut Context<'_, '_>) -> Result<SpaceBudget, Stop> {
         let floors = cx.store.floors().for_long_extents();
+        let long_wanted = cx.store.floors().long_wanted();
         let (space, cache) = (&mut cx.store.trees.free, &mut cx.store.cache);
-        let enough = floors.data() + 2 * MERGE_BLOCKS_MAX;
+        let enough = long_wanted + 2 * MERGE_BLOCKS_MAX;
         let longest = space.find(cx.volume_blocks, cache, cx.pins)?;
         Ok(SpaceBudget {
             floors,
+            long_wanted,
             free: space.free_blocks(),
             long: space.count_long(enough, cache, cx.pins)?,
             longest: longest.map_or(0, |extent| extent.len()),
@@ -56,7 +60,7 @@ impl SpaceBudget {
 
     fn is_fragmented(&self) -> bool {
         mutant!(FragmentsUnused => return false);
-        self.long < self.floors.data() && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
+        self.long < self.long_wanted && self.free.saturating_sub(self.long) >= FRAGMENT_BLOCKS_MIN
     }
 
     fn spare(&self, floor: u64) -> u64 {

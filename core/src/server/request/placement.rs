@@ -23,6 +23,9 @@ use crate::store::trees::Trees;
 /// Clients that state no purpose cannot work with shorter extents for runs.
 const UNSTATED_PIECE_MIN: u64 = 16;
 
+/// When all extents before the zone are shorter than this, a large loan goes to the zone.
+const STREAM_BLOCKS_MIN: u64 = 128;
+
 /// A free extent, and the part of it that is lent.
 pub(super) type Placed = Option<(Extent, Extent)>;
 
@@ -33,7 +36,8 @@ const SHORT_LENGTHS: [u64; 5] = [1024, 256, 64, 16, 4];
 const SHORT_MAX: usize = 8;
 
 /// Up to `wanted` blocks for file data: the best fit before the zone for runs, else the longest
-/// extent there. The loan has `lent` blocks so far, and the client has the `borrowed` extents.
+/// extent there. If that is short, the zone gives what metadata can spare. The loan has `lent`
+/// blocks so far, and the client has the `borrowed` extents.
 pub(super) fn place_data(
     purpose: LoanPurpose,
     (wanted, lent): (u64, u64),
@@ -63,11 +67,49 @@ pub(super) fn place_data(
     if found.is_none() {
         found = free.find_shorter_before(u64::MAX, zone, cache, pins)?;
     }
+    if found.is_some_and(|whole| whole.len() < wanted.min(STREAM_BLOCKS_MIN))
+        && let Some(spare) = spare_in_zone(wanted, kept, trees, cache, pins)?
+    {
+        return with_short_extents(spare, borrowed, trees, cache, pins);
+    }
     let Some(whole) = found.filter(|_| wanted > 0) else {
-        let first = free.find_at(FIRST_BLKNO, cache, pins)?.filter(|_| wanted > 0);
+        let first = trees.free.find_at(FIRST_BLKNO, cache, pins)?.filter(|_| wanted > 0);
         return Ok(first.map(|whole| (whole, whole.split(wanted).0)));
     };
     let (part, _) = whole.split(wanted.min(zone.0 - whole.start().0));
+    with_short_extents((whole, part), borrowed, trees, cache, pins)
+}
+
+/// Up to `wanted` blocks in a row from the zone, if its longest extent then still has all the
+/// blocks that are `kept` for metadata.
+fn spare_in_zone(
+    wanted: u64,
+    kept: u64,
+    trees: &Trees,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Placed, Stop> {
+    let free = &trees.free;
+    let longest = free.find(free.volume_blocks(), cache, pins)?;
+    let Some(longest) = longest.filter(|longest| longest.len() >= kept) else { return Ok(None) };
+
+    let second = free.find_shorter(longest.len(), cache, pins)?;
+    let (whole, spare) = match second.filter(|second| second.len() >= STREAM_BLOCKS_MIN) {
+        Some(second) => (second, second.len()),
+        None => (longest, longest.len() - kept),
+    };
+    Ok((spare >= STREAM_BLOCKS_MIN).then(|| (whole, whole.split(wanted.min(spare)).0)))
+}
+
+/// A short extent for small files, if the client lacks one of its length. Otherwise this `part`.
+fn with_short_extents(
+    (whole, part): (Extent, Extent),
+    borrowed: &[Extent],
+    trees: &Trees,
+    cache: &mut Cache<'_>,
+    pins: &mut Pins<'_>,
+) -> Result<Placed, Stop> {
+    let (zone, free) = (run_zone(trees.free.volume_blocks()), &trees.free);
     for limit in SHORT_LENGTHS.into_iter().filter(|it| it * SHORT_MAX as u64 <= part.len()) {
         let fits = |it: &Extent| (limit / 4..limit).contains(&it.len());
         if borrowed.len() < SHORT_MAX
@@ -98,6 +140,7 @@ pub(super) fn place_run(
     pins: &mut Pins<'_>,
 ) -> Result<Placed, Stop> {
     let wanted = wanted.min(trees.free.free_blocks().saturating_sub(floors.runs(purpose)));
+    let long_wanted = floors.long_wanted();
     let floors = floors.for_long_extents();
     let (free, floor) = (&mut trees.free, floors.runs(purpose));
     let piece_min = match purpose {
@@ -112,11 +155,11 @@ pub(super) fn place_run(
     if wanted < piece_min {
         return Ok(None);
     }
-    let long = free.count_long(floor + wanted, cache, pins)?;
+    let long = free.count_long(floor.max(long_wanted) + wanted, cache, pins)?;
     let grows = matches!(purpose, LoanPurpose::Prefetch | LoanPurpose::Grow);
     let long_spare = long.saturating_sub(long_floor(floor));
     // Growth leaves the long extents between the two floors to compactions while it can.
-    if long_spare < piece_min || (grows && long < floor) {
+    if long_spare < piece_min || (grows && long < long_wanted) {
         let keeps_reserve = long >= floors.long(LoanPurpose::Delete)
             && long.saturating_add(trees.held_blocks) >= floors.long(LoanPurpose::Convert);
         let fragment = free.find_shorter(LONG_BLOCKS, cache, pins)?;
