@@ -6,7 +6,8 @@
 //!   other load on the machine affects them all. Each ratio compares samples of the same round, and
 //!   is reported with its quartiles.
 //! * CPU time and context switches are the scheduler's counts for the workload threads and the
-//!   serving processes. Kernel threads, and the programs that a phase starts, are not included.
+//!   serving processes. Kernel threads, the servers of peers, and the programs that a phase starts,
+//!   are not included.
 //! * The workload runs as an ordinary user that does not own the file system's root.
 //! * No rate is asserted. A stale read or a lost line fails the benchmark.
 //! * On every exit path, all mounts are unmounted and all started processes are stopped.
@@ -40,7 +41,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
-use systems::{Speed, System};
+use systems::{Peer, Speed, System};
 use user::User;
 
 #[derive(Parser)]
@@ -68,6 +69,15 @@ struct Options {
     /// Also measure the same program on a volume with this many snapshots.
     #[arg(long, value_name = "COUNT")]
     beside_snapshots: Option<u8>,
+    /// Also measure a file system that is already mounted, beside the fast disk; may be repeated.
+    /// Each DIR is the same directory through another mount. The benchmark makes a directory there,
+    /// and removes it again.
+    #[arg(long, value_name = "NAME=DIR,DIR")]
+    peer: Vec<Peer>,
+    /// A shell command that unmounts and mounts the peer whose name is $1. Without it, the phases
+    /// that need empty caches are skipped on peers.
+    #[arg(long, value_name = "COMMAND", requires = "peer")]
+    peer_remount: Option<String>,
     /// Measure this `outrider` program, instead of building one.
     #[arg(long, value_name = "PROGRAM", conflicts_with = "dev")]
     program: Option<PathBuf>,
@@ -114,6 +124,9 @@ pub(crate) fn run(tools: &Tools, options: &[String]) -> Result<(), Failure> {
     groups.retain(|group| group.name != reuse::PACKAGES || options.packages.is_some());
     if groups.is_empty() {
         return Err(Failure::new("that group needs --packages; see --help"));
+    }
+    if !options.peer.is_empty() && !options.disks.contains(&Speed::Fast) {
+        return Err(Failure::new("peers are measured beside the fast disk; add it to --disks"));
     }
     tools.need_mounts()?;
     let outrider = options
@@ -186,6 +199,10 @@ fn start(
     if !options.alone {
         systems.push(System::ext4("ext4", speed, &dir.join("ext4"))?);
     }
+    for peer in options.peer.iter().filter(|_| speed == Speed::Fast) {
+        systems.push(System::peer(peer, options.peer_remount.as_deref())?);
+    }
+    systems.iter().try_for_each(System::lock_once)?;
     Ok(systems)
 }
 
@@ -271,20 +288,26 @@ impl Run<'_> {
             if self.interrupt.is_requested() {
                 return Err(Failure::new("interrupted"));
             }
-            if phase.fresh || (phase.host > last_host && system.dirs.len() == 1) {
+            // A further host has empty caches. Without a mount for it, a remount stands in.
+            let needs_remount =
+                phase.fresh || phase.host > last_host && phase.host >= system.dirs.len();
+            last_host = last_host.max(phase.host);
+            if needs_remount && !system.can_remount() {
+                continue;
+            }
+            if needs_remount {
                 system.remount()?;
             }
             if system.is_outrider() {
                 thread::sleep(phase.pause);
             }
-            last_host = last_host.max(phase.host);
             match self.phase(phase, system, top, &mut made) {
                 Ok(sample) if phase.is_measured() => add(phase, sample),
                 Ok(_) => {}
-                // passthrough_hp supports neither direct writes nor punching holes.
+                // passthrough_hp, for one, supports neither direct writes nor punching holes.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported)
-                        && system.below.is_some() => {}
+                        && system.may_lack_operations() => {}
                 Err(error) => {
                     return Err(Failure(format!("{} on {}: {error}", phase.name, system.name)));
                 }

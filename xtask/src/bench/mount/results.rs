@@ -123,8 +123,9 @@ impl Results {
         let mut line = format!("  {:<46}", "applications, geometric mean");
         for system in 1..self.systems.len() {
             let logs = rows.iter().map(|row| Some(row.ratios(system)?[1].ln()));
-            let mean = logs.sum::<Option<f64>>()? / rows.len() as f64;
-            line.push_str(&format!("  {:>20.2}", mean.exp()));
+            let mean = logs.sum::<Option<f64>>().map(|sum| (sum / rows.len() as f64).exp());
+            let cell = mean.map_or("-".to_owned(), |mean| format!("{mean:.2}"));
+            line.push_str(&format!("  {cell:>20}"));
         }
         (!rows.is_empty()).then_some(line)
     }

@@ -15,12 +15,13 @@ use outrider_cluster::process::{Log, Process};
 use outrider_cluster::slow_disk::{Counts, HEARTBEAT_BLOCKS, SlowDisk};
 use outrider_cluster::volume::Volume;
 use outrider_cluster::{Cluster, Node};
-use rustix::fs::syncfs;
+use rustix::fs::{FlockOperation, fcntl_lock, syncfs};
 use rustix::process::Signal;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::str::FromStr;
 use std::time::Duration;
 
 /// Size of a backing file, in MiB.
@@ -50,6 +51,26 @@ impl Speed {
     }
 }
 
+/// A file system that the user has mounted, as `NAME=DIR,DIR`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Peer {
+    name: String,
+    /// The same directory, through each of its mounts.
+    dirs: Vec<PathBuf>,
+}
+
+impl FromStr for Peer {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Peer, String> {
+        let (name, dirs) = text.split_once('=').unwrap_or_default();
+        if name.is_empty() || dirs.split(',').any(str::is_empty) {
+            return Err("expected NAME=DIR, with a further DIR for each further mount".to_owned());
+        }
+        Ok(Peer { name: name.to_owned(), dirs: dirs.split(',').map(PathBuf::from).collect() })
+    }
+}
+
 /// A mounted file system.
 pub(super) struct System {
     pub(super) name: String,
@@ -64,8 +85,18 @@ pub(super) struct System {
 
 enum Kind {
     Outrider(Cluster),
-    Passthrough { program: PathBuf, process: Option<Process>, disk: LocalFs },
-    Ext4 { disk: LocalFs },
+    Passthrough {
+        program: PathBuf,
+        process: Option<Process>,
+        disk: LocalFs,
+    },
+    Ext4 {
+        disk: LocalFs,
+    },
+    /// Mounted by the user. The benchmark works in a directory of its own, which it removes.
+    Peer {
+        remount: Option<String>,
+    },
 }
 
 impl System {
@@ -121,6 +152,42 @@ impl System {
         Ok(system)
     }
 
+    /// Another file system. The shell command `remount` empties its caches.
+    pub(super) fn peer(peer: &Peer, remount: Option<&str>) -> Result<System, Failure> {
+        let own = format!("outrider-bench-{}", std::process::id());
+        let absolute = |dir: &PathBuf| dir.canonicalize().map_err(|error| fail(dir, &error));
+        let dirs = peer.dirs.iter().map(|dir| Ok(absolute(dir)?.join(&own)));
+        let dirs = dirs.collect::<Result<Vec<PathBuf>, Failure>>()?;
+        fs::create_dir(&dirs[0]).map_err(|error| fail(&dirs[0], &error))?;
+
+        let (name, kind) = (peer.name.clone(), Kind::Peer { remount: remount.map(str::to_owned) });
+        let system = System { name, dirs, below: None, kind, slow: None };
+        match system.dirs.iter().position(|dir| !dir.is_dir()) {
+            None => Ok(system),
+            Some(other) => Err(Failure(format!(
+                "{} does not show what was made in {}: give the same directory on each mount",
+                peer.dirs[other].display(),
+                peer.dirs[0].display()
+            ))),
+        }
+    }
+
+    /// Takes and releases a file lock on each mount. Some program on a real host has done that, and
+    /// Linux then sends a request for every later `close`.
+    pub(super) fn lock_once(&self) -> Result<(), Failure> {
+        for path in self.dirs.iter().map(|dir| dir.join("lock")) {
+            let lock = |file| Ok(fcntl_lock(&file, FlockOperation::LockExclusive)?);
+            let file = File::options().append(true).create(true).open(&path);
+            file.and_then(lock).map_err(|error| fail(&path, &error))?;
+        }
+        Ok(())
+    }
+
+    /// Whether [`remount`](Self::remount) can empty its caches.
+    pub(super) fn can_remount(&self) -> bool {
+        !matches!(self.kind, Kind::Peer { remount: None })
+    }
+
     /// Remounts the file system, which empties its caches.
     pub(super) fn remount(&mut self) -> Result<(), Failure> {
         match &mut self.kind {
@@ -134,8 +201,13 @@ impl System {
                 disk.unmount()?;
                 disk.mount()?;
             }
+            Kind::Peer { remount } => {
+                let script = remount.as_deref().expect("the caller has checked it");
+                succeed(script, Command::new("sh").args(["-ec", script, "sh", &self.name]))?;
+            }
         }
-        self.mount()
+        self.mount()?;
+        self.lock_once()
     }
 
     /// Mounts its directories.
@@ -151,7 +223,7 @@ impl System {
                 until(TIMEOUT, || mounted_below(dir).then_some(()))
                     .ok_or_else(|| Failure(format!("{} was not mounted in time", self.name)))
             }
-            Kind::Ext4 { .. } => Ok(()),
+            Kind::Ext4 { .. } | Kind::Peer { .. } => Ok(()),
         }
     }
 
@@ -162,7 +234,7 @@ impl System {
                 mounts.iter().chain(servers).filter_map(Node::pid).collect()
             }
             Kind::Passthrough { process, .. } => process.iter().map(Process::id).collect(),
-            Kind::Ext4 { .. } => Vec::new(),
+            Kind::Ext4 { .. } | Kind::Peer { .. } => Vec::new(),
         };
         let mut cpu = pids.into_iter().map(CpuUsage::by_process);
         cpu.try_fold(CpuUsage::default(), |sum, cpu| Ok(sum.plus(&cpu?)))
@@ -179,6 +251,11 @@ impl System {
 
     pub(super) fn is_outrider(&self) -> bool {
         matches!(self.kind, Kind::Outrider(_))
+    }
+
+    /// Whether it may lack an operation that a phase needs.
+    pub(super) fn may_lack_operations(&self) -> bool {
+        matches!(self.kind, Kind::Passthrough { .. } | Kind::Peer { .. })
     }
 
     /// The device requests since the last call. Only the slow disk counts them.
@@ -204,8 +281,14 @@ impl System {
 
 impl Drop for System {
     fn drop(&mut self) {
-        if let Kind::Passthrough { process, .. } = &mut self.kind {
-            end(process);
+        match &mut self.kind {
+            Kind::Passthrough { process, .. } => end(process),
+            Kind::Peer { .. } => {
+                if let Err(error) = fs::remove_dir_all(&self.dirs[0]) {
+                    eprintln!("xtask: {} is left: {error}", self.dirs[0].display());
+                }
+            }
+            Kind::Outrider(_) | Kind::Ext4 { .. } => {}
         }
     }
 }
@@ -241,4 +324,33 @@ fn fill(dir: &Path) -> Result<PathBuf, Failure> {
 
 fn fail(path: &Path, error: &io::Error) -> Failure {
     Failure(format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Peer, System};
+    use outrider_cluster::machine::Scratch;
+    use std::fs;
+
+    #[test]
+    fn peer_needs_a_name_and_directories() {
+        assert_eq!("nfs=/a,/b".parse::<Peer>().unwrap().dirs.len(), 2);
+        for wrong in ["/a", "=/a", "nfs=", "nfs=/a,"] {
+            assert!(wrong.parse::<Peer>().is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn peer_must_show_one_directory_and_is_left_as_it_was() {
+        let [one, other] = ["one", "other"].map(|name| Scratch::new(name).unwrap());
+        fs::write(one.0.join("kept"), "").unwrap();
+        let peer = |second: &Scratch| {
+            let dirs = vec![one.0.clone(), second.0.clone()];
+            System::peer(&Peer { name: "peer".to_owned(), dirs }, None)
+        };
+
+        peer(&one).unwrap().lock_once().unwrap();
+        assert!(peer(&other).is_err());
+        assert_eq!(fs::read_dir(&one.0).unwrap().count(), 1);
+    }
 }
