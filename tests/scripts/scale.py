@@ -8,6 +8,7 @@ The costs are CPU seconds and peak resident memory: of the command, or else of a
 """
 
 import argparse
+import fcntl
 import json
 import os
 import random
@@ -15,6 +16,7 @@ import re
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -45,6 +47,12 @@ def require(holds: object, otherwise: str) -> None:
         raise RuntimeError(otherwise)
 
 
+def lock_once(top: Path) -> None:
+    """Takes a file lock, as some program on a real host has. Each `close` then costs a request."""
+    with tempfile.TemporaryFile(dir=top) as file:
+        fcntl.lockf(file, fcntl.LOCK_EX)
+
+
 class Bench(Volume):
     """A volume in a sparse file, and the costs of the jobs on it."""
 
@@ -57,6 +65,8 @@ class Bench(Volume):
         self.request("mkfs", OUTRIDER, "-s", f"{gib}G")
         for host in self.server, *self.mounts:
             host.start()
+        for host in self.mounts:
+            lock_once(host.at)
 
     def usage(self) -> tuple[float, float]:
         """The CPU seconds and the peak MiB of the running nodes."""
@@ -93,6 +103,7 @@ class Bench(Volume):
         """Empties the caches of the first mount."""
         self.mounts[0].end(signal.SIGTERM)
         self.mounts[0].start()
+        lock_once(self.mounts[0].at)
 
     def check(self, inodes: int) -> None:
         """Stops all nodes. The volume must be clean, and have this many inodes."""

@@ -46,7 +46,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         Some((AGEING, options)) => return ageing::run(tools, options),
         Some((DIRECTORY, options)) => return script::run(tools, "large_directory.py", options),
         Some((DISKS, options)) => return script::run(tools, "disk_speed.py", options),
-        Some((ENGINE, options)) => return simulate::engine(options),
+        Some((ENGINE, options)) => return at_scale(tools, "engine.py", options),
         Some((FAILOVER, options)) => return failover::run(tools, options),
         Some((IDLE, options)) => return idle::run(tools, options),
         Some((IMAGE, options)) => return image::run(tools, options),
@@ -57,12 +57,7 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         }
         Some((QUOTAS, options)) => return script::run(tools, "quotas.py", options),
         Some((REPAIR, options)) => return repair::run(tools, options),
-        Some((SCALE, options)) => {
-            if !wants_help(options) {
-                tools.need(&repair::TIME)?;
-            }
-            return script::run(tools, "scale.py", options);
-        }
+        Some((SCALE, options)) => return at_scale(tools, "scale.py", options),
         Some((SERVER, [])) => return server_cost(tools),
         Some((LOCKS, [])) => return lock_cost(tools),
         Some(_) | None => {}
@@ -80,6 +75,14 @@ pub(crate) fn run(tools: &Tools, names: &[String]) -> Result<(), Failure> {
         }
     }
     if wants(BOOT) { boot::run(tools) } else { Ok(()) }
+}
+
+/// Runs a script that measures the memory of commands.
+fn at_scale(tools: &Tools, script: &str, options: &[String]) -> Result<(), Failure> {
+    if !wants_help(options) {
+        tools.need(&repair::TIME)?;
+    }
+    script::run(tools, script, options)
 }
 
 /// The options of a cluster for a script that reads its mounts' counters.

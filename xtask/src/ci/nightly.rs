@@ -20,6 +20,26 @@ const SEEDS: u64 = 500;
 /// The features that change how data is written or counted. Each gets a run of `sim --with`.
 const FEATURES: [&str; 4] = ["checksums", "clones", "snapshots", "quotas"];
 
+/// Each benchmark, at its smallest useful size. They run to show that they still work.
+const BENCHMARKS: [&str; 16] = [
+    "bench",
+    "bench crowd",
+    "bench server",
+    "bench locks",
+    "bench engine --inodes 100000",
+    "bench scale --files 100000 --extents 10000 --mounts 8",
+    "bench failover --kills 2",
+    "bench idle --seconds 5",
+    "bench mount --rounds 1 --phase-ms 50 --tree-files 10000",
+    "bench ageing --alone",
+    "bench directory --entries 100000 --seconds 5",
+    "bench disks --rounds 1 --beside-without checksums",
+    "bench quotas --mounts 2 --rounds 3 --files 10000",
+    "bench repair --files 2000 --samples 1",
+    "bench image",
+    "bench peers --compare=1",
+];
+
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Duration of each open-ended task.
@@ -120,6 +140,7 @@ fn tasks(minutes: u32, minutes_left: Option<u32>, seed: u64) -> Vec<String> {
         "guests all --arm64 4k --kernel trixie".to_owned(),
         "guests all --arm64 16k --kernel trixie".to_owned(),
     ];
+    tasks.extend(BENCHMARKS.map(str::to_owned));
     tasks.extend(RELEASES.map(|from| format!("upgrade --from {from} --seed {seed}")));
     tasks.extend(FEATURES.map(|feature| format!("{sim} --minutes {minutes} --with {feature}")));
     tasks

@@ -2,8 +2,6 @@
 
 #[path = "../../../tests/src/bin/crash/options.rs"]
 mod crash;
-#[path = "../../../tests/src/bin/engine/options.rs"]
-mod engine;
 #[path = "../../../tests/src/bin/sim/options.rs"]
 mod sim;
 
@@ -60,12 +58,4 @@ pub(crate) fn crash(arguments: &[String]) -> Result<(), Failure> {
 /// Runs the named benchmarks, or the default ones.
 pub(crate) fn bench(arguments: &[String]) -> Result<(), Failure> {
     run("bench", Profile::Dist, arguments)
-}
-
-/// Runs the benchmark of the metadata engine.
-pub(crate) fn engine(arguments: &[String]) -> Result<(), Failure> {
-    if wants_help(arguments) {
-        return print_help::<engine::Options>("bench engine");
-    }
-    run("engine", Profile::Dist, arguments)
 }
