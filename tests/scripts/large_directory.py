@@ -115,6 +115,7 @@ def main() -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help="entries or mounts (both)")
     parser.add_argument("--entries", type=int, default=10**6, help="of the large one (1000000)")
     parser.add_argument("--seconds", type=float, default=20, help="for which mounts create (20)")
+    parser.add_argument("--no-goals", action="store_true", help="a missed goal is no failure")
     options = parser.parse_args()
     parts = set(options.parts or ["entries", "mounts"])
     if not parts <= {"entries", "mounts"}:
@@ -131,7 +132,7 @@ def main() -> int:
         (few, _), (many, is_fair) = (with_mounts(count, options.seconds) for count in (2, 16))
         are_met += [compare("create from 2 and 16 mounts", few, many), is_fair]
         print(f"shares within a factor of 3: {'met' if is_fair else 'MISSED'}")
-    return 0 if all(are_met) else 1
+    return 0 if all(are_met) or options.no_goals else 1
 
 
 if __name__ == "__main__":

@@ -164,11 +164,12 @@ def main() -> int:
     parser.add_argument("--operations", type=int, default=20_000, help="in a round (20000)")
     parser.add_argument("--rounds", type=int, default=7, help="for each rate (7)")
     parser.add_argument("--files", type=int, default=10**6, help="in the large project (1000000)")
+    parser.add_argument("--no-goals", action="store_true", help="a missed goal is no failure")
     options = parser.parse_args()
     if not set(options.part) <= set(parts):
         parser.error(f"the parts are {', '.join(parts)}")
     results = [result for name in options.part or parts for result in parts[name](options)]
-    return 0 if all(results) else 1
+    return 0 if all(results) or options.no_goals else 1
 
 
 if __name__ == "__main__":

@@ -250,6 +250,7 @@ def main() -> int:
     parser.add_argument("parts", nargs="*", metavar="PART", help="files, extents or mounts (all)")
     for part, (_, size, _) in PARTS.items():
         parser.add_argument(f"--{part}", type=int, default=size, help=f"the larger size ({size})")
+    parser.add_argument("--no-goals", action="store_true", help="a missed goal is no failure")
     options = parser.parse_args()
     if not set(options.parts) <= set(PARTS):
         parser.error("the parts are files, extents and mounts")
@@ -257,7 +258,8 @@ def main() -> int:
         parser.error("it needs at least 10000 files and 10 extents, and 8 to 64 mounts")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit("terminated"))
     sys.stdout.reconfigure(line_buffering=True)
-    return 0 if all([compare(part, vars(options)[part]) for part in options.parts or PARTS]) else 1
+    are_met = [compare(part, vars(options)[part]) for part in options.parts or PARTS]
+    return 0 if all(are_met) or options.no_goals else 1
 
 
 if __name__ == "__main__":

@@ -754,14 +754,13 @@ impl<'m> LockClient<'m> {
         self.advance(now, slot);
     }
 
-    /// Ends the grace period of a lock that is being revoked. A task calls it if it would use all
-    /// of that time, and leave a large transaction for the other host to wait for.
-    pub fn end_grace(&mut self, now: Instant, name: &LockName) {
+    /// Lets the grace period of a lock that is being revoked last at most this much longer.
+    pub fn shorten_grace(&mut self, now: Instant, name: &LockName, most: Duration) {
         let Some(slot) = self.table.find(name) else { return };
         if let Some(Revoke { phase: Phase::Grace { until }, .. }) =
             &mut self.locks[slot as usize].revoke
         {
-            *until = now.min(*until);
+            *until = now.plus(most).min(*until);
             self.advance(now, slot);
         }
     }

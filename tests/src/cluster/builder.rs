@@ -10,6 +10,7 @@ use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::rng::Rng;
 use crate::sim::world::World;
 use outrider_core::format::features::INCOMPAT_DEFAULT;
+use outrider_core::format::layout::BLOCKS_MIN;
 use outrider_core::format::super_block::Super;
 use outrider_core::server::ServerLimits;
 use std::collections::BTreeMap;
@@ -64,6 +65,12 @@ impl<'c> Builder<'c> {
     /// Sets the size of the new volume.
     pub fn blocks(self, blocks: u64) -> Self {
         Builder { blocks, ..self }
+    }
+
+    /// Makes the new volume so small that an overwrite waits for the removal of its checksum, and
+    /// stays in place. That needs the reserves of the feature `redundancy`.
+    pub fn in_place(self) -> Self {
+        self.blocks(BLOCKS_MIN)
     }
 
     /// Sets the feature bits of the new volume.

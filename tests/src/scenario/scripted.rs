@@ -213,6 +213,7 @@ pub const ALL: &[Script] = &[
     clones::ageing::UNSHARED,
     clones::ageing::FIRST_OVERWRITE,
     clones::ageing::SCATTERED,
+    clones::ageing::TRAILER,
     clones::ageing::LONG_REMOVAL,
     clones::ageing::UNLINKED_IN_PAUSE,
     clones::ageing::EARLIER_TRUNCATION,

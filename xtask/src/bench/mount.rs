@@ -75,7 +75,7 @@ struct Options {
     #[arg(long, value_name = "NAME=DIR,DIR")]
     peer: Vec<Peer>,
     /// A shell command that unmounts and mounts the peer whose name is $1. Without it, the phases
-    /// that need empty caches are skipped on peers.
+    /// that need empty caches are not reported for peers.
     #[arg(long, value_name = "COMMAND", requires = "peer")]
     peer_remount: Option<String>,
     /// Measure this `outrider` program, instead of building one.
@@ -292,17 +292,15 @@ impl Run<'_> {
             let needs_remount =
                 phase.fresh || phase.host > last_host && phase.host >= system.dirs.len();
             last_host = last_host.max(phase.host);
-            if needs_remount && !system.can_remount() {
-                continue;
-            }
-            if needs_remount {
+            let is_valid = !needs_remount || system.can_remount();
+            if needs_remount && is_valid {
                 system.remount()?;
             }
             if system.is_outrider() {
                 thread::sleep(phase.pause);
             }
             match self.phase(phase, system, top, &mut made) {
-                Ok(sample) if phase.is_measured() => add(phase, sample),
+                Ok(sample) if phase.is_measured() && is_valid => add(phase, sample),
                 Ok(_) => {}
                 // passthrough_hp, for one, supports neither direct writes nor punching holes.
                 Err(error)

@@ -9,7 +9,13 @@ use crate::format::{Ino, Seq};
 use crate::lock::client::{Acquired, Class, Refused};
 use crate::lock::{LockName, Mode, Scope};
 use crate::mutant;
+use core::time::Duration;
 use heapless::Vec;
+
+/// The grace of a lock under a long removal. That would use all of a longer one, and the other host
+/// would then wait for a large transaction too. Without any, a host that keeps asking for the lock
+/// would leave the removal only one step for each handover.
+const REMOVAL_GRACE: Duration = Duration::from_millis(15);
 
 /// The locks to acquire in one call.
 pub(super) type Wanted = Vec<(LockName, Mode), HOLDS_MAX>;
@@ -241,7 +247,7 @@ impl OpAttempt<'_, '_, '_, '_> {
         };
         let revoked = self.task.held.iter().copied().find(is_revoked);
         if let Some(name) = revoked.filter(|_| self.task.is_long_removal()) {
-            self.cx.locks.end_grace(self.cx.now, &name);
+            self.cx.locks.shorten_grace(self.cx.now, &name, REMOVAL_GRACE);
             self.fs.release_locks(self.cx, self.task);
             self.claim(ino, true)?;
             self.lock_inodes(&[(ino, Mode::Write)])?;

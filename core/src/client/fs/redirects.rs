@@ -100,12 +100,9 @@ impl OpAttempt<'_, '_, '_, '_> {
         if is_shared {
             return self.redirect((ino, extent), bytes, usage);
         }
-        if self.is_pending(ino) {
-            if self.saves_sync((ino, extent), &bytes)? {
-                self.fs.checksums.sync_costs.on_redirect(ino);
-                return self.redirect((ino, extent), bytes, usage);
-            }
-            self.fs.checksums.sync_costs.on_wait(ino);
+        if self.is_pending(ino) && self.saves_sync((ino, extent), &bytes)? {
+            self.fs.checksums.sync_costs.on_redirect(ino);
+            return self.redirect((ino, extent), bytes, usage);
         }
         self.await_not_pending(ino)?;
 

@@ -124,7 +124,11 @@ impl OpAttempt<'_, '_, '_, '_> {
     pub(super) fn await_not_pending(&mut self, ino: Ino) -> Result<(), Stop> {
         let is_pending = self.is_pending(ino);
         mutant!(WriteBeforeUnseal => let is_pending = false);
-        if is_pending { Err(SYNC.into()) } else { Ok(()) }
+        if !is_pending {
+            return Ok(());
+        }
+        self.fs.checksums.sync_costs.on_wait(ino);
+        Err(SYNC.into())
     }
 
     /// The part of that barrier that applies to a redirect too.

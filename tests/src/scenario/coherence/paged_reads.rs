@@ -62,7 +62,7 @@ pub(in crate::scenario) fn resized(reaches_own_files: bool) -> Result<(), Violat
 }
 
 pub(in crate::scenario) fn reopened() -> Result<(), Violation> {
-    run(0..8, Changes::Contents)
+    run(0..12, Changes::Contents)
 }
 
 fn run(seeds: std::ops::Range<u64>, changes: Changes) -> Result<(), Violation> {

@@ -10,6 +10,7 @@ use super::journals::stage::{OTHER, WRITER};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::offline::resize;
 use crate::check::Violation;
+use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::SECOND;
 use crate::sim::trace::HostId;
@@ -22,7 +23,11 @@ const SIZE: u64 = 2 * LARGE + BLOCK + 100;
 
 /// A file whose checksums are durable, and whose blocks the writer has cached.
 fn cached_file(unit: Unit) -> Result<Pair, Violation> {
-    let mut pair = Pair::new(unit)?;
+    cached_file_on(Cluster::on_volume(false)?, unit)
+}
+
+fn cached_file_on(stage: Cluster, unit: Unit) -> Result<Pair, Violation> {
+    let mut pair = Pair::on(stage, unit)?;
     pair.run(&[Write(0, SIZE), Commit])?;
     pair.compare().map(|()| pair)
 }
@@ -62,15 +67,25 @@ fn wrong_copy() -> Result<(), Violation> {
             (SIZE - 1, &[Write(SIZE, 5), Write(SIZE + 5, 5)]),
             (SIZE - 1, &[Resize(SIZE + 5)]),
             (5 * BLOCK, &[Resize(5 * BLOCK + 2000)]),
-            // The second overwrite takes a margin.
-            (7 * BLOCK, &[Write(LARGE, 1), Write(6 * BLOCK, 1), Write(7 * BLOCK + 9, 1)]),
+            // In place, the third overwrite takes a margin.
+            (
+                7 * BLOCK,
+                &[
+                    Write(2 * LARGE, 1),
+                    Write(LARGE, 1),
+                    Write(6 * BLOCK, 1),
+                    Write(7 * BLOCK + 9, 1),
+                ],
+            ),
             (5 * BLOCK, &[Checksums(Off)]),
         ] {
-            let mut pair = cached_file(unit)?;
-            pair.read_ahead_wrong(WRITER, wrong_at)?;
-            pair.run(steps)?;
-            pair.compare()?;
-            pair.compare_on_other()?;
+            for stage in [Cluster::on_volume(false)?, Cluster::in_place()?] {
+                let mut pair = cached_file_on(stage, unit)?;
+                pair.read_ahead_wrong(WRITER, wrong_at)?;
+                pair.run(steps)?;
+                pair.compare()?;
+                pair.compare_on_other()?;
+            }
         }
     }
     Ok(())

@@ -70,7 +70,7 @@ pub const STAYS_DETECTED: Script =
 
 fn stays_detected() -> Result<(), Violation> {
     for unit in [Unit::Small, Unit::Large] {
-        let (mut pair, bad) = (Pair::on(plan().start()?, unit)?, 5 * LARGE);
+        let (mut pair, bad) = (Pair::on(plan().in_place().start()?, unit)?, 5 * LARGE);
         (0..12).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
         pair.run(&[Swap, Checksums(Off), Swap, Commit])?;
         pair.corrupt(bad)?;
@@ -227,15 +227,16 @@ fn writeback() -> Result<(), Violation> {
 pub const BAD_MARGIN: Script = Script { name: "a margin is unreadable", run: bad_margin };
 
 fn bad_margin() -> Result<(), Violation> {
-    let mut pair = Pair::new(Unit::Small)?;
-    pair.run(&[Write(0, LARGE), Commit])?;
+    let mut pair = Pair::on(pair(15).in_place().start()?, Unit::Small)?;
+    // The first overwrite earns the next one a margin.
+    pair.run(&[Write(0, LARGE), Commit, Write(9 * BLOCK, BLOCK)])?;
     let blkno = pair.blkno(3 * BLOCK)?;
     pair.stage.world.disk_mut().make_unreadable(blkno, true);
     pair.run(&[Write(0, BLOCK), Write(BLOCK, BLOCK)])?;
     // A further read would succeed, and remove more checksums.
     pair.stage.world.disk_mut().make_unreadable(blkno, false);
     pair.run(&[Write(2 * BLOCK, BLOCK)])?;
-    pair.lacks(3 * BLOCK, &[])
+    pair.lacks(4 * BLOCK, &[])
 }
 
 /// A full volume lists what a mount meets, across failovers, a bad copy of the list and an unmount.

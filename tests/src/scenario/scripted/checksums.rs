@@ -167,7 +167,8 @@ pub const NO_SYNC: Script = Script { name: "a checksum cannot be removed durably
 
 fn no_sync() -> Result<(), Violation> {
     let limits = MountLimits { journal_blocks: 0, ..MountLimits::small() };
-    let mut pair = Pair::on(Cluster::with_limits(&[], limits)?, Unit::Small)?;
+    let stage = pair(15).in_place().each_mount(|mount| mount.limits = limits).start()?;
+    let mut pair = Pair::on(stage, Unit::Small)?;
     pair.run(&[Write(0, 9), Fsync, Write(9, 1), Swap, Write(0, 9)])?;
     (0..WRITER.0).for_each(|server| pair.stage.world.crash(HostId(server)));
     pair.run(&[Write(0, 1)])?;
@@ -240,7 +241,7 @@ fn staged() -> Result<(), Violation> {
 pub const DATABASE: Script = Script { name: "a database loses its checksums", run: database };
 
 fn database() -> Result<(), Violation> {
-    let mut pair = Pair::new(Unit::Small)?;
+    let mut pair = Pair::on(Cluster::in_place()?, Unit::Small)?;
     let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
     (0..32).try_for_each(|number| pair.run(&[Write(number * LARGE, LARGE)]))?;
     pair.run(&[Commit])?;
@@ -248,7 +249,8 @@ fn database() -> Result<(), Violation> {
     (0..8).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
     pair.lacks(8 * BLOCK, &[])?;
     (8..256).try_for_each(|block| pair.run(&[Write(block * BLOCK, BLOCK)]))?;
-    pair.stage.require("only the first overwrites sync", entries(&pair) - before <= 8)?;
+    // One sync earns the first margin, seven widen it, and one is for the widest.
+    pair.stage.require("only the first overwrites sync", entries(&pair) - before <= 9)?;
     pair.run(&[Write(32 * LARGE, 9)])?;
     pair.lacks(16 * LARGE + 9, &[])?;
     pair.run(&[Swap, Write(0, 9), Fsync, Write(0, 1), Resize(0), Write(0, 9)])?;

@@ -280,7 +280,7 @@ fn mapped() -> Result<(), Violation> {
 pub const FLUSH_FAILS: Script = Script { name: "staged data is lost", run: flush_fails };
 
 fn flush_fails() -> Result<(), Violation> {
-    let (mut stage, data) = (Cluster::new(&[])?, content(10));
+    let (mut stage, data) = (Cluster::in_place()?, content(10));
     let sealed = stage.released(WRITER, "file", &data)?;
     run(&mut stage.world, SECOND * 2)?;
     let source = stage.source(WRITER, &data)?;

@@ -218,7 +218,7 @@ pub(super) fn write_during_read() -> Result<(), Violation> {
 
 /// A world with a file that is open at two mounts, the first of which has its page.
 fn mapping(seed: u64) -> Result<(World, File, File), Violation> {
-    mapping_in(fault_free(seed, 2, MountLimits::small()), false)
+    mapping_in(Builder::new(seed).mounts(2).boot_ids().in_place().build().world, false)
 }
 
 fn mapping_in(mut world: World, stores: bool) -> Result<(World, File, File), Violation> {

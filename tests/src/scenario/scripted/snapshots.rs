@@ -226,7 +226,7 @@ pub const RESTORED: Script =
 fn restored() -> Result<(), Violation> {
     let moved = [Swap, Move(0, LARGE, 0), Swap];
     for steps in [&[Swap][..], &moved, &[&moved[..2], &[Resize(0), Commit, Commit]].concat()] {
-        let (mut pair, snapshot) = with_snapshot(plan())?;
+        let (mut pair, snapshot) = with_snapshot(plan().in_place())?;
         let content = pair.contents[0].clone();
         pair.run(steps)?;
         restore(&mut pair, "s/one", &content)?;

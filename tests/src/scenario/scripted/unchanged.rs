@@ -142,7 +142,7 @@ pub const STAGED: Script = Script { name: "a cached file is released and staged"
 
 fn staged() -> Result<(), Violation> {
     for is_unsealed in [false, true] {
-        let mut stage = Cluster::new(&[])?;
+        let mut stage = Cluster::in_place()?;
         let [file, cached] = cached_file(&mut stage, "file")?;
         let source = stage.file_with(WRITER, "source", &content(50))?;
         let old_source = open(&mut stage.world, OTHER, source)?;

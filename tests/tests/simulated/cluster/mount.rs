@@ -327,7 +327,8 @@ fn request_blocked_on_server_is_killable() {
     let at = WriteAt::Offset(0);
     let write = Op::Write { ino, handle, at, len: 9000, clear_setid: false, sync: None };
     let fsync = Op::Fsync { ino, handle, data_only: false };
-    for op in [&write, &fsync, &write] {
+    // The first overwrite goes to new blocks, whose loss would make the mount withdraw.
+    for op in [&write, &fsync, &write, &fsync, &write] {
         mount.execute(&asked(op)).unwrap();
     }
     let server = HostId(0);

@@ -240,8 +240,11 @@ fn failed_flush_is_reported_once_per_open_file() {
     let [one, _] = two(7);
     let files = ["file", "other"].map(|text| created(&one, text));
     let sync = |(ino, handle)| call(&one, &Op::Fsync { ino, handle, data_only: false }).map(drop);
-    write(&one, files[0], &[6; 9000]);
-    assert_eq!(files.map(sync), [Ok(()); 2]);
+    // The first overwrite goes to new blocks, whose loss would make the mount withdraw.
+    for byte in [5, 6] {
+        write(&one, files[0], &[byte; 9000]);
+        assert_eq!(files.map(sync), [Ok(()); 2]);
+    }
     write(&one, files[0], &[7; 9000]);
     let fail = |at: &mut Platform, _| at.flushes_to_fail = 1;
     one.world.borrow_mut().with(one.host, fail).unwrap();

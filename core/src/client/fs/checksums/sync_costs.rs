@@ -33,7 +33,7 @@ impl SyncCosts {
         }
     }
 
-    /// A write waits until this file is no longer pending.
+    /// A change of its data waits until this file is no longer pending.
     pub(in crate::client::fs) fn on_wait(&mut self, ino: Ino) {
         match self.position(ino) {
             Some(at) => self.0[at].1 = Cost::Paid,

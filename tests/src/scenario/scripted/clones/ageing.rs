@@ -3,7 +3,7 @@
 use super::super::Script;
 use super::super::calls::{File, begin, begin_with, call, end, open, outcome, write};
 use super::super::checksums::pair::Pair;
-use super::super::checksums::pair::Step::{Commit, Fsync, Punch, Resize, Swap, Write};
+use super::super::checksums::pair::Step::{Checksums, Commit, Fsync, Punch, Resize, Swap, Write};
 use super::super::journals::stage::{OTHER, WRITER, writer};
 use super::super::offline::agent::{BLOCK, write_op};
 use super::super::offline::resize;
@@ -16,6 +16,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::mount::MountState;
+use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Op, Reply, WriteAt};
 use outrider_core::format::checksums::Unit;
@@ -34,7 +35,8 @@ fn unshared() -> Result<(), Violation> {
     ] {
         let plan = plan().blocks(1 << 15).each_mount(|it| it.limits.data_blocks = 512);
         let mut pair = Pair::on(start(plan)?, Unit::Small)?;
-        pair.run(&[Write(0, MIB), Commit, Swap, SHARE_ALL])?;
+        // The removal of a checksum would redirect the write too.
+        pair.run(&[Checksums(Off), Write(0, MIB), Commit, Swap, SHARE_ALL])?;
         pair.run(on_copy)?;
         pair.run(&[Swap])?;
         let (before, steps) = (pair.blkno(LARGE)?, [Write(LARGE, BLOCK)]);
@@ -85,11 +87,27 @@ fn scattered() -> Result<(), Violation> {
 
     // After seven of these syncs, the file is overwritten in place.
     (3..10).try_for_each(|number| pair.run(&[overwrite(number), Fsync]))?;
-    let before = pair.blkno(249 * BLOCK)?;
-    pair.run_with_cuts(&[overwrite(12)])?;
-    let is_in_place = pair.blkno(249 * BLOCK)? == before;
+    let before = pair.blkno(40 * BLOCK)?;
+    pair.run_with_cuts(&[Write(40 * BLOCK, BLOCK)])?;
+    let is_in_place = pair.blkno(40 * BLOCK)? == before;
     pair.stage.require("a database's block stays", is_in_place)?;
-    pair.lacks(MIB, &[])?;
+    // The margins have doubled up to half of the file.
+    pair.lacks(MIB / 2 + MIB / 4, &[])?;
+    finish(pair)
+}
+
+/// A log that rewrites its last bytes with each record soon stops paying for syncs.
+pub const TRAILER: Script = Script { name: "margins are earned by appends", run: trailer };
+
+fn trailer() -> Result<(), Violation> {
+    let mut pair = Pair::on(start(plan())?, Unit::Small)?;
+    let entries = |pair: &Pair| pair.stage.mount(WRITER).counters().journal.entries;
+    pair.run(&[Write(0, BLOCK), Fsync])?;
+
+    let before = entries(&pair);
+    (1..=40).try_for_each(|number| pair.run(&[Write(number * BLOCK - 100, BLOCK + 100), Fsync]))?;
+    let spent = entries(&pair) - before;
+    pair.stage.require(&format!("40 syncs take {spent} entries"), spent <= 40 + 8)?;
     finish(pair)
 }
 

@@ -71,6 +71,12 @@ impl Cluster {
         pair(15).on(formatted(SERVERS)).certain_faults(&[]).clients_max(8).start()
     }
 
+    /// The same on a volume whose overwrites stay [in
+    /// place](Builder::in_place).
+    pub(in crate::scenario::scripted) fn in_place() -> Result<Cluster, Violation> {
+        pair(15).in_place().clients_max(8).start()
+    }
+
     /// Partitions the writer from all servers.
     pub(in crate::scenario::scripted) fn partition(&mut self, how_long: Duration) {
         partition(&mut self.world, WRITER, SERVERS, how_long);

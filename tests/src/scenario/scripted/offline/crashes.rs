@@ -70,7 +70,7 @@ fn audit_replay(image: DiskImage, volume: Super) -> Result<(), Violation> {
 
 /// Starts with a committed file, whose mtime is not that of later writes.
 fn start(data: &[u8]) -> Result<(Cluster, File), Violation> {
-    let mut stage = Cluster::on_volume(false)?;
+    let mut stage = Cluster::in_place()?;
     let file = stage.file_with(WRITER, "file", data)?;
     change(&mut stage.world, file, 5)?;
     run(&mut stage.world, SECOND * 2)?;
