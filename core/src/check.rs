@@ -43,8 +43,8 @@
 //! # Passes and memory
 //!
 //! Nodes are read once. Run blocks are read twice, and a third time if entries or indexes differ.
-//! Memory is a fixed part plus an amount per volume block, regardless of the contents: three bits
-//! for the block map, 0.2 bytes for runs and 0.5 bytes for directories. There is no inode table.
+//! Memory is a fixed part, three bits per block for the block map, and the [`Room`] for runs and
+//! directories. There is no inode table.
 //! Anything that exceeds its table is not checked, and [`Check::limit`] reports that.
 //!
 //! # Checking a volume in use
@@ -85,6 +85,7 @@ mod merge;
 mod names;
 mod records;
 mod ring;
+mod room;
 mod run;
 mod runs;
 mod shared;
@@ -116,6 +117,7 @@ use map::Map;
 use outrider_hal::{BlockOp, BlockRequest, BlockResult, Completion, Tag};
 use records::{Claim, Context, Records};
 use ring::Rings;
+pub use room::Room;
 use run::{Progress, RunCheck};
 use runs::{RunConflict, Runs};
 use shared::Shared;
@@ -291,6 +293,15 @@ pub struct Check<'m> {
 impl<'m> Check<'m> {
     /// Carves a checker for a volume whose super block, or its spare, has been verified.
     pub fn carve(arena: &mut Arena<'m>, volume: &Super) -> Result<Check<'m>, ArenaFull> {
+        Check::carve_with(arena, volume, Room::typical(volume.blocks()))
+    }
+
+    /// Carves a checker whose tables have this room.
+    pub fn carve_with(
+        arena: &mut Arena<'m>,
+        volume: &Super,
+        room: Room,
+    ) -> Result<Check<'m>, ArenaFull> {
         let (blocks, limits) = (volume.blocks(), limits(volume.blocks()));
         let mut pins = Pins::carve(arena, &limits)?;
         pins.begin(JOB);
@@ -312,13 +323,13 @@ impl<'m> Check<'m> {
             is_pinned: false,
             walk: Walk::none(),
             records: Records::new(blocks),
-            runs: Runs::carve(arena, blocks)?,
+            runs: Runs::carve(arena, room.runs)?,
             clients: Clients::carve(arena, volume.fields().limits.clients.get())?,
             shared: Shared::carve(arena, volume)?,
             snapshots: Snapshots::carve(arena)?,
             wants_snapshot_data: false,
             run: None,
-            items: Items::carve(arena, volume)?,
+            items: Items::carve(arena, volume, room)?,
             partial: false,
             items_partial: false,
             runnable: true,

@@ -14,12 +14,6 @@ use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::{BlockNo, Ino};
 
-/// Capacity of the directory table for a volume of `blocks` blocks.
-pub(super) const fn capacity(blocks: u64) -> u32 {
-    let most = 65_536 + blocks / 64;
-    if most > 1 << 28 { 1 << 28 } else { most as u32 }
-}
-
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
     Unknown,
@@ -42,8 +36,8 @@ pub(super) struct Directories<'m> {
 }
 
 impl<'m> Directories<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, blocks: u64) -> Result<Directories<'m>, ArenaFull> {
-        Ok(Directories { table: Table::carve(arena, capacity(blocks))? })
+    pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Directories<'m>, ArenaFull> {
+        Ok(Directories { table: Table::carve(arena, count)? })
     }
 
     pub(super) fn clear(&mut self) {

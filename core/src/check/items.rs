@@ -22,6 +22,7 @@ use super::inode::{InodeCheck, Mapped, ROOT};
 use super::map::Map;
 use super::merge::{At, Merge, Next as Step};
 use super::records::Records;
+use super::room::Room;
 use super::runs::Runs;
 use super::shared::Shared;
 use crate::arena::{Arena, ArenaFull};
@@ -77,17 +78,21 @@ pub(super) struct Items<'m> {
 }
 
 impl<'m> Items<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, volume: &Super) -> Result<Items<'m>, ArenaFull> {
+    pub(super) fn carve(
+        arena: &mut Arena<'m>,
+        volume: &Super,
+        room: Room,
+    ) -> Result<Items<'m>, ArenaFull> {
         let name_key = volume.fields().name_key;
         Ok(Items {
             phase: Phase::Done,
             frames: 0,
-            merge: Merge::carve(arena, volume.blocks())?,
+            merge: Merge::carve(arena, room.runs)?,
             inode: InodeCheck::new(NameSecret(name_key)),
             mapped: None,
             has_root: false,
             differences: Differences::carve(arena, &name_key)?,
-            directories: Directories::carve(arena, volume.blocks())?,
+            directories: Directories::carve(arena, room.directories)?,
             accounts: Accounts::carve(arena, volume.blocks(), NameSecret(name_key))?,
             met: None,
         })

@@ -9,7 +9,7 @@
 //! * A call that stops to wait for a block changes nothing. Each cursor reads ahead.
 //! * The runs have been checked: their keys ascend and start at the key in the manifest.
 
-use super::runs::{Run, Runs, capacity};
+use super::runs::{Run, Runs};
 use crate::arena::{Arena, ArenaFull};
 use crate::block::{Cache, FrameId, Pins};
 use crate::error::{Corruption, Error, Stop};
@@ -63,8 +63,8 @@ pub(super) struct Merge<'m> {
 }
 
 impl<'m> Merge<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, blocks: u64) -> Result<Merge<'m>, ArenaFull> {
-        let cursors = arena.slice(capacity(blocks), |_| BLANK)?;
+    pub(super) fn carve(arena: &mut Arena<'m>, runs: u32) -> Result<Merge<'m>, ArenaFull> {
+        let cursors = arena.slice(runs, |_| BLANK)?;
         Ok(Merge { cursors, len: 0, last: None, ahead: 1 })
     }
 

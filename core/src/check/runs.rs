@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! * `runs` is in manifest key order: by level, then smallest key, then order number.
-//! * Memory is bounded by [`capacity`]; further runs are counted but not stored.
+//! * Memory is bounded; further runs are counted but not stored.
 
 use super::table::Table;
 use crate::arena::{Arena, ArenaFull};
@@ -14,15 +14,6 @@ use crate::format::root::LEVELS;
 use crate::format::run::RunBlock;
 use crate::format::{BlockNo, RunId};
 use zerocopy::FromBytes;
-
-/// Capacity of the run table for a volume of `blocks` blocks: four times the run count at which
-/// commits stall, plus an eighth of the volume in segments.
-pub(super) const fn capacity(blocks: u64) -> u32 {
-    let most = 4096 + blocks / 2048;
-    let fit = blocks / 3;
-    let least = if most < fit { most } else { fit };
-    if least > 1 << 24 { 1 << 24 } else { least as u32 }
-}
 
 /// Parses and validates a manifest record.
 pub(super) fn run_entry<'v>(
@@ -94,11 +85,8 @@ pub(super) enum RunConflict {
 }
 
 impl<'m> Runs<'m> {
-    pub(super) fn carve(arena: &mut Arena<'m>, blocks: u64) -> Result<Runs<'m>, ArenaFull> {
-        Ok(Runs {
-            runs: Table::carve(arena, capacity(blocks))?,
-            order: Table::carve(arena, capacity(blocks))?,
-        })
+    pub(super) fn carve(arena: &mut Arena<'m>, count: u32) -> Result<Runs<'m>, ArenaFull> {
+        Ok(Runs { runs: Table::carve(arena, count)?, order: Table::carve(arena, count)? })
     }
 
     pub(super) fn clear(&mut self) {

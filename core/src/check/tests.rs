@@ -68,7 +68,7 @@ fn check(disk: &mut Disk, volume: &Super) -> (Vec<Finding>, Counts) {
 
 #[test]
 fn small_volume_has_the_documented_room_for_directories() {
-    assert_eq!(super::directories::capacity(16_384), 65_536 + 256);
+    assert_eq!(super::Room::typical(16_384).directories, 65_536 + 256);
 }
 
 fn newest(disk: &Disk) -> Root {

@@ -3,7 +3,7 @@
 use crate::device::{Device, REQUEST_BLOCKS, read_each};
 use crate::options::{Meter, Phase};
 use outrider_core::arena::{Arena, REGION_ALIGN};
-use outrider_core::check::{Check, Finding};
+use outrider_core::check::{Check, Finding, Limit, Room};
 use outrider_core::format::super_block::Super;
 use outrider_core::node::{More, OnDevice};
 use outrider_hal::{Block, BlockOp, BlockRequest, Completion, IoError};
@@ -19,14 +19,42 @@ pub(crate) fn check(
     has_corrupt_snapshots: bool,
     are_snapshots_protected: bool,
 ) -> Result<u64, Vec<Finding>> {
-    // The checker reads runs twice.
-    meter.begin(Phase::Check, 2 * run_blocks);
+    let mut room = Room::typical(volume.blocks());
+    loop {
+        // The checker reads runs twice.
+        meter.begin(Phase::Check, 2 * run_blocks);
+        let (inodes, limit) = check_with(
+            device,
+            volume,
+            meter,
+            room,
+            has_corrupt_snapshots,
+            are_snapshots_protected,
+        )?;
+        match limit.and_then(|limit| room.enlarged(limit)) {
+            Some(more) => room = more,
+            None => return Ok(inodes),
+        }
+    }
+}
+
+/// Checks with this room. Also returns the table that has overflowed, if any.
+fn check_with(
+    device: &mut dyn Device,
+    volume: &Super,
+    meter: &mut Meter<'_>,
+    room: Room,
+    has_corrupt_snapshots: bool,
+    are_snapshots_protected: bool,
+) -> Result<(u64, Option<Limit>), Vec<Finding>> {
     let mut measure = Arena::measuring();
-    drop(Check::carve(&mut measure, volume).expect("the volume's block map is in memory already"));
+    drop(
+        Check::carve_with(&mut measure, volume, room).expect("the block map is in memory already"),
+    );
     let mut memory = Box::new_uninit_slice(measure.bytes_used() + REGION_ALIGN);
     let padding = memory.as_ptr().addr().next_multiple_of(REGION_ALIGN) - memory.as_ptr().addr();
     let mut arena = Arena::new(&mut memory[padding..]).expect("the region is aligned");
-    let mut check = Check::carve(&mut arena, volume).expect("the region was measured");
+    let mut check = Check::carve_with(&mut arena, volume, room).expect("the region was measured");
     if !are_snapshots_protected {
         check.include_snapshot_data();
     }
@@ -39,7 +67,7 @@ pub(crate) fn check(
             return Err(findings);
         }
         if check.is_done() {
-            return Ok(check.counts().inodes);
+            return Ok((check.counts().inodes, check.limit()));
         }
         let read = |request| match request {
             BlockRequest { tag, op: BlockOp::Read(blkno, block) } => (blkno, tag, block),

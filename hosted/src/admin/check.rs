@@ -16,7 +16,7 @@ use crate::failure::Failure;
 use crate::volume::device::{DeviceReader, carved, drive};
 use crate::volume::journals::{self, Journal, Loss};
 use crate::volume::reader::Volume;
-use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem};
+use outrider_core::check::{ATTEMPTS, Check, Finding, Id, Problem, Room};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
@@ -168,11 +168,23 @@ pub(crate) fn check_volume(
     device: &Path,
     rate: Option<NonZeroU64>,
     with_snapshot_data: bool,
+    progress: impl FnMut(&Check<'_>),
+) -> Result<Checked, Failure> {
+    check_with_room(device, rate, with_snapshot_data, None, progress)
+}
+
+/// Checks with this room, or the typical one. Begins again with more if a table overflows.
+fn check_with_room(
+    device: &Path,
+    rate: Option<NonZeroU64>,
+    with_snapshot_data: bool,
+    room: Option<Room>,
     mut progress: impl FnMut(&Check<'_>),
 ) -> Result<Checked, Failure> {
     let reader = DeviceReader::open_with_retries(device)?;
     let volume = reader.volume()?;
-    let mut check = carved(|arena| Check::carve(arena, &volume))?;
+    let room = room.unwrap_or(Room::typical(volume.blocks()));
+    let mut check = carved(|arena| Check::carve_with(arena, &volume, room))?;
     if with_snapshot_data {
         check.include_snapshot_data();
     }
@@ -223,6 +235,10 @@ pub(crate) fn check_volume(
     if check.is_outgrown() && blocks_now()? > volume.blocks() {
         drop(pin);
         return check_volume(device, rate, with_snapshot_data, progress);
+    }
+    if let Some(more) = check.limit().and_then(|limit| room.enlarged(limit)) {
+        drop(pin);
+        return check_with_room(device, rate, with_snapshot_data, Some(more), progress);
     }
     if check.is_busy() {
         return Err(Failure::new(format!(
@@ -312,4 +328,28 @@ fn journal_finding(bad: &BadBlock) -> Finding {
         Cause::Unreadable => Problem::Io(IoError::Device),
     };
     Finding::new(Id::RunItems, Extent::new(bad.blkno, 1), wrong)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Room, check_with_room};
+    use crate::volume::mkfs::{Config, create};
+    use outrider_core::format::super_block::ClusterLimits;
+    use outrider_hal::Endpoint;
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    #[test]
+    fn check_begins_again_when_a_table_overflows() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut voters = [None; 7];
+        voters[0] = Some(Endpoint::from(SocketAddr::from((Ipv4Addr::LOCALHOST, 1))));
+        let (limits, label, size) = (ClusterLimits::standard(), [0; 64], Some(64 << 20));
+        let config = Config { voters, limits, label, uuid: None, size, force: 0, features: 0 };
+        create(file.path(), &config).unwrap();
+
+        let none = Room { runs: 0, directories: 0 };
+        let check = check_with_room(file.path(), None, false, Some(none), |_| {}).unwrap().check;
+        assert_eq!((check.limit(), check.counts().inodes), (None, 1));
+        assert!(check.are_items_compared());
+    }
 }
