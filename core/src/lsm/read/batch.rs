@@ -40,7 +40,9 @@ pub(super) struct Batch<'m> {
 
 impl<'m> Batch<'m> {
     pub(super) fn carve(arena: &mut Arena<'m>, runs: u32) -> Result<Batch<'m>, ArenaFull> {
-        Ok(Batch { runs: arena.vec(runs.max(WIDTH as u32))?, left_out: None, hinted_from: 0 })
+        // Only a backlog in level 0 needs more than the first page.
+        let runs = arena.lazy(runs.max(WIDTH as u32))?;
+        Ok(Batch { runs, left_out: None, hinted_from: 0 })
     }
 
     pub(super) fn clear(&mut self) {
