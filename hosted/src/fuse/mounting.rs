@@ -429,11 +429,32 @@ impl MountPoint {
         if self.by_helper {
             return MountPoint::detach_by_helper(&path, how);
         }
-        let flags = match how {
-            Detach::IfIdle => UnmountFlags::NOFOLLOW,
-            Detach::Lazily => UnmountFlags::NOFOLLOW | UnmountFlags::DETACH,
-        };
-        without_descriptors(|| unmount(&path, flags))
+        match how {
+            // A descriptor would make the mount busy, so this has to trust the path.
+            Detach::IfIdle => without_descriptors(|| unmount(&path, UnmountFlags::NOFOLLOW)),
+            Detach::Lazily => without_descriptors(|| self.detach_by_descriptor(&path)),
+        }
+    }
+
+    /// Unmounts lazily. `umount -f` can detach the mount at any time, and `path` then leads to what
+    /// lay below. A descriptor keeps naming the mount that was opened.
+    fn detach_by_descriptor(&self, path: &Path) -> rustix::io::Result<()> {
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let root = rustix::fs::open(path, flags, Mode::empty())?;
+
+        // If our mount is still there, the path has not led below it.
+        let topmost = device_at(path);
+        let topmost = topmost.map_err(|error| Errno::from_io_error(&error).unwrap_or(Errno::IO))?;
+        if topmost.as_ref() != Some(&self.device) {
+            return Ok(());
+        }
+
+        // This thread has its own table of descriptors.
+        match unmount(format!("/proc/thread-self/fd/{}", root.as_raw_fd()), UnmountFlags::DETACH) {
+            // Another process has detached it meanwhile.
+            Err(Errno::INVAL) => Ok(()),
+            result => result,
+        }
     }
 
     fn detach_by_helper(path: &Path, how: Detach) -> io::Result<()> {
