@@ -95,11 +95,15 @@ fn file_that_a_read_only_mount_has_met_stays_listed_after_a_repair() {
 fn file_is_listed_until_it_is_deleted_replaced_verified_or_accepted() {
     let Some(site) = Site::new(&[]) else { return };
     let overwrite = "dd if=good of=two/bad bs=1M conv=notrunc";
+    // Without room for new blocks, an overwrite goes to the listed ones.
+    let fill = "fallocate -l $(($(df -B1 --output=avail two | tail -1) - (8 << 20))) two/filler";
+    let in_place = format!("{fill}; sync two/filler; {overwrite}; rm two/filler");
     let stays = "$O checksums add two/bad; $O scrub --data two; $O bad-data list two | grep /bad";
     for remedy in [
         "rm one/bad",
         "cp good one/bad",
-        &format!("{overwrite}; {stays}; $O bad-data verify two"),
+        &format!("{overwrite}; $O bad-data verify two"),
+        &format!("{in_place}; {stays}; $O bad-data verify two"),
         "$O bad-data accept volume $(stat -c %i one/bad)",
         "$O checksums off one/bad",
     ] {
