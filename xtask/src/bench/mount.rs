@@ -306,6 +306,13 @@ impl Run<'_> {
                 Err(error)
                     if matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::Unsupported)
                         && system.may_lack_operations() => {}
+                // A peer need not show one mount's changes on another at once.
+                Err(error)
+                    if error.kind() == ErrorKind::StaleNetworkFileHandle
+                        && system.may_lack_operations() =>
+                {
+                    eprintln!("xtask: no figure for {} on {}: {error}", phase.name, system.name);
+                }
                 Err(error) => {
                     return Err(Failure(format!("{} on {}: {error}", phase.name, system.name)));
                 }
