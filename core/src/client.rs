@@ -10,7 +10,7 @@ pub mod fs;
 pub mod items;
 pub mod journal;
 pub mod loans;
-pub mod mount;
+pub mod node;
 pub mod op;
 pub mod reader;
 mod run_blocks;

@@ -9,7 +9,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{Mount, MountLimits, MountState};
+use outrider_core::client::node::{Mount, MountLimits, MountState};
 use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 use programs::MountProgram;

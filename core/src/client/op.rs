@@ -163,7 +163,7 @@ pub enum Answer<B> {
 #[expect(clippy::large_enum_variant, reason = "there is no heap")]
 pub enum Resume {
     /// The transfer has ended. A write is not durable until [`Op::Fsync`], and its data may still
-    /// be in [write-behind](super::mount::Mount::set_write_behind).
+    /// be in [write-behind](super::node::Mount::set_write_behind).
     Transferred(Result<(), IoError>),
     /// Likewise for a transfer that has succeeded, and has [asked for sums](Transfer::sums).
     Summed(BlockSums),

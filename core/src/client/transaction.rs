@@ -45,7 +45,7 @@
 //!
 //! After a failed flush, any write since the last successful flush may be lost. The runs are still
 //! in memory, so all are rewritten and flushed. File data is not: those writes were acknowledged
-//! and their buffers released. The mount handles that loss, in `mount::write_errors`.
+//! and their buffers released. The mount handles that loss, in `node::write_errors`.
 //!
 //! # Refusals
 //!

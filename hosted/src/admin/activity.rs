@@ -6,7 +6,7 @@
 //! * No connection outlasts a query, because a leader admits only a few.
 
 use crate::admin::connection::{AdminConnection, VerifiedLeader};
-use outrider_core::client::mount::SKIP_TO_REREAD;
+use outrider_core::client::node::SKIP_TO_REREAD;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::message::{
     ActivityQuery, ActivityRecord, AwaitedLockRecord, ClientRequest, EXPORT_RECORDS_MAX,

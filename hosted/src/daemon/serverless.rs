@@ -13,7 +13,7 @@ use crate::volume::device::DeviceReader;
 use crate::volume::journals::{self, Journal};
 use crate::volume::reader::Volume;
 use crate::volume::replica::{explain, find_unless_volume, other_owner};
-use outrider_core::client::mount::ServerlessVolume;
+use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::Seq;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::log;

@@ -11,7 +11,7 @@
 //! * After file data was lost, or an eviction or a crash has lost changes, the next request
 //!   to complete fails with EIO.
 
-use outrider_core::client::mount::Mount;
+use outrider_core::client::node::Mount;
 use outrider_hal::Instant;
 use outrider_hosted::fuse::PendingReply;
 use outrider_hosted::sys::fault::{self, IncidentKind};

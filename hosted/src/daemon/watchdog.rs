@@ -82,7 +82,7 @@ pub(crate) fn mount_grace(lease: Duration, recovery: Duration) -> Duration {
 mod tests {
     use super::protocol::SUSPEND_TIMEOUT;
     use super::{Report, mount_grace, server_grace};
-    use outrider_core::client::mount::MountTiming;
+    use outrider_core::client::node::MountTiming;
     use outrider_core::quorum::{DRIFT_PERCENT, Timing};
     use outrider_hal::Instant;
     use std::time::Duration;

@@ -5,7 +5,7 @@ use super::control::status::VolumeStatus;
 use super::node::MountNode;
 use super::rejoin::{Inquiry, RejoinCounters, Task};
 use crate::platform::node::Handle;
-use outrider_core::client::mount::{Counters, Mount, MountState};
+use outrider_core::client::node::{Counters, Mount, MountState};
 use outrider_core::client::op::archive::Awaited;
 use outrider_core::client::op::{Answer, OpError, Request, RequestId, Resume};
 use outrider_core::file_locks::FileLock;

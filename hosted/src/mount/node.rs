@@ -11,7 +11,7 @@ use super::rejoin::{Rejoin, Task};
 use crate::platform::memory::{Mapping, measured_region};
 use crate::platform::node::Handle;
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::{Mount, MountConfig, MountLimits, StartError};
+use outrider_core::client::node::{Mount, MountConfig, MountLimits, StartError};
 use outrider_core::client::op::{Answer, RequestId};
 use outrider_core::format::ClientId;
 use outrider_core::lock::client::kernel_cache::Invalidation;

@@ -27,7 +27,7 @@ use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::platform::write_behind::WriteBehind;
 use neighbours::Requests;
-use outrider_core::client::mount::WRITES_IN_FLIGHT_MAX;
+use outrider_core::client::node::WRITES_IN_FLIGHT_MAX;
 use outrider_hal::{BlockDevice, BlockOp, BlockRequest, Completion, IoError};
 use outrider_repair::SharedOverlay;
 use rustix::fs::OFlags;

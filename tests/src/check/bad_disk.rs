@@ -29,7 +29,7 @@ use crate::sim::time::{MILLI, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use effects::Effect;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError, Reply};
 use outrider_core::format::Ino;
 use outrider_hal::{BlockNo, IoError};

@@ -6,7 +6,7 @@ use crate::sim::platform::{Call, Platform};
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::OpError;
 use std::cell::RefCell;
 use std::rc::Rc;

@@ -9,7 +9,7 @@ use crate::sim::trace::HostId;
 use outrider_core::arena::Arena;
 use outrider_core::block::Chaos;
 use outrider_core::client::fs::{ShownSnapshots, SyncPolicy};
-use outrider_core::client::mount::{MountConfig, MountLimits, MountTiming, ServerlessVolume};
+use outrider_core::client::node::{MountConfig, MountLimits, MountTiming, ServerlessVolume};
 use outrider_core::format::quorum::{BootId, HostId as QuorumHost, Incarnation, Slot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::Machine;

@@ -5,7 +5,7 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::net::Net;
 use crate::sim::trace::HostId;
 use outrider_core::arena::{Arena, REGION_ALIGN};
-use outrider_core::client::mount::ServerlessVolume;
+use outrider_core::client::node::ServerlessVolume;
 use outrider_core::format::features::{INCOMPAT_DEFAULT, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY};
 use outrider_core::format::item::Time as FileTime;
 use outrider_core::format::layout::SUPER_BLKNO;

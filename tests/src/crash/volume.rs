@@ -16,7 +16,7 @@ use crate::sim::platform::{Call, Platform};
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{MountState, MountTiming};
+use outrider_core::client::node::{MountState, MountTiming};
 use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::client::op::{
     EntryReader, Handle, Omit, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, XattrNameBuf,

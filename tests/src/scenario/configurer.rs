@@ -9,7 +9,7 @@ use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::format::settings::Settings;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::{Machine, Role};

@@ -20,7 +20,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::{MountLimits, MountState, Refusal};
+use outrider_core::client::node::{MountLimits, MountState, Refusal};
 use std::time::Duration;
 
 const SERVERS: u16 = 2;

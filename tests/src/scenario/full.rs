@@ -34,7 +34,7 @@ use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use driver::{Driver, Port, Script, join};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::extent::Extent;
 use outrider_core::format::features::INCOMPAT_CLONES;

@@ -22,7 +22,7 @@ use crate::sim::time::MINUTE;
 use crate::sim::world::World;
 use applications::{ApplicationLog, Applications, Disruptions, Linearizable};
 use links::Links;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::format::features::INCOMPAT_SETTINGS;
 use outrider_core::lock::client::kernel_cache::HOLD_TIME_MIN;
 use outrider_core::reservation::Mode;

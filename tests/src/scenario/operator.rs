@@ -5,7 +5,7 @@ use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::MINUTE;
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::format::super_block::Super;
 use outrider_core::format::wire::greeting::{Machine, Role};
 use outrider_core::format::wire::message::{

@@ -28,7 +28,7 @@ use crate::sim::time::{MILLI, MINUTE};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountState, Refusal};
+use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, SetTime,
 };

@@ -34,7 +34,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use checker::ServerChecker;
 use log::Log;
-use outrider_core::client::mount::{MountLimits, MountTiming};
+use outrider_core::client::node::{MountLimits, MountTiming};
 use outrider_core::format::features::INCOMPAT_DEFAULT;
 use outrider_core::format::quorum::HostId as MachineId;
 use outrider_core::format::super_block::Super;

@@ -19,7 +19,7 @@ use bad_disk::BadDiskPort;
 use block_cache::BlockCache;
 use outrider_core::arena::{Arena, ArenaFull};
 use outrider_core::client::fs::ChecksumPolicy;
-use outrider_core::client::mount::{
+use outrider_core::client::node::{
     DiscardUnit, Mount, MountConfig, MountLimits, MountState, MountTiming, StartError,
 };
 use outrider_core::client::op::quota::QuotaOp;

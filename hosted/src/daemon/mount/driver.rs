@@ -13,7 +13,7 @@ use super::Requests;
 use super::status::{Shared, Status};
 use super::watchdog_feed::WatchdogFeed;
 use crate::daemon::syncfs::SyncQueue;
-use outrider_core::client::mount::{Mount as Node, MountState};
+use outrider_core::client::node::{Mount as Node, MountState};
 use outrider_core::client::op::{Answer, RequestId};
 use outrider_core::format::bad_block::BadBlock;
 use outrider_core::lock::client::kernel_cache::Invalidation;

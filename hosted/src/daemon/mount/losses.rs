@@ -7,7 +7,7 @@
 
 use super::status::Status;
 use super::{NodeHandle, messages};
-use outrider_core::client::mount::{MountState, Refusal};
+use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::format::Ino;
 use outrider_hosted::mount::MountNode;
 use outrider_hosted::mount::rejoin::RejoinCounters;

@@ -2,7 +2,7 @@
 
 use super::status::Status;
 use crate::failure::Failure;
-use outrider_core::client::mount::{MountState, Refusal};
+use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Mount;
 use outrider_hosted::sys::mountinfo::{ForeignProcess, foreign_users, mounts};

@@ -9,7 +9,7 @@ use crate::admin::connection::diagnose_no_server;
 use crate::daemon::exit_report::ExitReport;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::format::Ino;
 use outrider_core::format::wire::message::ClientInfo;
 use outrider_hal::Clock;

@@ -6,7 +6,7 @@ use super::losses::Losses;
 use super::status::Status;
 use super::{NodeHandle, setup};
 use crate::failure::Failure;
-use outrider_core::client::mount::{MountConfig, MountState};
+use outrider_core::client::node::{MountConfig, MountState};
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::mount::{MountNode, NewClient};
 use outrider_hosted::platform::clock::BootClock;

@@ -25,7 +25,7 @@ use crate::daemon::embedded_server::EmbeddedServer;
 use crate::daemon::exit_report::ExitReport;
 use crate::daemon::incident_reporter;
 use crate::volume::exclusive::acquire::Held;
-use outrider_core::client::mount::Obstacle;
+use outrider_core::client::node::Obstacle;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::Mount;
 use outrider_hosted::mount::{Busy, State};

@@ -1,6 +1,6 @@
 //! State that the node's thread and the main thread of a mount share.
 
-use outrider_core::client::mount::{MountState, Refusal};
+use outrider_core::client::node::{MountState, Refusal};
 use outrider_core::format::wire::ErrorCode;
 use outrider_hosted::fuse::Connection;
 use outrider_hosted::mount::MountNode;

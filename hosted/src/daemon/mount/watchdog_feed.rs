@@ -6,7 +6,7 @@ use super::status::Shared;
 use crate::daemon::watchdog::{ClientName, Report, Watchdog, WatchedMount, mount_grace};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
-use outrider_core::client::mount::Mount as Node;
+use outrider_core::client::node::Mount as Node;
 use outrider_core::lock::client::kernel_cache::cache_lifetime;
 use outrider_hal::Instant;
 use outrider_hosted::platform::async_writes::WriteProbe;

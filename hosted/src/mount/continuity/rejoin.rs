@@ -28,7 +28,7 @@
 
 use super::{FileState, Usage};
 use handles::{Handles, after_eviction};
-use outrider_core::client::mount::{Mount, MountState, Refusal};
+use outrider_core::client::node::{Mount, MountState, Refusal};
 use outrider_core::client::op::{Answer, Handle, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;

@@ -3,7 +3,7 @@
 use super::latency::Latency;
 use crate::mount::rejoin::RejoinCounters;
 use outrider_core::client::fs::SyncPolicy;
-use outrider_core::client::mount::{Counters, MountState};
+use outrider_core::client::node::{Counters, MountState};
 use outrider_core::client::op::{Op, OpError, Reply};
 use outrider_core::file_locks::{Family, FileLock, Kind};
 use outrider_core::format::key::IndexKind;

@@ -14,7 +14,7 @@ use super::{Answers, Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::PoolBuf;
 use crate::sync::locked;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpBuffer, OpError, Request, RequestId, WriteAt};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::SeqCst;

@@ -5,7 +5,7 @@ use super::pending::{Pending, RequestKind, Signal};
 use super::{Client, ClientHandle, Dispatcher};
 use crate::fuse::Buffer;
 use crate::mount::buffers::BUFFER_BYTES_MIN;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError, Request};
 
 impl<H: ClientHandle> Dispatcher<H> {

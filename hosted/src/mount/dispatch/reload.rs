@@ -16,7 +16,7 @@ use crate::mount::continuity::{CrashState, Record, State};
 use crate::mount::node::MountNode;
 use crate::platform::node::Handle;
 use crate::sync::locked;
-use outrider_core::client::mount::Obstacle;
+use outrider_core::client::node::Obstacle;
 use outrider_core::client::op::RequestId;
 use outrider_hal::Instant;
 use std::sync::atomic::Ordering;

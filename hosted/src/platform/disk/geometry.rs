@@ -6,7 +6,7 @@
 //!   lease. A seek to the end takes that lock, which a discard holds until it has completed.
 #![expect(unsafe_code, reason = "no library wraps this ioctl")]
 
-use outrider_core::client::mount::DiscardUnit;
+use outrider_core::client::node::DiscardUnit;
 use outrider_hal::BLOCK_BYTES;
 use rustix::fs::{major, minor};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};

@@ -12,7 +12,7 @@ use crate::platform::clock::BootClock;
 use crate::platform::wait::Waker;
 use crate::platform::write_barrier::WriteBarrier;
 use crate::sys::log::{notice, warn};
-use outrider_core::client::mount::Mount;
+use outrider_core::client::node::Mount;
 use outrider_core::format::wire::message::Preempt;
 use outrider_core::reservation::{
     Duty, Host, Lock, Mode, Passage, Registrar, Registration, preempt,

@@ -17,7 +17,7 @@
 use super::{Inode, Kernel, Pid, STALL_MAX, State};
 use crate::model::OpOutput;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::Mount;
+use outrider_core::client::node::Mount;
 use outrider_core::client::op::{Attr, NameBuf, Op, OpError, RenameMode, Reply, ReplyTtl};
 use outrider_core::format::Ino;
 use outrider_core::lock::LockName;

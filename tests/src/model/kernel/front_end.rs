@@ -7,7 +7,7 @@ use super::{Kernel, Pid, Stage};
 use crate::model::{OpOutput, User};
 use crate::sim::platform::{Call, Platform, Visibility};
 use crate::sim::rng::Chance;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Caller, Op, OpError, ReplyTtl, Request, RequestId};
 use outrider_hal::Instant;
 use outrider_hosted::fuse::{Caching, Details};

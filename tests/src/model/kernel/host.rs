@@ -16,7 +16,7 @@ use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::rc::Rc;

@@ -8,7 +8,7 @@
 use super::{Failure, Kernel, Pid};
 use crate::model::kernel::threads::until;
 use crate::model::{OpOutput, User};
-use outrider_core::client::mount::Mount;
+use outrider_core::client::node::Mount;
 use outrider_core::client::op::{Handle, Op, OpError, Reply, WriteAt};
 use outrider_core::format::Ino;
 use outrider_hal::BLOCK_BYTES;

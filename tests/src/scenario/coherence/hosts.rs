@@ -20,7 +20,7 @@ use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::OpError;
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeMap;

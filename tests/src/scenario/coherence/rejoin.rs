@@ -25,7 +25,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::OpError;
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;

@@ -7,7 +7,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use std::time::Duration;
 
 /// Counter of completed reloads.

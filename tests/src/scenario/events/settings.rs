@@ -14,7 +14,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::format::features::INCOMPAT_SETTINGS;
 use std::cell::RefCell;
 use std::collections::VecDeque;

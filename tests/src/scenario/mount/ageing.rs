@@ -14,7 +14,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply};
 use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::cell::Cell;

@@ -22,7 +22,7 @@ use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, XattrMode, XattrNameBuf};
 use outrider_core::format::super_block::Super;
 use outrider_hal::Instant;

@@ -30,7 +30,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::format::features::INCOMPAT_ARCHIVE;
 use programs::{Model, Program};
 use std::cell::RefCell;

@@ -6,7 +6,7 @@ use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, Time as Moment};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::Op;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
 use outrider_core::client::op::tags::{TagPage, TagQuery};

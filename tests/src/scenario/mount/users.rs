@@ -17,7 +17,7 @@ use crate::sim::time::MILLI;
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Counters, MountState};
+use outrider_core::client::node::{Counters, MountState};
 use outrider_core::client::op::{
     Handle, NewMode, Op, OpError, OpenAccess, OpenHow, RenameMode, Reply, WriteAt,
 };

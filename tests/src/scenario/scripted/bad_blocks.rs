@@ -19,7 +19,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError};
 use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};

@@ -13,7 +13,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::SECOND;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;

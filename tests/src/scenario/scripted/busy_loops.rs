@@ -7,7 +7,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 
 /// A mount has nothing left to do but its farewell, and cannot reach the leader.
 pub const UNMOUNT: Script = Script { name: "an unmount waits for the leader", run: unmount };

@@ -15,7 +15,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::archive::ByteRange;
 use outrider_core::client::op::checksums::ChecksumAction::{Add, Off, Show, Verify};
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};

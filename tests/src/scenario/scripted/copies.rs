@@ -15,7 +15,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{MountLimits, MountState, Refusal};
+use outrider_core::client::node::{MountLimits, MountState, Refusal};
 use outrider_core::format::super_block::Super;
 use outrider_core::server::Server;
 use outrider_hal::BlockNo;

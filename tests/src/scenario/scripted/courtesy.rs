@@ -13,7 +13,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::file_locks::client::LockCommand;
 use outrider_core::file_locks::{self, Family, FileLock, Kind, Owner, Span};

@@ -13,7 +13,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::Op;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
 use std::cell::RefCell;

@@ -15,7 +15,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError, Reply, WriteAt};
 use outrider_core::format::ClientId;
 use outrider_core::format::key::{FileBlock, Key};

@@ -18,7 +18,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::world::World;
 use outrider_core::block::Chaos;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::query::{Feed, Page, Position, Query};
 use outrider_core::client::op::{FallocateMode, Op};
 use outrider_core::format::extent::Extent;

@@ -15,7 +15,7 @@ use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::{NameBuf, NewMode, Op, RenameMode, Reply};
 use outrider_hal::Instant;
 

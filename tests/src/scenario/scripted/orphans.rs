@@ -12,7 +12,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{NewMode, Op, Reply};
 
 /// A new mount finds the orphan entry of a temporary file that was just linked. Its query is

@@ -11,7 +11,7 @@ use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::{NewMode, NewNode, Op, SetAttr, WriteAt};
 use outrider_core::format::features::INCOMPAT_INODE_LOCKS;
 use outrider_core::lock::Mode;

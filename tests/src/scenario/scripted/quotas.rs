@@ -18,7 +18,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::world::World;
 use cluster::create_op;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::quota::{NewLimitsRecord, QuotaOp};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, Reply, SetAttr, WriteAt};
 use outrider_core::format::account::Account;

@@ -16,7 +16,7 @@ use crate::sim::reservations::{Reservations, Split};
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, WriteAt};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::reservation::{Host, Lock};

@@ -23,7 +23,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::{FallocateMode, Op, OpError, RenameMode, SetAttr, WriteAt};
 use outrider_core::format::block::{Magic, Volume, seal};
 use outrider_core::format::layout::{SUPER_BLKNO, spare_blkno};

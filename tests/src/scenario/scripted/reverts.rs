@@ -16,7 +16,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::revert::{ClockAfter, MemorySnapshot};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{
     FallocateMode, Op, OpenAccess, OpenHow, Reply, SyncScope, WriteAt,
 };

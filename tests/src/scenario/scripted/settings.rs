@@ -19,7 +19,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::check::Id;
-use outrider_core::client::mount::{Mount, MountLimits, MountState, Refusal};
+use outrider_core::client::node::{Mount, MountLimits, MountState, Refusal};
 use outrider_core::client::op::quota::QuotaOp;
 use outrider_core::client::op::{FallocateMode, Op, OpError, WriteAt};
 use outrider_core::format::features::{

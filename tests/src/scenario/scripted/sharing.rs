@@ -13,7 +13,7 @@ use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Mount, MountLimits, MountState};
+use outrider_core::client::node::{Mount, MountLimits, MountState};
 use outrider_core::client::op::archive::{ArchiveOp, FileExtentRecord};
 use outrider_core::client::op::{Op, Reply, WriteAt};
 use outrider_core::format::Ino;

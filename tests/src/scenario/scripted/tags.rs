@@ -15,7 +15,7 @@ use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{self, MountLimits, MountState};
+use outrider_core::client::node::{self, MountLimits, MountState};
 use outrider_core::client::op::tags::{TagPage, TagQuery};
 use outrider_core::client::op::{Op, OpError, SetAttr, XattrMode, XattrNameBuf};
 use outrider_core::format::Ino;
@@ -30,7 +30,7 @@ fn xattr(name: &str) -> XattrNameBuf {
     XattrNameBuf::parse(name.as_bytes()).expect("a name")
 }
 
-fn counters(world: &World, host: HostId) -> mount::Counters {
+fn counters(world: &World, host: HostId) -> node::Counters {
     world.guest::<Platform>(host).expect("it runs").mount.counters()
 }
 

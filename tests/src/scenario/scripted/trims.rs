@@ -12,7 +12,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::wire::message::TrimRequest;

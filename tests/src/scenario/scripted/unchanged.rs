@@ -11,7 +11,7 @@ use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::archive::ByteRange;
 use outrider_core::client::op::{FallocateMode, Op, SetAttr, WriteAt};
 

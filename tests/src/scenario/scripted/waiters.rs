@@ -8,7 +8,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::archive::{ArchiveOp, Awaited, ByteRange, Restored};
 use outrider_core::client::op::query::Query;
 use outrider_core::client::op::{Op, OpError, Reply, RequestId};

@@ -10,7 +10,7 @@ use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Op, OpError, SetAttr, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
 

@@ -22,7 +22,7 @@ use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use happened::Applied;
 use items::Reader;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::format::block::{ExpectedHeader, Magic, open};
 use outrider_core::format::btree::{Node, TreeRoot, parse};
 use outrider_core::format::extent::Extent;

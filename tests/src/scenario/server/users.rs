@@ -20,7 +20,7 @@ use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::sim::world::{Workload, World};
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{
     FallocateMode, Handle, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt, XattrMode,

@@ -1,6 +1,6 @@
 //! The mapping for readahead, which starts fills that no request waits for.
 
-use outrider_core::client::mount::Mount;
+use outrider_core::client::node::Mount;
 use outrider_core::client::op::{Direction, Place, RequestId, Transfer};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_hal::Instant;

@@ -8,7 +8,7 @@
 use super::Platform;
 use crate::sim::rng::Rng;
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::{Mount, MountLimits, StartError};
+use outrider_core::client::node::{Mount, MountLimits, StartError};
 use outrider_core::client::op::{Answer, Request, RequestId};
 use outrider_core::lock::client::kernel_cache::Invalidation;
 use outrider_hal::Instant;

@@ -10,7 +10,7 @@ use super::{Call, Platform, Running, Visibility, WriteFault};
 use crate::model::{OpOutput, User};
 use crate::sim::node::{Boot, Guest, Program};
 use outrider_core::arena::Arena;
-use outrider_core::client::mount::{MountConfig, MountLimits};
+use outrider_core::client::node::{MountConfig, MountLimits};
 use outrider_core::client::op::{Op, OpError, ReplyTtl, RequestId};
 use outrider_core::file_locks::FileLock;
 use outrider_core::file_locks::client::LockCommand;

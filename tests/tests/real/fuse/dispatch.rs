@@ -8,7 +8,7 @@ use crate::beside::{self, Work};
 use crate::needs::{Need, skip};
 use crate::process::{Process, until};
 use crate::teardown;
-use outrider_core::client::mount::{Counters, MountState};
+use outrider_core::client::node::{Counters, MountState};
 use outrider_core::client::op::{
     Answer, Caller, Op, OpBuffer, ReplyTtl, Request, RequestId, Resume,
 };

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::{NameBuf, NewMode, Op};
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::query::{Feed, Page, Position, Query, StatRecord};
 use outrider_core::client::op::{
     Handle, NameBuf, NewMode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt,

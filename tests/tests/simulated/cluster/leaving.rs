@@ -4,7 +4,7 @@
 //! voter is asked to leave and is not restarted.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::quorum::Role;
 use outrider_core::server::Server;
 use outrider_tests::cluster;

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::{EntryReader, NameBuf, NewMode, NewNode, Omit, Op, Reply};
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};

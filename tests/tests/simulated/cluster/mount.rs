@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::{self, ROOT};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::{
     Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, Reply, WriteAt,
 };

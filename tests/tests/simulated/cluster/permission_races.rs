@@ -5,7 +5,7 @@
 
 use outrider_core::client::acl::AclKind;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::OpError::{self, AccessDenied, IsDirectory, NotPermitted, Stale};
 use outrider_core::client::op::{
     Attr, NewMode, NewNode, Op, OpenAccess, OpenHow, RenameMode, Reply, SetAttr, XattrMode,

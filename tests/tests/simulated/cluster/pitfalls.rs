@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used)] // Tests fail by panicking.
 
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::query::{Query, StatRecord};
 use outrider_core::client::op::{
     Attr, FallocateMode, Handle, NewMode, NewNode, Op, OpError, OpenAccess, OpenHow, RenameMode,

@@ -2,7 +2,7 @@
 //! and the loss of a voter's disk path.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::format::Term;
 use outrider_core::format::quorum::Slot;
 use outrider_core::quorum::Loss;

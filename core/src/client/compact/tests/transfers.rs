@@ -3,7 +3,7 @@
 use super::{CompactLimits, Items, Rig, SPACE, Vec, key, std, volume};
 use crate::btree::rig::carve;
 use crate::client::compact::Compactor;
-use crate::client::mount::MountLimits;
+use crate::client::node::MountLimits;
 use crate::node::More;
 use outrider_hal::{BlockOp, BlockRequest, Completion};
 

@@ -37,7 +37,7 @@ fn add(ranges: &mut IoRanges, at: u64, end: u64, place: Place) -> bool {
 }
 
 impl<'m> Fs<'m> {
-    /// See [`Mount::map_ahead`](crate::client::mount::Mount::map_ahead). The task is not changed.
+    /// See [`Mount::map_ahead`](crate::client::node::Mount::map_ahead). The task is not changed.
     pub(in crate::client) fn map_ahead(
         &mut self,
         cx: &mut Context<'_, 'm>,

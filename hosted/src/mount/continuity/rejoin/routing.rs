@@ -12,7 +12,7 @@
 use super::{Inquiry, Rejoin, RejoinPolicy, Task};
 use crate::mount::continuity::{FileState, NO_FILE, OpenFile, Usage};
 use crate::mount::dispatch::internal::is_internal;
-use outrider_core::client::mount::{Mount, MountState};
+use outrider_core::client::node::{Mount, MountState};
 use outrider_core::client::op::archive::ArchiveOp;
 use outrider_core::client::op::clones::{CloneMode, CloneOp};
 use outrider_core::client::op::{

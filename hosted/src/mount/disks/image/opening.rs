@@ -15,7 +15,7 @@ use super::Image;
 use crate::fuse::errno;
 use crate::mount::Client;
 use crate::sync::locked;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{Caller, Handle, Op, OpError, OpenAccess, OpenHow, Reply};
 use outrider_core::format::Ino;
 use std::hash::{BuildHasher, RandomState};

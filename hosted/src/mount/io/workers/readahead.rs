@@ -19,7 +19,7 @@ const BLOCK: u64 = BLOCK_BYTES as u64;
 /// Most blocks that one worker reads ahead at a time.
 const BATCH_BLOCKS_MAX: u64 = 512;
 
-/// Maps blocks of a job's file, as [`map_ahead`](outrider_core::client::mount::Mount::map_ahead)
+/// Maps blocks of a job's file, as [`map_ahead`](outrider_core::client::node::Mount::map_ahead)
 /// does. Returns the extents, and the first block that is not mapped.
 pub(in crate::mount) type MapAhead<'a> = &'a dyn Fn(Range<u64>) -> (Vec<Extent>, u64);
 

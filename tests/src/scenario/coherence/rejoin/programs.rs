@@ -13,7 +13,7 @@ use crate::scenario::coherence::files::{self, NAME, Own};
 use crate::scenario::coherence::hosts::{Boot, Thread};
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{
     Handle, Omit, Op, OpError, OpenAccess, OpenHow, Reply, SetAttr, WriteAt,
 };

@@ -15,7 +15,7 @@ use crate::sim::time::{MILLI, MINUTE};
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Op, Reply, WriteAt};

@@ -16,7 +16,7 @@ use crate::check::Violation;
 use crate::sim::platform::resources::Resources;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, SECOND};
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::checksums::ChecksumAction::Off;
 use outrider_core::client::op::clones::CloneMode::{Copy, Step};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};

@@ -23,7 +23,7 @@ use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use crate::sim::world::World;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::{Mount, MountLimits};
+use outrider_core::client::node::{Mount, MountLimits};
 use outrider_core::client::op::{Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::ClientId;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation};

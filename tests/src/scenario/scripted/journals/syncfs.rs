@@ -7,7 +7,7 @@ use crate::cluster::Cluster;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::OpError;
 
 /// One cluster with journals and one without. A power loss drops unflushed writes in both.

@@ -14,7 +14,7 @@ use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::archive::{ArchiveOp, InodeStatRecord, STAT_SEALED};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow, Reply, WriteAt};
 use outrider_core::format::Ino;

@@ -21,7 +21,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};
 use crate::sim::trace::HostId;
 use crate::trials::trials;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::{FallocateMode, Op, SetAttr};
 use outrider_core::format::BLOCK_BYTES;
 

@@ -16,7 +16,7 @@ use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;
-use outrider_core::client::mount::MountState;
+use outrider_core::client::node::MountState;
 use outrider_core::client::op::clones::CloneMode;
 use outrider_core::client::op::{Op, OpenAccess, OpenHow, Reply};
 use outrider_core::format::Ino;

@@ -1,10 +1,9 @@
 //! Scripts for mounts that show only some snapshots, or hold one.
 
-use super::super::Script;
 use super::super::calls::{begin, outcome};
 use super::super::journals::stage::OTHER;
-use super::super::partition;
 use super::super::reloads::reload_with;
+use super::super::{Script, partition};
 use super::{
     FEATURES, await_answer, await_removal, begin_deletion, create, delete, expect_creation, listed,
     lookup, plan, walk, with_snapshot,
@@ -17,7 +16,7 @@ use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;
 use outrider_core::client::fs::{ROOT, ShownSnapshots};
-use outrider_core::client::mount::{MountLimits, MountState};
+use outrider_core::client::node::{MountLimits, MountState};
 use outrider_core::client::op::{Op, OpError, OpenAccess, OpenHow};
 use outrider_core::format::features::INCOMPAT_SNAPSHOT_HOLDS;
 use outrider_core::format::records::{ClientPart, ClientRecord};

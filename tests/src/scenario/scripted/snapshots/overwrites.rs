@@ -11,7 +11,7 @@ use super::{compare_old, create, delete, plan};
 use crate::check::Violation;
 use crate::cluster::Cluster;
 use crate::sim::time::{MILLI, SECOND};
-use outrider_core::client::mount::MountLimits;
+use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};
 use outrider_core::store::reserves::Floors;
 

@@ -1,9 +1,9 @@
 //! Aborting operations: on a signal, when the mount ends, or to start them again.
 
-use crate::client::mount::conditions::Conditions;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::orphans::Orphans;
-use crate::client::mount::slots::{Park, PendingAnswer, Stage};
+use crate::client::node::conditions::Conditions;
+use crate::client::node::engine::Engine;
+use crate::client::node::orphans::Orphans;
+use crate::client::node::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{Op, OpError, Reply};
 use crate::lock::client::OpId;
 use crate::mutant;
@@ -67,7 +67,7 @@ pub(crate) fn abandon_background(now: Instant, orphans: &mut Orphans, engine: &m
 
 /// Makes a request release its locks and start again from this stage, if it
 /// [can](crate::client::fs::Task::can_restart). Returns whether it did.
-pub(in crate::client::mount) fn try_restart(
+pub(in crate::client::node) fn try_restart(
     now: Instant,
     at: usize,
     stage: Stage,

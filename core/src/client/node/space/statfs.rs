@@ -8,11 +8,11 @@
 //!   frees blocks. After [`WAIT_MAX`] it is asked anyway, and the lower figure is assumed.
 //! * statfs(2) waits up to [`WAIT_MAX`] for unlinked files to be deleted.
 
-use crate::client::mount::conditions::Conditions;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::link::Link;
-use crate::client::mount::orphans::Orphans;
-use crate::client::mount::slots::{Park, Stage};
+use crate::client::node::conditions::Conditions;
+use crate::client::node::engine::Engine;
+use crate::client::node::link::Link;
+use crate::client::node::orphans::Orphans;
+use crate::client::node::slots::{Park, Stage};
 use crate::client::op;
 use crate::format::Ino;
 use crate::format::wire::message::{ClientRequest, Statfs};

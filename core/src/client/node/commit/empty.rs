@@ -2,7 +2,7 @@
 //!
 //! The stable number stays below the first number that any client may still use. So an idle client
 //! must advance its number: while the manifest keeps changing, it sends empty transactions, the
-//! first after [a base interval](crate::client::mount::MountTiming). While each answer has a new
+//! first after [a base interval](crate::client::node::MountTiming). While each answer has a new
 //! manifest, the interval doubles, up to [`DOUBLINGS_MAX`] times. An idle client should cost the
 //! server less than a busy one, and only feed readers wait for stability; they lag by at most two
 //! intervals.
@@ -11,8 +11,8 @@
 //! second of them opened a number above every change in that manifest, and the third closed it. An
 //! empty transaction does not change the manifest, so all clients stop together.
 
-use crate::client::mount::conditions::{Conditions, Lifecycle};
-use crate::client::mount::engine::Engine;
+use crate::client::node::conditions::{Conditions, Lifecycle};
+use crate::client::node::engine::Engine;
 use crate::format::wire::message::ManifestRoot;
 use crate::format::{BlockNo, CommitNo};
 use outrider_hal::Instant;

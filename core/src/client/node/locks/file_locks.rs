@@ -9,11 +9,11 @@
 //!   connection or the lease ends.
 //! * If the client loses its file locks, the mount has ended: all pending and later requests fail.
 
-use crate::client::mount::Violation;
-use crate::client::mount::conditions::Conditions;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::link::Link;
-use crate::client::mount::slots::{Park, PendingAnswer, Stage};
+use crate::client::node::Violation;
+use crate::client::node::conditions::Conditions;
+use crate::client::node::engine::Engine;
+use crate::client::node::link::Link;
+use crate::client::node::slots::{Park, PendingAnswer, Stage};
 use crate::client::op::{OpError, Reply, RequestId};
 use crate::file_locks::client::{CallId, Outcome, Tables};
 use crate::file_locks::{FileLock, Message};

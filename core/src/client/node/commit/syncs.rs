@@ -11,11 +11,11 @@
 //! * With [idle sync](Syncs::enable_when_idle), a whole-mount sync starts [`IDLE_DELAY`] after the
 //!   last change. An unmounting client that has no server does the same.
 
-use crate::client::mount::Lifecycle;
-use crate::client::mount::conditions::Conditions;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::link::Link;
-use crate::client::mount::slots::Park;
+use crate::client::node::Lifecycle;
+use crate::client::node::conditions::Conditions;
+use crate::client::node::engine::Engine;
+use crate::client::node::link::Link;
+use crate::client::node::slots::Park;
 use crate::mutant;
 use crate::node::Next;
 use core::time::Duration;

@@ -17,13 +17,11 @@ use crate::format::records::Pool;
 use crate::format::root::{Root, RootBlock};
 use crate::format::super_block::tests::identity;
 use crate::format::super_block::{LEASE_MS_MIN, Super, recovery_ms_min};
-use crate::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_ONE_DEVICE};
-use crate::format::wire::greeting::{Greeting, Machine};
+use crate::format::wire::greeting::{FEATURE_CLIENT_INFO, FEATURE_ONE_DEVICE, Greeting, Machine};
 use crate::format::wire::message::{
-    ClientRequest, LockNotify, ManifestRoot, Outcome, PoolPart, PoolPartRecord, PoolParts, RootNow,
-    ServerAnswer, ServerRequest, Statfs, TransactionDone,
+    ClientRequest, LoanPurpose, LoanRequest, LockNotify, ManifestRoot, Outcome, PoolPart,
+    PoolPartRecord, PoolParts, RootNow, ServerAnswer, ServerRequest, Statfs, TransactionDone,
 };
-use crate::format::wire::message::{LoanPurpose, LoanRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, CommitNo, Ino, Seq, Term};
 use crate::lock::{LockName, Mode, ToClient, ToServer};

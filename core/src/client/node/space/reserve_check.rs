@@ -11,7 +11,7 @@
 //! * Some blocks are left for writes, so a volume full of reserved space still accepts small files.
 
 use super::{Borrowed, FREEING_MAX, Space};
-use crate::client::mount::slots::{Park, Stage};
+use crate::client::node::slots::{Park, Stage};
 use core::time::Duration;
 use outrider_hal::Instant;
 

@@ -23,8 +23,8 @@
 //!   lock that another client has been granted since would have one of the two evicted.
 
 use super::Link;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::membership::Refusal;
+use crate::client::node::engine::Engine;
+use crate::client::node::membership::Refusal;
 use crate::format::Seq;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::LoanRequest;

@@ -4,9 +4,9 @@
 //!
 //! * No unmount, reload or freeze waits for one: it is abandoned.
 
-use crate::client::mount::Lifecycle;
-use crate::client::mount::conditions::Conditions;
-use crate::client::mount::engine::Engine;
+use crate::client::node::Lifecycle;
+use crate::client::node::conditions::Conditions;
+use crate::client::node::engine::Engine;
 use crate::node::Next;
 use outrider_hal::Instant;
 

@@ -14,7 +14,7 @@
 //!   locks.
 
 use crate::client::acl::AclKind;
-use crate::client::mount::engine::Engine;
+use crate::client::node::engine::Engine;
 use crate::client::op::{EntryReader, Op, OpError, Reply, ReplyTtl, WriteAt, entry_bytes};
 use crate::format::Ino;
 use crate::format::item::NAME_BYTES_MAX;

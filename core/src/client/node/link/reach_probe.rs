@@ -10,7 +10,7 @@
 //!   `period`. A hung attempt delays no other voter's probe, and is dropped once a server is found.
 
 use crate::arena::{Arena, ArenaFull};
-use crate::client::mount::MountConfig;
+use crate::client::node::MountConfig;
 use crate::format::Term;
 use crate::format::quorum::{SLOTS, Slot};
 use crate::format::wire::greeting::RANDOM_BYTES;

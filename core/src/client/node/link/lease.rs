@@ -12,9 +12,9 @@
 //! * At most one root request is outstanding.
 
 use super::Link;
-use crate::client::mount::Violation;
-use crate::client::mount::engine::Engine;
-use crate::client::mount::slots::{Park, Slots};
+use crate::client::node::Violation;
+use crate::client::node::engine::Engine;
+use crate::client::node::slots::{Park, Slots};
 use crate::format::wire::message::{ClientRequest, ManifestRoot};
 use crate::mutant;
 use crate::node::Next;

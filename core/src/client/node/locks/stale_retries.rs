@@ -11,8 +11,8 @@
 //!   invalidation to end. Otherwise it could take the directory lock between two dentries. A wait
 //!   for an announcement of quotas counts as one for a lock.
 
-use crate::client::mount::engine::Engine;
-use crate::client::mount::slots::{Body, Park, Stage};
+use crate::client::node::engine::Engine;
+use crate::client::node::slots::{Body, Park, Stage};
 use crate::client::op::{Op, OpError, Reply, Request};
 use crate::format::Ino;
 use crate::format::reload::{Record, Sink};

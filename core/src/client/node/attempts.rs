@@ -12,12 +12,11 @@
 //! * It succeeds at most [`STREAK_MAX`] times between two steps. That is fewer attempts than one
 //!   step may make, so no component gets its turn later than it could anyway.
 
-use super::Mount;
 use super::conditions::Lifecycle;
 use super::locks::kernel_cache;
 use super::scans::{AWAITS_READER, Scans, next_tag_range};
 use super::slots::{Park, PendingAnswer, Stage};
-use super::trouble;
+use super::{Mount, trouble};
 use crate::client::fs::{Step, Wait};
 use crate::client::op::query::Query;
 use crate::client::op::quota::QuotaOp;

@@ -1,7 +1,7 @@
 //! Many requests that wait for locks which the server does not grant, beside one that needs none.
 
 use super::{Rig, STEP};
-use crate::client::mount::MountLimits;
+use crate::client::node::MountLimits;
 use crate::client::op::{Caller, Op, Request, RequestId, Resume, SetAttr};
 use crate::fair_share::{Limit, LimitReached};
 use crate::format::Ino;

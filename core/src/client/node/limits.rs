@@ -5,12 +5,11 @@ use crate::client::compact::{CompactLimits, CompactLimitsError};
 use crate::client::loans::LoanLimits;
 use crate::client::reader::{ReaderLimits, ReaderLimitsError};
 use crate::client::{fs, items};
-use crate::file_locks;
 use crate::format::journal::JOURNAL_BLOCKS_MIN;
 use crate::format::super_block::Super;
-use crate::lock;
 use crate::lsm::window::WindowLimits;
 use crate::net::{BufferLimits, ClientSessionLimits, SessionLimits};
+use crate::{file_locks, lock};
 use core::fmt;
 use core::time::Duration;
 

@@ -410,7 +410,7 @@ impl<'m> Mount<'m> {
     /// [`step`](crate::node::Node::step).
     ///
     /// File data lost in a failed flush is not reported here: see
-    /// [`Counters::flushes_failed`](crate::client::mount::Counters::flushes_failed).
+    /// [`Counters::flushes_failed`](crate::client::node::Counters::flushes_failed).
     #[must_use]
     pub fn poll_sync(&self, ticket: u64) -> Option<Result<(), OpError>> {
         if matches!(self.membership.lifecycle(), Lifecycle::Evicted | Lifecycle::Refused) {

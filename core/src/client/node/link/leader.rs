@@ -38,9 +38,9 @@
 
 use super::reach_probe::{Claim, ReachProbes};
 use crate::arena::{Arena, ArenaFull};
-use crate::client::mount::MountConfig;
+use crate::client::node::MountConfig;
 #[cfg(test)]
-use crate::client::mount::tests;
+use crate::client::node::tests;
 use crate::format::layout::QUORUM_BLKNO;
 use crate::format::quorum::Slot;
 use crate::format::wire::ErrorCode;

@@ -5,8 +5,8 @@
 
 use crate::client::items::Range;
 use crate::client::items::key::key_bytes;
-use crate::client::mount::commit::Commit;
-use crate::client::mount::engine::Engine;
+use crate::client::node::commit::Commit;
+use crate::client::node::engine::Engine;
 use crate::format::key::KeyRange;
 use crate::lock::client::Action;
 use crate::lock::{LockName, Mode};

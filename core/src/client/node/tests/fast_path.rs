@@ -1,7 +1,7 @@
 //! Requests that are answered without a step.
 
 use super::Rig;
-use crate::client::mount::MountTiming;
+use crate::client::node::MountTiming;
 use crate::client::op::{Handle, Op};
 use crate::format::Ino;
 use crate::mutant::{Mutant, activate};
