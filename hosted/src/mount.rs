@@ -12,7 +12,7 @@
 //!
 //! `dispatch` lists the stages of a request in order. [`coherence`] keeps the kernel's caches
 //! coherent with the cluster locks. [`continuity`] has what outlives a client: it translates file
-//! handles, and carries them over an eviction, a reload or a crash. [`disks`] serves files to
+//! handles, and carries them over an eviction, a reload or a crash. [`exports`] serves files to
 //! virtual machines, whose requests take the same way without the kernel.
 //!
 //! # Invariants
@@ -72,8 +72,8 @@ pub mod coherence;
 pub mod continuity;
 mod control;
 mod data_log;
-pub mod disks;
 mod dispatch;
+pub mod exports;
 mod inbox;
 mod interrupts;
 mod io;

@@ -13,7 +13,7 @@ use outrider_core::format::wire::message::{
     ExportRecord, ServerAnswer,
 };
 use outrider_core::format::wire::{ErrorCode, Kind};
-use outrider_hosted::mount::disks::EXPORTS_MAX;
+use outrider_hosted::mount::exports::EXPORTS_MAX;
 use outrider_hosted::platform::clock::Polling;
 use outrider_hosted::platform::memory::ScratchRegion;
 use std::collections::BTreeMap;

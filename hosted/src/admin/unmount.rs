@@ -15,7 +15,7 @@ use crate::volume::device::{capability_hint, system_error};
 use outrider_api::owner::path_of;
 use outrider_hosted::fuse::abort_if_stranded;
 use outrider_hosted::mount::PID_XATTR;
-use outrider_hosted::mount::disks::Call;
+use outrider_hosted::mount::exports::Call;
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::mountinfo::marker::{FoundMarker, has_marker};
 use outrider_hosted::sys::mountinfo::{

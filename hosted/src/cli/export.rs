@@ -19,8 +19,8 @@ use clap::{Args, Subcommand};
 use outrider_api::resolve;
 use outrider_core::format::Ino;
 use outrider_core::format::item::EXPORT_MARK;
-use outrider_hosted::mount::disks::request::SECTOR;
-use outrider_hosted::mount::disks::{
+use outrider_hosted::mount::exports::request::SECTOR;
+use outrider_hosted::mount::exports::{
     self, Call, Discard, ImagePath, NoSpace, SERIAL_BYTES_MAX, Settings, Spec,
 };
 use outrider_hosted::sys::control::reload::Requester;
@@ -331,7 +331,7 @@ fn add(options: &AddOptions, mounts: &[MountEntry]) -> Result<(), Failure> {
         warn(&format!("earlier writes to {file} that were not flushed may be lost: {error}"));
     }
     let spec = Spec {
-        target: disks::Target { ino, file: pinned.into(), path, is_successor: false }.into(),
+        target: exports::Target { ino, file: pinned.into(), path, is_successor: false }.into(),
         listener: listen(options, &name)?,
         socket: name,
         is_read_only: options.read_only,

@@ -8,7 +8,7 @@ use super::output;
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use clap::Args;
-use outrider_hosted::mount::disks::Call;
+use outrider_hosted::mount::exports::Call;
 use outrider_hosted::sys::control::log_filter::{Daemon, Role};
 use outrider_hosted::sys::control::reload::{Reloaded, Requester};
 use outrider_hosted::sys::escape::plain;

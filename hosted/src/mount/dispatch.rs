@@ -40,7 +40,7 @@ use super::io::workers::{IoPool, WORKERS};
 use super::lock_holders::LockHolders;
 use super::waiters::Waiters;
 use crate::fuse::{Buffer, CopyRange, Details, Filesystem, Replies, holds_reader_token, verdict};
-use crate::mount::disks::DiskExports;
+use crate::mount::exports::DiskExports;
 use crate::mount::inbox::{Inbox, Notice};
 use crate::platform::async_writes::AsyncWriter;
 use crate::sync::locked;

@@ -261,7 +261,7 @@ pub struct Server {
 pub struct Disks {
     /// Their number.
     pub disk_count: Option<usize>,
-    /// A socket with one bundle for each, which `mount/disks/reload.rs` declares.
+    /// A socket with one bundle for each, which `mount/exports/reload.rs` declares.
     pub disks: Option<Fd>,
 }
 

@@ -45,7 +45,7 @@ use outrider_core::format::wire::message::{
 use outrider_core::format::wire::{ErrorCode, Frame, Kind, blocks};
 use outrider_core::format::{BLOCK_BYTES, Block, BlockNo, RunId, parity};
 use outrider_core::lock::{Held, ToClient, ToServer};
-use outrider_hosted::mount::disks::request::{Command, DiskRequest};
+use outrider_hosted::mount::exports::request::{Command, DiskRequest};
 use outrider_repair::{Device, Error, Memory};
 use outrider_tests::check::image::check;
 use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};

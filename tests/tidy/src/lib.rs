@@ -31,10 +31,8 @@ mod retired_words;
 mod tests;
 
 use cycles::Files;
-use std::fmt;
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fmt, fs, io};
 
 /// Columns of a line of code.
 const COLUMNS_MAX: usize = 100;
@@ -174,7 +172,7 @@ const UNSAFE_IN: &[&str] = &[
     "hosted/src/platform/layers/mapper.rs",
     "hosted/src/platform/memory.rs",
     "hosted/src/platform/memory/reclaimable.rs",
-    "hosted/src/mount/disks/mappings.rs",
+    "hosted/src/mount/exports/mappings.rs",
     "hosted/src/mount/node.rs",
     "hosted/src/platform/reservation/ioctl.rs",
     "unikernel/src/",

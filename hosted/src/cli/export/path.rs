@@ -2,7 +2,7 @@
 
 use outrider_api::resolve::{End, Resolved, is_in_volume};
 use outrider_core::format::Ino;
-use outrider_hosted::mount::disks::{Call, ImagePath};
+use outrider_hosted::mount::exports::{Call, ImagePath};
 use outrider_hosted::sys::control::reload::Requester;
 use outrider_hosted::sys::log::warn;
 use outrider_hosted::sys::mountinfo::MountEntry;

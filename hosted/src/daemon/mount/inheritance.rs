@@ -21,7 +21,7 @@ use super::{Config, setup};
 use crate::failure::Failure;
 use outrider_hal::{Clock, Instant};
 use outrider_hosted::fuse::Mount;
-use outrider_hosted::mount::disks::DiskExports;
+use outrider_hosted::mount::exports::DiskExports;
 use outrider_hosted::mount::{CrashState, MountNode, State};
 use outrider_hosted::platform::clock::{BootClock, add_paused_time};
 use outrider_hosted::platform::wait::Waker;

@@ -17,7 +17,7 @@ use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::{Op, SetAttr, SyncScope, WriteAt};
 use outrider_core::format::BLOCK_BYTES;
-use outrider_hosted::mount::disks::ownership::{Call, Claim, OpenImage, Ownership, Peer};
+use outrider_hosted::mount::exports::ownership::{Call, Claim, OpenImage, Ownership, Peer};
 use std::time::Duration;
 
 /// Guests boot, write, pause, migrate and exit at random, while their mounts reload and crash.

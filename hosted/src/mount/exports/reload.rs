@@ -143,7 +143,7 @@ impl DiskExports {
 #[cfg(test)]
 mod tests {
     use super::{Bundle, SavedExport};
-    use crate::mount::disks::Call;
+    use crate::mount::exports::Call;
     use crate::sys::bundle::tests::assert_compatible;
 
     /// The sample was captured from the program of 8372550c, with the bundle of its reload.
