@@ -7,13 +7,12 @@
 //! # Architecture invariants
 //!
 //! * No result depends on a wall clock, a thread, a hash map, a float or an address.
-//! * Nodes are driven only through [`outrider_core::node::Node`]. The simulator is independent of
-//!   concrete node types, which appear in [`cluster`], [`scenario`] and [`check`].
+//! * Nodes are driven only through [`outrider_core::node::Node`]. Concrete node types appear only
+//!   in [`sim::cluster`], [`scenario`] and [`check`].
 //! * Each component that can fail has its own module ([`sim::disk`], [`sim::net`], [`sim::node`]),
 //!   independent of the others. Only [`sim::world`] combines them.
 
 pub mod check;
-pub mod cluster;
 pub mod crash;
 pub mod fixtures;
 pub mod model;

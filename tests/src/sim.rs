@@ -1,5 +1,8 @@
 //! The simulator: virtual time, machines, a disk and a network, and the faults of each.
+//!
+//! [`cluster`] puts Outrider's servers and mounts on those machines.
 
+pub mod cluster;
 pub mod disk;
 pub mod disk_image;
 pub mod fake_node;

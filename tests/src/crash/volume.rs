@@ -7,10 +7,10 @@
 //! * A call that does not complete within a minute fails with [`OpError::Interrupted`], which no
 //!   operation here returns otherwise.
 
-use crate::cluster::Builder;
-use crate::cluster::volume::{formatted, serverless_volume};
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, OpOutput, User};
+use crate::sim::cluster::Builder;
+use crate::sim::cluster::volume::{formatted, serverless_volume};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::MINUTE;

@@ -3,7 +3,7 @@
 
 use super::leader_link::LeaderConnection;
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::trace::HostId;

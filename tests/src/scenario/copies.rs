@@ -11,10 +11,10 @@
 
 use crate::check::Checker;
 use crate::check::volume::VolumeChecker;
-use crate::cluster::programs::{MountProgram, ServerProgram};
-use crate::cluster::{Builder, Cluster};
 use crate::scenario::Scenario;
 use crate::scenario::events::{Event, Rules};
+use crate::sim::cluster::programs::{MountProgram, ServerProgram};
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};

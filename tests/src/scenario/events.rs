@@ -24,7 +24,7 @@ use super::features;
 use crate::check::bad_disk::MET;
 use crate::check::shared_blocks::{COUNTED, SharedBlockChecker};
 use crate::check::{Checker, discards, settings::GROWS, snapshots::VERIFIED};
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};
 use crate::sim::trace::HostId;

@@ -9,12 +9,12 @@ use crate::check::compaction::{ABANDONED, BEGUN, COMPLETED, CompactionChecker, E
 use crate::check::feed::{self, FeedChecker};
 use crate::check::late_writes::LateWriteChecker;
 use crate::check::volume::VolumeChecker;
-use crate::cluster::Builder;
-use crate::cluster::volume::{BLOCKS, formatted_as};
 use crate::scenario::Scenario;
 use crate::scenario::events::reloads::RELOADS;
 use crate::scenario::events::{Event, Rules, Schedule};
 use crate::scenario::reservations::{Keepers, host_id, reserved};
+use crate::sim::cluster::Builder;
+use crate::sim::cluster::volume::{BLOCKS, formatted_as};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform;
 use crate::sim::rng::Rng;

@@ -14,8 +14,8 @@
 //!   costs a few microseconds, and a block transfer or a message a few tenths of a millisecond.
 
 use crate::check::Violation;
-use crate::cluster::{Builder, leader};
 use crate::model::User as Name;
+use crate::sim::cluster::{Builder, leader};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;

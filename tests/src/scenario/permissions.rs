@@ -10,13 +10,13 @@
 //! Only signals and the operator's events disturb the calls. The scenario `mount` has the faults.
 
 use crate::check::checksums::ChecksumChecker;
-use crate::cluster::programs::MountProgram;
-use crate::cluster::{Builder, Cluster};
 use crate::scenario::Scenario;
 use crate::scenario::events::Rules;
 use crate::scenario::mount::applications::{
     ApplicationLog, Applications, Disruptions, Linearizable,
 };
+use crate::sim::cluster::programs::MountProgram;
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::faults::FaultSet;
 use crate::sim::platform::Visibility;
 use crate::sim::rng::Rng;

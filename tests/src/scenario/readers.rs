@@ -5,10 +5,9 @@
 //! * All invariants of `server` hold: a pin leaks no block and blocks no request.
 
 use crate::check::readers::{COMPLETE, LOST, Log, PinChecker};
-use crate::cluster::volume::volume;
-use crate::scenario::Scenario;
-use crate::scenario::server;
 use crate::scenario::server::reading::Reading;
+use crate::scenario::{Scenario, server};
+use crate::sim::cluster::volume::volume;
 use crate::sim::faults::FaultSet;
 use crate::sim::time::MINUTE;
 use crate::sim::world::World;

@@ -17,10 +17,10 @@
 use crate::check::Checker;
 use crate::check::checksums::ChecksumChecker;
 use crate::check::leaders::LeaderChecker;
-use crate::cluster::{Builder, Cluster};
 use crate::model::{OpOutput, User as Name};
 use crate::scenario::Scenario;
 use crate::scenario::events::Rules;
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::platform::{Call, Platform};
 use crate::sim::rng::{Chance, Rng};

@@ -16,8 +16,8 @@
 use super::leader_link::LeaderConnection;
 use super::server::BLOCKS;
 use crate::check::Violation;
-use crate::cluster::volume::{formatted_for, identity};
-use crate::cluster::{Builder, leader};
+use crate::sim::cluster::volume::{formatted_for, identity};
+use crate::sim::cluster::{Builder, leader};
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, Time};

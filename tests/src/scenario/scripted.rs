@@ -48,8 +48,8 @@ pub mod write_errors;
 
 use super::coherence::paged_reads;
 use crate::check::Violation;
-use crate::cluster::{Cluster, leader};
 use crate::scenario::{readers, register, server};
+use crate::sim::cluster::{Cluster, leader};
 use crate::sim::faults::Fault;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -22,10 +22,10 @@ use crate::check::compaction::{
     BEGUN, COMPLETED, CompactionChecker, DROPPED, EVICTED, LATE, LOST, REFUSED, REJECTED, UNKNOWN,
 };
 use crate::check::leaders::LeaderChecker;
-use crate::cluster::programs::MountProgram;
-use crate::cluster::{Builder, Cluster};
 use crate::scenario::Scenario;
 use crate::scenario::events::{Event, Rules};
+use crate::sim::cluster::programs::MountProgram;
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::faults::{Fault, FaultSet};
 use crate::sim::net::Net;
 use crate::sim::platform::Platform;

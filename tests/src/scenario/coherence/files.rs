@@ -1,12 +1,12 @@
 //! The volume on which the coherence scenarios start.
 
 use super::page_sizes::PageSizes;
-use crate::cluster::handle::MountHandle;
-use crate::cluster::programs::MountProgram;
-use crate::cluster::volume::{BLOCKS, formatted_as};
-use crate::cluster::{Builder, Cluster};
 use crate::model::walk::Executor;
 use crate::model::{ModelRequest, User, name};
+use crate::sim::cluster::handle::MountHandle;
+use crate::sim::cluster::programs::MountProgram;
+use crate::sim::cluster::volume::{BLOCKS, formatted_as};
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::time::SECOND;
 use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;

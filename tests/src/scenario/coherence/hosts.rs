@@ -11,10 +11,10 @@
 
 use super::page_sizes::PageSizes;
 use crate::check::Checker;
-use crate::cluster::{Cluster, state};
 use crate::model::kernel::calls::Process;
 use crate::model::kernel::host::{Host, Kernels};
 use crate::model::kernel::{Behaviour, Failure, Kernel, Pid};
+use crate::sim::cluster::{Cluster, state};
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, SECOND, Time};

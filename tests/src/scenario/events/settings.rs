@@ -8,8 +8,8 @@
 use super::{Counter, Setup};
 use crate::check::Checker;
 use crate::check::settings::SettingsChecker;
-use crate::cluster::state;
 use crate::scenario::configurer::{Configurer, ConfigurerProgram, Wanted};
+use crate::sim::cluster::state;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;

@@ -1,4 +1,4 @@
-//! The seeds that begin with an [aged volume](crate::cluster::aged), and the readers of its
+//! The seeds that begin with an [aged volume](crate::sim::cluster::aged), and the readers of its
 //! fragmented file.
 //!
 //! # Invariants
@@ -6,9 +6,9 @@
 //! * No workload writes that file, so every read that succeeds returns its first contents.
 
 use crate::check::Checker;
-use crate::cluster::{aged, state};
 use crate::model::name;
 use crate::scenario::session::{Process, Session};
+use crate::sim::cluster::{aged, state};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND, Time};
 use crate::sim::trace::HostId;

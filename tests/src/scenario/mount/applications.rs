@@ -11,12 +11,12 @@
 
 use crate::check::Checker;
 use crate::check::leaders::is_slow;
-use crate::cluster::state;
 use crate::model::kernel::calls::{File, OpenFlags, Path, Process};
 use crate::model::kernel::history::History;
 use crate::model::kernel::host::{Host, Kernels};
 use crate::model::kernel::{Behaviour, Failure, Pid, Signal};
 use crate::model::name;
+use crate::sim::cluster::state;
 use crate::sim::platform::{Platform, Visibility};
 use crate::sim::rng::{Chance, Rng};
 use crate::sim::time::{MICRO, Time};

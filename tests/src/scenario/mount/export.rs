@@ -140,7 +140,7 @@ struct Guests {
 impl Workload for Guests {
     fn tick(&mut self, world: &mut World) -> Option<Duration> {
         for &mut (host, ref mut programs) in &mut self.guests {
-            if crate::cluster::state(world, host) == Some(MountState::Evicted) {
+            if crate::sim::cluster::state(world, host) == Some(MountState::Evicted) {
                 world.crash(host);
                 world.boot(host);
             }

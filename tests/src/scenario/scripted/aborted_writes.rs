@@ -6,7 +6,7 @@ use super::checksums::pair::checksum_op;
 use super::journals::stage::{OTHER, WRITER, writer};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::op::checksums::ChecksumAction;

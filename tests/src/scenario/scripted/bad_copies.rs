@@ -10,7 +10,7 @@ use super::journals::stage::{OTHER, WRITER};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::offline::resize;
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::SECOND;
 use crate::sim::trace::HostId;

@@ -10,7 +10,7 @@ use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use super::offline::resize;
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::SECOND;
 use outrider_core::client::node::MountState;

@@ -4,7 +4,7 @@ use super::journals::stage::{WRITER, writer};
 use super::kernel_cache::{CACHING, world_with_cached_entry};
 use super::{Script, partition, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use outrider_core::client::node::MountState;

@@ -14,7 +14,7 @@ use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, blocks, read_op, write_op};
 use crate::check::Violation;
 use crate::check::shared_blocks::SharedBlockChecker;
-use crate::cluster::{Builder, Cluster};
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::MILLI;

@@ -8,9 +8,9 @@
 use super::calls::{begin, call, change, create, fsync};
 use crate::check::Violation;
 use crate::check::image::first_corruption;
-use crate::cluster::programs::{MountProgram, ServerProgram};
-use crate::cluster::volume::{BLOCKS, serverless_volume, volume};
-use crate::cluster::{fault_free, state};
+use crate::sim::cluster::programs::{MountProgram, ServerProgram};
+use crate::sim::cluster::volume::{BLOCKS, serverless_volume, volume};
+use crate::sim::cluster::{fault_free, state};
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;

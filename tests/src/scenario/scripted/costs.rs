@@ -7,8 +7,8 @@
 use super::calls::{File, begin_with, call, create_named, end, fsync, open, outcome, write};
 use super::snapshots;
 use crate::check::Violation;
-use crate::cluster::{Builder, Cluster};
 use crate::model::name;
+use crate::sim::cluster::{Builder, Cluster};
 use crate::sim::disk::meter::Requests;
 use crate::sim::net::NetStats;
 use crate::sim::platform::Platform;

@@ -5,9 +5,9 @@ use super::calls::{File, begin, begin_with, call, create_named, fsync, outcome, 
 use super::journals::stage::{OTHER, WRITER, counted};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::model::name;
 use crate::scenario::scripted::journals::stage::pair;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -4,7 +4,7 @@ use super::Script;
 use super::calls::{File, begin_with, call, create_named, end, open};
 use super::journals::stage::{OTHER, WRITER};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::SECOND;
 use outrider_core::client::op::archive::ArchiveOp;

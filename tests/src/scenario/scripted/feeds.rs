@@ -8,7 +8,7 @@ use super::calls::{File, begin, call, change, create, end, fsync};
 use super::run;
 use crate::check::Violation;
 use crate::check::feed::{FeedChecker, Log};
-use crate::cluster::fault_free;
+use crate::sim::cluster::fault_free;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;

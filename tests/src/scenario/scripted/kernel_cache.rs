@@ -8,8 +8,8 @@
 use super::calls::{File, begin, call, change, create, end};
 use super::{partition, run};
 use crate::check::Violation;
-use crate::cluster::fault_free;
 use crate::model::name;
+use crate::sim::cluster::fault_free;
 use crate::sim::platform::{self, Platform};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -8,10 +8,10 @@ use super::calls::{File, begin, begin_with, call, change, end, fsync, outcome, w
 use super::journals::stage::{OTHER, WRITER};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::model::{User, name};
 use crate::scenario::configurer::Wanted;
 use crate::scenario::scripted::journals::stage::pair;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::{MINUTE, SECOND};
 use agent::{BLOCK, Sealed, blocks, content, read_op, write_op};

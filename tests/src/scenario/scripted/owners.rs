@@ -11,7 +11,7 @@ use super::Script;
 use super::calls::{File, begin_with, call, create_named, fsync, open, outcome};
 use super::journals::stage::{OTHER, WRITER, pair};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MINUTE, SECOND};

@@ -4,8 +4,8 @@
 use super::calls::{File, begin, begin_with, call, create, end, open};
 use super::run;
 use crate::check::Violation;
-use crate::cluster::volume::formatted_without;
-use crate::cluster::{Builder, fault_free};
+use crate::sim::cluster::volume::formatted_without;
+use crate::sim::cluster::{Builder, fault_free};
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MINUTE, SECOND};
 use crate::sim::trace::HostId;

@@ -5,9 +5,9 @@ use super::calls::{File, begin_with, call, create_named, end, fsync, open, write
 use super::journals::stage::{OTHER, WRITER};
 use super::{Script, partition, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::model::name;
 use crate::scenario::events::reloads::try_reload;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, TIMING};
 use crate::sim::time::{MILLI, SECOND};
 use crate::sim::trace::HostId;

@@ -6,7 +6,7 @@ use super::journals::stage::{OTHER, WRITER, pair};
 use super::offline::agent::{BLOCK, content, read_op, write_op};
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::rng::Rng;
 use crate::sim::time::{MILLI, MINUTE, SECOND};

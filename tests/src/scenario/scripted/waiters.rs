@@ -5,7 +5,7 @@ use super::journals::stage::{OTHER, WRITER};
 use super::reloads::reload_with;
 use super::{Script, run};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MINUTE, SECOND};
 use outrider_core::client::node::{MountLimits, MountState};

@@ -9,10 +9,10 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::item::Time;
 use outrider_core::format::{Ino, Seq};
-use outrider_tests::cluster::fault_free;
-use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User};
+use outrider_tests::sim::cluster::fault_free;
+use outrider_tests::sim::cluster::handle::MountHandle;
 use outrider_tests::sim::time::SECOND;
 use outrider_tests::sim::trace::HostId;
 use std::cell::RefCell;

@@ -7,8 +7,8 @@
 use outrider_core::client::node::MountState;
 use outrider_core::quorum::Role;
 use outrider_core::server::Server;
-use outrider_tests::cluster;
-use outrider_tests::cluster::{Builder, Cluster, state};
+use outrider_tests::sim::cluster;
+use outrider_tests::sim::cluster::{Builder, Cluster, state};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::time::{MILLI, SECOND};

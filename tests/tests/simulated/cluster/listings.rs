@@ -7,11 +7,11 @@ use outrider_core::client::op::{EntryReader, NameBuf, NewMode, NewNode, Omit, Op
 use outrider_core::format::Ino;
 use outrider_core::format::item::{FileKind, Time};
 use outrider_core::lock::{LockName, Mode};
-use outrider_tests::cluster::fault_free;
-use outrider_tests::cluster::handle::MountHandle;
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User};
 use outrider_tests::scenario::coherence::listings::SCENARIO;
+use outrider_tests::sim::cluster::fault_free;
+use outrider_tests::sim::cluster::handle::MountHandle;
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::trials::trials;

@@ -9,12 +9,12 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::{Fence, Server, ServerEvent};
-use outrider_tests::cluster::handle::MountHandle;
-use outrider_tests::cluster::{Builder, fault_free};
 use outrider_tests::model::script::{Callers, Script, Space, Step, Subject, TreeContent};
 use outrider_tests::model::walk::{Executor, Walk};
 use outrider_tests::model::{ModelRequest, OpOutput, User, name};
 use outrider_tests::scenario::mount::{SCENARIO, without_faults};
+use outrider_tests::sim::cluster::handle::MountHandle;
+use outrider_tests::sim::cluster::{Builder, fault_free};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::sim::trace::HostId;

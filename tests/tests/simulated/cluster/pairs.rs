@@ -1,9 +1,9 @@
 //! Every event meets every scenario, every other event and every released set of features.
 
-use outrider_tests::cluster::volume::volume;
 use outrider_tests::scenario::events::pairs::{Factor, Pair, Pairs, pairs_of};
 use outrider_tests::scenario::features::{self, RELEASED};
 use outrider_tests::scenario::{ALL, Scenario, coherence};
+use outrider_tests::sim::cluster::volume::volume;
 use outrider_tests::sim::platform::Platform;
 use std::cmp::Reverse;
 

@@ -13,8 +13,8 @@ use outrider_core::client::op::{
 };
 use outrider_core::format::Ino;
 use outrider_core::format::item::{Protection, Time};
-use outrider_tests::cluster::fault_free;
 use outrider_tests::model::{User, name};
+use outrider_tests::sim::cluster::fault_free;
 use outrider_tests::sim::platform::{Call, Platform, Visibility};
 use outrider_tests::sim::time::MINUTE;
 use outrider_tests::sim::trace::HostId;

@@ -12,12 +12,12 @@ use outrider_core::client::op::{
 use outrider_core::format::Ino;
 use outrider_core::format::item::Time;
 use outrider_core::server::Server;
-use outrider_tests::cluster::handle::MountHandle;
-use outrider_tests::cluster::programs::MountProgram;
-use outrider_tests::cluster::volume::volume;
-use outrider_tests::cluster::{Builder, fault_free};
 use outrider_tests::model::walk::Executor;
 use outrider_tests::model::{ModelRequest, OpOutput, User, name};
+use outrider_tests::sim::cluster::handle::MountHandle;
+use outrider_tests::sim::cluster::programs::MountProgram;
+use outrider_tests::sim::cluster::volume::volume;
+use outrider_tests::sim::cluster::{Builder, fault_free};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::trace::HostId;
 use outrider_tests::sim::world::World;

@@ -7,7 +7,7 @@ use outrider_core::format::Term;
 use outrider_core::format::quorum::Slot;
 use outrider_core::quorum::Loss;
 use outrider_core::server::{Server, ServerEvent};
-use outrider_tests::cluster::{Builder, Cluster, leader, state};
+use outrider_tests::sim::cluster::{Builder, Cluster, leader, state};
 use outrider_tests::sim::platform::Platform;
 use outrider_tests::sim::time::{MINUTE, SECOND};
 use outrider_tests::sim::trace::HostId;

@@ -1,10 +1,10 @@
 //! A volume after power cuts: everything reported durable is present, other operations are atomic,
 //! and `check` is clean.
 
-use outrider_tests::cluster::volume::{formatted_with_quotas, formatted_without_redundancy};
 use outrider_tests::crash::Bounds;
 use outrider_tests::crash::cuts::CrashTester;
 use outrider_tests::crash::workload::{BaseVolume, WorkloadOp, all};
+use outrider_tests::sim::cluster::volume::{formatted_with_quotas, formatted_without_redundancy};
 
 /// The stride through the workloads of three operations; `cargo xtask crash` tries all. It is
 /// coprime to the number of operations, or some would never come last.

@@ -4,11 +4,11 @@
 use outrider_cluster::needs::Need;
 use outrider_core::format::BlockNo;
 use outrider_core::format::extent::Extent;
-use outrider_tests::cluster::programs::CLIENTS;
-use outrider_tests::cluster::volume::volume;
 use outrider_tests::fixtures::second_reader::{Agreed, agree, read};
 use outrider_tests::fixtures::volumes::{Draft, HELD_DATA};
 use outrider_tests::scenario::mount;
+use outrider_tests::sim::cluster::programs::CLIENTS;
+use outrider_tests::sim::cluster::volume::volume;
 
 #[test]
 fn independent_reader_agrees_on_simulated_disks() {

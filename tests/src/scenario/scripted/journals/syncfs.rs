@@ -3,7 +3,7 @@
 use super::super::{Script, run};
 use super::stage::{WRITER, writer};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::faults::Fault;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};

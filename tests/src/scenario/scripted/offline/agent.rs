@@ -2,8 +2,8 @@
 
 use super::super::calls::{File, begin_with, call, create_named, outcome, write};
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::model::OpOutput;
+use crate::sim::cluster::Cluster;
 use crate::sim::time::MINUTE;
 use crate::sim::trace::HostId;
 use outrider_core::client::fs::ROOT;

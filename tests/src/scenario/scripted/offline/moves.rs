@@ -6,7 +6,7 @@ use super::super::journals::stage::{OTHER, WRITER};
 use super::agent::{BLOCK, blocks, content};
 use super::{ALL, resize};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use outrider_core::client::op::archive::{ArchiveOp, ByteRange};
 use outrider_core::client::op::{FallocateMode, Op, OpError};
 

@@ -14,8 +14,8 @@ use super::{
     start_with, within,
 };
 use crate::check::Violation;
-use crate::cluster::Cluster;
-use crate::cluster::volume::formatted;
+use crate::sim::cluster::Cluster;
+use crate::sim::cluster::volume::formatted;
 use crate::sim::platform::TIMING;
 use crate::sim::rng::Rng;
 use crate::sim::time::{MICRO, MILLI, SECOND};

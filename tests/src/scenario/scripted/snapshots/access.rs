@@ -11,9 +11,9 @@ use super::{
     with_snapshot,
 };
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::model::{User, name};
 use crate::scenario::events::snapshots::spec;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::{Call, Platform};
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;

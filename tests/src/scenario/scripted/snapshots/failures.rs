@@ -14,9 +14,9 @@ use super::{
 use crate::check::Violation;
 use crate::check::shared_blocks::census;
 use crate::check::snapshots::{compare, records};
-use crate::cluster::Cluster;
 use crate::crash::{Bounds, explore};
 use crate::scenario::events::snapshots::{creation, spec};
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::resources::Resources;
 use crate::sim::platform::{Platform, WriteFault};
 use crate::sim::time::{MILLI, MINUTE, SECOND};

@@ -8,7 +8,7 @@ use super::{
     lookup, plan, with_snapshot,
 };
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::time::SECOND;
 use outrider_core::client::fs::ROOT;
 use outrider_core::client::op::Reply;

@@ -9,9 +9,9 @@ use super::{
     lookup, plan, walk, with_snapshot,
 };
 use crate::check::Violation;
-use crate::cluster::Cluster;
 use crate::fixtures::journals::{items, newest_root};
 use crate::scenario::events::snapshots::spec;
+use crate::sim::cluster::Cluster;
 use crate::sim::platform::Platform;
 use crate::sim::time::{MILLI, MINUTE, SECOND};
 use crate::sim::trace::HostId;

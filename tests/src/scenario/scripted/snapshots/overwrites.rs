@@ -9,7 +9,7 @@ use super::super::offline::agent::{BLOCK, write_op};
 use super::super::reloads::reload_with;
 use super::{compare_old, create, delete, plan};
 use crate::check::Violation;
-use crate::cluster::Cluster;
+use crate::sim::cluster::Cluster;
 use crate::sim::time::{MILLI, SECOND};
 use outrider_core::client::node::MountLimits;
 use outrider_core::client::op::{FallocateMode, Op, OpError, Reply, WriteAt};

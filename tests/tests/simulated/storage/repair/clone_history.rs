@@ -10,13 +10,13 @@ use outrider_core::lsm::picker::Policy;
 use outrider_core::server::ServerLimits;
 use outrider_repair::report::NoteKind;
 use outrider_tests::check::image::check;
-use outrider_tests::cluster::volume::{BLOCKS, formatted_as, volume};
 use outrider_tests::crash::parts::{Part, parts};
 use outrider_tests::crash::volume::{MountedImage, Tree, read_tree};
 use outrider_tests::fixtures::journals;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::{Executor, Walk};
 use outrider_tests::model::{ModelRequest, User};
+use outrider_tests::sim::cluster::volume::{BLOCKS, formatted_as, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 
 struct Host(Walk<MountedImage>);

@@ -14,8 +14,8 @@ use outrider_repair::{
     Device, Enabled, Error, Memory, Options, Overlay, Undo, enable_redundancy, plan, repair, revert,
 };
 use outrider_tests::check::image::check;
-use outrider_tests::cluster::volume::volume;
 use outrider_tests::crash::Recording;
+use outrider_tests::sim::cluster::volume::volume;
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use std::cmp::Reverse;

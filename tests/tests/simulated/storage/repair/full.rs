@@ -5,11 +5,11 @@ use super::several_blocks::served;
 use outrider_core::client::op::FallocateMode;
 use outrider_core::format::BLOCK_BYTES;
 use outrider_repair::Error;
-use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};
 use outrider_tests::crash::volume::MountedImage;
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
+use outrider_tests::sim::cluster::volume::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 
 const FILE_BLOCKS: u64 = 256;

@@ -4,13 +4,13 @@ use super::disk::{Disk, root, spoiled};
 use outrider_core::format::layout::FIRST_BLKNO;
 use outrider_core::format::super_block::Super;
 use outrider_repair::report::{NoteKind, Report};
-use outrider_tests::cluster::volume::{formatted_without_redundancy, volume};
 use outrider_tests::crash::recovery::tree;
 use outrider_tests::crash::volume::{MountedImage, Tree, read_tree};
 use outrider_tests::fixtures::journals;
 use outrider_tests::model::User;
 use outrider_tests::model::script::{OpenArg, Step, Subject};
 use outrider_tests::model::walk::Walk;
+use outrider_tests::sim::cluster::volume::{formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use std::collections::BTreeSet;
 

@@ -9,10 +9,10 @@ use outrider_core::format::key::{FileBlock, Key};
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::{BLOCK_BYTES, BlockNo, Ino};
 use outrider_repair::Error;
-use outrider_tests::cluster::volume::{snapshots, volume};
 use outrider_tests::fixtures::volumes::{
     CLONED, CheckRunner, Draft, HELD_DATA, HELD_RUN, Layout, Tree, root_at,
 };
+use outrider_tests::sim::cluster::volume::{snapshots, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 
 /// Live files, one of which is newer than all that the held run has.

@@ -4,7 +4,7 @@ use super::disk::{Disk, differences, root, spoiled, wiped};
 use super::several_blocks::{Reused, create, served};
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO};
 use outrider_repair::{Error, Memory};
-use outrider_tests::cluster::volume::{formatted, formatted_without_redundancy};
+use outrider_tests::sim::cluster::volume::{formatted, formatted_without_redundancy};
 use outrider_tests::sim::disk_image::DiskImage;
 
 pub(super) fn used_volumes_are_refused() -> Result<(), String> {

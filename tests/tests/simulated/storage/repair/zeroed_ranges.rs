@@ -7,7 +7,7 @@ use super::several_blocks::{create, served};
 use outrider_core::format::BLOCK_BYTES;
 use outrider_core::format::block::{Magic, header};
 use outrider_core::format::layout::{QUORUM_BLKNO, RING_BLOCKS, ROOT_BLKNO, SUPER_BLKNO};
-use outrider_tests::cluster::volume::{formatted, formatted_without_redundancy, volume};
+use outrider_tests::sim::cluster::volume::{formatted, formatted_without_redundancy, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;

@@ -13,7 +13,7 @@ use outrider_hal::IoError;
 use outrider_repair::Device;
 use outrider_repair::replica::{Listing, Replica, Served, Server, SourceAdmin};
 use outrider_tests::check::image::amended;
-use outrider_tests::cluster::volume::volume;
+use outrider_tests::sim::cluster::volume::volume;
 use outrider_tests::sim::disk_image::DiskImage;
 use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, Read, Write};

@@ -6,7 +6,7 @@ use outrider_core::format::layout::SUPER_BLKNO;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::{Block, BlockNo};
 use outrider_repair::replica::{BODY_BYTES_MAX, Error, Server, SyncOptions};
-use outrider_tests::cluster::volume::volume;
+use outrider_tests::sim::cluster::volume::volume;
 use std::rc::Rc;
 
 const HASH_BYTES: usize = 16;

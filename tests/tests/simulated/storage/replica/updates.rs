@@ -12,7 +12,7 @@ use outrider_core::format::super_block::Changes;
 use outrider_core::format::{BLOCK_BYTES, Block};
 use outrider_repair::Options;
 use outrider_repair::replica::{Error, Remote, Replica, Start, SyncOptions};
-use outrider_tests::cluster::volume::{formatted, volume};
+use outrider_tests::sim::cluster::volume::{formatted, volume};
 use outrider_tests::sim::disk_image::DiskImage;
 use outrider_tests::sim::rng::Rng;
 use outrider_tests::trials::trials;

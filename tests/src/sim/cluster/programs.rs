@@ -1,6 +1,6 @@
 //! The programs of a simulated cluster: the real server and the real client.
 
-use crate::cluster::volume::PORT;
+use super::volume::PORT;
 use crate::sim::net::Net;
 use crate::sim::node::{Boot, Guest, Program};
 use crate::sim::platform::{self, Platform};

@@ -2,9 +2,9 @@
 
 use super::Cluster;
 use super::aged::age;
+use super::programs::{MountProgram, ServerProgram};
+use super::volume::{BLOCKS, formatted_as};
 use crate::check::Violation;
-use crate::cluster::programs::{MountProgram, ServerProgram};
-use crate::cluster::volume::{BLOCKS, formatted_as};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::faults::{Fault, FaultBudget, FaultInjector, FaultSet};
 use crate::sim::rng::Rng;
