@@ -17,7 +17,7 @@ use outrider_core::format::wire::ErrorCode;
 use outrider_core::format::wire::message::{ClientRequest, FenceConfirmation, ServerAnswer};
 use outrider_hosted::sys::log;
 use outrider_hosted::sys::waiting::Waiting;
-use outrider_repair::walk::Tree;
+use outrider_repair::read::walk::Tree;
 use std::path::PathBuf;
 use std::time::Duration;
 

@@ -24,7 +24,7 @@ use new_file::NewFile;
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::report::Report;
+use outrider_repair::repair::report::Report;
 use outrider_repair::{Error, Overlay, Undo};
 use report::{Plan, UndoFile};
 use rustix::io::Errno;

@@ -12,7 +12,7 @@ use outrider_core::error::Corruption;
 use outrider_core::format::bad_block::{BadBlock, Cause};
 use outrider_core::format::block::Magic;
 use outrider_core::format::incident::IncidentKind;
-use outrider_repair::walk::Tree;
+use outrider_repair::read::walk::Tree;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 

@@ -22,7 +22,7 @@ use outrider_core::format::records::BlockKey;
 use outrider_core::format::root::RootBlock;
 use outrider_core::format::super_block::{Super, SuperBlock, Unverified};
 use outrider_hal::{Block, BlockNo};
-use outrider_repair::walk::Tree;
+use outrider_repair::read::walk::Tree;
 use zerocopy::FromBytes;
 
 /// Number of blocks after the last free extent that are searched: 64 MiB.

@@ -8,9 +8,8 @@
 //! * The diff of two snapshots equals a comparison of all their items.
 //! * Without a snapshot, no block is held.
 
-use super::Checker;
 use super::image::amended;
-use super::root_of;
+use super::{Checker, root_of};
 use crate::fixtures::journals::{items, merged_items, newest_root, recovered_items};
 use crate::sim::disk_image::DiskImage;
 use crate::sim::trace::HostId;
@@ -23,8 +22,8 @@ use outrider_core::format::root::Root;
 use outrider_core::format::snapshots::{Era, Snapshot, SnapshotState};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, CommitNo};
-use outrider_repair::diff::diff;
-use outrider_repair::manifest::Manifest;
+use outrider_repair::read::diff::diff;
+use outrider_repair::read::manifest::Manifest;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use zerocopy::FromBytes;

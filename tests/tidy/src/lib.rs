@@ -58,14 +58,14 @@ const TOP_LEVEL: &[&str] = &[
     "xtask",
 ];
 
-/// The crates' folders, and which of the workspace's crates each may use. The last part of a
-/// folder is the crate's name without `outrider-`.
+/// The crates' folders, and which of the workspace's crates each may use. Those have the names that
+/// [`crate_name`] gives.
 const CRATES: &[(&str, &[&str])] = &[
     ("hal", &[]),
     ("core", &["hal"]),
     ("unikernel", &["hal", "core"]),
     ("unikernel/decoder", &[]),
-    ("hosted/repair", &["hal", "core"]),
+    ("hosted/direct", &["hal", "core"]),
     ("hosted/api", &["core"]),
     ("hosted/archive", &["api", "cluster"]),
     ("hosted/csi", &["core", "api", "hosted", "cluster"]),
@@ -428,8 +428,13 @@ impl File<'_> {
 }
 
 /// The name of the crate in this folder, without `outrider-`.
+/// The name of the crate in a folder, without `outrider-`.
 fn crate_name(folder: &str) -> &str {
-    folder.rsplit('/').next().unwrap_or(folder)
+    match folder {
+        // A released package keeps its name.
+        "hosted/direct" => "repair",
+        _ => folder.rsplit('/').next().unwrap_or(folder),
+    }
 }
 
 /// The words of a line: identifiers and keywords.

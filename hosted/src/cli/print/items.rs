@@ -21,8 +21,8 @@ use outrider_core::format::run::{Items, Value as Stored};
 use outrider_core::format::tag_key::TagKey;
 use outrider_core::format::tags::Total;
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::merge::{Chains, Merge};
-use outrider_repair::run_reader::{Fault, ItemBlock, RunReader};
+use outrider_repair::read::merge::{Chains, Merge};
+use outrider_repair::read::run_reader::{Fault, ItemBlock, RunReader};
 use serde_json::{Map, Value, json};
 use std::rc::Rc;
 

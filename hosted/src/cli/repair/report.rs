@@ -11,7 +11,7 @@ use outrider_core::format::BlockNo;
 use outrider_core::format::item::FileKind;
 use outrider_hosted::sys::escape::{plain, plain_lines};
 use outrider_repair::Error;
-use outrider_repair::report::{AffectedFile, Gap, Note, Outcome, Report};
+use outrider_repair::repair::report::{AffectedFile, Gap, Note, Outcome, Report};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -261,7 +261,7 @@ mod tests {
     use super::{Plan, restore_list};
     use outrider_core::format::Ino;
     use outrider_core::format::item::FileKind;
-    use outrider_repair::report::{AffectedFile, Change, Gap, Outcome, Report};
+    use outrider_repair::repair::report::{AffectedFile, Change, Gap, Outcome, Report};
     use serde_json::{Value, json};
     use std::path::Path;
 

@@ -23,8 +23,8 @@ use outrider_core::format::snapshots::Snapshot;
 use outrider_core::quorum::ManualFence;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
+use outrider_repair::read::walk::Tree;
 use outrider_repair::replica::{Listing, Replica, is_only_read};
-use outrider_repair::walk::Tree;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 

@@ -7,8 +7,8 @@ use crate::volume::paths::first_path;
 use crate::volume::reader::Volume;
 use outrider_core::format::super_block::Super;
 use outrider_hosted::sys::escape::plain;
+use outrider_repair::read::walk::Tree;
 use outrider_repair::replica::Files;
-use outrider_repair::walk::Tree;
 use serde_json::{Value, json};
 use std::path::Path;
 

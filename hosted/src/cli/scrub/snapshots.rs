@@ -26,7 +26,7 @@ use outrider_core::format::snapshots::View;
 use outrider_hosted::sync::locked;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;
-use outrider_repair::walk::Tree;
+use outrider_repair::read::walk::Tree;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Mutex;

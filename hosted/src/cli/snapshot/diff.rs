@@ -19,7 +19,7 @@ use outrider_core::format::Ino;
 use outrider_core::format::key::Key;
 use outrider_core::format::snapshots::{Snapshot, SnapshotName};
 use outrider_hosted::sys::escape::plain;
-use outrider_repair::walk::Tree;
+use outrider_repair::read::walk::Tree;
 use paths::Paths;
 use serde_json::{Value, json};
 use std::path::Path;

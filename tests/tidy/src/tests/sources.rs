@@ -39,7 +39,7 @@ fn top_level_is_fixed() {
 #[test]
 fn crates_depend_one_way() {
     for (path, code) in [
-        ("hosted/repair/src/a.rs", "use outrider_api::Volume;"),
+        ("hosted/direct/src/a.rs", "use outrider_api::Volume;"),
         ("hosted/archive/src/a.rs", "use outrider_hosted::run;"),
         ("hosted/src/a.rs", "use outrider_archive::run;"),
         ("hal/src/a.rs", "use outrider_core::node;"),

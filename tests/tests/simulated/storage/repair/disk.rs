@@ -9,7 +9,7 @@ use outrider_core::format::root::Root;
 use outrider_core::format::run::{Items, Value};
 use outrider_core::format::{Block, BlockNo};
 use outrider_hal::IoError;
-use outrider_repair::report::Report;
+use outrider_repair::repair::report::Report;
 use outrider_repair::{
     Device, Enabled, Error, Memory, Options, Overlay, Undo, enable_redundancy, plan, repair, revert,
 };

@@ -10,7 +10,7 @@ use super::several_blocks::Reused;
 use outrider_core::format::BlockNo;
 use outrider_core::format::key::Key;
 use outrider_core::format::layout::{FIRST_BLKNO, SUPER_BLKNO, spare_blkno};
-use outrider_repair::report::Report;
+use outrider_repair::repair::report::Report;
 use outrider_repair::{Error, Memory, Overlay, plan};
 use outrider_tests::check::image::check;
 use outrider_tests::crash::workload::BaseVolume;

@@ -14,7 +14,7 @@ use outrider_core::format::{BLOCK_BYTES, Ino};
 use outrider_core::lsm::picker::Policy;
 use outrider_core::server::ServerLimits;
 use outrider_repair::Error;
-use outrider_repair::report::{Gap, Outcome, Report};
+use outrider_repair::repair::report::{Gap, Outcome, Report};
 use outrider_tests::crash::parts::{Part, Place, parts};
 use outrider_tests::crash::volume::MountedImage;
 use outrider_tests::fixtures::volumes::Tree;

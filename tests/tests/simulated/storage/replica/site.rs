@@ -8,11 +8,11 @@ use outrider_core::format::slot_copies::SlotCopies;
 use outrider_core::format::snapshots::{Era, Snapshot};
 use outrider_core::format::super_block::Super;
 use outrider_core::format::{Block, BlockNo, quorum::Slot};
+use outrider_repair::repair::report::Report;
 use outrider_repair::replica::{
     Error, Host, Listing, Owner, Promotion, Remote, Replica, State, SyncOptions, Synced, Verified,
     VerifyOptions, promote,
 };
-use outrider_repair::report::Report;
 use outrider_repair::{Device, Memory, Options, Overlay, Progress};
 use outrider_tests::check::checksums::scrub;
 use outrider_tests::check::image::check;

@@ -1,0 +1,214 @@
+//! The replica's side of the protocol.
+//!
+//! # Invariants
+//!
+//! * Answers are taken in the order of their requests, and each must fit its request.
+//! * At most [`WINDOW`] requests are unanswered. Their blocks are not kept in memory.
+
+use super::annex::SourceAdmin;
+use super::disk::Disk;
+use super::error::Error;
+use super::frame::{self, Hash, Place};
+use super::items::Blocks;
+use super::message::{self, Answer, Listing, NEWEST_VERSION, Piece, Request, UNKNOWN, VERSION};
+use crate::read::device::{Device, REQUEST_BLOCKS, requests};
+use outrider_core::format::extent::Extent;
+use outrider_core::format::snapshots::Era;
+use outrider_core::format::{Block, BlockNo};
+use std::collections::VecDeque;
+use std::io::{Read, Write};
+
+/// The requests in flight, of up to 1 MiB each. That fills 10 Gbit/s at a round trip of 50 ms.
+const WINDOW: usize = 64;
+
+const UNEXPECTED: Error = Error::Malformed("an answer does not fit its request");
+
+/// The connection to a [`Server`](super::Server). A write must not wait for the other side, which
+/// may itself be waiting until its answers are read.
+pub trait Pipe: Read + Write {}
+
+impl<T: Read + Write> Pipe for T {}
+
+/// The source of a replica.
+pub struct Remote<'p> {
+    pipe: &'p mut dyn Pipe,
+    nonce: [u8; 16],
+    /// The hash of the last request.
+    last: Hash,
+    is_recent: Option<bool>,
+    request: Vec<u8>,
+    answer: Vec<u8>,
+    scratch: Vec<u8>,
+    blocks: Vec<Block>,
+}
+
+/// Blocks that have been compared.
+pub(super) struct Compared<'a> {
+    pub(super) extent: Extent,
+    /// The source's blocks, unless they equal the replica's.
+    pub(super) theirs: Option<&'a [Block]>,
+    /// Those that the source cannot read. They are zero in `theirs`.
+    pub(super) unreadable: &'a [BlockNo],
+}
+
+pub(super) type Visit<'a> = dyn FnMut(Compared<'_>) -> Result<(), Error> + 'a;
+
+impl<'p> Remote<'p> {
+    /// Sends nothing yet. `nonce` is random.
+    pub fn new(pipe: &'p mut dyn Pipe, nonce: [u8; 16]) -> Remote<'p> {
+        Remote {
+            pipe,
+            nonce,
+            last: Hash::default(),
+            is_recent: None,
+            request: Vec::new(),
+            answer: Vec::new(),
+            scratch: Vec::new(),
+            blocks: vec![Block::ZERO; REQUEST_BLOCKS as usize],
+        }
+    }
+
+    /// What the source has now.
+    pub fn list(&mut self) -> Result<Listing, Error> {
+        let hash = self.send(&Request::List { version: VERSION, nonce: self.nonce })?;
+        match receive(self.pipe, hash, &mut self.answer)? {
+            Answer::Listing(listing) => Ok(*listing),
+            Answer::Refused(_) | Answer::Done | Answer::Blocks(_) | Answer::Admin(_) => {
+                Err(UNEXPECTED)
+            }
+        }
+    }
+
+    /// Has the source create the replica's snapshot with this token, unless that exists.
+    pub(super) fn create(&mut self, token: u64) -> Result<(), Error> {
+        self.command(&Request::Create(token))
+    }
+
+    /// Has the source delete the replica's snapshot of this era, if it has one.
+    pub fn delete(&mut self, era: Era) -> Result<(), Error> {
+        self.command(&Request::Delete(era))
+    }
+
+    /// Whether the source speaks [`NEWEST_VERSION`].
+    fn is_recent(&mut self) -> Result<bool, Error> {
+        if let Some(is_recent) = self.is_recent {
+            return Ok(is_recent);
+        }
+
+        let hash = self.send(&Request::List { version: NEWEST_VERSION, nonce: self.nonce })?;
+        match receive(self.pipe, hash, &mut self.answer) {
+            Ok(_) => Ok(*self.is_recent.insert(true)),
+            Err(Error::Refused(_)) => Ok(*self.is_recent.insert(false)),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Tells the source how an update has ended, unless it is too old.
+    pub(super) fn tell(&mut self, outcome: &Request<'_>) -> Result<(), Error> {
+        if self.is_recent()? { self.command(outcome) } else { Ok(()) }
+    }
+
+    /// What the source has in its admin block, unless it is too old or cannot read that.
+    pub(super) fn admin(&mut self) -> Result<Option<SourceAdmin>, Error> {
+        if !self.is_recent()? {
+            return Ok(None);
+        }
+
+        let hash = self.send(&Request::Admin)?;
+        match receive(self.pipe, hash, &mut self.answer) {
+            Ok(Answer::Admin(admin)) => Ok(Some(*admin)),
+            Ok(_) => Err(UNEXPECTED),
+            Err(Error::Refused(_)) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The blocks in the source's list of bad data.
+    pub(super) fn bad_blocks(&mut self) -> Result<Blocks, Error> {
+        Ok(self.admin()?.map(|admin| admin.bad_blocks()).unwrap_or_default())
+    }
+
+    /// Fails if the source lists bad data.
+    pub(super) fn refuse_listed_bad_data(&mut self) -> Result<(), Error> {
+        if self.bad_blocks()?.is_empty() { Ok(()) } else { Err(Error::SourceListsBadData) }
+    }
+
+    fn command(&mut self, request: &Request<'_>) -> Result<(), Error> {
+        let hash = self.send(request)?;
+        match receive(self.pipe, hash, &mut self.answer)? {
+            Answer::Done => Ok(()),
+            Answer::Refused(_) | Answer::Listing(_) | Answer::Blocks(_) | Answer::Admin(_) => {
+                Err(UNEXPECTED)
+            }
+        }
+    }
+
+    /// Compares blocks of the disk with the source's, and visits them in the same order. An extent
+    /// is split only if it has more than [`REQUEST_BLOCKS`].
+    pub(super) fn compare(
+        &mut self,
+        disk: &Disk<'_>,
+        extents: &mut dyn Iterator<Item = Extent>,
+        visit: &mut Visit<'_>,
+    ) -> Result<(), Error> {
+        let (mut left, mut in_flight) = (extents.flat_map(requests).peekable(), VecDeque::new());
+        loop {
+            if in_flight.len() < WINDOW && left.peek().is_some() {
+                let (mut pieces, mut room) = (Vec::new(), REQUEST_BLOCKS);
+                while let Some(extent) = left.next_if(|extent| extent.len() <= room) {
+                    room -= extent.len();
+                    let mine = &mut self.blocks[..extent.len() as usize];
+                    let read = disk.clone().read(extent.start(), mine);
+                    let digest =
+                        read.map_or(UNKNOWN, |()| message::digest(mine, &mut self.scratch));
+                    pieces.push(Piece::new(extent, digest));
+                }
+                in_flight.push_back((self.send(&Request::Compare(&pieces))?, pieces));
+            } else if let Some((hash, pieces)) = in_flight.pop_front() {
+                self.take_blocks(hash, &pieces, visit)?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    fn take_blocks(
+        &mut self,
+        hash: Hash,
+        pieces: &[Piece],
+        visit: &mut Visit<'_>,
+    ) -> Result<(), Error> {
+        let Answer::Blocks(mut bytes) = receive(self.pipe, hash, &mut self.answer)? else {
+            return Err(UNEXPECTED);
+        };
+        for piece in pieces {
+            let extent = piece.extent();
+            let blocks = &mut self.blocks[..extent.len() as usize];
+            let marks = message::take_piece(&mut bytes, blocks)?;
+            let unreadable = marks.iter().flatten().map(|at| extent.start().plus(*at as u64));
+            let (unreadable, theirs) = (&Vec::from_iter(unreadable), marks.map(|_| &*blocks));
+            visit(Compared { extent, theirs, unreadable })?;
+        }
+        if bytes.is_empty() { Ok(()) } else { Err(UNEXPECTED) }
+    }
+
+    fn send(&mut self, request: &Request<'_>) -> Result<Hash, Error> {
+        let place = Place::RequestAfter(self.last);
+        self.last = frame::seal(&mut self.request, place, |body| request.emit(body));
+        let written = self.pipe.write_all(&self.request).and_then(|()| self.pipe.flush());
+        written.map(|()| self.last).map_err(|error| frame::broken(&error))
+    }
+}
+
+/// The answer to the request with this hash, unless it is a refusal.
+fn receive<'b>(
+    pipe: &mut dyn Pipe,
+    request: Hash,
+    body: &'b mut Vec<u8>,
+) -> Result<Answer<'b>, Error> {
+    frame::read(pipe, Place::AnswerTo(request), body)?.ok_or_else(frame::ended)?;
+    match Answer::parse(body)? {
+        Answer::Refused(why) => Err(Error::Refused(why)),
+        answer => Ok(answer),
+    }
+}

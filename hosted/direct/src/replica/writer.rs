@@ -1,0 +1,277 @@
+//! The writes of an update's file data, in which the better copy wins.
+//!
+//! Most planned blocks are new, and are written as they come. But a new file can map *old* blocks:
+//! a clone, a file that was restored from a snapshot, or any file after a rebase or a new start. If
+//! the two copies of such a block differ, either may be the bad one, and the replica's may be the
+//! only good one. So that write waits until the checksums have been tried with both:
+//!
+//! | the source's copy | the replica's copy | result |
+//! |---|---|---|
+//! | passes | fails, or no listed snapshot reaches it | written |
+//! | fails, or is unreadable | passes | kept |
+//! | is unreadable | has no checksum | kept; doubtful unless a listed snapshot reaches it |
+//! | otherwise | a listed snapshot reaches it, and it is no stand-in | kept, and doubtful |
+//! | is listed as bad | is not zero | kept, and doubtful |
+//! | fails | fails too, and is not zero | kept, and doubtful: the fault may be in another block |
+//! | otherwise | | written |
+//!
+//! # Invariants
+//!
+//! * The stand-in for an unreadable block is written only where the replica never had data.
+//! * No checksum spares a comparison, because other data passes it once in 2^32 times.
+
+use super::checksums::{Batch, Checksums, ReadData};
+use super::error::Error;
+use super::guard::Guard;
+use super::items::{Blocks, range};
+use super::remote::Compared;
+use super::storage::Replica;
+use crate::read::device::read_each;
+use crate::repair::block_map::BlockMap;
+use outrider_core::format::extent::Extent;
+use outrider_core::format::{Block, BlockNo, Ino};
+use outrider_core::mutant;
+use std::collections::BTreeMap;
+use std::slice::from_ref;
+
+/// The most blocks that wait for a decision: 32 MiB. Of any further ones, the replica keeps its own
+/// if that may be good.
+const UNDECIDED_MAX: usize = 1 << 13;
+
+pub(super) struct Writer<'d> {
+    guard: Guard<'d>,
+    /// The planned blocks of which the replica may have a good copy.
+    pub(super) old: BlockMap,
+    /// The blocks that the source lists as bad.
+    pub(super) listed_bad: Blocks,
+    /// The source's other contents of such blocks, unless it cannot read them.
+    undecided: BTreeMap<u64, Option<Block>>,
+    /// What the checksums say of the replica's old blocks, once `undecided` has been full.
+    verdicts: Option<Verdicts>,
+    /// The blocks that differ, and stay as they are.
+    pub(super) kept: Blocks,
+    /// The blocks that stay as they are, although nothing confirms them.
+    pub(super) doubtful: Blocks,
+    /// The blocks of listed snapshots that were bad, and are replaced.
+    pub(super) corrected: Blocks,
+}
+
+fn one(blkno: u64) -> Extent {
+    Extent::new(BlockNo(blkno), 1)
+}
+
+impl<'d> Writer<'d> {
+    pub(super) fn new(replica: &Replica<'d>) -> Writer<'d> {
+        Writer {
+            guard: Guard::new(replica),
+            old: BlockMap::new(replica.volume.blocks()),
+            listed_bad: Blocks::new(),
+            undecided: BTreeMap::new(),
+            verdicts: None,
+            kept: Blocks::new(),
+            doubtful: Blocks::new(),
+            corrected: Blocks::new(),
+        }
+    }
+
+    /// Whether a run that continues later would have nothing to report about the blocks so far.
+    pub(super) fn is_settled(&self) -> bool {
+        self.kept.is_empty() && self.undecided.is_empty()
+    }
+
+    /// Writes the source's new blocks, and holds back the old ones that differ. Adds the blocks
+    /// that it changes to `copied`, which costs a read.
+    pub(super) fn write(
+        &mut self,
+        replica: &Replica<'_>,
+        compared: &Compared<'_>,
+        mut copied: Option<&mut Blocks>,
+    ) -> Result<(), Error> {
+        let Some(theirs) = compared.theirs else { return Ok(()) };
+        let whole = compared.extent;
+        let part =
+            |of: Extent| &theirs[(of.start().0 - whole.start().0) as usize..][..of.len() as usize];
+        let differing = |of: Extent| {
+            let pairs = range(of).zip(replica.disk.get(of)).zip(part(of));
+            pairs
+                .filter(|((_, mine), theirs)| mine.0 != theirs.0)
+                .map(|((at, _), theirs)| (at, theirs))
+        };
+
+        for new in self.old.clear_extents(whole) {
+            if let Some(copied) = &mut copied {
+                copied.extend(differing(new).map(|(blkno, _)| range(one(blkno))));
+            }
+            replica.disk.put(new.start(), part(new))?;
+        }
+
+        let old = Vec::from_iter(self.old.set_extents(whole));
+        for (blkno, theirs) in old.into_iter().flat_map(differing) {
+            let is_readable = !compared.unreadable.contains(&BlockNo(blkno));
+            mutant!(ReplicaWritesStandIn => let is_readable = true);
+            let is_written = self.hold_back(replica, blkno, is_readable.then_some(theirs))?;
+            if let Some(copied) = copied.as_mut().filter(|_| is_written) {
+                copied.insert(range(one(blkno)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Has an old block wait for its decision, if there is room. Returns whether it was written.
+    fn hold_back(
+        &mut self,
+        replica: &Replica<'_>,
+        blkno: u64,
+        theirs: Option<&Block>,
+    ) -> Result<bool, Error> {
+        if self.kept.contains(&blkno) {
+            return Ok(false);
+        }
+        if self.undecided.len() < UNDECIDED_MAX {
+            self.undecided.insert(blkno, theirs.cloned());
+            return Ok(false);
+        }
+
+        if self.verdicts.is_none() {
+            self.verdicts = Some(verify_own(replica, &self.old)?);
+        }
+        let mine = self.verdicts.as_ref().map_or(Verdict::Unknown, |all| all.of(blkno));
+        self.settle(replica, blkno, theirs, (mine, Verdict::Unknown))
+    }
+
+    /// Decides on the blocks that wait, and adds those that it writes to `copied`. The new blocks
+    /// of their units must have been written.
+    pub(super) fn decide(
+        &mut self,
+        replica: &Replica<'_>,
+        copied: &mut Blocks,
+    ) -> Result<(), Error> {
+        let undecided = std::mem::take(&mut self.undecided);
+        if undecided.is_empty() {
+            return Ok(());
+        }
+
+        let mut among = BlockMap::new(replica.volume.blocks());
+        undecided.keys().for_each(|blkno| among.insert(one(*blkno)));
+        let here = verify_own(replica, &among)?;
+        let there = verify(replica, &among, &mut |start, blocks| {
+            read_each(&mut replica.disk.clone(), start, blocks);
+            for (blkno, theirs) in undecided.range(start.0..start.0 + blocks.len() as u64) {
+                theirs.iter().for_each(|block| blocks[(blkno - start.0) as usize].0 = block.0);
+            }
+        })?;
+
+        for (blkno, theirs) in undecided {
+            if self.settle(replica, blkno, theirs.as_ref(), (here.of(blkno), there.of(blkno)))? {
+                copied.insert(range(one(blkno)));
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies the module's table to one block. Returns whether it was written.
+    fn settle(
+        &mut self,
+        replica: &Replica<'_>,
+        blkno: u64,
+        theirs: Option<&Block>,
+        (here, there): (Verdict, Verdict),
+    ) -> Result<bool, Error> {
+        mutant!(ReplicaOverwritesRemains => let here = Verdict::Unknown);
+        let is_mine_sound = here == Verdict::Passes;
+        let is_reached = self.guard.reaches(blkno)?;
+        let is_theirs_suspect =
+            (here, there) == (Verdict::Fails, Verdict::Fails) || self.listed_bad.contains(&blkno);
+        let may_be_good = !replica.state.annex.is_stand_in(blkno)
+            && (is_reached
+                || is_theirs_suspect && replica.disk.get(one(blkno))[0].0 != Block::ZERO.0);
+        let is_kept = match there == Verdict::Passes && theirs.is_some() {
+            true => is_mine_sound && is_reached,
+            false => is_mine_sound || may_be_good,
+        };
+
+        let block = range(one(blkno));
+        if is_kept {
+            self.doubtful.extend((!is_mine_sound && theirs.is_some()).then(|| block.clone()));
+            self.kept.insert(block);
+            return Ok(false);
+        }
+
+        let Some(theirs) = theirs else {
+            // It may be the only good copy, so it must not count as a stand-in.
+            mutant!(KeptBlockIsStandIn => return Ok(false));
+            self.doubtful.insert(block);
+            return Ok(false);
+        };
+        self.corrected.extend(is_reached.then_some(block));
+        replica.disk.put(BlockNo(blkno), from_ref(theirs)).map(|()| true)
+    }
+}
+
+/// What the checksum of a block's unit says.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Passes,
+    Fails,
+    /// It has none, or that has not been tried.
+    Unknown,
+}
+
+struct Verdicts {
+    passed: BlockMap,
+    failed: BlockMap,
+}
+
+impl Verdicts {
+    /// A block of several files counts as good if it passes in one.
+    fn of(&self, blkno: u64) -> Verdict {
+        match (self.passed.overlaps(one(blkno)), self.failed.overlaps(one(blkno))) {
+            (true, _) => Verdict::Passes,
+            (false, true) => Verdict::Fails,
+            (false, false) => Verdict::Unknown,
+        }
+    }
+}
+
+/// Verifies the units of these blocks as the replica has them.
+fn verify_own(replica: &Replica<'_>, among: &BlockMap) -> Result<Verdicts, Error> {
+    verify(replica, among, &mut |at, blocks| drop(read_each(&mut replica.disk.clone(), at, blocks)))
+}
+
+/// Verifies the snapshots' units that have a block of `among`.
+fn verify(
+    replica: &Replica<'_>,
+    among: &BlockMap,
+    read: &mut ReadData<'_>,
+) -> Result<Verdicts, Error> {
+    let items = replica.items();
+    let [mut passed, mut failed] = [replica.volume.blocks(); 2].map(BlockMap::new);
+    let mut verify = |mut batch: Batch| {
+        batch.verify(read).into_iter().for_each(|blkno| passed.insert(one(blkno.0)));
+        batch.blocks_from(0).for_each(|block| failed.insert(block));
+    };
+
+    let (mut newer, mut batch) = (items.manifest(None)?, Batch::default());
+    for snapshot in replica.state.listed.iter().chain(&replica.state.pending).rev() {
+        let own = items.manifest(Some(snapshot))?;
+        let mut checksums = Checksums::new(&items, &own);
+        items.diff([&newer, &own], |key, [_, value]| {
+            let Some(mapped) = value.and_then(|it| items.mapped(key, it)) else { return Ok(()) };
+            let Some(file) = checksums.file(Ino(key.first))? else { return Ok(()) };
+            for blocks in among.set_extents(mapped.blocks) {
+                let mut units = file.units(&mapped.within(&range(blocks)).positions());
+                while !units.is_empty() {
+                    checksums.add(file, &mut units, &mut batch)?;
+                    if batch.is_full() {
+                        verify(std::mem::take(&mut batch));
+                    }
+                }
+            }
+            Ok(())
+        })?;
+        drop(checksums);
+        newer = own;
+    }
+    verify(batch);
+    Ok(Verdicts { passed, failed })
+}
