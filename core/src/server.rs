@@ -38,6 +38,7 @@
 //!   all other connections.
 
 mod admin_block;
+mod asked;
 mod bad_blocks;
 mod claims;
 mod clients;

@@ -9,22 +9,16 @@
 
 mod archiver;
 mod image;
-pub(crate) mod licences;
 pub(crate) mod oci;
 mod tree;
 
 use crate::arch::Arch;
-use crate::tools::{Failure, Profile, Tool, Tools, output, root, target};
+use crate::files::{read, write};
+use crate::tools::{Failure, Profile, Tool, Tools, output, root, run_quietly, target, version};
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tree::{Tree, clear};
-
-/// The version as dpkg and rpm spell it: `0.3.0~dev` sorts before `0.3.0`.
-fn version() -> String {
-    env!("CARGO_PKG_VERSION").replace('-', "~")
-}
 
 /// Its package also brings the other tools for building Debian packages.
 const SHLIBDEPS: Tool = Tool { program: "dpkg-shlibdeps", package: "dpkg-dev" };
@@ -74,7 +68,7 @@ pub(crate) fn run(tools: &Tools, options: &Options) -> Result<(), Failure> {
 }
 
 fn print_size(path: &Path) -> Result<(), Failure> {
-    let bytes = fs::metadata(path).map_err(|error| failed(path, error))?.len();
+    let bytes = fs::metadata(path).map_err(|error| Failure::at(path, error))?.len();
     println!("{} ({} KiB)", path.display(), bytes / 1024);
     Ok(())
 }
@@ -116,7 +110,8 @@ fn verify(dir: &Path, name: &str, unit: &str) -> Result<(), Failure> {
     write(&dir.join(name), unit, 0o644)?;
     let mut analyze = Command::new(ANALYZE.program);
     analyze.args(["verify", "--man=no"]).arg(dir.join(name.replace('@', "@0")));
-    let printed = analyze.output().map_err(|error| failed(Path::new(ANALYZE.program), error))?;
+    let printed =
+        analyze.output().map_err(|error| Failure::at(Path::new(ANALYZE.program), error))?;
     let (status, printed) = (printed.status, String::from_utf8_lossy(&printed.stderr).into_owned());
     // It reports problems without failing, and also reports those of this machine's own units.
     let stem = name.trim_end_matches(".service");
@@ -196,29 +191,6 @@ fn rpm(dir: &Path, tree: &Tree) -> Result<PathBuf, Failure> {
     build.args(["--define", &define("_rpmdir", dir), "--define", "_build_name_fmt %{NAME}.rpm"]);
     run_quietly(RPMBUILD.program, build.arg(&spec))?;
     let path = dir.join(format!("outrider-{}-1.{arch}.rpm", version()));
-    fs::rename(dir.join("outrider.rpm"), &path).map_err(|error| failed(&path, error))?;
+    fs::rename(dir.join("outrider.rpm"), &path).map_err(|error| Failure::at(&path, error))?;
     Ok(path)
-}
-
-/// Runs a command and discards its standard output.
-pub(crate) fn run_quietly(what: &str, command: &mut Command) -> Result<(), Failure> {
-    output(what, command).map(drop)
-}
-
-fn failed(path: &Path, error: impl std::fmt::Display) -> Failure {
-    Failure(format!("{}: {error}", path.display()))
-}
-
-pub(crate) fn read(path: &Path) -> Result<String, Failure> {
-    fs::read_to_string(path).map_err(|error| failed(path, error))
-}
-
-/// Writes a file, creating its parent directories.
-pub(crate) fn write(path: &Path, bytes: impl AsRef<[u8]>, mode: u32) -> Result<(), Failure> {
-    let write = || {
-        path.parent().map_or(Ok(()), fs::create_dir_all)?;
-        fs::write(path, bytes)?;
-        fs::set_permissions(path, fs::Permissions::from_mode(mode))
-    };
-    write().map_err(|error: std::io::Error| failed(path, error))
 }

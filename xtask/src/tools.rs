@@ -110,6 +110,16 @@ pub(crate) fn succeed(what: &str, command: &mut Command) -> Result<(), Failure> 
     }
 }
 
+/// Runs a command and discards its standard output.
+pub(crate) fn run_quietly(what: &str, command: &mut Command) -> Result<(), Failure> {
+    output(what, command).map(drop)
+}
+
+/// The version as dpkg and rpm spell it: `0.3.0~dev` sorts before `0.3.0`.
+pub(crate) fn version() -> String {
+    env!("CARGO_PKG_VERSION").replace('-', "~")
+}
+
 /// A program that a task needs, or the absolute path of a file, and its Debian package.
 pub(crate) struct Tool {
     pub(crate) program: &'static str,

@@ -11,8 +11,9 @@
 //! * A request succeeds only once the block is durable, and while the leader may act. So the next
 //!   leader loads it.
 
+use super::asked::Asked;
 use super::bad_blocks::probe::{Probe, Probed};
-use super::clients::{Asked, Clients};
+use super::clients::Clients;
 use super::config::ServerConfig;
 use super::health::paths::FailingPaths;
 use super::slot_copies::Copies;

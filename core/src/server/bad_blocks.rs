@@ -28,7 +28,7 @@ mod list;
 pub(super) mod probe;
 mod resign;
 
-use super::clients::Asked;
+use super::asked::Asked;
 use super::compaction::planner::Planner;
 use super::compaction::rewrite::RunRef;
 use super::config::ServerConfig;

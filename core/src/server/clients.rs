@@ -13,19 +13,17 @@ pub(super) mod preempts;
 mod retained_files;
 pub(super) mod version_notices;
 
+use super::asked::Asked;
 use super::config::ServerTiming;
 use crate::arena::{Arena, ArenaFull};
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{Outcome, ServerAnswer};
 use crate::format::{ClientId, Term};
 use crate::mutant;
-use crate::net::{ServerSessions, SessionId, Ticket};
+use crate::net::ServerSessions;
 use core::time::Duration;
 use members::{Member, Members};
 use outrider_hal::Instant;
-
-/// A request that waits for its answer.
-pub(super) type Asked = (SessionId, Ticket);
 
 /// The leader's clients: their records, their sessions, and how long each has been silent.
 pub(super) struct Clients<'m> {

@@ -28,9 +28,10 @@
 //! * Only a thaw with the token can be repeated. Without it, a thaw that finds the freeze ended
 //!   never succeeds: the earlier thaw may have come before the end of the snapshot.
 
+use super::asked::Asked;
 use super::claims::Claims;
+use super::clients::Clients;
 use super::clients::members::{Member, Members, Quiescence};
-use super::clients::{Asked, Clients};
 use super::events::ServerEvent;
 use super::log::Log;
 use crate::format::ClientId;

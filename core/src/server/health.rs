@@ -15,9 +15,10 @@ mod own;
 pub(super) mod paths;
 
 use super::admin_block::{self, AdminBlockWriter};
+use super::asked::Asked;
 use super::bad_blocks::BadBlocks;
+use super::clients::Clients;
 use super::clients::client_info::ClientInfoTable;
-use super::clients::{Asked, Clients};
 use super::config::ServerConfig;
 use super::slot_copies::Copies;
 use crate::arena::{Arena, ArenaFull};

@@ -35,8 +35,9 @@ mod rules;
 mod super_writer;
 mod voters;
 
+use super::asked::Asked;
+use super::clients::Clients;
 use super::clients::members::Members;
-use super::clients::{Asked, Clients};
 use super::events::ServerEvent;
 use super::log::Log;
 use super::request::table::{Table, Work};

@@ -5,8 +5,9 @@
 //! * It carries the licences of both programs, and says where GRUB's source is.
 
 use super::PACKAGE;
-use crate::package::{licences, read, run_quietly, write};
-use crate::tools::{Failure, Tool, Tools, output, root};
+use crate::files::{read, write};
+use crate::licences;
+use crate::tools::{Failure, Tool, Tools, output, root, run_quietly};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -5,9 +5,11 @@
 //! * The unit runs the packaged program.
 
 use super::tree::{Tree, chmod, clear};
-use super::{libraries, licences, read, run_quietly, verify, version, write};
+use super::{libraries, verify};
 use crate::arch::Arch;
-use crate::tools::{Failure, Profile, root};
+use crate::files::{read, write};
+use crate::licences;
+use crate::tools::{Failure, Profile, root, run_quietly, version};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 

@@ -5,9 +5,10 @@
 //!
 //! * The unit runs the packaged script, and the script boots the packaged image.
 
-use super::{clear, failed, licences, read, run_quietly, verify, version, write};
-use crate::tools::{Failure, Tools, root};
-use crate::{image, trace};
+use super::{clear, verify};
+use crate::files::{read, write};
+use crate::tools::{Failure, Tools, root, run_quietly, version};
+use crate::{image, licences, trace};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -35,7 +36,7 @@ pub(super) fn deb(tools: &Tools, dir: &Path, dev: bool) -> Result<PathBuf, Failu
     }
     let at = |path: &str| whole.join(path.trim_start_matches('/'));
     let iso = image::iso::build(tools, &image_path)?;
-    write(&at(ISO), fs::read(&iso).map_err(|error| failed(&iso, error))?, 0o644)?;
+    write(&at(ISO), fs::read(&iso).map_err(|error| Failure::at(&iso, error))?, 0o644)?;
     write(&at("usr/share/doc/outrider-image/copyright.grub"), image::iso::grub_notice()?, 0o644)?;
     write(&at(IMAGE), [], 0o644)?;
     // The symbol table stays: it holds the format strings of the trace.
@@ -54,7 +55,7 @@ pub(super) fn deb(tools: &Tools, dir: &Path, dev: bool) -> Result<PathBuf, Failu
     verify(&dir.join("units"), UNIT, &unit.replace(SCRIPT, &at(SCRIPT).display().to_string()))?;
     let licences = licences::of(image::PACKAGE)? + OTHER_LICENCES;
     write(&at("usr/share/doc/outrider-image/copyright"), licences, 0o644)?;
-    let size = |path| fs::metadata(at(path)).map_err(|error| failed(&at(path), error));
+    let size = |path| fs::metadata(at(path)).map_err(|error| Failure::at(&at(path), error));
     let bytes = size(IMAGE)?.len() + size(ISO)?.len() + size(DECODER)?.len();
     let control = read(&packaging.join("debian/image-control"))?
         .replace("@VERSION@", &version())

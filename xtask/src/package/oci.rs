@@ -7,9 +7,10 @@
 //! * The same programs and libraries give the same archive.
 
 use super::tree::{chmod, clear};
-use super::{failed, licences, read, run_quietly, write};
 use crate::arch::Arch;
-use crate::tools::{Failure, Profile, output};
+use crate::files::{read, write};
+use crate::licences;
+use crate::tools::{Failure, Profile, output, run_quietly};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -100,8 +101,8 @@ fn copy_licences(tree: &Path, library: &str) -> Result<(), Failure> {
         .ok_or_else(|| Failure(format!("{library} is in no package, so its licence is unknown")))?;
     let copyright = format!("/usr/share/doc/{package}/copyright");
     let text = read(Path::new(&copyright))?;
-    for entry in fs::read_dir(COMMON).map_err(|error| failed(Path::new(COMMON), error))? {
-        let path = entry.map_err(|error| failed(Path::new(COMMON), error))?.path();
+    for entry in fs::read_dir(COMMON).map_err(|error| Failure::at(Path::new(COMMON), error))? {
+        let path = entry.map_err(|error| Failure::at(Path::new(COMMON), error))?.path();
         if let Some(path) = path.to_str().filter(|path| text.contains(path)) {
             copy_into(tree, path)?;
         }
@@ -118,11 +119,11 @@ fn copy_into(tree: &Path, file: &str) -> Result<(), Failure> {
 fn add_blob(layout: &Path, kind: &str, file: &Path) -> Result<Value, Failure> {
     let printed = output("sha256sum", Command::new("sha256sum").arg("--zero").arg(file))?;
     let digest = printed.split(' ').next().unwrap_or_default();
-    let size = fs::metadata(file).map_err(|error| failed(file, error))?.len();
+    let size = fs::metadata(file).map_err(|error| Failure::at(file, error))?.len();
     let blobs = layout.join("blobs/sha256");
     fs::create_dir_all(&blobs)
         .and_then(|()| fs::rename(file, blobs.join(digest)))
-        .map_err(|error| failed(&blobs, error))?;
+        .map_err(|error| Failure::at(&blobs, error))?;
     Ok(json!({ "mediaType": kind, "digest": format!("sha256:{digest}"), "size": size }))
 }
 

@@ -1,13 +1,13 @@
 //! The tree of installed files, which all package formats share.
 
-use super::{failed, licences, read, run_quietly, write};
 use crate::arch::Arch;
-use crate::tools::{Failure, output, root};
-use std::fs;
-use std::io;
+use crate::files::{read, write};
+use crate::licences;
+use crate::tools::{Failure, output, root, run_quietly};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{fs, io};
 
 /// The installed program.
 pub(super) const PROGRAM: &str = "/usr/bin/outrider";
@@ -92,7 +92,7 @@ impl Tree {
             write(&at.join(dir).join(name), script, 0o755)?;
         }
         for dir in SETTINGS {
-            fs::create_dir_all(at.join(dir)).map_err(|error| failed(at, error))?;
+            fs::create_dir_all(at.join(dir)).map_err(|error| Failure::at(at, error))?;
         }
         chmod(&at.join("etc"), "755")?;
         let drop_in = read(&root().join("xtask/packaging/plocate-updatedb.conf"))?;
@@ -102,7 +102,7 @@ impl Tree {
         tree.put_manuals(arch, program)?;
         // The archiver's package has the real page of that name.
         let page = at.join(MANUALS).join("man1/outrider-archive.1.gz");
-        fs::remove_file(&page).map_err(|error| failed(&page, error))?;
+        fs::remove_file(&page).map_err(|error| Failure::at(&page, error))?;
         tree.put_documents()?;
         Ok(tree)
     }
@@ -114,7 +114,7 @@ impl Tree {
 
     pub(super) fn put_manuals(&self, arch: &Arch, program: &Path) -> Result<(), Failure> {
         let pages = self.root.join(MANUALS).join("man1");
-        fs::create_dir_all(&pages).map_err(|error| failed(&pages, error))?;
+        fs::create_dir_all(&pages).map_err(|error| Failure::at(&pages, error))?;
         run_quietly("outrider man", arch.command(program).arg("man").arg(&pages))?;
         // Omit names and timestamps, so that the package is reproducible.
         run_quietly(
@@ -126,7 +126,7 @@ impl Tree {
 
     fn put_documents(&self) -> Result<(), Failure> {
         let documents = self.root.join(DOCUMENTS);
-        fs::create_dir_all(&documents).map_err(|error| failed(&documents, error))?;
+        fs::create_dir_all(&documents).map_err(|error| Failure::at(&documents, error))?;
         let mut copy = Command::new("cp");
         copy.current_dir(root()).args(["--recursive", "README.md", "docs"]);
         copy.arg(&documents);
@@ -154,7 +154,9 @@ impl Tree {
     pub(super) fn kib(&self) -> Result<u64, Failure> {
         let sizes = self.files()?.into_iter().map(|path| {
             let path = self.root.join(path);
-            fs::symlink_metadata(&path).map(|file| file.len()).map_err(|error| failed(&path, error))
+            fs::symlink_metadata(&path)
+                .map(|file| file.len())
+                .map_err(|error| Failure::at(&path, error))
         });
         Ok(sizes.sum::<Result<u64, Failure>>()?.div_ceil(1024))
     }
@@ -173,7 +175,7 @@ impl Tree {
                 }
                 Ok(())
             };
-            scan().map_err(|error| failed(&dir, error))?;
+            scan().map_err(|error| Failure::at(&dir, error))?;
         }
         files.sort();
         let path = |path: PathBuf| {
@@ -212,7 +214,7 @@ impl Tree {
     fn link(&self, path: &str, to: &str) -> Result<(), Failure> {
         let path = self.root.join(path);
         let made = path.parent().map_or(Ok(()), fs::create_dir_all);
-        made.and_then(|()| symlink(to, &path)).map_err(|error| failed(&path, error))
+        made.and_then(|()| symlink(to, &path)).map_err(|error| Failure::at(&path, error))
     }
 }
 
@@ -231,7 +233,7 @@ pub(super) fn chmod(path: &Path, mode: &str) -> Result<(), Failure> {
 
 pub(super) fn clear(path: &Path) -> Result<(), Failure> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(path, error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(Failure::at(path, error)),
         Ok(()) | Err(_) => Ok(()),
     }
 }

@@ -7,7 +7,6 @@ use crate::cluster::{self, Kind, Plan};
 use crate::guest::Machine;
 use crate::tools::{Failure, Profile, Tools, build_test_program, root};
 use clap::builder::ArgPredicate;
-pub(crate) use soak::{build_fsx, fsx};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -8,7 +8,7 @@
 //! * An unpacked program gets its wrapper last, so an interrupted run is repeated by the next.
 
 use super::{Failure, QEMU, Tool, output, succeed, target};
-use crate::package::write;
+use crate::files::write;
 use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};

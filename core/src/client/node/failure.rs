@@ -12,8 +12,8 @@
 
 use super::Mount;
 use super::conditions::Lifecycle;
-use super::membership::Refusal;
 use super::ops::aborts;
+use super::refusal::Refusal;
 use super::slots::PendingAnswer;
 use crate::client::items::key::key_bytes;
 use crate::client::op::{Handle, OpError, Request, RequestId};

@@ -22,7 +22,8 @@
 use super::Lifecycle;
 use super::engine::Engine;
 use super::link::Link;
-use super::membership::{Membership, Refusal};
+use super::membership::Membership;
+use super::refusal::Refusal;
 use super::space::statfs::StatfsCache;
 use crate::format::quorum::Slot;
 use crate::format::records::ManifestEntry;

@@ -11,7 +11,7 @@
 
 use super::engine::Engine;
 use super::link::Link;
-use super::membership::Refusal;
+use super::refusal::Refusal;
 use super::space::statfs::StatfsCache;
 use crate::format::features::{INCOMPAT_KNOWN, INCOMPAT_QUOTAS};
 use crate::format::wire::message::{ClientAnswer, Readiness, Reason, SettingsNotice};

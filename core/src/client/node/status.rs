@@ -1,7 +1,7 @@
 //! A mount's status: its state, its counters and its resource usage.
 
 use super::counters::Counters;
-use super::membership::Refusal;
+use super::refusal::Refusal;
 use super::slots::{Park, Stage};
 use super::{Lifecycle, Mount, MountConfig};
 use crate::block::Chaos;

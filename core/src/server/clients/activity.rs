@@ -6,11 +6,12 @@
 //! * A mount has at most one such request to answer, and `activity_waiter` gets that answer. If
 //!   none comes, the admin program times out.
 
-use super::{Asked, Clients};
+use super::Clients;
 use crate::format::ClientId;
 use crate::format::wire::message::{Activity, ActivityQuery, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::net::ServerSessions;
+use crate::server::asked::Asked;
 use outrider_hal::StreamId;
 
 /// Whether the client that greets on this connection can be asked.

@@ -7,13 +7,14 @@
 //! * The table has an entry for each client with a record. The entry of a departed client is reused
 //!   when needed.
 
+use super::Clients;
 use super::members::Members;
-use super::{Asked, Clients};
 use crate::arena::{Arena, ArenaFull};
 use crate::format::ClientId;
 use crate::format::wire::message::{
     CLIENT_INFOS_MAX, ClientInfo, ClientInfoList, ServerAnswer, TroubleRecord,
 };
+use crate::server::asked::Asked;
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;

@@ -24,15 +24,16 @@
 //!   differs from the record's, even if the id matches. A watchdog repeats its request if the
 //!   client was still connected or no answer came. The request is idempotent.
 
+use super::Clients;
 use super::members::{Eviction, Member, MemberState, Members};
 use super::preempts::Preempts;
-use super::{Asked, Clients};
 use crate::format::ClientId;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::FenceConfirmation;
 use crate::mutant;
 use crate::node::Next;
+use crate::server::asked::Asked;
 use crate::server::log::Log;
 use core::time::Duration;
 use outrider_hal::Instant;

@@ -3,10 +3,11 @@
 //! Nothing depends on a notice: a client that misses one finds the limits under the root of its
 //! next lease renewal.
 
+use super::Clients;
 use super::members::Member;
-use super::{Asked, Clients};
 use crate::format::wire::Kind;
 use crate::format::wire::message::{ServerAnswer, ServerRequest};
+use crate::server::asked::Asked;
 use crate::server::commits::Commits;
 
 impl Clients<'_> {

@@ -1,6 +1,5 @@
 //! The membership table: the clients that have a record, and the state of each.
 
-use super::Asked;
 use super::retained_files::RetainedFiles;
 use super::version_notices::Recipient;
 use crate::arena::{Arena, ArenaFull};
@@ -9,10 +8,10 @@ use crate::format::snapshots::Era;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::greeting::Machine;
 use crate::format::wire::message::Readiness;
-use crate::format::{ClientId, Seq};
+use crate::format::{ClientId, CommitNo, Seq};
 use crate::mutant;
+use crate::server::asked::Asked;
 use crate::server::compaction::remote::RemoteCompactions;
-use crate::server::request::forwarding::Forwarded;
 use crate::server::status::watch::Watch;
 use outrider_hal::Instant;
 
@@ -435,4 +434,13 @@ impl<'m> Members<'m> {
         self.len = 0;
         self.update_retained();
     }
+}
+
+/// The blocks that a client has been offered in this term.
+#[derive(Debug, Clone, Copy, Default)]
+pub(in crate::server) struct Forwarded {
+    /// The nodes up to this commit.
+    pub(in crate::server) commit: CommitNo,
+    /// This many of the recent small runs.
+    pub(in crate::server) runs: u64,
 }

@@ -18,12 +18,10 @@ use crate::format::wire::message::{
 use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino, Seq};
 use crate::net::{Incoming, RequestId, ServerSessionsEvent, SessionId, Ticket};
-use crate::server::Server;
 use crate::server::admin_block::Change;
-use crate::server::clients::Asked;
+use crate::server::asked::Asked;
 use crate::server::clients::members::Member;
 use crate::server::events::ServerEvent;
-use crate::server::health;
 use crate::server::locks::cluster_locks::ProtocolViolation;
 use crate::server::locks::file_locks::Records;
 use crate::server::request::eviction::RecordUpdate;
@@ -32,6 +30,7 @@ use crate::server::request::table::Work;
 use crate::server::request::trim::TrimState;
 use crate::server::snapshots::{mounts, on_notice_answered};
 use crate::server::trace::WorkStep;
+use crate::server::{Server, health};
 use crate::trace::TraceEvent;
 use outrider_hal::Instant;
 

@@ -13,7 +13,7 @@ use crate::format::wire::message::{
 use crate::lock::Mode;
 use crate::metrics::{ClientCounts, IncidentSummary, LeaderMetrics, SnapshotSummary};
 use crate::server::Server;
-use crate::server::clients::Asked;
+use crate::server::asked::Asked;
 use crate::server::clients::members::{Member, MemberState, Retention};
 use core::time::Duration;
 use heapless::Vec;

@@ -19,8 +19,9 @@ use crate::format::wire::{ErrorCode, Kind};
 use crate::format::{ClientId, Ino};
 use crate::node::More;
 use crate::server::ServerEvent;
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use crate::server::clients::members::Members;
-use crate::server::clients::{Asked, Clients};
 use crate::server::log::Log;
 use heapless::Vec;
 

@@ -28,9 +28,10 @@ use crate::format::wire::message::{InoSet, Inos, ServerAnswer, ServerRequest};
 use crate::format::wire::{ErrorCode, Kind};
 use crate::mutant;
 use crate::net::{RequestId, SessionId};
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use crate::server::clients::courtesy::Courtesy;
 use crate::server::clients::members::{Member, MemberState};
-use crate::server::clients::{Asked, Clients};
 use crate::store::Store;
 
 /// The query in progress.

@@ -20,6 +20,7 @@ use crate::format::{ClientId, CommitNo};
 use crate::lsm::manifest::RunPlace;
 use crate::net::SessionId;
 use crate::server::clients::Clients;
+use crate::server::clients::members::Forwarded;
 use heapless::Deque;
 use outrider_hal::Instant;
 
@@ -27,15 +28,6 @@ use outrider_hal::Instant;
 const ITEM_BLOCKS_MAX: u16 = 2;
 /// Runs that are remembered for forwarding.
 const RUNS_MAX: usize = 4;
-
-/// What a client has been offered in this term.
-#[derive(Debug, Clone, Copy, Default)]
-pub(in crate::server) struct Forwarded {
-    /// The nodes up to this commit.
-    commit: CommitNo,
-    /// This many of the [`RecentRuns`].
-    runs: u64,
-}
 
 /// The small runs that clients have written during the last handovers.
 #[derive(Debug, Default)]

@@ -19,10 +19,9 @@ use crate::format::wire::message::UnshareRecord;
 use crate::format::wire::{ErrorCode, PAYLOAD_BYTES_MAX};
 use crate::format::{ClientId, CommitNo, Seq};
 use crate::quorum::CheckToken;
-use crate::server::clients::Asked;
+use crate::server::asked::Asked;
 use crate::server::limits::ServerLimits;
-use outrider_hal::Instant;
-use outrider_hal::StreamId;
+use outrider_hal::{Instant, StreamId};
 
 /// The kind of a request.
 #[derive(Debug)]

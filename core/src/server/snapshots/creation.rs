@@ -21,7 +21,8 @@ use crate::format::wire::message::{
 use crate::format::{CommitNo, Ino, Seq};
 use crate::mutant;
 use crate::node::Next;
-use crate::server::clients::{Asked, Clients};
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use crate::server::request::recall_space::recall;
 use crate::store::Store;
 use crate::store::trees::Trees;

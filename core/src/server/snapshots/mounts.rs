@@ -13,8 +13,9 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ServerAnswer, SnapshotMount};
 use crate::format::{ClientId, Ino};
 use crate::mutant;
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use crate::server::clients::members::{Member, Members};
-use crate::server::clients::{Asked, Clients};
 
 impl Snapshots<'_> {
     /// Lets a client hold the snapshot that has this inode. The caller records the era.

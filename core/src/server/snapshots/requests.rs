@@ -15,7 +15,8 @@ use crate::format::wire::ErrorCode;
 use crate::format::wire::message::{ServerAnswer, SnapshotAction, SnapshotChange};
 use crate::mutant;
 use crate::node::Next;
-use crate::server::clients::{Asked, Clients};
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use outrider_hal::Instant;
 
 /// The progress of a request.

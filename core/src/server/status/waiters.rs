@@ -14,8 +14,9 @@ use crate::format::ClientId;
 use crate::format::wire::message::{
     Refusal, ServerAnswer, WAITERS_MAX, WaiterKey, WaiterList, WaiterRecord,
 };
+use crate::server::asked::Asked;
+use crate::server::clients::Clients;
 use crate::server::clients::members::Member;
-use crate::server::clients::{Asked, Clients};
 use core::time::Duration;
 use heapless::Vec;
 use outrider_hal::Instant;

@@ -8,7 +8,7 @@
 //!   every waiter that its last listing may lack, and one that never lists hears of none.
 
 use crate::mutant;
-use crate::server::clients::Asked;
+use crate::server::asked::Asked;
 
 /// The state of a client's watch in this term.
 #[derive(Debug, Clone, Copy, Default)]

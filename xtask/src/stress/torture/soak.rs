@@ -1,16 +1,14 @@
 //! The options and the prerequisites of `torture --hosts`, which the program `torture` carries out.
 
 use super::Options;
-use crate::arch::Arch;
+use crate::fsx::fsx;
 use crate::tools::{
     Failure, IP, PGREP, PYTHON, Profile, QEMU, SQLITE, Tools, build_program, build_test_program,
-    find, succeed, target,
+    target,
 };
 use crate::{guests, image, package};
 use std::path::PathBuf;
 use std::process::Command;
-
-const FSX_CRATE: &str = "fsx@0.3.2";
 
 #[derive(Debug, clap::Args)]
 #[group(requires = "hosts", conflicts_with_all = ["voters", "qemu", "machine", "source"])]
@@ -51,29 +49,6 @@ fn file(
     build: impl FnOnce() -> Result<PathBuf, Failure>,
 ) -> Result<PathBuf, Failure> {
     given.map_or_else(build, |path| path.canonicalize().map_err(|error| Failure::at(path, error)))
-}
-
-/// The program of the crate fsx, which Debian does not package.
-pub(crate) fn fsx(tools: &Tools) -> Result<PathBuf, Failure> {
-    let given = std::env::var_os("FSX").map(PathBuf::from).or_else(|| find("fsx"));
-    file(given.as_ref(), || build_fsx(tools, &Arch::Native))
-}
-
-/// Builds that program for a processor, unless it was built before.
-pub(crate) fn build_fsx(tools: &Tools, arch: &Arch) -> Result<PathBuf, Failure> {
-    let root = arch.dir().join("tools");
-    let program = root.join("bin/fsx");
-    if program.exists() {
-        return Ok(program);
-    }
-    if tools.option().is_some() {
-        let remedy = format!("cargo install {FSX_CRATE}, or omit --no-install");
-        return Err(Failure(format!("fsx is missing: {remedy}")));
-    }
-    let mut install = arch.cargo();
-    install.args(["install", "--locked", "--debug", FSX_CRATE, "--root"]).arg(&root);
-    succeed("building fsx", install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
-    Ok(program)
 }
 
 /// Builds what the soak needs, and returns its command.

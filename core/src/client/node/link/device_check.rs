@@ -29,7 +29,7 @@ use crate::arena::{Arena, ArenaFull};
 use crate::client::journal::Journal;
 use crate::client::node::conditions::Conditions;
 use crate::client::node::engine::Engine;
-use crate::client::node::membership::Refusal;
+use crate::client::node::refusal::Refusal;
 use crate::format::block::{Volume, header};
 use crate::format::head::{HEAD_BLKNOS, Head};
 use crate::format::layout::{QUORUM_BLKNO, SUPER_BLKNO};

@@ -24,7 +24,7 @@
 
 use super::Link;
 use crate::client::node::engine::Engine;
-use crate::client::node::membership::Refusal;
+use crate::client::node::refusal::Refusal;
 use crate::format::Seq;
 use crate::format::wire::ErrorCode;
 use crate::format::wire::message::LoanRequest;

@@ -1,7 +1,7 @@
 //! The licence texts of the linked libraries, which must be distributed with the program.
 
-use super::{failed, read, version};
-use crate::tools::{Failure, cargo, output, root};
+use crate::files::read;
+use crate::tools::{Failure, cargo, output, root, version};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -16,7 +16,7 @@ pub(crate) fn of(package: &str) -> Result<String, Failure> {
 }
 
 /// The licences for a package of the workspace with this manifest.
-pub(super) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> {
+pub(crate) fn of_in(workspace: &Path, package: &str) -> Result<String, Failure> {
     let own = ["LICENSE-MIT", "LICENSE-APACHE"].map(|name| read(&root().join(name)));
     let [mit, apache] = own;
     Ok(format!(
@@ -40,8 +40,8 @@ fn of_libraries(workspace: &Path, package: &str) -> Result<String, Failure> {
         let dir = manifest["manifest_path"].as_str().and_then(|path| Path::new(path).parent());
         let dir = dir.ok_or_else(missing)?;
         let mut has_licence = false;
-        for entry in fs::read_dir(dir).map_err(|error| failed(dir, error))? {
-            let path = entry.map_err(|error| failed(dir, error))?.path();
+        for entry in fs::read_dir(dir).map_err(|error| Failure::at(dir, error))? {
+            let path = entry.map_err(|error| Failure::at(dir, error))?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
             if path.is_file() && NAMES.iter().any(|start| name.starts_with(start)) {
                 texts.entry(read(&path)?).or_default().insert(library.clone());
