@@ -27,10 +27,8 @@ mod metrics;
 mod mkfs;
 mod mount;
 mod offline;
-pub(crate) mod output;
 mod print;
 mod probe;
-mod progress;
 mod quota;
 #[cfg(test)]
 mod reference;

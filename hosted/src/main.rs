@@ -14,12 +14,14 @@ mod cli;
 mod daemon;
 mod failure;
 mod health;
+mod output;
+mod progress;
 mod volume;
 
 use crate::failure::{Failure, USAGE};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{CommandFactory, FromArgMatches};
-use cli::{Program, output};
+use cli::Program;
 use outrider_hosted::size;
 use outrider_hosted::sys::escape::plain;
 use outrider_hosted::sys::log;

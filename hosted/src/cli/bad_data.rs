@@ -2,13 +2,13 @@
 
 use super::check::{CLEAN, ERRORS, parse_rate};
 use super::checksums::pass::{Pass, Unverifiable, failure};
-use super::output::{self, heading, table};
 use crate::admin::bad_data::BadData;
 use crate::admin::checksums::Files;
 use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
 use crate::health::bad_data::BadFiles;
+use crate::output::{self, heading, table};
 use crate::volume::reader::Volume;
 use clap::{Args, Subcommand};
 use outrider_api::checksums::ChecksumAction;

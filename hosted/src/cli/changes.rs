@@ -7,10 +7,10 @@
 //! * Its only state is its position.
 
 use super::ino_path::with_paths;
-use super::output;
 use super::walk_inodes::parse_last;
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_api::{Feed, Position, ROOT, Volume};
 use rustix::event::Timespec;

@@ -8,15 +8,15 @@
 //! * With `-a`, a volume whose newest root is valid is reported usable at once, because a crash
 //!   cannot corrupt it. Any other volume gets a full check.
 
-use super::progress::Progress;
-use super::{findings, output};
+use super::findings;
 use crate::admin::check::{Checked, Remedy, check_volume};
 use crate::failure::{FSCK_USAGE, Failure};
-use crate::size;
+use crate::progress::Progress;
 use crate::volume::closed;
 use crate::volume::device::{DeviceReader, Found};
 use crate::volume::reader::Volume;
 use crate::volume::rereads::describe_unreadable;
+use crate::{output, size};
 use clap::Args;
 use outrider_api::plural::plural;
 use outrider_core::check::{Check, Counts, Finding, Holder, Limit};

@@ -4,14 +4,13 @@ pub(super) mod pass;
 mod show;
 
 use super::check::parse_rate;
-use super::output;
 use crate::admin::bad_data::BadData;
 use crate::admin::checksums::{Files, Found};
 use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::volume_of;
 use crate::failure::Failure;
-use crate::size;
 use crate::volume::device::system_error;
+use crate::{output, size};
 use clap::{Args, Subcommand};
 use outrider_api::checksums::{ChecksumAction, Unit};
 use outrider_api::{Error, FileKind, Ino, ROOT, resolve};

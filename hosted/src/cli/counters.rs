@@ -1,8 +1,8 @@
 //! `outrider counters`: a mount's event counters.
 
-use super::output;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, text};
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_hosted::mount::COUNTERS_XATTR;
 use serde_json::{Map, Value};

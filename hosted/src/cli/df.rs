@@ -1,12 +1,11 @@
 //! `outrider df`: the space usage of a volume, from a mount or from the leader.
 
 use super::each_volume::{self, Report};
-use super::output;
 use crate::admin::connection::{self, AdminConnection, Target};
 use crate::admin::virtual_xattr::query_failure;
 use crate::failure::Failure;
-use crate::size;
 use crate::volume::device::DeviceReader;
+use crate::{output, size};
 use clap::Args;
 use outrider_api::Volume;
 use outrider_core::format::BLOCK_BYTES;

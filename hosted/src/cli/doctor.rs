@@ -17,9 +17,9 @@ mod reports;
 mod tests;
 mod volume;
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::system_error;
 use clap::Args;
 use facts::Facts;

@@ -1,8 +1,8 @@
 //! Reports on one volume or, without a path, on each that is mounted on this host.
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::failure::{Failure, USAGE};
+use crate::output;
 use outrider_hosted::sys::log;
 use serde_json::{Value, json};
 use std::path::Path;

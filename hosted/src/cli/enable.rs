@@ -1,9 +1,9 @@
 //! `outrider enable`: enables a feature of a volume that is in use.
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::admin::settings::{self, Changed};
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::features;
 use clap::Args;

@@ -9,11 +9,11 @@
 mod owner;
 mod path;
 
-use super::output::{self, heading, table};
 use super::reload::{Target, all_targets, is_of_version_0_3, target_at, target_of};
 use crate::admin::local_mounts::{LocalMount, MountHealth};
 use crate::failure::Failure;
 use crate::health::names::plain;
+use crate::output::{self, heading, table};
 use crate::volume::device::system_error;
 use clap::{Args, Subcommand};
 use outrider_api::resolve;

@@ -14,13 +14,13 @@
 //! * What can be printed before the freeze is printed then, because the output may be a file on the
 //!   volume.
 
-use super::output;
 use crate::admin::connection::{self, AdminConnection, Target, VerifiedLeader};
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::retries::{Retries, Setback};
 use crate::admin::settings::unstopped;
 use crate::failure::Failure;
 use crate::health::names::client_by_id;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::page_cache;
 use crate::volume::random::random;

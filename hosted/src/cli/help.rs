@@ -1,7 +1,8 @@
 //! The texts of the help that clap cannot derive: the overview of commands, and the mount options.
 
-use super::{Program, output};
+use super::Program;
 use crate::failure::Failure;
+use crate::output;
 use clap::{Args, Command, CommandFactory};
 use outrider_hosted::mount::MOUNT_OPTIONS;
 use std::fmt::Write as _;

@@ -1,13 +1,13 @@
 //! `outrider incidents`: lists and accepts the losses and errors that nodes have reported.
 
 use super::check::{CLEAN, ERRORS};
-use super::output::{self, heading, table};
 use crate::admin::connection::Target;
 use crate::admin::incidents;
 use crate::admin::snapshots::show_time;
 use crate::failure::Failure;
 use crate::health::incidents::{files, hosts, is_open, kind_name, message, paths, value};
 use crate::health::names::Names;
+use crate::output::{self, heading, table};
 use crate::volume::reader::Volume;
 use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};

@@ -1,9 +1,9 @@
 //! `outrider ino-path`: the paths of an inode.
 
-use super::output;
 use crate::admin::snapshot_files::{PathFinder, tops};
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_core::format::Ino;
 use outrider_core::format::snapshots::InoKind;

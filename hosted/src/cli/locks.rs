@@ -2,10 +2,10 @@
 
 mod holders;
 
-use super::output::{self, table};
 use crate::admin::connection::Target;
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, text};
 use crate::failure::Failure;
+use crate::output::{self, table};
 use crate::volume::paths::Paths;
 use clap::Args;
 use outrider_core::format::Ino;

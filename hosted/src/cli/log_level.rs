@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
             Role::Server(slot) => format!("server in slot {slot} (process {})", daemon.pid),
         };
         match options.filter.as_ref().map_or(Ok(()), |filter| daemon.apply(filter)) {
-            Ok(()) => super::output::put(format!("{name}: {}\n", daemon.filter).as_bytes())?,
+            Ok(()) => crate::output::put(format!("{name}: {}\n", daemon.filter).as_bytes())?,
             Err(error) => failures.push(format!("{name}: {error}")),
         }
     }

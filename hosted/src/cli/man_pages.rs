@@ -26,7 +26,7 @@ pub(crate) struct ManOptions {
 pub(crate) fn completions(options: &CompletionsOptions) -> Result<(), Failure> {
     let mut text = Vec::new();
     clap_complete::generate(options.shell, &mut Program::command(), "outrider", &mut text);
-    super::output::put(&text)
+    crate::output::put(&text)
 }
 
 pub(crate) fn man(options: &ManOptions) -> Result<(), Failure> {

@@ -1,8 +1,8 @@
 //! `outrider metrics`: prints or serves the metrics of a volume and a mount.
 
-use super::output;
 use crate::admin::metrics::collect;
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_api::metrics_http;
 use outrider_hosted::sys::log::notice;

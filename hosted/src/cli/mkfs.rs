@@ -170,7 +170,7 @@ pub(crate) fn run(options: &Options) -> Result<(), Failure> {
         lines += "Only this host can reach its server, at 127.0.0.1:12345; for other hosts, \
                      create it with -Q 0,ADDR,PORT\n";
     }
-    super::output::put(lines.as_bytes())
+    crate::output::put(lines.as_bytes())
 }
 
 /// The servers' addresses by slot. The default is one server on the loopback address.

@@ -5,10 +5,9 @@
 //!
 //! * `stage` never opens its target, which could wait behind a program that waits for the stage.
 
-use super::output;
 use crate::failure::Failure;
-use crate::size;
 use crate::volume::device::system_error;
+use crate::{output, size};
 use clap::Args;
 use outrider_api::owner::path_of;
 use outrider_api::{BLOCK_BYTES, ByteRange, Error, FileKind, Ino, Restored, Time, Volume, resolve};

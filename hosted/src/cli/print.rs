@@ -8,13 +8,12 @@
 pub(super) mod items;
 pub(super) mod journal;
 
-use super::output;
 use crate::admin::pin::RootPin;
 use crate::failure::{Failure, USAGE};
-use crate::size;
 use crate::volume::device::{DeviceReader, corruption_name, uuid};
 use crate::volume::reader::{RingBlock, Run, Volume, whole};
 use crate::volume::{declarations, features, journals};
+use crate::{output, size};
 use clap::{Args, ValueEnum};
 use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;

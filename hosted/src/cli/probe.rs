@@ -8,10 +8,9 @@
 //!   must not pass for an empty device.
 //! * A device that was reformatted, or whose start was wiped, is not reported as a volume.
 
-use super::output;
 use crate::failure::Failure;
-use crate::size;
 use crate::volume::device::{DeviceReader, uuid};
+use crate::{output, size};
 use clap::Args;
 use outrider_core::error::Corruption;
 use outrider_core::format::BLOCK_BYTES;

@@ -4,8 +4,8 @@
 //!
 //! * No request is sent to a mount's file system, so the command does not hang when that does.
 
-use super::output;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::system_error;
 use clap::Args;
 use outrider_hosted::mount::exports::Call;

@@ -12,10 +12,10 @@
 mod new_file;
 pub(super) mod report;
 
-use super::output;
-use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{FSCK_OPERATIONAL_ERROR, Failure};
+use crate::output;
+use crate::progress::Progress;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::repair::{self, Target, explain, scratch_file};
 use crate::volume::search::locate_volume;

@@ -1,9 +1,9 @@
 //! `outrider resize`: grows a volume that is in use.
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::admin::settings::{self, Changed, show_blocks};
 use crate::failure::Failure;
+use crate::output;
 use crate::size::NewSize;
 use crate::volume::device::{DeviceReader, RESCAN};
 use clap::Args;

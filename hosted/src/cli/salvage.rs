@@ -10,11 +10,11 @@
 //! * The process that mounts also plans, so the plan ends with the mount.
 
 use super::log_options::LogOptions;
-use super::output;
-use super::progress::Progress;
 use super::repair::report::Plan;
 use crate::daemon::mount::{self, Config, background};
 use crate::failure::Failure;
+use crate::output;
+use crate::progress::Progress;
 use crate::volume::device::system_error;
 use crate::volume::exclusive::acquire::hold;
 use crate::volume::repair::{self, Target, explain, scratch_file};

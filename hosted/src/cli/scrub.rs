@@ -9,14 +9,15 @@
 mod data;
 mod snapshots;
 
+use super::check;
 use super::check::{CLEAN, ERRORS, OPERATIONAL_ERROR, check_with_progress, parse_rate};
-use super::{check, output};
 use crate::admin::age::Age;
 use crate::admin::bad_blocks::{self, Reported};
 use crate::admin::check::{Checked, Remedy};
 use crate::admin::connection::Target;
 use crate::failure::Failure;
 use crate::health::names::duration;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use clap::Args;
 use outrider_core::format::wire::message::ScrubRecord;

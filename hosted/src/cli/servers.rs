@@ -4,12 +4,12 @@
 //!
 //! * Adding a server of the volume, or removing a slot that has none, succeeds and changes nothing.
 
-use super::output;
 use super::server::{parse_manual_fence, parse_slot};
 use crate::admin::connection::{self, Target};
 use crate::admin::settings::{self, Changed};
 use crate::daemon::server::setup::lock_slot;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::exclusive::in_use::QuorumBlocks;
 use crate::volume::reservation::register;

@@ -16,10 +16,10 @@ mod mount;
 mod names;
 mod requests;
 
-use super::output;
 use crate::admin::incidents;
 use crate::admin::snapshots::{find, is_ready};
 use crate::failure::Failure;
+use crate::output;
 use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, Subcommand};
 use holds::{Holds, kept_for};

@@ -1,9 +1,9 @@
 //! `outrider stat` and `outrider statfs`: Outrider-specific fields of an inode and of a volume.
 
 use super::offline::cannot;
-use super::output;
 use crate::admin::virtual_xattr::{live_mount_of, malformed_reply, query_failure, text};
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_api::{Extent, ExtentKind, FileKind, Versions, Volume, versions};
 use outrider_hosted::mount::STATFS_XATTR;

@@ -8,7 +8,6 @@
 mod show;
 
 use super::each_volume::{self, Report};
-use super::output::{self, CLEAR};
 use super::print::journal;
 use crate::admin::connection::{self, Target};
 use crate::admin::leader_status::LeaderStatus;
@@ -24,6 +23,7 @@ use crate::health::servers::why_no_leader;
 use crate::health::verdict::{Finding, evaluate};
 use crate::health::wait_paths::WaitPaths;
 use crate::health::{bad_blocks, incidents, replicas, silence, trouble};
+use crate::output::{self, CLEAR};
 use crate::volume::device::DeviceReader;
 use crate::volume::reader::Volume;
 use crate::volume::servers::{self, SlotState};

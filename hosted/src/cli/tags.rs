@@ -6,8 +6,8 @@
 //! * Memory does not grow with the answer. JSON output is one object per line.
 
 use super::offline::cannot;
-use super::output;
 use crate::failure::Failure;
+use crate::output;
 use clap::Args;
 use outrider_api::{Error, IndexEntry, Ino, Matches, TotalName, Volume, XattrTotal};
 use outrider_core::format::item::NAME_BYTES_MAX;

@@ -11,9 +11,9 @@ mod sample;
 mod screen;
 mod terminal;
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::failure::{Failure, USAGE};
+use crate::output;
 use clap::Args;
 use outrider_hosted::duration;
 use outrider_hosted::sys::escape::plain;

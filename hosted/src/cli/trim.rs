@@ -1,11 +1,10 @@
 //! `outrider trim`: discards the free space of a mounted volume, or of a replica.
 
-use super::output;
 use crate::admin::connection::Target;
 use crate::failure::Failure;
-use crate::size;
 use crate::volume::device::{DeviceReader, system_error};
 use crate::volume::replica::{self, Locked};
+use crate::{output, size};
 use clap::Args;
 use outrider_core::format::extent::Extent;
 use outrider_hal::{BLOCK_BYTES, BlockNo};

@@ -1,21 +1,19 @@
 //! `outrider tune`: changes the configuration of a volume that is not in use.
 
 use super::mkfs::{self, Label, Voter, parse_label, parse_voter};
-use super::output;
-use super::progress::Progress;
 use super::server::parse_manual_fence;
 use crate::failure::{Failure, USAGE};
+use crate::output;
+use crate::progress::Progress;
 use crate::size::unsigned;
 use crate::volume::device::DeviceReader;
-use crate::volume::features;
 use crate::volume::reader::Volume;
 use crate::volume::tune::{Overrides, Unused};
-use crate::volume::{boot_sector, closed};
+use crate::volume::{boot_sector, closed, features};
 use clap::Args;
 use outrider_core::format::address::Address;
-use outrider_core::format::features::INCOMPAT_QUOTAS;
 use outrider_core::format::features::{
-    Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_REDUNDANCY,
+    Feature, INCOMPAT_ACLS, INCOMPAT_JOURNALS, INCOMPAT_QUOTAS, INCOMPAT_REDUNDANCY,
 };
 use outrider_core::format::layout::SLOTS;
 use outrider_core::format::super_block::{Changes, Super};

@@ -2,9 +2,8 @@
 //! on all hosts. Their arguments are those of scoutfs(8).
 
 use super::offline::cannot;
-use super::output;
 use crate::failure::Failure;
-use crate::size;
+use crate::{output, size};
 use clap::{Args, ValueEnum};
 use outrider_api::{ByteRange, Errno, Error, Ino, Volume, WaitKind, Waiter};
 use serde_json::json;

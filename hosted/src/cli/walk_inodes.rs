@@ -4,9 +4,9 @@
 //!
 //! * The index is read one page at a time, so a long walk does not block other requests.
 
-use super::output;
 use crate::admin::virtual_xattr::{live_volume_of, query_failure};
 use crate::failure::Failure;
+use crate::output;
 use clap::{Args, ValueEnum};
 use outrider_api::xattr::feed_name;
 use outrider_api::{Feed, Ino, Position, Seq};

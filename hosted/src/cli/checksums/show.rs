@@ -9,10 +9,9 @@
 use super::pass::failure;
 use super::{Selection, note_skipped};
 use crate::admin::virtual_xattr::volume_of;
-use crate::cli::output;
-use crate::cli::progress::Progress;
 use crate::failure::Failure;
-use crate::size;
+use crate::progress::Progress;
+use crate::{output, size};
 use outrider_api::checksums::{Checksums, Unit};
 use outrider_api::plural::plural;
 use outrider_api::{Error, OFlags, Volume};

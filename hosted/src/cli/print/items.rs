@@ -5,8 +5,8 @@
 //! * `items` holds one block of each run at a time, so its memory does not grow with the items.
 //! * For each key, the item in the newest run is shown, unless it is a tombstone.
 
-use crate::cli::output;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::corruption_name;
 use crate::volume::journals;
 use crate::volume::reader::Volume;

@@ -6,9 +6,9 @@
 //! * What would be lost is printed before anything is written.
 
 use crate::admin::snapshots::show_time;
-use crate::cli::output;
 use crate::cli::server::parse_manual_fence;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::journals;
 use crate::volume::lookups::Lookups;
 use crate::volume::paths::first_path;

@@ -3,9 +3,9 @@
 use super::serve::parse_name;
 use crate::admin::connection::Target;
 use crate::admin::incidents;
-use crate::cli::output;
 use crate::cli::snapshot::for_replica;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::reader::Volume;
 use clap::Args;
 use outrider_api::plural::plural;

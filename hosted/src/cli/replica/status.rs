@@ -3,13 +3,12 @@
 use super::files::Report;
 use crate::admin::age::Age;
 use crate::admin::snapshots::{now_s, show_time};
-use crate::cli::output;
 use crate::failure::Failure;
 use crate::health::names::duration;
-use crate::size;
 use crate::volume::device::uuid;
 use crate::volume::exclusive::holders::users;
 use crate::volume::replica::{Found, find, no_replica};
+use crate::{output, size};
 use clap::Args;
 use humantime::format_duration;
 use outrider_api::plural::plural;

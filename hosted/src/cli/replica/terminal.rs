@@ -1,8 +1,8 @@
 //! The clock, the progress line and the warnings of a command that talks to a source.
 
 use crate::admin::snapshots::now_s;
-use crate::cli::progress::Progress;
 use crate::failure::Failure;
+use crate::progress::Progress;
 use crate::volume::random::random;
 use outrider_hosted::sys::log;
 use outrider_repair::replica::Host;

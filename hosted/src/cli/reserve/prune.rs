@@ -8,8 +8,8 @@
 
 use super::nodes::{self, Node};
 use crate::admin::settings::unstopped;
-use crate::cli::output;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::reservation::{device_error, open_host};
 use outrider_core::format::wire::message::ReservationKey;

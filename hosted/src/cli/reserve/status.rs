@@ -1,8 +1,8 @@
 //! `outrider reserve status`: the setting, the device's state, and whether the two agree.
 
 use super::nodes::{self, Node};
-use crate::cli::output::{self, heading, table};
 use crate::failure::Failure;
+use crate::output::{self, heading, table};
 use crate::volume::device::DeviceReader;
 use crate::volume::reservation::open_host;
 use outrider_core::format::wire::message::ReservationKey;

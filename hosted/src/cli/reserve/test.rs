@@ -9,8 +9,8 @@
 
 use super::nodes;
 use crate::admin::connection::{self, VerifiedLeader};
-use crate::cli::output;
 use crate::failure::Failure;
+use crate::output;
 use crate::volume::device::DeviceReader;
 use crate::volume::reservation::{device_error, open_host};
 use outrider_core::format::super_block::Super;

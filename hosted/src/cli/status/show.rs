@@ -3,15 +3,13 @@
 use crate::admin::age::Age;
 use crate::admin::leader_status::LeaderStatus;
 use crate::admin::local_mounts::{LocalMount, MountHealth};
-use crate::cli::output::{heading, table};
-use crate::health::bad_blocks;
 use crate::health::names::{Names, duration, plain};
 use crate::health::observations::Observations;
-use crate::health::replicas;
 use crate::health::retained::Retained;
-use crate::health::silence;
 use crate::health::verdict::{State, Verdict};
 use crate::health::version::Version;
+use crate::health::{bad_blocks, replicas, silence};
+use crate::output::{heading, table};
 use crate::size;
 use crate::volume::features;
 use crate::volume::journals::Journal;

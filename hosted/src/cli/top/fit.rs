@@ -1,6 +1,6 @@
 //! Text that fits a number of columns, by the width of its characters on a terminal.
 
-use crate::cli::output::{column_widths, table};
+use crate::output::{column_widths, table};
 use unicode_width::UnicodeWidthStr;
 
 /// No cell is made narrower, so figures and their headings stay whole.
@@ -52,7 +52,7 @@ pub(super) fn wrap(text: &str, columns: usize) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::{UnicodeWidthStr, narrow_table, wrap};
-    use crate::cli::output::heading;
+    use crate::output::heading;
 
     #[test]
     fn wide_characters_fit_any_terminal_and_names_keep_their_ends() {

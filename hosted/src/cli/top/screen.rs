@@ -3,7 +3,7 @@
 use super::fit::{narrow_table, wrap};
 use super::rates::{Contended, Export, Mount, Rates, Reread, Traffic, Unknown, percent};
 use super::terminal::Size;
-use crate::cli::output::{heading, table};
+use crate::output::{heading, table};
 use outrider_hosted::sys::escape::plain;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;

@@ -6,8 +6,8 @@
 //! * Keys and signals take effect even while a measurement waits for the device or the leader.
 //! * A process in the background leaves the keyboard alone, since using it would stop the process.
 
-use crate::cli::output::{put, put_verbatim};
 use crate::failure::Failure;
+use crate::output::{put, put_verbatim};
 use rustix::termios::{self, LocalModes, OptionalActions, SpecialCodeIndex, Termios};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP, SIGWINCH};
 use signal_hook::iterator::Signals;
