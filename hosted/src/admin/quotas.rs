@@ -1,5 +1,11 @@
 //! Reading and changing quotas through a mount.
 
+pub(crate) mod directory;
+pub(crate) mod join;
+pub(crate) mod nesting;
+pub(crate) mod pacing;
+pub(crate) mod request;
+pub(crate) mod transaction;
 pub(crate) mod tree;
 
 use crate::admin::virtual_xattr::{malformed_reply, mount_of, try_value};

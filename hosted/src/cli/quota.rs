@@ -1,17 +1,9 @@
 //! `outrider quota`: limits and usage of directory trees, users and groups.
 
 mod change;
-mod directory;
-mod join;
 mod limits_file;
 pub(super) mod names;
-mod nesting;
-mod pacing;
 mod report;
-mod request;
-mod transaction;
-
-pub(super) use request::restore;
 
 use crate::failure::Failure;
 use clap::{Args, Subcommand};

@@ -8,8 +8,8 @@
 use super::explain;
 use super::node::{Node, Result};
 use super::unchanged::Comparison;
+use crate::admin::quotas::request;
 use crate::admin::snapshots::kind_of;
-use crate::cli::quota;
 use crate::size;
 use outrider_api::plural::plural;
 use outrider_api::quota::nesting::{self, Nested};
@@ -131,7 +131,7 @@ impl<'a> Projects<'a> {
             };
             let restored = top
                 .descend(path)
-                .and_then(|dir| quota::restore(&dir.path(), *id, project).map_err(|it| it.what));
+                .and_then(|dir| request::restore(&dir.path(), *id, project).map_err(|it| it.what));
             let (bytes, inodes) = (project.whole[0].saturating_mul(BLOCK_BYTES), project.whole[1]);
             failures.extend(restored.err().map(|why| {
                 format!(

@@ -1,15 +1,14 @@
 //! `outrider quota set`, `clear`, `project` and `scan`.
 
-use super::directory::{Directory, is_shown};
-use super::join::Join;
 use super::limits_file::{self, Line, Subject};
 use super::names::{Selection, check_limitable, parse_blocks, parse_inodes};
-use super::nesting::Projects;
-use super::pacing::Pacing;
 use super::report::Figures;
-use super::request::{self, Done, Request, Rules, Target};
-use super::transaction;
-use crate::admin::quotas::Quotas;
+use crate::admin::quotas::directory::{Directory, is_shown};
+use crate::admin::quotas::join::Join;
+use crate::admin::quotas::nesting::Projects;
+use crate::admin::quotas::pacing::Pacing;
+use crate::admin::quotas::request::{self, Done, Request, Rules, Target};
+use crate::admin::quotas::{Quotas, transaction};
 use crate::failure::Failure;
 use crate::output;
 use crate::progress::Progress;
@@ -42,7 +41,7 @@ pub(super) struct SetOptions {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["account", "bytes", "inodes"])]
     from: Option<PathBuf>,
     #[command(flatten)]
-    rules: Rules,
+    rules: RuleOptions,
     /// The directory; with an account or a file, any path in the mount.
     path: PathBuf,
 }
@@ -68,7 +67,7 @@ pub(super) struct ClearOptions {
 #[derive(Debug, Args)]
 pub(super) struct ProjectOptions {
     #[command(flatten)]
-    rules: Rules,
+    rules: RuleOptions,
     /// The directory.
     dir: PathBuf,
     /// The project; 0 for none.
@@ -90,7 +89,7 @@ pub(super) fn set(options: &SetOptions) -> Result<(), Failure> {
     let (quotas, limits) = (Quotas::of(&options.path)?, [options.bytes, options.inodes]);
     quotas.await_deletions()?;
     let (target, subject) = match (&options.from, options.selection.account()) {
-        (Some(file), _) => return set_from(&quotas, file, options.rules),
+        (Some(file), _) => return set_from(&quotas, file, options.rules.into()),
         (None, Some(account)) => {
             check_limitable(account).map_err(Failure::new)?;
             if limits == [None; 2] {
@@ -105,7 +104,7 @@ pub(super) fn set(options: &SetOptions) -> Result<(), Failure> {
         }
     };
     let request = Request { target, limits, subject: subject.clone() };
-    let done = request::set(&quotas, &[request], options.rules)?;
+    let done = request::set(&quotas, &[request], options.rules.into())?;
     let account = done.accounts[0];
     let note = match account.kind {
         AccountKind::User | AccountKind::Group => incomplete(&quotas, quotas.is_complete()?),
@@ -324,11 +323,15 @@ pub(super) fn project(options: &ProjectOptions) -> Result<(), Failure> {
     let (quotas, id) = (Quotas::of(&options.dir)?, options.id);
     let (dir, shown) = (Directory::find(&quotas, &options.dir)?, plain(options.dir.display()));
     let changed = if [0, dir.parent_project].contains(&id) {
-        Join::survey(&quotas, &dir, id)?.run(&quotas, options.rules)?
+        Join::survey(&quotas, &dir, id)?.run(&quotas, options.rules.into())?
     } else {
         let (target, subject) = (Target::Directory(dir, Some(id)), format!("project {id}"));
-        request::set(&quotas, &[Request { target, limits: [None; 2], subject }], options.rules)?
-            .changed
+        request::set(
+            &quotas,
+            &[Request { target, limits: [None; 2], subject }],
+            options.rules.into(),
+        )?
+        .changed
     };
     say(&format!("{shown}: project {id}; inodes changed: {changed}"))
 }
@@ -348,4 +351,25 @@ pub(super) fn scan(options: &ScanOptions) -> Result<(), Failure> {
     }
     progress.erase();
     say(&format!("{}: all inodes are counted, {counted} of them now", plain(quotas.at.display())))
+}
+
+/// The options that decide how limits are checked and nested.
+#[derive(Debug, Clone, Copy, Args)]
+struct RuleOptions {
+    /// Set a limit even if the usage is above it. Nothing can then be added.
+    #[arg(long)]
+    force: bool,
+    /// Do not nest: take nothing out of the enclosing limits, and leave the projects in the tree
+    /// outside the new ones.
+    #[arg(long)]
+    separate: bool,
+    /// Nest an independent project in the one that it is in.
+    #[arg(long, conflicts_with = "separate")]
+    nest: bool,
+}
+
+impl From<RuleOptions> for Rules {
+    fn from(RuleOptions { force, separate, nest }: RuleOptions) -> Rules {
+        Rules { force, separate, nest }
+    }
 }

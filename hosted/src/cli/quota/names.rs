@@ -88,13 +88,3 @@ pub(super) fn parse_inodes(text: &str) -> Result<u64, String> {
         Err(_) => Err(format!("{text:?} is not a number of inodes; use digits only, or none")),
     }
 }
-
-/// A number of blocks in bytes.
-pub(super) fn bytes(blocks: u64) -> u64 {
-    blocks.saturating_mul(BLOCK_BYTES as u64)
-}
-
-/// A sum of counters, which is negative only on a corrupt volume.
-pub(super) fn amount(sum: i64) -> u64 {
-    sum.max(0).unsigned_abs()
-}

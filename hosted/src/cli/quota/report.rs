@@ -1,9 +1,9 @@
 //! `outrider quota list` and `outrider quota du`.
 
-use super::directory::top_path;
-use super::names::{Selection, amount, bytes, name};
-use super::nesting::{Amounts, Projects, show, used};
+use super::names::{Selection, name};
 use crate::admin::quotas::Quotas;
+use crate::admin::quotas::directory::top_path;
+use crate::admin::quotas::nesting::{Amounts, Projects, amount, bytes, show, used};
 use crate::failure::Failure;
 use crate::volume::device::system_error;
 use crate::{output, size};

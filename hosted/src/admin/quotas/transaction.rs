@@ -19,15 +19,15 @@ use outrider_hosted::sys::escape::plain;
 use std::collections::BTreeMap;
 
 /// Names an account in a refusal, if the command has a name for it.
-pub(super) type Subject<'a> = &'a dyn Fn(Account) -> Option<String>;
+pub(crate) type Subject<'a> = &'a dyn Fn(Account) -> Option<String>;
 
 /// All accounts with limits. The generation is read before the groups and the projects.
-pub(super) fn read(quotas: &Quotas) -> Result<Projects, Failure> {
+pub(crate) fn read(quotas: &Quotas) -> Result<Projects, Failure> {
     Ok(Projects::new(&quotas.list(0, u64::MAX)?.accounts))
 }
 
 /// The error for a refusal.
-pub(super) fn refused(quotas: &Quotas, subject: Subject<'_>, refusal: &Refusal) -> Failure {
+pub(crate) fn refused(quotas: &Quotas, subject: Subject<'_>, refusal: &Refusal) -> Failure {
     let Refusal { account, why } = refusal;
     let subject = subject(*account).unwrap_or_else(|| {
         // The path only adds to the message.
@@ -40,7 +40,7 @@ pub(super) fn refused(quotas: &Quotas, subject: Subject<'_>, refusal: &Refusal) 
 }
 
 /// Removes the projects of deleted directories, and stores the changes that `plan` makes.
-pub(super) fn run<T>(
+pub(crate) fn run<T>(
     quotas: &Quotas,
     (is_forced, subject): (bool, Subject<'_>),
     plan: impl Fn(&mut Projects) -> Result<T, Failure>,
@@ -70,7 +70,7 @@ pub(super) fn run<T>(
     }
 }
 
-pub(super) fn remove_deleted(quotas: &Quotas, projects: &mut Projects) -> Result<(), Failure> {
+pub(crate) fn remove_deleted(quotas: &Quotas, projects: &mut Projects) -> Result<(), Failure> {
     for id in projects.select(|it| it.is_unfinished && it.usage == Usage::ZERO) {
         if top_path(quotas, projects.get(id).top)?.is_none() {
             projects.change(id, |project| project.is_unfinished = false);

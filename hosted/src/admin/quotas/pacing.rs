@@ -19,7 +19,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLLS_MAX: u32 = 200;
 
 /// The pacing of one scan.
-pub(super) struct Pacing {
+pub(crate) struct Pacing {
     /// `None` when pacing has stopped.
     volume: Option<Volume>,
     /// The inodes that were counted at the last check.
@@ -28,7 +28,7 @@ pub(super) struct Pacing {
 
 impl Pacing {
     /// For a scan through the mount at `at`.
-    pub(super) fn new(at: &Path) -> Pacing {
+    pub(crate) fn new(at: &Path) -> Pacing {
         let open = || {
             let device = DeviceReader::open(&device_of_directory(at)?).ok()?;
             Some(Volume { super_block: device.volume().ok()?, device })
@@ -37,7 +37,7 @@ impl Pacing {
     }
 
     /// Waits until the scan may go on, after it has counted this many inodes in total.
-    pub(super) fn wait(&mut self, counted: u64) {
+    pub(crate) fn wait(&mut self, counted: u64) {
         if counted - self.checked < INODES_PER_CHECK {
             return;
         }

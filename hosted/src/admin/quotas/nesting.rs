@@ -16,7 +16,6 @@
 //! * After each of [`Projects::steps`], no `taken` exceeds its `whole`. A step changes no whole
 //!   limit but that of the project that it is about, so a command may stop after any of them.
 
-use super::names::{amount, bytes};
 use crate::size;
 use outrider_api::plural::plural;
 use outrider_api::quota::AccountState;
@@ -24,34 +23,34 @@ use outrider_api::quota::nesting::{self, Nested};
 use outrider_api::quota::place::{
     self, IS_PLACE, KEPT, NOTHING_LEFT, OVERLAPS, SEPARATE, UNFINISHED, usual_id,
 };
-use outrider_core::format::Ino;
 use outrider_core::format::account::Account;
 use outrider_core::format::quota::{Limits, Usage};
+use outrider_core::format::{BLOCK_BYTES, Ino};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Blocks and inodes. As a limit, 0 means none.
-pub(super) type Amounts = [u64; 2];
+pub(crate) type Amounts = [u64; 2];
 const RESOURCES: [usize; 2] = [0, 1];
 
 /// A project.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Project {
+pub(crate) struct Project {
     /// Its limits, including those of its children.
-    pub(super) whole: Amounts,
+    pub(crate) whole: Amounts,
     taken: Amounts,
     /// The project that it is nested in; 0 for none.
-    pub(super) parent: u32,
-    pub(super) top: Ino,
+    pub(crate) parent: u32,
+    pub(crate) top: Ino,
     /// The usage of its own inodes.
-    pub(super) usage: Usage,
+    pub(crate) usage: Usage,
     /// It is never nested.
-    pub(super) is_separate: bool,
+    pub(crate) is_separate: bool,
     /// Its limits were set by ID, and so outlast its inodes.
-    pub(super) is_kept: bool,
+    pub(crate) is_kept: bool,
     /// Not all inodes of its tree may have its ID yet.
-    pub(super) is_unfinished: bool,
+    pub(crate) is_unfinished: bool,
     /// Its parent's stored limit still includes its own.
-    pub(super) overlaps: bool,
+    pub(crate) overlaps: bool,
 }
 
 impl Project {
@@ -67,12 +66,12 @@ impl Project {
         overlaps: false,
     };
 
-    pub(super) fn is_limited(&self) -> bool {
+    pub(crate) fn is_limited(&self) -> bool {
         self.whole != [0; 2]
     }
 
     /// Whether its directories are deleted.
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.usage == Usage::ZERO && !self.is_unfinished
     }
 
@@ -97,7 +96,7 @@ impl Project {
     }
 
     /// Its own limits, with 0 also for those of which nothing is left.
-    pub(super) fn own_limits(&self) -> Amounts {
+    pub(crate) fn own_limits(&self) -> Amounts {
         RESOURCES.map(|at| self.whole[at].saturating_sub(self.taken[at]))
     }
 
@@ -122,14 +121,14 @@ impl Project {
 
 /// The reason why a change is refused.
 #[derive(Debug)]
-pub(super) struct Refusal {
-    pub(super) account: Account,
+pub(crate) struct Refusal {
+    pub(crate) account: Account,
     /// The rest of a sentence that begins with the account.
-    pub(super) why: String,
+    pub(crate) why: String,
 }
 
 /// Refuses a new limit that is below the usage.
-pub(super) fn check_usage(usage: Usage, old: Amounts, new: Amounts) -> Result<(), String> {
+pub(crate) fn check_usage(usage: Usage, old: Amounts, new: Amounts) -> Result<(), String> {
     let is_below = |at: &usize| new[*at] != old[*at] && (1..used(usage)[*at]).contains(&new[*at]);
     let Some(at) = RESOURCES.into_iter().find(is_below) else { return Ok(()) };
     Err(format!(
@@ -140,16 +139,16 @@ pub(super) fn check_usage(usage: Usage, old: Amounts, new: Amounts) -> Result<()
     ))
 }
 
-pub(super) fn used(usage: Usage) -> Amounts {
+pub(crate) fn used(usage: Usage) -> Amounts {
     [usage.blocks, usage.inodes].map(amount)
 }
 
-pub(super) fn show(resource: usize, amount: u64) -> String {
+pub(crate) fn show(resource: usize, amount: u64) -> String {
     if resource == 0 { size::show(bytes(amount)) } else { plural(amount, "inode") }
 }
 
 /// The projects of a volume, and the steps that store the changes which were made to them.
-pub(super) struct Projects {
+pub(crate) struct Projects {
     all: BTreeMap<u32, Project>,
     /// The projects as they were read.
     before: BTreeMap<u32, Project>,
@@ -163,7 +162,7 @@ pub(super) struct Projects {
 }
 
 impl Projects {
-    pub(super) fn new(accounts: &[AccountState]) -> Projects {
+    pub(crate) fn new(accounts: &[AccountState]) -> Projects {
         let stored: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.limits)).collect();
         let usage: BTreeMap<_, _> = accounts.iter().map(|it| (it.account, it.usage)).collect();
         let usage = |id| usage.get(&Account::project(id)).copied().unwrap_or_default();
@@ -175,17 +174,17 @@ impl Projects {
         Projects { before: all.clone(), all, stored, changed, overlapping, steps }
     }
 
-    pub(super) fn get(&self, id: u32) -> Project {
+    pub(crate) fn get(&self, id: u32) -> Project {
         self.all.get(&id).copied().unwrap_or(Project::UNUSED)
     }
 
     /// The IDs of the projects for which `holds` is true.
-    pub(super) fn select(&self, holds: impl Fn(&Project) -> bool) -> Vec<u32> {
+    pub(crate) fn select(&self, holds: impl Fn(&Project) -> bool) -> Vec<u32> {
         self.all.iter().filter(|(_, project)| holds(project)).map(|(id, _)| *id).collect()
     }
 
     /// An ID for a directory that no project has.
-    pub(super) fn unused_id(&self, top: Ino) -> u32 {
+    pub(crate) fn unused_id(&self, top: Ino) -> u32 {
         let mut id = usual_id(top);
         while id == 0 || self.get(id) != Project::UNUSED {
             id = id.wrapping_add(1);
@@ -199,12 +198,12 @@ impl Projects {
     }
 
     /// Whether a project is `outer`, or nested in it at any depth.
-    pub(super) fn is_within(&self, id: u32, outer: u32) -> bool {
+    pub(crate) fn is_within(&self, id: u32, outer: u32) -> bool {
         self.chain(id).any(|id| id == outer)
     }
 
     /// The usage of each project, including that of the projects nested in it.
-    pub(super) fn whole_usage(&self) -> BTreeMap<u32, Usage> {
+    pub(crate) fn whole_usage(&self) -> BTreeMap<u32, Usage> {
         let mut sums = BTreeMap::<u32, Usage>::new();
         for (id, project) in &self.all {
             for id in self.chain(*id) {
@@ -216,18 +215,18 @@ impl Projects {
     }
 
     /// The stored limits of an account.
-    pub(super) fn limits(&self, account: Account) -> Limits {
+    pub(crate) fn limits(&self, account: Account) -> Limits {
         self.stored.get(&account).copied().unwrap_or_default()
     }
 
     /// Sets the limits of a user or a group, as a step.
-    pub(super) fn limit_owner(&mut self, account: Account, [blocks, inodes]: Amounts) {
+    pub(crate) fn limit_owner(&mut self, account: Account, [blocks, inodes]: Amounts) {
         self.store(vec![(account, Limits { blocks, inodes, ..self.limits(account) })]);
     }
 
     /// Changes a project. Its parents keep their whole limits. The change ends a step, unless
     /// children would take too much: then a later change must make room.
-    pub(super) fn change(&mut self, id: u32, change: impl FnOnce(&mut Project)) {
+    pub(crate) fn change(&mut self, id: u32, change: impl FnOnce(&mut Project)) {
         let old = self.get(id);
         let mut new = old;
         change(&mut new);
@@ -277,7 +276,7 @@ impl Projects {
 
     /// Nests projects in one, and gives that the limits which are not `None`. Its limits grow with
     /// each child, so that its parent never pays twice for a child that it had.
-    pub(super) fn adopt(&mut self, id: u32, limits: [Option<u64>; 2], children: &[u32]) {
+    pub(crate) fn adopt(&mut self, id: u32, limits: [Option<u64>; 2], children: &[u32]) {
         let sum = |at| children.iter().map(|child| u128::from(self.get(*child).whole[at])).sum();
         let mut pending: [u128; 2] = RESOURCES.map(sum);
         let resize = |project: &mut Project, pending: [u128; 2]| {
@@ -296,7 +295,7 @@ impl Projects {
     }
 
     /// Gives a project another parent. Its part leaves the whole limit of the former one.
-    pub(super) fn move_with_part(&mut self, child: u32, parent: u32) {
+    pub(crate) fn move_with_part(&mut self, child: u32, parent: u32) {
         let Project { whole: part, parent: former, .. } = self.get(child);
         self.change(child, |child| child.parent = parent);
         self.change(former, |it| {
@@ -311,7 +310,7 @@ impl Projects {
 
     /// Gives the parts of empty projects back to their parents, which also get their children.
     /// Nothing is left of such a project but limits that were set by ID.
-    pub(super) fn remove_empty(&mut self) {
+    pub(crate) fn remove_empty(&mut self) {
         let parents: BTreeSet<u32> = self.all.values().map(|project| project.parent).collect();
         for id in self.select(Project::is_empty) {
             let old = self.get(id);
@@ -326,7 +325,7 @@ impl Projects {
     }
 
     /// Checks the changes. Unless `is_forced`, no own limit may fall below its usage.
-    pub(super) fn check(&self, is_forced: bool) -> Result<(), Refusal> {
+    pub(crate) fn check(&self, is_forced: bool) -> Result<(), Refusal> {
         let before = |id: u32| self.before.get(&id).copied().unwrap_or(Project::UNUSED);
         for (id, new) in &self.all {
             let (old, account) = (before(*id), Account::project(*id));
@@ -363,10 +362,20 @@ impl Projects {
     }
 
     /// The steps, each of which must be stored atomically. The changes must have been checked.
-    pub(super) fn steps(&self) -> &[Vec<(Account, Limits)>] {
+    pub(crate) fn steps(&self) -> &[Vec<(Account, Limits)>] {
         assert!(self.changed.is_empty(), "checked changes end a step");
         &self.steps
     }
+}
+
+/// A number of blocks in bytes.
+pub(crate) fn bytes(blocks: u64) -> u64 {
+    blocks.saturating_mul(BLOCK_BYTES as u64)
+}
+
+/// A sum of counters, which is negative only on a corrupt volume.
+pub(crate) fn amount(sum: i64) -> u64 {
+    sum.max(0).unsigned_abs()
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The path of a directory from the volume's root, unless it is deleted. Needs privileges.
-pub(super) fn top_path(quotas: &Quotas, top: Ino) -> Result<Option<PathBuf>, Failure> {
+pub(crate) fn top_path(quotas: &Quotas, top: Ino) -> Result<Option<PathBuf>, Failure> {
     let path = match top {
         Ino(0) => None,
         ROOT => Some(PathBuf::new()),
@@ -39,23 +39,23 @@ fn path_in_mount(quotas: &Quotas, path: &Path) -> Result<Option<PathBuf>, Failur
 }
 
 /// Whether a directory exists, and the mount shows it.
-pub(super) fn is_shown(quotas: &Quotas, top: Ino) -> Result<bool, Failure> {
+pub(crate) fn is_shown(quotas: &Quotas, top: Ino) -> Result<bool, Failure> {
     let Some(path) = top_path(quotas, top)? else { return Ok(false) };
     Ok(path_in_mount(quotas, &path)?.is_some())
 }
 
 /// A directory in a mount.
 #[derive(Clone)]
-pub(super) struct Directory {
+pub(crate) struct Directory {
     /// Its path without symbolic links.
-    pub(super) path: PathBuf,
-    pub(super) ino: Ino,
+    pub(crate) path: PathBuf,
+    pub(crate) ino: Ino,
     project: u32,
-    pub(super) parent_project: u32,
+    pub(crate) parent_project: u32,
 }
 
 impl Directory {
-    pub(super) fn find(quotas: &Quotas, given: &Path) -> Result<Directory, Failure> {
+    pub(crate) fn find(quotas: &Quotas, given: &Path) -> Result<Directory, Failure> {
         let failure = |error| system_error(given, "access", &error);
         let dir = resolve::open(given).map_err(failure)?;
         let path = resolve::canonical(&dir).map_err(failure)?;
@@ -75,7 +75,7 @@ impl Directory {
     }
 
     /// The directory that is recorded as the top of a project, if it still is.
-    pub(super) fn top_of(quotas: &Quotas, id: u32, top: Ino) -> Result<Option<Directory>, Failure> {
+    pub(crate) fn top_of(quotas: &Quotas, id: u32, top: Ino) -> Result<Option<Directory>, Failure> {
         let Some(path) = top_path(quotas, top)? else { return Ok(None) };
         let Some(path) = path_in_mount(quotas, &path)? else {
             return Err(Failure::new(format!(
@@ -89,19 +89,19 @@ impl Directory {
     }
 
     /// Anticipates that `outer`, a directory above it, gives its tree the project `id`.
-    pub(super) fn inherit(&mut self, outer: &Directory, id: u32) {
+    pub(crate) fn inherit(&mut self, outer: &Directory, id: u32) {
         if self.account().is_none() && outer.tree(id).projects.contains(&self.parent_project) {
             (self.project, self.parent_project) = (id, id);
         }
     }
 
     /// The project of which it is the top, if any.
-    pub(super) fn account(&self) -> Option<Account> {
+    pub(crate) fn account(&self) -> Option<Account> {
         (![0, self.parent_project].contains(&self.project))
             .then_some(Account::project(self.project))
     }
 
-    pub(super) fn require_account(&self) -> Result<Account, Failure> {
+    pub(crate) fn require_account(&self) -> Result<Account, Failure> {
         let shown = plain(self.path.display());
         self.account().ok_or_else(|| {
             Failure::new(format!(
@@ -111,19 +111,19 @@ impl Directory {
     }
 
     /// The project that an unfinished command has chosen for it.
-    pub(super) fn unfinished(&self, projects: &Projects) -> Option<u32> {
+    pub(crate) fn unfinished(&self, projects: &Projects) -> Option<u32> {
         projects.select(|it| it.top == self.ino && it.is_unfinished).pop()
     }
 
     /// The project that it has as a top, or that an interrupted command has chosen for it, or a new
     /// one.
-    pub(super) fn choose_id(&self, projects: &Projects) -> u32 {
+    pub(crate) fn choose_id(&self, projects: &Projects) -> u32 {
         let known = self.account().map(|account| account.id).or_else(|| self.unfinished(projects));
         known.unwrap_or_else(|| projects.unused_id(self.ino))
     }
 
     /// The part of its tree that the project `id` would have.
-    pub(super) fn tree(&self, id: u32) -> Tree<'_> {
+    pub(crate) fn tree(&self, id: u32) -> Tree<'_> {
         Tree {
             top: &self.path,
             ino: self.ino,
@@ -133,7 +133,7 @@ impl Directory {
 
     /// Gives its tree a project. Returns the number of inodes that have changed, and the projects
     /// nested in it.
-    pub(super) fn assign(&self, quotas: &Quotas, id: u32) -> Result<(u64, Nested), Failure> {
+    pub(crate) fn assign(&self, quotas: &Quotas, id: u32) -> Result<(u64, Nested), Failure> {
         let (mut progress, mut visited) = (Progress::new(), 0u64);
         let mut entered = HashSet::new();
         let mut walk = |spared: Ino| {
@@ -160,7 +160,7 @@ impl Directory {
     }
 
     /// Makes it the top of an unfinished project, nested in its parent's unless it is separate.
-    pub(super) fn place(&self, projects: &mut Projects, id: u32) -> Result<(), Refusal> {
+    pub(crate) fn place(&self, projects: &mut Projects, id: u32) -> Result<(), Refusal> {
         let parent = if projects.get(id).is_separate { 0 } else { self.parent_project };
         if may_nest(projects, (id, self.ino), parent)? {
             projects.change(id, |project| {
@@ -172,7 +172,7 @@ impl Directory {
     }
 
     /// Those of the projects found in its tree that are to be nested in `id`.
-    pub(super) fn children(
+    pub(crate) fn children(
         &self,
         projects: &Projects,
         id: u32,

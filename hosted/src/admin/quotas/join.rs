@@ -20,8 +20,8 @@ use outrider_core::format::quota::Usage;
 use outrider_hosted::sys::escape::plain;
 
 /// A surveyed tree, and the project that it gets.
-pub(super) struct Join<'a> {
-    pub(super) dir: &'a Directory,
+pub(crate) struct Join<'a> {
+    pub(crate) dir: &'a Directory,
     id: u32,
     /// The usage of the tree, without the projects in it. Measured only if `id` has a limit.
     usage: Usage,
@@ -35,7 +35,7 @@ pub(super) struct Join<'a> {
 
 impl<'a> Join<'a> {
     /// Surveys a tree for the project `id`, which is that of its parent directory or 0.
-    pub(super) fn survey(quotas: &Quotas, dir: &'a Directory, id: u32) -> Result<Self, Failure> {
+    pub(crate) fn survey(quotas: &Quotas, dir: &'a Directory, id: u32) -> Result<Self, Failure> {
         let projects = transaction::read(quotas)?;
         let (usage, nested, repaying, ends_limits) = Default::default();
         let mut join = Join { dir, id, usage, nested, repaying, ends_limits };
@@ -55,7 +55,7 @@ impl<'a> Join<'a> {
     }
 
     /// Lets the limits of the project that the tree leaves end with that project's last inode.
-    pub(super) fn ending_limits(self) -> Self {
+    pub(crate) fn ending_limits(self) -> Self {
         Join { ends_limits: true, ..self }
     }
 
@@ -72,7 +72,7 @@ impl<'a> Join<'a> {
 
     /// The reason why the tree's files do not fit in the parent's limits, if they do not. They need
     /// no room if they bring their part along, or an interrupted command has brought it.
-    pub(super) fn excess(&self, projects: &Projects) -> Option<String> {
+    pub(crate) fn excess(&self, projects: &Projects) -> Option<String> {
         let (old, parent) = (projects.get(self.dir.account()?.id), projects.get(self.id));
         if self.repaying.is_some() || (old.is_unfinished && old.parent == 0 && !old.is_separate) {
             return None;
@@ -88,7 +88,7 @@ impl<'a> Join<'a> {
     }
 
     /// Gives the tree its project. Returns the number of inodes that have changed.
-    pub(super) fn run(&self, quotas: &Quotas, rules: Rules) -> Result<u64, Failure> {
+    pub(crate) fn run(&self, quotas: &Quotas, rules: Rules) -> Result<u64, Failure> {
         transaction::run(quotas, (true, &|_| None), |projects| self.plan(quotas, projects, rules))?;
         request::assign(quotas, &[(self.dir, self.id)], rules)
     }

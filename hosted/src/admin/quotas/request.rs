@@ -21,7 +21,6 @@ use super::transaction;
 use crate::admin::quotas::Quotas;
 use crate::admin::quotas::tree::Nested;
 use crate::failure::Failure;
-use clap::Args;
 use outrider_api::quota::{nesting, place};
 use outrider_core::format::Ino;
 use outrider_core::format::account::{Account, AccountKind};
@@ -30,45 +29,41 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// The options that decide how limits are checked and nested.
-#[derive(Debug, Clone, Copy, Default, Args)]
-pub(super) struct Rules {
-    /// Set a limit even if the usage is above it. Nothing can then be added.
-    #[arg(long)]
-    pub(super) force: bool,
-    /// Do not nest: take nothing out of the enclosing limits, and leave the projects in the tree
-    /// outside the new ones.
-    #[arg(long)]
-    pub(super) separate: bool,
-    /// Nest an independent project in the one that it is in.
-    #[arg(long, conflicts_with = "separate")]
-    nest: bool,
+/// How limits are checked and nested.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Rules {
+    /// A limit may be below the usage.
+    pub(crate) force: bool,
+    /// Nothing is taken out of the enclosing limits, and the tree's projects stay outside.
+    pub(crate) separate: bool,
+    /// An independent project is nested in the one that it is in.
+    pub(crate) nest: bool,
 }
 
 /// What gets limits.
-pub(super) enum Target {
+pub(crate) enum Target {
     Account(Account),
     /// A directory, and the project that it gets, if that is given.
     Directory(Directory, Option<u32>),
 }
 
 /// New limits for one target.
-pub(super) struct Request {
-    pub(super) target: Target,
+pub(crate) struct Request {
+    pub(crate) target: Target,
     /// The limits on blocks and inodes; `None` for one that stays.
-    pub(super) limits: [Option<u64>; 2],
+    pub(crate) limits: [Option<u64>; 2],
     /// The target's name in a refusal.
-    pub(super) subject: String,
+    pub(crate) subject: String,
 }
 
 /// The result of some requests.
-pub(super) struct Done {
+pub(crate) struct Done {
     /// The account of each.
-    pub(super) accounts: Vec<Account>,
+    pub(crate) accounts: Vec<Account>,
     /// The number of inodes whose project has changed.
-    pub(super) changed: u64,
+    pub(crate) changed: u64,
     /// The projects that got their first limit, and have inodes which the walk has not found.
-    pub(super) scattered: Vec<u32>,
+    pub(crate) scattered: Vec<u32>,
 }
 
 /// A tree that gets a project.
@@ -194,7 +189,7 @@ fn move_usage(projects: &mut Projects, id: u32, parent: u32, measured: Usage) {
 }
 
 /// Carries out requests for different targets.
-pub(super) fn set(quotas: &Quotas, requests: &[Request], rules: Rules) -> Result<Done, Failure> {
+pub(crate) fn set(quotas: &Quotas, requests: &[Request], rules: Rules) -> Result<Done, Failure> {
     let listing = quotas.list(0, u64::MAX)?.accounts;
     let usage: BTreeMap<_, _> = listing.iter().map(|it| (it.account, it.usage)).collect();
     let projects = Projects::new(&listing);
@@ -244,7 +239,7 @@ pub(super) fn set(quotas: &Quotas, requests: &[Request], rules: Rules) -> Result
 }
 
 /// Makes a directory the top of a project whose top was deleted, with the limits that it had.
-pub(in crate::cli) fn restore(dir: &Path, id: u32, old: &nesting::Nested) -> Result<(), Failure> {
+pub(crate) fn restore(dir: &Path, id: u32, old: &nesting::Nested) -> Result<(), Failure> {
     let quotas = Quotas::of(dir)?;
     quotas.await_deletions()?;
     let target = Target::Directory(Directory::find(&quotas, dir)?, Some(id));
@@ -256,7 +251,7 @@ pub(in crate::cli) fn restore(dir: &Path, id: u32, old: &nesting::Nested) -> Res
 
 /// Checks the projects of requests that need several calls of [`set`], because later directories
 /// are inside earlier ones. Changes nothing.
-pub(super) fn check_nested(
+pub(crate) fn check_nested(
     quotas: &Quotas,
     requests: &[Request],
     rules: Rules,
@@ -295,7 +290,7 @@ impl Survey {
 }
 
 /// Gives trees their projects, and finishes those. Returns the number of inodes that have changed.
-pub(super) fn assign(
+pub(crate) fn assign(
     quotas: &Quotas,
     trees: &[(&Directory, u32)],
     rules: Rules,
@@ -334,7 +329,7 @@ fn finish(
 }
 
 /// Nests the projects that were found in a tree in the project `id`.
-pub(super) fn nest_children(
+pub(crate) fn nest_children(
     projects: &mut Projects,
     (dir, id): (&Directory, u32),
     nested: &Nested,
